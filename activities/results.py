@@ -32,7 +32,7 @@ from runlane.inventory import merge, trigger_queue
 from runlane.inventory.observations import MAX_MENTIONS, MergeJob, MergeSummary
 from runlane.inventory.related_domains import MAX_PENDING_PER_HOST
 from runlane.inventory.subjects import lock_subjects
-from runlane.inventory.trigger_queue import DiscoverySource
+from runlane.inventory.trigger_queue import Discoverer
 from runlane.registry.fleet import presence
 from runlane.registry.jobs import finalization
 from runlane.registry.jobs.dispatch import SUSPECT_LOSSES, nudge_waiting_suspects
@@ -312,7 +312,7 @@ class _Merge:
                 decisions += [_decide_completed(a, parsed[a.job_id], summaries[a.job_id]) for a in members]
         return decisions
 
-    async def _announce(self, source: DiscoverySource, envelopes: Sequence[Envelope]) -> None:
+    async def _announce(self, source: Discoverer, envelopes: Sequence[Envelope]) -> None:
         await trigger_queue.queue_discovery_triggers(self._conn, source, envelopes)
         await outbox.insert(self._conn, envelopes)
 
@@ -333,11 +333,11 @@ class _Merge:
         ]
 
 
-def _group_by_source(attempts: Sequence[OpenAttempt]) -> Mapping[DiscoverySource, list[OpenAttempt]]:
+def _group_by_source(attempts: Sequence[OpenAttempt]) -> Mapping[Discoverer, list[OpenAttempt]]:
     """Group job attempts by workspace, run and scan tool."""
-    groups: dict[DiscoverySource, list[OpenAttempt]] = defaultdict(list)
+    groups: dict[Discoverer, list[OpenAttempt]] = defaultdict(list)
     for attempt in attempts:
-        groups[DiscoverySource(attempt.workspace_id, attempt.run_id, attempt.tool_id)].append(attempt)
+        groups[Discoverer(attempt.workspace_id, attempt.run_id, attempt.tool_id)].append(attempt)
     return groups
 
 

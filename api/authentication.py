@@ -74,7 +74,8 @@ class AuthenticationMiddleware:
 def suggesting_for(principal: Principal) -> AbstractContextManager[None]:
     """Keep the names that a caller may not list out of the errors about unknown names."""
     return suggesting(
-        targets=principal.has(api_keys.Scope.TARGETS_READ), hosts=principal.has(api_keys.Scope.INVENTORY_READ)
+        targets=principal.has(api_keys.Permission.TARGETS_READ),
+        hosts=principal.has(api_keys.Permission.INVENTORY_READ),
     )
 
 

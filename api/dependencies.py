@@ -20,7 +20,7 @@ from runlane.core.errors import Forbidden, Invalid
 from runlane.db.connection import Connection
 from runlane.db.idempotency import IdempotentRequest, hash_body
 from runlane.db.pagination import MAX_LIMIT, PageRequest
-from runlane.workspaces.api_keys import Principal, Scope
+from runlane.workspaces.api_keys import Permission, Principal
 
 _TRACEPARENT: Final = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 
@@ -49,11 +49,11 @@ class Access:
 
     @property
     def may_intrude(self) -> bool:
-        return self.principal.has(Scope.RUNS_INTRUSIVE)
+        return self.principal.has(Permission.RUNS_INTRUSIVE)
 
     @property
     def may_enqueue(self) -> bool:
-        return self.principal.has(Scope.WORK_ITEMS_WRITE)
+        return self.principal.has(Permission.WORK_ITEMS_WRITE)
 
     def audit_context(self, reason: str | None) -> AuditContext:
         return AuditContext(self.actor, self.principal.name, reason, self.may_intrude, self.may_enqueue)
@@ -82,26 +82,28 @@ def get_resources(request: Request) -> Resources:
     return resources
 
 
-def require_workspace(principal: Principal, scope: Scope) -> UUID:
-    """Check that the caller's API key has the permission `scope`, and return the key's workspace id.
+def require_workspace(principal: Principal, permission: Permission) -> UUID:
+    """Check that the caller's API key has `permission`, and return the key's workspace id.
 
     Raises:
-        Forbidden: `key.scope`, if the key lacks the scope or belongs to no workspace.
+        Forbidden: `key.permission`, if the key lacks the permission or belongs to no workspace.
     """
-    principal.require(scope)
+    principal.require(permission)
     if principal.workspace_id is None:
         raise Forbidden(
             "This request needs an API key that belongs to a workspace, but a platform key was sent. "
             "Use a workspace key instead.",
-            code="key.scope",
+            code="key.permission",
         )
     return principal.workspace_id
 
 
 @asynccontextmanager
-async def open_access(request: Request, principal: Principal, scope: Scope) -> AsyncIterator[Access]:
-    """Check that the caller's API key has the permission `scope`, and open a transaction in its workspace."""
-    workspace_id = require_workspace(principal, scope)
+async def open_access(
+    request: Request, principal: Principal, permission: Permission
+) -> AsyncIterator[Access]:
+    """Check that the caller's API key has `permission`, and open a transaction in its workspace."""
+    workspace_id = require_workspace(principal, permission)
     async with get_resources(request).transaction(workspace_id) as conn:
         yield Access(conn, workspace_id, principal, get_traceparent(request))
 
@@ -113,83 +115,85 @@ async def _authenticated(
     return get_principal(request)
 
 
-def caller_with(scope: Scope) -> params.Security:
+def caller_with(permission: Permission) -> params.Security:
     """Return a FastAPI dependency that provides the authenticated caller.
 
-    This only documents `scope` in OpenAPI as the required permission. It does not check the permission.
+    This only documents `permission` in OpenAPI as the required permission. It does not check the permission.
     """
-    return params.Security(_authenticated, scopes=[scope.value])
+    return params.Security(_authenticated, scopes=[permission.value])
 
 
-def _access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator[Access]]:
+def _access(permission: Permission) -> Callable[[Request, Principal], AsyncIterator[Access]]:
     async def dependency(
-        request: Request, principal: Annotated[Principal, caller_with(scope)]
+        request: Request, principal: Annotated[Principal, caller_with(permission)]
     ) -> AsyncIterator[Access]:
-        async with open_access(request, principal, scope) as access:
+        async with open_access(request, principal, permission) as access:
             yield access
 
     return dependency
 
 
 async def _open_platform(
-    request: Request, principal: Annotated[Principal, caller_with(Scope.PLATFORM_ADMIN)]
+    request: Request, principal: Annotated[Principal, caller_with(Permission.PLATFORM_ADMIN)]
 ) -> AsyncIterator[PlatformAccess]:
-    principal.require(Scope.PLATFORM_ADMIN)
+    principal.require(Permission.PLATFORM_ADMIN)
     async with get_resources(request).system_pool.acquire() as conn, conn.transaction():
         yield PlatformAccess(conn, principal)
 
 
-def _scoped_access(scope: Scope) -> Callable[[Request, Principal], AsyncIterator[Access | PlatformAccess]]:
+def _access_or_platform(
+    permission: Permission,
+) -> Callable[[Request, Principal], AsyncIterator[Access | PlatformAccess]]:
     async def dependency(
-        request: Request, principal: Annotated[Principal, caller_with(scope)]
+        request: Request, principal: Annotated[Principal, caller_with(permission)]
     ) -> AsyncIterator[Access | PlatformAccess]:
         if request.scope["path"].startswith(PLATFORM_ROOT):
             async with asynccontextmanager(_open_platform)(request, principal) as platform:
                 yield platform
         else:
-            async with open_access(request, principal, scope) as access:
+            async with open_access(request, principal, permission) as access:
                 yield access
 
     return dependency
 
 
 # With scope="function" the commit precedes the response, so a success is never reported and then lost.
-ReadTargets = Annotated[Access, Depends(_access(Scope.TARGETS_READ), scope="function")]
-WriteTargets = Annotated[Access, Depends(_access(Scope.TARGETS_WRITE), scope="function")]
-ReadRuns = Annotated[Access, Depends(_access(Scope.RUNS_READ), scope="function")]
-WriteRuns = Annotated[Access, Depends(_access(Scope.RUNS_WRITE), scope="function")]
-ApproveRuns = Annotated[Access, Depends(_access(Scope.RUNS_APPROVE), scope="function")]
-WritePolicies = Annotated[Access, Depends(_access(Scope.POLICIES_WRITE), scope="function")]
-ReadJobs = Annotated[Access, Depends(_access(Scope.JOBS_READ), scope="function")]
-WriteJobs = Annotated[Access, Depends(_access(Scope.JOBS_WRITE), scope="function")]
-ReadEvents = Annotated[Access, Depends(_access(Scope.EVENTS_READ), scope="function")]
-WriteEvents = Annotated[Access, Depends(_access(Scope.EVENTS_WRITE), scope="function")]
-WriteSecrets = Annotated[Access, Depends(_access(Scope.SECRETS_WRITE), scope="function")]
-ReadInventory = Annotated[Access, Depends(_access(Scope.INVENTORY_READ), scope="function")]
-WriteInventory = Annotated[Access, Depends(_access(Scope.INVENTORY_WRITE), scope="function")]
-ReadAdvisories = Annotated[Access, Depends(_access(Scope.ADVISORIES_READ), scope="function")]
-WriteAdvisories = Annotated[Access, Depends(_access(Scope.ADVISORIES_WRITE), scope="function")]
-ReadNotifications = Annotated[Access, Depends(_access(Scope.NOTIFICATIONS_READ), scope="function")]
-WriteNotifications = Annotated[Access, Depends(_access(Scope.NOTIFICATIONS_WRITE), scope="function")]
-ReadWorkers = Annotated[Access, Depends(_access(Scope.WORKERS_READ), scope="function")]
-WriteWorkers = Annotated[Access, Depends(_access(Scope.WORKERS_WRITE), scope="function")]
-ReadIntegrations = Annotated[Access, Depends(_access(Scope.INTEGRATIONS_READ), scope="function")]
-WriteIntegrations = Annotated[Access, Depends(_access(Scope.INTEGRATIONS_WRITE), scope="function")]
-ReadWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_READ), scope="function")]
-WriteWorkItems = Annotated[Access, Depends(_access(Scope.WORK_ITEMS_WRITE), scope="function")]
-WorkspaceAdmin = Annotated[Access, Depends(_access(Scope.WORKSPACE_ADMIN), scope="function")]
+ReadTargets = Annotated[Access, Depends(_access(Permission.TARGETS_READ), scope="function")]
+WriteTargets = Annotated[Access, Depends(_access(Permission.TARGETS_WRITE), scope="function")]
+ReadRuns = Annotated[Access, Depends(_access(Permission.RUNS_READ), scope="function")]
+WriteRuns = Annotated[Access, Depends(_access(Permission.RUNS_WRITE), scope="function")]
+ApproveRuns = Annotated[Access, Depends(_access(Permission.RUNS_APPROVE), scope="function")]
+WritePolicies = Annotated[Access, Depends(_access(Permission.POLICIES_WRITE), scope="function")]
+ReadJobs = Annotated[Access, Depends(_access(Permission.JOBS_READ), scope="function")]
+WriteJobs = Annotated[Access, Depends(_access(Permission.JOBS_WRITE), scope="function")]
+ReadEvents = Annotated[Access, Depends(_access(Permission.EVENTS_READ), scope="function")]
+WriteEvents = Annotated[Access, Depends(_access(Permission.EVENTS_WRITE), scope="function")]
+WriteSecrets = Annotated[Access, Depends(_access(Permission.SECRETS_WRITE), scope="function")]
+ReadInventory = Annotated[Access, Depends(_access(Permission.INVENTORY_READ), scope="function")]
+WriteInventory = Annotated[Access, Depends(_access(Permission.INVENTORY_WRITE), scope="function")]
+ReadAdvisories = Annotated[Access, Depends(_access(Permission.ADVISORIES_READ), scope="function")]
+WriteAdvisories = Annotated[Access, Depends(_access(Permission.ADVISORIES_WRITE), scope="function")]
+ReadNotifications = Annotated[Access, Depends(_access(Permission.NOTIFICATIONS_READ), scope="function")]
+WriteNotifications = Annotated[Access, Depends(_access(Permission.NOTIFICATIONS_WRITE), scope="function")]
+ReadWorkers = Annotated[Access, Depends(_access(Permission.WORKERS_READ), scope="function")]
+WriteWorkers = Annotated[Access, Depends(_access(Permission.WORKERS_WRITE), scope="function")]
+ReadIntegrations = Annotated[Access, Depends(_access(Permission.INTEGRATIONS_READ), scope="function")]
+WriteIntegrations = Annotated[Access, Depends(_access(Permission.INTEGRATIONS_WRITE), scope="function")]
+ReadWorkItems = Annotated[Access, Depends(_access(Permission.WORK_ITEMS_READ), scope="function")]
+WriteWorkItems = Annotated[Access, Depends(_access(Permission.WORK_ITEMS_WRITE), scope="function")]
+WorkspaceAdmin = Annotated[Access, Depends(_access(Permission.WORKSPACE_ADMIN), scope="function")]
 
 PlatformAdmin = Annotated[PlatformAccess, Depends(_open_platform, scope="function")]
 
 # For handlers with two paths: platform access under `PLATFORM_ROOT`, workspace access elsewhere.
-ScopedReadRuns = Annotated[
-    Access | PlatformAccess, Depends(_scoped_access(Scope.RUNS_READ), scope="function")
+ReadRunsOrPlatform = Annotated[
+    Access | PlatformAccess, Depends(_access_or_platform(Permission.RUNS_READ), scope="function")
 ]
-ScopedWritePolicies = Annotated[
-    Access | PlatformAccess, Depends(_scoped_access(Scope.POLICIES_WRITE), scope="function")
+WritePoliciesOrPlatform = Annotated[
+    Access | PlatformAccess, Depends(_access_or_platform(Permission.POLICIES_WRITE), scope="function")
 ]
-ScopedWriteWorkers = Annotated[
-    Access | PlatformAccess, Depends(_scoped_access(Scope.WORKERS_WRITE), scope="function")
+WriteWorkersOrPlatform = Annotated[
+    Access | PlatformAccess, Depends(_access_or_platform(Permission.WORKERS_WRITE), scope="function")
 ]
 
 AppResources = Annotated[Resources, Depends(get_resources)]
@@ -272,9 +276,9 @@ class JobReader:
 
 
 def _job_reader(
-    principal: Annotated[Principal, caller_with(Scope.JOBS_READ)], resources: AppResources
+    principal: Annotated[Principal, caller_with(Permission.JOBS_READ)], resources: AppResources
 ) -> JobReader:
-    return JobReader(resources, require_workspace(principal, Scope.JOBS_READ))
+    return JobReader(resources, require_workspace(principal, Permission.JOBS_READ))
 
 
 JobReaderAccess = Annotated[JobReader, Depends(_job_reader)]

@@ -35,7 +35,7 @@ _UPLOAD_LIMITS: Final = {
 }
 _CONSOLE_UPLOAD_LIMITS: Final = {
     f"{names.CONSOLE_PATH}/runs/import": names.MAX_IMPORT_BYTES,
-    f"{names.CONSOLE_PATH}/advisories/sources/upload": MAX_DOCUMENT_BYTES,
+    f"{names.CONSOLE_PATH}/advisories/publications/upload": MAX_DOCUMENT_BYTES,
     f"{names.CONSOLE_PATH}/sources/upload": MAX_FILE_BYTES,
 }
 _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._-]{8,64}\Z")

@@ -6,7 +6,7 @@ from fastapi import FastAPI
 
 from api.dependencies import PLATFORM_ROOT, SECURITY_SCHEME
 from api.problems import MEDIA_TYPE, Responses
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 DESCRIPTION: Final = """\
 Runlane scans your attack surface and follows each finding to its fix.
@@ -46,7 +46,7 @@ TAGS: Final = {
 _ERRORS: Final = {
     "400": ("BadRequest", "The request body is not valid JSON."),
     "401": ("Unauthenticated", "The API key is missing, unknown, expired or revoked."),
-    "403": ("Forbidden", "The API key does not have the required scope."),
+    "403": ("Forbidden", "The API key does not have the required permission."),
     "404": ("NotFound", "A resource named in the request does not exist in this workspace."),
     "409": ("Conflict", "The request conflicts with the resource's state or with a request in progress."),
     "412": ("PreconditionFailed", "The resource has changed since the version in `If-Match`."),
@@ -116,7 +116,7 @@ def _extend(document: dict[str, Any]) -> None:
         if path.startswith("/v1/"):
             for operation in operations.values():
                 _reference_errors(operation)
-                _describe_scopes(path, operation)
+                _describe_permissions(path, operation)
 
 
 def _reference_errors(operation: dict[str, Any]) -> None:
@@ -129,14 +129,14 @@ def _reference_errors(operation: dict[str, Any]) -> None:
         operation["responses"][status] = {"$ref": f"#/components/responses/{_ERRORS[status][0]}"}
 
 
-def _describe_scopes(path: str, operation: dict[str, Any]) -> None:
-    """Append the required API key scopes to an OpenAPI operation's description.
+def _describe_permissions(path: str, operation: dict[str, Any]) -> None:
+    """Append the required API key permissions to an OpenAPI operation's description.
 
-    Swagger UI would not show them otherwise, because it displays scopes only for OAuth.
+    Swagger UI would not show them otherwise, because it displays permissions only for OAuth.
     """
     (requirement,) = operation["security"]
-    # A handler with two paths declares only its workspace scope.
-    if path.startswith(PLATFORM_ROOT) and requirement[SECURITY_SCHEME] != [Scope.PLATFORM_METRICS]:
-        requirement[SECURITY_SCHEME] = [Scope.PLATFORM_ADMIN.value]
-    scopes = ", ".join(f"`{scope}`" for scope in requirement[SECURITY_SCHEME])
-    operation["description"] += f"\n\nRequired scope: {scopes}."
+    # A handler with two paths declares only its workspace permission.
+    if path.startswith(PLATFORM_ROOT) and requirement[SECURITY_SCHEME] != [Permission.PLATFORM_METRICS]:
+        requirement[SECURITY_SCHEME] = [Permission.PLATFORM_ADMIN.value]
+    permissions = ", ".join(f"`{permission}`" for permission in requirement[SECURITY_SCHEME])
+    operation["description"] += f"\n\nRequired permission: {permissions}."

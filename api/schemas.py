@@ -140,7 +140,7 @@ NetworkRef = Annotated[
 ]
 
 
-DefinitionSource = Annotated[
+DefinitionRef = Annotated[
     Annotated[str, StringConstraints(max_length=65_536), AfterValidator(_validate_storable)] | JsonObject,
     Field(
         description="The name of a saved or built-in definition, or an inline one: `{name, jobs: {…}}`.",

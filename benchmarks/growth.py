@@ -81,7 +81,7 @@ ON CONFLICT DO NOTHING
 """
 
 _WORKER: Final = """
-INSERT INTO workers (scope, workspace_id, name, token_digest, incarnation, status, toolsets, heartbeat_at,
+INSERT INTO workers (tenancy, workspace_id, name, token_digest, incarnation, status, toolsets, heartbeat_at,
                      stream_seen_at)
 VALUES ('workspace', $1, 'growth', $2, $3, 'online', '{probe}', clock_timestamp(), clock_timestamp())
 RETURNING id

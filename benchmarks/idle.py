@@ -31,7 +31,7 @@ class IdleStack:
     rss_mib: float
     """The sum over all processes, which counts a shared page many times."""
     servers: list[str]
-    """The name, version and source of each server. They change if conda-forge is not available."""
+    """The name, version and distributor of each server. They change if conda-forge is not available."""
 
     def line(self) -> str:
         return (

@@ -24,8 +24,8 @@ def announce(message: str) -> None:
 
 
 def describe_servers(state_dir: Path) -> list[str]:
-    """Return the name, version and source of each server of an installation."""
-    return [f"{binary} ({binary.source})" for binary in read_records(state_dir).values()]
+    """Return the name, version and distributor of each server of an installation."""
+    return [f"{binary} ({binary.distributor})" for binary in read_records(state_dir).values()]
 
 
 @asynccontextmanager

@@ -223,7 +223,7 @@ async def count_notifications(pool: Pool, run_id: UUID) -> list[NotificationCoun
 async def _add_recipients(conn: Connection, platform: Platform, workspace_id: UUID) -> None:
     pepper = api_keys.check_pepper(platform.settings.key_pepper.get_secret_value())
     for name in RECIPIENTS:
-        request = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
+        request = api_keys.NewKey(name, workspace_id, [api_keys.Permission.NOTIFICATIONS_READ])
         await api_keys.create_key(conn, request, pepper)
     rule = RoutingRule("all", EventFilter(), recipients=RECIPIENTS)
     await rules.save_rule(conn, workspace_id, rule, AuditContext())

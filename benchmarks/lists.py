@@ -68,7 +68,7 @@ LISTS: Final = {
     "/inventory?mark=unlisted": "-created_at",
     "/inventory?mark=dangling": "-created_at",
     "/inventory?mark=dangling&sort=value": "value",
-    **{f"/sources/{{host_source_id}}{marked}": "name" for marked in ("", "?mark=outside", "?mark=dangling")},
+    **{f"/sources/{{source_id}}{marked}": "name" for marked in ("", "?mark=outside", "?mark=dangling")},
     "/inventory/services": "-created_at",
     "/inventory/services?host=10.0.0.0/8": "-created_at",
     "/inventory/services?port=443": "-created_at",
@@ -274,7 +274,7 @@ async def _open_console(platform: Platform, rows: int) -> AsyncIterator[_Console
             target_id = str(await admin.fetchval("SELECT id FROM targets WHERE value = 'bench.test'"))
         finally:
             await admin.close()
-        ids = dict.fromkeys(("run_id", "integration_id", "host_source_id"), first_id)
+        ids = dict.fromkeys(("run_id", "integration_id", "source_id"), first_id)
         yield _Console(client, ids | {"target_id": target_id})
 
 

@@ -80,7 +80,7 @@ _INVENTORY: Final = (
 """The tables that merges write, parents first."""
 
 _WORKER: Final = """
-INSERT INTO workers (scope, workspace_id, name, token_digest, incarnation, status, toolsets, heartbeat_at,
+INSERT INTO workers (tenancy, workspace_id, name, token_digest, incarnation, status, toolsets, heartbeat_at,
                      stream_seen_at)
 VALUES ('workspace', $1, 'merges', $2, $3, 'online', '{probe}', clock_timestamp(), clock_timestamp())
 RETURNING id
@@ -115,7 +115,7 @@ def _response(host: str, number: int) -> _Json:
 
 def _url(host: str, number: int) -> _Json:
     url = f"http://{host}/{'p' * 40}/{number}"
-    return {"url": url, "status": 200, "content_type": "text/html", "depth": number % 5, "source": "link"}
+    return {"url": url, "status": 200, "content_type": "text/html", "depth": number % 5, "found_in": "link"}
 
 
 def _finding(host: str, number: int) -> _Json:
@@ -138,7 +138,7 @@ _SCANS: Final = (
     _Scan("dnsprobe", _name, lambda host: {"zone": host, "method": ["axfr"]}),
     _Scan("portprobe", _port, lambda _: {"address": _ADDRESS, "ports": "1-65535"}, hosts=10),
     _Scan("webprobe", _response, lambda _: {}, hosts=10),
-    _Scan("webcrawl", _url, lambda host: {"scope": f"http://{host}/"}),
+    _Scan("webcrawl", _url, lambda host: {"prefix": f"http://{host}/"}),
     _Scan("webcheck", _finding, lambda host: {"url": f"http://{host}/", "checks": ["exposed-git"]}),
 )
 

@@ -68,7 +68,8 @@ CURVES: Final = {
 """The title and the variable of each curve."""
 
 _ONLINE_WORKERS: Final = """
-SELECT count(*) >= $1 FROM workers WHERE scope = 'shared' AND status = 'online' AND stream_seen_at IS NOT NULL
+SELECT count(*) >= $1 FROM workers WHERE tenancy = 'shared' AND status = 'online'
+  AND stream_seen_at IS NOT NULL
 """
 
 
@@ -126,7 +127,7 @@ class _Bench:
         for number in range(self._workers, total):
             name = f"scan-{number}"
             async with self._pool.acquire() as conn, conn.transaction():
-                new_key = api_keys.NewKey(name, None, [api_keys.Scope.WORKER_JOIN])
+                new_key = api_keys.NewKey(name, None, [api_keys.Permission.WORKER_JOIN])
                 key = await api_keys.create_key(conn, new_key, pepper)
             env = dict.fromkeys(SERVER_ONLY_VARIABLES, "") | {
                 "RUNLANE_API_URL": settings.api_url,

@@ -28,7 +28,7 @@ versions=deploy/versions
 declare -A images=([runtime]=runlane [scanner]=runlane-scanner)
 release=$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 # `build`, an archive's absolute path or a registry, if an option chose one.
-image_source=''
+images_from=''
 
 say() { printf '%s\n' "$*" >&2; }
 fail() { say "error: $*" && exit 1; }
@@ -95,18 +95,18 @@ check_settings() {
     [[ ${#problems[@]} -eq 0 ]] || fail "Correct .env:$(printf '\n  %s' "${problems[@]}")"
 }
 
-# Usage: read_options ARGUMENT... Sets `image_source`, and leaves the other arguments in `arguments`.
+# Usage: read_options ARGUMENT... Sets `images_from`, and leaves the other arguments in `arguments`.
 read_options() {
     arguments=()
     while [[ $# -gt 0 ]]; do
         [[ $1 != --*=* ]] || set -- "${1%%=*}" "${1#*=}" "${@:2}"
-        [[ -z $image_source || ! $1 =~ ^--(registry|archive|build)$ ]] || fail 'Give only one of --registry, --archive and --build.'
+        [[ -z $images_from || ! $1 =~ ^--(registry|archive|build)$ ]] || fail 'Give only one of --registry, --archive and --build.'
         case $1 in
-        --build) image_source=build ;;
-        --registry) check_registry "${2:-}" && image_source=${2%/} && shift ;;
+        --build) images_from=build ;;
+        --registry) check_registry "${2:-}" && images_from=${2%/} && shift ;;
         --archive)
-            image_source=$(absolute "${2:-.}")
-            [[ -f $image_source ]] || fail "--archive '${2:-}' is not a file. Give a release's runlane-$release-images-*.tar.gz."
+            images_from=$(absolute "${2:-.}")
+            [[ -f $images_from ]] || fail "--archive '${2:-}' is not a file. Give a release's runlane-$release-images-*.tar.gz."
             shift
             ;;
         *) arguments+=("$1") ;;
@@ -213,11 +213,11 @@ fetch_images() {
 # Provides all images from the chosen or remembered source, adds the operator's tasks and sets `tag`.
 provide_images() {
     local image
-    : "${image_source:=$(get_setting IMAGE_SOURCE)}"
-    if [[ ${image_source:=build} == build ]]; then
+    : "${images_from:=$(get_setting IMAGES_FROM)}"
+    if [[ ${images_from:=build} == build ]]; then
         build_images
     else
-        fetch_images "$image_source"
+        fetch_images "$images_from"
         tag=$release-$({ docker image inspect --format '{{.Id}}' "${images[@]/%/:$release}" && list_checksums deploy/tasks*; } | checksum)
         for image in "${images[@]}"; do docker tag "$image:$release" "$image:$tag"; done
     fi
@@ -226,7 +226,7 @@ provide_images() {
     else
         docker tag "runlane:$tag" "runlane-tasks:$tag"
     fi
-    [[ $image_source == "$(get_setting IMAGE_SOURCE)" ]] || set_setting IMAGE_SOURCE "$image_source"
+    [[ $images_from == "$(get_setting IMAGES_FROM)" ]] || set_setting IMAGES_FROM "$images_from"
 }
 
 # Keeps the installed version if its images exist. Otherwise provides and selects those of this folder's version.

@@ -12,7 +12,7 @@ set -- "${arguments[@]}"
 folder=$(absolute "$1")
 (cd "$folder" && sha256sum --check --quiet SHA256SUMS) || fail "$folder is not a complete, intact backup."
 require_docker
-fetch_images "$image_source"
+fetch_images "$images_from"
 
 # Runlane would refuse this database too, but only after it has replaced the current one.
 image=$(list_upstream_images | grep ^postgres:)

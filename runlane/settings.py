@@ -75,7 +75,7 @@ _PREFIX = "RUNLANE_"
 LAUNCH_VARIABLES = frozenset(
     {"RUNLANE_SECRETS_DIR", "RUNLANE_ATTEMPT", "RUNLANE_API_KEY", "RUNLANE_PROFILE"}
     | {"RUNLANE_PG_BIN", "RUNLANE_VALKEY_BIN", "RUNLANE_SEAWEEDFS_BIN", "RUNLANE_TEMPORAL_BIN"}
-    | {"RUNLANE_SERVER_SOURCE", "RUNLANE_TAG", HANDLER_MARKER_ENV}
+    | {"RUNLANE_SERVER_DISTRIBUTOR", "RUNLANE_TAG", HANDLER_MARKER_ENV}
     | {f"RUNLANE_POSTGRES_{role}_PASSWORD" for role in ("OWNER", "API", "SYSTEM", "BACKUP")}
 )
 """Variables that the embedded stack, the launcher, the CLI, Compose or psql read; they are not settings."""
@@ -271,7 +271,8 @@ class Settings(BaseSettings):
         description="Token from `runlane worker invite`. It replaces the API URL and the enrollment key.",
     )
     worker_enrollment_key: SecretStr = Field(
-        SecretStr(""), description="API key with the worker:join scope, used when a scan worker first starts."
+        SecretStr(""),
+        description="API key with the worker:join permission, used when a scan worker first starts.",
     )
     worker_name: str = Field("", description="Name of this scan worker. Defaults to the host name.")
     worker_max_replicas: int = Field(

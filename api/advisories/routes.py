@@ -10,10 +10,10 @@ from api.advisories.schemas import (
     AdvisorySettingsRequest,
     ClaimQuery,
     PatchRequest,
+    PublicationQuery,
+    PublicationRequest,
     QueuedWork,
     SearchQuery,
-    SourceQuery,
-    SourceRequest,
     SubjectQuery,
     UpgradeRequest,
 )
@@ -36,18 +36,18 @@ from runlane.knowledge.pack import check_pack, default_pack_text
 from runlane.knowledge.queries import (
     ArticleRow,
     ClaimRow,
+    PublicationRow,
     SearchResults,
-    SourceRow,
     SubjectDetail,
     SubjectRow,
 )
-from runlane.knowledge.service import AdvisoryStatus, NewSource
+from runlane.knowledge.service import AdvisoryStatus, NewPublication
 from runlane.knowledge.session import Session, read_session, write_session
-from runlane.workspaces.api_keys import Principal, Scope
+from runlane.workspaces.api_keys import Permission, Principal
 
 router = create_router("advisories")
 
-SourceId = Annotated[UUID, Path(description="The source's ID.")]
+PublicationId = Annotated[UUID, Path(description="The publication's ID.")]
 SubjectName = Annotated[Name, Path(description="Any of the subject's IDs, such as a CVE or GHSA ID.")]
 
 _FILE: Final = {"content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
@@ -57,14 +57,16 @@ async def _lock(access: Access) -> Session:
     return await write_session(access.conn, access.workspace_id)
 
 
-async def _require_writer(principal: Annotated[Principal, caller_with(Scope.ADVISORIES_WRITE)]) -> Principal:
-    require_workspace(principal, Scope.ADVISORIES_WRITE)
+async def _require_writer(
+    principal: Annotated[Principal, caller_with(Permission.ADVISORIES_WRITE)],
+) -> Principal:
+    require_workspace(principal, Permission.ADVISORIES_WRITE)
     return principal
 
 
-async def store_source(access: Access, new: NewSource) -> SourceRow:
-    source_id = await service.add_source(await _lock(access), new, access.audit_context(None))
-    return await get_source(access, source_id)
+async def store_publication(access: Access, new: NewPublication) -> PublicationRow:
+    publication_id = await service.add_publication(await _lock(access), new, access.audit_context(None))
+    return await get_publication(access, publication_id)
 
 
 @router.get("/advisories")
@@ -88,7 +90,7 @@ async def change_advisory_settings(
     if body.pack is not None:  # This can take seconds, so it precedes the transaction.
         async with resources.uploads.acquire(principal.workspace_id):
             await check_pack(body.pack)
-    async with open_access(request, principal, Scope.ADVISORIES_WRITE) as access:
+    async with open_access(request, principal, Permission.ADVISORIES_WRITE) as access:
         await service.configure(await _lock(access), changes, access.audit_context(body.reason))
         return await get_advisory_status(access, resources)
 
@@ -103,18 +105,20 @@ async def get_pack(access: ReadAdvisories) -> AdvisoryPack:
 @router.post(
     "/advisories/uploads", status_code=202, responses=problems(Conflict), openapi_extra={"requestBody": _FILE}
 )
-async def upload_source(
-    access: WriteAdvisories, query: Annotated[SourceRequest, Query()], request: Request
-) -> SourceRow:
+async def upload_publication(
+    access: WriteAdvisories, query: Annotated[PublicationRequest, Query()], request: Request
+) -> PublicationRow:
     """Add the document in the request body, up to 16 MiB, to the advisory store.
 
-    It is processed in the background. Poll the returned source until its status is no longer `processing`.
+    It is processed in the background. Poll the publication until its status is no longer `processing`.
     """
-    return await store_source(access, query.to_source(await request.body()))
+    return await store_publication(access, query.to_publication(await request.body()))
 
 
-@router.post("/advisories/sources", status_code=202, responses=problems(Conflict))
-async def add_source(access: WriteAdvisories, body: SourceRequest, resources: AppResources) -> SourceRow:
+@router.post("/advisories/publications", status_code=202, responses=problems(Conflict))
+async def add_publication(
+    access: WriteAdvisories, body: PublicationRequest, resources: AppResources
+) -> PublicationRow:
     """Add a URL to the advisory store. It is downloaded and processed now, and again every day."""
     settings = resources.settings
     try:
@@ -123,47 +127,55 @@ async def add_source(access: WriteAdvisories, body: SourceRequest, resources: Ap
         )
     except ForbiddenEndpoint as error:
         raise Invalid(str(error), code="advisory.uri", fields={"uri": str(error)}) from error
-    return await store_source(access, body.to_source(None))
+    return await store_publication(access, body.to_publication(None))
 
 
-@router.get("/advisories/sources")
-async def list_sources(access: ReadAdvisories, query: Annotated[SourceQuery, Query()]) -> PageOf[SourceRow]:
-    """List the advisory store's sources (files and URLs), most recently submitted first."""
-    page = await queries.list_sources(
+@router.get("/advisories/publications")
+async def list_publications(
+    access: ReadAdvisories, query: Annotated[PublicationQuery, Query()]
+) -> PageOf[PublicationRow]:
+    """List the advisory store's publications (files and URLs), most recently submitted first."""
+    page = await queries.list_publications(
         access.conn, access.workspace_id, query.page, status=query.status, uri=query.uri
     )
-    return PageOf[SourceRow].model_validate(page)
+    return PageOf[PublicationRow].model_validate(page)
 
 
-@router.get("/advisories/sources/{source_id}", responses=problems(NotFound))
-async def get_source(access: ReadAdvisories, source_id: SourceId) -> SourceRow:
+@router.get("/advisories/publications/{publication_id}", responses=problems(NotFound))
+async def get_publication(access: ReadAdvisories, publication_id: PublicationId) -> PublicationRow:
     """Get a file or URL in the advisory store, with the outcome of its latest processing."""
-    return await queries.get_source(access.conn, access.workspace_id, source_id)
+    return await queries.get_publication(access.conn, access.workspace_id, publication_id)
 
 
 @router.post(
-    "/advisories/sources/{source_id}/upgrade", status_code=202, responses=problems(NotFound, Conflict)
+    "/advisories/publications/{publication_id}/upgrade",
+    status_code=202,
+    responses=problems(NotFound, Conflict),
 )
-async def upgrade_source(access: WriteAdvisories, source_id: SourceId, body: UpgradeRequest) -> SourceRow:
+async def upgrade_publication(
+    access: WriteAdvisories, publication_id: PublicationId, body: UpgradeRequest
+) -> PublicationRow:
     """Make an advisory store document searchable, and optionally extract facts from it.
 
     Set `mode` to `retrieval` to index its text for search, or to `graph` to also extract facts.
     """
-    await service.upgrade_source(await _lock(access), source_id, body.mode, access.audit_context(None))
-    return await get_source(access, source_id)
+    await service.upgrade_publication(
+        await _lock(access), publication_id, body.mode, access.audit_context(None)
+    )
+    return await get_publication(access, publication_id)
 
 
-@router.delete("/advisories/sources/{source_id}", responses=problems(NotFound))
-async def delete_source(
-    access: WriteAdvisories, source_id: SourceId, reason: ReasonQuery = None
-) -> SourceRow:
+@router.delete("/advisories/publications/{publication_id}", responses=problems(NotFound))
+async def delete_publication(
+    access: WriteAdvisories, publication_id: PublicationId, reason: ReasonQuery = None
+) -> PublicationRow:
     """Delete a file or URL from the advisory store, along with the information extracted from it.
 
     The advisory store's facts and the list of vulnerable services are updated in the background.
     """
-    source = await get_source(access, source_id)
-    await service.remove_source(await _lock(access), source_id, access.audit_context(reason))
-    return source
+    publication = await get_publication(access, publication_id)
+    await service.remove_publication(await _lock(access), publication_id, access.audit_context(reason))
+    return publication
 
 
 @router.get("/advisories/search")

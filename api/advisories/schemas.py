@@ -7,24 +7,26 @@ from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
 from api.schemas import Name, Printable, ReasonRequest, RequestModel, ResponseModel
-from runlane.knowledge.model import ClaimStatus, IngestMode, SourceRank, SourceStatus
+from runlane.knowledge.model import ClaimStatus, IngestMode, PublicationStatus, PublisherRank
 from runlane.knowledge.pack import MAX_PACK_BYTES
 from runlane.knowledge.patches import Patch
-from runlane.knowledge.service import MAX_URI_BYTES, NewSource
+from runlane.knowledge.service import MAX_URI_BYTES, NewPublication
 
 Uri = Annotated[Printable, StringConstraints(min_length=1, max_length=MAX_URI_BYTES)]
 
 
-class SourceRequest(RequestModel):
+class PublicationRequest(RequestModel):
     """A file or URL to add to the advisory store. If it already exists, omitted options keep their values."""
 
     uri: Uri = Field(description="The URL to download, or the name of an uploaded file.")
     publisher: Name | None = Field(None, description="Who is cited if the document names no publisher.")
-    rank: SourceRank | None = Field(None, description="The highest rank that its claims may have.")
+    rank: PublisherRank | None = Field(None, description="The highest rank that its claims may have.")
     mode: Literal["metadata", "retrieval", "graph"] | None = Field(None, description="Overrides the pack.")
 
-    def to_source(self, content: bytes | None) -> NewSource:
-        return NewSource(self.uri, content, self.publisher, self.rank, self.mode and IngestMode(self.mode))
+    def to_publication(self, content: bytes | None) -> NewPublication:
+        return NewPublication(
+            self.uri, content, self.publisher, self.rank, self.mode and IngestMode(self.mode)
+        )
 
 
 class UpgradeRequest(RequestModel):
@@ -62,14 +64,14 @@ class QueuedWork(ResponseModel):
     item_id: UUID
 
 
-class SourceQuery(PageQuery):
-    status: SourceStatus | None = None
+class PublicationQuery(PageQuery):
+    status: PublicationStatus | None = None
     uri: Uri | None = None
 
 
 class SubjectQuery(PageQuery):
     q: Name | None = Field(None, description="Words in an ID, the title or a product.")
-    conflicts: bool = Field(False, description="Only subjects whose sources disagree.")
+    conflicts: bool = Field(False, description="Only subjects whose publishers disagree.")
     stale: bool = Field(False, description="Only subjects with a stale fact.")
 
 

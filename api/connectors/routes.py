@@ -5,14 +5,14 @@ from typing import Annotated
 from fastapi import Path
 
 from api.connectors.schemas import Connector, ConnectorChanged, Connectors, NewConnector
-from api.dependencies import ReadRuns, ScopedReadRuns, ScopedWritePolicies
+from api.dependencies import ReadRuns, ReadRunsOrPlatform, WritePoliciesOrPlatform
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.definitions import connectors
 from runlane.scanning.tools.connectors import Manifest, load_manifest, read_manifest
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 router = create_router("connectors")
 
@@ -21,7 +21,7 @@ Slug = Annotated[str, Path(pattern=r"^[a-z0-9][a-z0-9-]{1,63}$", description="Th
 
 @router.get("/connectors")
 @router.get("/platform/connectors", name="list_platform_connectors")
-async def list_connectors(access: ScopedReadRuns) -> Connectors:
+async def list_connectors(access: ReadRunsOrPlatform) -> Connectors:
     """List connectors, including those shared by all workspaces."""
     found = await connectors.list_connectors(access.conn, access.workspace_id)
     return Connectors.model_validate({"items": found})
@@ -29,7 +29,7 @@ async def list_connectors(access: ScopedReadRuns) -> Connectors:
 
 @router.post("/connectors", responses=problems(Conflict))
 @router.post("/platform/connectors", name="save_platform_connector", responses=problems(Conflict))
-async def save_connector(access: ScopedWritePolicies, body: NewConnector) -> ConnectorChanged:
+async def save_connector(access: WritePoliciesOrPlatform, body: NewConnector) -> ConnectorChanged:
     """Register a connector or replace its manifest. Idempotent.
 
     A workspace's connector runs only on that workspace's own scan workers. The operator of each worker host
@@ -38,7 +38,7 @@ async def save_connector(access: ScopedWritePolicies, body: NewConnector) -> Con
     """
     request = connectors.NewConnector(access.workspace_id, _manifest(body))
     if request.manifest.read_only and access.workspace_id:  # This lets anyone with `runs:write` run it.
-        access.principal.require(Scope.RUNS_INTRUSIVE)
+        access.principal.require(Permission.RUNS_INTRUSIVE)
     row = await connectors.save_connector(access.conn, request, access.audit_context(body.reason))
     return ConnectorChanged.model_validate(row)
 
@@ -58,7 +58,7 @@ async def get_connector(access: ReadRuns, slug: Slug) -> Connector:
     "/platform/connectors/{slug}/disable", name="disable_platform_connector", responses=problems(NotFound)
 )
 async def disable_connector(
-    access: ScopedWritePolicies, slug: Slug, body: ReasonRequest | None = None
+    access: WritePoliciesOrPlatform, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
     """Disable a connector. Its running jobs finish, and no new ones start."""
     audit = access.audit_context(get_reason(body))
@@ -71,7 +71,7 @@ async def disable_connector(
     "/platform/connectors/{slug}/enable", name="enable_platform_connector", responses=problems(NotFound)
 )
 async def enable_connector(
-    access: ScopedWritePolicies, slug: Slug, body: ReasonRequest | None = None
+    access: WritePoliciesOrPlatform, slug: Slug, body: ReasonRequest | None = None
 ) -> ConnectorChanged:
     """Enable a connector, so that its pending jobs can start."""
     audit = access.audit_context(get_reason(body))

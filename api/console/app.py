@@ -36,10 +36,10 @@ from runlane.core.redaction.scrub import scrub_text
 from runlane.db.connection import Connection
 from runlane.db.project_limits import limit_to_projects, whole_workspace
 from runlane.workspaces import sessions
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _REMEDIES: Final = {
-    "target.address_refused": Link("An operator can allow private ranges on the Policies page.", "/scope"),
+    "target.address_refused": Link("An operator can allow private ranges on the Policies page.", "/policies"),
     "second_factor.missing": Link("Add a second factor.", "/account/totp/add"),
 }
 """By error code, the page on which the cause can be removed."""
@@ -220,7 +220,7 @@ async def _show_form(
 
 async def _show(context: Context, template: str, status: int = 200, **variables: object) -> Response:
     request = context.request
-    if context.can(Scope.NOTIFICATIONS_READ):
+    if context.can(Permission.NOTIFICATIONS_READ):
         async with whole_workspace(context.access.conn):
             variables["unread"] = (await count_unread_notifications(context.access)).unread
     flash = "" if security.is_background(request) else cookies.get_cookie(request, "flash")

@@ -18,7 +18,7 @@ from api.dependencies import Access, PlatformAccess, get_resources
 from api.resources import Resources
 from runlane.core.errors import Forbidden
 from runlane.db.pagination import MAX_LIMIT
-from runlane.workspaces.api_keys import Principal, Scope
+from runlane.workspaces.api_keys import Permission, Principal
 from runlane.workspaces.sessions import Session
 
 Deferred: TypeAlias = Callable[[], Awaitable[Response]]
@@ -39,7 +39,7 @@ NAVIGATION: Final = {
     ),
     "Targets": ("/targets", "/sources", "/related-domains", "/projects"),
     "Runs": ("/runs", "/schedules", "/definitions"),
-    "Policies": ("/scope",),
+    "Policies": ("/policies",),
     "Notifications": ("/notifications",),
     "Settings": (
         "/integrations",
@@ -48,7 +48,7 @@ NAVIGATION: Final = {
         "/keys",
         "/audit",
         "/advisories",
-        "/advisories/sources",
+        "/advisories/publications",
     ),
     "System": ("/workers", "/jobs", "/backlog", "/work-items", "/lanes", "/dead-letters"),
 }
@@ -81,8 +81,8 @@ class Context:
         """Return an input exactly as it was sent, or an empty string."""
         return self.values.get(name, [""])[0]
 
-    def can(self, scope: Scope) -> bool:
-        return self.access.principal.has(scope)
+    def can(self, permission: Permission) -> bool:
+        return self.access.principal.has(permission)
 
     def query(self, model: type[ModelT]) -> ModelT:
         """Parse the request's query parameters into an instance of `model`.
@@ -99,7 +99,7 @@ class Context:
 
         Raises `Forbidden` unless the signed-in member administers the whole installation.
         """
-        self.access.principal.require(Scope.PLATFORM_ADMIN)
+        self.access.principal.require(Permission.PLATFORM_ADMIN)
         async with self.resources.system_pool.acquire() as conn, conn.transaction():
             yield PlatformAccess(conn, self.access.principal)
 
@@ -116,10 +116,10 @@ class Reauthentication(Enum):
 
 @dataclass(frozen=True)
 class ConsoleRoute:
-    """A route of the web console. `scope` is the permission that it requires, or None if it needs none."""
+    """A route of the web console. `permission` is None if every member may use it."""
 
     path: str
-    scope: Scope | None
+    permission: Permission | None
     label: str
     handler: Callable[..., Awaitable[object]]
     is_action: bool = False
@@ -131,15 +131,17 @@ class ConsoleRoute:
         return compile_path(self.path)[0]
 
     def allows(self, principal: Principal) -> bool:
-        return not self._is_beyond_limit(principal) and (not self.scope or principal.has(self.scope))
+        return not self._is_beyond_limit(principal) and (
+            not self.permission or principal.has(self.permission)
+        )
 
     def authorize(self, principal: Principal) -> None:
-        """Raise `member.limited` or `member.scope` unless the route `allows` the member."""
+        """Raise `member.limited` or `member.permission` unless the route `allows` the member."""
         if self._is_beyond_limit(principal):
             detail = "Your access is limited to projects, and this is not part of them. Ask an administrator."
             raise Forbidden(detail, code="member.limited")
-        if self.scope:
-            principal.require(self.scope)
+        if self.permission:
+            principal.require(self.permission)
 
     def _is_beyond_limit(self, principal: Principal) -> bool:
         return principal.is_limited and self.path not in PROJECT_ROUTES and self.path not in PERSONAL_ROUTES
@@ -159,11 +161,11 @@ def _get_section(path: str) -> str:
     return path.removeprefix("/").partition("/")[0]
 
 
-def page(path: str, scope: Scope | None, label: str = "") -> Callable[[_PageT], _PageT]:
+def page(path: str, permission: Permission | None, label: str = "") -> Callable[[_PageT], _PageT]:
     """Return a decorator that registers a console page. Its handler takes a `Context` and path parameters."""
 
     def register(handler: _PageT) -> _PageT:
-        _register(ConsoleRoute(path, scope, label, handler))
+        _register(ConsoleRoute(path, permission, label, handler))
         return handler
 
     return register
@@ -171,7 +173,7 @@ def page(path: str, scope: Scope | None, label: str = "") -> Callable[[_PageT], 
 
 def action(
     path: str,
-    scope: Scope | None,
+    permission: Permission | None,
     label: str,
     style: str = "",
     *,
@@ -183,13 +185,13 @@ def action(
     calls the form's `submit`, which makes the change. `style` is the button style: `primary` or `danger`.
     Actions that need `workspace:admin` also need reauthentication by default.
     """
-    default = Reauthentication.STANDARD if scope is Scope.WORKSPACE_ADMIN else Reauthentication.NONE
+    default = Reauthentication.STANDARD if permission is Permission.WORKSPACE_ADMIN else Reauthentication.NONE
 
     def register(handler: _ActionT) -> _ActionT:
         _register(
             ConsoleRoute(
                 path,
-                scope,
+                permission,
                 label,
                 handler,
                 is_action=True,

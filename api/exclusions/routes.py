@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import Path
 
-from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWritePolicies, WritePolicies
+from api.dependencies import PlatformAdmin, ReadRunsOrPlatform, WritePolicies, WritePoliciesOrPlatform
 from api.exclusions.schemas import CreatedExclusion, Exclusion, Exclusions, NewExclusion, NewPlatformExclusion
 from api.problems import problems
 from api.routers import create_router
@@ -20,7 +20,7 @@ ExclusionId = Annotated[UUID, Path(description="The exclusion's id.")]
 
 @router.get("/exclusions")
 @router.get("/platform/exclusions", name="list_platform_exclusions")
-async def list_exclusions(access: ScopedReadRuns) -> Exclusions:
+async def list_exclusions(access: ReadRunsOrPlatform) -> Exclusions:
     """List exclusions, including platform-wide ones."""
     rows = await exclusions.list_exclusions(access.conn, access.workspace_id)
     return Exclusions.model_validate({"items": rows})
@@ -46,7 +46,7 @@ async def create_exclusion(access: WritePolicies, body: NewExclusion) -> Created
     responses=problems(NotFound),
 )
 async def delete_exclusion(
-    access: ScopedWritePolicies, exclusion_id: ExclusionId, reason: ReasonQuery = None
+    access: WritePoliciesOrPlatform, exclusion_id: ExclusionId, reason: ReasonQuery = None
 ) -> Exclusion:
     """Delete a scan exclusion. Jobs that were skipped or cancelled because of it are not restarted."""
     row = await exclusions.delete_exclusion(

@@ -25,7 +25,7 @@ from runlane.registry.lifecycle.metrics import initialize_run_metrics, registry_
 from runlane.telemetry import health
 from runlane.telemetry.metrics import register_collector, render_metrics
 from runlane.work.metrics import work_metrics
-from runlane.workspaces.api_keys import Principal, Scope
+from runlane.workspaces.api_keys import Permission, Principal
 
 router = APIRouter(tags=["health"], generate_unique_id_function=get_operation_id)
 
@@ -83,10 +83,10 @@ metrics_router = create_router("health")
 
 @metrics_router.get("/platform/metrics", response_class=Response)
 async def get_metrics(
-    principal: Annotated[Principal, caller_with(Scope.PLATFORM_METRICS)], resources: AppResources
+    principal: Annotated[Principal, caller_with(Permission.PLATFORM_METRICS)], resources: AppResources
 ) -> Response:
     """Return metrics in the Prometheus text format."""
-    principal.require(Scope.PLATFORM_METRICS)
+    principal.require(Permission.PLATFORM_METRICS)
     text = await asyncio.to_thread(render_metrics, await _collect_metrics(resources))
     return Response(text, media_type=CONTENT_TYPE_PLAIN_0_0_4)
 

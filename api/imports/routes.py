@@ -21,7 +21,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, TooLarge
 from runlane.registry.runs import imports
 from runlane.scanning.tools.scan_index import open_finding_index, open_scan_index
-from runlane.workspaces.api_keys import Principal, Scope
+from runlane.workspaces.api_keys import Permission, Principal
 from workflows.starters import RunToStart
 
 router = create_router("runs")
@@ -36,7 +36,7 @@ _FILE: Final = {"content": {"application/octet-stream": {"schema": {"type": "str
     openapi_extra={"requestBody": _FILE},
 )
 async def start_import(
-    principal: Annotated[Principal, caller_with(Scope.INVENTORY_WRITE)],
+    principal: Annotated[Principal, caller_with(Permission.INVENTORY_WRITE)],
     query: Annotated[ImportQuery, Query()],
     request: Request,
     response: Response,
@@ -47,15 +47,15 @@ async def start_import(
     started, and existing findings and services stay open even if the file omits them. A malformed file
     changes nothing.
 
-    Unless `create_targets` is false, the API key also needs the scope `targets:write`.
+    Unless `create_targets` is false, the API key also needs the permission `targets:write`.
     """
-    workspace_id = require_workspace(principal, Scope.INVENTORY_WRITE)
+    workspace_id = require_workspace(principal, Permission.INVENTORY_WRITE)
     if query.create_targets:
-        principal.require(Scope.TARGETS_WRITE)
+        principal.require(Permission.TARGETS_WRITE)
     # Parsing takes seconds for a large file, so it precedes the transaction.
     async with (
         open_scan_index(request.state.body_path, query.format) as file,
-        open_access(request, principal, Scope.INVENTORY_WRITE) as access,
+        open_access(request, principal, Permission.INVENTORY_WRITE) as access,
     ):
         options = query.model_dump(exclude={"format"})
         scan = imports.ScanImport(
@@ -82,7 +82,7 @@ async def add_finding(
     `run_id` returns the finding.
     """
     if body.create_target:
-        access.principal.require(Scope.TARGETS_WRITE)
+        access.principal.require(Permission.TARGETS_WRITE)
     with open_finding_index(body.cells) as file:
         scan = imports.ScanImport(
             access.workspace_id,

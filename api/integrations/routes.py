@@ -32,7 +32,7 @@ from runlane.alerts.integrations.transports.webhook_signing import generate_sign
 from runlane.bridge.events.filters import list_types
 from runlane.core.errors import Conflict, Invalid, NotFound, PreconditionRequired, Stale
 from runlane.inventory import scopes
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 from runlane_sdk.event_filter import EventFilter
 
 router = create_router("integrations")
@@ -74,7 +74,7 @@ async def get_integration(
 ) -> Integration:
     """Get an integration.
 
-    URL paths may contain credentials, so they are masked unless the API key has the scope
+    URL paths may contain credentials, so they are masked unless the API key has the permission
     `integrations:write`.
     """
     row = await service.get_integration(access.conn, _ref(access, integration_id))
@@ -206,11 +206,11 @@ async def list_deliveries(
 async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> DeliveryDetail:
     """Get a delivery and the attempts to send it.
 
-    Excerpts of the receiver's responses are included only if the API key has the scope `integrations:write`.
+    Excerpts of the receiver's responses are included only with the permission `integrations:write`.
     """
     delivery = await replay.get_delivery(access.conn, access.workspace_id, delivery_id)
     attempts = await replay.list_attempts(access.conn, access.workspace_id, delivery_id)
-    if not access.principal.has(Scope.INTEGRATIONS_WRITE):
+    if not access.principal.has(Permission.INTEGRATIONS_WRITE):
         attempts = [replace(attempt, excerpt=None) for attempt in attempts]
     return DeliveryDetail.model_validate({**asdict(delivery), "attempt_history": attempts})
 
@@ -237,11 +237,11 @@ def _unwrap(secrets: Mapping[str, SecretStr]) -> dict[str, str]:
 
 
 async def _mask_for_readers(access: Access, row: service.IntegrationRow) -> Integration:
-    """Mask an integration's URLs unless the caller has the scope `integrations:write`.
+    """Mask an integration's URLs unless the caller has the permission `integrations:write`.
 
     The path or query string of a URL may contain a credential.
     """
-    if not access.principal.has(Scope.INTEGRATIONS_WRITE):
+    if not access.principal.has(Permission.INTEGRATIONS_WRITE):
         row = replace(row, config=mask_config(row.config))
     return await Integration.of(access, row)
 

@@ -39,7 +39,7 @@ from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.inventory import deletion, finding_groups, queries, triage
 from runlane.knowledge.coverage import describe_service
 from runlane.knowledge.queries import find_subjects
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 log = structlog.get_logger(__name__)
 router = create_router("inventory")
@@ -189,7 +189,7 @@ async def triage_findings(access: WriteInventory, body: BulkTriageRequest) -> Tr
     """Triage up to 1,000 findings by ID, or up to 10,000 by filter. Either all change or none."""
     ids = body.findings
     if body.filter is not None:
-        access.principal.require(Scope.INVENTORY_READ)
+        access.principal.require(Permission.INVENTORY_READ)
         ids = await finding_groups.find_matches(
             access.conn, access.workspace_id, body.filter.resolve(access.principal)
         )

@@ -186,7 +186,7 @@ class Url(_HostEntry):
     url: str
     status: int | None
     content_type: str | None
-    source: str | None
+    found_in: str | None
     gone_at: datetime | None
 
 
@@ -252,7 +252,7 @@ class Finding(_HostEntry):
     product: str | None
     version: str | None
     fixed_in: str | None
-    sources: list[dict[str, object]] = Field(description="The statements on which the verdict rests.")
+    citations: list[dict[str, object]] = Field(description="The statements on which the verdict rests.")
 
 
 class FindingGroup(ResponseModel):

@@ -37,7 +37,7 @@ from api.problems import to_problem
 from api.schemas import ResponseModel
 from runlane.core import names
 from runlane.core.errors import Forbidden
-from runlane.workspaces.api_keys import Scope as ApiScope
+from runlane.workspaces.api_keys import Permission
 
 _INSTRUCTIONS: Final = (
     "These tools scan the attack surface and manage the work queue of the API key's workspace. "
@@ -52,7 +52,7 @@ _INSTRUCTIONS: Final = (
 
 
 class McpEndpoint:
-    """The ASGI app for `POST /mcp/full`. Each tool requires the same API key scope as its REST route."""
+    """The ASGI app for `POST /mcp/full`. Each tool requires the same API key permission as its REST route."""
 
     def __init__(self, *, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
@@ -69,9 +69,11 @@ class McpEndpoint:
         request = Request(scope)
         _reject_browser(request)
         principal = get_principal(request)
-        if not any(principal.has(tool.scope) for tool in TOOLS.values()):
-            scopes = ", ".join(sorted({tool.scope for tool in TOOLS.values()}))
-            raise Forbidden(f"The API key needs one of these scopes: {scopes}.", code="key.scope")
+        if not any(principal.has(tool.permission) for tool in TOOLS.values()):
+            permissions = ", ".join(sorted({tool.permission for tool in TOOLS.values()}))
+            raise Forbidden(
+                f"The API key needs one of these permissions: {permissions}.", code="key.permission"
+            )
         manager = StreamableHTTPSessionManager(
             self._server, json_response=True, stateless=True, max_request_body_size=self._limit_bytes
         )
@@ -102,11 +104,11 @@ async def _list_tools(_: ServerRequestContext[Any], __: PaginatedRequestParams |
 @cache  # The SDK lists all tools on every call, and generating their schemas is expensive.
 def _describe_tool(name: str) -> Tool:
     tool = TOOLS[name]
-    is_scan = tool.scope is ApiScope.RUNS_WRITE  # It reaches other hosts, and may be intrusive.
+    is_scan = tool.permission is Permission.RUNS_WRITE  # It reaches other hosts, and may be intrusive.
     return Tool(
         name=name,
         title=tool.title,
-        description=f"{inspect.getdoc(tool.run)}\n\nScope: {tool.scope}.",
+        description=f"{inspect.getdoc(tool.run)}\n\nPermission: {tool.permission}.",
         input_schema=tool.arguments_type.model_json_schema(),
         output_schema=tool.result_type.model_json_schema(mode="serialization"),
         annotations=ToolAnnotations(
@@ -138,7 +140,7 @@ async def _call_tool(context: ServerRequestContext[Any], params: CallToolRequest
 
 async def _call(tool: AgentTool[Any], request: Request, arguments: Mapping[str, object]) -> ResponseModel:
     try:
-        async with open_access(request, get_principal(request), tool.scope) as access:
+        async with open_access(request, get_principal(request), tool.permission) as access:
             caller = (access.conn, access.workspace_id, access.principal, access.traceparent)
             return await tool.call(AgentAccess(*caller, resources=get_resources(request)), arguments)
     except ValidationError as error:

@@ -29,7 +29,7 @@ from api.rescans.schemas import LatestRetest
 from api.resources import Resources
 from api.runs import routes as run_routes
 from api.runs.schemas import NewRun, RunDetail, RunRef
-from api.schemas import DefinitionSource, PageOf, ReasonRequest, RequestModel, ResponseModel
+from api.schemas import DefinitionRef, PageOf, ReasonRequest, RequestModel, ResponseModel
 from api.work_items.schemas import ItemId, WorkItem, WorkItemChanged, WorkItemDetail, WorkQuery
 from runlane.inventory import queries as inventory
 from runlane.knowledge import queries as knowledge
@@ -37,7 +37,7 @@ from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs import start
 from runlane.work import admin, queries
 from runlane.work.states import WorkStatus
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 MAX_PAGE_SIZE: Final = 50
 MAX_ENTRIES: Final = 10  # Lists inside an item keep their last entries.
@@ -109,7 +109,7 @@ class GetEntryArguments(RequestModel):
 class StartRunArguments(NewRun):
     """The hosts to scan, and how."""
 
-    definition: DefinitionSource = "domain_discovery"
+    definition: DefinitionRef = "domain_discovery"
 
 
 class GetRunResult(RunDetail):
@@ -138,7 +138,7 @@ class AgentTool(Generic[ArgumentsT]):
     """An MCP tool with its argument and result types."""
 
     title: str
-    scope: Scope
+    permission: Permission
     arguments_type: type[ArgumentsT]
     result_type: type[ResponseModel]
     run: Callable[[AgentAccess, ArgumentsT], Awaitable[ResponseModel]]
@@ -279,7 +279,7 @@ async def search_advisories(access: Access, arguments: SearchQuery) -> SearchRes
     """Search the stored security advisories by keywords or by ID.
 
     Searching for an ID such as CVE-2024-7347 also returns an article about it. The article gives the
-    severity, the affected versions, citations and any disagreements between sources.
+    severity, the affected versions, citations and any disagreements between publishers.
     """
     found = await knowledge.search(access.conn, access.workspace_id, arguments.q, arguments.limit)
     matches = [row for row in found.subjects if row.subject == arguments.q.upper()] or found.subjects
@@ -293,28 +293,41 @@ async def search_advisories(access: Access, arguments: SearchQuery) -> SearchRes
 
 
 _TOOLS: Final[tuple[AgentTool[Any], ...]] = (
-    AgentTool("List work items", Scope.WORK_ITEMS_READ, ListItemsArguments, ListItemsResult, list_work_items),
-    AgentTool("Show a work item", Scope.WORK_ITEMS_READ, GetItemArguments, GetItemResult, get_work_item),
+    AgentTool(
+        "List work items", Permission.WORK_ITEMS_READ, ListItemsArguments, ListItemsResult, list_work_items
+    ),
+    AgentTool("Show a work item", Permission.WORK_ITEMS_READ, GetItemArguments, GetItemResult, get_work_item),
     AgentTool(
         "Retry a failed work item",
-        Scope.WORK_ITEMS_WRITE,
+        Permission.WORK_ITEMS_WRITE,
         RetryItemArguments,
         RetryItemResult,
         retry_work_item,
         is_read_only=False,
     ),
-    AgentTool("Search advisories", Scope.ADVISORIES_READ, SearchQuery, SearchResult, search_advisories),
-    AgentTool("List findings", Scope.INVENTORY_READ, ListFindingsArguments, PageOf[Finding], list_findings),
-    AgentTool("Show a finding", Scope.INVENTORY_READ, GetEntryArguments, FindingDetail, get_finding),
-    AgentTool("List services", Scope.INVENTORY_READ, ListInventoryArguments, PageOf[Service], list_services),
-    AgentTool("Show a service", Scope.INVENTORY_READ, GetEntryArguments, ServiceDetail, get_service),
-    AgentTool("Search hosts", Scope.INVENTORY_READ, ListInventoryArguments, PageOf[Host], list_hosts),
-    AgentTool("Start a scan", Scope.RUNS_WRITE, StartRunArguments, RunRef, start_run, is_read_only=False),
-    AgentTool("Show a run", Scope.RUNS_READ, GetEntryArguments, GetRunResult, get_run),
+    AgentTool("Search advisories", Permission.ADVISORIES_READ, SearchQuery, SearchResult, search_advisories),
     AgentTool(
-        "Retest a finding", Scope.RUNS_WRITE, GetEntryArguments, RunRef, retest_finding, is_read_only=False
+        "List findings", Permission.INVENTORY_READ, ListFindingsArguments, PageOf[Finding], list_findings
     ),
-    AgentTool("Show a retest", Scope.INVENTORY_READ, GetEntryArguments, LatestRetest, get_retest),
+    AgentTool("Show a finding", Permission.INVENTORY_READ, GetEntryArguments, FindingDetail, get_finding),
+    AgentTool(
+        "List services", Permission.INVENTORY_READ, ListInventoryArguments, PageOf[Service], list_services
+    ),
+    AgentTool("Show a service", Permission.INVENTORY_READ, GetEntryArguments, ServiceDetail, get_service),
+    AgentTool("Search hosts", Permission.INVENTORY_READ, ListInventoryArguments, PageOf[Host], list_hosts),
+    AgentTool(
+        "Start a scan", Permission.RUNS_WRITE, StartRunArguments, RunRef, start_run, is_read_only=False
+    ),
+    AgentTool("Show a run", Permission.RUNS_READ, GetEntryArguments, GetRunResult, get_run),
+    AgentTool(
+        "Retest a finding",
+        Permission.RUNS_WRITE,
+        GetEntryArguments,
+        RunRef,
+        retest_finding,
+        is_read_only=False,
+    ),
+    AgentTool("Show a retest", Permission.INVENTORY_READ, GetEntryArguments, LatestRetest, get_retest),
 )
 TOOLS: Final = {tool.run.__name__: tool for tool in _TOOLS}
 

@@ -103,7 +103,7 @@ async def create_sign_in_link(
     its actions are audited under both names. A member who has a second factor must also enter a code.
     """
     member = await members.get_member(access.conn, access.workspace_id, member_id)
-    access.principal.require_grantable(member.scopes)
+    access.principal.require_grantable(member.permissions)
     if member.status == "expired":
         raise Conflict(
             f"The invitation of '{member.subject}' has expired. Invite them again.", code="member.expired"
@@ -153,13 +153,13 @@ async def list_permission_groups(access: WorkspaceAdmin) -> Items[PermissionGrou
 
 @router.put("/permission-groups", responses=problems(Conflict))
 async def save_permission_group(access: WorkspaceAdmin, body: NewPermissionGroup) -> PermissionGroup:
-    """Create a permission group, or replace its scopes.
+    """Create a permission group, or replace its permissions.
 
     The caller must have all of the group's current permissions and all of its new ones.
     """
     audit = access.audit_context(body.reason)
     row = await members.save_group(
-        access.conn, access.workspace_id, body.name, body.scopes, access.principal, audit
+        access.conn, access.workspace_id, body.name, body.permissions, access.principal, audit
     )
     return PermissionGroup.model_validate(row)
 

@@ -18,7 +18,7 @@ class Member(ResponseModel):
     id: UUID
     name: str = Field(validation_alias="subject", description="A lowercase email address or user name.")
     group: str | None
-    scopes: list[str]
+    permissions: list[str]
     projects: list[str] | None = Field(
         description="The projects that the member is limited to, or null for no limit."
     )
@@ -76,13 +76,13 @@ class NewPermissionGroup(ReasonRequest):
     """A permission group to create or replace."""
 
     name: ShortName
-    scopes: list[ShortName] = Field(min_length=1, max_length=100)
+    permissions: list[ShortName] = Field(min_length=1, max_length=100)
 
 
 class PermissionGroup(ResponseModel):
-    """A named set of scopes for members. Built-in groups cannot be changed."""
+    """A named set of permissions for members. Built-in groups cannot be changed."""
 
     id: UUID
     name: str
-    scopes: list[str]
+    permissions: list[str]
     is_built_in: bool

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import Path
 
-from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWritePolicies, WritePolicies
+from api.dependencies import PlatformAdmin, ReadRunsOrPlatform, WritePolicies, WritePoliciesOrPlatform
 from api.pauses.schemas import Pause, PauseRequest, Pauses
 from api.problems import problems
 from api.routers import create_router
@@ -21,7 +21,7 @@ PauseId = Annotated[UUID, Path(description="The pause's id.")]
 
 @router.get("/pauses")
 @router.get("/platform/pauses", name="list_platform_pauses")
-async def list_pauses(access: ScopedReadRuns) -> Pauses:
+async def list_pauses(access: ReadRunsOrPlatform) -> Pauses:
     """List the active pauses that keep scan jobs from starting, including platform-wide ones."""
     rows = await pauses.list_active_pauses(access.conn, access.workspace_id)
     return Pauses.model_validate({"items": rows})
@@ -41,7 +41,9 @@ async def create_pause(access: WritePolicies, body: PauseRequest | None = None) 
 
 @router.delete("/pauses/{pause_id}", responses=problems(NotFound))
 @router.delete("/platform/pauses/{pause_id}", name="delete_platform_pause", responses=problems(NotFound))
-async def delete_pause(access: ScopedWritePolicies, pause_id: PauseId, reason: ReasonQuery = None) -> Pause:
+async def delete_pause(
+    access: WritePoliciesOrPlatform, pause_id: PauseId, reason: ReasonQuery = None
+) -> Pause:
     """End a pause. Scan jobs start again unless another pause applies to them."""
     result = await pauses.end_pause(access.conn, access.workspace_id, pause_id, access.audit_context(reason))
     return Pause.model_validate(result.row)

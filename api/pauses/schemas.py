@@ -6,7 +6,7 @@ from uuid import UUID
 from pydantic import Field
 
 from api.schemas import ReasonRequest, ResponseModel, ToolId
-from runlane.registry.lifecycle.pending_reason import PauseScope
+from runlane.registry.lifecycle.pending_reason import PauseLevel
 
 
 class PauseRequest(ReasonRequest):
@@ -17,7 +17,7 @@ class Pause(ResponseModel):
     """A pause that keeps new jobs from starting. It is active until `resumed_at` is set."""
 
     id: UUID
-    scope: PauseScope
+    level: PauseLevel
     run_id: UUID | None
     toolset: str | None
     reason: str | None

@@ -26,7 +26,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.inventory.projects import service
 from runlane.inventory.projects.model import MembershipRule
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 router = create_router("projects")
 
@@ -110,11 +110,11 @@ async def _to_detail(access: Access, row: service.ProjectWithRules) -> ProjectDe
         name: [
             ProjectLink.model_validate(each) for each in await load(access.conn, access.workspace_id, row.id)
         ]
-        for name, scope, load in (
-            ("schedules", Scope.RUNS_READ, service.list_schedules),
-            ("channels", Scope.INTEGRATIONS_READ, service.list_channels),
+        for name, permission, load in (
+            ("schedules", Permission.RUNS_READ, service.list_schedules),
+            ("channels", Permission.INTEGRATIONS_READ, service.list_channels),
         )
-        if access.principal.has(scope)
+        if access.principal.has(permission)
     }
     return project.model_copy(update=links)
 

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import Path
 
-from api.dependencies import PlatformAdmin, ScopedReadRuns, ScopedWritePolicies, WritePolicies
+from api.dependencies import PlatformAdmin, ReadRunsOrPlatform, WritePolicies, WritePoliciesOrPlatform
 from api.problems import problems
 from api.rates.schemas import NewPlatformRateLimit, NewRateLimit, RateLimit, RateLimits
 from api.routers import create_router
@@ -20,7 +20,7 @@ LimitId = Annotated[UUID, Path(description="The limit's id.")]
 
 @router.get("/rate-limits")
 @router.get("/platform/rate-limits", name="list_platform_rate_limits")
-async def list_rate_limits(access: ScopedReadRuns) -> RateLimits:
+async def list_rate_limits(access: ReadRunsOrPlatform) -> RateLimits:
     """List the limits on scan packets or requests per second, including the platform-wide limit."""
     rows = await rate_limits.list_rates(access.conn, access.workspace_id)
     return RateLimits.model_validate({"items": rows})
@@ -39,7 +39,7 @@ async def set_rate_limit(access: WritePolicies, body: NewRateLimit) -> RateLimit
     "/platform/rate-limits/{rate_id}", name="delete_platform_rate_limit", responses=problems(NotFound)
 )
 async def delete_rate_limit(
-    access: ScopedWritePolicies, rate_id: LimitId, reason: ReasonQuery = None
+    access: WritePoliciesOrPlatform, rate_id: LimitId, reason: ReasonQuery = None
 ) -> RateLimit:
     """Delete a limit on the packets or requests per second that scans send."""
     row = await rate_limits.delete_rate(

@@ -19,7 +19,7 @@ from runlane.inventory import history
 from runlane.reports.formats import MEDIA_TYPES, render
 from runlane.reports.model import build_report
 from runlane.reports.totals import count_run_results
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 router = create_router("inventory")
 
@@ -34,7 +34,7 @@ async def download_report(access: ReadInventory, query: Annotated[ReportQuery, Q
     `report.too_large`.
     """
     if query.run is not None:
-        access.principal.require(Scope.RUNS_READ)
+        access.principal.require(Permission.RUNS_READ)
     filters = query.resolve(access.principal)
     report = await build_report(
         access.conn, access.workspace_id, filters if query.status else filters.without("status"), query.days

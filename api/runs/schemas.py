@@ -8,7 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
 from api.schemas import (
-    DefinitionSource,
+    DefinitionRef,
     Name,
     Printable,
     ReasonRequest,
@@ -47,7 +47,7 @@ MaxAgeDays = Annotated[
 class RunOptions(RequestModel):
     """How a run scans its scope."""
 
-    definition: DefinitionSource
+    definition: DefinitionRef
     name: Name | None = Field(
         None, description="Defaults to the name of a custom definition, or of a target."
     )

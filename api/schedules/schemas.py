@@ -8,7 +8,7 @@ from pydantic import Field, StringConstraints
 
 from api.runs.schemas import ByChange, Exclusions, MaxAgeDays, NewRun, RunOptions, RunRate
 from api.schemas import (
-    DefinitionSource,
+    DefinitionRef,
     JsonObject,
     Printable,
     RequestModel,
@@ -95,7 +95,7 @@ class ScheduleUpdate(RequestModel):
     """A partial update of a schedule. Setting `cron` clears `every_s`, and vice versa."""
 
     name: ScheduleName | None = None
-    definition: DefinitionSource | None = None
+    definition: DefinitionRef | None = None
     scope: Scope | None = None
     config: StepOptions | None = None
     input: RunInput | None = None

@@ -9,12 +9,12 @@ from api.dependencies import Access, AppResources, Paging, ReadTargets, WriteTar
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
-from api.sources.schemas import HostSource, NewSource, RecordQuery, SourceRecord, SourceUpload
+from api.sources.schemas import NewSource, RecordQuery, Source, SourceRecord, SourceUpload
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.errors import Conflict, NotFound, TooLarge
 from runlane.inventory.sources import marks, service
 from runlane.inventory.sources.model import SourceKind
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 router = create_router("sources")
 
@@ -23,17 +23,17 @@ _FILE: Final = {"content": {"application/octet-stream": {"schema": {"type": "str
 
 
 @router.get("/sources")
-async def list_host_sources(access: ReadTargets, query: Paging) -> PageOf[HostSource]:
+async def list_sources(access: ReadTargets, query: Paging) -> PageOf[Source]:
     """List the sources of hosts, sorted by `created_at` or `name`."""
     page = await service.list_sources(access.conn, access.workspace_id, query.page)
-    return PageOf[HostSource].model_validate(page)
+    return PageOf[Source].model_validate(page)
 
 
 @router.put("/sources", responses=problems(NotFound, Conflict))
-async def save_host_source(access: WriteTargets, resources: AppResources, body: NewSource) -> HostSource:
+async def save_source(access: WriteTargets, resources: AppResources, body: NewSource) -> Source:
     """Create a source or replace the settings of the one with this name, and start a sync.
 
-    A source with a `secret` also needs the scope `secrets:write`, because the secret is sent to its URL.
+    A source with a `secret` also needs the permission `secrets:write`, because the secret is sent to its URL.
     """
     return await save(access, resources, body)
 
@@ -41,9 +41,9 @@ async def save_host_source(access: WriteTargets, resources: AppResources, body: 
 @router.post(
     "/sources/uploads", responses=problems(NotFound, Conflict, TooLarge), openapi_extra={"requestBody": _FILE}
 )
-async def upload_host_source(
+async def upload_source(
     access: WriteTargets, resources: AppResources, query: Annotated[SourceUpload, Query()], request: Request
-) -> HostSource:
+) -> Source:
     """Create or replace a source from a zone file or a list of hosts, and start a sync.
 
     Send the file, up to 16 MiB, as the request body.
@@ -53,52 +53,46 @@ async def upload_host_source(
 
 async def save(
     access: Access, resources: AppResources, body: NewSource | SourceUpload, file: bytes | None = None
-) -> HostSource:
+) -> Source:
     source = service.NewSource(**body.model_dump() | {"kind": SourceKind(body.kind)}, file=file)
     if source.secret:
-        access.principal.require(Scope.SECRETS_WRITE)
+        access.principal.require(Permission.SECRETS_WRITE)
     policy = EgressPolicy.from_settings(
         resources.settings.outbound_allowed_networks, resources.settings.platform_urls
     )
     row = await service.save_source(
         access.conn, access.workspace_id, source, policy, access.audit_context(None)
     )
-    return HostSource.model_validate(row)
+    return Source.model_validate(row)
 
 
-@router.get("/sources/{host_source_id}", responses=problems(NotFound))
-async def get_host_source(access: ReadTargets, host_source_id: SourceId) -> HostSource:
+@router.get("/sources/{source_id}", responses=problems(NotFound))
+async def get_source(access: ReadTargets, source_id: SourceId) -> Source:
     """Get a source and the result of its last sync."""
-    return HostSource.model_validate(
-        await service.get_source(access.conn, access.workspace_id, host_source_id)
-    )
+    return Source.model_validate(await service.get_source(access.conn, access.workspace_id, source_id))
 
 
-@router.get("/sources/{host_source_id}/records", responses=problems(NotFound))
+@router.get("/sources/{source_id}/records", responses=problems(NotFound))
 async def list_source_records(
-    access: ReadTargets, host_source_id: SourceId, query: Annotated[RecordQuery, Query()]
+    access: ReadTargets, source_id: SourceId, query: Annotated[RecordQuery, Query()]
 ) -> PageOf[SourceRecord]:
     """List the records of a source's last stored sync, sorted by `created_at` or `name`."""
-    await service.get_source(access.conn, access.workspace_id, host_source_id)
-    page = await marks.list_records(access.conn, access.workspace_id, host_source_id, query.mark, query.page)
+    await service.get_source(access.conn, access.workspace_id, source_id)
+    page = await marks.list_records(access.conn, access.workspace_id, source_id, query.mark, query.page)
     return PageOf[SourceRecord].model_validate(page)
 
 
-@router.post("/sources/{host_source_id}/sync", status_code=202, responses=problems(NotFound))
-async def sync_host_source(access: WriteTargets, host_source_id: SourceId) -> HostSource:
+@router.post("/sources/{source_id}/sync", status_code=202, responses=problems(NotFound))
+async def sync_source(access: WriteTargets, source_id: SourceId) -> Source:
     """Start a sync now, unless one is waiting or running."""
-    row = await service.request_sync(
-        access.conn, access.workspace_id, host_source_id, access.audit_context(None)
-    )
-    return HostSource.model_validate(row)
+    row = await service.request_sync(access.conn, access.workspace_id, source_id, access.audit_context(None))
+    return Source.model_validate(row)
 
 
-@router.delete("/sources/{host_source_id}", responses=problems(NotFound))
-async def delete_host_source(
-    access: WriteTargets, host_source_id: SourceId, reason: ReasonQuery = None
-) -> HostSource:
+@router.delete("/sources/{source_id}", responses=problems(NotFound))
+async def delete_source(access: WriteTargets, source_id: SourceId, reason: ReasonQuery = None) -> Source:
     """Delete a source and its records. Hosts and targets are kept."""
     row = await service.delete_source(
-        access.conn, access.workspace_id, host_source_id, access.audit_context(reason)
+        access.conn, access.workspace_id, source_id, access.audit_context(reason)
     )
-    return HostSource.model_validate(row)
+    return Source.model_validate(row)

@@ -52,7 +52,7 @@ class NewSource(_SourceSettings):
     )
 
 
-class HostSource(ResponseModel):
+class Source(ResponseModel):
     """A system that lists the workspace's hosts."""
 
     id: UUID

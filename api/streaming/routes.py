@@ -22,7 +22,7 @@ from runlane.alerts.notifications.feeds import FeedFilter
 from runlane.alerts.notifications.model import NOTIFYING_TYPES
 from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.inventory.event_filters import resolve_filter
-from runlane.workspaces.api_keys import Principal, Scope, is_key_active
+from runlane.workspaces.api_keys import Permission, Principal, is_key_active
 
 router = create_router()
 
@@ -52,7 +52,7 @@ FeedParams = Annotated[FeedQuery, Query()]
     responses=_EVENT_STREAM | problems(NotFound, Conflict, Unavailable),
 )
 async def stream_events(
-    principal: Annotated[Principal, caller_with(Scope.EVENTS_READ)],
+    principal: Annotated[Principal, caller_with(Permission.EVENTS_READ)],
     resources: AppResources,
     query: FeedParams,
     last_event_id: LastEventId = None,
@@ -62,7 +62,7 @@ async def stream_events(
     Reconnect with the last event id to continue without gaps or duplicates. If the missed events have expired
     or are too many to replay, the server sends a `resync` event instead.
     """
-    workspace_id = require_workspace(principal, Scope.EVENTS_READ)
+    workspace_id = require_workspace(principal, Permission.EVENTS_READ)
     async with resources.transaction(workspace_id) as conn:
         feed_filter = FeedFilter(workspace_id, None, await resolve_filter(conn, workspace_id, query.filter))
     return _stream(principal, resources, resources.events, feed_filter, _parse_position(last_event_id, query))
@@ -75,7 +75,7 @@ async def stream_events(
     responses=_EVENT_STREAM | problems(NotFound, Conflict, Unavailable),
 )
 async def stream_notifications(
-    principal: Annotated[Principal, caller_with(Scope.NOTIFICATIONS_READ)],
+    principal: Annotated[Principal, caller_with(Permission.NOTIFICATIONS_READ)],
     resources: AppResources,
     query: FeedParams,
     last_event_id: LastEventId = None,
@@ -85,7 +85,7 @@ async def stream_notifications(
     A digest is sent again each time it is updated. If a reconnecting client has missed notifications that
     cannot be replayed, it receives `resync` and should fetch them with `GET /v1/notifications`.
     """
-    workspace_id = require_workspace(principal, Scope.NOTIFICATIONS_READ)
+    workspace_id = require_workspace(principal, Permission.NOTIFICATIONS_READ)
     async with resources.transaction(workspace_id) as conn:
         events = await resolve_filter(conn, workspace_id, query.filter, NOTIFYING_TYPES, "An inbox")
     feed_filter = FeedFilter(workspace_id, principal.inbox, events)

@@ -221,7 +221,7 @@ def _new_item(kind: AnyKind, item: NewWorkItem, payload: str, provenance: Mappin
         key=item.key,
         release_key=item.release_key,
         debounce_s=item.debounce_s,
-        source=item.source,
+        label=item.label,
         run_after=item.run_after,
         delay_s=item.delay_s,
         after=tuple(item.after),

@@ -42,14 +42,14 @@ class WorkQuery(PageQuery):
     status: WorkStatus | None = None
     kind: KindName | None = Field(None, description="Only items of this kind.")
     queue: QueueName | None = Field(None, description="Only items in this named queue.")
-    source: Text | None = Field(None, description="Only items with this source label.")
+    label: Text | None = Field(None, description="Only items with this label.")
     key: Text | None = Field(None, description="Only the item with this idempotency key.")
     since: Timestamp | None = Field(None, description="Only items enqueued at or after this time.")
     until: Timestamp | None = Field(None, description="Only items enqueued before this time.")
 
     @property
     def filters(self) -> ItemFilter:
-        selector = ItemSelector(status=self.status, kind=self.kind, queue=self.queue, source=self.source)
+        selector = ItemSelector(status=self.status, kind=self.kind, queue=self.queue, label=self.label)
         return ItemFilter(selector, self.key, self.since, self.until)
 
 
@@ -67,12 +67,12 @@ class RetryWorkItemsRequest(ReasonRequest):
     ids: Annotated[list[ItemId], Field(max_length=CHUNK_SIZE)] | None = None
     kind: KindName | None = None
     queue: QueueName | None = None
-    source: Text | None = None
+    label: Text | None = None
 
     @property
     def selector(self) -> ItemSelector:
         ids = None if self.ids is None else tuple(self.ids)
-        return ItemSelector(ids=ids, kind=self.kind, queue=self.queue, source=self.source)
+        return ItemSelector(ids=ids, kind=self.kind, queue=self.queue, label=self.label)
 
 
 class CancelWorkItemsRequest(RetryWorkItemsRequest):
@@ -126,7 +126,7 @@ class NewWorkItem(RequestModel):
         le=MAX_START_DELAY.total_seconds(),
         description="Like `release_key`, but replace an unclaimed item's payload and wait these seconds.",
     )
-    source: Text | None = Field(None, description="A label for the item's subject, used for filtering.")
+    label: Text | None = Field(None, description="A label for the item's subject, used for filtering.")
     queue: QueueName | None = Field(None, description="Overrides the kind's queue.")
     priority: int | None = Field(
         None,
@@ -190,7 +190,7 @@ class WorkItem(ResponseModel):
     aged: int = Field(description="Priority levels gained by waiting, included in `priority`.")
     key: str | None
     predecessor_id: UUID | None = Field(description="The previous holder of `key`, which must end first.")
-    source: str | None
+    label: str | None
     open_deps: int = Field(description="Number of dependencies that are not done.")
     run_after: datetime
     attempt: int = Field(description="Identifies the latest attempt in logs and events. Never reset.")

@@ -49,7 +49,7 @@ from runlane.registry.fleet.service import DispatchContext, Worker
 from runlane.registry.jobs import claims, logs, staging
 from runlane.registry.jobs.claims import attach_secrets
 from runlane.scanning.protocol import ProtocolSkew, compare_protocols
-from runlane.workspaces.api_keys import Principal, Scope, expire_if_single_use, lock_caller
+from runlane.workspaces.api_keys import Permission, Principal, expire_if_single_use, lock_caller
 
 HEARTBEAT_S: Final = 5.0
 """Interval between worker heartbeats, which bounds the delay caused by a lost cancellation message."""
@@ -66,12 +66,12 @@ log = structlog.get_logger(__name__)
 async def join(request: Request) -> Response:
     """Register a scan worker process that has just started.
 
-    A new worker authenticates with an API key that has the scope `worker:join`, and receives a token of its
-    own. After a restart, it authenticates with that token.
+    A new worker authenticates with an API key that has the permission `worker:join`, and receives a token of
+    its own. After a restart, it authenticates with that token.
     """
     resources, caller = get_resources(request), request.state.caller
     if isinstance(caller, Principal):
-        caller.require(Scope.WORKER_JOIN)
+        caller.require(Permission.WORKER_JOIN)
     await _require_protocol(request, caller, await _read_body(request, JoinPreamble))
     body = await _read_body(request, JoinBody)
     async with resources.system_connection(caller.workspace_id) as conn:
@@ -85,8 +85,8 @@ async def join(request: Request) -> Response:
             if caller.workspace_id is not None:
                 maximum = resources.settings.max_workers_per_workspace
                 await fleet_service.reserve_enrollment(conn, caller.workspace_id, maximum)
-            scope = fleet_service.WorkerScope(caller.workspace_id, caller.network_id, caller.id)
-            worker, token = await fleet_service.enroll(conn, scope, body.process, resources.pepper)
+            binding = fleet_service.WorkerBinding(caller.workspace_id, caller.network_id, caller.id)
+            worker, token = await fleet_service.enroll(conn, binding, body.process, resources.pepper)
     return _build_join_response(request, worker, token, revision)
 
 

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from fastapi import Path
 
-from api.dependencies import AppResources, Paging, ReadWorkers, ScopedWriteWorkers, WriteWorkers
+from api.dependencies import AppResources, Paging, ReadWorkers, WriteWorkers, WriteWorkersOrPlatform
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
@@ -55,7 +55,7 @@ async def get_worker(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
     responses=_ERRORS,
 )
 async def rotate_worker_token(
-    access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
+    access: WriteWorkersOrPlatform, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerRotation:
     """Ask a scan worker to replace its authentication token. Idempotent.
 
@@ -69,7 +69,7 @@ async def rotate_worker_token(
 @router.post("/workers/{worker_id}/drain", responses=_ERRORS)
 @router.post("/platform/workers/{worker_id}/drain", name="drain_platform_worker", responses=_ERRORS)
 async def drain_worker(
-    access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
+    access: WriteWorkersOrPlatform, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActionResult:
     """Stop giving new jobs to a scan worker. Its running jobs finish."""
     audit = access.audit_context(get_reason(body))
@@ -80,7 +80,7 @@ async def drain_worker(
 @router.post("/workers/{worker_id}/undrain", responses=_ERRORS)
 @router.post("/platform/workers/{worker_id}/undrain", name="undrain_platform_worker", responses=_ERRORS)
 async def undrain_worker(
-    access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
+    access: WriteWorkersOrPlatform, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActionResult:
     """Resume giving new jobs to a scan worker. This undoes the `drain` action."""
     audit = access.audit_context(get_reason(body))
@@ -91,7 +91,7 @@ async def undrain_worker(
 @router.post("/workers/{worker_id}/revoke", responses=_ERRORS)
 @router.post("/platform/workers/{worker_id}/revoke", name="revoke_platform_worker", responses=_ERRORS)
 async def revoke_worker(
-    access: ScopedWriteWorkers, worker_id: WorkerId, body: ReasonRequest | None = None
+    access: WriteWorkersOrPlatform, worker_id: WorkerId, body: ReasonRequest | None = None
 ) -> WorkerActionResult:
     """Permanently revoke a worker's token. Its jobs go to other workers."""
     audit = access.audit_context(get_reason(body))
@@ -102,7 +102,7 @@ async def revoke_worker(
 @router.delete("/workers/{worker_id}", responses=_ERRORS)
 @router.delete("/platform/workers/{worker_id}", name="delete_platform_worker", responses=_ERRORS)
 async def delete_worker(
-    access: ScopedWriteWorkers, worker_id: WorkerId, reason: ReasonQuery = None
+    access: WriteWorkersOrPlatform, worker_id: WorkerId, reason: ReasonQuery = None
 ) -> WorkerActionResult:
     """Delete a scan worker that is offline or revoked. The history of the jobs that it ran is kept."""
     changed = await fleet_service.delete_worker(

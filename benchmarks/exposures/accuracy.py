@@ -10,7 +10,7 @@ from uuid import UUID
 
 from benchmarks.exposures import truth
 from benchmarks.installation import announce
-from runlane.cli.feed_sync import choose_sources, follow
+from runlane.cli.feed_sync import choose_uris, follow
 from runlane.cli.platform import Platform
 from runlane.db.connection import Pool
 from runlane.knowledge.feeds import service
@@ -57,16 +57,16 @@ def _read_banners() -> dict[str, str]:
     return banners
 
 
-def _choose_sources(data: Path, scratch: Path) -> dict[str, str]:
-    sources = choose_sources((), data / "feeds")
-    if "nvd" not in sources and (overrides := sorted(data.glob("nvd-data-overrides/data/*/CVE-*.json"))):
+def _choose_uris(data: Path, scratch: Path) -> dict[str, str]:
+    uris = choose_uris((), data / "feeds")
+    if "nvd" not in uris and (overrides := sorted(data.glob("nvd-data-overrides/data/*/CVE-*.json"))):
         print("Stand-in for NVD: Anchore's CPE configurations, in NVD's format.")
         entries = [{"cve": {"id": path.stem} | json.loads(path.read_text())["cve"]} for path in overrides]
         (scratch / "nvd.json").write_text(json.dumps({"format": "NVD_CVE", "vulnerabilities": entries}))
-        sources["nvd"] = str(scratch / "nvd.json")
-    if "debian" not in sources:
+        uris["nvd"] = str(scratch / "nvd.json")
+    if "debian" not in uris:
         print("Without Debian's data, its packages can only be `possible`. Revisions are not compared.")
-    return sources
+    return uris
 
 
 async def measure(platform: Platform, pool: Pool, data: Path, scratch: Path) -> bool:
@@ -75,10 +75,10 @@ async def measure(platform: Platform, pool: Pool, data: Path, scratch: Path) -> 
     targets: dict[str, UUID] = {}
     for number, banner in enumerate((*BANNERS, *installed.values())):
         targets[banner] = await workspace.add_service(f"host{number}.test", banner)
-    sources = _choose_sources(data, scratch)
+    uris = _choose_uris(data, scratch)
     async with pool.acquire() as conn, conn.transaction():
-        await service.request_sync(conn, sources)
-    feeds = await follow(pool, sources)
+        await service.request_sync(conn, uris)
+    feeds = await follow(pool, uris)
     for feed in feeds:
         announce(
             f"{feed.name}: {feed.records} records, {feed.skipped} skipped. {feed.error or feed.warning or ''}"

@@ -22,7 +22,7 @@ CREATE TABLE permission_groups (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   name text NOT NULL CHECK (length(name) BETWEEN 1 AND 100),
-  scopes text[] NOT NULL DEFAULT '{}',
+  permissions text[] NOT NULL DEFAULT '{}',
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   UNIQUE (workspace_id, id),
   UNIQUE (workspace_id, name)
@@ -59,7 +59,7 @@ CREATE TABLE sessions (
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   active_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   expires_at timestamptz NOT NULL,
-  max_scopes text[],
+  max_permissions text[],
   issuers uuid[] NOT NULL DEFAULT '{}',
   used_password boolean NOT NULL DEFAULT false,
   code_verified_at timestamptz,
@@ -75,7 +75,7 @@ CREATE TABLE sign_in_links (
   member_id uuid NOT NULL,
   digest bytea NOT NULL UNIQUE,
   expires_at timestamptz NOT NULL,
-  max_scopes text[],
+  max_permissions text[],
   issuers uuid[] NOT NULL DEFAULT '{}',
   FOREIGN KEY (workspace_id, member_id) REFERENCES members (workspace_id, id) ON DELETE CASCADE
 );
@@ -87,7 +87,7 @@ CREATE TABLE passwords (
   member_id uuid NOT NULL,
   hash text NOT NULL,
   issuers uuid[] NOT NULL DEFAULT '{}',
-  max_scopes text[],
+  max_permissions text[],
   failures integer NOT NULL DEFAULT 0,
   blocked_until timestamptz,
   UNIQUE (workspace_id, member_id),
@@ -129,7 +129,7 @@ CREATE TABLE api_keys (
   name text NOT NULL CHECK (length(name) BETWEEN 1 AND 100),
   prefix text NOT NULL UNIQUE CHECK (length(prefix) BETWEEN 8 AND 24),
   digest bytea NOT NULL CHECK (length(digest) = 32),
-  scopes text[] NOT NULL DEFAULT '{}',
+  permissions text[] NOT NULL DEFAULT '{}',
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   expires_at timestamptz,
   revoked_at timestamptz,
@@ -138,7 +138,7 @@ CREATE TABLE api_keys (
   -- An enrollment key that expires when its first scan worker joins.
   is_single_use boolean NOT NULL DEFAULT false,
   UNIQUE (workspace_id, id),
-  CHECK (network_id IS NULL OR (workspace_id IS NOT NULL AND scopes = '{worker:join}')),
+  CHECK (network_id IS NULL OR (workspace_id IS NOT NULL AND permissions = '{worker:join}')),
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );
 COMMENT ON COLUMN api_keys.network_id IS 'Workers enrolled with this key are bound to this network.';

@@ -2,7 +2,7 @@
 
 CREATE TABLE workers (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
-  scope text NOT NULL CHECK (scope IN ('workspace', 'shared')),
+  tenancy text NOT NULL CHECK (tenancy IN ('workspace', 'shared')),
   workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
   network_id uuid,
   name text NOT NULL CHECK (length(name) BETWEEN 1 AND 100),
@@ -32,8 +32,8 @@ CREATE TABLE workers (
   key_id uuid REFERENCES api_keys,
   UNIQUE (workspace_id, id),
   CHECK ((not_polling = '{}') = (not_polling_since IS NULL)),
-  CHECK ((scope = 'workspace') = (workspace_id IS NOT NULL)),
-  CHECK (network_id IS NULL OR scope = 'workspace'),
+  CHECK ((tenancy = 'workspace') = (workspace_id IS NOT NULL)),
+  CHECK (network_id IS NULL OR tenancy = 'workspace'),
   CHECK ((previous_digest IS NULL) = (previous_expires_at IS NULL)),
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );

@@ -49,7 +49,7 @@ CREATE TABLE vulnerabilities (
   product text,
   version text,
   fixed_in text,
-  sources jsonb NOT NULL DEFAULT '[]',
+  citations jsonb NOT NULL DEFAULT '[]',
   assignee_id uuid,
   assigned_by text CHECK (assigned_by IN ('project', 'user')),
   due_on date,

@@ -2,7 +2,7 @@
 
 CREATE TABLE pauses (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
-  scope text NOT NULL CHECK (scope IN ('run', 'toolset', 'workspace', 'platform')),
+  level text NOT NULL CHECK (level IN ('run', 'toolset', 'workspace', 'platform')),
   workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
   run_id uuid,
   toolset text,
@@ -11,9 +11,9 @@ CREATE TABLE pauses (
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   resumed_at timestamptz,
   resumed_by text,
-  CHECK ((scope = 'platform') = (workspace_id IS NULL)),
-  CHECK ((scope = 'run') = (run_id IS NOT NULL)),
-  CHECK ((scope = 'toolset') = (toolset IS NOT NULL)),
+  CHECK ((level = 'platform') = (workspace_id IS NULL)),
+  CHECK ((level = 'run') = (run_id IS NOT NULL)),
+  CHECK ((level = 'toolset') = (toolset IS NOT NULL)),
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
 );
 CREATE UNIQUE INDEX pauses_active ON pauses (workspace_id, run_id, toolset) NULLS NOT DISTINCT

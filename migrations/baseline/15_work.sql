@@ -26,7 +26,7 @@ CREATE TABLE work_items (
   priority integer NOT NULL,
   key text CHECK (length(key) BETWEEN 1 AND 255),
   body_hash bytea CHECK (length(body_hash) = 32),
-  source text CHECK (length(source) BETWEEN 1 AND 255),
+  label text CHECK (length(label) BETWEEN 1 AND 255),
   open_deps integer NOT NULL DEFAULT 0 CHECK (open_deps >= 0),
   run_after timestamptz NOT NULL DEFAULT clock_timestamp(),
   attempt integer NOT NULL DEFAULT 0 CHECK (attempt >= 0),
@@ -60,7 +60,7 @@ CREATE TABLE work_items (
         autovacuum_vacuum_scale_factor = 0, vacuum_index_cleanup = on);
 COMMENT ON COLUMN work_items.key IS 'Idempotency key; never expires.';
 COMMENT ON COLUMN work_items.body_hash IS 'SHA-256 of the request that used the key.';
-COMMENT ON COLUMN work_items.source IS 'Subject of the item, as named by its producer.';
+COMMENT ON COLUMN work_items.label IS 'Subject of the item, as named by its producer.';
 COMMENT ON COLUMN work_items.open_deps IS 'Unfinished dependencies; at least the unsatisfied edges.';
 COMMENT ON COLUMN work_items.attempt IS 'Incremented by each claim, never reset.';
 COMMENT ON COLUMN work_items.failures IS 'Transient failures since the enqueue or manual retry.';
@@ -73,7 +73,7 @@ COMMENT ON COLUMN work_items.predecessor_id IS 'Previous holder of the key, whic
 COMMENT ON COLUMN work_items.is_unrepeatable IS 'An attempt that may run at most once has started.';
 COMMENT ON COLUMN work_items.aged IS 'Priority gained through ageing.';
 CREATE UNIQUE INDEX work_items_key ON work_items (workspace_id, key) WHERE key IS NOT NULL;
-CREATE INDEX work_items_source ON work_items (workspace_id, source, id) WHERE source IS NOT NULL;
+CREATE INDEX work_items_label ON work_items (workspace_id, label, id) WHERE label IS NOT NULL;
 CREATE INDEX work_items_list ON work_items (workspace_id, status, id);
 -- By ID, so that a sweep can page past a bad row.
 CREATE INDEX work_items_archival ON work_items (id, ended_at)

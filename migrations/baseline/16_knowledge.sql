@@ -1,4 +1,4 @@
--- The advisory pipeline: sources, their documents, and the claims and articles derived from them.
+-- The advisory pipeline: publications, their documents, and the claims and articles derived from them.
 
 CREATE TABLE knowledge_settings (
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
@@ -12,7 +12,7 @@ CREATE TABLE knowledge_settings (
   PRIMARY KEY (workspace_id)
 );
 
-CREATE TABLE knowledge_sources (
+CREATE TABLE knowledge_publications (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   uri text NOT NULL,
@@ -31,7 +31,7 @@ CREATE TABLE knowledge_sources (
 CREATE TABLE knowledge_docs (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
-  source_id uuid NOT NULL,
+  publication_id uuid NOT NULL,
   sha256 bytea NOT NULL,
   content bytea NOT NULL,
   generation integer NOT NULL DEFAULT 0,
@@ -50,13 +50,13 @@ CREATE TABLE knowledge_docs (
   warnings text[] NOT NULL DEFAULT '{}',
   confirmed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   UNIQUE (workspace_id, id),
-  UNIQUE (workspace_id, sha256, source_id),
+  UNIQUE (workspace_id, sha256, publication_id),
   CHECK (mode IN ('metadata', 'retrieval', 'graph')),
   CHECK (lineage IS NOT NULL OR NOT is_current),
-  FOREIGN KEY (workspace_id, source_id) REFERENCES knowledge_sources (workspace_id, id) ON DELETE CASCADE
+  FOREIGN KEY (workspace_id, publication_id) REFERENCES knowledge_publications (workspace_id, id) ON DELETE CASCADE
 );
 CREATE UNIQUE INDEX knowledge_docs_current ON knowledge_docs (workspace_id, lineage) WHERE is_current;
-CREATE INDEX knowledge_docs_source ON knowledge_docs (workspace_id, source_id);
+CREATE INDEX knowledge_docs_publication ON knowledge_docs (workspace_id, publication_id);
 
 CREATE TABLE knowledge_revisions (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
@@ -145,7 +145,7 @@ CREATE TABLE knowledge_claims (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   slot_id uuid NOT NULL,
-  source_id uuid NOT NULL,
+  publication_id uuid NOT NULL,
   doc_id uuid,
   lineage text NOT NULL,
   fingerprint text NOT NULL,
@@ -165,12 +165,12 @@ CREATE TABLE knowledge_claims (
   CHECK (rank IN ('vendor', 'analyst', 'database', 'prose')),
   CHECK (status IN ('active', 'proposed', 'retracted')),
   FOREIGN KEY (workspace_id, slot_id) REFERENCES knowledge_slots (workspace_id, id) ON DELETE CASCADE,
-  FOREIGN KEY (workspace_id, source_id) REFERENCES knowledge_sources (workspace_id, id) ON DELETE CASCADE,
+  FOREIGN KEY (workspace_id, publication_id) REFERENCES knowledge_publications (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, doc_id) REFERENCES knowledge_docs (workspace_id, id) ON DELETE SET NULL (doc_id)
 );
 CREATE INDEX knowledge_claims_doc ON knowledge_claims (workspace_id, doc_id);
 CREATE INDEX knowledge_claims_lineage ON knowledge_claims (workspace_id, lineage);
-CREATE INDEX knowledge_claims_source ON knowledge_claims (workspace_id, source_id);
+CREATE INDEX knowledge_claims_publication ON knowledge_claims (workspace_id, publication_id);
 
 CREATE TABLE knowledge_articles (
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,

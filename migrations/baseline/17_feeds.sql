@@ -2,7 +2,7 @@
 
 CREATE TABLE feeds (
   name text PRIMARY KEY,
-  source text NOT NULL,
+  uri text NOT NULL,
   is_scheduled boolean NOT NULL,
   is_replacement boolean NOT NULL,
   status text NOT NULL CHECK (status IN ('queued', 'running', 'loaded', 'failed')),

@@ -54,7 +54,7 @@ DECLARE
     outbox_batches, audit_events, notification_rules, notification_mutes, notifications,
     integrations, integration_secrets, deliveries, delivery_attempts, delivery_windows, tickets,
     work_items, work_item_edges, work_item_details, work_attempts, work_starts, work_dead_letters, work_item_archive,
-    knowledge_settings, knowledge_sources, knowledge_docs, knowledge_revisions, knowledge_nodes, knowledge_artifacts,
+    knowledge_settings, knowledge_publications, knowledge_docs, knowledge_revisions, knowledge_nodes, knowledge_artifacts,
     knowledge_subjects, knowledge_names, knowledge_slots, knowledge_claims, knowledge_articles, service_coverage}';
   -- It also reads the platform's rows, which have no workspace.
   shared text[] := '{tools, connectors, workflow_definitions, rates, pauses, exclusions}';

@@ -88,7 +88,7 @@ _COMMANDS: Final[dict[str, typer.Typer | Callable[..., None]]] = {
     "down": local.down,
     "doctor": local.doctor,
     "status": connection.status,
-    "login": connection.login,
+    "connect": connection.connect,
     "sign-in": keys.sign_in,
     "target": targets.app,
     "target network": networks.app,

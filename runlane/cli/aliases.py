@@ -28,8 +28,8 @@ _SYNONYMS: Final = {
 """Words that are not a command of a group stand for the first of these that is."""
 
 _COMMA_OPTIONS: Final = frozenset(
-    {"--allow", "--cidr", "--disallow", "--host", "--port", "--project", "--scope", "--severity", "--status"}
-    | {"--tag", "--target", "--type", "--verdict"}
+    {"--allow", "--cidr", "--disallow", "--host", "--permission", "--port", "--project", "--severity"}
+    | {"--status", "--tag", "--target", "--type", "--verdict"}
 )
 """Repeatable options that accept a comma list. A project with a comma in its name goes by its ID."""
 

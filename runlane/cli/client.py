@@ -80,13 +80,14 @@ _RESOURCES: Final = {
     "pauses": ("Pause", "policy pause list"),
     "permission-groups": ("Permission group", "admin permission-group list"),
     "projects": ("Project", "host project list"),
+    "publications": ("Publication", "advisory publications"),
     "rate-limits": ("Rate limit", "policy rate list"),
     "rules": ("Notification rule", "alert notification rule list"),
     "screenshots": ("Screenshot", "host screenshot list"),
     "secrets": ("Secret", "config secret list"),
     "services": ("Service", "host service list"),
     "sessions": ("Session", "admin session list"),
-    "sources": ("Source", "advisory sources"),
+    "sources": ("Source", "target source list"),
     "steps": ("Step", "run show RUN"),
     "subjects": ("Subject", "advisory search WORDS"),
     "work-items": ("Work item", "work list"),
@@ -287,7 +288,7 @@ def load_profile() -> ClientProfile:
         return rest.load_profile()
     except NotConfigured as error:
         raise CommandError(
-            error.detail, ExitCode.UNAUTHENTICATED, hint="runlane up, or runlane login URL"
+            error.detail, ExitCode.UNAUTHENTICATED, hint="runlane up, or runlane connect URL"
         ) from error
 
 

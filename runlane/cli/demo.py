@@ -14,7 +14,7 @@ from typing import Final
 
 from runlane.bridge.bus.queries import count_events, count_unpublished
 from runlane.cli.client import ApiClient, Json, get_field
-from runlane.cli.commands.advisories import add_sources
+from runlane.cli.commands.advisories import add_publications
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.interrupts import until_interrupted
 from runlane.cli.lab_scan import has_browser, read_inventory, start_scan
@@ -147,9 +147,11 @@ class _Demo:
 
     async def run(self, *, is_json: bool) -> DemoResult:
         note("Loading sample security advisories through the work queue…")
-        sources = await asyncio.to_thread(add_sources, self._client, [str(ADVISORIES)], {}, RUN_TIMEOUT_S)
-        for name, source in sources.items():
-            note(f"  {source['status']} {Path(name).name} {source['reason'] or ''}".rstrip())
+        publications = await asyncio.to_thread(
+            add_publications, self._client, [str(ADVISORIES)], {}, RUN_TIMEOUT_S
+        )
+        for name, publication in publications.items():
+            note(f"  {publication['status']} {Path(name).name} {publication['reason'] or ''}".rstrip())
         started_at = time.monotonic()
         if self.manifest is self._lab.manifest:
             note("No usable browser, so screenshots are skipped. Run `make doctor` for the reason.")
@@ -232,12 +234,14 @@ def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -
     note(f"  {', '.join(f'{result.events.get(name, 0)} {name}' for name in SHOWN_EVENTS)}")
     note(f"Work queue: {sum(result.work_items.values())} items of {len(result.work_items)} kinds. Exposures:")
     for exposure in result.exposures:
-        sources = ", ".join(str(each["publisher"]) for each in get_field(exposure, "sources", list[Json]))
+        publishers = ", ".join(
+            str(each["publisher"]) for each in get_field(exposure, "citations", list[Json])
+        )
         exploited = ", exploited" if exposure["is_exploited"] else ""
         hosts = ", ".join(f"{host}:{exposure['port']}" for host in get_field(exposure, "hosts", list[str]))
         what = "{product} {version}: {check_id}, {verdict}, {severity}".format_map(exposure)
         note(f"  {hosts} runs {what}{exploited}")
-        note(f"    fixed in {exposure['fixed_in']}; sources: {sources}")
+        note(f"    fixed in {exposure['fixed_in']}; publishers: {publishers}")
     for each in result.missing:
         note(f"  Expected, but not found: {each}")
     for each in result.unexpected:

@@ -26,7 +26,7 @@ POLL_S: Final = 0.5
 PROGRESS_EVERY_S: Final = 10.0
 
 
-def choose_sources(chosen: Sequence[str], folder: Path | None) -> dict[str, str]:
+def choose_uris(chosen: Sequence[str], folder: Path | None) -> dict[str, str]:
     """Return each feed's URL or path, given `NAME` or `NAME=URL` values. Raises `CommandError`."""
     urls = dict(each.partition("=")[::2] for each in chosen)
     if unknown := sorted(urls.keys() - FEEDS.keys()):
@@ -86,16 +86,16 @@ async def _open_database() -> AsyncIterator[Pool]:
 
 
 async def run_sync(
-    sources: Mapping[str, str], *, replace: bool, stop: bool, wait: bool
+    uris: Mapping[str, str], *, replace: bool, stop: bool, wait: bool
 ) -> list[service.FeedRow]:
     """Start loading feeds, or `stop` their updates, and return their state."""
     async with _open_database() as pool:
         async with pool.acquire() as conn, conn.transaction():
             if stop:
-                await service.stop_updates(conn, sources)
+                await service.stop_updates(conn, uris)
             else:
-                await service.request_sync(conn, sources, replace=replace)
-        return await follow(pool, sources, wait=wait and not stop)
+                await service.request_sync(conn, uris, replace=replace)
+        return await follow(pool, uris, wait=wait and not stop)
 
 
 async def follow(pool: Pool, names: Collection[str], *, wait: bool = True) -> list[service.FeedRow]:

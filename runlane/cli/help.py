@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from typer._click import Command, Context, HelpFormatter
 
 SECTIONS: Final = {
-    "Getting started": ("scan", "demo", "up", "status", "sign-in", "login", "down", "doctor"),
+    "Getting started": ("scan", "demo", "up", "status", "sign-in", "connect", "down", "doctor"),
     "Runs": ("target", "run", "job", "schedule", "config", "policy"),
     "Results": ("finding", "host", "report", "alert", "advisory"),
     "Background tasks": ("work",),
@@ -25,7 +25,7 @@ up --allow 127.0.0.0/8
 target create 127.0.0.1
 run start --target 127.0.0.1 --watch
 finding list --target 127.0.0.1 --severity high
-admin key create dashboard --scope runs:read --days 90
+admin key create dashboard --permission runs:read --days 90
 admin lane status
 admin member invite ana@example.test --group analysts
 admin migrate --check
@@ -39,7 +39,7 @@ admin lane pause integrations --reason Maintenance
 admin serve lanes
 admin member update ana@example.test --group admins
 admin session list
-admin permission-group save triage --scope inventory:read --scope inventory:write
+admin permission-group save triage --permission inventory:read --permission inventory:write
 admin init --allow 10.0.0.0/8
 admin sweep list
 admin workspace update default --allow 192.168.1.0/24
@@ -100,7 +100,7 @@ advisory pin CVE-2024-7347 severity low --reason 'The module is disabled'
 advisory bind product 'NGINX OSS' nginx
 advisory claims --status proposed
 advisory configure --pack products.yaml
-login https://runlane.example.test
+connect https://runlane.example.test
 policy exclusion create --host printer.lab.test --reason 'Fragile device'
 policy blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test
 policy blackout weekly 1,2,3,4,5 09:00 17:00 --time-zone Europe/Berlin

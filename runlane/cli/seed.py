@@ -47,9 +47,9 @@ async def seed_workspace(
             last_join = await fleet_service.get_last_join_time(conn, workspace_id)
         pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
         seeder = _Seeder(pool, workspace_id, pepper)
-        api_key = await seeder.key(known.api_key, "command line", [api_keys.ALL_SCOPES])
+        api_key = await seeder.key(known.api_key, "command line", [api_keys.ALL_PERMISSIONS])
         enrollment_key = await seeder.key(
-            known.enrollment_key, "own scan worker", [api_keys.Scope.WORKER_JOIN]
+            known.enrollment_key, "own scan worker", [api_keys.Permission.WORKER_JOIN]
         )
     finally:
         await pool.close()
@@ -100,7 +100,7 @@ class _Seeder:
     workspace_id: UUID
     pepper: bytes
 
-    async def key(self, known: str, name: str, scopes: list[str]) -> str:
+    async def key(self, known: str, name: str, permissions: list[str]) -> str:
         """Return a valid API key for this workspace: `known` if that key still works, or else a new one."""
         async with self.pool.acquire() as conn, conn.transaction():
             try:
@@ -109,5 +109,5 @@ class _Seeder:
                     return known
             except Unauthenticated:
                 pass
-            new = api_keys.NewKey(name, self.workspace_id, scopes)
+            new = api_keys.NewKey(name, self.workspace_id, permissions)
             return (await api_keys.create_key(conn, new, self.pepper)).plaintext

@@ -44,7 +44,7 @@ class Unauthenticated(Refused):
 
 
 class Forbidden(Refused):
-    """The credential is valid but lacks the required scope."""
+    """The credential is valid but lacks the required permission."""
 
     default_code = "forbidden"
     status = 403

@@ -419,8 +419,8 @@ def non_http_port(coverage: Mapping[str, object], hosts: Collection[str]) -> int
 
 
 def url_coverage(coverage: Mapping[str, object]) -> str | None:
-    """Return the URL prefix that a job crawled completely (`coverage["scope"]`), or None."""
-    return _read_scope(coverage.get("scope"))
+    """Return the URL prefix that a job crawled completely (`coverage["prefix"]`), or None."""
+    return _read_prefix(coverage.get("prefix"))
 
 
 def inconclusive_urls(coverage: Mapping[str, object]) -> list[str]:
@@ -492,10 +492,10 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
         url = fields.url("url")
     except MalformedRecord:
         return None
-    return CheckCoverage(url.host, url.port, url.path, *selection) if _read_scope(str(url)) else None
+    return CheckCoverage(url.host, url.port, url.path, *selection) if _read_prefix(str(url)) else None
 
 
-def _read_scope(value: object) -> str | None:
+def _read_prefix(value: object) -> str | None:
     if not isinstance(value, str):
         return None
     try:

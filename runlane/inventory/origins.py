@@ -24,7 +24,7 @@ from runlane.inventory.mentions import OriginKind
 from runlane.inventory.observations import CHUNK_SIZE, MergeJob, columns
 from runlane.inventory.planner_statistics import analyze_outgrown_tables
 from runlane.inventory.targets.overlaps import lock_for_addition
-from runlane.inventory.trigger_queue import DiscoverySource, queue_discovery_triggers
+from runlane.inventory.trigger_queue import Discoverer, queue_discovery_triggers
 from runlane.inventory.upserts import to_json
 
 _DESCRIPTIONS: Final = {
@@ -225,7 +225,7 @@ async def record_listing(conn: Connection, workspace_id: UUID, listing: Listing)
             rows = await conn.fetch(_ADD_LISTED, workspace_id, network_id, now, *columns(new))
             events = [asset_discovered(workspace_id, None, *row) for row in rows]
             await outbox.insert(conn, events)
-            await queue_discovery_triggers(conn, DiscoverySource(workspace_id, None), events)
+            await queue_discovery_triggers(conn, Discoverer(workspace_id, None), events)
             await analyze_outgrown_tables(conn)
             added += len(rows)
         values = [host["value"] for host in chunk]

@@ -210,7 +210,7 @@ class UrlRow(_EntryRow):
     url: str
     status: int | None
     content_type: str | None
-    source: str | None
+    found_in: str | None
     gone_at: datetime | None
 
 
@@ -269,7 +269,7 @@ class FindingRow(_EntryRow):
     product: str | None
     version: str | None
     fixed_in: str | None
-    sources: list[dict[str, object]]
+    citations: list[dict[str, object]]
 
     @property
     def is_counted(self) -> bool:

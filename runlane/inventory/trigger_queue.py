@@ -107,7 +107,7 @@ WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
 
 
 @dataclass(frozen=True, slots=True)
-class DiscoverySource:
+class Discoverer:
     """The run and tool whose scan results caused a set of events."""
 
     workspace_id: UUID
@@ -130,17 +130,22 @@ async def queue_target_triggers(
 
 
 async def queue_discovery_triggers(
-    conn: Connection, source: DiscoverySource, envelopes: Sequence[Envelope]
+    conn: Connection, discoverer: Discoverer, envelopes: Sequence[Envelope]
 ) -> None:
     """Queue a run's discovery events, such as a new host, for the saved scans that start on such events."""
     found = [event for event in envelopes if event.type in TRIGGER_EVENTS]
     if not found:
         return
-    subscribed = {row["event"] for row in await conn.fetch(_SUBSCRIBED_EVENTS, source.workspace_id)}
+    subscribed = {row["event"] for row in await conn.fetch(_SUBSCRIBED_EVENTS, discoverer.workspace_id)}
     if matching := [event for event in found if event.type in subscribed]:
         columns = zip(*((event.type, *_event_columns(event.data)) for event in matching), strict=True)
         await conn.execute(
-            _QUEUE_EVENTS, source.workspace_id, source.run_id, 0, *map(list, columns), source.tool_id
+            _QUEUE_EVENTS,
+            discoverer.workspace_id,
+            discoverer.run_id,
+            0,
+            *map(list, columns),
+            discoverer.tool_id,
         )
 
 

@@ -40,30 +40,30 @@ _IS_PREFERRED: Final = (
 
 _UPSERT: Final = f"""
 INSERT INTO urls AS u (workspace_id, asset_id, service_id, run_id, url, url_sha256, status, content_type,
-                       source, first_seen, last_seen)
+                       found_in, first_seen, last_seen)
 SELECT r.workspace_id, r.asset_id, r.service_id, r.run_id, r.url, r.url_sha256, r.status, r.content_type,
-       r.source, r.first_seen, r.last_seen
+       r.found_in, r.first_seen, r.last_seen
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::text[], $6::bytea[], $7::int[], $8::text[],
             $9::text[], $10::timestamptz[], $11::timestamptz[])
-  AS r (workspace_id, asset_id, service_id, run_id, url, url_sha256, status, content_type, source,
+  AS r (workspace_id, asset_id, service_id, run_id, url, url_sha256, status, content_type, found_in,
         first_seen, last_seen)
 ORDER BY r.workspace_id, r.asset_id, r.url_sha256
 ON CONFLICT (workspace_id, asset_id, url_sha256) DO UPDATE SET
   service_id = coalesce(excluded.service_id, u.service_id),
-  {assign_sql("u", ("status", "content_type", "source"), _IS_PREFERRED)},
+  {assign_sql("u", ("status", "content_type", "found_in"), _IS_PREFERRED)},
   {entry_presence_sql("u", "gone_at")}
 RETURNING u.id, u.asset_id, u.url_sha256, old.id IS NULL AS is_new
 """
 
 _OBSERVE: Final = """
-INSERT INTO url_observations AS o (workspace_id, run_id, url_id, job_id, status, depth, source, observed_at)
-SELECT r.workspace_id, r.run_id, r.url_id, r.job_id, r.status, r.depth, r.source, r.observed_at
+INSERT INTO url_observations AS o (workspace_id, run_id, url_id, job_id, status, depth, found_in, observed_at)
+SELECT r.workspace_id, r.run_id, r.url_id, r.job_id, r.status, r.depth, r.found_in, r.observed_at
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::int[], $6::int[], $7::text[],
             $8::timestamptz[])
-  AS r (workspace_id, run_id, url_id, job_id, status, depth, source, observed_at)
+  AS r (workspace_id, run_id, url_id, job_id, status, depth, found_in, observed_at)
 ORDER BY r.run_id, r.url_id
 ON CONFLICT (run_id, url_id) DO UPDATE SET
-  job_id = excluded.job_id, status = excluded.status, depth = excluded.depth, source = excluded.source,
+  job_id = excluded.job_id, status = excluded.status, depth = excluded.depth, found_in = excluded.found_in,
   observed_at = excluded.observed_at
 WHERE (excluded.observed_at, excluded.status IS NOT NULL) >= (o.observed_at, o.status IS NOT NULL)
 """
@@ -73,12 +73,12 @@ _CLOSE: Final = f"""
 WITH missing AS (
   SELECT u.id, count(*)::int AS misses, max(job.observed_at) AS observed_at
   FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::timestamptz[], $5::text[])
-    AS job (workspace_id, asset_id, scope, observed_at, inconclusive)
+    AS job (workspace_id, asset_id, prefix, observed_at, inconclusive)
   CROSS JOIN LATERAL (
     SELECT u.id, u.url, u.last_seen FROM urls u
     WHERE u.workspace_id = job.workspace_id AND {of_asset_sql("u", "job.asset_id")} AND u.gone_at IS NULL
     OFFSET 0) u
-  WHERE u.last_seen < job.observed_at AND starts_with(u.url, job.scope)
+  WHERE u.last_seen < job.observed_at AND starts_with(u.url, job.prefix)
     AND NOT u.url ^@ ANY (SELECT jsonb_array_elements_text(job.inconclusive::jsonb))
   GROUP BY u.id
 )
@@ -145,7 +145,7 @@ async def _record_observations(conn: Connection, seen: Iterable[_Seen], ids: Map
     rows: list[tuple[object, ...]] = []
     for (run_id, url_id), observed in deduplicate(keyed, _rank).items():
         job, record = observed.newest, observed.record
-        details = (record.status, record.depth, record.source)
+        details = (record.status, record.depth, record.found_in)
         rows.append((job.workspace_id, run_id, url_id, job.job_id, *details, job.observed_at))
     await conn.execute(_OBSERVE, *columns(rows))
 
@@ -153,12 +153,12 @@ async def _record_observations(conn: Connection, seen: Iterable[_Seen], ids: Map
 async def _close(conn: Connection, jobs: Sequence[MergeJob]) -> None:
     rows: list[tuple[UUID, UUID, str, datetime, str]] = []
     for job in jobs:
-        scope = url_coverage(job.coverage) if can_prove_absence(job) else None
-        if scope is not None and job.asset_id is not None:
+        crawled = url_coverage(job.coverage) if can_prove_absence(job) else None
+        if crawled is not None and job.asset_id is not None:
             inconclusive = to_json(inconclusive_urls(job.coverage))
             # A port has one scheme, so the crawl also covers the URLs from before a switch to or from TLS.
             for scheme in DEFAULT_PORTS:
-                prefix = str(replace(parse_url(scope), scheme=scheme))
+                prefix = str(replace(parse_url(crawled), scheme=scheme))
                 rows.append((job.workspace_id, job.asset_id, prefix, job.observed_at, inconclusive))
     if rows:
         await conn.execute(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
@@ -166,11 +166,11 @@ async def _close(conn: Connection, jobs: Sequence[MergeJob]) -> None:
 
 def _rank(record: UrlRecord) -> tuple[object, ...]:
     # Prefer a requested URL over a bare link, then the smallest depth.
-    return (record.status is not None, -record.depth, record.source, record.status or 0)
+    return (record.status is not None, -record.depth, record.found_in, record.status or 0)
 
 
 def _row(asset_id: UUID, observed: Observation[UrlRecord], services: ServiceIds) -> tuple[object, ...]:
     record, job = observed.record, observed.newest
     ids = (job.workspace_id, asset_id, services.get((asset_id, record.port)), observed.oldest.run_id)
-    details = (record.status, record.content_type, record.source)
+    details = (record.status, record.content_type, record.found_in)
     return (*ids, record.url, record.key, *details, observed.oldest.observed_at, job.observed_at)

@@ -9,8 +9,8 @@ from sqlalchemy import select
 
 from runlane.db import query
 from runlane.db.tables import knowledge_claims as claims
+from runlane.db.tables import knowledge_publications as publications
 from runlane.db.tables import knowledge_slots as slots
-from runlane.db.tables import knowledge_sources as sources
 from runlane.db.tables import knowledge_subjects as titles
 from runlane.knowledge.documents import find_rejected
 from runlane.knowledge.feeds.model import FEEDS, Range, split_product
@@ -69,9 +69,9 @@ async def load_statements(session: Session, names: Collection[str]) -> dict[str,
         select(
             *slots.c["subject", "product", "predicate"],
             *claims.c["publisher", "value", "method"],
-            sources.c.uri,
+            publications.c.uri,
         )
-        .select_from(slots.join(claims).join(sources))
+        .select_from(slots.join(claims).join(publications))
         .where(session.owns(slots), slots.c.predicate.in_([AFFECTED, UNAFFECTED]), slots.c.pin.is_(None))
         .where(session.claim_counts, ~claims.c.is_dissent)
     )

@@ -22,7 +22,7 @@ from runlane.db.tables import knowledge_claims as claims
 from runlane.db.tables import knowledge_docs as docs
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
-from runlane.knowledge.documents import Document, Source, get_source, update_document
+from runlane.knowledge.documents import Document, Publication, get_publication, update_document
 from runlane.knowledge.extraction import merge_ranges
 from runlane.knowledge.model import (
     AFFECTED,
@@ -31,7 +31,7 @@ from runlane.knowledge.model import (
     ClaimStatus,
     ExtractionMethod,
     MalformedDocument,
-    SourceStatus,
+    PublicationStatus,
     digest,
 )
 from runlane.knowledge.session import ArtifactType, Session
@@ -59,11 +59,11 @@ RETURNING slot_id
 
 # A repeated claim keeps its ID and status, so an analyst's decision outlives new versions of the document.
 _UPSERT: Final = """
-INSERT INTO knowledge_claims AS c (workspace_id, source_id, doc_id, lineage, stated_at, slot_id, fingerprint,
-  publisher, rank, method, value, title, node_id, locator, quote, status)
+INSERT INTO knowledge_claims AS c (workspace_id, publication_id, doc_id, lineage, stated_at, slot_id,
+  fingerprint, publisher, rank, method, value, title, node_id, locator, quote, status)
 VALUES ($1, $2, $3, $4, coalesce($5::timestamptz, $6), $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)
 ON CONFLICT (workspace_id, slot_id, fingerprint) DO UPDATE SET
-  source_id = $2, doc_id = $3, rank = $10, title = $13, node_id = $14, locator = $15, quote = $16,
+  publication_id = $2, doc_id = $3, rank = $10, title = $13, node_id = $14, locator = $15, quote = $16,
   stated_at = CASE WHEN c.doc_id = $3 THEN c.stated_at ELSE excluded.stated_at END, superseded_at = NULL
 """
 
@@ -89,20 +89,25 @@ async def activate(
         MalformedDocument: The document has too many claims, or would replace a range of affected versions
             with one that cannot be parsed.
     """
-    source = await get_source(session, doc.source_id)
+    publication = await get_publication(session, doc.publication_id)
     same_record = (docs.c.lineage == doc.lineage, docs.c.is_current, docs.c.id != doc.id)
     for current in await session.find(docs, Document, *same_record):
-        if problem := _find_objection(doc, source, current):
-            reason = f"{problem}: {(await get_source(session, current.source_id)).uri}."
-            await update_document(session, doc.id, outcome=SourceStatus.SKIPPED, reason=reason)
+        if problem := _find_objection(doc, publication, current):
+            reason = f"{problem}: {(await get_publication(session, current.publication_id)).uri}."
+            await update_document(session, doc.id, outcome=PublicationStatus.SKIPPED, reason=reason)
             return
-        reason = f"Replaced by {source.uri}."
+        reason = f"Replaced by {publication.uri}."
         await update_document(
-            session, current.id, is_current=False, outcome=SourceStatus.SKIPPED, reason=reason
+            session, current.id, is_current=False, outcome=PublicationStatus.SKIPPED, reason=reason
         )
-    outcome = SourceStatus.WITHDRAWN if doc.is_withdrawn else SourceStatus.INGESTED
+    outcome = PublicationStatus.WITHDRAWN if doc.is_withdrawn else PublicationStatus.INGESTED
     await update_document(
-        session, doc.id, is_current=True, outcome=outcome, rank=source.rank, publisher=source.publisher
+        session,
+        doc.id,
+        is_current=True,
+        outcome=outcome,
+        rank=publication.rank,
+        publisher=publication.publisher,
     )
     if (total := sum(len(each.candidates) + len(each.aliases) for each in bundles.values())) > MAX_CLAIMS:
         raise MalformedDocument(
@@ -122,14 +127,14 @@ async def activate(
             session.conn, _SUPERSEDE, session.workspace_id, doc.lineage, doc.id, used_model
         )
     )
-    written = await _write_claims(session, source, doc, bundles)
+    written = await _write_claims(session, publication, doc, bundles)
     changed.update(written)
     if doc.is_withdrawn:  # A CVE's rejection also overrides what other documents say about it.
         is_rejected = slots.c.subject == (doc.lineage or "").removeprefix("cve/")
         changed.update(slot.id for slot in await session.find(slots, Slot, is_rejected))
 
     payload = DocumentCommitted(
-        source_id=source.id,
+        publication_id=publication.id,
         doc_id=doc.id,
         title=doc.title or "",
         claims=len(written),
@@ -139,7 +144,7 @@ async def activate(
         EVENT_CATALOG.advisory.committed,
         payload,
         workspace_id=session.workspace_id,
-        subject=f"source/{source.id}",
+        subject=f"publication/{publication.id}",
         ordinal=str(uuid4()),
     )
     await outbox.insert(session.conn, [event])
@@ -148,13 +153,13 @@ async def activate(
     if changed:
         await session.update(slots, query.any_of(slots.c.id, changed), is_pending=True)
         detect = payloads.OutboxEvents(event_ids=(str(event.id),))
-        await session.enqueue(kinds.TM_DETECT_CONFLICTS, [detect], source.id)
+        await session.enqueue(kinds.TM_DETECT_CONFLICTS, [detect], publication.id)
 
 
-def _find_objection(doc: Document, source: Source, current: Document) -> str | None:
-    if current.source_id != source.id and current.rank and current.rank is not source.rank:
-        is_outranked = current.rank.authority > source.rank.authority
-        return "A higher-ranked source provides this record" if is_outranked else None
+def _find_objection(doc: Document, publication: Publication, current: Document) -> str | None:
+    if current.publication_id != publication.id and current.rank and current.rank is not publication.rank:
+        is_outranked = current.rank.authority > publication.rank.authority
+        return "A higher-ranked publication provides this record" if is_outranked else None
     if doc.modified_at and current.modified_at and doc.modified_at != current.modified_at:
         is_older = doc.modified_at < current.modified_at
     else:
@@ -193,7 +198,7 @@ async def _require_readable_ranges(session: Session, doc: Document, bundles: Col
 
 
 async def _write_claims(
-    session: Session, source: Source, doc: Document, bundles: Mapping[UUID, Bundle]
+    session: Session, publication: Publication, doc: Document, bundles: Mapping[UUID, Bundle]
 ) -> list[UUID]:
     """Store a document's claims.
 
@@ -208,12 +213,14 @@ async def _write_claims(
     products = await resolve_names(session, "product", (each.product for each in found))
     keys = [(subjects[each.subject], each.predicate, products[each.product]) for each in found]
     slot_ids = await ensure_slots(session, keys)
-    origin = (session.workspace_id, source.id, doc.id, doc.lineage, doc.modified_at, doc.confirmed_at)
-    unnamed = urlsplit(source.uri).hostname if source.is_fetched else PurePosixPath(source.uri).name
+    origin = (session.workspace_id, publication.id, doc.id, doc.lineage, doc.modified_at, doc.confirmed_at)
+    unnamed = (
+        urlsplit(publication.uri).hostname if publication.is_fetched else PurePosixPath(publication.uri).name
+    )
     rows: dict[tuple[UUID, str], tuple[object, ...]] = {}
     for key, node_id, each in zip(keys, node_ids, found, strict=True):
-        publisher = each.publisher or source.publisher or unnamed
-        rank = min(each.rank, source.rank, key=lambda rank: rank.authority)
+        publisher = each.publisher or publication.publisher or unnamed
+        rank = min(each.rank, publication.rank, key=lambda rank: rank.authority)
         status = ClaimStatus.PROPOSED if each.method is ExtractionMethod.MODEL else ClaimStatus.ACTIVE
         rows.setdefault(
             (slot_ids[key], digest(doc.lineage, publisher, each.method, each.value)),
@@ -238,9 +245,11 @@ async def has_claims(session: Session, lineage: str | None) -> bool:
     return await query.exists(session.conn, claims, session.owns(claims), *in_effect)
 
 
-async def find_slots(session: Session, source_id: UUID) -> list[UUID]:
+async def find_slots(session: Session, publication_id: UUID) -> list[UUID]:
     """Return the IDs of the slots that one file or URL gives a value for."""
-    statement = select(claims.c.slot_id).where(session.owns(claims), claims.c.source_id == source_id)
+    statement = select(claims.c.slot_id).where(
+        session.owns(claims), claims.c.publication_id == publication_id
+    )
     return await query.fetch_values(session.conn, statement.distinct())
 
 

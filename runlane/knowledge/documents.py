@@ -1,4 +1,4 @@
-"""Storage of the advisory store's sources (files and URLs) and of the documents read from them."""
+"""Storage of the advisory store's publications (files and URLs) and of the documents read from them."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,20 +13,20 @@ from runlane.core.errors import Conflict
 from runlane.db import query
 from runlane.db.crud import Quota
 from runlane.db.tables import knowledge_docs as docs
-from runlane.db.tables import knowledge_sources as sources
-from runlane.knowledge.model import DocumentFormat, IngestMode, SourceRank
+from runlane.db.tables import knowledge_publications as publications
+from runlane.knowledge.model import DocumentFormat, IngestMode, PublisherRank
 from runlane.knowledge.session import Session
 
-QUOTA: Final = Quota("source", sources, 50_000)
+QUOTA: Final = Quota("publication", publications, 50_000)
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class Publication:
     id: UUID
     uri: str
     is_fetched: bool
     publisher: str | None
-    rank: SourceRank
+    rank: PublisherRank
     mode: IngestMode | None
     doc_id: UUID | None
 
@@ -34,7 +34,7 @@ class Source:
 @dataclass(frozen=True, slots=True)
 class Document:
     id: UUID
-    source_id: UUID
+    publication_id: UUID
     sha256: bytes
     generation: int
     format: DocumentFormat | None
@@ -46,39 +46,41 @@ class Document:
     is_current: bool
     is_withdrawn: bool
     publisher: str | None
-    rank: SourceRank | None
+    rank: PublisherRank | None
     confirmed_at: datetime
 
 
-async def get_source(session: Session, ref: object) -> Source:
-    return await session.get(sources, Source, "source", ref)
+async def get_publication(session: Session, ref: object) -> Publication:
+    return await session.get(publications, Publication, "publication", ref)
 
 
 async def get_document(session: Session, ref: object) -> Document:
     return await session.get(docs, Document, "document", ref)
 
 
-async def get_source_document(session: Session, source_ref: object, doc_ref: object = None) -> Document:
+async def get_publication_document(
+    session: Session, publication_ref: object, doc_ref: object = None
+) -> Document:
     """Return a stored version of an advisory store file or URL, by default the latest.
 
     Raises:
-        NotFound: The source or document does not exist.
+        NotFound: The publication or document does not exist.
         Conflict: Nothing has been downloaded yet (`advisory.no_document`).
     """
-    source = await get_source(session, source_ref)
-    if source.doc_id is None:
+    publication = await get_publication(session, publication_ref)
+    if publication.doc_id is None:
         raise Conflict(
-            f"No content is stored for {source.uri}. If its download is still pending, try again later. "
+            f"No content is stored for {publication.uri}. If its download is still pending, try again later. "
             "Otherwise, add it again with `runlane advisory add`.",
             code="advisory.no_document",
         )
     return await session.get(
-        docs, Document, "document", doc_ref or source.doc_id, docs.c.source_id == source.id
+        docs, Document, "document", doc_ref or publication.doc_id, docs.c.publication_id == publication.id
     )
 
 
-async def find_displaced_sources(session: Session, source_id: UUID) -> list[Source]:
-    """Return the other files and URLs that are ignored because they duplicate the source `source_id`.
+async def find_displaced_publications(session: Session, publication_id: UUID) -> list[Publication]:
+    """Return the other files and URLs that are ignored because they duplicate this publication.
 
     A duplicate has identical content, or is another version of the same advisory. The advisory store uses
     only one copy of each.
@@ -88,11 +90,13 @@ async def find_displaced_sources(session: Session, source_id: UUID) -> list[Sour
         session.owns(docs),
         ~docs.c.is_current,
         own.c.workspace_id == session.workspace_id,
-        own.c.source_id == source_id,
+        own.c.publication_id == publication_id,
         own.c.is_current,
         or_(docs.c.sha256 == own.c.sha256, docs.c.lineage == own.c.lineage),
     )
-    return await session.find(sources, Source, sources.c.id != source_id, sources.c.doc_id.in_(displaced))
+    return await session.find(
+        publications, Publication, publications.c.id != publication_id, publications.c.doc_id.in_(displaced)
+    )
 
 
 async def find_rejected(session: Session) -> set[str]:
@@ -107,48 +111,51 @@ async def update_document(session: Session, doc_id: UUID, **values: object) -> N
     await session.update(docs, docs.c.id == doc_id, **values)
 
 
-async def resubmit(session: Session, source_id: UUID, **values: object) -> None:
+async def resubmit(session: Session, publication_id: UUID, **values: object) -> None:
     """Record that a file or URL was submitted to the advisory store again.
 
     Errors from its earlier submissions are no longer shown in its status. `values` has any other columns to
     update in its row.
     """
-    await session.update(sources, sources.c.id == source_id, submitted_at=query.clock_timestamp(), **values)
+    await session.update(
+        publications, publications.c.id == publication_id, submitted_at=query.clock_timestamp(), **values
+    )
 
 
-async def ensure_source(session: Session, uri: str, new_id: UUID | None = None) -> UUID:
-    """Return the ID of the knowledge source with this URI.
+async def ensure_publication(session: Session, uri: str, new_id: UUID | None = None) -> UUID:
+    """Return the ID of the knowledge publication with this URI.
 
     If there is none, it is created as a URL to download, with default options.
     """
-    if existing := await session.find(sources, Source, sources.c.uri == uri):
+    if existing := await session.find(publications, Publication, publications.c.uri == uri):
         return existing[0].id
     await QUOTA.reserve(session.conn, session.workspace_id)
-    statement = insert(sources).values(workspace_id=session.workspace_id, uri=uri, is_fetched=True)
+    statement = insert(publications).values(workspace_id=session.workspace_id, uri=uri, is_fetched=True)
     statement = (statement.values(id=new_id) if new_id else statement).on_conflict_do_nothing()
-    created: UUID | None = await query.fetch_value(session.conn, statement.returning(sources.c.id))
+    created: UUID | None = await query.fetch_value(session.conn, statement.returning(publications.c.id))
     if created is None:
         raise Conflict(
-            f"Another document source already has the ID {new_id}. Use a new UUID.", code="source.duplicate"
+            f"Another document publication already has the ID {new_id}. Use a new UUID.",
+            code="publication.duplicate",
         )
     return created
 
 
-async def store_content(session: Session, source_id: UUID, content: bytes) -> UUID:
+async def store_content(session: Session, publication_id: UUID, content: bytes) -> UUID:
     """Store `content` as the latest document of a file or URL. Return the document's ID."""
     statement = (
         insert(docs)
         .values(
             workspace_id=session.workspace_id,
-            source_id=source_id,
+            publication_id=publication_id,
             sha256=sha256(content).digest(),
             content=content,
         )
         .on_conflict_do_update(
-            index_elements=["workspace_id", "sha256", "source_id"],
+            index_elements=["workspace_id", "sha256", "publication_id"],
             set_={"confirmed_at": query.clock_timestamp()},
         )
     )
     doc_id: UUID = await query.fetch_value(session.conn, statement.returning(docs.c.id))
-    await session.update(sources, sources.c.id == source_id, doc_id=doc_id)
+    await session.update(publications, publications.c.id == publication_id, doc_id=doc_id)
     return doc_id

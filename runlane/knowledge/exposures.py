@@ -48,7 +48,7 @@ from runlane.inventory.upserts import to_json
 from runlane.knowledge import cvss, matching
 from runlane.knowledge.advisories import Advisory, load_advisories, load_exploited, load_statements
 from runlane.knowledge.coverage import ProductCoverage
-from runlane.knowledge.matching import Assessment, ExposureSource, Verdict
+from runlane.knowledge.matching import Assessment, Citation, Verdict
 from runlane.knowledge.model import digest
 from runlane.knowledge.session import Session, find_settings, write_session
 from runlane.knowledge.software import Fingerprint, Software, identify
@@ -71,7 +71,7 @@ class _Exposure:
     version: str
     verdict: Verdict
     fixed_in: str | None
-    sources: list[ExposureSource]
+    citations: list[Citation]
     evidence: str
     upgrade: str
     remediation: str
@@ -385,7 +385,7 @@ def _describe_exploited_product(product: str, subjects: Sequence[str]) -> _Expos
         version="",
         verdict="possible",
         fixed_in=None,
-        sources=[],
+        citations=[],
         evidence=f"The service runs {product}, but shows no version that advisories can be compared with. "
         f"Known to be exploited: {', '.join(subjects)}.",
         upgrade=f"Check the version of {product}",
@@ -413,14 +413,16 @@ def _describe(
         severity = "low" if each.is_minor else _SEVERITIES.get(advisory.severity or "")
         evidence = [
             f"The service reports {product} {version}. {each.reason}".strip(),
-            *("{publisher}: {range} {uri}".format_map(source).strip() for source in each.sources),
-            *([] if severity else ["No source rates its severity, so it counts as medium."]),
+            *("{publisher}: {range} {uri}".format_map(citation).strip() for citation in each.citations),
+            *([] if severity else ["No publisher rates its severity, so it counts as medium."]),
         ]
-        remediation = "No source names a fixed version. Install the latest update and read the advisory."
+        remediation = "No publisher names a fixed version. Install the latest update and read the advisory."
         if each.verdict == "fixed":
             remediation = "The installed package is not affected."
         elif each.fixed_in or subject in plan.closed:
-            remediation = f"Fixed in {each.fixed_in}." if each.fixed_in else "No source names the first fix."
+            remediation = (
+                f"Fixed in {each.fixed_in}." if each.fixed_in else "No publisher names the first fix."
+            )
             remediation += advice if plan.target else ""
         if plan.retired_line:
             remediation += f" {product} {plan.retired_line} has reached its end of life."
@@ -436,12 +438,12 @@ def _describe(
             version=version,
             verdict=each.verdict,
             fixed_in=each.fixed_in,
-            sources=each.sources,
+            citations=each.citations,
             evidence="\n".join(evidence),
             upgrade=upgrade,
             remediation=remediation,
             reference_urls=sorted(
-                {source["uri"] for source in each.sources if source["uri"].startswith("https://")}
+                {citation["uri"] for citation in each.citations if citation["uri"].startswith("https://")}
             ),
             cve=[subject] if subject.startswith("CVE-") else [],
             severity=severity or "medium",

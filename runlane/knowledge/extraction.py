@@ -113,14 +113,14 @@ def find_products(text: str, pack: Pack) -> set[str]:
     return {pack.find_product(name) or "" for name in names} | ({""} if "\0" in text else set())
 
 
-def _nearest(scopes: Iterable[set[str]], default: str = "") -> str:
+def _nearest(contexts: Iterable[set[str]], default: str = "") -> str:
     """Choose the product or advisory that a value refers to, from the names that are mentioned near it.
 
-    `scopes` has sets of names, nearest first: for example those in the value's sentence, then those in its
+    `contexts` has sets of names, nearest first: for example those in the value's sentence, then those in its
     paragraph. The first non-empty set decides. If it has one name, that name is returned. If it has several,
     the result is "". If all sets are empty, the result is `default`.
     """
-    found = next(filter(None, scopes), {default})
+    found = next(filter(None, contexts), {default})
     return next(iter(found)) if len(found) == 1 else ""
 
 
@@ -158,15 +158,15 @@ class ProseReader:
         # In a list of advisories (`is_list`), an ID in another paragraph belongs to another entry.
         node, pack = self.node, self.pack
         sentence, paragraph, headings = self.sentence(match), self.paragraph(match), node.headings[:0:-1]
-        scopes = [*headings[:1], sentence] if node.data else [sentence, *headings, paragraph]
-        scopes += [] if is_list else [node.text]
+        contexts = [*headings[:1], sentence] if node.data else [sentence, *headings, paragraph]
+        contexts += [] if is_list else [node.text]
         subject = _nearest(
-            (find_subjects(text, pack) for text in scopes), "" if is_list else self.topic.subject
+            (find_subjects(text, pack) for text in contexts), "" if is_list else self.topic.subject
         )
         product = ""
         if pack.predicates[predicate].per_product:
-            scopes = [match[0], sentence, paragraph, *reversed(node.headings), node.text]
-            product = _nearest((find_products(text, pack) for text in scopes), self.topic.product)
+            contexts = [match[0], sentence, paragraph, *reversed(node.headings), node.text]
+            product = _nearest((find_products(text, pack) for text in contexts), self.topic.product)
         titles = (text for text in (*reversed(node.headings), paragraph) if subject in text.upper())
         return Candidate(
             subject=subject,

@@ -75,30 +75,30 @@ async def _ask(context: HandlerContext[Any], question: Question) -> Any:
 
 
 @handler(kinds.INGEST_SOURCE_STUB)
-async def ingest_source_stub(context: HandlerContext[payloads.SourceStub]) -> None:
+async def ingest_source_stub(context: HandlerContext[payloads.PublicationStub]) -> None:
     """Add a file or URL to the advisory store and store its content, downloading it if necessary."""
     context.commit(ops.RECEIVE, await context.call(ops.FETCH, context.item.payload))
 
 
 @handler(kinds.TRIAGE_SOURCE)
-async def triage_source(context: HandlerContext[payloads.Source]) -> None:
+async def triage_source(context: HandlerContext[payloads.Publication]) -> None:
     """Detect a document's format, and decide whether to skip it, make it searchable or extract its facts."""
     from runlane.knowledge import planning
 
-    document = await context.call(ops.LOAD_SOURCE, context.item.payload)
+    document = await context.call(ops.LOAD_PUBLICATION, context.item.payload)
     with parsing():
         context.commit(ops.SAVE_TRIAGE, planning.triage(document))
 
 
 @handler(kinds.INGEST_METADATA)
-async def ingest_metadata(context: HandlerContext[payloads.Source]) -> None:
+async def ingest_metadata(context: HandlerContext[payloads.Publication]) -> None:
     """Read a document's title, advisory ID, modification time and whether the advisory was withdrawn.
 
     The values are stored, and a later work item validates them.
     """
     from runlane.knowledge import renderers
 
-    document = await context.call(ops.LOAD_SOURCE, context.item.payload)
+    document = await context.call(ops.LOAD_PUBLICATION, context.item.payload)
     with parsing():
         metadata = renderers.read_metadata(document.content, _require_format(document))
     context.commit(ops.STAGE_BUNDLE, ops.NewBundle(document.id, Bundle(metadata=metadata)))
@@ -236,7 +236,7 @@ async def tm_recompute(context: HandlerContext[payloads.StaleSlots]) -> None:
 
 @handler(kinds.FRESHNESS_SWEEP)
 async def freshness_sweep(context: HandlerContext[payloads.WholeWorkspace]) -> None:
-    """Flag the facts that no document has confirmed recently. Then download the source URLs again."""
+    """Flag the facts that no document has confirmed recently. Then download the publication URLs again."""
     context.commit(ops.SWEEP_FRESHNESS, context.item.payload)
 
 

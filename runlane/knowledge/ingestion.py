@@ -18,8 +18,16 @@ from runlane.db.tables import knowledge_nodes as nodes
 from runlane.db.tables import knowledge_revisions as revisions
 from runlane.knowledge import claims, documents, truth
 from runlane.knowledge import operations as ops
-from runlane.knowledge.documents import Document, get_document, get_source, update_document
-from runlane.knowledge.model import Bundle, IngestMode, Metadata, Node, SourceStatus, digest, limit_warnings
+from runlane.knowledge.documents import Document, get_document, get_publication, update_document
+from runlane.knowledge.model import (
+    Bundle,
+    IngestMode,
+    Metadata,
+    Node,
+    PublicationStatus,
+    digest,
+    limit_warnings,
+)
 from runlane.knowledge.session import Artifact, ArtifactStatus, ArtifactType, Session, parse_ref
 from runlane.work import kinds, payloads
 
@@ -32,43 +40,53 @@ async def receive(session: Session, received: ops.Received) -> None:
     """
     stub = received.stub
     if received.content is None:
-        doc = await documents.get_source_document(session, stub.source_id, stub.doc_id)
+        doc = await documents.get_publication_document(session, stub.publication_id, stub.doc_id)
     else:
-        source_id = await documents.ensure_source(session, stub.uri, parse_ref(stub.source_id, "source"))
-        doc = await get_document(session, await documents.store_content(session, source_id, received.content))
+        publication_id = await documents.ensure_publication(
+            session, stub.uri, parse_ref(stub.publication_id, "publication")
+        )
+        doc = await get_document(
+            session, await documents.store_content(session, publication_id, received.content)
+        )
     if same := await _find_in_effect(session, doc):
-        reason = None if same.id == doc.id else f"Same as {(await get_source(session, same.source_id)).uri}."
+        reason = (
+            None
+            if same.id == doc.id
+            else f"Same as {(await get_publication(session, same.publication_id)).uri}."
+        )
         await update_document(session, same.id, confirmed_at=max(same.confirmed_at, doc.confirmed_at))
-        await update_document(session, doc.id, outcome=SourceStatus.UNCHANGED, reason=reason)
-        slot_ids = await claims.find_slots(session, same.source_id)
+        await update_document(session, doc.id, outcome=PublicationStatus.UNCHANGED, reason=reason)
+        slot_ids = await claims.find_slots(session, same.publication_id)
         await truth.request_recompute(session, await truth.update_staleness(session, slot_ids))
         return
     await update_document(session, doc.id, generation=doc.generation + 1, outcome=None, reason=None)
-    payload = payloads.Source(source_id=str(doc.source_id), doc_id=str(doc.id))
-    await session.enqueue(kinds.TRIAGE_SOURCE, [payload], doc.source_id)
+    payload = payloads.Publication(publication_id=str(doc.publication_id), doc_id=str(doc.id))
+    await session.enqueue(kinds.TRIAGE_SOURCE, [payload], doc.publication_id)
 
 
 async def _find_in_effect(session: Session, doc: Document) -> Document | None:
     """Return a processed document with the same content as `doc`, or None if `doc` needs processing."""
     # The duplicate must have the same publisher and rank, and be processed at least as far as `doc` would be.
-    # If the source of `doc` has an older document in use, duplicates from other sources do not count, because
-    # `doc` must still replace that older document.
-    source = await get_source(session, doc.source_id)
+    # If the publication of `doc` has an older document in use, duplicates from others do not count,
+    # because `doc` must still replace that older document.
+    publication = await get_publication(session, doc.publication_id)
     has_own = await query.exists(
-        session.conn, docs, session.owns(docs), docs.c.source_id == source.id, docs.c.is_current
+        session.conn, docs, session.owns(docs), docs.c.publication_id == publication.id, docs.c.is_current
     )
     for other in await session.find(docs, Document, docs.c.sha256 == doc.sha256, docs.c.is_current):
-        wanted = source.mode or (other.format and session.pack.modes.get(other.format)) or IngestMode.GRAPH
+        wanted = (
+            publication.mode or (other.format and session.pack.modes.get(other.format)) or IngestMode.GRAPH
+        )
         is_deep_enough = other.mode is not None and other.mode.depth >= wanted.depth
-        has_same_options = (other.rank, other.publisher) == (source.rank, source.publisher)
+        has_same_options = (other.rank, other.publisher) == (publication.rank, publication.publisher)
         if is_deep_enough and has_same_options and (other.id == doc.id or not has_own):
             return other
     return None
 
 
-async def load_source(session: Session, payload: payloads.Source) -> ops.LoadedDocument:
+async def load_publication(session: Session, payload: payloads.Publication) -> ops.LoadedDocument:
     return await _load(
-        session, await documents.get_source_document(session, payload.source_id, payload.doc_id)
+        session, await documents.get_publication_document(session, payload.publication_id, payload.doc_id)
     )
 
 
@@ -77,21 +95,23 @@ async def load_document(session: Session, payload: payloads.Document) -> ops.Loa
 
 
 async def _load(session: Session, doc: Document) -> ops.LoadedDocument:
-    source = await get_source(session, doc.source_id)
+    publication = await get_publication(session, doc.publication_id)
     statement = select(docs.c.content).where(session.owns(docs), docs.c.id == doc.id)
     content = await query.fetch_value(session.conn, statement)
-    return ops.LoadedDocument(doc.id, source.uri, content, doc.format, source.mode, session.environment)
+    return ops.LoadedDocument(
+        doc.id, publication.uri, content, doc.format, publication.mode, session.environment
+    )
 
 
 async def save_triage(session: Session, triage: ops.Triage) -> None:
     doc = await get_document(session, triage.doc_id)
     if triage.mode is IngestMode.SKIP:
-        await update_document(session, doc.id, outcome=SourceStatus.SKIPPED, reason=triage.reason)
+        await update_document(session, doc.id, outcome=PublicationStatus.SKIPPED, reason=triage.reason)
         return
     mode = _deeper(triage.mode, doc.mode)
     await update_document(session, doc.id, format=triage.format, mode=mode, reason=triage.reason)
-    payload = payloads.Source(source_id=str(doc.source_id), doc_id=str(doc.id))
-    await session.enqueue(kinds.INGEST_METADATA, [payload], doc.source_id)
+    payload = payloads.Publication(publication_id=str(doc.publication_id), doc_id=str(doc.id))
+    await session.enqueue(kinds.INGEST_METADATA, [payload], doc.publication_id)
 
 
 def _deeper(mode: IngestMode, other: IngestMode | None) -> IngestMode:
@@ -102,8 +122,8 @@ def require_processable(doc: Document) -> None:
     """Raise `Conflict` if the document's metadata has not been stored, or its advisory was withdrawn."""
     if doc.lineage is None or doc.is_withdrawn:
         detail = (
-            f"The document of source {doc.source_id} cannot be processed further, because it was skipped, "
-            "was withdrawn or has not been read yet. Check the source's status."
+            f"The document of publication {doc.publication_id} cannot be processed further, because it "
+            "was skipped, was withdrawn or has not been read yet. Check the publication's status."
         )
         raise Conflict(detail, code="advisory.not_ingested")
 
@@ -114,7 +134,7 @@ async def upgrade_mode(session: Session, payload: payloads.ModeUpgrade) -> None:
     `payload.mode` says which of the two is wanted. A document that is already set to have its facts extracted
     is never downgraded to indexing only.
     """
-    doc = await documents.get_source_document(session, payload.source_id, payload.doc_id)
+    doc = await documents.get_publication_document(session, payload.publication_id, payload.doc_id)
     require_processable(doc)
     mode = _deeper(IngestMode(payload.mode), doc.mode)
     if mode is not doc.mode:
@@ -122,12 +142,12 @@ async def upgrade_mode(session: Session, payload: payloads.ModeUpgrade) -> None:
     if doc.revision_id and mode is IngestMode.GRAPH:
         await _request_plan(session, doc, doc.revision_id)
     else:
-        await session.enqueue(kinds.RENDER_DOC, [payloads.Document(doc_id=str(doc.id))], doc.source_id)
+        await session.enqueue(kinds.RENDER_DOC, [payloads.Document(doc_id=str(doc.id))], doc.publication_id)
 
 
 async def _request_plan(session: Session, doc: Document, revision_id: UUID | None) -> None:
     payload = payloads.Revision(doc_revision_id=str(revision_id))
-    await session.enqueue(kinds.PLAN_EXTRACTION, [payload], doc.source_id)
+    await session.enqueue(kinds.PLAN_EXTRACTION, [payload], doc.publication_id)
 
 
 _INSERT_NODE: Final = """
@@ -191,7 +211,7 @@ async def save_plan(session: Session, plan: ops.Plan) -> None:
         planned = [
             payloads.PlannedNode(plan_id=str(plan_id), doc_node_id=str(each)) for each in plan.node_ids
         ]
-        await session.enqueue(kinds.EXTRACT_ASSERTIONS, planned, doc.source_id)
+        await session.enqueue(kinds.EXTRACT_ASSERTIONS, planned, doc.publication_id)
         if not planned:  # The previous version's claims must still be replaced.
             await stage_bundle(session, ops.NewBundle(doc.id, Bundle(), plan_id))
 
@@ -218,7 +238,7 @@ async def stage_bundle(session: Session, new: ops.NewBundle) -> None:
         ArtifactType.BUNDLE, new.bundle, key, doc_id=doc.id, plan_id=new.plan_id, node_id=new.node_id
     ):
         payload = payloads.ArtifactBundle(bundle_id=str(bundle_id))
-        await session.enqueue(kinds.VALIDATE_ARTIFACTS, [payload], doc.source_id)
+        await session.enqueue(kinds.VALIDATE_ARTIFACTS, [payload], doc.publication_id)
 
 
 async def load_bundle(session: Session, payload: payloads.ArtifactBundle) -> ops.LoadedBundle:
@@ -262,7 +282,7 @@ async def _commit_metadata(session: Session, doc: Document, metadata: Metadata) 
         session,
         doc.id,
         title=metadata.title,
-        lineage=f"{doc.format}/{metadata.record_id}" if metadata.record_id else str(doc.source_id),
+        lineage=f"{doc.format}/{metadata.record_id}" if metadata.record_id else str(doc.publication_id),
         modified_at=metadata.modified_at,
         is_withdrawn=metadata.is_withdrawn,
     )
@@ -270,7 +290,7 @@ async def _commit_metadata(session: Session, doc: Document, metadata: Metadata) 
         await claims.activate(session, await get_document(session, doc.id), {})
         return
     upgrade = payloads.ModeUpgrade(
-        source_id=str(doc.source_id),
+        publication_id=str(doc.publication_id),
         doc_id=str(doc.id),
         mode="graph" if doc.mode is IngestMode.GRAPH else "retrieval",
     )

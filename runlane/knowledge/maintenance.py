@@ -15,8 +15,8 @@ from runlane.db.connection import Connection
 from runlane.db.tables import feeds, knowledge_settings, workspaces
 from runlane.db.tables import knowledge_artifacts as artifacts
 from runlane.db.tables import knowledge_docs as docs
+from runlane.db.tables import knowledge_publications as publications
 from runlane.db.tables import knowledge_slots as slots
-from runlane.db.tables import knowledge_sources as sources
 from runlane.knowledge import documents, exposures, truth
 from runlane.knowledge.session import (
     PAGE_SIZE,
@@ -28,7 +28,7 @@ from runlane.knowledge.session import (
 )
 from runlane.work import kinds, payloads
 
-REFETCH_AFTER: Final = timedelta(hours=12)  # Well under a day, so that no daily sweep misses a source.
+REFETCH_AFTER: Final = timedelta(hours=12)  # Well under a day, so that no daily sweep misses a publication.
 RETENTION: Final = timedelta(days=30)  # For replaced documents and intermediate artifacts.
 SLOTS_PER_SWEEP: Final = 5_000
 
@@ -52,7 +52,11 @@ async def sweep_freshness(session: Session, payload: payloads.WholeWorkspace) ->
         await session.enqueue(kinds.FRESHNESS_SWEEP, [rest])
         return
     cutoff = query.clock_timestamp() - RETENTION
-    is_latest = select(1).where(sources.c.id == docs.c.source_id, sources.c.doc_id == docs.c.id).exists()
+    is_latest = (
+        select(1)
+        .where(publications.c.id == docs.c.publication_id, publications.c.doc_id == docs.c.id)
+        .exists()
+    )
     expired = delete(docs).where(
         session.owns(docs), ~docs.c.is_current, ~is_latest, docs.c.confirmed_at < cutoff
     )
@@ -63,16 +67,16 @@ async def sweep_freshness(session: Session, payload: payloads.WholeWorkspace) ->
 
 
 async def _refetch(session: Session) -> int:
-    statement = select(sources.c.id, sources.c.uri).where(
-        session.owns(sources),
-        sources.c.is_fetched,
-        sources.c.submitted_at < query.clock_timestamp() - REFETCH_AFTER,
+    statement = select(publications.c.id, publications.c.uri).where(
+        session.owns(publications),
+        publications.c.is_fetched,
+        publications.c.submitted_at < query.clock_timestamp() - REFETCH_AFTER,
     )
     due = await query.fetch_records(session.conn, statement.limit(PAGE_SIZE))
-    for source_id, uri in due:
-        await documents.resubmit(session, source_id)
-        stub = payloads.SourceStub(source_id=str(source_id), uri=uri)
-        await session.enqueue(kinds.INGEST_SOURCE_STUB, [stub], source_id)
+    for publication_id, uri in due:
+        await documents.resubmit(session, publication_id)
+        stub = payloads.PublicationStub(publication_id=str(publication_id), uri=uri)
+        await session.enqueue(kinds.INGEST_SOURCE_STUB, [stub], publication_id)
     return len(due)
 
 
@@ -97,17 +101,17 @@ async def reprocess(session: Session, payload: payloads.ReprocessJob) -> None:
     if job.status is ArtifactStatus.COMMITTED:
         return
     statement = (
-        select(docs.c.id, docs.c.source_id, sources.c.doc_id == docs.c.id)
-        .select_from(docs.join(sources))
+        select(docs.c.id, docs.c.publication_id, publications.c.doc_id == docs.c.id)
+        .select_from(docs.join(publications))
         .where(session.owns(docs), docs.c.is_current, docs.c.revision_id.is_not(None))
         .where(docs.c.id > UUID(job.body["after"]))
     )
     page = await query.fetch_records(session.conn, statement.order_by(docs.c.id).limit(PAGE_SIZE))
-    for doc_id, source_id, is_latest in page:
-        if is_latest:  # Otherwise the source keeps reporting why its latest document was rejected.
-            await documents.resubmit(session, source_id)
+    for doc_id, publication_id, is_latest in page:
+        if is_latest:  # Otherwise the publication keeps reporting why its latest document was rejected.
+            await documents.resubmit(session, publication_id)
         await documents.update_document(session, doc_id, generation=docs.c.generation + 1)
-        await session.enqueue(kinds.RENDER_DOC, [payloads.Document(doc_id=str(doc_id))], source_id)
+        await session.enqueue(kinds.RENDER_DOC, [payloads.Document(doc_id=str(doc_id))], publication_id)
     if len(page) < PAGE_SIZE:
         await session.advance(job, ArtifactStatus.COMMITTED)
     else:

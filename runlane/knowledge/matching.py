@@ -52,7 +52,7 @@ LIFECYCLE: Final = ("supported", "retired")
 
 
 class Statement(NamedTuple):
-    """A range and its source. `method` is how a workspace obtained it, and is empty for a public feed."""
+    """A range and its publisher. `method` is how a workspace obtained it, and is empty for a public feed."""
 
     subject: str
     uri: str
@@ -61,7 +61,7 @@ class Statement(NamedTuple):
     feed: str = ""
 
 
-class ExposureSource(TypedDict):
+class Citation(TypedDict):
     """One publisher's range of vulnerable versions, and whether a scanned service's version is in it."""
 
     publisher: str
@@ -75,7 +75,7 @@ class Assessment:
     """Whether an advisory affects a version, why, and which version fixes it."""
 
     verdict: Verdict
-    sources: list[ExposureSource]
+    citations: list[Citation]
     fixed_in: str | None = None
     reason: str = ""
     is_packaged: bool = False  # `fixed_in` is a package version.
@@ -134,8 +134,8 @@ def _is_pinned(software: Software, statement: Statement, scheme: Scheme) -> bool
     )
 
 
-def _cite(statement: Statement, text: str, is_affected: bool) -> ExposureSource:
-    return ExposureSource(
+def _cite(statement: Statement, text: str, is_affected: bool) -> Citation:
+    return Citation(
         publisher=statement.range.publisher, uri=statement.uri, range=text[:500], is_affected=is_affected
     )
 
@@ -206,12 +206,12 @@ def _assess_upstream(software: Software, statements: list[Statement], scheme: Sc
     silent = [
         each for each in statements if each not in inside and (each in denials or each.method == "model")
     ]
-    by_source: dict[tuple[str, str], list[Statement]] = defaultdict(list)
+    by_publication: dict[tuple[str, str], list[Statement]] = defaultdict(list)
     for each in sorted(set(statements) - set(silent)):
-        by_source[each.range.publisher, each.uri].append(each)
+        by_publication[each.range.publisher, each.uri].append(each)
 
-    sources, doubt = [], ""
-    for _, group in sorted(by_source.items()):
+    citations, doubt = [], ""
+    for _, group in sorted(by_publication.items()):
         hits = [each for each in group if each in affirming]
         fits = {_runs_on(software, each.range.platforms) for each in hits}
         if fits == {False}:
@@ -219,7 +219,7 @@ def _assess_upstream(software: Software, statements: list[Statement], scheme: Sc
         if hits and True not in fits:
             doubt = f"It applies only on or with: {hits[0].range.platforms}."
         first = (hits or group)[0]
-        sources.append(_cite(first, f"{'not ' * (first in denials)}{first.range.versions}", bool(hits)))
+        citations.append(_cite(first, f"{'not ' * (first in denials)}{first.range.versions}", bool(hits)))
     if not any(each.method or is_same_product(software, each.range) for each in affirming):
         doubt = (
             f"The advisory is about the product of {affirming[0].range.vendor}, but the vendor is unknown."
@@ -236,8 +236,8 @@ def _assess_upstream(software: Software, statements: list[Statement], scheme: Sc
     fixes = [fix for each in usual for fix in each.range.fixes.split()]
     fixes = [fix for fix in fixes if find_edition(software.product, fix) == software.edition] or fixes
     fix = nearest_fix(software.version, fixes, ranges, scheme)
-    is_agreed = all(source["is_affected"] for source in sources)
-    return Assessment("possible" if doubt else "affected" if is_agreed else "disputed", sources, fix, doubt)
+    is_agreed = all(citation["is_affected"] for citation in citations)
+    return Assessment("possible" if doubt else "affected" if is_agreed else "disputed", citations, fix, doubt)
 
 
 def _select_release(software: Software, statements: list[Statement]) -> list[Statement]:
@@ -289,17 +289,17 @@ def _assess_package(
     installed = package_key(f"{_package_version(software)}-{revision.partition('~bpo')[0]}")
     # Ubuntu lists a release twice if only its extended support has the fix.
     statements = sorted([each for each in statements if each.range.fixes] or statements)
-    sources, fix = [], None
+    citations, fix = [], None
     for each in statements:
         entry = each.range
         is_affected = installed < package_key(entry.fixes) if entry.fixes else entry.status != "unaffected"
         text = f"fixed in {entry.fixes}" if entry.fixes else f"no fix, {entry.status}"
-        sources.append(_cite(each, f"{entry.release}: {text}", is_affected))
+        citations.append(_cite(each, f"{entry.release}: {text}", is_affected))
         fix = fix or entry.fixes or None
-    votes, statuses = {each["is_affected"] for each in sources}, {each.range.status for each in statements}
+    votes, statuses = {each["is_affected"] for each in citations}, {each.range.status for each in statements}
     if upstream is None and True not in votes:
         return None
-    cited = sources + (upstream.sources if upstream else [])
+    cited = citations + (upstream.citations if upstream else [])
     result = Assessment("possible", cited, fix, is_packaged=True, is_minor=statuses == {"unimportant"})
     # Only a fix in a later upstream version, or none at all, holds whatever the revision is.
     is_unfixable = all(

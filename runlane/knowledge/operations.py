@@ -28,7 +28,7 @@ class Environment:
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    stub: payloads.SourceStub
+    stub: payloads.PublicationStub
     content: bytes | None  # None for an upload, which is already stored.
 
 
@@ -147,8 +147,8 @@ class Verdict:
 
 BUDGET_EXCEEDED: Final = "advisory.budget"
 
-FETCH: Final = Function("advisory.fetch", payloads.SourceStub, Received)
-LOAD_SOURCE: Final = Function("advisory.load_source", payloads.Source, LoadedDocument)
+FETCH: Final = Function("advisory.fetch", payloads.PublicationStub, Received)
+LOAD_PUBLICATION: Final = Function("advisory.load_publication", payloads.Publication, LoadedDocument)
 LOAD_DOCUMENT: Final = Function("advisory.load_document", payloads.Document, LoadedDocument)
 LOAD_REVISION: Final = Function("advisory.load_revision", payloads.Revision, LoadedRevision)
 LOAD_NODE: Final = Function("advisory.load_node", payloads.PlannedNode, LoadedNode)

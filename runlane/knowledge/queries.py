@@ -1,4 +1,4 @@
-"""Queries for the advisory store's sources, facts, claims, wiki articles and document text."""
+"""Queries for the advisory store's publications, facts, claims, wiki articles and document text."""
 
 from collections import defaultdict
 from collections.abc import Collection
@@ -18,8 +18,8 @@ from runlane.db.tables import knowledge_claims as claims
 from runlane.db.tables import knowledge_docs as docs
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_nodes as nodes
+from runlane.db.tables import knowledge_publications as publications
 from runlane.db.tables import knowledge_slots as slots
-from runlane.db.tables import knowledge_sources as sources
 from runlane.db.tables import knowledge_subjects as subjects
 from runlane.db.tables import work_dead_letters, work_items
 from runlane.knowledge.model import (
@@ -29,9 +29,9 @@ from runlane.knowledge.model import (
     DocumentFormat,
     ExtractionMethod,
     IngestMode,
+    PublicationStatus,
+    PublisherRank,
     SlotState,
-    SourceRank,
-    SourceStatus,
 )
 from runlane.knowledge.session import LABEL_PREFIX
 from runlane.work import kinds
@@ -40,15 +40,15 @@ from runlane.work.states import WorkStatus
 
 
 @dataclass(frozen=True, slots=True)
-class SourceRow:
+class PublicationRow:
     """A file or URL in the advisory store, and the outcome of its latest processing.
 
-    `claims` counts the claims that were extracted from this source and are still in effect.
+    `claims` counts the claims that were extracted from this publication and are still in effect.
     """
 
     id: UUID
     uri: str
-    status: SourceStatus
+    status: PublicationStatus
     reason: str | None
     failed_item_id: UUID | None
     warnings: list[str]
@@ -57,7 +57,7 @@ class SourceRow:
     format: DocumentFormat | None
     mode: IngestMode | None
     publisher: str | None
-    rank: SourceRank
+    rank: PublisherRank
     is_fetched: bool
     submitted_at: datetime
 
@@ -77,9 +77,9 @@ class ClaimRow:
     status: ClaimStatus
     is_dissent: bool
     publisher: str
-    rank: SourceRank
+    rank: PublisherRank
     method: ExtractionMethod
-    source_id: UUID
+    publication_id: UUID
     uri: str
     page: int | None
     locator: str
@@ -141,7 +141,7 @@ class SubjectDetail:
 class Passage:
     """An excerpt from a document, as untrusted plain text."""
 
-    source_id: UUID
+    publication_id: UUID
     uri: str
     heading: str
     page: int | None
@@ -154,10 +154,10 @@ class SearchResults:
     passages: list[Passage]
 
 
-# A source's status is derived from its work items, so it is also right after a crash, a timeout or a retry.
+# A publication's status is derived from its work items, so it is also right after a crash, timeout or retry.
 _OWN_ITEMS: Final = and_(
-    work_items.c.workspace_id == sources.c.workspace_id,
-    work_items.c.source == literal(LABEL_PREFIX) + cast(sources.c.id, Text),
+    work_items.c.workspace_id == publications.c.workspace_id,
+    work_items.c.label == literal(LABEL_PREFIX) + cast(publications.c.id, Text),
     work_items.c.kind != kinds.RECONCILE_LIVING_WIKI.name,
 )
 _FAILURE: Final = (
@@ -166,54 +166,63 @@ _FAILURE: Final = (
         func.coalesce(work_dead_letters.c.error, "Processing of the document was cancelled.").label("error"),
     )
     .select_from(work_items.outerjoin(work_dead_letters))
-    .where(_OWN_ITEMS, work_items.c.created_at >= sources.c.submitted_at)
+    .where(_OWN_ITEMS, work_items.c.created_at >= publications.c.submitted_at)
     .where(work_items.c.status.in_([WorkStatus.FAILED, WorkStatus.CANCELLED]))
     .order_by(work_items.c.id, work_dead_letters.c.epoch.desc())
     .limit(1)
-    .correlate(sources)
+    .correlate(publications)
     .lateral()
 )
 _STATUS: Final = case(
-    (select(1).where(_OWN_ITEMS, work_items.c.ended_at.is_(None)).exists(), SourceStatus.PROCESSING.value),
-    (_FAILURE.c.id.is_not(None), SourceStatus.FAILED.value),
-    else_=func.coalesce(docs.c.outcome, SourceStatus.PROCESSING.value),
+    (
+        select(1).where(_OWN_ITEMS, work_items.c.ended_at.is_(None)).exists(),
+        PublicationStatus.PROCESSING.value,
+    ),
+    (_FAILURE.c.id.is_not(None), PublicationStatus.FAILED.value),
+    else_=func.coalesce(docs.c.outcome, PublicationStatus.PROCESSING.value),
 )
-_SOURCES: Final = select(
+_PUBLICATIONS: Final = select(
     *query.columns(
-        sources,
-        SourceRow,
+        publications,
+        PublicationRow,
         status=_STATUS,
         reason=func.coalesce(error_message(_FAILURE.c.error), docs.c.reason),
         failed_item_id=_FAILURE.c.id,
         warnings=func.coalesce(docs.c.warnings, query.inline("{}")),
         claims=select(func.count())
-        .where(claims.c.workspace_id == sources.c.workspace_id, claims.c.source_id == sources.c.id)
+        .where(
+            claims.c.workspace_id == publications.c.workspace_id, claims.c.publication_id == publications.c.id
+        )
         .where(claims.c.superseded_at.is_(None))
         .scalar_subquery(),
         title=docs.c.title,
         format=docs.c.format,
         mode=docs.c.mode,
     )
-).select_from(sources.outerjoin(docs, docs.c.id == sources.c.doc_id).outerjoin(_FAILURE, true()))
-SOURCE_ORDERS: Final[Orders] = {"submitted_at": (sources.c.submitted_at, sources.c.id)}
+).select_from(publications.outerjoin(docs, docs.c.id == publications.c.doc_id).outerjoin(_FAILURE, true()))
+PUBLICATION_ORDERS: Final[Orders] = {"submitted_at": (publications.c.submitted_at, publications.c.id)}
 
 
-async def list_sources(
+async def list_publications(
     conn: Connection,
     workspace_id: UUID,
     page: PageRequest,
     *,
-    status: SourceStatus | None = None,
+    status: PublicationStatus | None = None,
     uri: str | None = None,
-) -> Page[SourceRow]:
-    statement = _SOURCES.where(sources.c.workspace_id == workspace_id)
-    filters = [column == value for column, value in ((_STATUS, status), (sources.c.uri, uri)) if value]
-    return await fetch_page(conn, statement.where(*filters), SOURCE_ORDERS, page, SourceRow)
+) -> Page[PublicationRow]:
+    statement = _PUBLICATIONS.where(publications.c.workspace_id == workspace_id)
+    filters = [column == value for column, value in ((_STATUS, status), (publications.c.uri, uri)) if value]
+    return await fetch_page(conn, statement.where(*filters), PUBLICATION_ORDERS, page, PublicationRow)
 
 
-async def get_source(conn: Connection, workspace_id: UUID, source_id: UUID) -> SourceRow:
-    statement = _SOURCES.where(sources.c.workspace_id == workspace_id, sources.c.id == source_id)
-    return require_found(await query.fetch_optional(conn, statement, SourceRow), "source", source_id)
+async def get_publication(conn: Connection, workspace_id: UUID, publication_id: UUID) -> PublicationRow:
+    statement = _PUBLICATIONS.where(
+        publications.c.workspace_id == workspace_id, publications.c.id == publication_id
+    )
+    return require_found(
+        await query.fetch_optional(conn, statement, PublicationRow), "publication", publication_id
+    )
 
 
 _CLAIMS: Final = select(
@@ -223,12 +232,12 @@ _CLAIMS: Final = select(
         subject=slots.c.subject,
         predicate=slots.c.predicate,
         product=slots.c.product,
-        uri=sources.c.uri,
+        uri=publications.c.uri,
         page=nodes.c.page,
     )
 ).select_from(
     claims.join(slots)
-    .join(sources)
+    .join(publications)
     .outerjoin(nodes, and_(nodes.c.workspace_id == claims.c.workspace_id, nodes.c.id == claims.c.node_id))
 )
 
@@ -381,7 +390,9 @@ async def load_subjects(conn: Connection, workspace_id: UUID, ids: Collection[st
     statement = select(*query.columns(slots, FactRow)).where(*selected, slots.c.state != SlotState.EMPTY)
     for fact in await query.fetch_all(conn, statement.order_by(*order), FactRow):
         facts[fact.subject].append(fact)
-    statement = _CLAIMS.where(*selected).order_by(*order, claims.c.publisher, sources.c.uri, claims.c.value)
+    statement = _CLAIMS.where(*selected).order_by(
+        *order, claims.c.publisher, publications.c.uri, claims.c.value
+    )
     for claim in await query.fetch_all(conn, statement, ClaimRow):
         cited[claim.subject].append(claim)
     return [
@@ -398,15 +409,15 @@ async def load_subjects(conn: Connection, workspace_id: UUID, ids: Collection[st
 
 
 _PASSAGES: Final = r"""
-SELECT source_id, uri, heading, page, regexp_replace(
+SELECT publication_id, uri, heading, page, regexp_replace(
   ts_headline('english', text, wanted, 'StartSel="", StopSel="", MaxFragments=1, MaxWords=30'),
   '\s+', ' ', 'g'
 ) AS excerpt
 FROM (
-  SELECT d.source_id, s.uri, coalesce(n.headings[cardinality(n.headings)], d.title) AS heading, n.page,
+  SELECT d.publication_id, s.uri, coalesce(n.headings[cardinality(n.headings)], d.title) AS heading, n.page,
     coalesce(nullif(n.text, ''), d.title) AS text, wanted, ts_rank(n.terms, wanted) AS score, n.id
   FROM websearch_to_tsquery('english', $2) AS wanted, knowledge_docs AS d
-  JOIN knowledge_sources AS s ON s.id = d.source_id
+  JOIN knowledge_publications AS s ON s.id = d.publication_id
   JOIN knowledge_nodes AS n ON n.workspace_id = $1 AND n.revision_id = d.revision_id
   WHERE d.workspace_id = $1 AND d.is_current AND n.terms @@ wanted
   ORDER BY score DESC, n.id LIMIT $3

@@ -31,7 +31,7 @@ from runlane.knowledge.model import (
     MalformedDocument,
     Metadata,
     Node,
-    SourceRank,
+    PublisherRank,
     one_line,
 )
 from runlane.knowledge.pack import Pack, normalize_product
@@ -223,7 +223,7 @@ class _Statements:
     subject: str
     title: str
     publisher: str
-    rank: SourceRank
+    rank: PublisherRank
     ranges: dict[str, list[VersionRange]] = field(default_factory=lambda: defaultdict(list))
     fixes: dict[str, list[Json]] = field(default_factory=lambda: defaultdict(list))
     denials: dict[str, list[VersionRange]] = field(default_factory=lambda: defaultdict(list))
@@ -300,11 +300,11 @@ def read_claims(node: Node, kind: DocumentFormat, pack: Pack) -> Bundle:
         entry = Json(value, pointer)
         if kind is DocumentFormat.KEV:
             subject, title = entry["cveID"].identifier(CVE_ID), entry["vulnerabilityName"].text
-            out = _Statements(pack, bundle, subject, title, "KEV", SourceRank.ANALYST)
+            out = _Statements(pack, bundle, subject, title, "KEV", PublisherRank.ANALYST)
             out.add(EXPLOITATION, entry["cveID"], "active")
         elif kind is DocumentFormat.CLAIMS:
             subject, title, publisher = (entry[key].text for key in ("subject", "title", "publisher"))
-            out = _Statements(pack, bundle, subject, title, publisher, SourceRank.DATABASE)
+            out = _Statements(pack, bundle, subject, title, publisher, PublisherRank.DATABASE)
             out.add(entry["predicate"].text, entry, entry["value"].text, entry["product"].text)
         elif not (metadata := read_metadata(entry, kind)).is_withdrawn:
             (read_cve if kind is DocumentFormat.CVE else read_osv)(entry, metadata, pack, bundle)
@@ -316,7 +316,7 @@ def read_cve(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> No
     containers = record["containers"]
     for index, container in enumerate([containers["cna"], *containers["adp"]]):
         publisher = container["providerMetadata"]["shortName"].text or ("ADP" if index else "CNA")
-        rank = SourceRank.ANALYST if index else SourceRank.VENDOR
+        rank = PublisherRank.ANALYST if index else PublisherRank.VENDOR
         out = _Statements(pack, bundle, metadata.record_id or "", metadata.title, publisher, rank)
         for affected in container["affected"]:
             _read_cve_product(affected, out)
@@ -493,7 +493,7 @@ def read_osv(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> No
     if len(subjects) == 1 and CVE_ID.fullmatch(subjects[0]):
         bundle.aliases |= {name: subjects[0] for name in ids if not CVE_ID.fullmatch(name.upper())}
     for subject in subjects:
-        out = _Statements(pack, bundle, subject, metadata.title, ids[0].split("-")[0], SourceRank.DATABASE)
+        out = _Statements(pack, bundle, subject, metadata.title, ids[0].split("-")[0], PublisherRank.DATABASE)
         scores = list(record["severity"])
         stated = [record["database_specific"]["severity"]]
         for affected in record["affected"]:

@@ -16,12 +16,12 @@ from runlane.core.errors import Invalid, TooLarge
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.tables import knowledge_publications as publications
 from runlane.db.tables import knowledge_slots as slots
-from runlane.db.tables import knowledge_sources as sources
 from runlane.db.tables import work_dead_letters, work_items
 from runlane.knowledge import claims, documents, exposures, ingestion, maintenance, truth, wiki
 from runlane.knowledge.feeds.service import FeedStatus, list_statuses
-from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, ModelConfig, SourceRank
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, ModelConfig, PublisherRank
 from runlane.knowledge.pack import load_pack
 from runlane.knowledge.patches import audit_change
 from runlane.knowledge.session import KnowledgeSettings, Session, find_settings
@@ -34,7 +34,7 @@ MAX_LISTED_FAILURES: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
-class NewSource:
+class NewPublication:
     """A document to add to the advisory store. If `content` is None, it is downloaded from `uri`.
 
     If the URI was added before, each optional setting that is None keeps its earlier value.
@@ -43,7 +43,7 @@ class NewSource:
     uri: str
     content: bytes | None = None
     publisher: str | None = None
-    rank: SourceRank | None = None
+    rank: PublisherRank | None = None
     mode: IngestMode | None = None
 
 
@@ -63,7 +63,7 @@ class AdvisoryStatus:
     """
 
     pack: str
-    sources: int
+    publications: int
     facts: int
     exposures: int
     feeds: list[FeedStatus]
@@ -76,13 +76,13 @@ class AdvisoryStatus:
     tokens_used_today: int
 
 
-async def add_source(session: Session, new: NewSource, audit: AuditContext) -> UUID:
-    """Queue a file or URL and return its source's ID. Adding the same URI again updates that source.
+async def add_publication(session: Session, new: NewPublication, audit: AuditContext) -> UUID:
+    """Queue a file or URL and return its publication's ID. Adding the same URI again updates it.
 
     Raises:
         Invalid: The URI is too long, or a URL contains credentials (`advisory.uri`).
         TooLarge: The content exceeds `MAX_DOCUMENT_BYTES`.
-        Conflict: `source.too_many`.
+        Conflict: `publication.too_many`.
     """
     if len(new.uri.encode()) > MAX_URI_BYTES:
         raise Invalid(
@@ -97,20 +97,22 @@ async def add_source(session: Session, new: NewSource, audit: AuditContext) -> U
         raise Invalid(detail, code="advisory.uri")
     if (size := len(new.content or b"")) > MAX_DOCUMENT_BYTES:
         raise TooLarge(f"The document has {size} bytes, but the limit is {MAX_DOCUMENT_BYTES}. Split it.")
-    source_id = await documents.ensure_source(session, new.uri)
+    publication_id = await documents.ensure_publication(session, new.uri)
     options = {name: value for name in ("publisher", "rank", "mode") if (value := getattr(new, name))}
-    await documents.resubmit(session, source_id, is_fetched=new.content is None, **options)
+    await documents.resubmit(session, publication_id, is_fetched=new.content is None, **options)
     doc_id = (
-        None if new.content is None else str(await documents.store_content(session, source_id, new.content))
+        None
+        if new.content is None
+        else str(await documents.store_content(session, publication_id, new.content))
     )
-    stub = payloads.SourceStub(source_id=str(source_id), uri=new.uri, doc_id=doc_id)
-    await session.enqueue(kinds.INGEST_SOURCE_STUB, [stub], source_id)
+    stub = payloads.PublicationStub(publication_id=str(publication_id), uri=new.uri, doc_id=doc_id)
+    await session.enqueue(kinds.INGEST_SOURCE_STUB, [stub], publication_id)
     await audit_change(session, audit, AuditAction.ADVISORY_ADD, new.uri)
-    return source_id
+    return publication_id
 
 
-async def upgrade_source(
-    session: Session, source_id: UUID, mode: Literal["retrieval", "graph"], audit: AuditContext
+async def upgrade_publication(
+    session: Session, publication_id: UUID, mode: Literal["retrieval", "graph"], audit: AuditContext
 ) -> None:
     """Make a file or URL in the advisory store searchable, or also extract facts from it.
 
@@ -121,29 +123,32 @@ async def upgrade_source(
         NotFound: The file or URL does not exist in the advisory store.
         Conflict: Its latest version was skipped, was withdrawn or has not been read yet.
     """
-    doc = await documents.get_source_document(session, source_id)
+    doc = await documents.get_publication_document(session, publication_id)
     ingestion.require_processable(doc)
-    await documents.resubmit(session, source_id, mode=doc.mode if doc.mode is IngestMode.GRAPH else mode)
+    await documents.resubmit(session, publication_id, mode=doc.mode if doc.mode is IngestMode.GRAPH else mode)
     await documents.update_document(session, doc.id, generation=doc.generation + 1)
-    upgrade = payloads.ModeUpgrade(source_id=str(source_id), mode=mode)
-    await session.enqueue(kinds.UPGRADE_INGEST_MODE, [upgrade], source_id)
-    await audit_change(session, audit, AuditAction.ADVISORY_PROCESS, f"{mode} {source_id}")
+    upgrade = payloads.ModeUpgrade(publication_id=str(publication_id), mode=mode)
+    await session.enqueue(kinds.UPGRADE_INGEST_MODE, [upgrade], publication_id)
+    await audit_change(session, audit, AuditAction.ADVISORY_PROCESS, f"{mode} {publication_id}")
 
 
-async def remove_source(session: Session, source_id: UUID, audit: AuditContext) -> None:
+async def remove_publication(session: Session, publication_id: UUID, audit: AuditContext) -> None:
     """Delete a file or URL, and everything extracted from it, from the advisory store.
 
     If other files or URLs were ignored as duplicates of this one, they are queued for processing again.
-    Raises `NotFound` if the source does not exist.
+    Raises `NotFound` if the publication does not exist.
     """
-    source = await documents.get_source(session, source_id)
-    for other in await documents.find_displaced_sources(session, source_id):
+    publication = await documents.get_publication(session, publication_id)
+    for other in await documents.find_displaced_publications(session, publication_id):
         await documents.resubmit(session, other.id)
-        stub = payloads.SourceStub(source_id=str(other.id), uri=other.uri, doc_id=str(other.doc_id))
+        stub = payloads.PublicationStub(publication_id=str(other.id), uri=other.uri, doc_id=str(other.doc_id))
         await session.enqueue(kinds.INGEST_SOURCE_STUB, [stub], other.id)
-    await truth.request_recompute(session, await claims.find_slots(session, source_id))
-    await query.execute(session.conn, delete(sources).where(session.owns(sources), sources.c.id == source_id))
-    await audit_change(session, audit, AuditAction.ADVISORY_REMOVE, source.uri)
+    await truth.request_recompute(session, await claims.find_slots(session, publication_id))
+    await query.execute(
+        session.conn,
+        delete(publications).where(session.owns(publications), publications.c.id == publication_id),
+    )
+    await audit_change(session, audit, AuditAction.ADVISORY_REMOVE, publication.uri)
 
 
 async def start_maintenance(
@@ -205,7 +210,7 @@ async def get_status(conn: Connection, workspace_id: UUID, model: ModelConfig | 
     )
     return AdvisoryStatus(
         pack=load_pack(settings.pack).name,
-        sources=await query.count(conn, sources, sources.c.workspace_id == workspace_id),
+        publications=await query.count(conn, publications, publications.c.workspace_id == workspace_id),
         facts=await query.count(conn, slots, slots.c.workspace_id == workspace_id, slots.c.state != "empty"),
         exposures=await exposures.count_open(conn, workspace_id),
         feeds=await list_statuses(conn),

@@ -33,7 +33,7 @@ PAGE_SIZE: Final = 200
 """Slots, documents or articles per work item."""
 
 LABEL_PREFIX: Final = "advisory/"
-"""With a source's ID, the `source` label of the work items that it causes."""
+"""With a publication's ID, the `label` of the work items that it causes."""
 
 TODAY: Final = cast(func.timezone("UTC", query.clock_timestamp()), Date)
 TOKENS_USED_TODAY: Final = case(
@@ -156,23 +156,21 @@ class Session:
         self.settings = replace(self.settings, **values)
 
     async def enqueue(
-        self, kind: WorkKind[Any], payloads: Sequence[Payload], source_id: UUID | None = None
+        self, kind: WorkKind[Any], payloads: Sequence[Payload], publication_id: UUID | None = None
     ) -> list[UUID]:
         """Enqueue one work item per payload, and return the items' IDs.
 
-        The items are labeled with `source_id`, the ID of the file or URL that they will process. If it is
+        The items are labeled with `publication_id`, the file or URL that they will process. If it is
         omitted, they inherit the label of the work item that is currently running.
         """
         if not payloads:
             return []
-        label = f"{LABEL_PREFIX}{source_id}" if source_id else None
+        label = f"{LABEL_PREFIX}{publication_id}" if publication_id else None
         if label is None and self.item_id:
-            current = select(work_items.c.source).where(
-                self.owns(work_items), work_items.c.id == self.item_id
-            )
+            current = select(work_items.c.label).where(self.owns(work_items), work_items.c.id == self.item_id)
             label = await query.fetch_value(self.conn, current)
         provenance = {"parent": str(self.item_id)} if self.item_id else {}
-        items = [replace(new_item(kind, each, source=label), provenance=provenance) for each in payloads]
+        items = [replace(new_item(kind, each, label=label), provenance=provenance) for each in payloads]
         return [result.id for result in await enqueue(self.conn, self.workspace_id, items)]
 
     async def stage(

@@ -25,7 +25,7 @@ from runlane.db.tables import knowledge_claims as claims
 from runlane.db.tables import knowledge_slots as slots
 from runlane.knowledge import exposures, policies, wiki
 from runlane.knowledge import operations as ops
-from runlane.knowledge.model import SlotState, SourceRank, digest, one_line
+from runlane.knowledge.model import PublisherRank, SlotState, digest, one_line
 from runlane.knowledge.pack import Predicate
 from runlane.knowledge.policies import Claim, Decision
 from runlane.knowledge.session import PAGE_SIZE, ArtifactStatus, ArtifactType, Session, parse_ref
@@ -243,7 +243,7 @@ async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
     """
     if subjects := sorted({slot.subject for slot in changed}):
         await update_staleness(session, [slot.id for slot in changed])
-        await session.conn.execute(_UPDATE_SUBJECTS, session.workspace_id, subjects, list(SourceRank))
+        await session.conn.execute(_UPDATE_SUBJECTS, session.workspace_id, subjects, list(PublisherRank))
         await exposures.match(session)
         await wiki.request_reconciliation(session)
 

@@ -110,7 +110,7 @@ def render_article(
     if subject.aliases:
         blocks.append(f"Also known as {_escape(', '.join(subject.aliases))}.")
     if not subject.facts:
-        blocks.append("No source currently supports a fact about this subject.")
+        blocks.append("No publication currently supports a fact about this subject.")
     for name, predicate in pack.predicates.items():
         for fact in (each for each in subject.facts if each.predicate == name):
             own = [claim for claim in in_effect if (claim.predicate, claim.product) == (name, fact.product)]
@@ -122,7 +122,7 @@ def render_article(
             product = f": {_escape(fact.product)}" if fact.product else ""
             blocks += [f"## {_escape(predicate.title)}{product}", "\n".join(lines)]
             blocks += [f"Note: {_escape(fact.reason)}"] if fact.reason else []
-            blocks += ["Stale: no source has confirmed this recently."] if fact.is_stale else []
+            blocks += ["Stale: no publication has confirmed this recently."] if fact.is_stale else []
     other = [
         f"- {f'Superseded on {claim.superseded_at:%F}' if claim.superseded_at else claim.status.title()}: "
         f"{_escape(f'{claim.predicate} {claim.product}')} {_code(claim.value)}{cite([claim])}"
@@ -131,5 +131,5 @@ def render_article(
     ]
     blocks += ["## Claims not in effect", "\n".join(other)] if other else []
     if references:
-        blocks += ["## Sources", "\n".join(f"{number}. {text}" for text, number in references.items())]
+        blocks += ["## Publications", "\n".join(f"{number}. {text}" for text, number in references.items())]
     return "\n\n".join([*blocks, ARTICLE_MARKER]) + "\n"

@@ -42,8 +42,8 @@ def register(
 
         functions.add_writer(declared, write)
 
-    async def fetch(_: CallContext, stub: payloads.SourceStub) -> ops.Received:
-        parse_ref(stub.source_id, "source")  # Fail before downloading.
+    async def fetch(_: CallContext, stub: payloads.PublicationStub) -> ops.Received:
+        parse_ref(stub.publication_id, "publication")  # Fail before downloading.
         return ops.Received(
             stub,
             None if stub.doc_id else await downloads.download(stub.uri, policy, ca_file, MAX_DOCUMENT_BYTES),
@@ -60,7 +60,7 @@ def register(
 
     functions.add_function(ops.FETCH, fetch)
     functions.add_function(ops.ASK_MODEL, ask)
-    reader(ops.LOAD_SOURCE, ingestion.load_source)
+    reader(ops.LOAD_PUBLICATION, ingestion.load_publication)
     reader(ops.LOAD_DOCUMENT, ingestion.load_document)
     reader(ops.LOAD_REVISION, ingestion.load_revision)
     reader(ops.LOAD_NODE, ingestion.load_node)

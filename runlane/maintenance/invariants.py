@@ -32,7 +32,7 @@ SAMPLE_SIZE: Final = 5
 _PAGE_SIZE: Final = 1_000
 
 
-class InvariantScope(StrEnum):
+class InvariantTiming(StrEnum):
     """Whether a data consistency rule must hold at all times, or only while the system is idle."""
 
     ALWAYS = "always"  # In every committed snapshot.
@@ -46,7 +46,7 @@ class Invariant:
     name: str
     description: str
     sql: str
-    when: InvariantScope = InvariantScope.ALWAYS
+    when: InvariantTiming = InvariantTiming.ALWAYS
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +188,7 @@ INVARIANTS: Final = (
         "I5.cancels_end",
         "Every bulk operation has finished.",
         "SELECT id AS offender FROM operations WHERE finished_at IS NULL",
-        InvariantScope.AT_REST,
+        InvariantTiming.AT_REST,
     ),
     Invariant(
         "I5.closed_runs_have_no_open_steps",
@@ -203,7 +203,7 @@ INVARIANTS: Final = (
         "I5.runs_close",
         "Every run is closed, unless it is blocked and needs an operator.",
         "SELECT id AS offender FROM job_histories WHERE closed_at IS NULL AND blocked_reason IS NULL",
-        InvariantScope.AT_REST,
+        InvariantTiming.AT_REST,
     ),
     Invariant(
         "I6.cause_before_effect",
@@ -257,7 +257,7 @@ INVARIANTS: Final = (
         SELECT id AS offender FROM outbox
         WHERE bus_seq IS NULL OR bus_seq > (SELECT published_seq FROM bus_state)
         """,
-        InvariantScope.AT_REST,
+        InvariantTiming.AT_REST,
     ),
     Invariant(
         "I8.lanes_are_done",
@@ -269,7 +269,7 @@ INVARIANTS: Final = (
         CROSS JOIN (SELECT max(bus_seq) AS newest FROM outbox) AS bus
         WHERE c.last_seq IS DISTINCT FROM newest AND newest IS NOT NULL
         """,
-        InvariantScope.AT_REST,
+        InvariantTiming.AT_REST,
     ),
     Invariant(
         "I8.audit_is_complete",
@@ -281,7 +281,7 @@ INVARIANTS: Final = (
         WHERE event_policy.persist AND a.event_id IS NULL
           AND NOT EXISTS (SELECT FROM dead_letters d WHERE d.lane = 'audit' AND d.event_id = o.event_id)
         """,
-        InvariantScope.AT_REST,
+        InvariantTiming.AT_REST,
     ),
     Invariant(
         "I8.audit_keeps_order",
@@ -311,7 +311,7 @@ INVARIANTS: Final = (
         JOIN jobs j ON j.id = a.job_id
         LEFT JOIN workers w ON w.id = a.worker_id
         LEFT JOIN targets t ON t.id = j.target_id
-        WHERE w.id IS NULL OR (w.scope = 'workspace' AND w.workspace_id <> j.workspace_id)
+        WHERE w.id IS NULL OR (w.tenancy = 'workspace' AND w.workspace_id <> j.workspace_id)
           OR t.workspace_id <> j.workspace_id
         """,
     ),
@@ -336,7 +336,7 @@ INVARIANTS: Final = (
         SELECT a.job_id AS offender FROM job_attempts a
         JOIN workers w ON w.id = a.worker_id
         JOIN workspaces s ON s.id = a.workspace_id
-        WHERE w.scope = 'shared' AND NOT s.allow_shared
+        WHERE w.tenancy = 'shared' AND NOT s.allow_shared
         """,
     ),
     Invariant(
@@ -346,7 +346,7 @@ INVARIANTS: Final = (
         SELECT a.job_id AS offender FROM job_attempts a
         JOIN jobs j ON j.id = a.job_id AND j.workspace_workers_only
         JOIN workers w ON w.id = a.worker_id
-        WHERE w.scope = 'shared'
+        WHERE w.tenancy = 'shared'
         """,
     ),
     Invariant(
@@ -449,7 +449,7 @@ INVARIANTS: Final = (
         WHERE status = '{WorkStatus.RUNNING}'
           OR (status = '{WorkStatus.RUNNABLE}' AND run_after < clock_timestamp())
         """,
-        InvariantScope.AT_REST,
+        InvariantTiming.AT_REST,
     ),
     Invariant(
         "K1.claims_are_cited",
@@ -491,7 +491,7 @@ async def check(
     """
     violations: list[Violation] = []
     for invariant in INVARIANTS:
-        if at_rest or invariant.when is InvariantScope.ALWAYS:
+        if at_rest or invariant.when is InvariantTiming.ALWAYS:
             violations += await _check_one(conn, invariant)
     if at_rest and redis is not None:
         violations += await check_stream(conn, redis, dead_letters=dead_letters)

@@ -127,7 +127,9 @@ _ALL: Final = (
         "Sync the sources of hosts that are due, and report failures.",
     ),
     Sweep("tickets", 2 * MINUTE, (SweepPart.TICKETS,), "Sync the tickets of issue trackers."),
-    Sweep("advisories", DAY, (SweepPart.ADVISORIES,), "Flag stale facts and refetch sources.", at=2 * HOUR),
+    Sweep(
+        "advisories", DAY, (SweepPart.ADVISORIES,), "Flag stale facts and refetch publications.", at=2 * HOUR
+    ),
     Sweep(
         "jobs",
         DAY,

@@ -41,7 +41,7 @@ MAX_HOSTS: Final = 250_000
 FINDING_FIELDS: Final = tuple(
     each.name
     for each in fields(FindingRow)
-    if each.name not in ("target_id", "run_id", "host_id", "service_id", "matches", "triage", "sources")
+    if each.name not in ("target_id", "run_id", "host_id", "service_id", "matches", "triage", "citations")
 )
 """The fields that CSV and SARIF export: all but references to other rows and nested values."""
 

@@ -29,7 +29,7 @@ CHUNK_SIZE: Final = 1_000
 _MATCHES_SELECTOR: Final = """
   w.workspace_id = $workspace_id AND ($ids::uuid[] IS NULL OR w.id = ANY($ids))
   AND ($status::text IS NULL OR w.status = $status) AND ($kind::text IS NULL OR w.kind = $kind)
-  AND ($queue::text IS NULL OR w.lane = $queue) AND ($source::text IS NULL OR w.source = $source)
+  AND ($queue::text IS NULL OR w.lane = $queue) AND ($label::text IS NULL OR w.label = $label)
 """
 
 
@@ -210,6 +210,6 @@ def _selector_args(workspace_id: UUID, selector: ItemSelector) -> dict[str, obje
     Raises `Invalid` if the selector is empty, because it would match every work item.
     """
     if selector == ItemSelector():
-        detail = "The filter is empty. Select work items by id, kind, queue or source."
+        detail = "The filter is empty. Select work items by id, kind, queue or label."
         raise Invalid(detail, code="filter.empty", fields={"filter": detail})
     return asdict(selector) | {"workspace_id": workspace_id, "limit": CHUNK_SIZE}

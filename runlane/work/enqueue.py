@@ -87,7 +87,7 @@ def _raise_if_any(errors: dict[str, str], code: str) -> None:
 def _item_errors(items: Sequence[NewItem]) -> dict[str, str]:
     errors = {}
     for index, item in enumerate(items):
-        for name, text in (("key", item.key), ("source", item.source)):
+        for name, text in (("key", item.key), ("label", item.label)):
             if text is not None and (not 1 <= len(text) <= MAX_KEY_LENGTH or is_unstorable(text)):
                 errors[f"items.{index}.{name}"] = f"Use 1 to {MAX_KEY_LENGTH} valid characters, without NUL."
         if item.release_key and item.key is None:
@@ -124,7 +124,7 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
     run_after = item.run_after.isoformat() if item.run_after else item.delay.total_seconds()
     # The queue and the default priority belong to the kind's version, which a deploy can change.
     priority = None if item.has_default_priority else item.priority
-    return hash_body([item.kind, priority, item.source, run_after, sorted(after), item.payload])
+    return hash_body([item.kind, priority, item.label, run_after, sorted(after), item.payload])
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
@@ -194,7 +194,7 @@ WITH details AS (
   UPDATE work_item_details SET payload = $3::text::jsonb WHERE workspace_id = $1 AND item_id = $2
 )
 UPDATE work_items
-SET body_hash = $4, priority = $5, aged = 0, source = $6, run_after = clock_timestamp() + $7::interval,
+SET body_hash = $4, priority = $5, aged = 0, label = $6, run_after = clock_timestamp() + $7::interval,
     limit_key = runlane_limit_key($8::text::jsonb)
 WHERE workspace_id = $1 AND id = $2
 RETURNING pg_notify('{names.WORK_CHANNEL}', '')
@@ -209,16 +209,16 @@ SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[
 _INSERT_TEMPLATE: Final = f"""
 WITH inserted AS (
   INSERT INTO work_items
-    (workspace_id, id, kind, lane, status, priority, key, body_hash, source, open_deps, run_after, limit_key,
+    (workspace_id, id, kind, lane, status, priority, key, body_hash, label, open_deps, run_after, limit_key,
      predecessor_id)
   SELECT $1, i.id, i.kind, i.lane,
     CASE WHEN i.open_deps > 0 THEN '{WorkStatus.PENDING}' ELSE '{WorkStatus.RUNNABLE}' END,
-    i.priority, i.key, i.body_hash, i.source, coalesce(i.open_deps, 0),
+    i.priority, i.key, i.body_hash, i.label, coalesce(i.open_deps, 0),
     coalesce(i.run_after, clock.at + i.delay, clock.at), runlane_limit_key(i.limit_key::jsonb),
     i.predecessor_id
   FROM unnest($2::uuid[], $3::text[], $4::text[], $5::int[], $6::text[], $7::bytea[], $8::text[], $9::int[],
               $10::timestamptz[], $11::interval[], $12::text[], $13::uuid[])
-    AS i (id, kind, lane, priority, key, body_hash, source, open_deps, run_after, delay, limit_key,
+    AS i (id, kind, lane, priority, key, body_hash, label, open_deps, run_after, delay, limit_key,
           predecessor_id),
     (SELECT clock_timestamp() AS at) AS clock
   ORDER BY i.key, i.id
@@ -300,7 +300,7 @@ async def _resolve_keys(
             predecessors[index] = row["predecessor_id" if row["has_ended"] else "id"]
             continue
         if item.debounce is not None and item.kind == row["kind"]:
-            values = (plan.hashes[index], item.priority, item.source, _total_delay(item), item.limit_key)
+            values = (plan.hashes[index], item.priority, item.label, _total_delay(item), item.limit_key)
             await conn.execute(_REPLACE, workspace_id, row["id"], keep_floats(item.payload), *values)
         elif row["body_hash"] != plan.hashes[index]:
             raise _body_mismatch(row["key"])
@@ -403,7 +403,7 @@ async def _insert_items(
     optional_columns: list[Sequence[object]] = [
         keys,
         [plan.hashes.get(index) for index in new_ids],
-        [item.source for item in items],
+        [item.label for item in items],
         [open_deps.get(item_id) for item_id in ids],
         [item.run_after for item in items],
         [_total_delay(item) for item in items],

@@ -68,9 +68,9 @@ class _BuiltInKind(WorkKind[PayloadT_co]):
 
 
 # Ingestion
-INGEST_SOURCE_STUB: Final = _BuiltInKind(name="ingest_source_stub", payload=payloads.SourceStub)
-TRIAGE_SOURCE: Final = _BuiltInKind(name="triage_source", payload=payloads.Source)
-INGEST_METADATA: Final = _BuiltInKind(name="ingest_metadata", payload=payloads.Source)
+INGEST_SOURCE_STUB: Final = _BuiltInKind(name="ingest_source_stub", payload=payloads.PublicationStub)
+TRIAGE_SOURCE: Final = _BuiltInKind(name="triage_source", payload=payloads.Publication)
+INGEST_METADATA: Final = _BuiltInKind(name="ingest_metadata", payload=payloads.Publication)
 UPGRADE_INGEST_MODE: Final = _BuiltInKind(name="upgrade_ingest_mode", payload=payloads.ModeUpgrade)
 
 # Evidence

@@ -32,8 +32,8 @@ class AttemptLog:
         self._entries: deque[str] = deque()
         self._chars = 0
 
-    def add(self, level: str, source: str, message: str) -> None:
-        self._entries.append(f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ} {level} {source:.200}: {message}\n")
+    def add(self, level: str, logger: str, message: str) -> None:
+        self._entries.append(f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ} {level} {logger:.200}: {message}\n")
         self.count, self._chars = self.count + 1, self._chars + len(self._entries[-1])
         while self._chars > MAX_LOG_CHARS:
             self._chars -= len(self._entries.popleft())

@@ -52,7 +52,7 @@ class NewItem:
     priority: int
     payload: str  # JSON that the registry has validated.
     key: str | None = None  # Idempotency key.
-    source: str | None = None  # The producer's label for the item's subject.
+    label: str | None = None  # The producer's label for the item's subject.
     run_after: datetime | None = None  # Takes precedence over `delay`.
     delay: timedelta = timedelta(0)
     after: tuple[UUID | int, ...] = ()  # Dependencies: item ids, or indexes in the same batch.
@@ -108,7 +108,7 @@ class ClaimedItem:
     provenance: Mapping[str, object]
     progress: Mapping[str, object] | None
     key: str | None
-    source: str | None
+    label: str | None
     attempt: int
     failures: int
     epoch: int
@@ -220,15 +220,15 @@ class ItemSelector:
     status: WorkStatus | None = None
     kind: str | None = None
     queue: str | None = None
-    source: str | None = None
+    label: str | None = None
 
 
 def new_item(
-    kind: WorkKind[Payload], payload: Payload, *, source: str | None = None, key: str | None = None
+    kind: WorkKind[Payload], payload: Payload, *, label: str | None = None, key: str | None = None
 ) -> NewItem:
     """Build a work item to enqueue. Its priority and queue are taken from `kind`."""
     text = validate_payload(kind, kind.dump(payload))
-    return build_item(kind, text, key=key, source=source)
+    return build_item(kind, text, key=key, label=label)
 
 
 def build_item(

@@ -18,22 +18,22 @@ Ref = Annotated[str, StringConstraints(pattern=r"^[\x21-\x7e]{1,200}$")]
 Refs = Annotated[tuple[Ref, ...], Field(min_length=1, max_length=MAX_REFS)]
 
 
-class SourceStub(Payload):
+class PublicationStub(Payload):
     """The payload of a work item that adds a file or URL to the advisory store."""
 
-    source_id: Ref
+    publication_id: Ref
     """The UUID of the record to create, chosen in advance so that retries are idempotent."""
     uri: Annotated[str, StringConstraints(min_length=1, max_length=2_000)]
     doc_id: Ref | None = None
     """An uploaded document. Without one, `uri` is downloaded."""
 
 
-class Source(Payload):
+class Publication(Payload):
     """The payload of a work item that processes a file or URL that is already in the advisory store."""
 
-    source_id: Ref
+    publication_id: Ref
     doc_id: Ref | None = None
-    """The version of the source's content. Defaults to the latest."""
+    """The version of the publication's content. Defaults to the latest."""
 
 
 class ModeUpgrade(Payload):
@@ -42,10 +42,10 @@ class ModeUpgrade(Payload):
     `mode` selects which: `retrieval` for search, or `graph` for facts.
     """
 
-    source_id: Ref
+    publication_id: Ref
     mode: Literal["retrieval", "graph"]
     doc_id: Ref | None = None
-    """The version of the source's content. Defaults to the latest."""
+    """The version of the publication's content. Defaults to the latest."""
 
 
 class Document(Payload):

@@ -68,7 +68,7 @@ class WorkItemRow:
     aged: int
     key: str | None
     predecessor_id: UUID | None
-    source: str | None
+    label: str | None
     open_deps: int
     run_after: datetime
     attempt: int
@@ -252,9 +252,9 @@ async def list_items(
     conn: Connection, workspace_id: UUID, filters: ItemFilter, request: PageRequest
 ) -> Page[WorkItemRow]:
     """Return a page of the workspace's work items that match `filters`."""
-    # Uses the primary key or the index work_items_list, work_items_source or work_items_key.
+    # Uses the primary key or the index work_items_list, work_items_label or work_items_key.
     item, selector = work_items.c, filters.selector
-    equal = {"kind": selector.kind, "lane": selector.queue, "source": selector.source, "key": filters.key}
+    equal = {"kind": selector.kind, "lane": selector.queue, "label": selector.label, "key": filters.key}
     conditions = [item[name] == value for name, value in equal.items() if value is not None]
     if selector.ids is not None:
         conditions.append(query.any_of(item.id, selector.ids))

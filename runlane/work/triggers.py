@@ -107,12 +107,12 @@ async def enqueue_scheduled(conn: Connection, now: datetime) -> int:
     for (name, workspace_id), due_at in due.items():
         if name not in kinds:  # It has just been removed.
             continue
-        source = f"cron/{name}"
-        key = f"{source}/{due_at:%Y-%m-%dT%H:%MZ}"
+        label = f"cron/{name}"
+        key = f"{label}/{due_at:%Y-%m-%dT%H:%MZ}"
         provenance = {"scheduled_at": due_at.astimezone(ZoneInfo(kinds[name].time_zone)).isoformat()}
-        new = build_item(kinds[name], "{}", source=source, key=key, provenance=provenance)
+        new = build_item(kinds[name], "{}", label=label, key=key, provenance=provenance)
         unfinished = select(item.ended_at.is_(None)).where(item.workspace_id == workspace_id)
-        previous = unfinished.where(item.source == source).order_by(item.id.desc()).limit(1)
+        previous = unfinished.where(item.label == label).order_by(item.id.desc()).limit(1)
         is_enqueued = unfinished.where(item.key == new.key).exists()
         if not await query.fetch_value(conn, select(is_enqueued | previous.scalar_subquery())):
             count += (await enqueue(conn, workspace_id, [new]))[0].is_new
@@ -179,11 +179,11 @@ async def enqueue_for_events(
             "occurred_at": event.time.isoformat(),
         }
         payload = {version.payload_schema["required"][0]: envelope.data | common}
-        kind, source = kinds.get(version.name, version), f"event/{envelope.id}"
+        kind, label = kinds.get(version.name, version), f"event/{envelope.id}"
         item = build_item(
             kind,
             encode_json(payload),
-            source=source,
+            label=label,
             provenance={"on": list(event.facts.patterns)},
             traceparent=envelope.attributes.get("traceparent"),
         )

@@ -45,8 +45,8 @@ _KEY_FORMAT: Final = re.compile(rf"rl_([{_ALPHABET}]{{{_PREFIX_LENGTH}}})_([A-Za
 MIN_PEPPER_LENGTH: Final = 32
 
 
-class Scope(StrEnum):
-    """A permission within a workspace. The `PLATFORM_*` scopes apply to the whole installation."""
+class Permission(StrEnum):
+    """A permission within a workspace. The `PLATFORM_*` permissions apply to the whole installation."""
 
     TARGETS_READ = "targets:read"
     TARGETS_WRITE = "targets:write"
@@ -78,27 +78,29 @@ class Scope(StrEnum):
     PLATFORM_METRICS = "platform:metrics"
 
 
-ALL_SCOPES: Final = "*"
-"""A wildcard for every scope except `worker:join` and the platform scopes."""
+ALL_PERMISSIONS: Final = "*"
+"""A wildcard for every permission except `worker:join` and the platform permissions."""
 
-RECIPIENT_SCOPES: Final = (ALL_SCOPES, Scope.NOTIFICATIONS_READ)
-"""Keys with any of these scopes receive notifications."""
+RECIPIENT_PERMISSIONS: Final = (ALL_PERMISSIONS, Permission.NOTIFICATIONS_READ)
+"""Keys with any of these permissions receive notifications."""
 
 MAX_RECIPIENTS: Final = 5_000
 """The limit on distinct key names that receive a workspace's notifications. Each gets a row per event."""
 
-_EXPLICIT_SCOPES: Final = frozenset({Scope.WORKER_JOIN, Scope.PLATFORM_ADMIN, Scope.PLATFORM_METRICS})
+_EXPLICIT_PERMISSIONS: Final = frozenset(
+    {Permission.WORKER_JOIN, Permission.PLATFORM_ADMIN, Permission.PLATFORM_METRICS}
+)
 
-PROJECT_SCOPES: Final = frozenset(
+PROJECT_PERMISSIONS: Final = frozenset(
     {
-        Scope.INVENTORY_READ,
-        Scope.INVENTORY_WRITE,
-        Scope.RUNS_WRITE,
-        Scope.RUNS_INTRUSIVE,
-        Scope.NOTIFICATIONS_READ,
+        Permission.INVENTORY_READ,
+        Permission.INVENTORY_WRITE,
+        Permission.RUNS_WRITE,
+        Permission.RUNS_INTRUSIVE,
+        Permission.NOTIFICATIONS_READ,
     }
 )
-"""The scopes of their group that a member keeps when they are limited to projects."""
+"""The permissions of their group that a member keeps when they are limited to projects."""
 
 IS_ACTIVE_KEY: Final = and_(
     api_keys.c.revoked_at.is_(None),
@@ -123,7 +125,7 @@ class NewKey:
 
     name: str
     workspace_id: UUID | None
-    scopes: Collection[str]
+    permissions: Collection[str]
     expires_at: datetime | None = None
     network_id: UUID | None = None
     issuers: Sequence[UUID] = ()
@@ -147,7 +149,7 @@ class ApiKeyRow:
     id: UUID
     workspace: str
     name: str
-    scopes: list[str]
+    permissions: list[str]
     created_at: datetime
     expires_at: datetime | None
     last_used_at: datetime | None
@@ -162,7 +164,7 @@ class Principal:
     id: UUID
     workspace_id: UUID | None
     name: str
-    scopes: frozenset[str]
+    permissions: frozenset[str]
     network_id: UUID | None = None
     """The network that workers enrolled with this key are bound to."""
     actor_type: Literal["api_key", "member"] = "api_key"
@@ -188,51 +190,57 @@ class Principal:
         """
         return names.member_subject(self.id) if self.actor_type == "member" else self.name
 
-    def has(self, scope: Scope) -> bool:
-        if self.is_limited and scope not in PROJECT_SCOPES:
+    def has(self, permission: Permission) -> bool:
+        if self.is_limited and permission not in PROJECT_PERMISSIONS:
             return False
-        if scope is Scope.PLATFORM_METRICS and Scope.PLATFORM_ADMIN in self.scopes:
+        if permission is Permission.PLATFORM_METRICS and Permission.PLATFORM_ADMIN in self.permissions:
             return True
-        return scope in self.scopes or (ALL_SCOPES in self.scopes and scope not in _EXPLICIT_SCOPES)
+        return permission in self.permissions or (
+            ALL_PERMISSIONS in self.permissions and permission not in _EXPLICIT_PERMISSIONS
+        )
 
-    def require(self, scope: Scope) -> None:
-        """Raise the error `key.scope` or `member.scope` unless the caller has this permission."""
-        if self.has(scope):
+    def require(self, permission: Permission) -> None:
+        """Raise the error `key.permission` or `member.permission` unless the caller has this permission."""
+        if self.has(permission):
             return
         if self.actor_type == "member":
-            detail = f"You need the permission '{scope}'. Ask an administrator to grant it."
-            raise Forbidden(detail, code="member.scope")
-        raise Forbidden(f"This request needs an API key with the scope '{scope}'.", code="key.scope")
+            detail = f"You need the permission '{permission}'. Ask an administrator to grant it."
+            raise Forbidden(detail, code="member.permission")
+        raise Forbidden(
+            f"This request needs an API key with the permission '{permission}'.", code="key.permission"
+        )
 
     @property
-    def grantable_scopes(self) -> list[str]:
-        """The scopes that the caller may give to an API key or a member.
+    def grantable_permissions(self) -> list[str]:
+        """The permissions that the caller may give to an API key or a member.
 
         Callers may grant only permissions that they hold, with one exception: to grant `worker:join`, the
         caller must hold `workers:write`.
         """
-        held = [s for s in Scope if self.has(Scope.WORKERS_WRITE if s is Scope.WORKER_JOIN else s)]
-        return [] if self.is_limited else [*self.scopes & {ALL_SCOPES}, *held]
+        held = [
+            s for s in Permission if self.has(Permission.WORKERS_WRITE if s is Permission.WORKER_JOIN else s)
+        ]
+        return [] if self.is_limited else [*self.permissions & {ALL_PERMISSIONS}, *held]
 
-    def require_grantable(self, scopes: Collection[str]) -> None:
-        """Raise `scope.not_grantable` if the caller tries to grant a permission that they do not have."""
-        if missing := sorted(set(scopes).difference(self.grantable_scopes)):
+    def require_grantable(self, permissions: Collection[str]) -> None:
+        """Raise `permission.not_grantable` unless the caller may grant all of these."""
+        if missing := sorted(set(permissions).difference(self.grantable_permissions)):
             detail = (
-                f"You cannot manage API keys, members or groups with the scope {missing[0][:64]!r}, "
-                "because you do not have that scope yourself."
+                f"You cannot manage API keys, members or groups with the permission {missing[0][:64]!r}, "
+                "because you do not have that permission yourself."
             )
-            raise Forbidden(detail, code="scope.not_grantable", fields={"scopes": detail})
+            raise Forbidden(detail, code="permission.not_grantable", fields={"permissions": detail})
 
 
-def check_scopes(scopes: Collection[str], resource: str) -> list[str]:
-    """Validate a list of scopes, and return it sorted and without duplicates.
+def check_permissions(permissions: Collection[str], resource: str) -> list[str]:
+    """Validate a list of permissions, and return it sorted and without duplicates.
 
-    An unknown permission raises `Invalid` with the code `<resource>.unknown_scope`.
+    An unknown permission raises `Invalid` with the code `<resource>.unknown_permission`.
     """
-    if unknown := sorted(set(scopes) - {*Scope, ALL_SCOPES}):
-        detail = f"Unknown scope {unknown[0]!r}. Use '*' or any of: {', '.join(Scope)}."
-        raise Invalid(detail, code=f"{resource}.unknown_scope", fields={"scopes": unknown[0]})
-    return sorted(set(scopes))
+    if unknown := sorted(set(permissions) - {*Permission, ALL_PERMISSIONS}):
+        detail = f"Unknown permission {unknown[0]!r}. Use '*' or any of: {', '.join(Permission)}."
+        raise Invalid(detail, code=f"{resource}.unknown_permission", fields={"permissions": unknown[0]})
+    return sorted(set(permissions))
 
 
 def hash_secret(secret: str, pepper: bytes) -> bytes:
@@ -255,21 +263,21 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor 
     """Create an API key in the caller's transaction. Not idempotent.
 
     Raises:
-        Invalid: `key.name` if the name is reserved; `key.unknown_scope`; `key.network` if a key for an
-            internal network has no workspace or has scopes other than `worker:join`.
+        Invalid: `key.name` if the name is reserved; `key.unknown_permission`; `key.network` if a key for an
+            internal network has no workspace or has permissions other than `worker:join`.
         NotFound: `network.not_found`.
         Conflict: `key.too_many_recipients` if the workspace has too many notification recipients. Each key
             name that may read notifications counts as one recipient.
     """
-    scopes = check_scopes(key.scopes, "key")
+    permissions = check_permissions(key.permissions, "key")
     if key.name.startswith(reserved := names.member_subject("")):  # It would share a member's inbox.
         detail = f"Key names must not start with {reserved!r}. Choose another name."
         raise Invalid(detail, code="key.name", fields={"name": detail})
     if key.network_id is not None:
-        if key.workspace_id is None or scopes != [Scope.WORKER_JOIN]:
+        if key.workspace_id is None or permissions != [Permission.WORKER_JOIN]:
             detail = (
-                "An API key for an internal network must belong to a workspace and have only the scope "
-                f"{Scope.WORKER_JOIN}."
+                "An API key for an internal network must belong to a workspace and have only the permission "
+                f"{Permission.WORKER_JOIN}."
             )
             raise Invalid(detail, code="key.network", fields={"network": detail})
         # The lock keeps the network from being deleted before the key is committed.
@@ -278,11 +286,15 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor 
         require_found(found, "network", key.network_id)
     prefix = "".join(secrets.choice(_ALPHABET) for _ in range(_PREFIX_LENGTH))
     plaintext = f"rl_{prefix}_{secrets.token_urlsafe(32)}"
-    values = asdict(key) | {"scopes": scopes, "prefix": prefix, "digest": hash_secret(plaintext, pepper)}
+    values = asdict(key) | {
+        "permissions": permissions,
+        "prefix": prefix,
+        "digest": hash_secret(plaintext, pepper),
+    }
     key_id = await query.fetch_value(conn, insert(api_keys).values(values).returning(api_keys.c.id))
-    if key.workspace_id is not None and not set(scopes).isdisjoint(RECIPIENT_SCOPES):
+    if key.workspace_id is not None and not set(permissions).isdisjoint(RECIPIENT_PERMISSIONS):
         await _check_recipient_limit(conn, key.workspace_id)
-    payload = ApiKeyCreated(key_id=key_id, name=key.name, scopes=tuple(scopes))
+    payload = ApiKeyCreated(key_id=key_id, name=key.name, permissions=tuple(permissions))
     await _emit(conn, EVENT_CATALOG.api_key.created, payload, key.workspace_id, key_id, actor)
     return CreatedKey(key_id, plaintext)
 
@@ -296,7 +308,7 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
     match = _KEY_FORMAT.match(presented)
     row = match and await conn.fetchrow(
         """
-        SELECT k.id, k.workspace_id, k.network_id, k.name, k.scopes, k.digest, k.issuers,
+        SELECT k.id, k.workspace_id, k.network_id, k.name, k.permissions, k.digest, k.issuers,
                k.last_used_at IS NULL OR k.last_used_at < clock_timestamp() - interval '1 minute' AS is_stale
         FROM api_keys k LEFT JOIN workspaces w ON w.id = k.workspace_id
         WHERE k.prefix = $1 AND k.revoked_at IS NULL AND w.deleted_at IS NULL
@@ -321,7 +333,7 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
         row["id"],
         row["workspace_id"],
         row["name"],
-        frozenset(row["scopes"]),
+        frozenset(row["permissions"]),
         row["network_id"],
         issuers=tuple(row["issuers"]),
     )
@@ -347,7 +359,7 @@ async def lock_caller(conn: Connection, caller: Principal) -> None:
             sessions.join(members).join(permission_groups),
             sessions.c.workspace_id == caller.workspace_id,
             sessions.c.id == caller.session_id,
-            permission_groups.c.scopes.contains(sorted(caller.scopes)),
+            permission_groups.c.permissions.contains(sorted(caller.permissions)),
             members.c.project_ids.is_not(None) if caller.is_limited else members.c.project_ids.is_(None),
         )
     if not is_current:
@@ -470,7 +482,9 @@ async def _lock_workspace_of(conn: Connection, key_id: UUID) -> UUID | None:
 
 async def _check_recipient_limit(conn: Connection, workspace_id: UUID) -> None:
     recipients = select(api_keys.c.name).where(
-        api_keys.c.workspace_id == workspace_id, api_keys.c.scopes.overlap(RECIPIENT_SCOPES), IS_ACTIVE_KEY
+        api_keys.c.workspace_id == workspace_id,
+        api_keys.c.permissions.overlap(RECIPIENT_PERMISSIONS),
+        IS_ACTIVE_KEY,
     )
     if await query.count(conn, recipients.distinct().limit(MAX_RECIPIENTS + 1).subquery()) > MAX_RECIPIENTS:
         detail = (

@@ -1,8 +1,8 @@
-"""Members of a workspace, and the groups that define their scopes.
+"""Members of a workspace, and the groups that define their permissions.
 
 An invitation is stored as a member who has not signed in yet. Callers may grant or remove only permissions
-that they hold themselves; otherwise `scope.not_grantable` is raised. Changes within a workspace take a lock
-(`MEMBER_QUOTA`), so they run one at a time.
+that they hold themselves; otherwise `permission.not_grantable` is raised. Changes within a workspace take
+a lock (`MEMBER_QUOTA`), so they run one at a time.
 """
 
 import re
@@ -37,10 +37,10 @@ from runlane.db.tables import (
     workspaces,
 )
 from runlane.workspaces.api_keys import (
-    ALL_SCOPES,
+    ALL_PERMISSIONS,
+    Permission,
     Principal,
-    Scope,
-    check_scopes,
+    check_permissions,
     lock_caller,
     lock_issuer,
     revoke_keys,
@@ -55,30 +55,30 @@ GROUP_QUOTA: Final = Quota("permission_group", permission_groups, 100)
 # Only ASCII, because lowercasing maps some other letters to ASCII ones.
 _EMAIL: Final = re.compile(r"[A-Za-z0-9.!#$%&'*+/=?^_`{|}~-]+@[A-Za-z0-9.-]+")
 
-_READ: Final = tuple(scope for scope in Scope if scope.endswith(":read"))
+_READ: Final = tuple(permission for permission in Permission if permission.endswith(":read"))
 BUILT_IN_GROUPS: Final[Mapping[str, tuple[str, ...]]] = {
     "viewers": _READ,
     "analysts": (
         *_READ,
-        Scope.TARGETS_WRITE,
-        Scope.RUNS_WRITE,
-        Scope.JOBS_WRITE,
-        Scope.INVENTORY_WRITE,
-        Scope.ADVISORIES_WRITE,
+        Permission.TARGETS_WRITE,
+        Permission.RUNS_WRITE,
+        Permission.JOBS_WRITE,
+        Permission.INVENTORY_WRITE,
+        Permission.ADVISORIES_WRITE,
     ),
-    "admins": (ALL_SCOPES,),
-    OPERATORS: (ALL_SCOPES, Scope.PLATFORM_ADMIN),
+    "admins": (ALL_PERMISSIONS,),
+    OPERATORS: (ALL_PERMISSIONS, Permission.PLATFORM_ADMIN),
 }
-"""Scopes by group name. A workspace gets each of these groups when it is first used."""
+"""Permissions by group name. A workspace gets each of these groups when it is first used."""
 
 
 @dataclass(frozen=True, slots=True)
 class PermissionGroupRow:
-    """A permission group: a named set of scopes that members can be given."""
+    """A permission group: a named set of permissions that members can be given."""
 
     id: UUID
     name: str
-    scopes: list[str]
+    permissions: list[str]
 
     @property
     def is_built_in(self) -> bool:
@@ -99,7 +99,7 @@ class MemberDetails(MemberRow):
     """A member with their permissions. `status` is `active`, `invited` or `expired`."""
 
     group: str | None
-    scopes: list[str]
+    permissions: list[str]
     projects: list[str] | None
     """The names of the existing projects that the member is limited to, or None for the whole workspace."""
     project_ids: list[UUID] | None
@@ -133,7 +133,7 @@ _DETAILS: Final = (
             members,
             MemberDetails,
             group=permission_groups.c.name,
-            scopes=func.coalesce(permission_groups.c.scopes, query.inline("{}")),
+            permissions=func.coalesce(permission_groups.c.permissions, query.inline("{}")),
             projects=case((members.c.project_ids.is_not(None), func.array(_PROJECT_NAMES))),
             status=case((_HAS_JOINED, "active"), (_IS_INVITED, "invited"), else_="expired"),
             has_second_factor=HAS_SECOND_FACTOR,
@@ -152,7 +152,7 @@ async def find_group(conn: Connection, workspace_id: UUID, name: str) -> Permiss
     """
     key = {"workspace_id": workspace_id, "name": name}
     if name in BUILT_IN_GROUPS:
-        create = insert(permission_groups).values(**key, scopes=sorted(BUILT_IN_GROUPS[name]))
+        create = insert(permission_groups).values(**key, permissions=sorted(BUILT_IN_GROUPS[name]))
         await query.execute(conn, create.on_conflict_do_nothing())
     statement = select(*_GROUP_COLUMNS).filter_by(**key)
     row = await query.fetch_optional(conn, statement, PermissionGroupRow)
@@ -178,30 +178,33 @@ async def save_group(
     conn: Connection,
     workspace_id: UUID,
     name: str,
-    scopes: Collection[str],
+    permissions: Collection[str],
     caller: Principal,
     audit: AuditContext,
 ) -> PermissionGroupRow:
-    """Create a permission group, or replace its scopes.
+    """Create a permission group, or replace its permissions.
 
     Raises:
-        Invalid: `name.ambiguous` if the name looks like an ID; `permission_group.unknown_scope`.
+        Invalid: `name.ambiguous` if the name looks like an ID; `permission_group.unknown_permission`.
         Conflict: `permission_group.built_in`; `permission_group.too_many`; `member.last_administrator` if no
             administrator would remain.
     """
     names.validate_resource_name(name)
     _reject_built_in(name)
-    key, granted = {"workspace_id": workspace_id, "name": name}, check_scopes(scopes, "permission_group")
+    key, granted = (
+        {"workspace_id": workspace_id, "name": name},
+        check_permissions(permissions, "permission_group"),
+    )
     async with _change_permissions(conn, workspace_id, caller, audit):
-        previous = await query.fetch_value(conn, select(permission_groups.c.scopes).filter_by(**key))
+        previous = await query.fetch_value(conn, select(permission_groups.c.permissions).filter_by(**key))
         caller.require_grantable([*granted, *(previous or ())])
         await GROUP_QUOTA.reserve(
             conn, workspace_id, permission_groups.c.name.not_in([name, *BUILT_IN_GROUPS])
         )
         statement = (
             insert(permission_groups)
-            .values(**key, scopes=granted)
-            .on_conflict_do_update(index_elements=list(key), set_={"scopes": granted})
+            .values(**key, permissions=granted)
+            .on_conflict_do_update(index_elements=list(key), set_={"permissions": granted})
         )
         group = await query.fetch_one(conn, statement.returning(*_GROUP_COLUMNS), PermissionGroupRow)
     if previous != granted:
@@ -222,7 +225,7 @@ async def delete_group(
     await lock_caller(conn, caller)
     group = await get_group(conn, workspace_id, group_id)
     _reject_built_in(group.name)
-    caller.require_grantable(group.scopes)
+    caller.require_grantable(group.permissions)
     if await query.exists(
         conn,
         members,
@@ -312,7 +315,7 @@ async def invite_member(
         detail = f"'{subject}' is already a member. Change their group or create a sign-in link instead."
         raise Conflict(detail, code="member.duplicate", fields={"email": detail})
     granted = await find_group(conn, workspace_id, group)
-    caller.require_grantable([*granted.scopes, *(previous.scopes if previous else ())])
+    caller.require_grantable([*granted.permissions, *(previous.permissions if previous else ())])
     member = await _upsert(conn, workspace_id, subject, granted, issuers)
     if project_ids is not None or previous is None:
         member = await _set_projects(conn, member, project_ids)
@@ -333,7 +336,7 @@ async def move_member(
     async with _change_permissions(conn, workspace_id, caller, audit):
         previous = await get_member(conn, workspace_id, member_id)
         granted = await find_group(conn, workspace_id, group)
-        caller.require_grantable([*previous.scopes, *granted.scopes])
+        caller.require_grantable([*previous.permissions, *granted.permissions])
         await _update(conn, previous, permission_group_id=granted.id)
     member = await get_member(conn, workspace_id, member_id)
     if member.group != previous.group:
@@ -369,7 +372,7 @@ async def limit_member(
     """
     async with _change_permissions(conn, workspace_id, caller, audit):
         previous = await get_member(conn, workspace_id, member_id)
-        caller.require_grantable(previous.scopes)
+        caller.require_grantable(previous.permissions)
         member = await _set_projects(conn, previous, project_ids)
     if member != previous:
         await _emit(conn, EVENT_CATALOG.member.permissions.updated, member, audit)
@@ -390,7 +393,7 @@ async def remove_member(
     """
     async with _change_permissions(conn, workspace_id, caller, audit):
         member = await get_member(conn, workspace_id, member_id)
-        caller.require_grantable(member.scopes)
+        caller.require_grantable(member.permissions)
         await _update(conn, member, removed_at=query.clock_timestamp(), oidc_issuer=None, oidc_subject=None)
     await close_all_sessions(conn, workspace_id, member_id)
     await conn.execute(_RELEASE_PROJECTS, workspace_id, member_id, [])
@@ -411,19 +414,23 @@ async def close_all_sessions(
         await query.execute(conn, own.where(table.c.id != kept_id))
 
 
-async def record_sign_in(conn: Connection, member: Principal, max_scopes: Collection[str] | None) -> None:
+async def record_sign_in(
+    conn: Connection, member: Principal, max_permissions: Collection[str] | None
+) -> None:
     """Record that a member signed in. For an invited person, this also accepts the invitation.
 
-    If `max_scopes` is given, the sign-in is valid only if all the member's permissions are in that list.
+    If `max_permissions` is given, the sign-in is valid only if all the member's permissions are in that list.
 
     Raises:
         Unauthenticated: `sign_in.invalid`, if the member was removed, the invitation has expired, or the
-            member has scopes beyond `max_scopes`.
+            member has permissions beyond `max_permissions`.
     """
     await MEMBER_QUOTA.lock(conn, member.workspace_id)
     statement = _DETAILS.where(members.c.workspace_id == member.workspace_id, members.c.id == member.id)
     current = await query.fetch_optional(conn, statement.where(_MAY_SIGN_IN), MemberDetails)
-    if current is None or (max_scopes is not None and not set(current.scopes).issubset(max_scopes)):
+    if current is None or (
+        max_permissions is not None and not set(current.permissions).issubset(max_permissions)
+    ):
         raise Unauthenticated(
             "This link, invitation or password is no longer valid. Request a new sign-in link.",
             code="sign_in.invalid",
@@ -469,29 +476,31 @@ async def _change_permissions(
     Only the operator, whose `caller` is None, may leave the workspace without an administrator.
     """
     await (lock_caller(conn, caller) if caller else MEMBER_QUOTA.lock(conn, workspace_id))
-    before = await _fetch_grantable_scopes(conn, workspace_id)
+    before = await _fetch_grantable_permissions(conn, workspace_id)
     yield
-    after = await _fetch_grantable_scopes(conn, workspace_id)
+    after = await _fetch_grantable_permissions(conn, workspace_id)
     if caller and before and not after:
         detail = (
             "This change would leave the workspace without an administrator. First give another member the "
-            f"permission '{Scope.WORKSPACE_ADMIN}'."
+            f"permission '{Permission.WORKSPACE_ADMIN}'."
         )
         raise Conflict(detail, code="member.last_administrator")
-    for member_id, scopes in before.items():
-        if lost := sorted(scopes - after.get(member_id, set())):
+    for member_id, permissions in before.items():
+        if lost := sorted(permissions - after.get(member_id, set())):
             await end_sign_ins(conn, workspace_id, [member_id])
             issued = api_keys.c.issuers.contains([member_id])
-            await revoke_keys(conn, workspace_id, issued & api_keys.c.scopes.overlap(lost), audit)
+            await revoke_keys(conn, workspace_id, issued & api_keys.c.permissions.overlap(lost), audit)
 
 
-async def _fetch_grantable_scopes(conn: Connection, workspace_id: UUID) -> dict[UUID, set[str]]:
-    """Return the scopes that each administrator may grant, by member id. Other members cannot grant any."""
-    is_admin = permission_groups.c.scopes.overlap([ALL_SCOPES, Scope.WORKSPACE_ADMIN])
+async def _fetch_grantable_permissions(conn: Connection, workspace_id: UUID) -> dict[UUID, set[str]]:
+    """Return the permissions that each administrator may grant, by member id. Others cannot grant any."""
+    is_admin = permission_groups.c.permissions.overlap([ALL_PERMISSIONS, Permission.WORKSPACE_ADMIN])
     statement = _DETAILS.where(members.c.workspace_id == workspace_id, _HAS_JOINED, is_admin)
     statement = statement.where(members.c.project_ids.is_(None))
     return {
-        row.id: set(Principal(row.id, workspace_id, row.subject, frozenset(row.scopes)).grantable_scopes)
+        row.id: set(
+            Principal(row.id, workspace_id, row.subject, frozenset(row.permissions)).grantable_permissions
+        )
         for row in await query.fetch_all(conn, statement, MemberDetails)
     }
 
@@ -569,7 +578,7 @@ async def _emit_group(
     audit: AuditContext,
 ) -> None:
     payload = PermissionGroupPayload(
-        group_id=group.id, name=group.name, permissions=tuple(group.scopes), reason=audit.clean_reason
+        group_id=group.id, name=group.name, permissions=tuple(group.permissions), reason=audit.clean_reason
     )
     subject, ordinal = names.permission_group_subject(group.id), str(uuid4())
     event = envelope(

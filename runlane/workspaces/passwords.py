@@ -1,7 +1,7 @@
 """Members' passwords, hashed with Argon2id.
 
 Whoever creates a sign-in link could use it to set the member's password. So a password keeps the issuers and
-scope limit of that link, passes them to its sessions, and ends with them (see `issuers.py`).
+permission limit of that link, passes them to its sessions, and ends with them (see `issuers.py`).
 """
 
 import asyncio

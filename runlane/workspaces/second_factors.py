@@ -132,14 +132,16 @@ async def reset(conn: Connection, member: MemberRow, caller: Session | None, aud
 
     Raises:
         Forbidden: `second_factor.missing` if the caller has none; `second_factor.key_issued`;
-            `second_factor.own`; `scope.not_grantable`.
+            `second_factor.own`; `permission.not_grantable`.
         Conflict: `second_factor.not_set`.
     """
     await (lock_caller(conn, caller.principal) if caller else MEMBER_QUOTA.lock(conn, member.workspace_id))
     if caller:
         _require_second_factor(caller)
         await _require_no_key_issuer(conn, caller)
-        caller.principal.require_grantable((await get_member(conn, member.workspace_id, member.id)).scopes)
+        caller.principal.require_grantable(
+            (await get_member(conn, member.workspace_id, member.id)).permissions
+        )
         if caller.member_id == member.id:
             raise Forbidden("Change your own second factor on your account page.", code="second_factor.own")
     if not await query.execute(conn, delete(second_factors).where(_owned_by(member))):

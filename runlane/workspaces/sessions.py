@@ -56,7 +56,7 @@ RECENT: Final = timedelta(minutes=10)
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """A signed-in member, with the current scopes of their permission group."""
+    """A signed-in member, with the current permissions of their permission group."""
 
     id: UUID
     workspace_id: UUID
@@ -64,7 +64,7 @@ class Session:
     member_id: UUID
     subject: str
     group: str | None
-    scopes: frozenset[str]
+    permissions: frozenset[str]
     project_ids: list[UUID] | None
     issuers: list[UUID]
     has_password: bool
@@ -89,7 +89,7 @@ class Session:
             self.member_id,
             self.workspace_id,
             self.subject,
-            frozenset() if self.must_add_second_factor else self.scopes,
+            frozenset() if self.must_add_second_factor else self.permissions,
             actor_type="member",
             issuers=tuple(self.issuers),
             session_id=self.id,
@@ -123,12 +123,12 @@ class LinkMember(MemberRow):
 class SignIn:
     """Permission to sign in as a member, which passes from a link or password to its session.
 
-    If `max_scopes` is set, both work only while all the member's permissions are in that list.
+    If `max_permissions` is set, both work only while all the member's permissions are in that list.
     """
 
     workspace_id: UUID
     member_id: UUID
-    max_scopes: list[str] | None = None
+    max_permissions: list[str] | None = None
     issuers: Sequence[UUID] = ()
 
     @property
@@ -155,7 +155,7 @@ _OPEN: Final = (
     .join(workspaces, workspaces.c.id == sessions.c.workspace_id)
     .outerjoin(permission_groups, permission_groups.c.id == members.c.permission_group_id)
     .where(members.c.removed_at.is_(None), workspaces.c.deleted_at.is_(None), _is_unexpired(sessions))
-    .where(func.coalesce(permission_groups.c.scopes.contained_by(sessions.c.max_scopes), true()))
+    .where(func.coalesce(permission_groups.c.permissions.contained_by(sessions.c.max_permissions), true()))
 )
 _FIND: Final = _OPEN.with_only_columns(
     *query.columns(
@@ -165,7 +165,7 @@ _FIND: Final = _OPEN.with_only_columns(
         subject=members.c.subject,
         group=permission_groups.c.name,
         project_ids=members.c.project_ids,
-        scopes=func.coalesce(permission_groups.c.scopes, query.inline("{}")),
+        permissions=func.coalesce(permission_groups.c.permissions, query.inline("{}")),
         has_password=exists(passwords.c.id).where(
             passwords.c.workspace_id == members.c.workspace_id, passwords.c.member_id == members.c.id
         ),
@@ -201,7 +201,7 @@ async def create_link(
     The link and its session end with `issuer`. They also stop working if the member gains a permission that
     `issuer` could not grant.
     """
-    limits = (issuer.grantable_scopes, await lock_issuer(conn, issuer)) if issuer else (None, [])
+    limits = (issuer.grantable_permissions, await lock_issuer(conn, issuer)) if issuer else (None, [])
     sign_in = SignIn(member.workspace_id, member.id, *limits)
     token = await _issue_token(conn, sign_in_links, sign_in, lifetime, pepper)
     return f"{base_url}{names.CONSOLE_PATH}/sign-in?token={token}"
@@ -257,7 +257,7 @@ async def open_session(
         Unauthenticated: `sign_in.invalid`, if the member may not sign in or has another second factor.
     """
     member = sign_in.principal
-    await record_sign_in(conn, member, sign_in.max_scopes)
+    await record_sign_in(conn, member, sign_in.max_permissions)
     current = select(second_factors.c.id).filter_by(workspace_id=sign_in.workspace_id, member_id=member.id)
     if await query.fetch_value(conn, current) != factor_id:
         raise Unauthenticated("Your second factor has just changed. Sign in again.", code="sign_in.invalid")
@@ -329,11 +329,11 @@ async def end_session(
 ) -> SessionRow:
     """End a member's session and return it. `everywhere` also ends their other sessions and links.
 
-    Raises `session.not_found` or `scope.not_grantable`.
+    Raises `session.not_found` or `permission.not_grantable`.
     """
     row = await get_session(conn, workspace_id, session_id)
     if row.member_id != caller.id:
-        caller.require_grantable((await get_member(conn, workspace_id, row.member_id)).scopes)
+        caller.require_grantable((await get_member(conn, workspace_id, row.member_id)).permissions)
     await MEMBER_QUOTA.lock(conn, workspace_id)
     if await query.execute(conn, delete(sessions).filter_by(workspace_id=workspace_id, id=session_id)):
         if everywhere:

@@ -76,7 +76,7 @@ class EnqueueOptions(TypedDict, total=False):
     key: str
     release_key: ReleaseKey
     debounce: timedelta
-    source: str
+    label: str
     queue: str
     priority: int
     delay: timedelta
@@ -439,7 +439,7 @@ def _identify_kind(kind: WorkHandler[Any] | str) -> dict[str, str]:
 
 
 def _build_spec(item: Mapping[str, object], payload: str) -> FollowUpSpec:
-    fields = {"priority": None, "key": None, "source": None, "payload": payload, **item}
+    fields = {"priority": None, "key": None, "label": None, "payload": payload, **item}
     fields["traceparent"] = current_traceparent()
     try:
         return FollowUpSpec.model_validate(fields, strict=False)

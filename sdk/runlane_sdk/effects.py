@@ -25,7 +25,7 @@ ReleaseKey: TypeAlias = bool | Literal["end"]
 MAX_DEPENDENCIES: Final = 10_000
 MAX_FOLLOW_UPS: Final = MAX_DEPENDENCIES + 1_000  # Leaves space for the items that collect the results.
 MAX_FOLLOW_UP_BYTES: Final = 8 * 1024 * 1024  # Total of all payloads, which share one transaction.
-MAX_KEY_LENGTH: Final = 255  # Applies to idempotency keys and sources.
+MAX_KEY_LENGTH: Final = 255  # Applies to idempotency keys and labels.
 MAX_START_DELAY: Final = timedelta(days=366)
 MAX_AMOUNT: Final = 1e15  # A float represents every integer up to this exactly.
 MAX_USAGE_COUNTERS: Final = 50
@@ -131,7 +131,7 @@ class Statement(Writer[Sequence[Any]]):
 class FollowUpOptions:
     """Optional settings of a follow-up."""
 
-    source: str | None = None
+    label: str | None = None
     """A label for the item's subject, by which items can be listed."""
     key: str | None = None
     """Idempotency key. Enqueuing the same key and body again in the workspace returns the existing item."""
@@ -306,7 +306,7 @@ class AttemptEffects:
 
 def _option_errors(options: FollowUpOptions) -> dict[str, str]:
     errors = {}
-    for name, text in (("key", options.key), ("source", options.source)):
+    for name, text in (("key", options.key), ("label", options.label)):
         if text is not None and not (1 <= len(text) <= MAX_KEY_LENGTH and text.isprintable()):
             errors[name] = f"The {name} must have 1 to {MAX_KEY_LENGTH} printable characters."
     if options.queue is not None and not re.fullmatch(QUEUE_NAME, options.queue):

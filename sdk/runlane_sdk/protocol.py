@@ -205,7 +205,7 @@ class FollowUpSpec(Payload):
     key: Text | None
     release_key: ReleaseKey = False
     debounce_s: Delay | None = None
-    source: Text | None
+    label: Text | None
     delay_s: Delay
     after: Annotated[tuple[UUID | Ordinal, ...], Field(max_length=MAX_DEPENDENCIES)]
     traceparent: Annotated[str, Field(pattern=TRACEPARENT)] | None = None
@@ -307,7 +307,7 @@ def build_follow_up(follow_up: FollowUp) -> FollowUpSpec:
         key=options.key,
         release_key=options.release_key,
         debounce_s=None if options.debounce is None else options.debounce.total_seconds(),
-        source=options.source,
+        label=options.label,
         delay_s=options.delay.total_seconds(),
         after=tuple(dep.index if isinstance(dep, FollowUp) else dep for dep in follow_up.after),
         traceparent=follow_up.traceparent,

@@ -96,7 +96,7 @@ async def make_tenants(
 async def _add_recipients(conn: Connection, platform: Platform, workspace_id: UUID, number: int) -> None:
     pepper = api_keys.check_pepper(platform.settings.key_pepper.get_secret_value())
     for name in RECIPIENTS:
-        request = api_keys.NewKey(name, workspace_id, [api_keys.Scope.NOTIFICATIONS_READ])
+        request = api_keys.NewKey(name, workspace_id, [api_keys.Permission.NOTIFICATIONS_READ])
         await api_keys.create_key(conn, request, pepper)
     if number == VERBOSE_TENANT:
         await rules.save_rule(conn, workspace_id, RoutingRule("all", EventFilter()), AuditContext())

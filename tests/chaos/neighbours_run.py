@@ -105,7 +105,7 @@ def _download_item(url: str, priority: int) -> dict[str, object]:
     return {
         "kind": "ingest_source_stub",
         "priority": priority,
-        "payload": {"source_id": str(uuid4()), "uri": url},
+        "payload": {"publication_id": str(uuid4()), "uri": url},
     }
 
 

@@ -18,7 +18,7 @@ WHERE h.closed_at IS NULL GROUP BY h.id ORDER BY h.id
 """
 
 _POLICIES: Final = """
-SELECT 'pause' AS kind, scope FROM pauses WHERE resumed_at IS NULL
+SELECT 'pause' AS kind, level AS scope FROM pauses WHERE resumed_at IS NULL
 UNION ALL SELECT 'blackout', scope::text FROM blackout_windows
 UNION ALL SELECT 'exclusion', scope::text FROM exclusions
 UNION ALL SELECT 'rate limit', scope::text FROM rates

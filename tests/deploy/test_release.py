@@ -123,5 +123,5 @@ def test_upgrade_pulls_from_a_registry_and_adds_tasks(site: Installation, dist: 
         site.run("deploy/upgrade.sh", "--registry", REGISTRY, "--no-backup")
 
     assert site.compose("exec", "worker-queue", "cat", "/opt/tasks/ours.py") == "# Our task"
-    assert f"IMAGE_SOURCE={REGISTRY}\n" in (site.folder / ".env").read_text()
+    assert f"IMAGES_FROM={REGISTRY}\n" in (site.folder / ".env").read_text()
     assert [each["id"] for each in site.items("findings")] == [each["id"] for each in findings]

@@ -148,7 +148,7 @@ def test_demo_runs_in_another_application_without_a_browser(release: Path, tmp_p
     for name in BROWSERS:
         write_files(tmp_path, {f"bin/{name}": '#!/bin/sh\n[ "$1" = --version ] && echo Chromium 1.0\n'})
         (tmp_path / "bin" / name).chmod(0o755)
-    env = 'env -i HOME="$PWD" PATH="$PWD/bin:$PATH" RUNLANE_SERVER_SOURCE=wheels'
+    env = 'env -i HOME="$PWD" PATH="$PWD/bin:$PATH" RUNLANE_SERVER_DISTRIBUTOR=wheels'
 
     demo = run_shell(f"{env} runlane demo --json --base 127.29.0.0/24", tmp_path, release)
 

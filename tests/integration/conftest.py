@@ -43,7 +43,7 @@ async def api(settings: Settings, pool: Pool, request: pytest.FixtureRequest) ->
 
 @pytest_asyncio.fixture
 async def caller(api: ApiHarness) -> AsyncIterator[Caller]:
-    """A caller with all scopes in a new workspace."""
+    """A caller with all permissions in a new workspace."""
     async with api.caller("ours") as opened:
         yield opened
 

@@ -241,8 +241,8 @@ async def trigger_on_hosts(site: Site, scope: Scope) -> set[str]:
     event, workspace_id = "asset.port.opened", site.caller.workspace_id
     rows = await site.pool.fetch("SELECT id FROM assets")
     events = [Envelope(uuid4(), event, workspace_id, "asset/x", {"asset_id": row["id"]}) for row in rows]
-    source = trigger_queue.DiscoverySource(workspace_id, uuid4())
-    queue = partial(trigger_queue.queue_discovery_triggers, source=source, envelopes=events)
+    discoverer = trigger_queue.Discoverer(workspace_id, uuid4())
+    queue = partial(trigger_queue.queue_discovery_triggers, discoverer=discoverer, envelopes=events)
     return await fire_trigger(site, scope, event, queue)
 
 
@@ -519,7 +519,7 @@ async def task_subscription(site: Site, events: Events, wanted: EventFilter) -> 
         await check_scopes(conn, react.kind)
         await register_kinds(conn, [react.kind])
     await run_integrations_lane(site, events)
-    rows = await site.pool.fetch("SELECT source FROM work_items WHERE kind = $1", react.kind.name)
+    rows = await site.pool.fetch("SELECT label FROM work_items WHERE kind = $1", react.kind.name)
     return {each.subject for each in events if f"event/{each.id}" in {row[0] for row in rows}}
 
 

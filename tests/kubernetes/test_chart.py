@@ -122,7 +122,7 @@ def test_feeds_are_loaded(cluster: Cluster) -> None:
 
 
 def test_doctor_passes_without_warnings(cluster: Cluster) -> None:
-    key = {"runlane_worker_enrollment_key": _create_key(cluster, "pods", "--scope", "worker:join")}
+    key = {"runlane_worker_enrollment_key": _create_key(cluster, "pods", "--permission", "worker:join")}
     cluster.kubectl("patch", "secret", "runlane", "--patch", json.dumps({"stringData": key}))
     _upgrade(cluster, "--set=processes.scan.replicas=1")
 

@@ -95,12 +95,12 @@ async def read_claims(pipeline: Pipeline, texts: Iterable[str]) -> tuple[list[se
     committed, rejected = [], 0
     for number, text in enumerate(texts, 1000):
         subject = f"CVE-2098-{number}"
-        source = await pipeline.add(f"{number}.md", f"# {subject} in nginx\n{text}".encode())
-        assert source.status == "ingested", source
-        claims = (await pipeline.subject(subject)).claims if source.claims else []
+        publication = await pipeline.add(f"{number}.md", f"# {subject} in nginx\n{text}".encode())
+        assert publication.status == "ingested", publication
+        claims = (await pipeline.subject(subject)).claims if publication.claims else []
         assert all(claim.method == "model" for claim in claims), f"A pattern reads {text!r}."
         committed.append({f"{claim.predicate} {claim.value}" for claim in claims})
-        rejected += sum(warning.startswith("Ignored") for warning in source.warnings)
+        rejected += sum(warning.startswith("Ignored") for warning in publication.warnings)
     return committed, rejected
 
 

@@ -41,20 +41,22 @@ class ApiHarness:
 
     @asynccontextmanager
     async def caller(
-        self, name: str, scopes: Sequence[str] = ("*",), networks: Sequence[str] = ("127.0.0.0/8",)
+        self, name: str, permissions: Sequence[str] = ("*",), networks: Sequence[str] = ("127.0.0.0/8",)
     ) -> AsyncIterator[Caller]:
         """Create a workspace and a caller in it."""
         async with self.pool.acquire() as conn, conn.transaction():
             workspace_id = await create_workspace(conn, name, networks)
-        async with self.caller_in(workspace_id, scopes) as caller:
+        async with self.caller_in(workspace_id, permissions) as caller:
             yield caller
 
     @asynccontextmanager
-    async def caller_in(self, workspace_id: UUID, scopes: Sequence[str] = ("*",)) -> AsyncIterator[Caller]:
+    async def caller_in(
+        self, workspace_id: UUID, permissions: Sequence[str] = ("*",)
+    ) -> AsyncIterator[Caller]:
         """Create a caller in an existing workspace."""
         pepper = check_pepper(self.settings.key_pepper.get_secret_value())
         async with self.pool.acquire() as conn, conn.transaction():
-            key = await create_key(conn, NewKey("test", workspace_id, scopes), pepper)
+            key = await create_key(conn, NewKey("test", workspace_id, permissions), pepper)
         async with self.client(key.plaintext) as http:
             yield Caller(http, workspace_id, key.plaintext)
 

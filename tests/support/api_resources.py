@@ -50,14 +50,18 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
         "/v1/projects",
         {"name": "tenants", "rules": [{"kind": "domain", "value": "x.test"}]},
     ),
-    "source_id": ("POST", "/v1/advisories/sources", {"uri": "https://vendor.example.com/tenants"}),
-    "host_source_id": (
+    "publication_id": ("POST", "/v1/advisories/publications", {"uri": "https://vendor.example.com/tenants"}),
+    "source_id": (
         "PUT",
         "/v1/sources",
         {"name": "tenants", "kind": "list", "url": "https://example.com/tenants"},
     ),
     "member_id": ("POST", "/v1/members", {"email": "ana@tenants.test", "group": "viewers"}),
-    "permission_group_id": ("PUT", "/v1/permission-groups", {"name": "tenants", "scopes": ["runs:read"]}),
+    "permission_group_id": (
+        "PUT",
+        "/v1/permission-groups",
+        {"name": "tenants", "permissions": ["runs:read"]},
+    ),
     "operation_id": ("POST", "/v1/jobs/cancel", {"tool": "nmap"}),
     "pause_id": ("POST", "/v1/pauses", {"toolset": "nmap"}),
 }
@@ -97,7 +101,7 @@ BODIES: Mapping[str, dict[str, object]] = {
                 "kind": "render_doc",
                 "payload": {"doc_id": str(UUID(int=1))},
                 "key": "k",
-                "source": "s",
+                "label": "s",
                 "delay_s": 1,
             }
         ]
@@ -132,7 +136,7 @@ async def create_resources(harness: ApiHarness, caller: Caller) -> dict[str, str
 
 async def _insert_internal_resources(harness: ApiHarness, workspace_id: UUID, run: str) -> dict[str, str]:
     worker = await harness.pool.fetchval(
-        """INSERT INTO workers (scope, workspace_id, name, token_digest, slots)
+        """INSERT INTO workers (tenancy, workspace_id, name, token_digest, slots)
            VALUES ('workspace', $1, 'edge', $2, '{}') RETURNING id""",
         workspace_id,
         uuid4().bytes * 2,

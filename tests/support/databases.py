@@ -24,7 +24,9 @@ from tests.support.waiting import WAIT_S, until
 MAX_REUSED_RELATION_BYTES: Final = 256 * 1024
 """Indexes do not shrink when rows are deleted, and their size affects query plans."""
 
-_INVARIANTS: Final = [each for each in invariants.INVARIANTS if each.when is invariants.InvariantScope.ALWAYS]
+_INVARIANTS: Final = [
+    each for each in invariants.INVARIANTS if each.when is invariants.InvariantTiming.ALWAYS
+]
 
 # Objects with an OID below 16384 are built in.
 _CATALOG_VERSION: Final = """

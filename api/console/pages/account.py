@@ -30,7 +30,7 @@ from api.schemas import RequestModel
 from runlane.core.errors import Conflict
 from runlane.db.crud import not_found
 from runlane.workspaces import members, passwords, second_factors, sessions
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _THEME_MAX_AGE_S: Final = 365 * 86_400
 
@@ -64,7 +64,7 @@ async def show_account(context: Context) -> View:
         "Workspace": session.workspace,
         "Permission group": session.group,
         "Limited to projects": None if member.projects is None else member.projects or "None",
-        "Scopes": [Mono(scope) for scope in sorted(Scope) if context.can(scope)],
+        "Permissions": [Mono(permission) for permission in sorted(Permission) if context.can(permission)],
         "REST API": ExternalLink(f"{context.resources.settings.browser_url}/docs", "Reference"),
     }
     idle_timeout = timedelta(minutes=context.resources.settings.session_idle_minutes)

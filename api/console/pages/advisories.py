@@ -1,4 +1,4 @@
-"""Console pages for public CVE data, and for a workspace's own advisories and their sources."""
+"""Console pages for public CVE data, and for a workspace's own advisories and their publications."""
 
 import asyncio
 from collections.abc import Sequence
@@ -7,7 +7,7 @@ from typing import Final
 from uuid import UUID
 
 from api.advisories import routes as rest
-from api.advisories.schemas import SourceQuery, SourceRequest, SubjectQuery
+from api.advisories.schemas import PublicationQuery, PublicationRequest, SubjectQuery
 from api.console.components import (
     STATUS,
     Block,
@@ -39,11 +39,11 @@ from runlane.knowledge.feeds import service as feeds
 from runlane.knowledge.feeds.model import FEEDS
 from runlane.knowledge.model import EXPLOITATION, MAX_DOCUMENT_BYTES, SEVERITY
 from runlane.knowledge.queries import ClaimRow, FactRow
-from runlane.knowledge.service import NewSource
-from runlane.workspaces.api_keys import Scope
+from runlane.knowledge.service import NewPublication
+from runlane.workspaces.api_keys import Permission
 
 _EXPLOITATION: Final = {"active": "In the wild", "poc": "Proof of concept", "none": "None known"}
-_ADD: Final = ("/advisories/sources/new", "/advisories/sources/upload")
+_ADD: Final = ("/advisories/publications/new", "/advisories/publications/upload")
 _EMPTY: Final = (
     "This workspace has no advisories of its own. Add a vendor's bulletin that the public data lacks."
 )
@@ -56,7 +56,7 @@ ADVISORY_COLUMNS: Final = (
     Column("Title", "title"),
     Column("Exploitation", lambda row: _EXPLOITATION.get(row.exploitation, row.exploitation), "s"),
     Column(
-        "Sources",
+        "Publications",
         lambda row: Status("disputed" if row.has_conflict else "stale" if row.is_stale else "agreed"),
         "s",
     ),
@@ -87,7 +87,7 @@ def _describe_value(predicate: str, value: str) -> object:
     return _EXPLOITATION.get(value, value) if predicate == EXPLOITATION else value
 
 
-@page("/advisories", Scope.ADVISORIES_READ, "Advisories")
+@page("/advisories", Permission.ADVISORIES_READ, "Advisories")
 async def list_advisories(context: Context) -> View:
     found = await rest.list_subjects(context.access, context.query(SubjectQuery))
     table = Table(found.items, ADVISORY_COLUMNS, key="subject", empty=_EMPTY)
@@ -98,7 +98,7 @@ async def list_advisories(context: Context) -> View:
 
 async def _describe_feeds(context: Context) -> list[Block]:
     rows: Sequence[feeds.FeedStatus] = await feeds.list_statuses(context.access.conn)
-    if rows and context.can(Scope.PLATFORM_ADMIN):  # Errors can name the server's mirrors and folders.
+    if rows and context.can(Permission.PLATFORM_ADMIN):  # Errors can name the server's mirrors and folders.
         async with context.platform() as platform:
             rows = await feeds.advance(platform.conn)
     if await has_cve_data(context.access.conn):
@@ -107,7 +107,11 @@ async def _describe_feeds(context: Context) -> list[Block]:
     elif any(row.status in ("queued", "running") for row in rows):
         notice = Notice("CVE data is being loaded. Versions are checked when it is complete.", "busy")
     else:
-        how = "Select Load CVE data." if context.can(Scope.PLATFORM_ADMIN) else "Ask an operator to load it."
+        how = (
+            "Select Load CVE data."
+            if context.can(Permission.PLATFORM_ADMIN)
+            else "Ask an operator to load it."
+        )
         notice = Notice(f"{NO_CVE_DATA} {how}", "warn")
     missing = [feed.title for name, feed in FEEDS.items() if feed.url and all(r.name != name for r in rows)]
     columns = [
@@ -132,7 +136,7 @@ def _describe_load(feed: feeds.FeedStatus) -> str | None:
     return f"{feed.skipped:,} skipped. {feed.warning}" if feed.skipped else None
 
 
-@action("/advisories/sync", Scope.PLATFORM_ADMIN, "Load CVE data")
+@action("/advisories/sync", Permission.PLATFORM_ADMIN, "Load CVE data")
 async def load_feeds(context: Context) -> Form:
     choices = {name: feed.title for name, feed in FEEDS.items() if feed.url}
 
@@ -155,11 +159,11 @@ async def load_feeds(context: Context) -> Form:
     return Form(text, submit, model=FeedsForm, fields=fields)
 
 
-@page("/advisories/article", Scope.ADVISORIES_READ)
+@page("/advisories/article", Permission.ADVISORIES_READ)
 async def show_advisory(context: Context) -> View:
     subject = await rest.get_subject(context.access, context.query(ArticleQuery).subject)
     name, findings = subject.subject, None
-    if context.can(Scope.INVENTORY_READ):
+    if context.can(Permission.INVENTORY_READ):
         filters = {"cve" if name.startswith("CVE-") else "check": name}
         found = await list_findings(context.access, validate(FindingQuery, {**filters, "limit": 10}))
         more = Link("All findings", with_query("/findings", **filters))
@@ -177,9 +181,9 @@ async def show_advisory(context: Context) -> View:
     blocks = [
         Facts(facts | {"Also known as": subject.aliases}, "Summary")
         if facts
-        else Notice("No source currently supports a fact about this advisory."),
+        else Notice("No publication currently supports a fact about this advisory."),
         findings,
-        Table(subject.claims, columns, title="Sources", wrap=True),
+        Table(subject.claims, columns, title="Publications", wrap=True),
     ]
     title = subject.title if name in subject.title.upper() else f"{name}: {subject.title}".removesuffix(": ")
     return View(title, blocks)
@@ -191,9 +195,9 @@ def _label(row: FactRow | ClaimRow) -> str:
 
 def _describe_fact(fact: FactRow) -> Lines:
     notes = [
-        f"Other sources say: {', '.join(fact.dissent)}." if fact.dissent else None,
+        f"Other publishers say: {', '.join(fact.dissent)}." if fact.dissent else None,
         fact.reason,
-        "No source has confirmed this recently." if fact.is_stale else None,
+        "No publication has confirmed this recently." if fact.is_stale else None,
     ]
     return Lines(
         [_describe_value(fact.predicate, value) for value in fact.accepted], " ".join(filter(None, notes))
@@ -212,12 +216,12 @@ def _describe_standing(claim: ClaimRow) -> Status:
     return Status("superseded" if claim.superseded_at else "disputed" if claim.is_dissent else claim.status)
 
 
-@page("/advisories/sources", Scope.ADVISORIES_READ, "Advisory sources")
-async def list_sources(context: Context) -> View:
-    found = await rest.list_sources(context.access, context.query(SourceQuery))
+@page("/advisories/publications", Permission.ADVISORIES_READ, "Advisory publications")
+async def list_publications(context: Context) -> View:
+    found = await rest.list_publications(context.access, context.query(PublicationQuery))
     columns = [
         STATUS,
-        Column("Source", lambda row: Lines(ExternalLink(_name_document(row.uri)), row.title)),
+        Column("Publication", lambda row: Lines(ExternalLink(_name_document(row.uri)), row.title)),
         Column("Problems", lambda row: row.reason or row.warnings),
         Column("Claims", "claims", "xs"),
         Column("Added", "submitted_at", "s"),
@@ -226,34 +230,41 @@ async def list_sources(context: Context) -> View:
         found.items,
         columns,
         empty=_EMPTY,
-        actions=lambda row: [f"/advisories/sources/{row.id}/delete"],
+        actions=lambda row: [f"/advisories/publications/{row.id}/delete"],
         wrap=True,
     )
     return View(
-        "Advisory sources", [Filters(SourceQuery, ["status"]), table, Pager(found.next)], actions=_ADD
+        "Advisory publications",
+        [Filters(PublicationQuery, ["status"]), table, Pager(found.next)],
+        actions=_ADD,
     )
 
 
-@action("/advisories/sources/new", Scope.ADVISORIES_WRITE, "Add URL")
+@action("/advisories/publications/new", Permission.ADVISORIES_WRITE, "Add URL")
 async def add_url(context: Context) -> Form:
-    async def submit(body: SourceRequest) -> Done:
-        await rest.add_source(context.access, body, context.resources)
-        return Done("Source added.", "/advisories/sources")
+    async def submit(body: PublicationRequest) -> Done:
+        await rest.add_publication(context.access, body, context.resources)
+        return Done("Publication added.", "/advisories/publications")
 
     fields = [Field("uri", "URL", ""), Field("publisher")]
     return Form(
-        "The advisory is downloaded now, and again every day.", submit, model=SourceRequest, fields=fields
+        "The advisory is downloaded now, and again every day.",
+        submit,
+        model=PublicationRequest,
+        fields=fields,
     )
 
 
-@action("/advisories/sources/upload", Scope.ADVISORIES_WRITE, "Upload advisory", "primary")
+@action("/advisories/publications/upload", Permission.ADVISORIES_WRITE, "Upload advisory", "primary")
 async def upload_advisory(context: Context) -> Form:
     async def submit(body: UploadForm) -> Done:
         content = await asyncio.to_thread(context.request.state.body_path.read_bytes)
-        async with open_access(context.request, context.access.principal, Scope.ADVISORIES_WRITE) as access:
+        async with open_access(
+            context.request, context.access.principal, Permission.ADVISORIES_WRITE
+        ) as access:
             with blame("file"):
-                await rest.store_source(access, NewSource(body.file, content, body.publisher))
-        return Done("Advisory uploaded.", "/advisories/sources")
+                await rest.store_publication(access, NewPublication(body.file, content, body.publisher))
+        return Done("Advisory uploaded.", "/advisories/publications")
 
     formats = f"CVE or OSV JSON, PDF, HTML, Markdown or text. Up to {MAX_DOCUMENT_BYTES >> 20} MiB."
     fields = [
@@ -263,11 +274,13 @@ async def upload_advisory(context: Context) -> Form:
     return Form("A file with the same name is replaced.", submit, model=UploadForm, fields=fields)
 
 
-@action("/advisories/sources/{source_id:uuid}/delete", Scope.ADVISORIES_WRITE, "Delete", "danger")
-async def delete_source(context: Context, source_id: UUID) -> Form:
-    source = await rest.get_source(context.access, source_id)
+@action(
+    "/advisories/publications/{publication_id:uuid}/delete", Permission.ADVISORIES_WRITE, "Delete", "danger"
+)
+async def delete_publication(context: Context, publication_id: UUID) -> Form:
+    publication = await rest.get_publication(context.access, publication_id)
     return Form(
-        f"Delete {_name_document(source.uri)}? Exposures that no other source supports are resolved.",
-        lambda body: rest.delete_source(context.access, source_id, body.reason),
-        "Source deleted.",
+        f"Delete {_name_document(publication.uri)}? Exposures that nothing else supports are resolved.",
+        lambda body: rest.delete_publication(context.access, publication_id, body.reason),
+        "Publication deleted.",
     )

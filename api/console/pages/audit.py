@@ -19,7 +19,7 @@ from api.schemas import Name, Timestamp
 from runlane.alerts.messages.model import get_subject_path
 from runlane.db.crud import not_found
 from runlane.workspaces import audit_trail
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.audit_trail import AuditFilter, AuditRecord, ExportFormat
 
 _MAX_SEQUENCE: Final = 2**62
@@ -59,7 +59,7 @@ def _summarize(record: AuditRecord) -> list[object]:
     return [record.data[name] for name in ("name", "value", "status", "reason") if record.data.get(name)]
 
 
-@page("/audit", Scope.EVENTS_READ, "Audit log")
+@page("/audit", Permission.EVENTS_READ, "Audit log")
 async def list_records(context: Context) -> View:
     access, query = context.access, context.query(AuditQuery)
     found = await audit_trail.list_records(access.conn, access.workspace_id, query.filters, query.page)
@@ -81,7 +81,7 @@ async def list_records(context: Context) -> View:
     )
 
 
-@page("/audit/{sequence:int}", Scope.EVENTS_READ)
+@page("/audit/{sequence:int}", Permission.EVENTS_READ)
 async def show_record(context: Context, sequence: int) -> View:
     if sequence >= _MAX_SEQUENCE:
         raise not_found("event", sequence)
@@ -99,7 +99,7 @@ async def show_record(context: Context, sequence: int) -> View:
     return View(str(event.data.get("action") or event.type), [Facts(facts), Text("Data", event.data)])
 
 
-@action("/audit/export", Scope.EVENTS_READ, "Export")
+@action("/audit/export", Permission.EVENTS_READ, "Export")
 async def export_records(context: Context) -> Form:
     async def submit(body: ExportForm) -> Response:
         access = context.access

@@ -21,7 +21,7 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
 from runlane.registry.lifecycle.step_graph import TASK_PREFIX, WORKFLOW_TOOLS
 from runlane.scanning.catalog import TOOLS
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _HELP: Final = (
     "Each entry under “jobs” is a step: “run” names its tool, “needs” the steps before it and “config” its "
@@ -54,7 +54,7 @@ def _get_start_path(saved: SavedDefinition) -> str:
     )
 
 
-@page("/definitions", Scope.RUNS_READ, "Definitions")
+@page("/definitions", Permission.RUNS_READ, "Definitions")
 async def list_definitions(context: Context) -> View:
     found = await rest.list_definitions(context.access, context.query(PageQuery))
     saved = Table(
@@ -77,14 +77,14 @@ async def list_definitions(context: Context) -> View:
         ],
         title="Built in",
         note=await describe_missing_programs(context),
-        actions=lambda row: [f"/definitions/copy?source={row.name}"],
+        actions=lambda row: [f"/definitions/copy?original={row.name}"],
         has_export=False,
         wrap=True,
     )
     return View("Definitions", [saved, Pager(found.next), builtin], actions=["/definitions/new"])
 
 
-@page("/definitions/{definition_id:uuid}", Scope.RUNS_READ)
+@page("/definitions/{definition_id:uuid}", Permission.RUNS_READ)
 async def show_definition(context: Context, definition_id: UUID) -> View:
     saved = await rest.get_definition(context.access, definition_id)
     versions = await rest.list_definition_versions(context.access, definition_id, context.query(PageQuery))
@@ -105,7 +105,7 @@ async def show_definition(context: Context, definition_id: UUID) -> View:
     )
 
 
-@action("/definitions/{definition_id:uuid}/start", Scope.RUNS_WRITE, "Start run", "primary")
+@action("/definitions/{definition_id:uuid}/start", Permission.RUNS_WRITE, "Start run", "primary")
 async def start_without_targets(context: Context, definition_id: UUID) -> Form:
     saved = await rest.get_definition(context.access, definition_id)
     fields = [Field("definition", kind="hidden", default=saved.name), INPUT, Field("priority")]
@@ -134,20 +134,20 @@ def _build_editor(
     return Form(text, submit, model=DefinitionForm, fields=fields, button="Save", can_validate=True)
 
 
-@action("/definitions/new", Scope.RUNS_WRITE, "Create definition", "primary")
-@action("/definitions/copy", Scope.RUNS_WRITE, "Customize")
+@action("/definitions/new", Permission.RUNS_WRITE, "Create definition", "primary")
+@action("/definitions/copy", Permission.RUNS_WRITE, "Customize")
 async def create_definition(context: Context) -> Form:
-    source = BUILTIN.get(context.values.get("source", [""])[0], BUILTIN["builtin_only"])
-    return _build_editor(context, source.as_json() | {"name": "my_scan"})
+    original = BUILTIN.get(context.values.get("original", [""])[0], BUILTIN["builtin_only"])
+    return _build_editor(context, original.as_json() | {"name": "my_scan"})
 
 
-@action("/definitions/{definition_id:uuid}/edit", Scope.RUNS_WRITE, "Edit")
+@action("/definitions/{definition_id:uuid}/edit", Permission.RUNS_WRITE, "Edit")
 async def edit_definition(context: Context, definition_id: UUID) -> Form:
     saved = await rest.get_definition(context.access, definition_id)
     return _build_editor(context, saved.body, saved)
 
 
-@action("/definitions/{definition_id:uuid}/delete", Scope.RUNS_WRITE, "Delete", "danger")
+@action("/definitions/{definition_id:uuid}/delete", Permission.RUNS_WRITE, "Delete", "danger")
 async def delete_definition(context: Context, definition_id: UUID) -> Form:
     saved = await rest.get_definition(context.access, definition_id)
 

@@ -41,7 +41,7 @@ from runlane.inventory.queries import UNASSIGNED
 from runlane.inventory.triage import OPEN_STATUSES
 from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
 from runlane.registry.runs.rescans import MANUAL_FINDING_NOTE
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 MAX_COUNTED: Final = 1_000
 _EMPTY: Final = "No open findings. New ones appear here during a run."
@@ -100,7 +100,7 @@ _PANEL: Final = SidePanel(
 )
 
 
-@page("/findings", Scope.INVENTORY_READ, "Findings")
+@page("/findings", Permission.INVENTORY_READ, "Findings")
 async def list_findings(context: Context) -> View:
     given: dict[str, object] = {
         name: values for name, values in context.values.items() if name in FindingFilters.model_fields
@@ -236,7 +236,7 @@ def _link_hosts(hosts: list[str], total: int, omitted: str = "") -> list[Link | 
     return [*others, *([f"and {unlisted:,} more"] if unlisted else [])]
 
 
-@page("/findings/{finding_id:uuid}", Scope.INVENTORY_READ)
+@page("/findings/{finding_id:uuid}", Permission.INVENTORY_READ)
 async def show_finding(context: Context, finding_id: UUID) -> View:
     finding = await rest.get_finding(context.access, finding_id)
     timeline = await rest.list_finding_activity(context.access, finding_id, context.query(PageQuery))

@@ -7,13 +7,13 @@ from fastapi import Response
 from api.console.components import SEVERITIES
 from api.console.formatting import humanize
 from api.console.forms import Done, Field, Form, blame, validate
-from api.console.pages.scope import load_network_field
+from api.console.pages.policies import load_network_field
 from api.console.routing import Context, action
 from api.imports.routes import add_finding, start_import
 from api.imports.schemas import ImportQuery, NewFinding
 from api.schemas import Name, NetworkRef, RequestModel
 from runlane.core.names import MAX_IMPORT_BYTES
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 
 class ImportForm(RequestModel):
@@ -22,7 +22,7 @@ class ImportForm(RequestModel):
     create_targets: bool = False
 
 
-@action("/runs/import", Scope.INVENTORY_WRITE, "Import results")
+@action("/runs/import", Permission.INVENTORY_WRITE, "Import results")
 async def import_results(context: Context) -> Form:
     async def submit(body: ImportForm) -> Done:
         query = validate(ImportQuery, body.model_dump(exclude={"file"}) | {"name": body.file[:100]})
@@ -37,7 +37,7 @@ async def import_results(context: Context) -> Form:
     fields = [
         Field("file", help=formats, kind="file"),
         await load_network_field(context, "The network in which the scanner ran."),
-        Field("create_targets", "Add targets for new hosts", default=context.can(Scope.TARGETS_WRITE)),
+        Field("create_targets", "Add targets for new hosts", default=context.can(Permission.TARGETS_WRITE)),
     ]
     return Form(
         "Add the results of another scanner or of a penetration test. Nothing is scanned.",
@@ -47,7 +47,7 @@ async def import_results(context: Context) -> Form:
     )
 
 
-@action("/findings/new", Scope.INVENTORY_WRITE, "Add finding")
+@action("/findings/new", Permission.INVENTORY_WRITE, "Add finding")
 async def enter_finding(context: Context) -> Form:
     async def submit(body: NewFinding) -> Done:
         with blame("location"):
@@ -73,7 +73,7 @@ async def enter_finding(context: Context) -> Form:
         *(Field(name, kind="textarea") for name in ("description", "evidence", "remediation")),
         *(
             [Field("create_target", "Add a target for a new host", "")]
-            if context.can(Scope.TARGETS_WRITE)
+            if context.can(Permission.TARGETS_WRITE)
             else []
         ),
         *(replace(field, is_advanced=True) for field in rare),

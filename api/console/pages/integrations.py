@@ -29,7 +29,7 @@ from runlane.alerts.integrations.transports.smtp import Security
 from runlane.bridge.events import LEAVES
 from runlane.bridge.events.filters import describe_type
 from runlane.db.crud import require_found
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _TOKEN: Final = Field("secrets_token", "API token", kind="password")
 _WEBHOOK_URL: Final = Field("secrets_url", "Incoming webhook URL", kind="password")
@@ -141,7 +141,7 @@ CHANNEL_COLUMNS: Final = (
 )
 
 
-@page("/integrations", Scope.INTEGRATIONS_READ, "Integrations")
+@page("/integrations", Permission.INTEGRATIONS_READ, "Integrations")
 async def list_integrations(context: Context) -> View:
     found = await rest.list_integrations(context.access, context.query(PageQuery))
     table = Table(
@@ -152,7 +152,7 @@ async def list_integrations(context: Context) -> View:
     return View("Integrations", [table, Pager(found.next)], actions=["/integrations/new"])
 
 
-@page("/integrations/{integration_id:uuid}", Scope.INTEGRATIONS_READ)
+@page("/integrations/{integration_id:uuid}", Permission.INTEGRATIONS_READ)
 async def show_integration(context: Context, integration_id: UUID) -> View:
     integration = await rest.get_integration(context.access, integration_id, Response())
     deliveries = await rest.list_deliveries(context.access, integration_id, context.query(PageQuery))
@@ -191,7 +191,7 @@ async def show_integration(context: Context, integration_id: UUID) -> View:
     )
 
 
-@page("/integrations/deliveries/{delivery_id:uuid}", Scope.INTEGRATIONS_READ)
+@page("/integrations/deliveries/{delivery_id:uuid}", Permission.INTEGRATIONS_READ)
 async def show_delivery(context: Context, delivery_id: UUID) -> View:
     delivery = await rest.get_delivery(context.access, delivery_id)
     facts = {
@@ -217,7 +217,7 @@ async def show_delivery(context: Context, delivery_id: UUID) -> View:
     return View(delivery.type, blocks, badges=[Status(delivery.state)], actions=actions)
 
 
-@action("/integrations/deliveries/{delivery_id:uuid}/resend", Scope.INTEGRATIONS_WRITE, "Redeliver")
+@action("/integrations/deliveries/{delivery_id:uuid}/resend", Permission.INTEGRATIONS_WRITE, "Redeliver")
 async def resend_delivery(context: Context, delivery_id: UUID) -> Form:
     delivery = await rest.get_delivery(context.access, delivery_id)
 
@@ -228,7 +228,7 @@ async def resend_delivery(context: Context, delivery_id: UUID) -> Form:
     return Form(f"Send this {delivery.type} event again, with the same event ID?", submit)
 
 
-@action("/integrations/new", Scope.INTEGRATIONS_WRITE, "Add integration", "primary")
+@action("/integrations/new", Permission.INTEGRATIONS_WRITE, "Add integration", "primary")
 async def choose_kind(_context: Context) -> Form:
     async def submit(body: KindForm) -> Done:
         return Done("", with_query(f"/integrations/new/{body.kind}", project=body.project))
@@ -242,7 +242,7 @@ async def choose_kind(_context: Context) -> Form:
     )
 
 
-@action("/integrations/new/{kind}", Scope.INTEGRATIONS_WRITE, "Add integration")
+@action("/integrations/new/{kind}", Permission.INTEGRATIONS_WRITE, "Add integration")
 async def create_integration(context: Context, kind: str) -> Form:
     settings = require_found(_SETTINGS.get(kind), "integration_kind", kind[:64])
 
@@ -266,7 +266,7 @@ async def create_integration(context: Context, kind: str) -> Form:
     return Form(f"Enter the {_kind_label(kind)} settings.", submit, model=IntegrationForm, fields=fields)
 
 
-@action("/integrations/{integration_id:uuid}/edit", Scope.INTEGRATIONS_WRITE, "Edit")
+@action("/integrations/{integration_id:uuid}/edit", Permission.INTEGRATIONS_WRITE, "Edit")
 async def edit_integration(context: Context, integration_id: UUID) -> Form:
     response = Response()
     integration = await rest.get_integration(context.access, integration_id, response)
@@ -288,7 +288,7 @@ async def edit_integration(context: Context, integration_id: UUID) -> Form:
     return Form(text, submit, "Integration saved.", model=IntegrationForm, fields=fields, button="Save")
 
 
-@action("/integrations/{integration_id:uuid}/events", Scope.INTEGRATIONS_WRITE, "Choose events")
+@action("/integrations/{integration_id:uuid}/events", Permission.INTEGRATIONS_WRITE, "Choose events")
 async def choose_events(context: Context, integration_id: UUID) -> Form:
     response = Response()
     integration = await rest.get_integration(context.access, integration_id, response)
@@ -320,7 +320,7 @@ async def choose_events(context: Context, integration_id: UUID) -> Form:
     return Form(text, submit, "Events changed.", model=EventsForm, fields=fields)
 
 
-@action("/integrations/{integration_id:uuid}/test", Scope.INTEGRATIONS_WRITE, "Send test")
+@action("/integrations/{integration_id:uuid}/test", Permission.INTEGRATIONS_WRITE, "Send test")
 async def send_test(context: Context, integration_id: UUID) -> Form:
     integration = await rest.get_integration(context.access, integration_id, Response())
     text = f"Send a test message to “{integration.name}”? The result appears under Deliveries."
@@ -329,7 +329,7 @@ async def send_test(context: Context, integration_id: UUID) -> Form:
     )
 
 
-@action("/integrations/{integration_id:uuid}/disable", Scope.INTEGRATIONS_WRITE, "Disable")
+@action("/integrations/{integration_id:uuid}/disable", Permission.INTEGRATIONS_WRITE, "Disable")
 async def disable_integration(context: Context, integration_id: UUID) -> Form:
     integration = await rest.get_integration(context.access, integration_id, Response())
     text = f"Deliveries to “{integration.name}” will be skipped until you enable it."
@@ -338,7 +338,7 @@ async def disable_integration(context: Context, integration_id: UUID) -> Form:
     )
 
 
-@action("/integrations/{integration_id:uuid}/enable", Scope.INTEGRATIONS_WRITE, "Enable")
+@action("/integrations/{integration_id:uuid}/enable", Permission.INTEGRATIONS_WRITE, "Enable")
 async def enable_integration(context: Context, integration_id: UUID) -> Form:
     integration = await rest.get_integration(context.access, integration_id, Response())
     text = f"“{integration.name}” will receive new events again."
@@ -347,7 +347,7 @@ async def enable_integration(context: Context, integration_id: UUID) -> Form:
     )
 
 
-@action("/integrations/{integration_id:uuid}/delete", Scope.INTEGRATIONS_WRITE, "Delete", "danger")
+@action("/integrations/{integration_id:uuid}/delete", Permission.INTEGRATIONS_WRITE, "Delete", "danger")
 async def delete_integration(context: Context, integration_id: UUID) -> Form:
     integration = await rest.get_integration(context.access, integration_id, Response())
 

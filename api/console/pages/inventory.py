@@ -36,8 +36,8 @@ from api.console.formatting import with_query
 from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
 from api.console.pages.ownership import describe_ownership
+from api.console.pages.policies import load_networks
 from api.console.pages.rescans import rescan_outcome
-from api.console.pages.scope import load_networks
 from api.console.pages.targets import link_targets
 from api.console.project_facts import describe_projects
 from api.console.routing import NAVIGATION, Context, action, find_route, page
@@ -62,7 +62,7 @@ from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.scanning.tools.products import merge_labels, omit_binary
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _SEARCH_FIELDS: Final = ("search", *ScopeParams.model_fields, "port", "product", "technology", "mark")
 _IDENTIFICATION: Final = ("service", "scheme", "status", "title", "banner", "product", "server", "tls")
@@ -127,13 +127,13 @@ async def load_host_columns(
     context: Context, hosts: Sequence[Host], address: str | None = None
 ) -> list[Column]:
     """Build the columns of hosts. With an `address`, they have only the ports and findings on it."""
-    scope = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
+    args = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
     if address:
-        findings, ports = await surface.summarize_address(*scope, address)
+        findings, ports = await surface.summarize_address(*args, address)
     else:
-        findings, ports = await counts.count_open(*scope), await counts.get_open_ports(*scope)
+        findings, ports = await counts.count_open(*args), await counts.get_open_ports(*args)
     only = f"&host={address}" if address else ""
-    excluded, addresses = await find_excluded_assets(*scope), await surface.get_addresses(*scope)
+    excluded, addresses = await find_excluded_assets(*args), await surface.get_addresses(*args)
 
     def link_ports(host: Host) -> Chips:
         return Chips(
@@ -146,7 +146,7 @@ async def load_host_columns(
     def describe_status(host: Host) -> Status:
         return Status("excluded") if host.id in excluded else _presence(host.gone_at, host.stale_at)
 
-    has_networks = context.can(Scope.TARGETS_READ) and any(host.network_id for host in hosts)
+    has_networks = context.can(Permission.TARGETS_READ) and any(host.network_id for host in hosts)
     networks = await load_networks(context) if has_networks else {}
     return [
         Column(
@@ -185,9 +185,9 @@ def _name_other_hosts(service: Service) -> str | None:
 
 
 async def load_service_columns(context: Context, services: Sequence[Service]) -> list[Column]:
-    scope = context.access.conn, context.access.workspace_id
-    findings = await counts.count_open(*scope, [each.host_id for each in services])
-    listeners = await surface.get_listeners(*scope, [each.id for each in services])
+    args = context.access.conn, context.access.workspace_id
+    findings = await counts.count_open(*args, [each.host_id for each in services])
+    listeners = await surface.get_listeners(*args, [each.id for each in services])
     pictures = {
         key: f"/screenshots/{each.screenshot_id}" for key, each in listeners.items() if each.screenshot_id
     }
@@ -260,7 +260,7 @@ async def _list_view(
     )
 
 
-@page("/inventory", Scope.INVENTORY_READ, "Hosts")
+@page("/inventory", Permission.INVENTORY_READ, "Hosts")
 async def list_hosts(context: Context) -> View:
     query = context.query(InventoryQuery)
     found = await rest.list_hosts(context.access, query)
@@ -271,14 +271,14 @@ async def list_hosts(context: Context) -> View:
     return await _list_view(context, table, found.next, "host_id")
 
 
-@page("/inventory/services", Scope.INVENTORY_READ, "Services")
+@page("/inventory/services", Permission.INVENTORY_READ, "Services")
 async def list_services(context: Context) -> View:
     found = await rest.list_services(context.access, context.query(ServiceQuery))
     table = Table(found.items, await load_service_columns(context, found.items), empty=_EMPTY)
     return await _list_view(context, table, found.next, "id")
 
 
-@page("/inventory/certificates", Scope.INVENTORY_READ, "Certificates")
+@page("/inventory/certificates", Permission.INVENTORY_READ, "Certificates")
 async def list_certificates(context: Context) -> View:
     found = await rest.list_services(context.access, context.query(CertificateQuery))
     columns = [
@@ -291,7 +291,7 @@ async def list_certificates(context: Context) -> View:
     )
 
 
-@page("/inventory/urls", Scope.INVENTORY_READ, "URLs")
+@page("/inventory/urls", Permission.INVENTORY_READ, "URLs")
 async def list_urls(context: Context) -> View:
     found = await rest.list_urls(context.access, context.query(InventoryQuery))
     columns = [
@@ -304,7 +304,7 @@ async def list_urls(context: Context) -> View:
     return await _list_view(context, Table(found.items, columns, empty=_EMPTY), found.next)
 
 
-@page("/inventory/hosts/{host_id:uuid}", Scope.INVENTORY_READ)
+@page("/inventory/hosts/{host_id:uuid}", Permission.INVENTORY_READ)
 async def show_host(context: Context, host_id: UUID) -> View:
     query = validate(ServiceQuery, {"host_id": host_id, "gone": True, "limit": 20})
     host = await _get_host(context, host_id)
@@ -330,11 +330,11 @@ async def show_host(context: Context, host_id: UUID) -> View:
         empty="No open ports found.",
         more=more,
     )
-    scope = context.access.conn, context.access.workspace_id, [host_id]
-    is_excluded = host_id in await find_excluded_assets(*scope)
-    severities = SeverityCounts((await counts.count_open(*scope))[host_id], f"/findings?host_id={host_id}")
+    args = context.access.conn, context.access.workspace_id, [host_id]
+    is_excluded = host_id in await find_excluded_assets(*args)
+    severities = SeverityCounts((await counts.count_open(*args))[host_id], f"/findings?host_id={host_id}")
     findings, gallery = await _load_related(context, host_id=host_id)
-    warning = Link("An exclusion covers this host, so its results may be out of date.", "/scope")
+    warning = Link("An exclusion covers this host, so its results may be out of date.", "/policies")
     blocks = [
         Notice(warning if is_excluded else None, "warn"),
         *await rescan_outcome(context, host_id),
@@ -356,14 +356,14 @@ async def show_host(context: Context, host_id: UUID) -> View:
         actions=[
             f"/inventory/hosts/{host_id}/delete",
             f"/inventory/hosts/{host_id}/edit",
-            None if is_excluded else with_query("/scope/exclusions/new", host=host.value),
+            None if is_excluded else with_query("/policies/exclusions/new", host=host.value),
             f"/report?host_id={host_id}",
             f"/inventory/hosts/{host_id}/rescan",
         ],
     )
 
 
-@page("/inventory/addresses/{address:str}", Scope.INVENTORY_READ)
+@page("/inventory/addresses/{address:str}", Permission.INVENTORY_READ)
 async def show_address(context: Context, address: str) -> View:
     parsed = parse_range(address)
     if not (parsed and await find_used_ranges(context.access.conn, context.access.workspace_id, [address])):
@@ -423,7 +423,7 @@ async def _load_names(context: Context, address: str, own: Host | None = None) -
     )
 
 
-@action("/inventory/hosts/{host_id:uuid}/delete", Scope.INVENTORY_WRITE, "Delete", "danger")
+@action("/inventory/hosts/{host_id:uuid}/delete", Permission.INVENTORY_WRITE, "Delete", "danger")
 async def delete_host(context: Context, host_id: UUID) -> Form:
     host = await _get_host(context, host_id)
 
@@ -445,7 +445,7 @@ async def _get_host(context: Context, host_id: UUID) -> Host:
     return require_found(next(iter(found.items), None), "host", host_id)
 
 
-@page("/inventory/services/{service_id:uuid}", Scope.INVENTORY_READ)
+@page("/inventory/services/{service_id:uuid}", Permission.INVENTORY_READ)
 async def show_service(context: Context, service_id: UUID) -> View:
     service = await rest.get_service(context.access, service_id)
     response = service.response
@@ -510,7 +510,7 @@ def _thumbnail(screenshot: Screenshot) -> Thumbnail:
     return Thumbnail(f"/screenshots/{screenshot.id}", caption, screenshot.observed_at)
 
 
-@page("/screenshots", Scope.INVENTORY_READ, "Screenshots")
+@page("/screenshots", Permission.INVENTORY_READ, "Screenshots")
 async def list_screenshots(context: Context) -> View:
     query = context.query(EntryQuery)
     found = await rest.list_screenshots(context.access, query)
@@ -523,7 +523,7 @@ async def list_screenshots(context: Context) -> View:
     )
 
 
-@page("/screenshots/{screenshot_id:uuid}", Scope.INVENTORY_READ)
+@page("/screenshots/{screenshot_id:uuid}", Permission.INVENTORY_READ)
 async def show_screenshot(context: Context, screenshot_id: UUID) -> Response:
     response = await rest.download_screenshot(context.access, context.resources, screenshot_id)
     response.headers.update({"Cache-Control": "private, max-age=300", "Vary": "Cookie"})

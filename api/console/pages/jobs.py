@@ -59,7 +59,7 @@ from runlane.core.names import TASKS_KIND
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, JobStatus, Priority
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS
 from runlane.registry.runs import queries, rerun
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _MAX_RETRIED: Final = 1_000
 
@@ -95,7 +95,7 @@ def rerun_responder(context: Context) -> RerunResponder:
     return RerunResponder(Response(), context.background, context.resources)
 
 
-@page("/jobs", Scope.JOBS_READ, "Jobs")
+@page("/jobs", Permission.JOBS_READ, "Jobs")
 async def list_jobs(context: Context) -> View:
     query = context.query(JobQuery)
     found = await rest.list_jobs(context.access, query)
@@ -125,7 +125,7 @@ async def list_jobs(context: Context) -> View:
     )
 
 
-@page("/jobs/{job_id:uuid}", Scope.JOBS_READ)
+@page("/jobs/{job_id:uuid}", Permission.JOBS_READ)
 async def show_job(context: Context, job_id: UUID) -> View:
     access, path = context.access, f"/jobs/{job_id}"
     job = await rest.get_job(access, job_id)
@@ -180,8 +180,11 @@ async def load_logs(context: Context, job: JobDetail, prefix: str = "") -> list[
     ]
     if job.work_item_id is None:
         return blocks
-    if not context.can(Scope.WORK_ITEMS_READ):
-        return [*blocks, Notice(f"{prefix}The task's log needs the permission '{Scope.WORK_ITEMS_READ}'.")]
+    if not context.can(Permission.WORK_ITEMS_READ):
+        return [
+            *blocks,
+            Notice(f"{prefix}The task's log needs the permission '{Permission.WORK_ITEMS_READ}'."),
+        ]
     try:
         item = await get_work_item(context.access, job.work_item_id)
     except NotFound:
@@ -212,20 +215,20 @@ def _describe_result(attempt: AttemptDetail) -> object:
     ]
 
 
-@page("/jobs/{job_id:uuid}/result", Scope.JOBS_READ, "Download result")
+@page("/jobs/{job_id:uuid}/result", Permission.JOBS_READ, "Download result")
 async def download_result(context: Context, job_id: UUID) -> Deferred:
     reader = JobReader(context.resources, context.access.workspace_id)
     return partial(rest.download_job_result, reader, job_id, context.query(ResultQuery))
 
 
-@action("/jobs/{job_id:uuid}/cancel", Scope.JOBS_WRITE, "Cancel job", "danger")
+@action("/jobs/{job_id:uuid}/cancel", Permission.JOBS_WRITE, "Cancel job", "danger")
 async def cancel_job(context: Context, job_id: UUID) -> Form:
     job = await rest.get_job(context.access, job_id)
     text = f"Stop {_describe_job(job)} and discard its result? The run's other jobs continue."
     return Form(text, partial(rest.cancel_job, context.access, job_id), "Job cancelled.")
 
 
-@action("/jobs/{job_id:uuid}/rerun", Scope.RUNS_WRITE, "Run again", "primary")
+@action("/jobs/{job_id:uuid}/rerun", Permission.RUNS_WRITE, "Run again", "primary")
 async def rerun_job(context: Context, job_id: UUID) -> Form:
     job = await rest.get_job(context.access, job_id)
 
@@ -237,7 +240,7 @@ async def rerun_job(context: Context, job_id: UUID) -> Form:
     return Form(f"Run {_describe_job(job)} again.", submit, model=RerunJob, fields=fields)
 
 
-@action("/jobs/retry-all", Scope.RUNS_WRITE, "Retry all failed")
+@action("/jobs/retry-all", Permission.RUNS_WRITE, "Retry all failed")
 async def retry_matching(context: Context) -> Form:
     access = context.access
     failed = await find_matches(context, JobQuery, queries.list_jobs, "failed")
@@ -254,7 +257,7 @@ async def retry_matching(context: Context) -> Form:
     return confirm_matches(context, MatchingJobs, len(ids), "Retry", "failed job", submit)
 
 
-@action("/jobs/cancel-all", Scope.JOBS_WRITE, "Cancel all unfinished", "danger")
+@action("/jobs/cancel-all", Permission.JOBS_WRITE, "Cancel all unfinished", "danger")
 async def cancel_matching(context: Context) -> Form:
     statuses = select_statuses(context, "pending", "in_progress")
     requests = [

@@ -13,12 +13,12 @@ from api.console.routing import Context, action, page
 from api.schemas import Name, ReasonRequest, RequestModel
 from runlane.db.crud import require_found
 from runlane.workspaces import api_keys
-from runlane.workspaces.api_keys import ALL_SCOPES, ApiKeyRow, NewKey, Scope
+from runlane.workspaces.api_keys import ALL_PERMISSIONS, ApiKeyRow, NewKey, Permission
 
 
 class KeyForm(RequestModel):
     name: Annotated[Name, pydantic.Field(max_length=100)]
-    scopes: list[str] = pydantic.Field(min_length=1, max_length=100)
+    permissions: list[str] = pydantic.Field(min_length=1, max_length=100)
     days: int | None = pydantic.Field(None, ge=1, le=3650)
 
 
@@ -32,26 +32,29 @@ def show_secret(title: str, secret: str, next_page: Link) -> View:
     return View(title, [notice, Text("Key", secret), Notice(next_page)])
 
 
-def scopes_field(context: Context, default: Sequence[str] = ()) -> Field:
-    """Build the form field for choosing scopes. It offers only those the user may grant."""
-    scopes = sorted(context.access.principal.grantable_scopes)
-    choices = {scope: "All workspace scopes" if scope == ALL_SCOPES else scope for scope in scopes}
-    return Field("scopes", choices=choices, default=default)
+def permissions_field(context: Context, default: Sequence[str] = ()) -> Field:
+    """Build the form field for choosing permissions. It offers only those the user may grant."""
+    permissions = sorted(context.access.principal.grantable_permissions)
+    choices = {
+        permission: "All workspace permissions" if permission == ALL_PERMISSIONS else permission
+        for permission in permissions
+    }
+    return Field("permissions", choices=choices, default=default)
 
 
-def format_scopes(scopes: Sequence[str]) -> list[object]:
-    return ["All" if scope == ALL_SCOPES else Mono(scope) for scope in scopes]
+def format_permissions(permissions: Sequence[str]) -> list[object]:
+    return ["All" if permission == ALL_PERMISSIONS else Mono(permission) for permission in permissions]
 
 
 _BACK: Final = Link("Back to API keys", "/keys")
 
 
-@page("/keys", Scope.WORKSPACE_ADMIN, "API keys")
+@page("/keys", Permission.WORKSPACE_ADMIN, "API keys")
 async def list_keys(context: Context) -> View:
     keys = await api_keys.list_keys(context.access.conn, context.access.workspace_id)
     columns = [
         Column("Name", "name", "m"),
-        Column("Scopes", lambda key: format_scopes(key.scopes)),
+        Column("Permissions", lambda key: format_permissions(key.permissions)),
         Column("Issued by", lambda key: key.issued_by or "Operator", "m"),
         Column("Created", "created_at", "xs"),
         Column("Last used", lambda key: key.last_used_at or "Never", "xs"),
@@ -66,32 +69,32 @@ async def list_keys(context: Context) -> View:
     return View("API keys", [table], actions=["/keys/new"])
 
 
-@action("/keys/new", Scope.WORKSPACE_ADMIN, "Create key", "primary")
+@action("/keys/new", Permission.WORKSPACE_ADMIN, "Create key", "primary")
 async def create_key(context: Context) -> Form:
     access = context.access
 
     async def submit(body: KeyForm) -> View:
-        access.principal.require_grantable(body.scopes)
+        access.principal.require_grantable(body.permissions)
         expires_at = datetime.now(UTC) + timedelta(days=body.days) if body.days else None
         issuers = await api_keys.lock_issuer(access.conn, access.principal)
-        key = NewKey(body.name, access.workspace_id, body.scopes, expires_at, issuers=issuers)
+        key = NewKey(body.name, access.workspace_id, body.permissions, expires_at, issuers=issuers)
         created = await api_keys.create_key(access.conn, key, context.resources.pepper, access.actor)
         return show_secret("API key created", created.plaintext, _BACK)
 
     fields = [
         Field("name"),
-        scopes_field(context),
+        permissions_field(context),
         Field("days", "Days until it expires", "Leave empty for a key that never expires.", default=90),
     ]
-    return Form("Grant only the scopes that the key needs.", submit, model=KeyForm, fields=fields)
+    return Form("Grant only the permissions that the key needs.", submit, model=KeyForm, fields=fields)
 
 
-@action("/keys/{key_id:uuid}/rotate", Scope.WORKSPACE_ADMIN, "Rotate")
+@action("/keys/{key_id:uuid}/rotate", Permission.WORKSPACE_ADMIN, "Rotate")
 async def rotate_key(context: Context, key_id: UUID) -> Form:
     access, key = context.access, await _get_key(context, key_id)
 
     async def submit(body: RotationForm) -> View:
-        access.principal.require_grantable(key.scopes)
+        access.principal.require_grantable(key.permissions)
         created = await api_keys.rotate_key(
             access.conn, key_id, body.hours * 3600, context.resources.pepper, access.principal
         )
@@ -102,12 +105,12 @@ async def rotate_key(context: Context, key_id: UUID) -> Form:
     return Form(text, submit, model=RotationForm, fields=fields)
 
 
-@action("/keys/{key_id:uuid}/revoke", Scope.WORKSPACE_ADMIN, "Revoke", "danger")
+@action("/keys/{key_id:uuid}/revoke", Permission.WORKSPACE_ADMIN, "Revoke", "danger")
 async def revoke_key(context: Context, key_id: UUID) -> Form:
     access, key = context.access, await _get_key(context, key_id)
 
     async def submit(_body: ReasonRequest) -> None:
-        access.principal.require_grantable(key.scopes)
+        access.principal.require_grantable(key.permissions)
         await api_keys.revoke_key(access.conn, key_id, access.actor)
 
     text = f"Revoke “{key.name}”? The scan workers, invitations, sessions and keys that it issued end too."

@@ -17,14 +17,14 @@ from api.events.schemas import DeadLetterSelection, DeadLettersQuery
 from api.schemas import ReasonRequest
 from runlane.bridge.bus import dead_letters
 from runlane.db.crud import require_found
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 
 class MatchingLetters(DeadLettersQuery, ReasonRequest):
     pass
 
 
-@page("/lanes", Scope.PLATFORM_ADMIN, "Lanes")
+@page("/lanes", Permission.PLATFORM_ADMIN, "Lanes")
 async def list_lanes(context: Context) -> View:
     async with context.platform() as platform:
         bus = await rest.list_lanes(platform)
@@ -56,7 +56,7 @@ async def list_lanes(context: Context) -> View:
     return View("Lanes", [table, Facts(outbox, "Outbox")])
 
 
-@action("/lanes/{lane}/pause", Scope.PLATFORM_ADMIN, "Pause")
+@action("/lanes/{lane}/pause", Permission.PLATFORM_ADMIN, "Pause")
 async def pause_lane(context: Context, lane: str) -> Form:
     await _require_lane(context, lane)
 
@@ -68,7 +68,7 @@ async def pause_lane(context: Context, lane: str) -> Form:
     return Form(text, submit, "Lane paused.")
 
 
-@action("/lanes/{lane}/resume", Scope.PLATFORM_ADMIN, "Resume")
+@action("/lanes/{lane}/resume", Permission.PLATFORM_ADMIN, "Resume")
 async def resume_lane(context: Context, lane: str) -> Form:
     await _require_lane(context, lane)
 
@@ -85,7 +85,7 @@ async def _require_lane(context: Context, name: str) -> None:
     require_found(lanes.get(name), "lane", name[:64])
 
 
-@page("/dead-letters", Scope.EVENTS_READ, "Dead letters")
+@page("/dead-letters", Permission.EVENTS_READ, "Dead letters")
 async def list_dead_letters(context: Context) -> View:
     found = await rest.list_dead_letters(context.access, context.query(DeadLettersQuery))
     columns = [
@@ -108,7 +108,7 @@ async def list_dead_letters(context: Context) -> View:
     )
 
 
-@page("/dead-letters/{letter_id:uuid}", Scope.EVENTS_READ)
+@page("/dead-letters/{letter_id:uuid}", Permission.EVENTS_READ)
 async def show_dead_letter(context: Context, letter_id: UUID) -> View:
     letter = await rest.get_dead_letter(context.access, letter_id)
     facts = {
@@ -134,7 +134,7 @@ async def show_dead_letter(context: Context, letter_id: UUID) -> View:
     )
 
 
-@action("/dead-letters/redrive", Scope.EVENTS_WRITE, "Redrive")
+@action("/dead-letters/redrive", Permission.EVENTS_WRITE, "Redrive")
 async def redrive_dead_letters(context: Context) -> Form:
     ids = get_selection(context.values)
 
@@ -146,7 +146,7 @@ async def redrive_dead_letters(context: Context) -> Form:
     return Form(text, submit, model=DeadLetterSelection, fields=[IDS, REASON])
 
 
-@action("/dead-letters/purge", Scope.EVENTS_WRITE, "Delete", "danger")
+@action("/dead-letters/purge", Permission.EVENTS_WRITE, "Delete", "danger")
 async def purge_dead_letters(context: Context) -> Form:
     ids = get_selection(context.values)
 
@@ -158,7 +158,7 @@ async def purge_dead_letters(context: Context) -> Form:
     return Form(text, submit, model=DeadLetterSelection, fields=[IDS, REASON])
 
 
-@action("/dead-letters/redrive-all", Scope.EVENTS_WRITE, "Redrive all open")
+@action("/dead-letters/redrive-all", Permission.EVENTS_WRITE, "Redrive all open")
 async def redrive_matching(context: Context) -> Form:
     ids = await find_matches(context, MatchingLetters, dead_letters.list_dead_letters, "open")
 

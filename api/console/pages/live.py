@@ -18,7 +18,7 @@ from api.streaming.feed_hub import FeedHub
 from api.streaming.sse import EventStreamResponse
 from api.streaming.tail_stream import TailStream
 from runlane.alerts.notifications.feeds import FeedFilter
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 HEARTBEAT_INTERVAL_S: Final = 2.0
 
@@ -30,7 +30,7 @@ async def stream_changes(context: Context) -> Response:
     )
 
 
-@page("/jobs/{job_id:uuid}/output", Scope.JOBS_READ)
+@page("/jobs/{job_id:uuid}/output", Permission.JOBS_READ)
 async def stream_output(context: Context, job_id: UUID) -> Deferred:
     stream = TailStream(JobReader(context.resources, context.access.workspace_id), job_id)
 

@@ -9,7 +9,7 @@ import pydantic
 
 from api.console.components import STATUS, Column, Lines, Link, Notice, Pager, Table, Text, View
 from api.console.forms import REASON, Done, Field, Form
-from api.console.pages.keys import format_scopes, scopes_field
+from api.console.pages.keys import format_permissions, permissions_field
 from api.console.routing import Context, Reauthentication, action, page
 from api.dependencies import PageQuery
 from api.members import routes as rest
@@ -26,7 +26,7 @@ from api.schemas import ReasonRequest
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.projects.service import list_projects
 from runlane.workspaces import api_keys, members, passwords, second_factors, sessions
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.issuers import MEMBER_QUOTA
 from runlane.workspaces.members import MemberDetails, PermissionGroupRow
 
@@ -37,13 +37,13 @@ SESSION_COLUMNS: Final = (
     Column("Last active", "active_at", "s"),
 )
 _DEMOTION: Final = (
-    "An administrator who loses scopes also loses the links and the broader API keys that they issued, "
+    "An administrator who loses permissions also loses the links and the broader API keys that they issued, "
     "and passwords that were set with those links stop working."
 )
 
 
-class GroupScopesForm(ReasonRequest):
-    scopes: list[ShortName] = pydantic.Field(min_length=1, max_length=100)
+class GroupPermissionsForm(ReasonRequest):
+    permissions: list[ShortName] = pydantic.Field(min_length=1, max_length=100)
 
 
 class ProjectLimitForm(ReasonRequest):
@@ -63,7 +63,7 @@ def _describe_member(member: MemberDetails) -> Lines:
     return Lines(member.subject, f"Invited by {', '.join(member.invited_by)}" if member.invited_by else None)
 
 
-@page("/members", Scope.WORKSPACE_ADMIN, "Members")
+@page("/members", Permission.WORKSPACE_ADMIN, "Members")
 async def list_members(context: Context) -> View:
     conn, workspace_id = context.access.conn, context.access.workspace_id
 
@@ -78,10 +78,10 @@ async def list_members(context: Context) -> View:
             "remove": True,
         }
         verbs = [verb for verb, is_offered in offered.items() if is_offered]
-        return [f"/members/{member.id}/{verb}" for verb in verbs if _can_manage(context, member.scopes)]
+        return [f"/members/{member.id}/{verb}" for verb in verbs if _can_manage(context, member.permissions)]
 
     def group_actions(group: PermissionGroupRow) -> list[str]:
-        is_editable = not group.is_built_in and _can_manage(context, group.scopes)
+        is_editable = not group.is_built_in and _can_manage(context, group.permissions)
         return [f"/members/groups/{group.id}/{verb}" for verb in ("edit", "delete") if is_editable]
 
     member_columns = [
@@ -92,7 +92,10 @@ async def list_members(context: Context) -> View:
         Column("2FA", "has_second_factor", "xxs"),
         Column("Last sign-in", lambda member: member.signed_in_at or "Never", "xs"),
     ]
-    group_columns = [Column("Name", "name", "m"), Column("Scopes", lambda group: format_scopes(group.scopes))]
+    group_columns = [
+        Column("Name", "name", "m"),
+        Column("Permissions", lambda group: format_permissions(group.permissions)),
+    ]
     groups = await members.list_groups(conn, workspace_id)
     blocks = [
         Table(await members.list_members(conn, workspace_id), member_columns, actions=member_actions),
@@ -106,7 +109,9 @@ async def list_members(context: Context) -> View:
     )
 
 
-@action("/members/second-factor", Scope.WORKSPACE_ADMIN, "2FA policy", reauthentication=Reauthentication.FULL)
+@action(
+    "/members/second-factor", Permission.WORKSPACE_ADMIN, "2FA policy", reauthentication=Reauthentication.FULL
+)
 async def set_second_factor_policy(context: Context) -> Form:
     access, session = context.access, context.session
 
@@ -119,14 +124,14 @@ async def set_second_factor_policy(context: Context) -> Form:
     return Form(text, submit, "Policy saved.", model=SecondFactorPolicyForm, fields=fields, button="Save")
 
 
-@page("/members/sessions", Scope.WORKSPACE_ADMIN, "Sessions")
+@page("/members/sessions", Permission.WORKSPACE_ADMIN, "Sessions")
 async def list_sessions(context: Context) -> View:
     found = await rest.list_sessions(context.access, context.resources, context.query(PageQuery))
     table = Table(found.items, SESSION_COLUMNS, actions=lambda row: [f"/members/sessions/{row.id}/end"])
     return View("Sessions", [table, Pager(found.next)])
 
 
-@action("/members/sessions/{session_id:uuid}/end", Scope.WORKSPACE_ADMIN, "End", "danger")
+@action("/members/sessions/{session_id:uuid}/end", Permission.WORKSPACE_ADMIN, "End", "danger")
 async def end_session(context: Context, session_id: UUID) -> Form:
     session = await sessions.get_session(context.access.conn, context.access.workspace_id, session_id)
     return Form(
@@ -138,7 +143,7 @@ async def end_session(context: Context, session_id: UUID) -> Form:
     )
 
 
-@action("/members/invite", Scope.WORKSPACE_ADMIN, "Invite member", "primary")
+@action("/members/invite", Permission.WORKSPACE_ADMIN, "Invite member", "primary")
 async def invite_member(context: Context) -> Form:
     async def submit(body: NewInvitation) -> View:
         return _show_link(
@@ -155,7 +160,7 @@ async def invite_member(context: Context) -> Form:
     return Form(text, submit, model=NewInvitation, fields=fields)
 
 
-@action("/members/{member_id:uuid}/group", Scope.WORKSPACE_ADMIN, "Move")
+@action("/members/{member_id:uuid}/group", Permission.WORKSPACE_ADMIN, "Move")
 async def move_member(context: Context, member_id: UUID) -> Form:
     member = await rest.get_member(context.access, member_id)
     return Form(
@@ -167,7 +172,7 @@ async def move_member(context: Context, member_id: UUID) -> Form:
     )
 
 
-@action("/members/{member_id:uuid}/projects", Scope.WORKSPACE_ADMIN, "Limit")
+@action("/members/{member_id:uuid}/projects", Permission.WORKSPACE_ADMIN, "Limit")
 async def limit_member(context: Context, member_id: UUID) -> Form:
     member = await members.get_member(context.access.conn, context.access.workspace_id, member_id)
 
@@ -188,7 +193,7 @@ async def limit_member(context: Context, member_id: UUID) -> Form:
     return Form(text, submit, "Limit saved.", model=ProjectLimitForm, fields=fields, button="Save")
 
 
-@action("/members/{member_id:uuid}/link", Scope.WORKSPACE_ADMIN, "New link")
+@action("/members/{member_id:uuid}/link", Permission.WORKSPACE_ADMIN, "New link")
 async def create_link(context: Context, member_id: UUID) -> Form:
     member = await rest.get_member(context.access, member_id)
 
@@ -205,7 +210,7 @@ async def create_link(context: Context, member_id: UUID) -> Form:
 
 @action(
     "/members/{member_id:uuid}/reset-second-factor",
-    Scope.WORKSPACE_ADMIN,
+    Permission.WORKSPACE_ADMIN,
     "Reset 2FA",
     "danger",
     reauthentication=Reauthentication.FULL,
@@ -223,7 +228,7 @@ async def reset_second_factor(context: Context, member_id: UUID) -> Form:
     )
 
 
-@action("/members/{member_id:uuid}/remove", Scope.WORKSPACE_ADMIN, "Remove", "danger")
+@action("/members/{member_id:uuid}/remove", Permission.WORKSPACE_ADMIN, "Remove", "danger")
 async def remove_member(context: Context, member_id: UUID) -> Form:
     member = await rest.get_member(context.access, member_id)
     text = f"Remove {member.name}? Their sessions end, as do the invitations and sessions that they issued."
@@ -241,7 +246,7 @@ async def remove_member(context: Context, member_id: UUID) -> Form:
     )
 
 
-@action("/members/groups/new", Scope.WORKSPACE_ADMIN, "Create group")
+@action("/members/groups/new", Permission.WORKSPACE_ADMIN, "Create group")
 async def create_group(context: Context) -> Form:
     access = context.access
 
@@ -252,24 +257,26 @@ async def create_group(context: Context) -> Form:
         await rest.save_permission_group(access, body)
         return Done("Group created.")
 
-    fields = [Field("name"), scopes_field(context), REASON]
-    return Form("You can grant the scopes that you have.", submit, model=NewPermissionGroup, fields=fields)
+    fields = [Field("name"), permissions_field(context), REASON]
+    return Form(
+        "You can grant the permissions that you have.", submit, model=NewPermissionGroup, fields=fields
+    )
 
 
-@action("/members/groups/{permission_group_id:uuid}/edit", Scope.WORKSPACE_ADMIN, "Edit")
+@action("/members/groups/{permission_group_id:uuid}/edit", Permission.WORKSPACE_ADMIN, "Edit")
 async def edit_group(context: Context, permission_group_id: UUID) -> Form:
     group = await members.get_group(context.access.conn, context.access.workspace_id, permission_group_id)
 
-    async def submit(body: GroupScopesForm) -> None:
-        changed = NewPermissionGroup(name=group.name, scopes=body.scopes, reason=body.reason)
+    async def submit(body: GroupPermissionsForm) -> None:
+        changed = NewPermissionGroup(name=group.name, permissions=body.permissions, reason=body.reason)
         await rest.save_permission_group(context.access, changed)
 
     text = f"Changes apply immediately to all members of “{group.name}”. {_DEMOTION}"
-    fields = [scopes_field(context, group.scopes), REASON]
-    return Form(text, submit, "Group saved.", model=GroupScopesForm, fields=fields)
+    fields = [permissions_field(context, group.permissions), REASON]
+    return Form(text, submit, "Group saved.", model=GroupPermissionsForm, fields=fields)
 
 
-@action("/members/groups/{permission_group_id:uuid}/delete", Scope.WORKSPACE_ADMIN, "Delete", "danger")
+@action("/members/groups/{permission_group_id:uuid}/delete", Permission.WORKSPACE_ADMIN, "Delete", "danger")
 async def delete_group(context: Context, permission_group_id: UUID) -> Form:
     group = await members.get_group(context.access.conn, context.access.workspace_id, permission_group_id)
     return Form(
@@ -279,13 +286,13 @@ async def delete_group(context: Context, permission_group_id: UUID) -> Form:
     )
 
 
-def _can_manage(context: Context, scopes: list[str]) -> bool:
-    return set(scopes).issubset(context.access.principal.grantable_scopes)
+def _can_manage(context: Context, permissions: list[str]) -> bool:
+    return set(permissions).issubset(context.access.principal.grantable_permissions)
 
 
 async def _group_field(context: Context, default: str | None) -> Field:
     groups = await members.list_groups(context.access.conn, context.access.workspace_id)
-    choices = {group.name: group.name for group in groups if _can_manage(context, group.scopes)}
+    choices = {group.name: group.name for group in groups if _can_manage(context, group.permissions)}
     return Field("group", "Permission group", "", choices=choices, default=default)
 
 

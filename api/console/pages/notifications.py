@@ -16,7 +16,7 @@ from runlane.alerts.notifications import rules
 from runlane.alerts.notifications.model import NOTIFYING_TYPES, Preferences
 from runlane.bridge import events
 from runlane.bridge.events.filters import describe_type, list_patterns
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 from runlane_sdk.event_filter import MinSeverity, TypePattern
 
 
@@ -33,7 +33,7 @@ def _link(context: Context, row: Notification) -> Lines:
     return Lines(link, entries + unlisted if row.events > 1 else None)
 
 
-@page("/notifications", Scope.NOTIFICATIONS_READ, "Notifications")
+@page("/notifications", Permission.NOTIFICATIONS_READ, "Notifications")
 async def list_notifications(context: Context) -> View:
     found = await rest.list_notifications(context.access, context.query(InboxQuery))
     columns = [
@@ -52,7 +52,7 @@ async def list_notifications(context: Context) -> View:
     )
 
 
-@action("/notifications/read", Scope.NOTIFICATIONS_READ, "Mark as read")
+@action("/notifications/read", Permission.NOTIFICATIONS_READ, "Mark as read")
 async def mark_read(context: Context) -> Form:
     text = f"Mark {plural(len(get_selection(context.values)), 'notification')} as read?"
     return Form(
@@ -64,7 +64,7 @@ async def mark_read(context: Context) -> Form:
     )
 
 
-@action("/notifications/read-all", Scope.NOTIFICATIONS_READ, "Mark all as read")
+@action("/notifications/read-all", Permission.NOTIFICATIONS_READ, "Mark all as read")
 async def mark_all_read(context: Context) -> Form:
     text = "This applies to the notifications on this page and all older ones."
     fields = [Field("all", kind="hidden", default="true"), Field("up_to", kind="hidden")]
@@ -77,7 +77,7 @@ async def mark_all_read(context: Context) -> Form:
     )
 
 
-@action("/notifications/preferences", Scope.NOTIFICATIONS_READ, "Set preferences")
+@action("/notifications/preferences", Permission.NOTIFICATIONS_READ, "Set preferences")
 async def set_preferences(context: Context) -> Form:
     member = (context.access.conn, context.access.workspace_id, context.session.member_id)
     current = await rules.get_preferences(*member)

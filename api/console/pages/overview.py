@@ -51,7 +51,7 @@ from api.workers.routes import list_workers
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory import counts, surface
 from runlane.inventory.projects.service import list_projects
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _MAX_COUNTED: Final = 100
 _ROWS: Final = 5
@@ -65,9 +65,9 @@ _FINDING_COLUMNS: Final = (
 @page("/", None, "Overview")
 async def show_overview(context: Context) -> View:
     blocks: list[Block | None] = [Alerts([problem async for problem in _find_problems(context) if problem])]
-    if context.can(Scope.RUNS_READ):
+    if context.can(Permission.RUNS_READ):
         blocks.append(await load_approvals(context))
-    if context.can(Scope.INVENTORY_READ):
+    if context.can(Permission.INVENTORY_READ):
         summary = await get_workspace_summary(context.access)
         if summary.targets:
             new = await _load_findings(context, "New findings", _NONE_NEW, since="7d")
@@ -87,7 +87,7 @@ async def show_overview(context: Context) -> View:
                 "Start your first run with a domain, address or network that you own.", "/runs/new"
             )
             blocks.append(Notice(welcome, "busy"))
-    if context.can(Scope.RUNS_READ):
+    if context.can(Permission.RUNS_READ):
         runs = (await list_runs(context.access, validate(RunQuery, {"limit": _ROWS}))).items
         blocks.append(
             Table(
@@ -195,7 +195,7 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         count = ("At least " if len(rows) == _MAX_COUNTED else "") + plural(len(rows), noun)
         return (Status(status), Link(f"{count} {text}", path)) if rows else None
 
-    if context.can(Scope.INVENTORY_READ):
+    if context.can(Permission.INVENTORY_READ):
         for status, noun, text, filters in (
             ("affected", "finding", "exploited in the wild", {"exploited": "true"}),
             ("open", "critical finding", "to triage", {"status": "open", "severity": "critical"}),
@@ -206,7 +206,7 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
                     Status(status),
                     Link(f"{plural(total, noun)} {text}", with_query("/findings", **filters)),
                 )
-    if context.can(Scope.RUNS_READ):
+    if context.can(Permission.RUNS_READ):
         running = await list_runs(access, validate(RunQuery, {**limit, "status": ["running"]}))
         blocked = [run for run in running.items if is_blocked(run)]
         yield report(blocked, "blocked", "run", "cannot continue", "/runs?status=running")
@@ -214,17 +214,17 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         failed = await list_runs(access, validate(RunQuery, {**limit, "status": ["failed"], "since": since}))
         yield report(failed.items, "failed", "run", "failed in the last 24 hours", "/runs?status=failed")
         yield report((await list_pauses(access)).items, "paused", "pause", "in effect", "/backlog")
-    if context.can(Scope.WORKERS_READ):
+    if context.can(Permission.WORKERS_READ):
         workers = await list_workers(access, validate(PageQuery, limit))
         offline = [worker for worker in workers.items if worker.status == "offline"]
         yield report(offline, "offline", "scan worker", "offline", "/workers")
-    if context.can(Scope.WORK_ITEMS_READ):
+    if context.can(Permission.WORK_ITEMS_READ):
         items = await list_work_dead_letters(access, validate(WorkDeadLetterQuery, {**limit, "open": True}))
         yield report(items.items, "failed", "work item", "failed", "/work-items?status=failed")
-    if context.can(Scope.EVENTS_READ):
+    if context.can(Permission.EVENTS_READ):
         letters = await list_dead_letters(access, validate(DeadLettersQuery, {**limit, "status": "open"}))
         yield report(letters.items, "failed", "event", "could not be handled", "/dead-letters?status=open")
-    if context.can(Scope.INTEGRATIONS_READ):
+    if context.can(Permission.INTEGRATIONS_READ):
         integrations = await list_integrations(access, validate(PageQuery, limit))
         failing = [each for each in integrations.items if each.failures and each.disabled_reason != "manual"]
         yield report(failing, "failing", "integration", "cannot deliver", "/integrations")

@@ -12,7 +12,7 @@ from api.ownership import routes as rest
 from api.ownership.schemas import AnnotateHostRequest, DecideDomainsRequest, RelatedDomainQuery
 from runlane.inventory.annotations import get_annotations
 from runlane.inventory.related_domains import RelatedStatus, get_related_domains
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _ACCEPT: Final = "/related-domains/accept"
 _REJECT: Final = "/related-domains/reject"
@@ -45,7 +45,7 @@ async def describe_ownership(context: Context, host: Host) -> list[Block | None]
     ]
 
 
-@action("/inventory/hosts/{host_id:uuid}/edit", Scope.TARGETS_WRITE, "Edit tags and note")
+@action("/inventory/hosts/{host_id:uuid}/edit", Permission.TARGETS_WRITE, "Edit tags and note")
 async def annotate_host(context: Context, host_id: UUID) -> Form:
     host = await get_annotations(context.access.conn, context.access.workspace_id, host_id)
 
@@ -62,7 +62,7 @@ async def annotate_host(context: Context, host_id: UUID) -> Form:
     return Form(text, submit, "Host saved.", model=AnnotateHostRequest, fields=fields)
 
 
-@page("/related-domains", Scope.INVENTORY_READ, "Related domains")
+@page("/related-domains", Permission.INVENTORY_READ, "Related domains")
 async def list_related_domains(context: Context) -> View:
     query = context.query(RelatedDomainQuery)
     found = await rest.list_related_domains(context.access, query)
@@ -83,12 +83,12 @@ async def list_related_domains(context: Context) -> View:
     return View("Related domains", [Filters(RelatedDomainQuery, ["status"]), table, Pager(found.next)])
 
 
-@action(_ACCEPT, Scope.TARGETS_WRITE, "Accept", "primary")
+@action(_ACCEPT, Permission.TARGETS_WRITE, "Accept", "primary")
 async def accept_domains(context: Context) -> Form:
     return await _confirm(context, is_accepted=True)
 
 
-@action(_REJECT, Scope.TARGETS_WRITE, "Reject")
+@action(_REJECT, Permission.TARGETS_WRITE, "Reject")
 async def reject_domains(context: Context) -> Form:
     return await _confirm(context, is_accepted=False)
 

@@ -35,7 +35,7 @@ from runlane.inventory.queries import InventoryFilter
 from runlane.inventory.statistics.model import MAX_DAYS
 from runlane.inventory.statistics.progress import DEFAULT_DAYS, Progress, ProgressFigures
 from runlane.reports.progress_labels import EXPLANATION, LABELS, format_figures
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 MAX_OVERVIEW_FINDINGS: Final = 10_000
 """Progress reads every finding, and the overview reloads on events. Above this, it only links to the page."""
@@ -55,7 +55,7 @@ class _Group(NamedTuple):
     figures: ProgressFigures
 
 
-@page("/progress", Scope.INVENTORY_READ, "Progress")
+@page("/progress", Permission.INVENTORY_READ, "Progress")
 async def show_progress(context: Context) -> View:
     access, query = context.access, context.query(ProgressPageQuery)
     context.values = {"days": [str(query.days)], **context.values}

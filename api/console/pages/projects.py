@@ -38,7 +38,7 @@ from api.schemas import ReasonRequest, ShortValue
 from runlane.alerts.integrations.model import IntegrationKind
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import list_members
 
 _Values = Annotated[list[ShortValue], pydantic.Field(default_factory=list, max_length=MAX_RULES)]
@@ -118,7 +118,7 @@ def _describe_days(project: Project) -> str:
 
 
 async def _load_hosts(context: Context, title: str, empty: str, **filters: str) -> Table | None:
-    if not context.can(Scope.INVENTORY_READ):
+    if not context.can(Permission.INVENTORY_READ):
         return None
     found = await list_hosts(context.access, validate(InventoryQuery, {**filters, "limit": 20}))
     more = Link(f"All {title.lower()}", with_query("/inventory", **filters))
@@ -128,7 +128,7 @@ async def _load_hosts(context: Context, title: str, empty: str, **filters: str) 
 
 
 async def _load_totals(context: Context, project_id: UUID) -> Stats | None:
-    if not context.can(Scope.INVENTORY_READ):
+    if not context.can(Permission.INVENTORY_READ):
         return None
     counts = await count_findings(context.access, validate(FindingFilters, {"project": str(project_id)}))
     path = with_query("/findings", project=project_id)
@@ -183,7 +183,7 @@ def _get_rules(project: ProjectDetail) -> dict[RuleKind, list[str]]:
     return {kind: [rule.value for rule in project.rules if rule.kind is kind] for kind in _RULES}
 
 
-@page("/projects", Scope.TARGETS_READ, "Projects")
+@page("/projects", Permission.TARGETS_READ, "Projects")
 async def list_projects(context: Context) -> View:
     found = await rest.list_projects(context.access, context.query(PageQuery))
     columns = [
@@ -205,7 +205,7 @@ async def list_projects(context: Context) -> View:
     return View("Projects", [table, Pager(found.next), unowned], actions=["/projects/new"])
 
 
-@page("/projects/{project_id:uuid}", Scope.TARGETS_READ)
+@page("/projects/{project_id:uuid}", Permission.TARGETS_READ)
 async def show_project(context: Context, project_id: UUID) -> View:
     project = await rest.get_project(context.access, project_id, Response())
     rules = {_RULES[kind][0]: values for kind, values in _get_rules(project).items()}
@@ -227,7 +227,7 @@ async def show_project(context: Context, project_id: UUID) -> View:
     return View(project.name, blocks, badges=[plural(project.hosts, "host")], actions=actions)
 
 
-@action("/projects/new", Scope.TARGETS_WRITE, "Create project", "primary")
+@action("/projects/new", Permission.TARGETS_WRITE, "Create project", "primary")
 async def create_project(context: Context) -> Form:
     async def submit(body: ProjectForm) -> Done:
         project = await rest.create_project(
@@ -240,7 +240,7 @@ async def create_project(context: Context) -> Form:
     return Form(_TEXT, submit, model=ProjectForm, fields=[Field("name"), owner, *rules, *settings])
 
 
-@action("/projects/{project_id:uuid}/edit", Scope.TARGETS_WRITE, "Edit")
+@action("/projects/{project_id:uuid}/edit", Permission.TARGETS_WRITE, "Edit")
 async def edit_project(context: Context, project_id: UUID) -> Form:
     project = await rest.get_project(context.access, project_id, Response())
 
@@ -255,7 +255,7 @@ async def edit_project(context: Context, project_id: UUID) -> Form:
     return Form(_TEXT, submit, "Project saved.", model=ProjectForm, fields=fields, button="Save")
 
 
-@action("/projects/{project_id:uuid}/delete", Scope.TARGETS_WRITE, "Delete", "danger")
+@action("/projects/{project_id:uuid}/delete", Permission.TARGETS_WRITE, "Delete", "danger")
 async def delete_project(context: Context, project_id: UUID) -> Form:
     project = await rest.get_project(context.access, project_id, Response())
 

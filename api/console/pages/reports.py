@@ -30,7 +30,7 @@ from api.runs.routes import get_run
 from api.schemas import RequestModel
 from runlane.inventory.history import ChangeType, EntryKind
 from runlane.reports.formats import ReportFormat
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _PAGE_SIZE: Final = 50
 _COLLECTIONS: Final = {"host": "/inventory/hosts", "service": "/inventory/services", "finding": "/findings"}
@@ -43,7 +43,7 @@ class ChangesQuery(RequestModel):
     after: int = pydantic.Field(0, ge=0)
 
 
-@page("/runs/{run_id:uuid}/changes", Scope.INVENTORY_READ)
+@page("/runs/{run_id:uuid}/changes", Permission.INVENTORY_READ)
 async def show_changes(context: Context, run_id: UUID) -> View:
     query = context.query(ChangesQuery)
     run = await get_run(context.access, context.resources, run_id)
@@ -90,7 +90,7 @@ async def show_changes(context: Context, run_id: UUID) -> View:
     )
 
 
-@action("/report", Scope.INVENTORY_READ, "Download report")
+@action("/report", Permission.INVENTORY_READ, "Download report")
 async def download_report(context: Context) -> Form:
     given = {name: values for name in FindingFilters.model_fields if (values := context.values.get(name))}
     scope = [

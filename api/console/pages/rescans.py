@@ -11,7 +11,7 @@ from runlane.registry.lifecycle.states import RUNS
 from runlane.registry.runs import rescans
 from runlane.registry.runs.rescans import RetestResult
 from runlane.registry.runs.start import StartRun
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _MAX_CHANGES: Final = 10
 _RESULTS: Final[dict[RetestResult, tuple[str, Tone]]] = {
@@ -30,13 +30,13 @@ _CHANGE_COLUMNS: Final = (
 )
 
 
-@action("/inventory/hosts/{host_id:uuid}/rescan", Scope.RUNS_WRITE, "Rescan", "primary")
+@action("/inventory/hosts/{host_id:uuid}/rescan", Permission.RUNS_WRITE, "Rescan", "primary")
 async def rescan_host(context: Context, host_id: UUID) -> Form:
     run = await rescans.plan_rescan(context.access.conn, context.access.workspace_id, host_id)
     return _confirm(context, run, Done("Rescan started.", f"/inventory/hosts/{host_id}"))
 
 
-@action("/findings/{finding_id:uuid}/retest", Scope.RUNS_WRITE, "Retest")
+@action("/findings/{finding_id:uuid}/retest", Permission.RUNS_WRITE, "Retest")
 async def retest_finding(context: Context, finding_id: UUID) -> Form:
     run = await rescans.plan_retest(context.access.conn, context.access.workspace_id, finding_id)
     return _confirm(context, run, Done("Retest started.", f"/findings/{finding_id}"))

@@ -46,7 +46,7 @@ from runlane.registry.lifecycle.step_graph import Condition
 from runlane.registry.runs import queries
 from runlane.registry.runs.imports import get_import
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize_error
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 
 def is_blocked(run: Run) -> bool:
@@ -74,8 +74,8 @@ def _link_findings(run_id: UUID, seen: counts.Counts) -> SeverityCounts:
 
 
 async def load_run_columns(context: Context, runs: Sequence[Run]) -> list[Column]:
-    scope = context.access.conn, context.access.workspace_id, [run.id for run in runs]
-    targets = await queries.get_first_targets(*scope, limit=4)
+    args = context.access.conn, context.access.workspace_id, [run.id for run in runs]
+    targets = await queries.get_first_targets(*args, limit=4)
     columns = [
         Column("Status", _status, "s"),
         Column(
@@ -83,8 +83,8 @@ async def load_run_columns(context: Context, runs: Sequence[Run]) -> list[Column
         ),
         Column("Targets", lambda run: targets[run.id][:3] + (["and more"] if targets[run.id][3:] else [])),
     ]
-    if context.can(Scope.INVENTORY_READ):
-        seen = await counts.count_seen(*scope)
+    if context.can(Permission.INVENTORY_READ):
+        seen = await counts.count_seen(*args)
         columns.append(
             Column("Findings", lambda run: _link_findings(run.id, seen) if _is_scan(run) else None, "m")
         )
@@ -95,7 +95,7 @@ async def load_run_columns(context: Context, runs: Sequence[Run]) -> list[Column
     ]
 
 
-@page("/runs", Scope.RUNS_READ, "Runs")
+@page("/runs", Permission.RUNS_READ, "Runs")
 async def list_runs(context: Context) -> View:
     found = await rest.list_runs(context.access, context.query(RunQuery))
     filters = Filters(RunQuery, ["name", "status", "since", *ScopeParams.model_fields])
@@ -112,7 +112,7 @@ async def list_runs(context: Context) -> View:
     )
 
 
-@page("/runs/{run_id:uuid}", Scope.RUNS_READ)
+@page("/runs/{run_id:uuid}", Permission.RUNS_READ)
 async def show_run(context: Context, run_id: UUID) -> View:
     access, path, jobs_path = context.access, f"/runs/{run_id}", f"/jobs?run={run_id}"
     run = await rest.get_run(access, context.resources, run_id)
@@ -130,11 +130,11 @@ async def show_run(context: Context, run_id: UUID) -> View:
         Text("Input", run.input),
         list_results(run),
     ]
-    if context.can(Scope.JOBS_READ) and run.status is RunStatus.FAILED and outcome:
+    if context.can(Permission.JOBS_READ) and run.status is RunStatus.FAILED and outcome:
         for cause in outcome.causes[:1]:
             job = cause.job_id and await get_job(access, cause.job_id)
             blocks += await load_logs(context, job, f"{cause.step_id}: ") if job and job.work_item_id else ()
-    if context.can(Scope.JOBS_READ) and _is_scan(run):
+    if context.can(Permission.JOBS_READ) and _is_scan(run):
         jobs = await list_jobs(access, validate(JobQuery, {"run": run_id, "limit": 5}))
         blocks.append(Table(jobs.items, JOB_COLUMNS, title="Latest jobs", more=Link("All jobs", jobs_path)))
     if outcome is None:
@@ -151,7 +151,7 @@ async def show_run(context: Context, run_id: UUID) -> View:
         if any(step.status is StepStatus.FAILED for step in run.steps):
             actions.append(f"{path}/rerun-failed")
     badges: list[object] = [Status("paused") if is_paused else _status(run)]
-    if _is_scan(run) and context.can(Scope.INVENTORY_READ):
+    if _is_scan(run) and context.can(Permission.INVENTORY_READ):
         seen = await counts.count_seen(access.conn, access.workspace_id, [run_id])
         badges.append(any(seen[run_id].values()) and _link_findings(run_id, seen))
     return View(
@@ -176,7 +176,7 @@ async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutco
         return Notice(outcome.warning, "warn")
     total = sum(run.jobs.values())
     parts: list[object] = [f"{total - _count_unfinished(run):,} of {plural(total, 'job')} finished"]
-    if outcome and _is_scan(run) and context.can(Scope.INVENTORY_READ):
+    if outcome and _is_scan(run) and context.can(Permission.INVENTORY_READ):
         new = await counts.count_new(context.access.conn, context.access.workspace_id, run.id)
         worst = "".join(f", {new[name]:,} {name}" for name in SEVERITIES[:2] if name in new)
         text = plural(sum(new.values()), "new finding") + worst
@@ -245,7 +245,9 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
     if run.compacted_jobs:
         facts["Compacted jobs"] = f"{run.compacted_jobs:,} found nothing new and are no longer listed"
     settings = context.resources.settings
-    if settings.temporal_ui_url and context.can(Scope.PLATFORM_ADMIN):  # Temporal's UI shows all tenants.
+    if settings.temporal_ui_url and context.can(
+        Permission.PLATFORM_ADMIN
+    ):  # Temporal's UI shows all tenants.
         url = names.run_workflow_url(settings.temporal_ui_url, settings.temporal_namespace, run.id)
         facts["Workflow"] = ExternalLink(url, "Open in Temporal")
     return Facts(facts)
@@ -263,7 +265,7 @@ async def _explain_waiting(context: Context, run_id: UUID) -> list[Block]:
     return [Notice(diagnosis.workflow_problem, "warn"), table] if diagnosis.workflow_problem else [table]
 
 
-@action("/runs/{run_id:uuid}/cancel", Scope.RUNS_WRITE, "Cancel run", "danger")
+@action("/runs/{run_id:uuid}/cancel", Permission.RUNS_WRITE, "Cancel run", "danger")
 async def cancel_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     count = _count_unfinished(run)
@@ -275,20 +277,20 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
     return Form(text, partial(rest.cancel_run, context.access, run_id), message, count=count)
 
 
-@action("/runs/{run_id:uuid}/pause", Scope.RUNS_WRITE, "Pause")
+@action("/runs/{run_id:uuid}/pause", Permission.RUNS_WRITE, "Pause")
 async def pause_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     text = f"Running jobs of “{run.name}” will finish. No new ones start until you resume it."
     return Form(text, partial(rest.pause_run, context.access, run_id), "Run paused.")
 
 
-@action("/runs/{run_id:uuid}/resume", Scope.RUNS_WRITE, "Resume", "primary")
+@action("/runs/{run_id:uuid}/resume", Permission.RUNS_WRITE, "Resume", "primary")
 async def resume_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     return Form(f"Resume “{run.name}”?", partial(rest.resume_run, context.access, run_id), "Run resumed.")
 
 
-@action("/runs/{run_id:uuid}/priority", Scope.RUNS_WRITE, "Set priority")
+@action("/runs/{run_id:uuid}/priority", Permission.RUNS_WRITE, "Set priority")
 async def set_priority(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     return Form(
@@ -305,7 +307,7 @@ async def _rerun(context: Context, run_id: UUID, body: RerunRun) -> Done:
     return Done("Run started." if rerun.changed else "A rerun is in progress.", f"/runs/{rerun.run_id}")
 
 
-@action("/runs/{run_id:uuid}/rerun", Scope.RUNS_WRITE, "Run again", "primary")
+@action("/runs/{run_id:uuid}/rerun", Permission.RUNS_WRITE, "Run again", "primary")
 async def rerun_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     steps = Field("from_step", choices={step.step_id: step.step_id for step in run.steps})
@@ -314,7 +316,7 @@ async def rerun_run(context: Context, run_id: UUID) -> Form:
     return Form(text, partial(_rerun, context, run_id), model=RerunRun, fields=[steps, REASON])
 
 
-@action("/runs/{run_id:uuid}/rerun-failed", Scope.RUNS_WRITE, "Rerun from the failed step", "primary")
+@action("/runs/{run_id:uuid}/rerun-failed", Permission.RUNS_WRITE, "Rerun from the failed step", "primary")
 async def rerun_failed_steps(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     steps = [step.step_id for step in run.steps if step.status in (StepStatus.FAILED, StepStatus.CANCELLED)]

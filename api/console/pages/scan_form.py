@@ -8,7 +8,7 @@ import pydantic
 from fastapi import Response
 
 from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
-from api.console.pages.scope import load_network_field
+from api.console.pages.policies import load_network_field
 from api.console.routing import Context, action
 from api.definitions.routes import list_definitions
 from api.dependencies import PageQuery
@@ -25,7 +25,7 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.service import find_definition
 from runlane.scanning.catalog import PROGRAMS, TOOLS
 from runlane.scanning.tools import Category
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 SCAN_TYPES: Final = {
     "domain_discovery": "Standard: built-in checks, plus nmap, httpx, katana and nuclei",
@@ -68,7 +68,7 @@ INPUT: Final = Field(
 
 async def describe_missing_programs(context: Context) -> str:
     """Return a sentence that names the programs that the workspace's online workers lack, if any."""
-    if not context.can(Scope.WORKERS_READ):
+    if not context.can(Permission.WORKERS_READ):
         return ""
     workers = await list_workers(context.access, validate(PageQuery, {"limit": MAX_LIMIT}))
     toolsets = {name for worker in workers.items if worker.status == "online" for name in worker.toolsets}
@@ -101,7 +101,7 @@ async def load_scan_fields(context: Context) -> list[Field]:
         Field("ports", help="Such as 22,443,8000-8100."),
         Field("resolver", "DNS server", "An IP address, optionally with a port.", is_advanced=True),
         replace(await load_network_field(context, "The network of the entered targets."), is_advanced=True),
-        *(intrusive_fields if context.can(Scope.RUNS_INTRUSIVE) else ()),
+        *(intrusive_fields if context.can(Permission.RUNS_INTRUSIVE) else ()),
         Field("screenshots", "Take screenshots", "Needs a scan worker with Chromium."),
     ]
 
@@ -121,7 +121,7 @@ async def resolve_scan(context: Context, body: ScanForm, shown: Collection[str] 
         with blame("target"):
             target = await targets.find_target(access.conn, access.workspace_id, text, body.network)
         if target is None:
-            access.principal.require(Scope.TARGETS_WRITE)
+            access.principal.require(Permission.TARGETS_WRITE)
             target = await targets.create_target(
                 access.conn, access.workspace_id, text, body.network, access.actor
             )
@@ -161,7 +161,7 @@ def build_start_form(context: Context, text: str, fields: Sequence[Field]) -> Fo
     return Form(text, submit, model=StartForm, fields=fields)
 
 
-@action("/runs/new", Scope.RUNS_WRITE, "Start run", "primary")
+@action("/runs/new", Permission.RUNS_WRITE, "Start run", "primary")
 async def start_scan(context: Context) -> Form:
     text = "Enter targets, hosts, tags or projects. New targets are added to the workspace."
     return build_start_form(

@@ -21,7 +21,7 @@ from api.schedules.schemas import Cron, NewSchedule, Schedule, ScheduleName, Sch
 from api.schemas import ReasonRequest
 from runlane.core.schedule_spec import Overlap
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _CUSTOM: Final = "custom"
 _UNCHANGED: Final = "(unchanged)"
@@ -85,14 +85,14 @@ SCHEDULE_COLUMNS: Final = (
 )
 
 
-@page("/schedules", Scope.RUNS_READ, "Schedules")
+@page("/schedules", Permission.RUNS_READ, "Schedules")
 async def list_schedules(context: Context) -> View:
     found = await rest.list_schedules(context.access, context.query(PageQuery))
     table = Table(found.items, SCHEDULE_COLUMNS, empty="No schedules yet. Create one to scan regularly.")
     return View("Schedules", [table, Pager(found.next)], actions=["/schedules/new"])
 
 
-@page("/schedules/{schedule_id:uuid}", Scope.RUNS_READ)
+@page("/schedules/{schedule_id:uuid}", Permission.RUNS_READ)
 async def show_schedule(context: Context, schedule_id: UUID) -> View:
     schedule = await rest.get_schedule(context.access, schedule_id, Response())
     firings = await rest.list_schedule_firings(context.access, schedule_id, context.query(PageQuery))
@@ -126,7 +126,7 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
     )
 
 
-@action("/schedules/new", Scope.RUNS_WRITE, "Create schedule", "primary")
+@action("/schedules/new", Permission.RUNS_WRITE, "Create schedule", "primary")
 async def create_schedule(context: Context) -> Form:
     async def submit(body: ScheduleForm) -> Done:
         request = validate(NewSchedule, await _resolve(context, body, ()))
@@ -139,7 +139,7 @@ async def create_schedule(context: Context) -> Form:
     )
 
 
-@action("/schedules/{schedule_id:uuid}/edit", Scope.RUNS_WRITE, "Edit schedule")
+@action("/schedules/{schedule_id:uuid}/edit", Permission.RUNS_WRITE, "Edit schedule")
 async def edit_schedule(context: Context, schedule_id: UUID) -> Form:
     schedule = await rest.get_schedule(context.access, schedule_id, Response())
     run, spec = schedule.run, schedule.spec
@@ -182,7 +182,7 @@ async def edit_schedule(context: Context, schedule_id: UUID) -> Form:
     )
 
 
-@action("/schedules/{schedule_id:uuid}/run", Scope.RUNS_WRITE, "Run now")
+@action("/schedules/{schedule_id:uuid}/run", Permission.RUNS_WRITE, "Run now")
 async def trigger_schedule(context: Context, schedule_id: UUID) -> Form:
     schedule = await rest.get_schedule(context.access, schedule_id, Response())
 
@@ -195,21 +195,21 @@ async def trigger_schedule(context: Context, schedule_id: UUID) -> Form:
     return Form(f"Start “{schedule.name}” now?", submit)
 
 
-@action("/schedules/{schedule_id:uuid}/pause", Scope.RUNS_WRITE, "Pause")
+@action("/schedules/{schedule_id:uuid}/pause", Permission.RUNS_WRITE, "Pause")
 async def pause_schedule(context: Context, schedule_id: UUID) -> Form:
     schedule = await rest.get_schedule(context.access, schedule_id, Response())
     text = f"Pause “{schedule.name}”? Its open runs continue."
     return Form(text, partial(rest.pause_schedule, context.access, schedule_id), "Schedule paused.")
 
 
-@action("/schedules/{schedule_id:uuid}/resume", Scope.RUNS_WRITE, "Resume")
+@action("/schedules/{schedule_id:uuid}/resume", Permission.RUNS_WRITE, "Resume")
 async def resume_schedule(context: Context, schedule_id: UUID) -> Form:
     schedule = await rest.get_schedule(context.access, schedule_id, Response())
     text = f"Resume “{schedule.name}”? Runs that were due during the pause are not started."
     return Form(text, partial(rest.resume_schedule, context.access, schedule_id), "Schedule resumed.")
 
 
-@action("/schedules/{schedule_id:uuid}/delete", Scope.RUNS_WRITE, "Delete", "danger")
+@action("/schedules/{schedule_id:uuid}/delete", Permission.RUNS_WRITE, "Delete", "danger")
 async def delete_schedule(context: Context, schedule_id: UUID) -> Form:
     schedule = await rest.get_schedule(context.access, schedule_id, Response())
 

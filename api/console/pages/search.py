@@ -21,13 +21,21 @@ from api.runs.schemas import RunQuery
 from api.schemas import Name, RequestModel
 from api.targets.routes import list_targets
 from api.targets.schemas import TargetQuery
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _LISTS: Final[Sequence[tuple[Any, ...]]] = (
-    ("Hosts", Scope.INVENTORY_READ, "/inventory", "search", InventoryQuery, list_hosts, load_host_columns),
+    (
+        "Hosts",
+        Permission.INVENTORY_READ,
+        "/inventory",
+        "search",
+        InventoryQuery,
+        list_hosts,
+        load_host_columns,
+    ),
     (
         "Open findings",
-        Scope.INVENTORY_READ,
+        Permission.INVENTORY_READ,
         "/findings",
         "search",
         FindingQuery,
@@ -36,16 +44,32 @@ _LISTS: Final[Sequence[tuple[Any, ...]]] = (
     ),
     (
         "Services",
-        Scope.INVENTORY_READ,
+        Permission.INVENTORY_READ,
         "/inventory/services",
         "search",
         ServiceQuery,
         list_services,
         load_service_columns,
     ),
-    ("Targets", Scope.TARGETS_READ, "/targets", "search", TargetQuery, list_targets, load_target_columns),
-    ("Runs", Scope.RUNS_READ, "/runs", "name", RunQuery, list_runs, load_run_columns),
-    ("Advisories", Scope.ADVISORIES_READ, "/advisories", "q", SubjectQuery, list_subjects, ADVISORY_COLUMNS),
+    (
+        "Targets",
+        Permission.TARGETS_READ,
+        "/targets",
+        "search",
+        TargetQuery,
+        list_targets,
+        load_target_columns,
+    ),
+    ("Runs", Permission.RUNS_READ, "/runs", "name", RunQuery, list_runs, load_run_columns),
+    (
+        "Advisories",
+        Permission.ADVISORIES_READ,
+        "/advisories",
+        "q",
+        SubjectQuery,
+        list_subjects,
+        ADVISORY_COLUMNS,
+    ),
 )
 
 
@@ -53,11 +77,11 @@ class SearchQuery(RequestModel):
     q: Name | None = None
 
 
-@page("/search", Scope.INVENTORY_READ)
+@page("/search", Permission.INVENTORY_READ)
 async def search(context: Context) -> View:
     text, tables = context.query(SearchQuery).q, []
-    for title, scope, path, parameter, model, list_rows, columns in _LISTS:
-        if text and context.can(scope):
+    for title, permission, path, parameter, model, list_rows, columns in _LISTS:
+        if text and context.can(permission):
             found = await list_rows(context.access, validate(model, {parameter: text, "limit": 5}))
             more = Link("More matches" if found.next else "Open list", with_query(path, **{parameter: text}))
             shown = await columns(context, found.items) if callable(columns) else columns

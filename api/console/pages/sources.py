@@ -18,15 +18,15 @@ from api.console.components import (
     View,
 )
 from api.console.forms import Done, Field, Form, validate
-from api.console.pages.scope import load_network_field
+from api.console.pages.policies import load_network_field
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery, open_access
 from api.schemas import Name, ReasonRequest, RequestModel
 from api.sources import routes as rest
-from api.sources.schemas import HostSource, NewSource, RecordQuery, SourceRecord, SourceUpload
+from api.sources.schemas import NewSource, RecordQuery, Source, SourceRecord, SourceUpload
 from runlane.inventory.sources import service
 from runlane.inventory.sources.model import FILE_KINDS, KINDS, MAX_FILE_BYTES, SourceKind
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _KINDS: Final[dict[str, str]] = {
     SourceKind.CLOUDFLARE: "Cloudflare",
@@ -51,9 +51,9 @@ def _get_marks(record: SourceRecord) -> list[object]:
     return [Lines(Status(mark), reason) for mark, reason in reasons.items() if reason]
 
 
-@page("/sources", Scope.TARGETS_READ, "Sources")
+@page("/sources", Permission.TARGETS_READ, "Sources")
 async def list_sources(context: Context) -> View:
-    found = await rest.list_host_sources(context.access, context.query(PageQuery))
+    found = await rest.list_sources(context.access, context.query(PageQuery))
     columns = [
         Column(
             "Source", lambda row: Lines(Link(row.name, f"/sources/{row.id}"), _KINDS[row.kind]), sort="name"
@@ -68,12 +68,12 @@ async def list_sources(context: Context) -> View:
     return View("Sources", [table, Pager(found.next)], actions=["/sources/upload", "/sources/new"])
 
 
-@page("/sources/{host_source_id:uuid}", Scope.TARGETS_READ)
-async def show_source(context: Context, host_source_id: UUID) -> View:
-    source = await rest.get_host_source(context.access, host_source_id)
+@page("/sources/{source_id:uuid}", Permission.TARGETS_READ)
+async def show_source(context: Context, source_id: UUID) -> View:
+    source = await rest.get_source(context.access, source_id)
     query = context.query(RecordQuery)
     found = await rest.list_source_records(
-        context.access, host_source_id, query.model_copy(update={"sort": query.sort or "name"})
+        context.access, source_id, query.model_copy(update={"sort": query.sort or "name"})
     )
     facts = {
         "Error": source.error,
@@ -108,15 +108,15 @@ async def show_source(context: Context, host_source_id: UUID) -> View:
     )
 
 
-def _build_fields(*names: str, current: HostSource | None = None) -> list[Field]:
+def _build_fields(*names: str, current: Source | None = None) -> list[Field]:
     return [Field(name, _LABELS.get(name, ""), default=getattr(current, name, None)) for name in names]
 
 
-def _show(source: HostSource) -> Done:
+def _show(source: Source) -> Done:
     return Done("Sync started.", f"/sources/{source.id}")
 
 
-@action("/sources/new", Scope.TARGETS_WRITE, "Add source", "primary")
+@action("/sources/new", Permission.TARGETS_WRITE, "Add source", "primary")
 async def add_source(context: Context) -> Form:
     async def submit(body: NewSource) -> Done:
         await service.QUOTA.reserve_name(context.access.conn, context.access.workspace_id, body.name)
@@ -131,12 +131,12 @@ async def add_source(context: Context) -> Form:
     return Form(_TEXT, submit, model=NewSource, fields=fields)
 
 
-@action("/sources/upload", Scope.TARGETS_WRITE, "Upload file")
+@action("/sources/upload", Permission.TARGETS_WRITE, "Upload file")
 async def upload_source(context: Context) -> Form:
     async def submit(body: UploadForm) -> Done:
         file = await asyncio.to_thread(context.request.state.body_path.read_bytes)
         settings = validate(SourceUpload, body.model_dump(exclude={"file"}))
-        async with open_access(context.request, context.access.principal, Scope.TARGETS_WRITE) as access:
+        async with open_access(context.request, context.access.principal, Permission.TARGETS_WRITE) as access:
             return _show(await rest.save(access, context.resources, settings, file))
 
     fields = [
@@ -152,9 +152,9 @@ async def upload_source(context: Context) -> Form:
     return Form(_TEXT, submit, model=UploadForm, fields=fields)
 
 
-@action("/sources/{host_source_id:uuid}/edit", Scope.TARGETS_WRITE, "Edit")
-async def edit_source(context: Context, host_source_id: UUID) -> Form:
-    source = await rest.get_host_source(context.access, host_source_id)
+@action("/sources/{source_id:uuid}/edit", Permission.TARGETS_WRITE, "Edit")
+async def edit_source(context: Context, source_id: UUID) -> Form:
+    source = await rest.get_source(context.access, source_id)
 
     async def submit(body: NewSource) -> Done:
         return _show(await rest.save(context.access, context.resources, body))
@@ -167,22 +167,22 @@ async def edit_source(context: Context, host_source_id: UUID) -> Form:
     return Form(_TEXT, submit, model=NewSource, fields=fields, button="Save")
 
 
-@action("/sources/{host_source_id:uuid}/sync", Scope.TARGETS_WRITE, "Sync now")
-async def sync_source(context: Context, host_source_id: UUID) -> Form:
-    source = await rest.get_host_source(context.access, host_source_id)
+@action("/sources/{source_id:uuid}/sync", Permission.TARGETS_WRITE, "Sync now")
+async def sync_source(context: Context, source_id: UUID) -> Form:
+    source = await rest.get_source(context.access, source_id)
 
     async def submit(_: RequestModel) -> Done:
-        return _show(await rest.sync_host_source(context.access, source.id))
+        return _show(await rest.sync_source(context.access, source.id))
 
     return Form(f"Sync “{source.name}” now?", submit, model=RequestModel, fields=())
 
 
-@action("/sources/{host_source_id:uuid}/delete", Scope.TARGETS_WRITE, "Delete", "danger")
-async def delete_source(context: Context, host_source_id: UUID) -> Form:
-    source = await rest.get_host_source(context.access, host_source_id)
+@action("/sources/{source_id:uuid}/delete", Permission.TARGETS_WRITE, "Delete", "danger")
+async def delete_source(context: Context, source_id: UUID) -> Form:
+    source = await rest.get_source(context.access, source_id)
 
     async def submit(body: ReasonRequest) -> Done:
-        await rest.delete_host_source(context.access, source.id, body.reason)
+        await rest.delete_source(context.access, source.id, body.reason)
         return Done("Source deleted.", "/sources")
 
     return Form(f"Delete “{source.name}”? Its hosts and targets are kept.", submit)

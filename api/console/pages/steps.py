@@ -21,7 +21,7 @@ from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WorkflowTool
 from runlane.registry.runs import approvals
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS, summarize_error
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 MAX_APPROVALS: Final = 20
 MAX_JOBS: Final = 10
@@ -42,8 +42,8 @@ async def load_approvals(context: Context, run_id: UUID | None = None) -> Table:
         Column("Times out", "expires_at", "m"),
     ]
     notes = [f"These are the oldest {MAX_APPROVALS}."] if len(found) == MAX_APPROVALS else []
-    if not (may_approve := context.can(Scope.RUNS_APPROVE)):
-        notes.append(f"Deciding needs the permission '{Scope.RUNS_APPROVE}'.")
+    if not (may_approve := context.can(Permission.RUNS_APPROVE)):
+        notes.append(f"Deciding needs the permission '{Permission.RUNS_APPROVE}'.")
 
     def list_actions(row: approvals.WaitingApproval) -> list[str]:
         return [f"{link_step(row.run_id, row.step_id).path}/{verb}" for verb in ("refuse", "approve")]
@@ -99,7 +99,7 @@ async def _get_step(context: Context, run_id: UUID, step_id: str) -> tuple[RunDe
     return run, require_found(step, "step", step_id)
 
 
-@page("/runs/{run_id:uuid}/steps/{step_id}", Scope.RUNS_READ)
+@page("/runs/{run_id:uuid}/steps/{step_id}", Permission.RUNS_READ)
 async def show_step(context: Context, run_id: UUID, step_id: str) -> View:
     run, step = await _get_step(context, run_id, step_id)
     facts = {
@@ -115,10 +115,10 @@ async def show_step(context: Context, run_id: UUID, step_id: str) -> View:
         Facts(facts),
         Text("Result", format_result(step.result)),
     ]
-    if context.can(Scope.JOBS_READ):
+    if context.can(Permission.JOBS_READ):
         blocks += await _load_jobs(context, run_id, step)
     else:
-        blocks.append(Notice(f"The step's jobs and logs need the permission '{Scope.JOBS_READ}'."))
+        blocks.append(Notice(f"The step's jobs and logs need the permission '{Permission.JOBS_READ}'."))
     cancel = None if step.closed_at else f"{link_step(run_id, step_id).path}/cancel"
     return View(f"Step {step.name}", blocks, badges=[get_step_status(step)], actions=[cancel])
 
@@ -174,13 +174,13 @@ async def _confirm(
     return Form(text, submit, preview=Notice(step.message, "warn") if step.message else None)
 
 
-@action("/runs/{run_id:uuid}/steps/{step_id}/approve", Scope.RUNS_APPROVE, "Approve", "primary")
+@action("/runs/{run_id:uuid}/steps/{step_id}/approve", Permission.RUNS_APPROVE, "Approve", "primary")
 async def approve_step(context: Context, run_id: UUID, step_id: str) -> Form:
     texts = "Approve", "The run then continues.", "Step approved."
     return await _confirm(context, run_id, step_id, rest.approve_step, texts)
 
 
-@action("/runs/{run_id:uuid}/steps/{step_id}/refuse", Scope.RUNS_APPROVE, "Refuse", "danger")
+@action("/runs/{run_id:uuid}/steps/{step_id}/refuse", Permission.RUNS_APPROVE, "Refuse", "danger")
 async def refuse_step(context: Context, run_id: UUID, step_id: str) -> Form:
     texts = (
         "Refuse",
@@ -190,7 +190,7 @@ async def refuse_step(context: Context, run_id: UUID, step_id: str) -> Form:
     return await _confirm(context, run_id, step_id, rest.refuse_step, texts)
 
 
-@action("/runs/{run_id:uuid}/steps/{step_id}/cancel", Scope.RUNS_WRITE, "Cancel step", "danger")
+@action("/runs/{run_id:uuid}/steps/{step_id}/cancel", Permission.RUNS_WRITE, "Cancel step", "danger")
 async def cancel_step(context: Context, run_id: UUID, step_id: str) -> Form:
     texts = "Cancel", "The steps that need it are skipped. This cannot be undone.", "Step cancelled."
     return await _confirm(context, run_id, step_id, rest.cancel_step, texts)

@@ -35,7 +35,7 @@ from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory import counts, surface
 from runlane.inventory.queries import AssetRow, InventoryFilter
 from runlane.registry.runs.exclusions import find_excluded_assets
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 MAX_CHANGES: Final = 10
 _RECORD_COLUMNS: Final = (Column("Type", lambda row: Chips([row.type]), "xs"), Column("Value", "value"))
@@ -62,8 +62,8 @@ class _Record:
 
 async def load_surface(context: Context, target: Target, run_id: UUID | None) -> list[Block]:
     """Build the sections of a target's page that show its hosts. `run_id` is the target's latest run."""
-    scope, query = (context.access.conn, context.access.workspace_id, target.id), context.query(TreeQuery)
-    found = await surface.list_tree(*scope, query.filters, query.page)
+    args, query = (context.access.conn, context.access.workspace_id, target.id), context.query(TreeQuery)
+    found = await surface.list_tree(*args, query.filters, query.page)
     is_domain = target.kind == "domain"
     tree = Table(
         list(_build_nodes(found.items, target.value if is_domain else None)),
@@ -73,7 +73,7 @@ async def load_surface(context: Context, target: Target, run_id: UUID | None) ->
         more=Link("All hosts", f"/inventory?target={target.id}"),
     )
     changes = Table(
-        await surface.list_changes(*scope, MAX_CHANGES),
+        await surface.list_changes(*args, MAX_CHANGES),
         [
             Column("Change", lambda row: Status(row.change), "xs"),
             Column("Host or port", _describe_change),
@@ -86,7 +86,7 @@ async def load_surface(context: Context, target: Target, run_id: UUID | None) ->
     )
     sections = [changes]
     if is_domain:
-        first = await surface.list_tree(*scope, InventoryFilter(), PageRequest(1))
+        first = await surface.list_tree(*args, InventoryFilter(), PageRequest(1))
         own = [host for host in first.items if host.value == target.value]
         more = Link("Records of all names", f"/targets/{target.id}/records")
         empty = f"No records of {target.value} itself are known."
@@ -97,10 +97,10 @@ async def load_surface(context: Context, target: Target, run_id: UUID | None) ->
     return [filters, tree, Pager(found.next), Row(sections)]
 
 
-@page("/targets/{target_id:uuid}/records", Scope.INVENTORY_READ)
+@page("/targets/{target_id:uuid}/records", Permission.INVENTORY_READ)
 async def list_records(context: Context, target_id: UUID) -> View:
     access, query = context.access, context.query(InventoryQuery)
-    access.principal.require(Scope.TARGETS_READ)
+    access.principal.require(Permission.TARGETS_READ)
     target = await get_target(access, target_id)
     found = await surface.list_tree(access.conn, access.workspace_id, target_id, query.filters, query.page)
     table = Table(
@@ -138,11 +138,11 @@ def _build_nodes(hosts: Sequence[AssetRow], domain: str | None) -> Iterator[_Nod
 
 
 async def _load_tree_columns(context: Context, hosts: Sequence[AssetRow]) -> list[Column]:
-    scope = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
-    findings, excluded = await counts.count_open(*scope), await find_excluded_assets(*scope)
-    addresses = await surface.get_addresses(*scope)
+    args = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
+    findings, excluded = await counts.count_open(*args), await find_excluded_assets(*args)
+    addresses = await surface.get_addresses(*args)
     services: dict[tuple[UUID, str], list[Link]] = defaultdict(list)
-    for each in await surface.list_listeners(*scope):
+    for each in await surface.list_listeners(*args):
         port = f"{each.port}{'/udp' if each.protocol == 'udp' else ''}"
         # The scheme may come from any of the addresses.
         name = each.service if each.addresses[1:] else each.scheme or each.service

@@ -24,7 +24,7 @@ from api.console.components import (
 from api.console.filters import add_counts
 from api.console.formatting import humanize, plural, with_query
 from api.console.forms import Done, Field, Form
-from api.console.pages.scope import load_network_field, load_networks
+from api.console.pages.policies import load_network_field, load_networks
 from api.console.pages.surface import load_surface
 from api.console.routing import Context, action, page
 from api.statistics.routes import get_target_summary
@@ -37,7 +37,7 @@ from runlane.inventory.statistics.summaries import get_target_summaries
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import count_assets, get_target_values
 from runlane.scanning.tools.targets import FileFormat
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 
 async def link_targets(context: Context, ids: Collection[UUID]) -> list[Link]:
@@ -70,7 +70,7 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
         Column("Target", lambda target: Link(target.value, f"/targets/{target.id}"), sort="value"),
         Column("Tags", lambda row: Chips([Link(tag, with_query("/targets", tag=tag)) for tag in row.tags])),
     ]
-    if not context.can(Scope.INVENTORY_READ):
+    if not context.can(Permission.INVENTORY_READ):
         return columns
     summaries = await get_target_summaries(
         context.access.conn, context.access.workspace_id, [each.id for each in targets]
@@ -100,7 +100,7 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
     ]
 
 
-@page("/targets", Scope.TARGETS_READ, "Targets")
+@page("/targets", Permission.TARGETS_READ, "Targets")
 async def list_targets(context: Context) -> View:
     found = await rest.list_targets(context.access, context.query(TargetQuery))
     columns = await load_target_columns(context, found.items)
@@ -120,7 +120,7 @@ async def list_targets(context: Context) -> View:
     )
 
 
-@page("/targets/{target_id:uuid}", Scope.TARGETS_READ)
+@page("/targets/{target_id:uuid}", Permission.TARGETS_READ)
 async def show_target(context: Context, target_id: UUID) -> View:
     target = await rest.get_target(context.access, target_id)
     facts: dict[str, object] = {
@@ -130,7 +130,7 @@ async def show_target(context: Context, target_id: UUID) -> View:
         "Added": target.created_at,
     }
     blocks: list[Block | None] = []
-    if context.can(Scope.INVENTORY_READ):
+    if context.can(Permission.INVENTORY_READ):
         summary = await get_target_summary(context.access, target_id)
         run = summary.last_run
         surface = await load_surface(context, target, run.run_id if run else None)
@@ -146,7 +146,7 @@ async def show_target(context: Context, target_id: UUID) -> View:
     return View(target.value, [*blocks, Facts(facts)], actions=actions)
 
 
-@action("/targets/new", Scope.TARGETS_WRITE, "Add targets", "primary")
+@action("/targets/new", Permission.TARGETS_WRITE, "Add targets", "primary")
 async def add_targets(context: Context) -> Form:
     async def submit(body: TargetImport) -> Done:
         result = await rest.import_targets(context.access, body.model_copy(update={"format": FileFormat.CSV}))
@@ -174,7 +174,7 @@ async def add_targets(context: Context) -> Form:
     )
 
 
-@action("/targets/{target_id:uuid}/tags", Scope.TARGETS_WRITE, "Edit tags")
+@action("/targets/{target_id:uuid}/tags", Permission.TARGETS_WRITE, "Edit tags")
 async def edit_tags(context: Context, target_id: UUID) -> Form:
     target = await rest.get_target(context.access, target_id)
 
@@ -196,7 +196,7 @@ async def edit_tags(context: Context, target_id: UUID) -> Form:
     )
 
 
-@action("/targets/{target_id:uuid}/delete", Scope.TARGETS_WRITE, "Delete", "danger")
+@action("/targets/{target_id:uuid}/delete", Permission.TARGETS_WRITE, "Delete", "danger")
 async def delete_target(context: Context, target_id: UUID) -> Form:
     target = await rest.get_target(context.access, target_id)
 

@@ -11,7 +11,7 @@ from api.inventory import routes as rest
 from api.inventory.schemas import FindingTicket, TicketRequest
 from runlane.alerts.integrations.tickets import TicketState, list_offered_trackers
 from runlane.inventory.queries import get_finding
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _STATES: Final = {
     TicketState.REQUESTED: "has not been created yet",
@@ -39,7 +39,7 @@ async def ticket_actions(context: Context, finding_id: UUID) -> list[str]:
     return [f"/findings/{finding_id}/ticket"] if trackers else []
 
 
-@action("/findings/{finding_id:uuid}/ticket", Scope.INVENTORY_WRITE, "Create or link ticket")
+@action("/findings/{finding_id:uuid}/ticket", Permission.INVENTORY_WRITE, "Create or link ticket")
 async def request_ticket(context: Context, finding_id: UUID) -> Form:
     access = context.access
     await get_finding(access.conn, access.workspace_id, finding_id)

@@ -16,7 +16,7 @@ from api.inventory.schemas import BulkTriageRequest, Finding, FindingFilters, Fi
 from api.schemas import RequestModel
 from runlane.core.errors import Conflict
 from runlane.inventory.triage import FindingStatus
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import list_member_names
 
 _MAX_PREVIEWED: Final = 3
@@ -58,27 +58,27 @@ class TriageForm(RequestModel):
         return validate(BulkTriageRequest, changes | selection)
 
 
-@action("/findings/triage", Scope.INVENTORY_WRITE, "Triage", "primary")
+@action("/findings/triage", Permission.INVENTORY_WRITE, "Triage", "primary")
 async def triage_findings(context: Context) -> Form:
     return await _selection_form(
         context, "Set the status or severity of", *_DECISION, replace(REASON, is_required=True)
     )
 
 
-@action("/findings/assign", Scope.INVENTORY_WRITE, "Assign")
+@action("/findings/assign", Permission.INVENTORY_WRITE, "Assign")
 async def assign_findings(context: Context) -> Form:
     return await _selection_form(context, "Set the assignee or due date of", *await _owner_fields(context))
 
 
-@action("/findings/comment", Scope.INVENTORY_WRITE, "Comment")
+@action("/findings/comment", Permission.INVENTORY_WRITE, "Comment")
 async def comment_on_findings(context: Context) -> Form:
     return await _selection_form(context, "Add to the timeline of", replace(_COMMENT, is_required=True))
 
 
-@action("/findings/triage-all", Scope.INVENTORY_WRITE, "Triage all matches")
+@action("/findings/triage-all", Permission.INVENTORY_WRITE, "Triage all matches")
 async def triage_matches(context: Context) -> Form:
     access, values = context.access, parse_qs(context.values.get("matching", [""])[0].removeprefix("?"))
-    access.principal.require(Scope.INVENTORY_READ)
+    access.principal.require(Permission.INVENTORY_READ)
     filters = parse(FindingFilters, values)
     counts = await rest.count_findings(access, filters)
     total = counts.total + counts.possible
@@ -113,7 +113,7 @@ async def _selection_form(context: Context, verb: str, *fields: Field) -> Form:
         result = await rest.triage_findings(context.access, body.to_request(findings=ids))
         return report_bulk("Updated", result.changed, len(ids), "finding", "changed")
 
-    preview = _preview(findings, len(ids)) if context.can(Scope.INVENTORY_READ) else None
+    preview = _preview(findings, len(ids)) if context.can(Permission.INVENTORY_READ) else None
     return Form(
         f"{verb} {plural(len(ids), 'finding')}.",
         submit,

@@ -38,7 +38,7 @@ from api.work_items.schemas import (
 from runlane.work import queries
 from runlane.work.admin import CHUNK_SIZE
 from runlane.work.states import ENDED, WorkStatus
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _KIND: Final = Column("Kind", lambda item: Link(item.kind, f"/work-items/{item.id}"), "m")
 
@@ -47,13 +47,13 @@ class MatchingItems(WorkQuery, ReasonRequest):
     pass
 
 
-@page("/work-items", Scope.WORK_ITEMS_READ, "Work items")
+@page("/work-items", Permission.WORK_ITEMS_READ, "Work items")
 async def list_items(context: Context) -> View:
     found = await rest.list_work_items(context.access, context.query(WorkQuery))
     columns = [
         STATUS,
         _KIND,
-        Column("Source", "source"),
+        Column("Label", "label"),
         Column("Last error", lambda item: item.warning or item.last_error),
         Column("Attempts", "attempts", "xs"),
         Column("Created", "created_at", "xs", sort="created_at"),
@@ -66,19 +66,19 @@ async def list_items(context: Context) -> View:
         bulk=["/work-items/retry"],
         bulk_all=with_filters(context, WorkQuery, "/work-items/retry-all", "/work-items/cancel-all"),
     )
-    filters = Filters(WorkQuery, ["kind", "source", "status", "queue"])
+    filters = Filters(WorkQuery, ["kind", "label", "status", "queue"])
     filters = await add_counts(context, filters, queries.list_items, status=lambda item: [item.status])
     return View("Work items", [filters, table, Pager(found.next)])
 
 
-@page("/work-items/{item_id:uuid}", Scope.WORK_ITEMS_READ)
+@page("/work-items/{item_id:uuid}", Permission.WORK_ITEMS_READ)
 async def show_item(context: Context, item_id: UUID) -> View:
     item = await rest.get_work_item(context.access, item_id)
     facts = {
         "Reason": item.reason,
         "Queue": item.queue,
         "Priority": item.priority,
-        "Source": item.source,
+        "Label": item.label,
         "Idempotency key": item.key,
         "Predecessor": item.predecessor_id
         and Link(str(item.predecessor_id), f"/work-items/{item.predecessor_id}"),
@@ -116,7 +116,7 @@ async def show_item(context: Context, item_id: UUID) -> View:
     return View(item.kind, blocks, badges=[Status(item.status)], actions=[retry, release, cancel])
 
 
-@action("/work-items/retry", Scope.WORK_ITEMS_WRITE, "Retry")
+@action("/work-items/retry", Permission.WORK_ITEMS_WRITE, "Retry")
 async def retry_items(context: Context) -> Form:
     ids = get_selection(context.values)
 
@@ -128,21 +128,21 @@ async def retry_items(context: Context) -> Form:
     return Form(text, submit, model=RetryWorkItemsRequest, fields=[IDS, REASON])
 
 
-@action("/work-items/{item_id:uuid}/retry", Scope.WORK_ITEMS_WRITE, "Retry", "primary")
+@action("/work-items/{item_id:uuid}/retry", Permission.WORK_ITEMS_WRITE, "Retry", "primary")
 async def retry_item(context: Context, item_id: UUID) -> Form:
     item = await rest.get_work_item(context.access, item_id)
     text = f"Run this {item.kind} item again? Its failure count is reset."
     return Form(text, partial(rest.retry_work_item, context.access, item_id), "Work item queued.")
 
 
-@action("/work-items/{item_id:uuid}/cancel", Scope.WORK_ITEMS_WRITE, "Cancel item", "danger")
+@action("/work-items/{item_id:uuid}/cancel", Permission.WORK_ITEMS_WRITE, "Cancel item", "danger")
 async def cancel_item(context: Context, item_id: UUID) -> Form:
     item = await rest.get_work_item(context.access, item_id)
     text = f"Cancel this {item.kind} item? Items that depend on it will stay pending."
     return Form(text, partial(rest.cancel_work_item, context.access, item_id), "Work item cancelled.")
 
 
-@action("/work-items/{item_id:uuid}/release", Scope.WORK_ITEMS_WRITE, "Release")
+@action("/work-items/{item_id:uuid}/release", Permission.WORK_ITEMS_WRITE, "Release")
 async def release_item(context: Context, item_id: UUID) -> Form:
     worker = (await rest.get_work_item(context.access, item_id)).worker or "none"
 
@@ -154,7 +154,7 @@ async def release_item(context: Context, item_id: UUID) -> Form:
     return Form(f"Release the running items of worker {worker}? If it is alive, they may run twice.", submit)
 
 
-@action("/work-items/retry-all", Scope.WORK_ITEMS_WRITE, "Retry all failed")
+@action("/work-items/retry-all", Permission.WORK_ITEMS_WRITE, "Retry all failed")
 async def retry_matching(context: Context) -> Form:
     ids = await find_matches(context, MatchingItems, queries.list_items, WorkStatus.FAILED)
 
@@ -168,7 +168,7 @@ async def retry_matching(context: Context) -> Form:
     return confirm_matches(context, MatchingItems, len(ids), "Retry", "failed work item", submit)
 
 
-@action("/work-items/cancel-all", Scope.WORK_ITEMS_WRITE, "Cancel all unfinished", "danger")
+@action("/work-items/cancel-all", Permission.WORK_ITEMS_WRITE, "Cancel all unfinished", "danger")
 async def cancel_matching(context: Context) -> Form:
     ids = await find_matches(context, MatchingItems, queries.list_items, *set(WorkStatus).difference(ENDED))
 

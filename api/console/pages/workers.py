@@ -30,14 +30,14 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.targets.networks import list_networks
 from runlane.registry.fleet.invitations import NewWorkerInvitation
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 
 def _slots(worker: Worker) -> list[str]:
     return [f"{toolset} × {count}" for toolset, count in worker.slots.items()]
 
 
-@page("/workers", Scope.WORKERS_READ, "Workers")
+@page("/workers", Permission.WORKERS_READ, "Workers")
 async def list_workers(context: Context) -> View:
     found = await rest.list_workers(context.access, context.query(PageQuery))
     columns = [
@@ -55,7 +55,7 @@ async def list_workers(context: Context) -> View:
 
 @action(
     "/workers/invite",
-    Scope.WORKERS_WRITE,
+    Permission.WORKERS_WRITE,
     "Add worker",
     "primary",
     reauthentication=Reauthentication.STANDARD,
@@ -74,7 +74,7 @@ async def invite_worker(context: Context) -> Form:
         return View("Worker invited", [*warnings, Notice(usage), Text("Command", invitation.command), back])
 
     fields = [Field("name"), Field("hours")]
-    if context.can(Scope.TARGETS_READ):
+    if context.can(Permission.TARGETS_READ):
         networks = await list_networks(access.conn, access.workspace_id, PageRequest(MAX_LIMIT))
         if choices := {network.name: network.name for network in networks.items}:
             fields.insert(1, Field("network", choices=choices))
@@ -84,7 +84,7 @@ async def invite_worker(context: Context) -> Form:
     return Form(text, submit, model=NewWorkerInvitation, fields=fields)
 
 
-@page("/workers/{worker_id:uuid}", Scope.WORKERS_READ)
+@page("/workers/{worker_id:uuid}", Permission.WORKERS_READ)
 async def show_worker(context: Context, worker_id: UUID) -> View:
     worker = await rest.get_worker(context.access, worker_id)
     facts = {
@@ -111,28 +111,28 @@ async def show_worker(context: Context, worker_id: UUID) -> View:
     )
 
 
-@action("/workers/{worker_id:uuid}/drain", Scope.WORKERS_WRITE, "Drain")
+@action("/workers/{worker_id:uuid}/drain", Permission.WORKERS_WRITE, "Drain")
 async def drain_worker(context: Context, worker_id: UUID) -> Form:
     worker = await rest.get_worker(context.access, worker_id)
     text = f"“{worker.name}” will finish its {plural(worker.jobs, 'running job')} and claim no more."
     return Form(text, partial(rest.drain_worker, context.access, worker_id), "Worker is draining.")
 
 
-@action("/workers/{worker_id:uuid}/undrain", Scope.WORKERS_WRITE, "Resume")
+@action("/workers/{worker_id:uuid}/undrain", Permission.WORKERS_WRITE, "Resume")
 async def undrain_worker(context: Context, worker_id: UUID) -> Form:
     worker = await rest.get_worker(context.access, worker_id)
     text = f"“{worker.name}” will claim jobs again."
     return Form(text, partial(rest.undrain_worker, context.access, worker_id), "Worker resumed.")
 
 
-@action("/workers/{worker_id:uuid}/revoke", Scope.WORKERS_WRITE, "Revoke", "danger")
+@action("/workers/{worker_id:uuid}/revoke", Permission.WORKERS_WRITE, "Revoke", "danger")
 async def revoke_worker(context: Context, worker_id: UUID) -> Form:
     worker = await rest.get_worker(context.access, worker_id)
     text = f"Permanently revoke “{worker.name}”? Other workers take over its {plural(worker.jobs, 'job')}."
     return Form(text, partial(rest.revoke_worker, context.access, worker_id), "Worker revoked.")
 
 
-@action("/workers/{worker_id:uuid}/delete", Scope.WORKERS_WRITE, "Delete", "danger")
+@action("/workers/{worker_id:uuid}/delete", Permission.WORKERS_WRITE, "Delete", "danger")
 async def delete_worker(context: Context, worker_id: UUID) -> Form:
     worker = await rest.get_worker(context.access, worker_id)
     text = f"Delete “{worker.name}”? Its past attempts are kept."
@@ -141,7 +141,7 @@ async def delete_worker(context: Context, worker_id: UUID) -> Form:
     )
 
 
-@page("/backlog", Scope.JOBS_READ, "Backlog")
+@page("/backlog", Permission.JOBS_READ, "Backlog")
 async def show_backlog(context: Context) -> View:
     entries = (await get_backlog(context.access)).items
     columns = [
@@ -151,11 +151,11 @@ async def show_backlog(context: Context) -> View:
         Column("Step", lambda entry: Link(entry.step_id, f"/runs/{entry.run_id}")),
         Column("Oldest job", lambda entry: Link("Why is it waiting?", f"/jobs/{entry.job_id}")),
     ]
-    active = (await pauses.list_pauses(context.access)).items if context.can(Scope.RUNS_READ) else []
+    active = (await pauses.list_pauses(context.access)).items if context.can(Permission.RUNS_READ) else []
     pause_columns = [
         Column(
             "Applies to",
-            lambda pause: id_link("/runs", pause.run_id) or pause.toolset or humanize(pause.scope),
+            lambda pause: id_link("/runs", pause.run_id) or pause.toolset or humanize(pause.level),
         ),
         Column("Reason", "reason"),
         Column("Paused by", "created_by"),
@@ -175,10 +175,10 @@ async def show_backlog(context: Context) -> View:
 
 
 def _pause_actions(pause: Pause) -> list[str]:
-    return [] if pause.scope == "platform" else [f"/backlog/pauses/{pause.id}/end"]
+    return [] if pause.level == "platform" else [f"/backlog/pauses/{pause.id}/end"]
 
 
-@action("/backlog/pause", Scope.POLICIES_WRITE, "Pause scanning")
+@action("/backlog/pause", Permission.POLICIES_WRITE, "Pause scanning")
 async def create_pause(context: Context) -> Form:
     return Form(
         "Running jobs will finish. No new ones start until you end the pause.",
@@ -189,9 +189,9 @@ async def create_pause(context: Context) -> Form:
     )
 
 
-@action("/backlog/pauses/{pause_id:uuid}/end", Scope.POLICIES_WRITE, "End pause")
+@action("/backlog/pauses/{pause_id:uuid}/end", Permission.POLICIES_WRITE, "End pause")
 async def end_pause(context: Context, pause_id: UUID) -> Form:
     active = {pause.id: pause for pause in (await pauses.list_pauses(context.access)).items}
     pause = require_found(active.get(pause_id), "pause", pause_id)
-    text = f"End this {pause.scope} pause? Jobs start again unless another pause applies."
+    text = f"End this {pause.level} pause? Jobs start again unless another pause applies."
     return Form(text, lambda body: pauses.delete_pause(context.access, pause_id, body.reason), "Pause ended.")

@@ -27,20 +27,20 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
-from runlane.knowledge.model import MAX_DOCUMENT_BYTES, SourceRank
+from runlane.knowledge.model import MAX_DOCUMENT_BYTES, PublisherRank
 
 app = typer.Typer(no_args_is_help=True, help="Ingest advisories, search them and correct their facts.")
 
 PATH: Final = "/v1/advisories"
-SOURCES: Final = f"{PATH}/sources"
+PUBLICATIONS: Final = f"{PATH}/publications"
 CLAIMS: Final = f"{PATH}/claims"
 POLL_S: Final = 0.5
 PROGRESS_EVERY_S: Final = 10.0
 DEFAULT_TIMEOUT_S: Final = 1_800.0
 
-SOURCE_COLUMNS: Final = (
+PUBLICATION_COLUMNS: Final = (
     Column("ID", "id"), Column("STATUS", "status"), Column("FORMAT", "format"), Column("MODE", "mode"),
-    Column("CLAIMS", "claims"), Column("SOURCE", "uri"), Column("REASON", "reason"),
+    Column("CLAIMS", "claims"), Column("PUBLICATION", "uri"), Column("REASON", "reason"),
 )  # fmt: skip
 SUBJECT_COLUMNS: Final = (
     Column("ID", "subject"), Column("SEVERITY", "severity"), Column("EXPLOITED", "exploitation"),
@@ -61,7 +61,7 @@ FEED_COLUMNS: Final = (
 )  # fmt: skip
 
 Subject = Annotated[str, typer.Argument(help="A CVE, GHSA or other ID.")]
-SourceName = Annotated[str, typer.Argument(help="The source's path, URL, ID or ID suffix.")]
+PublicationName = Annotated[str, typer.Argument(help="The publication's path, URL, ID or ID suffix.")]
 ClaimIds = Annotated[list[str], typer.Argument(help="Claim IDs or ID suffixes.")]
 Predicate = Annotated[
     str, typer.Argument(help="The fact's name, such as severity, exploitation, affected or fixed_in.")
@@ -97,11 +97,11 @@ def sync(
 
     Run it on the server. Exits with code 10 if a feed fails; that feed keeps its previous data.
     """
-    from runlane.cli.feed_sync import choose_sources, run_sync
+    from runlane.cli.feed_sync import choose_uris, run_sync
     from runlane.knowledge.feeds.model import FEEDS
 
-    sources = dict.fromkeys(FEEDS, "") if stop and not feed else choose_sources(feed or (), folder)
-    feeds = asyncio.run(until_interrupted(run_sync(sources, replace=replace, stop=stop, wait=wait)))
+    uris = dict.fromkeys(FEEDS, "") if stop and not feed else choose_uris(feed or (), folder)
+    feeds = asyncio.run(until_interrupted(run_sync(uris, replace=replace, stop=stop, wait=wait)))
     if feeds is None:
         raise CommandError("Stopped waiting. The load continues whenever Runlane runs.", ExitCode.INTERRUPTED)
     rows = to_jsonable_python(feeds)
@@ -136,7 +136,7 @@ def add(
         str | None, typer.Option(help="Publisher to cite if a document does not name one.")
     ] = None,
     rank: Annotated[
-        SourceRank | None,
+        PublisherRank | None,
         typer.Option(help="The highest level of trust to give to statements in these documents."),
     ] = None,
     mode: Annotated[
@@ -153,14 +153,14 @@ def add(
     """
     options = without_none(publisher=publisher, rank=rank, mode=mode)
     with open_client() as client:
-        results = add_sources(client, locations, options, timeout if wait else None)
+        results = add_publications(client, locations, options, timeout if wait else None)
         exposures = client.get(PATH)["exposures"] if wait else None
     if as_json:
         print_json({"items": list(results.values())})
     else:
-        for name, source in results.items():
-            _print_source(name, source)
-    counts = Counter(str(source["status"]) for source in results.values())
+        for name, publication in results.items():
+            _print_publication(name, publication)
+    counts = Counter(str(publication["status"]) for publication in results.values())
     note(f"Documents: {', '.join((f'{count} {status}' for status, count in counts.most_common()))}.")
     if exposures:
         note(
@@ -171,7 +171,7 @@ def add(
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
 
-def add_sources(
+def add_publications(
     client: ApiClient, locations: Sequence[str], options: Mapping[str, str], timeout_s: float | None
 ) -> dict[str, Json]:
     """Submit files, folders or URLs to the advisory store.
@@ -185,7 +185,7 @@ def add_sources(
         return results
     _wait_until_idle(client, timeout_s)
     return {
-        name: client.get(f"{SOURCES}/{each['id']}") if "id" in each else each
+        name: client.get(f"{PUBLICATIONS}/{each['id']}") if "id" in each else each
         for name, each in results.items()
     }
 
@@ -222,7 +222,7 @@ def _submit(client: ApiClient, name: str, options: Mapping[str, str]) -> Json:
     request = {"uri": _uri(name), **options}
     try:
         if "://" in name:
-            return client.post(SOURCES, {**request})
+            return client.post(PUBLICATIONS, {**request})
         if not Path(name).is_file():
             reason = "It is not a readable, regular file."
         elif (size := Path(name).stat().st_size) > MAX_DOCUMENT_BYTES:
@@ -238,18 +238,21 @@ def _submit(client: ApiClient, name: str, options: Mapping[str, str]) -> Json:
     return {"uri": request["uri"], "status": "failed", "reason": reason, "warnings": [], "claims": 0}
 
 
-def _print_source(name: str, source: Json) -> None:
-    status, details = str(source["status"]), [source["reason"]]
-    claims = "1 claim" if source["claims"] == 1 else f"{source['claims']} claims"
+def _print_publication(name: str, publication: Json) -> None:
+    status, details = str(publication["status"]), [publication["reason"]]
+    claims = "1 claim" if publication["claims"] == 1 else f"{publication['claims']} claims"
     if status == "ingested":
-        details.insert(0, f"{source['format']}, {claims if source['mode'] == 'graph' else source['mode']}.")
+        details.insert(
+            0,
+            f"{publication['format']}, {claims if publication['mode'] == 'graph' else publication['mode']}.",
+        )
     elif status == "withdrawn":
         details.append("The publisher has withdrawn it, so it makes no claims.")
-    elif status in ("failed", "skipped") and source["claims"]:
+    elif status in ("failed", "skipped") and publication["claims"]:
         details.append(f"Kept {claims} from the previous version of the document.")
     text = " ".join(str(detail) for detail in details if detail)
     print(escape_controls(f"{status:<10} {name}{': ' if text else ''}{text}"), flush=True)
-    for warning in get_field(source, "warnings", list[str]) if status == "ingested" else ():
+    for warning in get_field(publication, "warnings", list[str]) if status == "ingested" else ():
         print(escape_controls(f"{'':<12} warning: {warning}"), flush=True)
 
 
@@ -261,7 +264,7 @@ def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
             message = (
                 f"{queued} work items are still queued after {timeout_s:g} s. Is a queue worker running?"
             )
-            raise CommandError(message, ExitCode.TIMED_OUT, hint="runlane advisory sources")
+            raise CommandError(message, ExitCode.TIMED_OUT, hint="runlane advisory publications")
         if time.monotonic() - reported_at > PROGRESS_EVERY_S:
             note(
                 "Waiting for the queue worker to process the documents. "
@@ -295,10 +298,10 @@ def _patch(patches: list[Json], reason: str | None, done: str, as_json: bool) ->
     _run(f"{PATH}/patches", {"patches": patches, "reason": reason}, done, wait=True, as_json=as_json)
 
 
-def _source_path(name: str) -> str:
+def _publication_path(name: str) -> str:
     with open_client() as client:
-        found = next(client.items(SOURCES, {"uri": _uri(name)}), None)
-        return f"{SOURCES}/{found['id'] if found else client.resolve(SOURCES, name)}"
+        found = next(client.items(PUBLICATIONS, {"uri": _uri(name)}), None)
+        return f"{PUBLICATIONS}/{found['id'] if found else client.resolve(PUBLICATIONS, name)}"
 
 
 @app.command("search")
@@ -336,7 +339,7 @@ def show(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show what is known about a subject such as a CVE: the facts, their sources and any contradictions."""
+    """Show what is known about a subject such as a CVE: the facts, their claims and any contradictions."""
     path = f"{PATH}/subjects/{quote(subject, safe='')}"
     with open_client() as client:
         found = client.get(f"{path}/articles/{revision}" if revision else path)
@@ -353,12 +356,13 @@ def show(
 @app.command("list")
 def list_subjects(
     conflicts: Annotated[
-        bool, typer.Option("--conflicts", help="List only vulnerabilities whose sources disagree.")
+        bool, typer.Option("--conflicts", help="List only vulnerabilities whose publishers disagree.")
     ] = False,
     stale: Annotated[
         bool,
         typer.Option(
-            "--stale", help="List only vulnerabilities with a fact that no source has confirmed recently."
+            "--stale",
+            help="List only vulnerabilities with a fact that no publication has confirmed recently.",
         ),
     ] = False,
     limit: Limit = 50,
@@ -371,8 +375,8 @@ def list_subjects(
     )
 
 
-@app.command("sources")
-def list_sources(
+@app.command("publications")
+def list_publications(
     status: Annotated[
         str | None, typer.Option(help="Filter by status, such as failed, skipped or processing.")
     ] = None,
@@ -380,7 +384,7 @@ def list_sources(
     as_json: JsonFlag = False,
 ) -> None:
     """List the files and URLs in the advisory store, and whether each was processed successfully."""
-    print_list(Listing(SOURCES, SOURCE_COLUMNS, limit, None, as_json), without_none(status=status))
+    print_list(Listing(PUBLICATIONS, PUBLICATION_COLUMNS, limit, None, as_json), without_none(status=status))
 
 
 @app.command("claims")
@@ -401,7 +405,7 @@ def list_claims(
 
 @app.command("upgrade")
 def upgrade(
-    source: SourceName,
+    publication: PublicationName,
     mode: Annotated[Literal["retrieval", "graph"], typer.Option(help="The new mode.")] = "graph",
     wait: Wait = True,
     as_json: JsonFlag = False,
@@ -410,14 +414,22 @@ def upgrade(
 
     Use `--mode retrieval` for search only, and `--mode graph` for both.
     """
-    _run(f"{_source_path(source)}/upgrade", {"mode": mode}, f"Upgraded {source}.", wait=wait, as_json=as_json)
+    _run(
+        f"{_publication_path(publication)}/upgrade",
+        {"mode": mode},
+        f"Upgraded {publication}.",
+        wait=wait,
+        as_json=as_json,
+    )
 
 
 @app.command("delete")
-def delete(source: SourceName, reason: Reason = None, wait: Wait = True, as_json: JsonFlag = False) -> None:
+def delete(
+    publication: PublicationName, reason: Reason = None, wait: Wait = True, as_json: JsonFlag = False
+) -> None:
     """Delete a file or URL from the advisory store, along with everything that was extracted from it."""
     with open_client() as client:
-        deleted = client.delete(_source_path(source), reason)
+        deleted = client.delete(_publication_path(publication), reason)
         if wait:
             _wait_until_idle(client, DEFAULT_TIMEOUT_S)
     print_result(deleted, f"Deleted {deleted['uri']}.", as_json=as_json)

@@ -1,4 +1,4 @@
-"""The `runlane login` and `runlane status` commands."""
+"""The `runlane connect` and `runlane status` commands."""
 
 import os
 import sys
@@ -18,21 +18,17 @@ from runlane.cli.client import (
     state_dir,
     write_profile,
 )
-from runlane.cli.commands.keys import sign_in
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag
 from runlane.cli.output import note, print_resource
 from runlane.core.names import CONSOLE_PATH
 
 
-def login(url: Annotated[str | None, typer.Argument(help="The address of the installation.")] = None) -> None:
+def connect(url: Annotated[str, typer.Argument(help="The address of the installation.")]) -> None:
     """Connect the CLI to an installation.
 
-    The API key is read from a prompt or standard input. Without a URL, this is the same as `sign-in`.
+    The API key is read from a prompt or standard input. To open the console, use `runlane sign-in`.
     """
-    if url is None:
-        sign_in()
-        return
     if not url.startswith(("https://", "http://")):
         raise CommandError(f"{url!r} is not a URL. Start it with https://.", ExitCode.USAGE)
     path = Path(os.environ.get("RUNLANE_PROFILE") or state_dir() / PROFILE_FILE)
@@ -47,7 +43,7 @@ def login(url: Annotated[str | None, typer.Argument(help="The address of the ins
         try:
             client.get("/v1/targets", {"limit": 1})
         except CommandError as error:
-            if error.cause.code != "key.scope":
+            if error.cause.code != "key.permission":
                 raise
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_profile(path, profile)

@@ -82,7 +82,7 @@ _EXPOSURES: Final = (
 _FINDING_SECTIONS: Final = ("evidence", "reproduction", "description", "remediation")
 _NOT_FINDING_DETAILS: Final = (
     *_FINDING_SECTIONS, "reference_urls", "advisories", "matches", "target_id", "run_id", "host_id",
-    "service_id", "host", "port", "url", "triage", "sources", "group_key", "tickets",
+    "service_id", "host", "port", "url", "triage", "citations", "group_key", "tickets",
 )  # fmt: skip
 
 _Days = Annotated[int, typer.Option("--days", min=1, max=400, help="Days of progress, ending today (UTC).")]

@@ -29,8 +29,8 @@ workspace_app = typer.Typer(no_args_is_help=True, help="Create, configure and de
 
 ResultT = TypeVar("ResultT")
 _COLUMNS: Final = (
-    Column("ID", "id"), Column("WORKSPACE", "workspace"), Column("NAME", "name"), Column("SCOPES", "scopes"),
-    Column("NETWORK", "network"), Column("ISSUED BY", "issued_by"),
+    Column("ID", "id"), Column("WORKSPACE", "workspace"), Column("NAME", "name"),
+    Column("PERMISSIONS", "permissions"), Column("NETWORK", "network"), Column("ISSUED BY", "issued_by"),
     Column("CREATED", "created_at"), Column("EXPIRES", "expires_at"), Column("LAST USED", "last_used_at"),
 )  # fmt: skip
 _WORKSPACE_COLUMNS: Final = (
@@ -56,8 +56,9 @@ def create_key(
     platform: Annotated[
         bool, typer.Option("--platform", help="Create a platform key that belongs to no workspace.")
     ] = False,
-    scope: Annotated[
-        list[str] | None, typer.Option("--scope", help="Scope to grant. Repeatable; defaults to all.")
+    permission: Annotated[
+        list[str] | None,
+        typer.Option("--permission", help="Permission to grant. Repeatable; defaults to all."),
     ] = None,
     network: Annotated[
         str | None,
@@ -82,9 +83,11 @@ def create_key(
         network_id = None
         if network is not None and workspace_id is not None:
             network_id = await networks.pin_network(conn, workspace_id, network)
-        default_scope = api_keys.Scope.PLATFORM_ADMIN if platform else api_keys.ALL_SCOPES
-        scopes = scope or [default_scope if network is None else api_keys.Scope.WORKER_JOIN]
-        new = api_keys.NewKey(name, workspace_id, scopes, expires_at, network_id)
+        default_permission = api_keys.Permission.PLATFORM_ADMIN if platform else api_keys.ALL_PERMISSIONS
+        permissions = permission or [
+            default_permission if network is None else api_keys.Permission.WORKER_JOIN
+        ]
+        new = api_keys.NewKey(name, workspace_id, permissions, expires_at, network_id)
         return await api_keys.create_key(conn, new, pepper)
 
     created = asyncio.run(in_transaction(settings, operation))
@@ -371,7 +374,7 @@ def rotate(
     ] = 24.0,
     as_json: JsonFlag = False,
 ) -> None:
-    """Replace an API key with a new one that has the same scopes and keeps its scan workers."""
+    """Replace an API key with a new one that has the same permissions and keeps its scan workers."""
     from runlane.workspaces import api_keys
 
     settings, key_id = _load_settings(), _resolve_key(key)

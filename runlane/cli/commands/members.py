@@ -26,7 +26,7 @@ _SESSION_COLUMNS: Final = (
 _GROUP_COLUMNS: Final = (
     Column("NAME", "name"),
     Column("BUILT-IN", "is_built_in"),
-    Column("SCOPES", "scopes"),
+    Column("PERMISSIONS", "permissions"),
 )
 
 Member = Annotated[str, typer.Argument(help="Email address, user name or ID.")]
@@ -131,20 +131,22 @@ def end_session(
 
 @group_app.command("list")
 def list_groups(as_json: JsonFlag = False) -> None:
-    """List permission groups and their scopes."""
+    """List permission groups and their permissions."""
     print_all("/v1/permission-groups", _GROUP_COLUMNS, as_json=as_json)
 
 
 @group_app.command("save")
 def save_group(
     name: Group,
-    scopes: Annotated[list[str], typer.Option("--scope", help="Scope to grant. Repeatable.")],
+    permissions: Annotated[list[str], typer.Option("--permission", help="Permission to grant. Repeatable.")],
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create a permission group or replace its scopes."""
+    """Create a permission group or replace its permissions."""
     with open_client() as client:
-        result = client.put("/v1/permission-groups", {"name": name, "scopes": scopes, "reason": reason})
+        result = client.put(
+            "/v1/permission-groups", {"name": name, "permissions": permissions, "reason": reason}
+        )
     print_result(result, f"Saved permission group {name}.", as_json=as_json)
 
 

@@ -10,7 +10,7 @@ from runlane.cli.output import Column, print_all, print_result
 app = typer.Typer(no_args_is_help=True, help="Pause and resume job dispatch.")
 
 COLUMNS = (
-    Column("ID", "id"), Column("SCOPE", "scope"), Column("RUN", "run_id"), Column("TOOLSET", "toolset"),
+    Column("ID", "id"), Column("LEVEL", "level"), Column("RUN", "run_id"), Column("TOOLSET", "toolset"),
     Column("BY", "created_by"), Column("SINCE", "created_at"), Column("REASON", "reason"),
 )  # fmt: skip
 
@@ -55,16 +55,16 @@ def _path(platform: bool, toolset: str | None = None) -> str:
 
 
 def _find(client: ApiClient, path: str, toolset: str | None) -> object:
-    scope = "platform" if path.startswith("/v1/platform") else "workspace" if toolset is None else "toolset"
+    level = "platform" if path.startswith("/v1/platform") else "workspace" if toolset is None else "toolset"
     for row in get_field(client.get(path), "items", list[Json]):
-        if row["scope"] == scope and row["toolset"] == toolset:
+        if row["level"] == level and row["toolset"] == toolset:
             return row["id"]
     raise CommandError(
-        f"Scanning is not paused for {toolset or f'the {scope}'}, so there is no pause to delete.",
+        f"Scanning is not paused for {toolset or f'the {level}'}, so there is no pause to delete.",
         ExitCode.NOT_FOUND,
         hint="runlane policy pause list",
     )
 
 
 def _describe(pause: Json) -> str:
-    return f"{pause['scope']} {pause['toolset'] or ''}".strip()
+    return f"{pause['level']} {pause['toolset'] or ''}".strip()

@@ -35,7 +35,7 @@ MAX_BULK_SIZE: Final = 1_000
 
 COLUMNS = (
     Column("ID", "id"), Column("KIND", "kind"), Column("QUEUE", "queue"), Column("STATUS", "status"),
-    Column("PRIORITY", "priority"), Column("ATTEMPTS", "attempts"), Column("SOURCE", "source"),
+    Column("PRIORITY", "priority"), Column("ATTEMPTS", "attempts"), Column("LABEL", "label"),
     Column("REASON", "reason"), Column("CREATED", "created_at"), Column("ENDED", "ended_at"),
     Column("ERROR", "last_error", first_line_only=True),
 )  # fmt: skip
@@ -78,7 +78,7 @@ ItemId = Annotated[str, typer.Argument(help="Item ID, ID suffix or @last.")]
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ITEM]...", help="IDs or ID suffixes.")]
 KindName = Annotated[str | None, typer.Option("--kind", help="Filter by kind.")]
 QueueName = Annotated[str | None, typer.Option("--queue", help="Filter by queue.")]
-Source = Annotated[str | None, typer.Option("--source", help="Filter by source.")]
+Label = Annotated[str | None, typer.Option("--label", help="Filter by label.")]
 POLL_INTERVAL_S: Final = 0.5
 
 
@@ -90,7 +90,7 @@ def list_items(
     ] = None,
     kind: KindName = None,
     queue: QueueName = None,
-    source: Source = None,
+    label: Label = None,
     key: Annotated[str | None, typer.Option("--key", help="Filter by deduplication key.")] = None,
     since: Annotated[str | None, typer.Option("--since", help="Earliest enqueue time (ISO 8601).")] = None,
     until: Annotated[str | None, typer.Option("--until", help="Latest enqueue time (exclusive).")] = None,
@@ -100,7 +100,7 @@ def list_items(
 ) -> None:
     """List work items, newest first."""
     query = without_none(
-        status=status, kind=kind, queue=queue, source=source, key=key, since=since, until=until
+        status=status, kind=kind, queue=queue, label=label, key=key, since=since, until=until
     )
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
 
@@ -171,7 +171,7 @@ def enqueue(
             "--debounce", min=0, help="Replace a waiting item with this key, and wait these seconds."
         ),
     ] = None,
-    source: Annotated[str | None, typer.Option("--source", help="Source label, for filtering.")] = None,
+    label: Annotated[str | None, typer.Option("--label", help="Label, for filtering.")] = None,
     priority: Annotated[int | None, typer.Option("--priority", help="Overrides the kind's priority.")] = None,
     delay_s: Annotated[float | None, typer.Option("--delay", min=0, help="Start delay in seconds.")] = None,
     reason: Reason = None,
@@ -181,7 +181,7 @@ def enqueue(
 
     Pass a kind to add one item, or @FILE to add all of the items in that file in one transaction.
     """
-    values = {"key": key, "source": source, "priority": priority, "delay_s": delay_s}
+    values = {"key": key, "label": label, "priority": priority, "delay_s": delay_s}
     values |= {"release_key": release_key or None, "debounce_s": debounce_s}
     options: Json = {name: value for name, value in values.items() if value is not None}
     with open_client() as client:
@@ -200,7 +200,7 @@ def retry(
     items: Ids = None,
     kind: KindName = None,
     queue: QueueName = None,
-    source: Source = None,
+    label: Label = None,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
@@ -208,7 +208,7 @@ def retry(
 
     One call retries at most 1,000 items, oldest first.
     """
-    filters = without_none(kind=kind, queue=queue, source=source)
+    filters = without_none(kind=kind, queue=queue, label=label)
     _require_selection(items, filters)
     with open_client() as client:
         if items is not None and len(items) == 1 and not filters:
@@ -224,7 +224,7 @@ def cancel(
     items: Ids = None,
     kind: KindName = None,
     queue: QueueName = None,
-    source: Source = None,
+    label: Label = None,
     status: Annotated[
         str | None, typer.Option("--status", help="One of: pending, runnable or running.")
     ] = None,
@@ -236,7 +236,7 @@ def cancel(
 
     One call cancels at most 1,000 items, oldest first.
     """
-    filters = without_none(kind=kind, queue=queue, source=source, status=status)
+    filters = without_none(kind=kind, queue=queue, label=label, status=status)
     _require_selection(items, filters)
     with open_client() as client:
         if items is not None and len(items) == 1 and not filters:

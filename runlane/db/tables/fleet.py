@@ -20,7 +20,7 @@ from runlane.db.tables.base import (
 workers = table(
     "workers",
     uuid_pk(),
-    required("scope", sa.Text),
+    required("tenancy", sa.Text),
     workspace_id(optional=True),
     nullable("network_id", sa.Uuid),
     required("name", sa.Text),

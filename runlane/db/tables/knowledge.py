@@ -32,8 +32,8 @@ knowledge_settings = table(
 )
 
 # A file or URL that documents come from.
-knowledge_sources = table(
-    "knowledge_sources",
+knowledge_publications = table(
+    "knowledge_publications",
     uuid_pk(),
     workspace_id(),
     required("uri", sa.Text),
@@ -47,33 +47,33 @@ knowledge_sources = table(
     unique("workspace_id", "uri"),
 )
 
-# One version of a source's content.
+# One version of a publication's content.
 knowledge_docs = table(
     "knowledge_docs",
     uuid_pk(),
     workspace_id(),
-    required("source_id", sa.Uuid),
+    required("publication_id", sa.Uuid),
     required("sha256", sa.LargeBinary),
     required("content", sa.LargeBinary),
     required("generation", sa.Integer, default="0"),  # Increased whenever processing starts over.
     nullable("format", sa.Text),
     nullable("mode", sa.Text),
     nullable("title", sa.Text),
-    nullable("lineage", sa.Text),  # The record ID, or else the source ID. Versions replace each other.
+    nullable("lineage", sa.Text),  # The record ID, or else the publication ID. Versions replace each other.
     nullable("modified_at", Timestamp),  # According to the publisher.
     nullable("revision_id", sa.Uuid),  # The active revision.
     required("is_current", sa.Boolean, default="false"),
     required("is_withdrawn", sa.Boolean, default="false"),
-    nullable("publisher", sa.Text),  # The source's publisher and rank when it became current.
+    nullable("publisher", sa.Text),  # The publication's publisher and rank when it became current.
     nullable("rank", sa.Text),
     nullable("outcome", sa.Text),
     nullable("reason", sa.Text),
     required("warnings", ARRAY(sa.Text), default="'{}'"),
     required("confirmed_at", Timestamp, default=NOW),  # When this content was last uploaded or fetched.
     unique("workspace_id", "id"),
-    unique("workspace_id", "sha256", "source_id"),
-    tenant_fk("source_id", "knowledge_sources", ondelete="CASCADE"),
-    index("knowledge_docs_source", "workspace_id, source_id"),
+    unique("workspace_id", "sha256", "publication_id"),
+    tenant_fk("publication_id", "knowledge_publications", ondelete="CASCADE"),
+    index("knowledge_docs_publication", "workspace_id, publication_id"),
     index("knowledge_docs_current", "workspace_id, lineage", where="is_current", unique=True),
 )
 
@@ -173,7 +173,7 @@ knowledge_claims = table(
     uuid_pk(),
     workspace_id(),
     required("slot_id", sa.Uuid),
-    required("source_id", sa.Uuid),
+    required("publication_id", sa.Uuid),
     nullable("doc_id", sa.Uuid),
     required("lineage", sa.Text),
     required("fingerprint", sa.Text),  # Hash of the lineage, publisher, method and value.
@@ -191,10 +191,10 @@ knowledge_claims = table(
     nullable("superseded_at", Timestamp),
     unique("workspace_id", "slot_id", "fingerprint"),
     tenant_fk("slot_id", "knowledge_slots", ondelete="CASCADE"),
-    tenant_fk("source_id", "knowledge_sources", ondelete="CASCADE"),
+    tenant_fk("publication_id", "knowledge_publications", ondelete="CASCADE"),
     tenant_fk("doc_id", "knowledge_docs", ondelete="SET NULL"),
     index("knowledge_claims_lineage", "workspace_id, lineage"),
-    index("knowledge_claims_source", "workspace_id, source_id"),
+    index("knowledge_claims_publication", "workspace_id, publication_id"),
     index("knowledge_claims_doc", "workspace_id, doc_id"),
 )
 
@@ -224,7 +224,7 @@ service_coverage = table(
 feeds = table(
     "feeds",
     required("name", sa.Text),
-    required("source", sa.Text),  # A URL or a path.
+    required("uri", sa.Text),  # A URL or a path.
     required("is_scheduled", sa.Boolean),
     required("is_replacement", sa.Boolean),  # The next load discards all earlier records.
     required("status", sa.Text),

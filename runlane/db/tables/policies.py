@@ -21,7 +21,7 @@ from runlane.db.tables.base import (
 pauses = table(
     "pauses",
     uuid_pk(),
-    required("scope", sa.Text),
+    required("level", sa.Text),
     workspace_id(optional=True),
     nullable("run_id", sa.Uuid),
     nullable("toolset", sa.Text),

@@ -33,13 +33,13 @@ workspaces = table(
     nullable("purged_at", Timestamp),  # When a sweep last finished removing its data.
 )
 
-# A named set of scopes for members.
+# A named set of permissions for members.
 permission_groups = table(
     "permission_groups",
     uuid_pk(),
     workspace_id(),
     required("name", sa.Text),
-    required("scopes", ARRAY(sa.Text), default="'{}'"),
+    required("permissions", ARRAY(sa.Text), default="'{}'"),
     created_at(),
     unique("workspace_id", "id"),
     unique("workspace_id", "name"),
@@ -85,7 +85,7 @@ sessions = table(
     required("failures", sa.Integer, default="0"),  # Consecutive wrong passwords when confirming actions.
     nullable("blocked_until", Timestamp),
     required("expires_at", Timestamp),
-    nullable("max_scopes", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
+    nullable("max_permissions", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
     unique("digest"),
     tenant_fk("member_id", "members", ondelete="CASCADE"),
     index("sessions_by_member", "workspace_id, member_id"),
@@ -100,7 +100,7 @@ sign_in_links = table(
     required("digest", sa.LargeBinary),
     required("issuers", ARRAY(sa.Uuid), default="'{}'"),
     required("expires_at", Timestamp),
-    nullable("max_scopes", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
+    nullable("max_permissions", ARRAY(sa.Text)),  # What the link's creator may grant. NULL for no limit.
     unique("digest"),
     tenant_fk("member_id", "members", ondelete="CASCADE"),
     index("sign_in_links_by_member", "workspace_id, member_id"),
@@ -113,8 +113,8 @@ passwords = table(
     workspace_id(),
     required("member_id", sa.Uuid),
     required("hash", sa.Text),
-    required("issuers", ARRAY(sa.Uuid), default="'{}'"),  # With max_scopes, from the link that set it.
-    nullable("max_scopes", ARRAY(sa.Text)),
+    required("issuers", ARRAY(sa.Uuid), default="'{}'"),  # With max_permissions, from the link that set it.
+    nullable("max_permissions", ARRAY(sa.Text)),
     required("failures", sa.Integer, default="0"),  # Consecutive failed attempts.
     nullable("blocked_until", Timestamp),
     unique("workspace_id", "member_id"),
@@ -147,7 +147,7 @@ api_keys = table(
     required("name", sa.Text),
     required("prefix", sa.Text),
     required("digest", sa.LargeBinary),  # HMAC-SHA256 of the key, using the configured pepper.
-    required("scopes", ARRAY(sa.Text), default="'{}'"),
+    required("permissions", ARRAY(sa.Text), default="'{}'"),
     created_at(),
     nullable("expires_at", Timestamp),
     nullable("revoked_at", Timestamp),

@@ -26,7 +26,7 @@ work_items = table(
     required("priority", sa.Integer),
     nullable("key", sa.Text),  # Idempotency key.
     nullable("body_hash", sa.LargeBinary),  # SHA-256 of the request that used the key.
-    nullable("source", sa.Text),  # Subject of the item, as named by its producer.
+    nullable("label", sa.Text),  # Subject of the item, as named by its producer.
     # Unfinished dependencies; at least the unsatisfied edges.
     required("open_deps", sa.Integer, default="0"),
     required("run_after", Timestamp, default=NOW),
@@ -50,7 +50,7 @@ work_items = table(
     nullable("held_limits", ARRAY(sa.Text)),  # The limits toward which the latest claim counts while it runs.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
-    index("work_items_source", "workspace_id, source, id", where="source IS NOT NULL"),
+    index("work_items_label", "workspace_id, label, id", where="label IS NOT NULL"),
     index("work_items_list", "workspace_id, status, id"),
     index("work_items_archival", "id, ended_at", where="ended_at IS NOT NULL AND archived_at IS NULL"),
     index("work_items_ended", "workspace_id, lane, kind, status", where="ended_at IS NOT NULL"),

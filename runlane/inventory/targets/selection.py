@@ -39,7 +39,7 @@ CIDR_SIZE: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class TargetSource:
+class TargetSelection:
     """A SQL query for what a run scans, with its parameters other than `$workspace_id`.
 
     It yields distinct rows of `target_id` and `host`. The host is NULL for a whole target.
@@ -116,7 +116,7 @@ WHERE (SELECT t.workspace_id = $1 AND t.deleted_at IS NULL FROM targets t WHERE 
 """
 
 
-def source_from_scope(scope: Scope) -> TargetSource:
+def selection_from_scope(scope: Scope) -> TargetSelection:
     """Select whole targets by ID and tag, and single hosts with their most specific target."""
     optional = (
         (_BY_TAG, scope.tags),
@@ -129,25 +129,25 @@ def source_from_scope(scope: Scope) -> TargetSource:
         "ranges": [host for host in scope.hosts if parse_address(host.partition("/")[0])],
     }
     sql = "UNION".join([_BY_ID, *(part for part, entries in optional if entries)])
-    return TargetSource(sql, dict(scope) | derived)
+    return TargetSelection(sql, dict(scope) | derived)
 
 
-def source_from_ids(target_ids: Sequence[UUID]) -> TargetSource:
+def selection_from_ids(target_ids: Sequence[UUID]) -> TargetSelection:
     """Select whole targets."""
-    return TargetSource(_BY_ID, {"targets": target_ids})
+    return TargetSelection(_BY_ID, {"targets": target_ids})
 
 
-def source_from_hosts(asset_ids: Sequence[UUID]) -> TargetSource:
+def selection_from_hosts(asset_ids: Sequence[UUID]) -> TargetSelection:
     """Select hosts of the inventory, each with its most specific target."""
     hosts = "SELECT * FROM assets WHERE workspace_id = $workspace_id AND id = ANY ($asset_ids::uuid[])"
-    return TargetSource(
+    return TargetSelection(
         f"SELECT * FROM ({_with_target_sql(hosts)}) hosts (target_id, host)", {"asset_ids": asset_ids}
     )
 
 
-def source_from_run(run_id: UUID) -> TargetSource:
+def selection_from_run(run_id: UUID) -> TargetSelection:
     """Select what an existing run scanned, except deleted targets."""
-    return TargetSource(_BY_RUN, {"copied_id": run_id})
+    return TargetSelection(_BY_RUN, {"copied_id": run_id})
 
 
 async def find_missing_targets(

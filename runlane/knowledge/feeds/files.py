@@ -194,7 +194,7 @@ def read_batches(feed: str, files: FeedFiles) -> Iterator[Batch]:
     for name, time, entry in islice(_read_entries(feed, files), files.position, None):
         batch.end += 1
         if batch.end > MAX_ENTRIES:
-            raise MalformedDocument(f"The feed has more than {MAX_ENTRIES} entries. Check its source.")
+            raise MalformedDocument(f"The feed has more than {MAX_ENTRIES} entries. Check its URL or file.")
         try:
             records = list(READERS[feed](Json(entry), time))
             # No correction could replace a record from the future.

@@ -13,7 +13,7 @@ import orjson
 
 from runlane.knowledge import model, readers
 from runlane.knowledge.feeds.model import Range, RangeStatus, Record, split_product
-from runlane.knowledge.model import Bundle, DocumentFormat, SourceRank, one_line
+from runlane.knowledge.model import Bundle, DocumentFormat, PublisherRank, one_line
 from runlane.knowledge.pack import load_pack, normalize_product
 from runlane.knowledge.readers import CVE_ID, Json
 from runlane.knowledge.software import name_system
@@ -121,7 +121,7 @@ def _read_document(entry: Json, time: datetime) -> Iterator[Record]:
         ranges = [Range(*split_product(product), key, "approximate", ">=0") for product in sorted(unread)]
         for each in claims:
             if each.predicate in (model.AFFECTED, model.UNAFFECTED):
-                is_rough = each.rank is SourceRank.ANALYST or re.fullmatch(r">=(\S+) <=\1", each.value)
+                is_rough = each.rank is PublisherRank.ANALYST or re.fullmatch(r">=(\S+) <=\1", each.value)
                 status: RangeStatus = "approximate" if is_rough else "affected"
                 ranges.append(
                     Range(

@@ -64,8 +64,8 @@ class FeedLoader:
     async def _open(self, call: CallContext, _: FeedSync) -> FeedFiles:
         async with call.pool.acquire() as conn:
             feed = await _lock_feed(conn, call.item_id)
-        scratch, is_download = self.folder / str(call.item_id), "://" in feed.source
-        path = scratch if is_download else Path(feed.source)
+        scratch, is_download = self.folder / str(call.item_id), "://" in feed.uri
+        path = scratch if is_download else Path(feed.uri)
         try:
             await asyncio.to_thread(self._remove_downloads, keep=scratch)
             scratch.mkdir(parents=True, exist_ok=True)
@@ -93,12 +93,12 @@ class FeedLoader:
                 () if _is_delta(feed) else range(FIRST_NVD_YEAR, (feed.requested_at - MAX_DELTA_GAP).year + 1)
             )
             names = [f"nvdcve-2.0-{part}.json.gz" for part in (*years, "modified")]
-            return {name: f"{feed.source.rstrip('/')}/{name}" for name in names}
+            return {name: f"{feed.uri.rstrip('/')}/{name}" for name in names}
         if feed.name != "cve":
-            suffix = re.search(r"(?:\.(?:json|csv|tar|gz|xz|zip))+$", urlsplit(feed.source).path)
-            return {feed.name + (suffix[0] if suffix else ".json"): feed.source}
+            suffix = re.search(r"(?:\.(?:json|csv|tar|gz|xz|zip))+$", urlsplit(feed.uri).path)
+            return {feed.name + (suffix[0] if suffix else ".json"): feed.uri}
         listing = await downloads.download(
-            feed.source, _with_publishers(self.policy), self.ca_file, MAX_DOCUMENT_BYTES
+            feed.uri, _with_publishers(self.policy), self.ca_file, MAX_DOCUMENT_BYTES
         )
         assets = [
             each
@@ -211,7 +211,7 @@ async def _activate_staged(conn: Connection, feed: FeedRow) -> None:
     if feed.skipped > MAX_SKIPPED_SHARE * feed.position:
         raise MalformedDocument(f"{feed.skipped} of {feed.position} entries are malformed. {feed.warning}")
     if not feed.position and not _is_delta(feed):
-        raise MalformedDocument("The feed has no entries. Check its source.")
+        raise MalformedDocument("The feed has no entries. Check its URL or file.")
     last = await _last_serial(conn, feed)
     if not (staged := last - feed.active_serial):
         return
@@ -230,7 +230,7 @@ async def _activate_staged(conn: Connection, feed: FeedRow) -> None:
 async def _finish(tx: CommitContext, _: FeedSync) -> None:
     await locks.lock(tx.conn, service.LOCK)  # Before the row, as in `service.advance`.
     feed = await _lock_feed(tx.conn, tx.item_id)
-    baseline_at = feed.baseline_at if _is_delta(feed) or "://" not in feed.source else feed.requested_at
+    baseline_at = feed.baseline_at if _is_delta(feed) or "://" not in feed.uri else feed.requested_at
     await service.change(
         tx.conn,
         feed.name,

@@ -38,7 +38,7 @@ class FeedStatus:
 
 @dataclass(frozen=True, slots=True)
 class FeedRow(FeedStatus):
-    source: str
+    uri: str
     is_replacement: bool
     item_id: UUID | None
     error: str | None
@@ -86,19 +86,19 @@ async def change(conn: Connection, name: str, **values: object) -> None:
     await query.execute(conn, update(feeds).where(feeds.c.name == name).values(values))
 
 
-async def request_sync(conn: Connection, sources: Mapping[str, str], *, replace: bool = False) -> None:
+async def request_sync(conn: Connection, uris: Mapping[str, str], *, replace: bool = False) -> None:
     """Queue feeds, given as URLs or absolute paths by name. Only those with a URL are then kept current.
 
-    A load that is already running from the same source continues. See `advance` for the errors.
+    A load that is already running from the same URI continues. See `advance` for the errors.
     """
     current = {feed.name: feed for feed in await advance(conn)}
-    for name, source in sources.items():
+    for name, uri in uris.items():
         values: dict[str, object] = {
-            "source": source,
-            "is_scheduled": "://" in source,
+            "uri": uri,
+            "is_scheduled": "://" in uri,
             "is_replacement": replace,
         }
-        is_new = replace or name not in current or current[name].source != source
+        is_new = replace or name not in current or current[name].uri != uri
         if is_new:
             values |= {"baseline_at": None, "digest": None}
         if is_new or current[name].status != "running":
@@ -110,9 +110,9 @@ async def request_sync(conn: Connection, sources: Mapping[str, str], *, replace:
 
 async def request_update(conn: Connection, names: Collection[str]) -> None:
     """Queue feeds from the mirrors or folders that they last came from, or else from their publishers."""
-    sources = {name: feed.url for name, feed in FEEDS.items()}
-    sources |= {feed.name: feed.source for feed in await advance(conn)}
-    await request_sync(conn, {name: sources[name] for name in names if sources[name]})
+    uris = {name: feed.url for name, feed in FEEDS.items()}
+    uris |= {feed.name: feed.uri for feed in await advance(conn)}
+    await request_sync(conn, {name: uris[name] for name in names if uris[name]})
 
 
 async def stop_updates(conn: Connection, names: Collection[str]) -> None:
@@ -127,7 +127,7 @@ async def request_due(conn: Connection) -> int:
     for feed in await advance(conn):
         wait = RETRY_AFTER if feed.status == "failed" else timedelta(hours=FEEDS[feed.name].interval_hours)
         if feed.is_scheduled and feed.status in ("loaded", "failed") and feed.requested_at + wait <= now:
-            due[feed.name] = feed.source
+            due[feed.name] = feed.uri
     await request_sync(conn, due)
     return len(due)
 

@@ -118,4 +118,4 @@ def _check_embedded_server(server: str, settings: Settings) -> CheckResult:
         return CheckResult(title, CheckLevel.FAIL, error.detail)
     if binary is None:
         return CheckResult(title, CheckLevel.OK, "`runlane up` will install it from conda-forge.")
-    return CheckResult(title, CheckLevel.OK, f"{binary} ({binary.source}: {binary.path})")
+    return CheckResult(title, CheckLevel.OK, f"{binary} ({binary.distributor}: {binary.path})")

@@ -1,7 +1,7 @@
 """The choice of executables for a local installation's servers, such as PostgreSQL.
 
 A path in an environment variable takes precedence. Otherwise, if a server already has data, its executable
-comes from the same source as before, such as conda-forge. The executable of a new server comes from
+comes from the same distributor as before, such as conda-forge. The executable of a new server comes from
 conda-forge if possible, and otherwise from a Python wheel. The choices are recorded in `servers.json`.
 """
 
@@ -14,12 +14,12 @@ from pydantic import TypeAdapter, ValidationError
 
 from runlane.core.files import write_private
 from runlane.local.embedded import binaries, conda
-from runlane.local.embedded.binaries import PATH_VARIABLES, Binary, Source
+from runlane.local.embedded.binaries import PATH_VARIABLES, Binary, Distributor
 from runlane.local.embedded.conda import Report
 from runlane.local.embedded.errors import StackError
 from runlane.local.embedded.privileges import unprivileged_identity
 
-SOURCE_VARIABLE: Final = "RUNLANE_SERVER_SOURCE"
+DISTRIBUTOR_VARIABLE: Final = "RUNLANE_SERVER_DISTRIBUTOR"
 AUTO: Final = "auto"
 
 _RECORD_FILE: Final = "servers.json"
@@ -34,12 +34,14 @@ async def select_binaries(
     Raises:
         StackError: A variable is invalid, or there is no supported executable that can read a server's data.
     """
-    requested, records = _requested_source(env), read_records(folder)
+    requested, records = _requested_distributor(env), read_records(folder)
     # Report a wrong path before spending time on a download.
-    chosen = await _locate_all(folder, {name: Source.PATH for name in servers if _has_path(name, env)}, env)
+    chosen = await _locate_all(
+        folder, {name: Distributor.PATH for name in servers if _has_path(name, env)}, env
+    )
     others = [name for name in servers if name not in chosen]
-    kept = {name: source for name in others if (source := _existing_source(folder, name))}
-    if Source.CONDA_FORGE in kept.values():
+    kept = {name: distributor for name in others if (distributor := _existing_distributor(folder, name))}
+    if Distributor.CONDA_FORGE in kept.values():
         try:
             await conda.install(conda.PACKAGES, env, report)
         except StackError as error:
@@ -48,7 +50,7 @@ async def select_binaries(
             )
             raise StackError(f"{detail} {error.detail}") from error
     if requested is not None and set(kept.values()) - {requested}:
-        report(f"{folder} keeps the servers that created it. {SOURCE_VARIABLE} applies to new folders.")
+        report(f"{folder} keeps the servers that created it. {DISTRIBUTOR_VARIABLE} applies to new folders.")
     chosen |= await _locate_all(folder, kept, env)
     if new := [name for name in others if name not in kept]:
         chosen |= await _select_new(folder, new, env, report)
@@ -64,32 +66,34 @@ def predict_binary(folder: Path, server: str, env: Mapping[str, str]) -> Binary 
     Raises:
         StackError: The start would fail.
     """
-    requested = _requested_source(env)
-    source = Source.PATH if _has_path(server, env) else _existing_source(folder, server) or requested
+    requested = _requested_distributor(env)
+    distributor = (
+        Distributor.PATH if _has_path(server, env) else _existing_distributor(folder, server) or requested
+    )
     is_installed, installer = conda.is_installed(conda.PACKAGES, env), conda.find_installer(env)
-    if source is None:
-        source = Source.CONDA_FORGE if is_installed or installer else Source.WHEELS
-    if source is Source.CONDA_FORGE and not is_installed and installer:
+    if distributor is None:
+        distributor = Distributor.CONDA_FORGE if is_installed or installer else Distributor.WHEELS
+    if distributor is Distributor.CONDA_FORGE and not is_installed and installer:
         return None
-    return _locate(folder, server, source, env)
+    return _locate(folder, server, distributor, env)
 
 
 async def _select_new(
     folder: Path, servers: Collection[str], env: Mapping[str, str], report: Report
 ) -> dict[str, Binary]:
-    requested = _requested_source(env)
+    requested = _requested_distributor(env)
     problem = None
-    if requested is not Source.WHEELS:
+    if requested is not Distributor.WHEELS:
         try:
             await conda.install(conda.PACKAGES, env, report)
-            chosen = await _locate_all(folder, dict.fromkeys(servers, Source.CONDA_FORGE), env)
+            chosen = await _locate_all(folder, dict.fromkeys(servers, Distributor.CONDA_FORGE), env)
             if "postgres" in chosen:
                 await asyncio.to_thread(unprivileged_identity, chosen["postgres"].path, folder)
         except StackError as error:
-            if requested is Source.CONDA_FORGE:
+            if requested is Distributor.CONDA_FORGE:
                 raise StackError(
-                    f"{SOURCE_VARIABLE} is {requested}, but the conda-forge builds of PostgreSQL and the "
-                    f"other servers could not be set up. {error.detail}"
+                    f"{DISTRIBUTOR_VARIABLE} is {requested}, but the conda-forge builds of PostgreSQL and "
+                    f"the other servers could not be set up. {error.detail}"
                 ) from error
             problem = error.detail
         else:
@@ -97,34 +101,40 @@ async def _select_new(
             return chosen
     if problem is not None:
         report(f"The servers from conda-forge are not available. {problem}")
-    chosen = await _locate_all(folder, dict.fromkeys(servers, Source.WHEELS), env)
+    chosen = await _locate_all(folder, dict.fromkeys(servers, Distributor.WHEELS), env)
     if problem is not None:
-        for source, origin in ((Source.WHEELS, "third-party wheels"), (Source.PATH, "the system")):
-            if names := [str(binary) for binary in chosen.values() if binary.source is source]:
+        for distributor, origin in (
+            (Distributor.WHEELS, "third-party wheels"),
+            (Distributor.PATH, "the system"),
+        ):
+            if names := [str(binary) for binary in chosen.values() if binary.distributor is distributor]:
                 report(f"Using {', '.join(names)} from {origin} instead.")
     return chosen
 
 
 async def _locate_all(
-    folder: Path, sources: Mapping[str, Source], env: Mapping[str, str]
+    folder: Path, distributors: Mapping[str, Distributor], env: Mapping[str, str]
 ) -> dict[str, Binary]:
-    lookups = (asyncio.to_thread(_locate, folder, name, source, env) for name, source in sources.items())
-    return dict(zip(sources, await asyncio.gather(*lookups), strict=True))
+    lookups = (
+        asyncio.to_thread(_locate, folder, name, distributor, env)
+        for name, distributor in distributors.items()
+    )
+    return dict(zip(distributors, await asyncio.gather(*lookups), strict=True))
 
 
-def _locate(folder: Path, server: str, source: Source, env: Mapping[str, str]) -> Binary:
+def _locate(folder: Path, server: str, distributor: Distributor, env: Mapping[str, str]) -> Binary:
     previous = _previous_binary(folder, server)
     remedy = f"Set {PATH_VARIABLES[server]} to a matching executable, or use a new state folder."
     if (binary := binaries.from_variable(server, env)) is None:
-        if source is Source.PATH and previous is not None:
+        if distributor is Distributor.PATH and previous is not None:
             try:
-                binary = binaries.inspect(server, previous.path, source)
+                binary = binaries.inspect(server, previous.path, distributor)
             except StackError as error:
                 raise StackError(
                     f"The data in {folder / server} was written by {previous}, but that executable can no "
                     f"longer be used. {error.detail} {remedy}"
                 ) from error
-        elif source is Source.CONDA_FORGE:
+        elif distributor is Distributor.CONDA_FORGE:
             binary = binaries.from_conda(server, env)
         else:
             binary = binaries.from_wheel_or_system(server, env)
@@ -158,17 +168,17 @@ def _previous_binary(folder: Path, server: str) -> Binary | None:
     return binary
 
 
-def _existing_source(folder: Path, server: str) -> Source | None:
-    return binary.source if (binary := _previous_binary(folder, server)) else None
+def _existing_distributor(folder: Path, server: str) -> Distributor | None:
+    return binary.distributor if (binary := _previous_binary(folder, server)) else None
 
 
-def _requested_source(env: Mapping[str, str]) -> Source | None:
-    value = env.get(SOURCE_VARIABLE) or AUTO
-    if value not in {AUTO, Source.CONDA_FORGE, Source.WHEELS}:
+def _requested_distributor(env: Mapping[str, str]) -> Distributor | None:
+    value = env.get(DISTRIBUTOR_VARIABLE) or AUTO
+    if value not in {AUTO, Distributor.CONDA_FORGE, Distributor.WHEELS}:
         raise StackError(
-            f"{SOURCE_VARIABLE} has the invalid value {value!r}. Use auto, conda-forge or wheels."
+            f"{DISTRIBUTOR_VARIABLE} has the invalid value {value!r}. Use auto, conda-forge or wheels."
         )
-    return None if value == AUTO else Source(value)
+    return None if value == AUTO else Distributor(value)
 
 
 def _has_path(server: str, env: Mapping[str, str]) -> bool:

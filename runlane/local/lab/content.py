@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from html import escape
 from urllib.parse import urljoin, urlsplit
 
-from runlane.local.lab.model import LinkSource, PlantedFinding, Site, SitePage, WebConfig
+from runlane.local.lab.model import LinkPlace, PlantedFinding, Site, SitePage, WebConfig
 
 ROBOTS_PATH = "/robots.txt"
 SITEMAP_PATH = "/sitemap.xml"
@@ -68,17 +68,17 @@ def render_response(
     return LabResponse(page.status, headers, text.encode() if page.data is None else page.data, page)
 
 
-def linked_paths(origin: Origin, path: str, page: SitePage) -> list[tuple[str, LinkSource]]:
+def linked_paths(origin: Origin, path: str, page: SitePage) -> list[tuple[str, LinkPlace]]:
     """Return a page's same-origin link and redirect paths, in document order and without fragments."""
     base_url = origin.url(path)
     links = [
-        *((href, LinkSource.SCRIPT) for href in page.scripts),
-        *((href, LinkSource.LINK) for href in _PARENT if page.finding is PlantedFinding.DIRECTORY_LISTING),
-        *((href, LinkSource.LINK) for href in page.links),
-        *((href, LinkSource.FORM) for href in page.forms),
+        *((href, LinkPlace.SCRIPT) for href in page.scripts),
+        *((href, LinkPlace.LINK) for href in _PARENT if page.finding is PlantedFinding.DIRECTORY_LISTING),
+        *((href, LinkPlace.LINK) for href in page.links),
+        *((href, LinkPlace.FORM) for href in page.forms),
     ]
     if page.location is not None:
-        links.append((page.location.format(host=origin.host), LinkSource.LINK))
+        links.append((page.location.format(host=origin.host), LinkPlace.LINK))
     found = [(origin.local_path(urljoin(base_url, reference)), via) for reference, via in links]
     return [(path, via) for path, via in found if path is not None]
 

@@ -36,7 +36,7 @@ from runlane.local.lab.model import (
     Banner,
     CertificateKind,
     DnsName,
-    LinkSource,
+    LinkPlace,
     Listener,
     Scenario,
     WebConfig,
@@ -165,16 +165,16 @@ def _crawl(origin: Origin, web: WebConfig) -> Iterator[ExpectedUrl]:
     """Yield each URL that a crawl of a test site must find, with its link depth and how it is discovered."""
     site = web.site_for(origin.host)
     seeds = [("/", 0, START)]
-    seeds += [(path, 1, LinkSource.ROBOTS.value) for path in site.disallow]
-    seeds += [(path, 1, LinkSource.SITEMAP.value) for path in site.sitemap]
+    seeds += [(path, 1, LinkPlace.ROBOTS.value) for path in site.disallow]
+    seeds += [(path, 1, LinkPlace.SITEMAP.value) for path in site.sitemap]
     queue, seen = deque(seeds), set()
     while queue:
-        path, depth, source = queue.popleft()
+        path, depth, found_in = queue.popleft()
         if path in seen or depth > MAX_DEPTH:
             continue
         seen.add(path)
         reply = render_response(web, origin, path)
-        yield ExpectedUrl(origin.url(path), reply.status, depth, source)
+        yield ExpectedUrl(origin.url(path), reply.status, depth, found_in)
         links = linked_paths(origin, path, reply.page) if reply.page.is_html else []
         queue.extend((link, depth + 1, via.value) for link, via in links)
 

@@ -46,7 +46,7 @@ class ExpectedUrl:
     url: str
     status: int
     depth: int
-    source: str
+    found_in: str
 
 
 @dataclass(frozen=True, slots=True)

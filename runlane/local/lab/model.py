@@ -32,8 +32,8 @@ class CertificateKind(StrEnum):
     EXPIRED = "expired"  # issued by the lab's CA
 
 
-class LinkSource(StrEnum):
-    """Where a crawler finds a URL, such as in a form. Crawl results use the same values in `source`."""
+class LinkPlace(StrEnum):
+    """Where a crawler finds a URL, such as in a form. Crawl results use the same values in `found_in`."""
 
     LINK = "link"
     FORM = "form"

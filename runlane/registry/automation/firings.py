@@ -28,7 +28,7 @@ from runlane.db.commands import CommandKind, enqueue_firing
 from runlane.db.connection import Connection
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, schedule_firings, schedules
-from runlane.inventory.targets.selection import source_from_scope
+from runlane.inventory.targets.selection import selection_from_scope
 from runlane.registry.automation.schedules import (
     LIVE_SCHEDULES,
     ScheduleRow,
@@ -350,7 +350,7 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         workspace_id=schedule.workspace_id,
         definition=resolved.definition,
         target_ids=(),
-        source=source_from_scope(schedule.scope),
+        selection=selection_from_scope(schedule.scope),
         project_id=get_sole_project(schedule.scope),
         name=schedule.name,
         priority=Priority(template["priority"]),

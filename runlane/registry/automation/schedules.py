@@ -31,7 +31,7 @@ from runlane.registry.definitions.permission import check_opt_in, check_permissi
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
 from runlane.scanning.tools.exclusions import infer_exclusion
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 QUOTA: Final = Quota("schedule", schedules, 200)
 LISTED_FIRINGS: Final = 5
@@ -86,7 +86,7 @@ class ScheduleRow:
         if self.is_intrusive and not audit.may_intrude:
             detail = (
                 f"Schedule '{self.name}' is intrusive, so starting it needs the permission "
-                f"'{Scope.RUNS_INTRUSIVE}'. Ask an administrator to grant it."
+                f"'{Permission.RUNS_INTRUSIVE}'. Ask an administrator to grant it."
             )
             raise Forbidden(detail, code="run.intrusive")
 

@@ -23,7 +23,7 @@ from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.tables import pending_triggers
-from runlane.inventory.targets.selection import TargetSource, source_from_scope
+from runlane.inventory.targets.selection import TargetSelection, selection_from_scope
 from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, TRIGGER_TYPES_SQL
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
@@ -150,7 +150,7 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> U
         await _discard(conn, key, HOP_LIMIT if key.hops == HOPS_EXCEEDED else None)
         return None
     definition = await read_definition(conn, saved.workspace_id, saved.body)
-    source, has_application_event = await _build_source(conn, key, definition)
+    selection, has_application_event = await _build_selection(conn, key, definition)
     request = StartRun(
         workspace_id=saved.workspace_id,
         definition=definition,
@@ -163,15 +163,15 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> U
         project_id=key.project_id,
         hops=key.hops,
         may_intrude=True,  # Saving an intrusive definition took the permission.
-        source=source,
+        selection=selection,
         may_be_empty=has_application_event,
     )
     return (await start_run(conn, request)).run_id
 
 
-async def _build_source(
+async def _build_selection(
     conn: Connection, key: _TriggerKey, definition: Definition
-) -> tuple[TargetSource, bool]:
+) -> tuple[TargetSelection, bool]:
     """Select the hosts of the queued events, and return whether an application's event is among them.
 
     Such an event stands for its trigger's whole scope.
@@ -181,13 +181,13 @@ async def _build_source(
     events = set(await query.fetch_values(conn, dequeue))
     scopes = [trigger.scope for trigger in definition.on if events.intersection(trigger.types)]
     if not scopes:
-        return TargetSource(_MATCHING_TARGETS, key._asdict(), cte=_DEQUEUE), False
+        return TargetSelection(_MATCHING_TARGETS, key._asdict(), cte=_DEQUEUE), False
     union = {
         kind: [entry for scope in scopes for entry in getattr(scope, kind)] for kind in Scope.model_fields
     }
-    scoped = source_from_scope(Scope().model_copy(update=union))
+    scoped = selection_from_scope(Scope().model_copy(update=union))
     sql = f"{_MATCHING_TARGETS} UNION {scoped.query}"
-    return TargetSource(sql, {**key._asdict(), **scoped.params}, cte=_DEQUEUE), True
+    return TargetSelection(sql, {**key._asdict(), **scoped.params}, cte=_DEQUEUE), True
 
 
 async def discard_triggers(conn: Connection, payload: Mapping[str, Any], error: Refused) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 from runlane.core.errors import Forbidden, Invalid
 from runlane.registry.definitions.model import StepDefinition
 from runlane.scanning.tools.intrusive import find_intrusive_options, find_unknown_requests
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _OPT_INS: Final = ("intrusive", "default_logins")
 
@@ -30,7 +30,8 @@ def check_permission(steps: Iterable[StepDefinition], *, may_intrude: bool) -> b
         if causes and not may_intrude:
             detail = (
                 f"Step '{step.step_id}' may change its targets through {causes[0]}, so it needs the "
-                f"permission '{Scope.RUNS_INTRUSIVE}'. Ask an administrator to grant it or to start the run."
+                f"permission '{Permission.RUNS_INTRUSIVE}'. "
+                "Ask an administrator to grant it or to start the run."
             )
             raise Forbidden(detail, code="run.intrusive")
         if causes:
@@ -45,8 +46,9 @@ def check_task_permission(steps: Iterable[StepDefinition], *, may_enqueue: bool)
     """
     for step in () if may_enqueue else steps:
         detail = (
-            f"Writing or changing the step '{step.step_id}' needs the permission '{Scope.WORK_ITEMS_WRITE}'. "
-            "Ask an administrator to grant it or to save the definition, and run that by its name."
+            f"Writing or changing the step '{step.step_id}' needs the permission "
+            f"'{Permission.WORK_ITEMS_WRITE}'. Ask an administrator to grant it or to save the "
+            "definition, and run that by its name."
         )
         raise Forbidden(detail, code="run.tasks")
 

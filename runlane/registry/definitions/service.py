@@ -24,7 +24,7 @@ from runlane.registry.definitions import connectors
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, connector_slugs, load_definition, parse_definition
 from runlane.registry.definitions.permission import check_permission, check_task_permission
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 QUOTA: Final = Quota("definition", workflow_definitions, 100)
 """Maximum definitions per workspace, which also bounds the runs that one event can trigger."""
@@ -184,7 +184,7 @@ async def _check_no_intrusive_schedule(conn: Connection, workspace_id: UUID, nam
     if schedule := await conn.fetchval(*query.to_sql(statement.limit(1))):
         detail = (
             f"The intrusive schedule '{schedule}' runs '{name}', so saving it needs the permission "
-            f"'{Scope.RUNS_INTRUSIVE}'. Ask an administrator to grant it, or choose another name."
+            f"'{Permission.RUNS_INTRUSIVE}'. Ask an administrator to grant it, or choose another name."
         )
         raise Forbidden(detail, code="run.intrusive")
 

@@ -17,7 +17,7 @@ from runlane.core.local_requests import is_loopback
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.inventory.targets.networks import pin_network
-from runlane.workspaces.api_keys import NewKey, Principal, Scope, create_key, lock_issuer
+from runlane.workspaces.api_keys import NewKey, Permission, Principal, create_key, lock_issuer
 
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
@@ -71,7 +71,9 @@ async def invite_worker(
         hours=request.hours
     )
     name = f"Invitation for {request.name or 'a scan worker'}"
-    new = NewKey(name, workspace_id, [Scope.WORKER_JOIN], expires_at, network_id, issuers, is_single_use=True)
+    new = NewKey(
+        name, workspace_id, [Permission.WORKER_JOIN], expires_at, network_id, issuers, is_single_use=True
+    )
     key = await create_key(conn, new, pepper, actor)
     token = InvitationToken(url=endpoints.api, key=key.plaintext, ca=ca, name=request.name or "").encode()
     command = f"runlane worker scan --invitation {token}"

@@ -48,7 +48,7 @@ _NOW: Final = query.clock_timestamp()
 _RETENTION_DAYS: Final = 7
 _SAME_LOSS_S: Final = 10
 
-_SAME_CLASS: Final = """o.scope = w.scope AND o.workspace_id IS NOT DISTINCT FROM w.workspace_id
+_SAME_CLASS: Final = """o.tenancy = w.tenancy AND o.workspace_id IS NOT DISTINCT FROM w.workspace_id
       AND o.network_id IS NOT DISTINCT FROM w.network_id"""
 
 _RECORD_LOSSES = f"""

@@ -27,14 +27,14 @@ WITH blocked AS (
   JOIN job_histories h ON h.closed_at IS NULL AND h.blocked_reason IS NOT NULL
   JOIN workspaces s ON s.id = h.workspace_id
   WHERE w.id = ANY($1::uuid[])
-    AND (w.workspace_id = h.workspace_id OR (w.scope = 'shared' AND s.allow_shared))
+    AND (w.workspace_id = h.workspace_id OR (w.tenancy = 'shared' AND s.allow_shared))
 )
 SELECT '{names.RUN_PREFIX}' || id AS workflow_id FROM blocked
 UNION ALL
 SELECT r.workflow_id FROM run_shards r JOIN blocked b ON b.id = r.run_id WHERE r.closed_at IS NULL
 """
 
-WORKER_QUEUE_SQL: Final = f"""CASE w.scope
+WORKER_QUEUE_SQL: Final = f"""CASE w.tenancy
   WHEN 'shared' THEN '{names.SHARED_QUEUE_PREFIX}' || t.toolset
   ELSE '{names.SCAN_QUEUE_PREFIX}' || w.workspace_id || coalesce('{names.NETWORK_PART}' || w.network_id, '')
        || '.' || t.toolset END"""
@@ -50,8 +50,8 @@ JOIN dispatches d ON d.closed_at IS NULL AND d.task_queue = {WORKER_QUEUE_SQL}
 WHERE w.id = ANY($1::uuid[])
   AND NOT EXISTS (
     SELECT FROM workers o
-    WHERE o.status = 'online' AND o.deleted_at IS NULL AND t.toolset = ANY(o.toolsets) AND o.scope = w.scope
-      AND o.workspace_id IS NOT DISTINCT FROM w.workspace_id
+    WHERE o.status = 'online' AND o.deleted_at IS NULL AND t.toolset = ANY(o.toolsets)
+      AND o.tenancy = w.tenancy AND o.workspace_id IS NOT DISTINCT FROM w.workspace_id
       AND o.network_id IS NOT DISTINCT FROM w.network_id)
   AND NOT EXISTS (
     SELECT FROM jobs j
@@ -114,11 +114,11 @@ ZONE_SQL: Final = f"""coalesce(network_id, CASE WHEN workspace_workers_only THEN
 """SQL for a job's routing zone, which selects its workers: its internal network's id or a constant above."""
 
 _SLOTS = """
-SELECT scope, network_id, sum(coalesce((slots ->> $2)::int, 1))::int AS slots
+SELECT tenancy, network_id, sum(coalesce((slots ->> $2)::int, 1))::int AS slots
 FROM workers
 WHERE status = 'online' AND deleted_at IS NULL AND $2 = ANY(toolsets)
-  AND (workspace_id = $1 OR scope = 'shared')
-GROUP BY scope, network_id
+  AND (workspace_id = $1 OR tenancy = 'shared')
+GROUP BY tenancy, network_id
 """
 
 # A locked job is being claimed or cancelled, so it is not stranded.
@@ -181,9 +181,9 @@ class Routes:
         """Task queues that an online worker polls."""
         return {
             names.shared_scan_queue(self.toolset)
-            if scope == "shared"
+            if tenancy == "shared"
             else names.scan_queue(self.workspace_id, self.toolset, network)
-            for (scope, network), slots in self.slots.items()
+            for (tenancy, network), slots in self.slots.items()
             if slots
         }
 
@@ -213,7 +213,7 @@ class Routes:
 
 async def load_routes(conn: Connection, workspace_id: UUID, toolset: str, *, allow_shared: bool) -> Routes:
     rows = await conn.fetch(_SLOTS, workspace_id, toolset)
-    slots = {(row["scope"], row["network_id"]): row["slots"] for row in rows}
+    slots = {(row["tenancy"], row["network_id"]): row["slots"] for row in rows}
     if not allow_shared:
         slots = {key: count for key, count in slots.items() if key[0] != "shared"}
     return Routes(workspace_id, toolset, slots)

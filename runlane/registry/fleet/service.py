@@ -105,7 +105,7 @@ class Worker:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerScope:
+class WorkerBinding:
     """The workspace and internal network that a scan worker serves, as fixed by its enrollment key."""
 
     workspace_id: UUID | None
@@ -222,7 +222,7 @@ async def reserve_enrollment(conn: Connection, workspace_id: UUID, maximum: int)
 
 
 async def enroll(
-    conn: Connection, scope: WorkerScope, process: WorkerProcess, pepper: bytes
+    conn: Connection, binding: WorkerBinding, process: WorkerProcess, pepper: bytes
 ) -> tuple[Worker, str]:
     """Register a new scan worker and return `(worker, token)`. Only a digest of the token is stored.
 
@@ -233,8 +233,8 @@ async def enroll(
     """
     network = (
         None
-        if scope.network_id is None
-        else await pin_network_by_id(conn, scope.workspace_id, scope.network_id)
+        if binding.network_id is None
+        else await pin_network_by_id(conn, binding.workspace_id, binding.network_id)
     )
     worker_id: UUID = await query.fetch_value(conn, select(func.uuidv7()))
     token = new_token(worker_id)
@@ -242,18 +242,20 @@ async def enroll(
         insert(workers)
         .values(id=worker_id, token_digest=hash_secret(token, pepper), status="online", heartbeat_at=_NOW)
         .values(
-            scope="shared" if scope.workspace_id is None else "workspace", **asdict(scope), **asdict(process)
+            tenancy="shared" if binding.workspace_id is None else "workspace",
+            **asdict(binding),
+            **asdict(process),
         )
     )
     (row,) = await query.fetch_records(conn, statement.returning(workers))
     worker = to_worker(row)
     await _publish_joined(conn, worker)
-    if scope.network_id is not None and network is not None:
+    if binding.network_id is not None and network is not None:
         payload = WorkerNetworkConnected(
-            worker_id=worker_id, name=worker.name, network_id=scope.network_id, network=network
+            worker_id=worker_id, name=worker.name, network_id=binding.network_id, network=network
         )
         events = build_worker_events(
-            worker, EVENT_CATALOG.worker.network.connected, payload, str(scope.network_id)
+            worker, EVENT_CATALOG.worker.network.connected, payload, str(binding.network_id)
         )
         await outbox.insert(conn, events)
     return worker, token

@@ -35,7 +35,7 @@ from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.service_checks import ROTATING_CATEGORIES
 from runlane.inventory.targets.selection import CIDR_SIZE
 from runlane.inventory.triage import IS_OPEN
-from runlane.inventory.trigger_queue import DiscoverySource
+from runlane.inventory.trigger_queue import Discoverer
 from runlane.registry.definitions.connectors import get_tool
 from runlane.registry.jobs import check_jobs, port_jobs, rotation
 from runlane.registry.jobs.port_jobs import Subject
@@ -105,7 +105,7 @@ async def _prepare(conn: Connection, run_id: UUID, statement: str, **selection: 
         workspace_id = rows[0]["workspace_id"]
         events = await ensure_primary_assets(conn, workspace_id, targets, run_id=run_id)
         await outbox.insert(conn, events)
-        await trigger_queue.queue_discovery_triggers(conn, DiscoverySource(workspace_id, run_id), events)
+        await trigger_queue.queue_discovery_triggers(conn, Discoverer(workspace_id, run_id), events)
     return len(rows)
 
 

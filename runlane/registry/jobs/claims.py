@@ -98,7 +98,7 @@ _RUNNABLE_SHAPE = "j.target_id IS NOT NULL AND j.spec IS NOT NULL"
 _LOAD_CONTEXT = f"""
 SELECT {locks.lock_sql("$2")}, d.workspace_id, d.task_queue, t.toolset, s.tool_id,
        t.timeout_s, s.closed_at IS NULL AS is_open, s.config, d.size, coalesce(n.cidrs, '{{}}') AS cidrs,
-       CASE WHEN w.scope = 'shared' OR w.network_id IS NOT NULL THEN '{{}}' ELSE ws.allowed_networks END
+       CASE WHEN w.tenancy = 'shared' OR w.network_id IS NOT NULL THEN '{{}}' ELSE ws.allowed_networks END
          AS allowed_networks, w.network_id, ws.authorities,
        {exclusions.exists_sql("d.workspace_id", "d.run_id")} AS has_exclusions,
        EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = d.workspace_id) AS has_windows,
@@ -117,7 +117,7 @@ WHERE d.id = $1
 _CLAIM = f"""
 WITH batch AS MATERIALIZED (
   SELECT s.tool_id, w.network_id, w.workspace_id = d.workspace_id AS is_own,
-         w.scope = 'shared' AND ws.allow_shared AS is_shared,
+         w.tenancy = 'shared' AND ws.allow_shared AS is_shared,
          {pauses.exists_sql("d.workspace_id")} AS has_pauses,
          {exclusions.exists_sql("d.workspace_id", "d.run_id")} AS has_exclusions
   FROM dispatches d

@@ -194,7 +194,7 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUI
 
 
 async def _enqueue(conn: Connection, step: Record, due: Sequence[Record]) -> None:
-    kinds, source = await load_kinds(conn, [step["task"]]), names.run_subject(step["run_id"])
+    kinds, label = await load_kinds(conn, [step["task"]]), names.run_subject(step["run_id"])
     items, refused = {}, []
     for job_id, spec in due:
         try:
@@ -204,7 +204,7 @@ async def _enqueue(conn: Connection, step: Record, due: Sequence[Record]) -> Non
         except Invalid as error:  # A deploy has changed the task, or the subject does not fit its annotation.
             refused.append(JobEnding(job_id, TASK_FAILED, f"{error.code}: {error.detail}"))
         else:
-            items[job_id] = build_item(kind, payload, source=source, provenance={"job": str(job_id)})
+            items[job_id] = build_item(kind, payload, label=label, provenance={"job": str(job_id)})
     await end_jobs(conn, refused)
     if items:
         results = await enqueue(conn, step["workspace_id"], list(items.values()))

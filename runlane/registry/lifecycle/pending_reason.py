@@ -41,7 +41,7 @@ class PendingReason(StrEnum):
     IN_LINE = "in_line"
 
 
-class PauseScope(StrEnum):
+class PauseLevel(StrEnum):
     """The extent of a pause of scanning, such as one run or a whole workspace."""
 
     PLATFORM = "platform"
@@ -54,7 +54,7 @@ class PauseScope(StrEnum):
 class ActivePause:
     """An active pause of scanning that keeps a job from starting."""
 
-    scope: PauseScope
+    level: PauseLevel
     since: datetime
     by: str | None = None
     reason: str | None = None
@@ -64,7 +64,7 @@ class ActivePause:
 class LimitUsage:
     """Current usage of a rate limit or of a fair share."""
 
-    scope: str
+    covers: str
     """The limited resource in words, such as `the workspace`."""
     used: int
     maximum: int
@@ -156,10 +156,10 @@ class PendingExplanation:
 
 
 _PAUSES: Final = {
-    PauseScope.PLATFORM: (PendingReason.MAINTENANCE, "the platform"),
-    PauseScope.WORKSPACE: (PendingReason.WORKSPACE_PAUSED, "the workspace"),
-    PauseScope.RUN: (PendingReason.RUN_PAUSED, "the run"),
-    PauseScope.TOOLSET: (PendingReason.TOOLSET_PAUSED, "the toolset"),
+    PauseLevel.PLATFORM: (PendingReason.MAINTENANCE, "the platform"),
+    PauseLevel.WORKSPACE: (PendingReason.WORKSPACE_PAUSED, "the workspace"),
+    PauseLevel.RUN: (PendingReason.RUN_PAUSED, "the run"),
+    PauseLevel.TOOLSET: (PendingReason.TOOLSET_PAUSED, "the toolset"),
 }
 
 
@@ -195,8 +195,8 @@ def format_time(time: datetime) -> str:
 def _run_checks(state: PendingState) -> Iterator[PendingCheck]:
     is_cancelled = state.step_status is StepStatus.CANCELLED
     yield _check(PendingReason.CANCELLED, is_cancelled, "its step is being cancelled", "not cancelled")
-    for scope in (PauseScope.PLATFORM, PauseScope.WORKSPACE, PauseScope.RUN):
-        yield _check_pause(state, scope)
+    for level in (PauseLevel.PLATFORM, PauseLevel.WORKSPACE, PauseLevel.RUN):
+        yield _check_pause(state, level)
     yield _check(
         PendingReason.RUN_NOT_STARTED,
         not state.is_run_started,
@@ -214,7 +214,7 @@ def _run_checks(state: PendingState) -> Iterator[PendingCheck]:
     failure = f" after failure {state.failures} of {MAX_FAILURES}" if state.failures else ""
     backoff = f"backing off until {format_time(state.due_at)}{failure}"
     yield _check(PendingReason.BACK_OFF, state.due_at > state.as_of, backoff, "due now")
-    yield _check_pause(state, PauseScope.TOOLSET)
+    yield _check_pause(state, PauseLevel.TOOLSET)
     yield _check_limits(PendingReason.RATE, state.rates, "per second allocated")
     yield _check_workers(state.fleet)
     yield _check_limits(PendingReason.FAIR_SHARE, [state.shared] if state.shared else [], "slots in use")
@@ -231,9 +231,9 @@ def _check(reason: PendingReason, is_blocking: bool, if_blocking: str, otherwise
     return PendingCheck(reason, is_blocking, if_blocking if is_blocking else otherwise)
 
 
-def _check_pause(state: PendingState, scope: PauseScope) -> PendingCheck:
-    reason, subject = _PAUSES[scope]
-    pauses = [pause for pause in state.pauses if pause.scope is scope]
+def _check_pause(state: PendingState, level: PauseLevel) -> PendingCheck:
+    reason, subject = _PAUSES[level]
+    pauses = [pause for pause in state.pauses if pause.level is level]
     if not pauses:
         return PendingCheck(reason, is_blocking=False, text=f"{subject} is not paused")
     oldest = min(pauses, key=lambda pause: pause.since)
@@ -245,7 +245,7 @@ def _check_pause(state: PendingState, scope: PauseScope) -> PendingCheck:
 
 def _check_limits(reason: PendingReason, limits: Sequence[LimitUsage], unit: str) -> PendingCheck:
     reached = [limit for limit in limits if limit.is_reached]
-    usage = (f"{limit.used} of {limit.maximum} {unit} for {limit.scope}" for limit in reached or limits)
+    usage = (f"{limit.used} of {limit.maximum} {unit} for {limit.covers}" for limit in reached or limits)
     return PendingCheck(reason, bool(reached), "; ".join(usage) or "no limit applies")
 
 

@@ -31,7 +31,7 @@ WITH batches AS MATERIALIZED (
     OFFSET 0)) AS wait
 )
 SELECT (SELECT coalesce(sum(coalesce((w.slots ->> $3)::int, 1)), 0)::int FROM workers w
-        WHERE w.scope = 'shared' AND w.status = 'online' AND w.deleted_at IS NULL
+        WHERE w.tenancy = 'shared' AND w.status = 'online' AND w.deleted_at IS NULL
           AND $3 = ANY(w.toolsets)) AS slots,
        (SELECT shared_slot_share FROM workspaces WHERE id = $2)::float8 AS share,
        (SELECT count(*) FROM batches WHERE is_own)::int AS dispatched,

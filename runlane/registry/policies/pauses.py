@@ -27,7 +27,7 @@ from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import job_histories, pauses, tools
-from runlane.registry.lifecycle.pending_reason import PauseScope
+from runlane.registry.lifecycle.pending_reason import PauseLevel
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +39,12 @@ class NewPause:
     toolset: str | None = None
 
     @property
-    def scope(self) -> PauseScope:
+    def level(self) -> PauseLevel:
         if self.workspace_id is None:
-            return PauseScope.PLATFORM
+            return PauseLevel.PLATFORM
         if self.run_id is not None:
-            return PauseScope.RUN
-        return PauseScope.WORKSPACE if self.toolset is None else PauseScope.TOOLSET
+            return PauseLevel.RUN
+        return PauseLevel.WORKSPACE if self.toolset is None else PauseLevel.TOOLSET
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class PauseRow:
     """A stored pause of scanning, which is active until `resumed_at` is set."""
 
     id: UUID
-    scope: PauseScope
+    level: PauseLevel
     workspace_id: UUID | None
     run_id: UUID | None
     toolset: str | None
@@ -132,7 +132,7 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
     key = asdict(request)
     statement = (
         insert(pauses)
-        .values(**key, scope=request.scope, reason=audit.clean_reason, created_by=audit.name)
+        .values(**key, level=request.level, reason=audit.clean_reason, created_by=audit.name)
         .on_conflict_do_nothing(index_elements=list(key), index_where=_IS_ACTIVE)
     )
     if row := await query.fetch_optional(conn, statement.returning(pauses), PauseRow):
@@ -184,7 +184,7 @@ async def _announce_change(conn: Connection, row: PauseRow, audit: AuditContext,
     if run_ids := await query.fetch_values(conn, _AFFECTED_RUNS, row.workspace_id, row.run_id, row.toolset):
         await commands.nudge_runs(conn, run_ids)
     subject = names.pause_subject(row.id)
-    value = f"{row.scope} {row.toolset}" if row.toolset else str(row.scope)
+    value = f"{row.level} {row.toolset}" if row.toolset else str(row.level)
     entries = [
         AuditEntry(action, workspace_id, subject, ordinal=str(workspace_id), run_id=row.run_id, value=value)
         for workspace_id in await list_affected_workspaces(conn, row.workspace_id)

@@ -340,7 +340,7 @@ WHERE d.workspace_id = $1 AND d.closed_at IS NULL
   AND ($2::uuid IS NULL OR (d.run_id, d.step_id) = ($2, $3::text))
   AND EXISTS (SELECT FROM workers w
               WHERE w.status = 'online' AND w.deleted_at IS NULL AND j.toolset = ANY(w.toolsets)
-                AND (w.workspace_id = d.workspace_id OR w.scope = 'shared'))
+                AND (w.workspace_id = d.workspace_id OR w.tenancy = 'shared'))
 GROUP BY 1, 2, 3
 """
 
@@ -598,5 +598,5 @@ async def describe_wait(conn: Connection, capacity: RateCapacity) -> str:
         run_id, step_id = reservation.step
         return f"a rate limit is reserved for step {step_id} of run {run_id}"
     exhausted = (await get_exhausted_rates(conn, capacity.workspace_id)).values()
-    texts = {f"{rate.used} of {rate.maximum} per second allocated for {rate.scope}" for rate in exhausted}
+    texts = {f"{rate.used} of {rate.maximum} per second allocated for {rate.covers}" for rate in exhausted}
     return "; ".join(sorted(texts)[:5]) or "a rate limit is reserved for dispatched jobs"

@@ -27,7 +27,7 @@ from runlane.registry.lifecycle.pending_reason import (
     MAX_COUNTED_AHEAD,
     ActivePause,
     LimitUsage,
-    PauseScope,
+    PauseLevel,
     PendingExplanation,
     PendingState,
     QueuedBatch,
@@ -120,17 +120,17 @@ SELECT s.step_id, s.status AS step_status, t.toolset, t.enabled, h.status AS run
              JOIN run_steps u ON u.run_id = e.run_id AND u.step_id = e.needs
              WHERE e.run_id = s.run_id AND e.step_id = s.step_id AND u.status <> 'completed'
              ORDER BY e.needs) AS open_needs,
-       (SELECT jsonb_agg(jsonb_build_object('scope', p.scope, 'since', p.created_at, 'by', p.created_by,
+       (SELECT jsonb_agg(jsonb_build_object('level', p.level, 'since', p.created_at, 'by', p.created_by,
                                             'reason', p.reason))
         FROM pauses p
         WHERE {pauses.covers_sql("s.workspace_id", "s.run_id", "t.toolset")}) AS pauses,
        (SELECT jsonb_agg(to_jsonb(f)) FROM (
-          SELECT k.scope, k.network_id, k.status, count(*) AS workers,
+          SELECT k.tenancy, k.network_id, k.status, count(*) AS workers,
                  sum(coalesce((k.slots ->> t.toolset)::int, 1)) AS slots,
                  t.toolset = ANY(k.not_polling) AS is_not_polling
           FROM workers k
           WHERE k.deleted_at IS NULL AND t.toolset = ANY(k.toolsets)
-            AND (k.workspace_id = s.workspace_id OR k.scope = 'shared')
+            AND (k.workspace_id = s.workspace_id OR k.tenancy = 'shared')
           GROUP BY 1, 2, 3, is_not_polling) f) AS fleet
 FROM run_steps s
 JOIN job_histories h ON h.id = s.run_id
@@ -335,7 +335,7 @@ def _build_state(row: Record, policies: _ToolsetPolicies, ahead: int) -> Pending
 def _parse_pause(raw: Mapping[str, str]) -> ActivePause:
     since = datetime.fromisoformat(raw["since"])
     return ActivePause(
-        PauseScope(raw["scope"]),
+        PauseLevel(raw["level"]),
         since,
         raw["by"],
         raw["reason"],
@@ -353,7 +353,7 @@ def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
     own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = 0
     for group in row["fleet"] or ():
         workers, slots, status = int(group["workers"]), int(group["slots"]), group["status"]
-        is_shared = group["scope"] == "shared"
+        is_shared = group["tenancy"] == "shared"
         bound_to = UUID(group["network_id"]) if group["network_id"] else None
         if status == "draining":
             draining += workers

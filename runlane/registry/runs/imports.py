@@ -217,9 +217,9 @@ async def _assign_targets(
 
     Returns the records, the target id of each host, and the number of targets created.
     """
-    scope = (request.workspace_id, space.network_id)
+    args = (request.workspace_id, space.network_id)
     hosts = {host for entry in request.file.entries for host in (entry.host, entry.address) if host}
-    target_ids = await find_host_targets(conn, *scope, hosts)
+    target_ids = await find_host_targets(conn, *args, hosts)
     entries = [
         entry._replace(host=str(entry.address), is_host_replaced=True)
         if entry.host not in target_ids and entry.address in target_ids
@@ -238,8 +238,8 @@ async def _assign_targets(
         return entries, target_ids, 0
     values = await run_in_thread(request.workspace_id, lambda: outermost_hosts(missing, request.file.domains))
     _check_size(len(values))
-    created = await create_imported_targets(conn, *scope, values, request.actor)
-    return entries, target_ids | await find_host_targets(conn, *scope, missing), created
+    created = await create_imported_targets(conn, *args, values, request.actor)
+    return entries, target_ids | await find_host_targets(conn, *args, missing), created
 
 
 def _group_batches(planned: Sequence[_Job]) -> Iterator[list[_Job]]:
@@ -330,7 +330,7 @@ async def _ensure_worker(conn: Connection, workspace_id: UUID) -> UUID:
     worker_id = uuid5(workspace_id, names.IMPORT_KIND)
     statement = insert(workers).values(
         id=worker_id,
-        scope="workspace",
+        tenancy="workspace",
         workspace_id=workspace_id,
         name=names.IMPORT_KIND,
         token_digest=secrets.token_bytes(32),

@@ -31,7 +31,7 @@ from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.tables import job_results, jobs, run_steps, run_targets, targets
-from runlane.inventory.targets.selection import source_from_run
+from runlane.inventory.targets.selection import selection_from_run
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs import admission
@@ -444,7 +444,7 @@ async def _copy_run(
         workspace_id=run.workspace_id,
         definition=definition,
         target_ids=(),
-        source=source_from_run(run.id),
+        selection=selection_from_run(run.id),
         name=run.name,
         priority=list(Priority)[run.priority],
         kind=run.kind,

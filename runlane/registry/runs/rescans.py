@@ -22,7 +22,7 @@ from runlane.db.crud import require_found
 from runlane.db.project_limits import whole_workspace
 from runlane.inventory import history
 from runlane.inventory.queries import FindingRow, get_finding
-from runlane.inventory.targets.selection import source_from_hosts
+from runlane.inventory.targets.selection import selection_from_hosts
 from runlane.inventory.triage import OPEN_STATUSES, FindingStatus
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
@@ -207,7 +207,7 @@ async def _plan_retest(conn: Connection, workspace_id: UUID, finding: FindingRow
         name=name,
         port=port,
         rescan_of=finding_id,
-        source=source_from_hosts(list(hosts)),
+        selection=selection_from_hosts(list(hosts)),
     )
 
 
@@ -290,7 +290,9 @@ async def _get_asset(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Re
 
 async def _copy_scan(conn: Connection, asset: Record, earlier: Record | None) -> StartRun:
     workspace_id, host = asset["workspace_id"], asset["value"]
-    run = StartRun(workspace_id, _DEFAULT, (), host, Priority.HIGH, source=source_from_hosts([asset["id"]]))
+    run = StartRun(
+        workspace_id, _DEFAULT, (), host, Priority.HIGH, selection=selection_from_hosts([asset["id"]])
+    )
     if earlier is None:
         return run
     return replace(

@@ -25,10 +25,10 @@ from runlane.db.tables import job_histories, secrets, tools, workspaces
 from runlane.inventory.scopes import Scope, name_scope, resolve_scope
 from runlane.inventory.targets.selection import (
     CIDR_SIZE,
-    TargetSource,
+    TargetSelection,
     find_missing_targets,
-    source_from_ids,
-    source_from_scope,
+    selection_from_ids,
+    selection_from_scope,
 )
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition
@@ -102,7 +102,7 @@ class StartRun:
     definition_version: int | None = None
     project_id: UUID | None = None
     hops: int = 0
-    source: TargetSource | None = None
+    selection: TargetSelection | None = None
     """The query that selects the targets and hosts. Defaults to `target_ids`."""
     rerun_of: UUID | None = None
     exclusions: Sequence[Exclusion] = ()
@@ -141,7 +141,7 @@ class StartedRun:
 # Returns the number of rows, the number of addresses in whole CIDR targets, and the explicit ids that were
 # not selected.
 _INSERT_TARGETS = """
-WITH {cte}selected AS MATERIALIZED (SELECT * FROM ({query}) source LIMIT {limit} + 1),
+WITH {cte}selected AS MATERIALIZED (SELECT * FROM ({query}) selection LIMIT {limit} + 1),
 chosen AS MATERIALIZED (
   SELECT s.*, t.kind, t.value, t.path
   FROM (SELECT target_id, bool_and(host IS NOT NULL) AS is_partial FROM selected GROUP BY 1 ORDER BY 1) s
@@ -196,7 +196,7 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         created_by=request.created_by,
         definition_id=resolved.definition_id,
         definition_version=resolved.version,
-        source=source_from_scope(scope),
+        selection=selection_from_scope(scope),
         project_id=get_sole_project(scope),
         exclusions=[infer_exclusion(text) for text in request.exclude],
         rate_per_s=request.rate_per_s,
@@ -375,11 +375,13 @@ async def _check_test_tool_enabled(conn: Connection, definition: Definition) -> 
 
 
 async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> None:
-    source = request.source or source_from_ids(request.target_ids)
-    cte = f"dequeued AS ({source.cte}), " if source.cte else ""
-    statement = _INSERT_TARGETS.format(cte=cte, query=source.query, limit=MAX_TARGETS, cidr_size=CIDR_SIZE)
+    selection = request.selection or selection_from_ids(request.target_ids)
+    cte = f"dequeued AS ({selection.cte}), " if selection.cte else ""
+    statement = _INSERT_TARGETS.format(cte=cte, query=selection.query, limit=MAX_TARGETS, cidr_size=CIDR_SIZE)
     params = {"workspace_id": request.workspace_id, "run_id": run_id, "explicit_ids": request.target_ids}
-    ((count, addresses, unselected),) = await query.fetch_records(conn, statement, **params, **source.params)
+    ((count, addresses, unselected),) = await query.fetch_records(
+        conn, statement, **params, **selection.params
+    )
     # An existing target is also unselected if the limit cut it off.
     if missing := await find_missing_targets(conn, request.workspace_id, unselected):
         raise not_found("target", missing[0], "List the existing targets with `runlane target list`.")

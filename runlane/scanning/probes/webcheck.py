@@ -43,7 +43,7 @@ from runlane.scanning.probes.webcrawl import Crawler, Link, UrlReport
 from runlane.scanning.tools import GIT_REPOSITORY, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import FLAG, integer
 from runlane.scanning.tools.checks import builtin_checks
-from runlane.scanning.tools.checks.model import CRAWL_SCOPES, PATH_DETECTORS, Check, HttpRule, Proof, search
+from runlane.scanning.tools.checks.model import CRAWLED, PATH_DETECTORS, Check, HttpRule, Proof, search
 from runlane.scanning.tools.harmless import is_file, replace_destination
 from runlane.scanning.tools.headers import BROWSER_USER_AGENT, has_credentials
 from runlane.scanning.tools.outcomes import JobReason
@@ -110,11 +110,11 @@ class _Checker:
         self._unanswered: set[Url] = set()
         checks = job.options.checks("webcheck")
         # The few checks of every directory go first, in case a firewall bans the scanner after a while.
-        checks.sort(key=lambda check: check.http is None or check.http.scope != "directories")
+        checks.sort(key=lambda check: check.http is None or check.http.applies_to != "directories")
         rules = {check: check.http for check in checks if check.http}
         self._path_rules = {check: rule for check, rule in rules.items() if rule.detector in PATH_DETECTORS}
         self._rules = {check: rule for check, rule in rules.items() if check not in self._path_rules}
-        self._page_rules = {check: rule for check, rule in self._rules.items() if rule.scope in CRAWL_SCOPES}
+        self._page_rules = {check: rule for check, rule in self._rules.items() if rule.applies_to in CRAWLED}
         self._page_checks = PageChecks(job, self._get, client.may_follow)
         self._results: dict[tuple[Check, Url], bool | None] = {}
         """Whether each check matched at each URL, or None if it was inconclusive."""
@@ -286,7 +286,7 @@ class _Checker:
             if parent and self._is_inherited(check, witness, parent):
                 continue
             is_likely = (
-                check in shown or rule.scope != "root" or (self._root.port in check.ports and not parent)
+                check in shown or rule.applies_to != "root" or (self._root.port in check.ports and not parent)
             )
             if page is not None and page.status == 400:  # The server may only reject the host name.
                 is_likely = is_likely or "Host" in rule.headers or 400 in rule.status
@@ -298,7 +298,7 @@ class _Checker:
         """Return whether a check would only repeat a finding of the enclosing application."""
         outer, rule = self._applications[parent], self._rules[check]
         found = [path for path in rule.paths if self._results.get((check, self._locate(parent, path)))]
-        if rule.scope != "root" or all("." in path.partition("?")[0] for path in found):
+        if rule.applies_to != "root" or all("." in path.partition("?")[0] for path in found):
             return False  # Each directory has its own files.
         is_same_front = witness.front is not None and outer.has_page(witness.front) and "/" in found
         return is_same_front or (witness.missing is not None and outer.has_backend(witness.missing))
@@ -354,7 +354,7 @@ class _Checker:
     async def _recheck(self, check: Check, url: Url) -> bool:
         if check in self._page_rules:
             rule = self._rules[check]
-            page = await self._get(url, _PLAIN_GET if rule.scope == "pages" else rule, MAX_SCRIPT_BYTES)
+            page = await self._get(url, _PLAIN_GET if rule.applies_to == "pages" else rule, MAX_SCRIPT_BYTES)
             if page is not None and MASK in str(url) and page.status not in (404, 410):
                 # Without its token, the URL can confirm the finding, but not refute it.
                 return bool(await self._report(check, page))
@@ -529,7 +529,7 @@ class _Checker:
         for path in paths[:limit]:
             is_top = path.count("/") == 2 and path in self._page_directories and self._may_request(path)
             for check, rule in self._rules.items():
-                if rule.scope == "directories":
+                if rule.applies_to == "directories":
                     await self._run_check(check, path)
                 elif rule.method == "PROPFIND" and is_top and not self._results.get((check, self._root)):
                     await self._try_path(check, path, "/")  # A share is usually one top directory of a site.
@@ -659,13 +659,13 @@ class _Checker:
         if response is not None:
             self._page_checks.add(response)
             # The front page has checks of its own.
-            if response.content_type.endswith("json") and link.url.path != "/" and link.source != "script":
+            if response.content_type.endswith("json") and link.url.path != "/" and link.found_in != "script":
                 await self._request_again("endpoints", link.url)
             self._crawled.add(link.url)
             await self._check_page(response)
             if response.status == 200 and response.is_html and len(self._pages) < _MIN_PAGES:
                 self._pages.add(describe_page(response, link.url))
-            if link.source == "script" and response.status == 200 and not response.is_html:
+            if link.found_in == "script" and response.status == 200 and not response.is_html:
                 self._has_script |= not response.body.lstrip().startswith(b"<")
             if response.status in (401, 403):
                 self._denied[link.url] = None
@@ -700,11 +700,11 @@ class _Checker:
                 if is_file(url):
                     self._files.setdefault(path, url.path.removeprefix(path))
 
-    async def _request_again(self, scope: str, *urls: Url) -> None:
-        """Send the requests of a scope's checks to the variants of a URL from the crawl."""
+    async def _request_again(self, applies_to: str, *urls: Url) -> None:
+        """Send the requests of one kind of check to the variants of a URL from the crawl."""
         found: set[str] = set()
         for check, rule in self._page_rules.items():
-            for url in urls if rule.scope == scope else ():
+            for url in urls if rule.applies_to == applies_to else ():
                 # An API that allows any origin also allows the special ones of the later checks.
                 if check.id in builtin_checks() and found.intersection(check.cwe):
                     break
@@ -719,7 +719,7 @@ class _Checker:
     async def _check_page(self, page: WebResponse) -> None:
         for check, rule in self._page_rules.items():
             with self._job.omissions.isolate(check.id):
-                evidence = find_match(rule, page) if rule.scope == "pages" else None
+                evidence = find_match(rule, page) if rule.applies_to == "pages" else None
                 # Text in a site's template is reported only for the first page.
                 if evidence and not (page.is_html and (check, evidence) in self._page_findings):
                     self._page_findings.add((check, evidence))
@@ -756,7 +756,7 @@ class _Checker:
         response = await self._get(url, rule)
         if response is None:
             return None
-        if path == "/" and rule.scope == "root" and rule.method == "GET":
+        if path == "/" and rule.applies_to == "root" and rule.method == "GET":
             if response is self._index and self._front_page:
                 page = self._front_page
             else:
@@ -767,7 +767,7 @@ class _Checker:
             return None  # The missing headers may have been cut off.
         if find_match(rule, response):
             # A product's front page is exempt, because a single-page application shows it on any path.
-            if (path != "/" or rule.scope == "directories") and response.status == 200:
+            if (path != "/" or rule.applies_to == "directories") and response.status == 200:
                 # If a random path matches too, the server has a catch-all page. The request has no body,
                 # because a GraphQL or RPC server may answer a query on any path.
                 control = await self._get(_choose_control(url, path), replace(rule, body=""))

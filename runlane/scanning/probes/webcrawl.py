@@ -72,7 +72,7 @@ _ACTION_ATTRIBUTES: Final = ("data-method", "data-turbo-method", "data-confirm",
 @dataclass(frozen=True, slots=True)
 class Link:
     url: Url
-    source: str
+    found_in: str
     is_followed: bool = True
     depth: int = 0
     is_trusted: bool = False
@@ -108,13 +108,13 @@ class UrlReport:
                 "status": response.status if response else None,
                 "content_type": response.headers.get("content-type") if response else None,
                 "depth": link.depth,
-                "source": link.source,
+                "found_in": link.found_in,
                 "names": names,
             }
         )
 
     def conclude(self, crawler: "Crawler") -> ProbeResult:
-        coverage: dict[str, object] = {"scope": crawler.origin}
+        coverage: dict[str, object] = {"prefix": crawler.origin}
         if crawler.hidden:
             coverage["inconclusive"] = sorted(crawler.hidden)
         result = web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
@@ -211,7 +211,7 @@ class Crawler:
                 break
             self._found.add(link.url)
             yield replace(
-                trusted.get(link.url, link), source=link.source, is_followed=link.is_followed, depth=depth
+                trusted.get(link.url, link), found_in=link.found_in, is_followed=link.is_followed, depth=depth
             )
 
     async def _visit(self, links: Sequence[Link]) -> list[Link]:
@@ -242,9 +242,9 @@ class Crawler:
             self._omit("The crawl stopped at its page limit. Raise max_pages.")
             return None
         self._pages_left -= 1
-        max_body = MAX_SCRIPT_BYTES if link.source == "script" else MAX_BODY_BYTES
+        max_body = MAX_SCRIPT_BYTES if link.found_in == "script" else MAX_BODY_BYTES
         response = self._followed.pop(link.url, None) or await self._get(link.url, max_body)
-        if response is not None and link.source == "start":
+        if response is not None and link.found_in == "start":
             # The other requests need the cookies that these redirects set.
             with self._client.omissions.isolate(link.url):
                 chain, problem = await follow_redirects(
@@ -343,7 +343,7 @@ def find_links(response: WebResponse) -> list[Link]:
     base = response.url
     for tag in response.page.tags:
         attributes = tag.attributes
-        reference, source, is_followed = tag.refresh_url, "link", True
+        reference, found_in, is_followed = tag.refresh_url, "link", True
         match tag.name:
             case "base":
                 base = response.links.resolve(response.url, attributes.get("href", "")) or base
@@ -354,12 +354,12 @@ def find_links(response: WebResponse) -> list[Link]:
             case "iframe" | "frame":
                 reference = attributes.get("src")
             case "script":
-                reference, source = attributes.get("src"), "script"
+                reference, found_in = attributes.get("src"), "script"
             case "form":
-                reference, source = attributes.get("action", ""), "form"
+                reference, found_in = attributes.get("action", ""), "form"
                 is_followed = attributes.get("method", "get").strip().lower() == "get"
         if reference is not None and (url := response.links.resolve(base, reference)):
-            links.append(Link(url, source, is_followed))
+            links.append(Link(url, found_in, is_followed))
     links += (Link(url, "link") for url in _find_endpoints(response))
     source_map = _SOURCE_MAP.search(response.body[-600:]) if response.url.path.endswith("js") else None
     if source_map and (url := response.links.resolve(response.url, source_map[1].decode())):
@@ -401,7 +401,7 @@ def _mark_trusted(links: Iterable[Link], parent: Link, page: WebResponse) -> Ite
             yield replace(link, is_trusted=is_trusted, is_entry=parent.is_entry)
         else:
             is_subdirectory = url.path.startswith(page.url.path) and url.path.endswith("/") and not url.query
-            is_trusted = (is_listing or link.source == "script") and is_file(url)
+            is_trusted = (is_listing or link.found_in == "script") and is_file(url)
             is_trusted |= (is_listing and is_subdirectory) or (is_static and is_document(url))
             yield replace(link, is_trusted=is_trusted)
 

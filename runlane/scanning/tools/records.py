@@ -41,7 +41,7 @@ MAX_PNG_SIDE: Final = 16_384
 
 RECORD_TYPES: Final = ("A", "AAAA", "CNAME", "MX", "NS", "TXT", "SOA")
 """The DNS record types that are stored."""
-URL_SOURCES: Final = frozenset({"start", "link", "form", "script", "robots", "sitemap"})
+URL_PLACES: Final = frozenset({"start", "link", "form", "script", "robots", "sitemap"})
 
 _MAX_HEADERS: Final = 100
 _MAX_HEADER_NAME: Final = 200
@@ -469,7 +469,7 @@ class UrlRecord:
     content_type: str | None
     depth: int
     """The number of links from the start page."""
-    source: str
+    found_in: str
     names: tuple[str, ...] = ()
     """Unvalidated names of other hosts that the page links to."""
 
@@ -486,7 +486,7 @@ def parse_url_record(raw: object) -> UrlRecord:
         status=fields.integer_or_none("status", 100, 999),
         content_type=fields.excerpt("content_type", 200),
         depth=fields.integer("depth", 0, 1_000),
-        source=fields.one_of("source", URL_SOURCES),
+        found_in=fields.one_of("found_in", URL_PLACES),
         names=fields.texts("names", 300, MAX_LINKED_NAMES),
     )
 

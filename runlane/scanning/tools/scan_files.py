@@ -281,7 +281,7 @@ def _separate_pages(entries: Sequence[ScanEntry]) -> Iterator[ScanEntry]:
         else:
             page = {name: record[name] for name in ("url", "status", "content_type")}
             yield replace(
-                entry, category=Category.URL_DISCOVERY, record=page | {"depth": 0, "source": "start"}
+                entry, category=Category.URL_DISCOVERY, record=page | {"depth": 0, "found_in": "start"}
             )
 
 

@@ -57,7 +57,7 @@ class ScanSettings:
     tools: Mapping[str, str] = field(default_factory=dict)
     """Detected versions of external tools."""
     enrollment_key: str = field(default="", repr=False)
-    """API key with the scope `worker:join`; needed until the worker has a credential of its own."""
+    """API key with the permission `worker:join`; needed until the worker has a credential of its own."""
     temporal_address: str = ""
     """The gateway's host:port. If empty, the address from the join response is used."""
     upload_url: str = ""

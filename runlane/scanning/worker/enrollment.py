@@ -47,7 +47,7 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
         if not secret:
             raise JoinFailed(
                 "The worker has no saved credential. Run the line that `runlane worker invite` prints, or "
-                "set RUNLANE_WORKER_ENROLLMENT_KEY to an API key with the scope worker:join."
+                "set RUNLANE_WORKER_ENROLLMENT_KEY to an API key with the permission worker:join."
             )
         try:
             joined = await api.join(_build_request(settings, incarnation), secret)

@@ -87,7 +87,7 @@ class OutputForwarder:
             self.last_line = records[0].message
         for record in records:
             level = min(max(record.level // 10 * 10, logging.DEBUG), logging.CRITICAL)
-            self._log(level, "handler_log", source=record.logger, message=record.message)
+            self._log(level, "handler_log", logger=record.logger, message=record.message)
             self._current.log.add(logging.getLevelName(level), record.logger, record.message)
 
     def _report_dropped(self) -> None:

@@ -1,6 +1,6 @@
-"""Scopes and tenant isolation of every REST operation, worker operation and MCP tool.
+"""Permissions and tenant isolation of every REST operation, worker operation and MCP tool.
 
-New routes and tools are covered automatically. Add a new resource type to `SCOPE_FAMILIES` and to
+New routes and tools are covered automatically. Add a new resource type to `PERMISSION_FAMILIES` and to
 `tests.support.api_resources`. `test_authentication` covers callers without a credential.
 """
 
@@ -14,7 +14,7 @@ import pytest
 
 from api.mcp.tools import TOOLS
 from runlane.core import names
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.api_resources import (
     BODIES,
@@ -32,8 +32,8 @@ from tests.support.scanner.worker_host import JoinedWorker, claimed_host, joined
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-# The expected scopes are stated here, independently of the routes that declare them.
-SCOPE_FAMILIES = {
+# The expected permissions are stated here, independently of the routes that declare them.
+PERMISSION_FAMILIES = {
     "targets": "sources targets projects networks related-domains",
     "runs": "runs schedules definitions secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
@@ -48,14 +48,14 @@ SCOPE_FAMILIES = {
 }
 """The resources that `<family>:read` shows and `<family>:write` changes."""
 
-WRITE_SCOPES = {"networks": "workers:write", "secrets": "secrets:write", "imports": "inventory:write"}
-ADMIN_SCOPES = {
+WRITE_PERMISSIONS = {"networks": "workers:write", "secrets": "secrets:write", "imports": "inventory:write"}
+ADMIN_PERMISSIONS = {
     "members": "workspace:admin",
     "permission-groups": "workspace:admin",
     "sessions": "workspace:admin",
     "platform": "platform:admin",
 }
-PATH_SCOPES = {
+PATH_PERMISSIONS = {
     "POST /v1/runs/{run_id}/steps/{step_id}/approve": "runs:approve",
     "POST /v1/runs/{run_id}/steps/{step_id}/refuse": "runs:approve",
     "POST /v1/hosts/{host_id}/rescan": "runs:write",
@@ -116,14 +116,18 @@ NOT_A_DOCUMENT = {
 """Routes that return no JSON document, even to the owner."""
 
 
-def expected_scope(method: str, path: str) -> str:
+def expected_permission(method: str, path: str) -> str:
     resource = path.split("/")[2]
-    if scope := PATH_SCOPES.get(f"{method} {path}") or PATH_SCOPES.get(path) or ADMIN_SCOPES.get(resource):
-        return scope
-    (family,) = (family for family, resources in SCOPE_FAMILIES.items() if resource in resources.split())
+    if (
+        permission := PATH_PERMISSIONS.get(f"{method} {path}")
+        or PATH_PERMISSIONS.get(path)
+        or ADMIN_PERMISSIONS.get(resource)
+    ):
+        return permission
+    (family,) = (family for family, resources in PERMISSION_FAMILIES.items() if resource in resources.split())
     if method == "GET":
         return "runs:read" if family == "policies" else f"{family}:read"
-    return WRITE_SCOPES.get(resource, f"{family}:write")
+    return WRITE_PERMISSIONS.get(resource, f"{family}:write")
 
 
 def authenticated_operations(api: ApiHarness) -> list[tuple[str, str]]:
@@ -174,62 +178,68 @@ async def call_as_worker(
         return await http.request(method, path, json=body, headers=headers)
 
 
-def test_every_operation_documents_the_expected_scope(api: ApiHarness) -> None:
+def test_every_operation_documents_the_expected_permission(api: ApiHarness) -> None:
     paths = api.app.openapi()["paths"]
 
     for method, path in authenticated_operations(api):
-        assert paths[path][method.lower()]["security"] == [{"ApiKey": [expected_scope(method, path)]}], path
+        assert paths[path][method.lower()]["security"] == [{"ApiKey": [expected_permission(method, path)]}], (
+            path
+        )
 
 
-async def test_every_operation_needs_exactly_its_scope(api: ApiHarness, caller: Caller) -> None:
-    by_scope = defaultdict(list)
+async def test_every_operation_needs_exactly_its_permission(api: ApiHarness, caller: Caller) -> None:
+    by_permission = defaultdict(list)
     for method, path in authenticated_operations(api):
-        by_scope[expected_scope(method, path)].append((method, path))
+        by_permission[expected_permission(method, path)].append((method, path))
 
-    for scope, requests in by_scope.items():
-        others: list[str] = [other for other in Scope if other != scope]
-        if scope.startswith("platform:"):  # `platform:admin` includes the other platform scopes.
-            others = ["*", *(other for other in others if other != Scope.PLATFORM_ADMIN)]
+    for permission, requests in by_permission.items():
+        others: list[str] = [other for other in Permission if other != permission]
+        if permission.startswith("platform:"):  # `platform:admin` includes the other platform permissions.
+            others = ["*", *(other for other in others if other != Permission.PLATFORM_ADMIN)]
         async with (
             api.caller_in(caller.workspace_id, others) as without,
-            api.caller_in(caller.workspace_id, [scope]) as only,
+            api.caller_in(caller.workspace_id, [permission]) as only,
         ):
             for method, path in requests:
                 refused = await call(without.http, method, path, unknown_ids())
                 assert refused.status_code == 403, (method, path)
-                assert scope in refused.json()["detail"]
+                assert permission in refused.json()["detail"]
                 if path not in ENDLESS:
                     query = {"create_targets": "false"} if path == "/v1/imports" else None
                     allowed = await call(only.http, method, path, unknown_ids(), query=query)
                     assert allowed.status_code not in {401, 500}, (method, path, allowed.text)
-                    assert "key.scope" not in allowed.text, (method, path)
+                    assert "key.permission" not in allowed.text, (method, path)
 
 
 async def test_platform_key_cannot_use_workspace_operations(api: ApiHarness) -> None:
     async with api.pool.acquire() as conn:
-        key = await create_key(conn, NewKey("platform", None, list(Scope)), api.app.state.resources.pepper)
+        key = await create_key(
+            conn, NewKey("platform", None, list(Permission)), api.app.state.resources.pepper
+        )
 
     async with api.client(key.plaintext) as http:
         for method, path in authenticated_operations(api):
             if not path.startswith("/v1/platform/"):
-                assert_problem(await call(http, method, path, unknown_ids()), 403, "key.scope")
+                assert_problem(await call(http, method, path, unknown_ids()), 403, "key.permission")
         for tool in TOOLS:
-            assert "key.scope" in (await call_tool(http, tool, unknown_ids())).text, tool
+            assert "key.permission" in (await call_tool(http, tool, unknown_ids())).text, tool
 
 
-async def test_every_tool_needs_exactly_the_scope_of_its_route(api: ApiHarness, caller: Caller) -> None:
+async def test_every_tool_needs_exactly_the_permission_of_its_route(api: ApiHarness, caller: Caller) -> None:
     ids = await create_resources(api, caller)
 
     for tool in TOOLS:
-        scope = expected_scope(*TOOL_ROUTES[tool])
+        permission = expected_permission(*TOOL_ROUTES[tool])
         async with (
-            api.caller_in(caller.workspace_id, [other for other in Scope if other != scope]) as without,
-            api.caller_in(caller.workspace_id, [scope]) as only,
+            api.caller_in(
+                caller.workspace_id, [other for other in Permission if other != permission]
+            ) as without,
+            api.caller_in(caller.workspace_id, [permission]) as only,
         ):
             refused = (await call_tool(without.http, tool, ids)).json()["result"]
             allowed = (await call_tool(only.http, tool, ids)).json()["result"]
         assert refused["isError"], tool
-        assert scope in refused["content"][0]["text"]
+        assert permission in refused["content"][0]["text"]
         assert not allowed.get("isError"), allowed
 
 
@@ -248,14 +258,14 @@ async def test_tools_hide_resources_of_another_workspace(api: ApiHarness, caller
 
 
 async def test_worker_operations_reject_api_keys(api: ApiHarness, caller: Caller) -> None:
-    scopes = [scope for scope in Scope if scope is not Scope.WORKER_JOIN]
+    permissions = [permission for permission in Permission if permission is not Permission.WORKER_JOIN]
     async with (
-        api.caller_in(caller.workspace_id, ["*", *scopes]) as without,
-        api.caller_in(caller.workspace_id, [Scope.WORKER_JOIN]) as enroller,
+        api.caller_in(caller.workspace_id, ["*", *permissions]) as without,
+        api.caller_in(caller.workspace_id, [Permission.WORKER_JOIN]) as enroller,
     ):
         for method, path in worker_operations():
             if path == "/v1/worker/join":
-                assert_problem(await without.http.request(method, path), 403, "key.scope")
+                assert_problem(await without.http.request(method, path), 403, "key.permission")
                 continue
             for holder in (without, enroller):
                 assert_problem(await holder.http.request(method, path), 401, "worker.token")
@@ -276,7 +286,7 @@ async def test_worker_cannot_touch_jobs_outside_its_queues(
     workspace_id = None if is_shared else await insert_workspace(deployment.pool, "other")
     async with deployment.pool.acquire() as conn:
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
-        key = await create_key(conn, NewKey("enroll", workspace_id, [Scope.WORKER_JOIN]), pepper)
+        key = await create_key(conn, NewKey("enroll", workspace_id, [Permission.WORKER_JOIN]), pepper)
     skipped = {"/v1/worker/join", "/v1/worker/stream"}  # They take no id.
     last = ("POST", "/v1/worker/leave")
     requests = [entry for entry in worker_operations() if entry[1] not in skipped and entry != last]

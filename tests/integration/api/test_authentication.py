@@ -10,7 +10,7 @@ from starlette.types import Message
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.fleet.service import WorkerProcess, WorkerScope, enroll
+from runlane.registry.fleet.service import WorkerBinding, WorkerProcess, enroll
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.api_resources import worker_operations
 
@@ -26,7 +26,7 @@ async def worker_token(api: ApiHarness, caller: Caller, pool: Pool) -> str:
     process = WorkerProcess("host", ["probe"], {"probe": 2}, "1", 1, uuid4())
     async with pool.acquire() as conn:
         _, token = await enroll(
-            conn, WorkerScope(caller.workspace_id), process, api.app.state.resources.pepper
+            conn, WorkerBinding(caller.workspace_id), process, api.app.state.resources.pepper
         )
     return token
 
@@ -108,10 +108,10 @@ async def test_api_keys_and_worker_tokens_are_not_interchangeable(
         assert_problem(await http.get("/v1/targets"), 401, "key.invalid")
 
 
-async def test_join_scope_is_checked_before_the_body(caller: Caller) -> None:
+async def test_join_permission_is_checked_before_the_body(caller: Caller) -> None:
     response = await caller.http.post("/v1/worker/join", content=BODIES["malformed"])
 
-    assert_problem(response, 403, "key.scope")
+    assert_problem(response, 403, "key.permission")
 
 
 async def test_incarnation_is_checked_before_the_body(api: ApiHarness, worker_token: str) -> None:

@@ -66,7 +66,10 @@ def lock_timeout(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 
 @pytest_asyncio.fixture(params=["rest", "console", "mcp", "worker", "sign-in"])
 async def blocked(request: pytest.FixtureRequest, api: ApiHarness, caller: Caller) -> Blocked:
-    item = {"kind": "ingest_source_stub", "payload": {"source_id": str(uuid4()), "uri": "http://a.test/"}}
+    item = {
+        "kind": "ingest_source_stub",
+        "payload": {"publication_id": str(uuid4()), "uri": "http://a.test/"},
+    }
     item_id = (await caller.http.post("/v1/work-items", json={"items": [item]})).json()["items"][0]["id"]
     build, cancel = partial(caller.http.build_request, "POST"), f"/work-items/{item_id}/cancel"
     if request.param == "console":

@@ -10,7 +10,7 @@ import pytest
 
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.waiting import until
 
@@ -87,7 +87,7 @@ async def test_reference_to_a_concurrently_deleted_network_is_rejected(
 ) -> None:
     created = await caller.http.post("/v1/networks", json={"name": "site", "cidrs": ["10.1.0.0/16"]})
     ids = {"site": created.json()["id"], "target": await api.add_target(caller, "db.corp.test")}
-    key = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(ids["site"]))
+    key = NewKey("edge", caller.workspace_id, [Permission.WORKER_JOIN], network_id=UUID(ids["site"]))
     async with pool.acquire() as conn, conn.transaction():
         enrollment = (await create_key(conn, key, api.app.state.resources.pepper)).plaintext
     await pool.execute("UPDATE api_keys SET last_used_at = clock_timestamp()")  # as used a moment ago

@@ -136,11 +136,11 @@ async def test_retry_is_audited_like_the_rest_route(
 
 
 async def test_list_supports_filters_and_pagination(url: str, caller: Caller, queue: QueueHarness) -> None:
-    added = [str(entry) for entry in await queue.add(*(item(source="doc/1") for _ in range(3)), item())]
+    added = [str(entry) for entry in await queue.add(*(item(label="doc/1") for _ in range(3)), item())]
 
     async with agent(caller.key, url) as client:
-        first = await call_tool(client, "list_work_items", source="doc/1", limit=2)
-        rest = await call_tool(client, "list_work_items", source="doc/1", limit=2, after=first["next"])
+        first = await call_tool(client, "list_work_items", label="doc/1", limit=2)
+        rest = await call_tool(client, "list_work_items", label="doc/1", limit=2, after=first["next"])
         none = await call_tool(client, "list_work_items", kind="extract_assertions")
 
     assert [entry["id"] for entry in first["items"] + rest["items"]] == added[2::-1]
@@ -221,7 +221,7 @@ async def test_tools_declare_schemas_and_read_only_hints(url: str, caller: Calle
     for tool in tools.values():
         assert tool.input_schema["additionalProperties"] is False
         assert tool.output_schema
-        assert f"Scope: {TOOLS[tool.name].scope}." in (tool.description or "")
+        assert f"Permission: {TOOLS[tool.name].permission}." in (tool.description or "")
 
 
 async def test_invalid_key_raises_a_client_error(url: str) -> None:
@@ -260,7 +260,7 @@ async def test_http_errors_use_the_json_rpc_format(api: ApiHarness, caller: Call
     assert [response.status_code for response in responses] == [401, 403, 403, 405, 413]
     assert [error["data"]["code"] for error in errors] == [
         "key.invalid",
-        "key.scope",
+        "key.permission",
         "mcp.origin",
         "method_not_allowed",
         "body.too_large",

@@ -11,7 +11,7 @@ import httpx2
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.api_resources import DEFINITION, MANIFEST, create_resources, operations
 from tests.support.paths import ROOT
@@ -53,8 +53,8 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("PATCH /v1/networks/{network_id}", {"name": "renamed"}),
     ("DELETE /v1/networks/{network_id}", None),
     ("POST /v1/worker-invitations", {}),
-    ("POST /v1/advisories/sources", {"uri": "https://vendor.example.com/sample"}),
-    ("DELETE /v1/advisories/sources/{source_id}", None),
+    ("POST /v1/advisories/publications", {"uri": "https://vendor.example.com/sample"}),
+    ("DELETE /v1/advisories/publications/{publication_id}", None),
     ("POST /v1/advisories/settings", {"daily_tokens": 5}),
     ("POST /v1/advisories/refresh", None),
     ("POST /v1/advisories/reprocess", None),
@@ -62,15 +62,15 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("PATCH /v1/projects/{project_id}", {"name": "renamed"}),
     ("DELETE /v1/projects/{project_id}", None),
     ("PUT /v1/sources", {"name": "logs", "kind": "certificate_transparency", "zones": ["y.test"]}),
-    ("POST /v1/sources/{host_source_id}/sync", None),
-    ("DELETE /v1/sources/{host_source_id}", None),
+    ("POST /v1/sources/{source_id}/sync", None),
+    ("DELETE /v1/sources/{source_id}", None),
     ("POST /v1/members", {"email": "bo@sample.test", "group": "viewers"}),
     ("PUT /v1/members/{member_id}/group", {"group": "analysts"}),
     ("PUT /v1/members/{member_id}/projects", {"projects": []}),
     ("POST /v1/members/{member_id}/sign-in-link", None),
     ("DELETE /v1/sessions/{session_id}", None),
     ("DELETE /v1/members/{member_id}", None),
-    ("PUT /v1/permission-groups", {"name": "sample", "scopes": ["runs:read"]}),
+    ("PUT /v1/permission-groups", {"name": "sample", "permissions": ["runs:read"]}),
     ("DELETE /v1/permission-groups/{permission_group_id}", None),
     ("PUT /v1/definitions", {"definition": {**DEFINITION, "name": "sample"}}),
     ("DELETE /v1/definitions/{definition_id}", None),
@@ -155,7 +155,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
 async def operator(api: ApiHarness, pool: Pool) -> AsyncIterator[httpx2.AsyncClient]:
     pepper = check_pepper(api.settings.key_pepper.get_secret_value())
     async with pool.acquire() as conn, conn.transaction():
-        key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
+        key = await create_key(conn, NewKey("ops", None, [Permission.PLATFORM_ADMIN]), pepper)
     async with api.client(key.plaintext) as http:
         yield http
 

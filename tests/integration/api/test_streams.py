@@ -338,7 +338,7 @@ async def test_keep_alive_advances_the_last_event_id(
     assert reader.ids() == []
 
 
-async def test_stream_limit_and_scopes_are_enforced(
+async def test_stream_limit_and_permissions_are_enforced(
     api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed_hub, "MAX_PER_WORKSPACE", 1)
@@ -350,7 +350,7 @@ async def test_stream_limit_and_scopes_are_enforced(
             await until(lambda: reader.seen)
             assert_problem(await http.get(EVENTS), 409, "stream.too_many")
             for path in (EVENTS, NOTIFICATIONS):
-                assert_problem(await outsider.get(path), 403, "key.scope")
+                assert_problem(await outsider.get(path), 403, "key.permission")
         hub = api.app.state.resources.events
         await until(lambda: not hub._subscribers)
         assert hub._poller is None

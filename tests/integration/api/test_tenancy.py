@@ -41,7 +41,7 @@ WITH asset AS (
   SELECT $1, asset_id, id, $3, c, c, c, sha256(c::bytea), now(), now()
   FROM service, unnest('{low,critical,info,high}'::text[]) c
 )
-INSERT INTO workers (scope, workspace_id, name, token_digest, slots)
+INSERT INTO workers (tenancy, workspace_id, name, token_digest, slots)
 VALUES ('workspace', $1, 'edge', $4, '{"probe": 4}')
 """
 

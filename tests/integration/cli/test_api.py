@@ -77,8 +77,8 @@ async def test_run_step_and_job_control_commands(terminal: Terminal, caller: Cal
     assert "Confirm with --yes" in unsure.err
     assert [entry.code for entry in (higher, step, paused, tools, lifted, resumed, many, again)] == [0] * 8
     assert (higher.json["moved"], paused.json["reason"]) == (1, "lunch")
-    scopes = [line.split("\t")[1] for line in listed.out.splitlines()]
-    assert scopes == ["SCOPE", "run", "toolset"]
+    levels = [line.split("\t")[1] for line in listed.out.splitlines()]
+    assert levels == ["LEVEL", "run", "toolset"]
     assert nothing.code == ExitCode.NOT_FOUND
     assert many.json["changed"] == 1
     assert operation.json == many.json
@@ -164,16 +164,16 @@ async def test_workspace_and_key_made_by_an_operator_work(terminal: Terminal) ->
         "admin", "workspace", "create", "acme", "--allow", "127.7.0.0/24", "--json"
     )
     twin = await terminal.run("admin", "workspace", "create", "acme")
-    arguments = ["admin", "key", "create", "reader", "-w", "acme", "--scope", "runs:read", "--days", "1"]
+    arguments = ["admin", "key", "create", "reader", "-w", "acme", "--permission", "runs:read", "--days", "1"]
     key = await terminal.run(*arguments, "--json")
-    strange = await terminal.run("admin", "key", "create", "x", "-w", "acme", "--scope", "all")
+    strange = await terminal.run("admin", "key", "create", "x", "-w", "acme", "--permission", "all")
 
     reader = Terminal(terminal.url, str(key.json["key"]), terminal.cwd, terminal.settings)
     read, written = await reader.run("run", "list"), await reader.run("target", "create", "127.7.0.3")
 
     assert (workspace.code, twin.code, strange.code) == (0, ExitCode.REFUSED, ExitCode.REFUSED)
     assert (read.code, written.code) == (0, ExitCode.REFUSED)
-    assert "key.scope" in written.err
+    assert "key.permission" in written.err
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from runlane.cli.client import ClientProfile
 from runlane.cli.platform import ApiProbe, WorkerProbe
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool
-from runlane.registry.fleet.service import WorkerProcess, WorkerScope, enroll, get_last_join_time, rejoin
+from runlane.registry.fleet.service import WorkerBinding, WorkerProcess, enroll, get_last_join_time, rejoin
 from runlane.settings import Settings
 from tests.support.api_harness import Caller, open_api, served
 
@@ -40,7 +40,7 @@ async def test_dead_workers_row_does_not_make_its_successor_ready(
 ) -> None:
     caller, probe = probed_api
     async with pool.acquire() as conn:
-        worker, _ = await enroll(conn, WorkerScope(caller.workspace_id), make_process(FIRST), PEPPER)
+        worker, _ = await enroll(conn, WorkerBinding(caller.workspace_id), make_process(FIRST), PEPPER)
         workers = WorkerProbe(probe, await get_last_join_time(conn, caller.workspace_id))
 
         with pytest.raises(Unavailable):
@@ -65,6 +65,6 @@ async def test_first_worker_of_a_workspace_is_ready_when_it_has_joined(
         with pytest.raises(Unavailable):
             await workers.ready()
 
-        await enroll(conn, WorkerScope(caller.workspace_id), make_process(FIRST), PEPPER)
+        await enroll(conn, WorkerBinding(caller.workspace_id), make_process(FIRST), PEPPER)
 
         await workers.ready()

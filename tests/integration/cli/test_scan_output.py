@@ -101,8 +101,8 @@ async def test_baseline_fails_only_on_findings_that_it_lacks(
     gate = ("scan", "lab.test", "--fail-on-new", "baseline.json")
     end_with(await scan(merge_harness, 1, EXPOSED_ENV))
     await terminal.run("scan", "lab.test", "--report", "baseline.json")
-    scopes = ["targets:read", "runs:read", "runs:write", "inventory:read"]  # As in the CI guide.
-    async with api.caller_in(merge_harness.workspace_id, scopes) as job:
+    permissions = ["targets:read", "runs:read", "runs:write", "inventory:read"]  # As in the CI guide.
+    async with api.caller_in(merge_harness.workspace_id, permissions) as job:
         known = await replace(terminal, key=job.key).run(*gate)
     end_with(await scan(merge_harness, 2, EXPOSED_ENV, EXPOSED_GIT))
     new, below = await terminal.run(*gate), await terminal.run(*gate, "--fail-on", "critical")

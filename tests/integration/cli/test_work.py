@@ -40,14 +40,14 @@ async def failed_item(queue: QueueHarness, **changes: object) -> str:
 
 async def test_dependent_item_is_shown_with_its_blocker(terminal: Terminal) -> None:
     (first,) = await enqueue(
-        terminal, "seal_folder", "--payload", PAYLOAD, "--source", "mail", "--priority", "9"
+        terminal, "seal_folder", "--payload", PAYLOAD, "--label", "mail", "--priority", "9"
     )
     (second,) = await enqueue(
         terminal, "seal_folder", "--payload", PAYLOAD, "--after", f"work_item:{first['id']}", "--key", "k"
     )
 
     shown = await terminal.run("work", "show", second["id"][-8:])
-    listed = await terminal.run("work", "list", "--source", "mail")
+    listed = await terminal.run("work", "list", "--label", "mail")
     as_json = await terminal.run("work", "show", f"work_item:{first['id']}", "--json")
 
     assert (first["status"], second["status"]) == ("runnable", "pending")
@@ -94,13 +94,13 @@ async def test_invalid_enqueue_reports_the_reason(terminal: Terminal) -> None:
 
 
 async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: QueueHarness) -> None:
-    one = await failed_item(queue, source="doc/1")
-    other = await failed_item(queue, source="doc/2")
+    one = await failed_item(queue, label="doc/1")
+    other = await failed_item(queue, label="doc/2")
 
     failed = await terminal.run("work", "list", "--status", "failed", "--json")
     of_one = await terminal.run("work", "retry", f"work_item:{one}", "--reason", "fixed", "--json")
     again = await terminal.run("work", "retry", one)
-    by_filter = await terminal.run("work", "retry", "--source", "doc/2")
+    by_filter = await terminal.run("work", "retry", "--label", "doc/2")
     letters = await terminal.run("work", "dead-letters", "--closed", "--json")
 
     found = json.loads(failed.out)["items"]

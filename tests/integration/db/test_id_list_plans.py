@@ -59,20 +59,21 @@ WITH run AS (
 ), member AS (
   INSERT INTO project_assets (workspace_id, project_id, asset_id)
   SELECT $1, p.id, a.id FROM project p, asset a
-), source AS (
-  INSERT INTO knowledge_sources (workspace_id, uri, is_fetched) VALUES ($1, 'feed', false) RETURNING id
+), publication AS (
+  INSERT INTO knowledge_publications (workspace_id, uri, is_fetched) VALUES ($1, 'feed', false) RETURNING id
 ), doc AS (
-  INSERT INTO knowledge_docs (workspace_id, source_id, sha256, content, confirmed_at, title)
-  SELECT $1, s.id, sha256(uuid_send(t.id)), '', now() - interval '1 year', t.value FROM source s, target t
-  RETURNING id, source_id, title
+  INSERT INTO knowledge_docs (workspace_id, publication_id, sha256, content, confirmed_at, title)
+  SELECT $1, s.id, sha256(uuid_send(t.id)), '', now() - interval '1 year', t.value
+  FROM publication s, target t
+  RETURNING id, publication_id, title
 ), slot AS (
   INSERT INTO knowledge_slots (workspace_id, subject, predicate, product, accepted, state)
   SELECT $1, value, 'severity', '', '{high}', 'agreed' FROM target RETURNING id, subject
 ), claim AS (
-  INSERT INTO knowledge_claims (workspace_id, slot_id, source_id, doc_id, lineage, fingerprint, publisher,
-                                rank, method, value, title, node_id, locator, quote, status, stated_at)
-  SELECT $1, s.id, d.source_id, d.id, s.subject, '', '', 'vendor', 'record', 'high', 'Title', d.id, '', '',
-         'active', now()
+  INSERT INTO knowledge_claims (workspace_id, slot_id, publication_id, doc_id, lineage, fingerprint,
+    publisher, rank, method, value, title, node_id, locator, quote, status, stated_at)
+  SELECT $1, s.id, d.publication_id, d.id, s.subject, '', '', 'vendor', 'record', 'high', 'Title', d.id,
+         '', '', 'active', now()
   FROM slot s JOIN doc d ON d.title = s.subject
 )
 INSERT INTO workflow_definitions (workspace_id, name, body)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.integration
 
 RECORDS = {
     Category.HTTP_PROBE: {"url": ORIGIN, "status": 200, "technologies": [{"name": "nginx", "version": "1"}]},
-    Category.URL_DISCOVERY: {"url": ORIGIN, "status": 200, "depth": 0, "source": "start"},
+    Category.URL_DISCOVERY: {"url": ORIGIN, "status": 200, "depth": 0, "found_in": "start"},
     Category.VULNERABILITIES: finding(),
 }
 
@@ -23,7 +23,7 @@ RECORDS = {
     [
         ("/v1/hosts", {"value": "app.lab.test", "addresses": ["127.7.0.3"]}),
         ("/v1/services", {"host": "app.lab.test", "port": 8080, "technologies": ["nginx 1"]}),
-        ("/v1/urls", {"host": "app.lab.test", "url": ORIGIN, "source": "start"}),
+        ("/v1/urls", {"host": "app.lab.test", "url": ORIGIN, "found_in": "start"}),
         ("/v1/findings", {"host": "app.lab.test", "severity": "high", "cwe": ["CWE-527"]}),
     ],
 )

@@ -135,7 +135,7 @@ async def test_refused_import_writes_nothing(importer: Importer, caller: Caller)
     malformed = await caller.http.post(PATH, content=NMAP_XML[:-5] + b" " * 2_000_000)
     too_large = await caller.http.post(PATH, headers={"Content-Length": str(names.MAX_IMPORT_BYTES + 1)})
     async with importer.api.caller_in(caller.workspace_id, ["inventory:write"]) as limited:
-        assert_problem(await limited.http.post(PATH, content=NMAP_XML), 403, "key.scope")
+        assert_problem(await limited.http.post(PATH, content=NMAP_XML), 403, "key.permission")
 
     assert "line 24" in str(assert_problem(malformed, 422, "import.malformed")["detail"])
     assert too_large.status_code == 413

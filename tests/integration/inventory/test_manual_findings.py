@@ -56,7 +56,7 @@ async def test_refused_finding_writes_nothing(api: ApiHarness, caller: Caller, i
     assert_problem(await post("/v1/findings", json=FINDING | {"location": "a b"}), 422, "finding.invalid")
     async with api.caller_in(caller.workspace_id, ["inventory:write"]) as limited:
         response = await limited.http.post("/v1/findings", json=FINDING | {"create_target": True})
-    assert_problem(response, 403, "key.scope")
+    assert_problem(response, 403, "key.permission")
     assert await importer.rows("SELECT id FROM targets UNION SELECT id FROM job_histories") == set()
 
 

@@ -36,7 +36,7 @@ STATE = (
     " JOIN assets a ON a.id = p.asset_id WHERE p.workspace_id = $1 ORDER BY 1, 2, 3",
     "SELECT a.value, s.port, s.address, s.banner, s.is_tls, s.run_id, s.first_seen, s.last_seen"
     " FROM asset_services s JOIN assets a ON a.id = s.asset_id WHERE s.workspace_id = $1 ORDER BY 1, 2",
-    "SELECT url, status, content_type, source, run_id, first_seen, last_seen FROM urls"
+    "SELECT url, status, content_type, found_in, run_id, first_seen, last_seen FROM urls"
     " WHERE workspace_id = $1 ORDER BY url",
     "SELECT check_id, url, severity, name, evidence, run_id, first_seen, last_seen, status"
     " FROM vulnerabilities WHERE workspace_id = $1 ORDER BY 1, 2",
@@ -56,7 +56,7 @@ SEEN: Mapping[Category, dict[str, object]] = {
         "port": 443, "protocol": "tcp", "address": ADDRESS, "banner": None, "tls": None,
     },
     Category.URL_DISCOVERY: {
-        "url": "http://app.lab.test:8080/a", "status": 200, "depth": 0, "source": "link",
+        "url": "http://app.lab.test:8080/a", "status": 200, "depth": 0, "found_in": "link",
     },
     Category.VULNERABILITIES: {
         "check": "exposed-git", "name": "n", "severity": "low", "url": "http://app.lab.test:8080/a",
@@ -91,7 +91,7 @@ def random_record(rng: random.Random, category: Category, host: str) -> dict[str
             return {"url": origin, "status": status or 500, "title": title, "technologies": technologies}
         case Category.URL_DISCOVERY:
             url = origin + rng.choice("abc")
-            return {"url": url, "status": status, "depth": rng.randint(0, 3), "source": "link"}
+            return {"url": url, "status": status, "depth": rng.randint(0, 3), "found_in": "link"}
         case Category.SCREENSHOT:
             return screenshot(origin, rng.choice((b"x", b"y")))
         case _:
@@ -107,7 +107,7 @@ def make_coverage(category: Category, host: str) -> dict[str, object]:
         case Category.PORTS_SCANNER:
             return {"address": ADDRESS, "ports": "1-65535"}
         case Category.URL_DISCOVERY:
-            return {"scope": f"http://{host}:8080/"}
+            return {"prefix": f"http://{host}:8080/"}
         case _:
             return {"url": f"http://{host}:8080/", "checks": ["exposed-git"]}
 

@@ -51,15 +51,15 @@ RAWS: dict[Category, list[object]] = {
         }
     ],
     Category.URL_DISCOVERY: [
-        {"url": WEB + "p" * 4_000, "status": 200, "content_type": LONG, "depth": 1_000, "source": "link"},
+        {"url": WEB + "p" * 4_000, "status": 200, "content_type": LONG, "depth": 1_000, "found_in": "link"},
         {
             "url": WEB + "?q=" + "%00" * 1_200,
             "status": None,
             "content_type": None,
             "depth": 0,
-            "source": "form",
+            "found_in": "form",
         },
-        {"url": WEB + "\u202e\ud800", "status": None, "depth": 0, "source": "form"},
+        {"url": WEB + "\u202e\ud800", "status": None, "depth": 0, "found_in": "form"},
     ],
     Category.VULNERABILITIES: [
         {
@@ -128,7 +128,7 @@ async def test_hostile_coverage_closes_nothing(merge_harness: MergeHarness, cate
         assert not await merge_harness.rows(f"SELECT FROM {table} WHERE workspace_id = $1 AND missed > 0")
 
 
-KEYS = ("address", "ports", "protocol", "zone", "method", "scope", "url", "checks")
+KEYS = ("address", "ports", "protocol", "zone", "method", "prefix", "url", "checks")
 
 
 async def test_coverage_with_thousands_of_ranges_closes_ports(merge_harness: MergeHarness) -> None:

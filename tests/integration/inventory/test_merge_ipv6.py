@@ -47,7 +47,7 @@ async def test_urls_with_an_ipv6_literal_belong_to_their_asset(pool: Pool) -> No
     web, urls = Category.HTTP_PROBE, Category.URL_DISCOVERY
     await harness.merge(web, harness.job(web, {"url": ORIGIN, "status": 200}))
 
-    found = {"url": "http://[2001:DB8::0:7]:8080/x", "status": 200, "depth": 1, "source": "link"}
+    found = {"url": "http://[2001:DB8::0:7]:8080/x", "status": 200, "depth": 1, "found_in": "link"}
     merged = await harness.merge(urls, harness.job(urls, found, minute=1))
 
     assert sum(summary.outside for summary in merged.summaries.values()) == 0

@@ -23,7 +23,7 @@ PORT = {"port": 8080, "protocol": "tcp", "address": ADDRESS}
 ALL_PORTS = {"address": ADDRESS, "ports": "1-65535"}
 ABSENT = {"name": HOST, "absent": True}
 PAGE = {"url": ORIGIN, "status": 200}
-LINK = {"url": ORIGIN + "docs/a", "status": 200, "depth": 1, "source": "link"}
+LINK = {"url": ORIGIN + "docs/a", "status": 200, "depth": 1, "found_in": "link"}
 PROFILE = {"url": ORIGIN, "profile": "default"}
 
 ON_HOST = {"asset", "dangling-cname"}
@@ -80,8 +80,8 @@ ABSENCES: dict[str, tuple[Scan, set[str]]] = {
     "only port refused": ((PORTS, [], {"coverage": ALL_PORTS}), EVERYTHING - ON_HOST),
     "header removed": ((WEB, [PAGE], {}), {"PHP"}),
     "no longer http": ((WEB, [], {"coverage": NOT_HTTP}), {"PHP", "url", "exposed-git"}),
-    "crawled as https": ((URLS, [], {"coverage": {"scope": f"https://{HOST}:8080/"}}), {"url"}),
-    "link removed": ((URLS, [], {"coverage": {"scope": ORIGIN, "inconclusive": [ORIGIN + "x"]}}), {"url"}),
+    "crawled as https": ((URLS, [], {"coverage": {"prefix": f"https://{HOST}:8080/"}}), {"url"}),
+    "link removed": ((URLS, [], {"coverage": {"prefix": ORIGIN, "inconclusive": [ORIGIN + "x"]}}), {"url"}),
     "same profile": ((FINDINGS, [], {"coverage": PROFILE}), ALL_FINDINGS),
     "host checked": ((FINDINGS, [], {"coverage": {"host": HOST, **CHECKS}}), {"dangling-cname"}),
     "port checked": (
@@ -103,10 +103,10 @@ INCONCLUSIVE: list[Scan] = [
     (WEB, [], {"coverage": NOT_HTTP, "reachable": False}),
     (WEB, [], {"coverage": NOT_HTTP | {"host": "other.lab.test"}}),
     (WEB, [], {"coverage": NOT_HTTP | {"port": 81}}),
-    (URLS, [], {"coverage": {"scope": f"https://{HOST}/"}}),
-    (URLS, [LINK | {"url": ORIGIN, "status": 429}], {"coverage": {"scope": ORIGIN}}),
-    (URLS, [], {"coverage": {"scope": ORIGIN, "inconclusive": [ORIGIN + "docs/"]}}),
-    (URLS, [], {"coverage": {"scope": ORIGIN, "inconclusive": [7]}}),
+    (URLS, [], {"coverage": {"prefix": f"https://{HOST}/"}}),
+    (URLS, [LINK | {"url": ORIGIN, "status": 429}], {"coverage": {"prefix": ORIGIN}}),
+    (URLS, [], {"coverage": {"prefix": ORIGIN, "inconclusive": [ORIGIN + "docs/"]}}),
+    (URLS, [], {"coverage": {"prefix": ORIGIN, "inconclusive": [7]}}),
     (FINDINGS, [], {"coverage": COVERAGE | {"inconclusive": [ORIGIN + ".git/"]}}),
     (FINDINGS, [], {"coverage": PROFILE | {"profile": "critical only"}}),
     (FINDINGS, [], {"coverage": PROFILE | {"url": f"http://{HOST}:81/"}}),

@@ -26,13 +26,13 @@ RECORDS: Mapping[Category, Callable[[int], object]] = {
     Category.SUBDOMAINS: lambda n: {"name": f"host-{n}.lab.test"},
     Category.PORTS_SCANNER: lambda n: {"port": 8_080 + n, "protocol": "tcp", "address": "127.7.0.3"},
     Category.HTTP_PROBE: lambda n: {"url": f"http://{HOST}:{8_080 + n}/", "status": 200},
-    Category.URL_DISCOVERY: lambda n: {"url": f"{ORIGIN}{n}", "depth": 1, "source": "link"},
+    Category.URL_DISCOVERY: lambda n: {"url": f"{ORIGIN}{n}", "depth": 1, "found_in": "link"},
     Category.VULNERABILITIES: lambda n: finding(url=f"{ORIGIN}{n}"),
 }
 
 COVERAGES: Mapping[Category, Callable[[str], Mapping[str, object]]] = {
     Category.PORTS_SCANNER: lambda host: {"address": "127.7.0.3", "ports": "1-65535"},
-    Category.URL_DISCOVERY: lambda host: {"scope": f"http://{host}/"},
+    Category.URL_DISCOVERY: lambda host: {"prefix": f"http://{host}/"},
     Category.VULNERABILITIES: lambda host: {"host": host, "checks": ["any"]},
 }
 

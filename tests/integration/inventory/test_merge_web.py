@@ -9,7 +9,7 @@ pytestmark = pytest.mark.integration
 
 WEB, URLS, PORTS = Category.HTTP_PROBE, Category.URL_DISCOVERY, Category.PORTS_SCANNER
 ORIGIN = "http://app.lab.test:8080/"
-SCOPE = {"scope": ORIGIN}
+CRAWLED = {"prefix": ORIGIN}
 SERVICE = "SELECT * FROM asset_services WHERE workspace_id = $1 AND port = 8080"
 URL = "SELECT * FROM urls WHERE workspace_id = $1 AND url = $2"
 TLS = {
@@ -26,7 +26,7 @@ def response(url: str = ORIGIN, **fields: object) -> object:
 
 
 def link(path: str, status: int | None = 200, base: str = ORIGIN, **fields: object) -> object:
-    return {"url": base + path, "status": status, "depth": 1, "source": "link"} | fields
+    return {"url": base + path, "status": status, "depth": 1, "found_in": "link"} | fields
 
 
 async def test_response_updates_the_existing_service(merge_harness: MergeHarness) -> None:
@@ -188,8 +188,8 @@ async def test_older_crawl_does_not_overwrite_a_url(merge_harness: MergeHarness)
 @pytest.mark.parametrize(
     ("coverage", "missed"),
     [
-        ({"crawl": SCOPE, "address": "192.0.2.1"}, 1),
-        ({"crawl": SCOPE, "address": "192.0.2.2"}, 0),
+        ({"crawl": CRAWLED, "address": "192.0.2.1"}, 1),
+        ({"crawl": CRAWLED, "address": "192.0.2.2"}, 0),
         ({"address": "192.0.2.1"}, 0),
     ],
 )
@@ -200,7 +200,7 @@ async def test_check_job_merges_the_urls_of_its_crawl(
     await site.rows("UPDATE assets SET addresses = '{192.0.2.1,192.0.2.2}' WHERE workspace_id = $1")
     await site.merge(URLS, site.job(URLS, link("old")))
     finding = {"check": "exposed-git", "name": "Git", "severity": "high", "url": ORIGIN + ".git/HEAD"}
-    page = {"kind": "url", "url": ORIGIN + "new", "status": 200, "depth": 1, "source": "link"}
+    page = {"kind": "url", "url": ORIGIN + "new", "status": 200, "depth": 1, "found_in": "link"}
     job = site.job(checks, page, finding, minute=1, coverage=coverage)
 
     merged = await site.merge(checks, job)
@@ -214,13 +214,13 @@ async def test_url_missed_by_two_crawls_of_its_service_is_gone(merge_harness: Me
     await merge_harness.merge(URLS, merge_harness.job(URLS, link(""), link("a"), minute=0))
 
     for minute in (1, 2):
-        await merge_harness.merge(URLS, merge_harness.job(URLS, link(""), minute=minute, coverage=SCOPE))
+        await merge_harness.merge(URLS, merge_harness.job(URLS, link(""), minute=minute, coverage=CRAWLED))
 
     gone, kept = await merge_harness.row(URL, ORIGIN + "a"), await merge_harness.row(URL, ORIGIN)
     assert (gone["missed"], gone["gone_at"]) == (2, at(2))
     assert (kept["missed"], kept["gone_at"]) == (0, None)
 
-    await merge_harness.merge(URLS, merge_harness.job(URLS, link("a"), minute=3, coverage=SCOPE))
+    await merge_harness.merge(URLS, merge_harness.job(URLS, link("a"), minute=3, coverage=CRAWLED))
     assert (await merge_harness.row(URL, ORIGIN + "a"))["gone_at"] is None
 
 
@@ -229,10 +229,10 @@ async def test_url_missed_by_two_crawls_of_its_service_is_gone(merge_harness: Me
     [
         {"complete": False},
         {"reachable": False},
-        {"coverage": {"scope": "http://app.lab.test/"}},
-        {"coverage": {"scope": "http://app.lab.test:8080/b/"}},
+        {"coverage": {"prefix": "http://app.lab.test/"}},
+        {"coverage": {"prefix": "http://app.lab.test:8080/b/"}},
         {"minute": -1},
-        {"coverage": {"scope": "%"}},
+        {"coverage": {"prefix": "%"}},
     ],
 )
 async def test_crawl_that_does_not_cover_a_url_counts_no_miss(
@@ -241,7 +241,7 @@ async def test_crawl_that_does_not_cover_a_url_counts_no_miss(
     await merge_harness.merge(URLS, merge_harness.job(URLS, link("a"), minute=0))
 
     for minute in (1, 2):
-        values = {"minute": minute, "coverage": SCOPE} | changes
+        values = {"minute": minute, "coverage": CRAWLED} | changes
         await merge_harness.merge(URLS, merge_harness.job(URLS, **values))  # type: ignore[arg-type]
 
     assert (await merge_harness.row(URL, ORIGIN + "a"))["missed"] == 0

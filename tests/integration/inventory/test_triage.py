@@ -194,7 +194,7 @@ async def test_unauthorized_or_invalid_triage_is_rejected(
     async with api.caller("other_tenant") as other_tenant:
         assert_problem(await other_tenant.http.post(path, json=body), 404, "finding.not_found")
     async with api.caller_in(caller.workspace_id, ["inventory:read"]) as reader:
-        assert_problem(await reader.http.post(path, json=body), 403, "key.scope")
+        assert_problem(await reader.http.post(path, json=body), 403, "key.permission")
     for bad in ({"status": "fixed"}, {"reason": ""}, {"reason": None}, {"reason": "x" * 1001}, {"x": 1}):
         assert_problem(await caller.http.post(path, json={**body, **bad}), 422, "request.invalid")
     empty = await caller.http.post("/v1/findings/triage", json={**body, "findings": []})

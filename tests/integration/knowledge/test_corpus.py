@@ -76,14 +76,14 @@ async def test_structured_records(
     assert facts["CVE-2024-38475", "exploitation", ""].dissent == ["none"]
     assert facts["CVE-2023-43622", "severity", ""].dissent == ["high"]
 
-    sources = {name: await pipeline.source(ids[name]) for name in files}
-    assert {name: each.status for name, each in sources.items() if not each.claims} == dict.fromkeys(
+    publications = {name: await pipeline.publication(ids[name]) for name in files}
+    assert {name: each.status for name, each in publications.items() if not each.claims} == dict.fromkeys(
         expected["without_claims"], "withdrawn"
     )
     rejected = [
         (name, product)
-        for name, source in sources.items()
-        for product in re.findall(r"Ignored a range of (\S+)", " ".join(source.warnings))
+        for name, publication in publications.items()
+        for product in re.findall(r"Ignored a range of (\S+)", " ".join(publication.warnings))
         if product in products
     ]
     assert rejected == [(name, product) for name, _, product, _ in expected["rejected_ranges"]]
@@ -117,14 +117,16 @@ async def test_prose_without_a_model(pipeline: Pipeline) -> None:
     expected = corpus_expectations()["prose_severity"]
     await pipeline.add_service("patched.test", "nginx/1.26.3")
 
-    sources = await pipeline.add_all(read_files(CORPUS, "prose/*"))
+    publications = await pipeline.add_all(read_files(CORPUS, "prose/*"))
 
     subjects = [
         await pipeline.subject(name) for (name,) in await pipeline.rows("subject", "knowledge_subjects")
     ]
     claims = [claim for subject in subjects for claim in subject.claims]
-    stated = {name: {(c.subject, c.predicate, c.value) for c in claims if c.uri == name} for name in sources}
-    assert {each.status for each in sources.values()} == {"ingested"}
+    stated = {
+        name: {(c.subject, c.predicate, c.value) for c in claims if c.uri == name} for name in publications
+    }
+    assert {each.status for each in publications.values()} == {"ingested"}
     assert sum(claim.predicate == "severity" for claim in claims) == 20
     for name, severities in expected.items():
         assert {subject: value for subject, kind, value in stated[name] if kind == "severity"} == severities

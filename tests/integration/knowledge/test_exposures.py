@@ -43,7 +43,7 @@ async def test_events_report_an_exposure_its_exploitation_and_its_end(pipeline: 
 @pytest.mark.parametrize(
     "names", list(permutations(("exploited", "CVE-2099-0001", "LABDB-2099-1"))), ids=",".join
 )
-async def test_later_exploitation_alerts_again_but_a_second_source_does_not(
+async def test_later_exploitation_alerts_again_but_a_second_publication_does_not(
     pipeline: Pipeline, names: tuple[str, ...]
 ) -> None:
     await pipeline.add_service("legacy.test", "Apache/2.2.22")
@@ -69,7 +69,7 @@ async def test_exposure_that_causes_no_alert_gets_its_due_date_too(pipeline: Pip
     assert await pipeline.rows("due_on - due_from", "vulnerabilities") == [(9,), (9,)]
 
 
-async def test_a_rejection_overrides_other_sources(pipeline: Pipeline) -> None:
+async def test_a_rejection_overrides_other_publications(pipeline: Pipeline) -> None:
     await pipeline.add_service("a.test", "nginx/1.24.0")
     await pipeline.add("osv.json", osv())
 

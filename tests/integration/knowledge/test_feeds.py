@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from runlane.bridge.bus.audit import AuditContext
-from runlane.cli.feed_sync import choose_sources
+from runlane.cli.feed_sync import choose_uris
 from runlane.db.connection import Pool
 from runlane.inventory import counts, triage
 from runlane.inventory.statistics import summaries
@@ -48,10 +48,10 @@ TODAY = datetime.now(UTC).date()
 
 
 async def sync(
-    pipeline: Pipeline, sources: dict[str, str], *, replace: bool = False
+    pipeline: Pipeline, uris: dict[str, str], *, replace: bool = False
 ) -> dict[str, service.FeedRow]:
     async with pipeline.session() as session:
-        await service.request_sync(session.conn, sources, replace=replace)
+        await service.request_sync(session.conn, uris, replace=replace)
     while True:
         await pipeline.drain()
         async with pipeline.session() as session:
@@ -65,7 +65,7 @@ async def load(pipeline: Pipeline, *, replace: bool = False, **contents: bytes) 
     folder.mkdir(exist_ok=True)  # noqa: ASYNC240
     for name, content in contents.items():
         (folder / f"{name}.json").write_bytes(content)
-    return await sync(pipeline, choose_sources(list(contents), folder), replace=replace)
+    return await sync(pipeline, choose_uris(list(contents), folder), replace=replace)
 
 
 @pytest.fixture
@@ -114,7 +114,7 @@ async def test_the_schedule_fetches_deltas_of_requested_feeds(
     await pipeline.add_service("a.test", "nginx/1.24.0")
     urls = {
         name: f"http://127.0.0.1:{publishers.port}{urlsplit(url).path}"
-        for name, url in choose_sources((), None).items()
+        for name, url in choose_uris((), None).items()
     }
 
     async def fetched_after(hours: int) -> list[str]:

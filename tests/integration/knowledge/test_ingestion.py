@@ -7,7 +7,7 @@ import pytest
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.knowledge import maintenance, queries, service, worker
-from runlane.knowledge.model import IngestMode, SourceRank
+from runlane.knowledge.model import IngestMode, PublisherRank
 from tests.support.bus.receivers import Reply, receiver
 from tests.support.knowledge.advisories import CVE, cve, kev, osv, pdf
 from tests.support.knowledge.pipeline import Pipeline
@@ -44,12 +44,12 @@ async def test_bad_documents_fail_alone_and_keep_earlier_claims(pipeline: Pipeli
         "DB-2", aliases=["CVE-2099-2000", "\0"], summary="NUL \0", details="\0", product="a\0b", severity="\0"
     )
 
-    sources = await pipeline.add_all({name: body for name, (body, _) in bad.items()} | {"odd.json": odd})
+    publications = await pipeline.add_all({name: body for name, (body, _) in bad.items()} | {"odd.json": odd})
 
     for name, (_, reason) in bad.items():
-        assert sources[name].status == "failed"
-        assert reason in str(sources[name].reason)
-    assert (sources["odd.json"].status, sources["a.json"].claims) == ("ingested", 3)
+        assert publications[name].status == "failed"
+        assert reason in str(publications[name].reason)
+    assert (publications["odd.json"].status, publications["a.json"].claims) == ("ingested", 3)
     assert [fact for fact in await pipeline.truth() if fact[0] == CVE] == before
     assert (await pipeline.add("a.json", osv())).status == "unchanged"
 
@@ -68,28 +68,28 @@ async def test_an_unreadable_range_or_empty_list_does_not_replace_claims(pipelin
     await pipeline.add_all({name: good for name, (good, _) in versions.items()})
     before = await pipeline.snapshot()
 
-    sources = await pipeline.add_all({name: bad for name, (_, bad) in versions.items()})
+    publications = await pipeline.add_all({name: bad for name, (_, bad) in versions.items()})
 
-    assert {each.status for each in sources.values()} == {"failed"}
-    assert "names no advisory ID" in str(sources.pop("list.json").reason)
+    assert {each.status for each in publications.values()} == {"failed"}
+    assert "names no advisory ID" in str(publications.pop("list.json").reason)
     assert all(
         f"{CVE} lists the affected versions of nginx in a format that cannot be parsed" in str(each.reason)
-        for each in sources.values()
+        for each in publications.values()
     )
     assert await pipeline.snapshot() == before
 
 
 @pytest.mark.parametrize("second", [osv(), osv(severity="low", day=2)], ids=["copy", "newer"])
-async def test_deleting_a_source_restores_the_one_that_it_displaced(
+async def test_deleting_a_publication_restores_the_one_that_it_displaced(
     pipeline: Pipeline, second: bytes
 ) -> None:
     await pipeline.add("a.json", osv())
     before = await pipeline.truth()
     await pipeline.add("b.json", second)
-    ((in_effect,),) = await pipeline.rows("source_id", "knowledge_docs", "is_current")
+    ((in_effect,),) = await pipeline.rows("publication_id", "knowledge_docs", "is_current")
 
     async with pipeline.session() as session:
-        await service.remove_source(session, in_effect, AuditContext())
+        await service.remove_publication(session, in_effect, AuditContext())
     await pipeline.drain()
 
     assert await pipeline.truth() == before
@@ -99,10 +99,10 @@ async def test_repeated_content_changes_nothing(pipeline: Pipeline) -> None:
     await pipeline.add("a.json", osv())
     before = await pipeline.snapshot()
 
-    sources = await pipeline.add_all({"a.json": osv(), "copy.json": osv()})
+    publications = await pipeline.add_all({"a.json": osv(), "copy.json": osv()})
     await pipeline.maintain("reprocess")
 
-    assert [(each.status, each.reason) for each in sources.values()] == [
+    assert [(each.status, each.reason) for each in publications.values()] == [
         ("unchanged", None),
         ("unchanged", "Same as a.json."),
     ]
@@ -123,7 +123,7 @@ async def test_only_an_equal_rank_can_withdraw_a_record(pipeline: Pipeline) -> N
     withdrawn = osv(day=2, withdrawn="2024-01-02T00:00:00Z")
     await pipeline.add("a.json", osv())
 
-    forged = await pipeline.add("forum.json", withdrawn, rank=SourceRank.PROSE)
+    forged = await pipeline.add("forum.json", withdrawn, rank=PublisherRank.PROSE)
     assert (forged.status, len(await pipeline.truth())) == ("skipped", 3)
 
     genuine = await pipeline.add("b.json", withdrawn)
@@ -133,28 +133,28 @@ async def test_only_an_equal_rank_can_withdraw_a_record(pipeline: Pipeline) -> N
 async def test_claims_are_replaced_only_when_every_section_is_read(pipeline: Pipeline) -> None:
     text = f"# {CVE} (%s)\n# CVE-2099-2000 (%s)"
     await pipeline.add("a.md", (text % ("low", "low")).encode())
-    source_id = await pipeline.submit("a.md", (text % ("high", "high")).encode())
+    publication_id = await pipeline.submit("a.md", (text % ("high", "high")).encode())
     await pipeline.drain(hold={"extract_assertions"})
     lost = await pipeline.queue.claim_one()
     await pipeline.queue.fail(lost)
 
     await pipeline.drain()
-    assert (await pipeline.source(source_id)).failed_item_id == lost.id
+    assert (await pipeline.publication(publication_id)).failed_item_id == lost.id
     assert [fact[3] for fact in await pipeline.truth()] == [["low"], ["low"]]
 
     await pipeline.queue.retry(lost.id)
     await pipeline.drain()
-    assert (await pipeline.source(source_id)).status == "ingested"
+    assert (await pipeline.publication(publication_id)).status == "ingested"
     assert [fact[3] for fact in await pipeline.truth()] == [["high"], ["high"]]
 
 
 async def test_modes_add_search_and_then_claims(pipeline: Pipeline) -> None:
     seen = []
     for mode in (IngestMode.METADATA, IngestMode.RETRIEVAL, IngestMode.GRAPH, IngestMode.METADATA):
-        source = await pipeline.add("a.json", osv(), mode=mode)
+        publication = await pipeline.add("a.json", osv(), mode=mode)
         async with pipeline.pool.acquire() as conn:
             found = await queries.search(conn, pipeline.workspace_id, "trailers")
-        seen.append((source.mode, len(found.passages), source.claims))
+        seen.append((publication.mode, len(found.passages), publication.claims))
 
     assert seen == [("metadata", 0, 0), ("retrieval", 1, 0), ("graph", 1, 3), ("graph", 1, 3)]
 
@@ -164,7 +164,7 @@ async def test_a_second_pack_needs_no_code(pipeline: Pipeline) -> None:
         {"subject": "widget-2", "predicate": "end_of_life", "value": day} for day in ("2030-01-31", "soon")
     ]
     await pipeline.add_all({"a.json": osv(), "notes.txt": b"Widget-2 is supported until 2031-06-30."})
-    source_id = await pipeline.submit("dates.json", json.dumps(rows).encode())
+    publication_id = await pipeline.submit("dates.json", json.dumps(rows).encode())
     await pipeline.drain(hold={"tm_commit", "extract_assertions"})  # Planned under the previous pack.
 
     await pipeline.configure(pack=END_OF_LIFE_PACK)
@@ -172,17 +172,17 @@ async def test_a_second_pack_needs_no_code(pipeline: Pipeline) -> None:
     assert await pipeline.truth() == [
         ("WIDGET-2", "end_of_life", "", ["2031-06-30"], ["2030-01-31"], "resolved", False)
     ]
-    assert "'soon'" in (await pipeline.source(source_id)).warnings[0]
+    assert "'soon'" in (await pipeline.publication(publication_id)).warnings[0]
 
 
 async def test_a_pack_can_skip_formats(pipeline: Pipeline) -> None:
     await pipeline.configure(pack="extends: security\nmodes: {text: skip}")
 
-    sources = await pipeline.add_all(
+    publications = await pipeline.add_all(
         {"a.json": osv("DB-2", product="other"), "b.txt": b"text", "c.json": osv()}
     )
 
-    assert [each.status for each in sources.values()] == ["ingested", "skipped", "ingested"]
+    assert [each.status for each in publications.values()] == ["ingested", "skipped", "ingested"]
 
 
 async def test_downloads_are_guarded_limited_and_retried(
@@ -199,10 +199,10 @@ async def test_downloads_are_guarded_limited_and_retried(
     }
     async with receiver(lambda got: cases[got.target][0] if got.target in cases else Reply(404)) as server:
         for path, (_, reason, requests) in cases.items():
-            source = await pipeline.add(f"http://127.0.0.1:{server.port}{path}")
+            publication = await pipeline.add(f"http://127.0.0.1:{server.port}{path}")
 
-            assert source.status == "failed"
-            assert reason in str(source.reason)
+            assert publication.status == "failed"
+            assert reason in str(publication.reason)
             assert [each.target for each in server.received].count(path) == requests
 
 
@@ -214,7 +214,9 @@ async def test_sweep_refetches_due_urls_and_prunes_old_versions(
     versions = iter([osv(severity="low"), osv(severity="critical", day=2)])
     async with receiver(lambda _: Reply(body=next(versions))) as server:
         await pipeline.add(f"http://127.0.0.1:{server.port}/feed")
-        await pipeline.pool.execute("UPDATE knowledge_sources SET submitted_at = now() - interval '1 day'")
+        await pipeline.pool.execute(
+            "UPDATE knowledge_publications SET submitted_at = now() - interval '1 day'"
+        )
         await pipeline.pool.execute("UPDATE knowledge_docs SET confirmed_at = now() - interval '31 days'")
 
         await pipeline.maintain("refresh")
@@ -228,8 +230,8 @@ async def test_sweep_refetches_due_urls_and_prunes_old_versions(
 
 @pytest.mark.slow
 async def test_a_full_size_kev_catalog_loads(pipeline: Pipeline) -> None:
-    source = await pipeline.add("kev.json", kev(1_404))
+    publication = await pipeline.add("kev.json", kev(1_404))
 
-    assert (source.status, source.claims) == ("ingested", 1_404)
+    assert (publication.status, publication.claims) == ("ingested", 1_404)
     assert [fact[3] for fact in await pipeline.truth()] == [["active"]] * 1_404
     assert await pipeline.rows("revision", "knowledge_articles") == [(1,)] * 1_404

@@ -27,7 +27,7 @@ def pipeline(pool: Pool, caller: Caller) -> Pipeline:
 @pytest.mark.slow
 @pytest.mark.checks_route_event("POST /v1/advisories/uploads")
 @pytest.mark.checks_route_event("POST /v1/advisories/patches")
-@pytest.mark.checks_route_event("POST /v1/advisories/sources/{source_id}/upgrade")
+@pytest.mark.checks_route_event("POST /v1/advisories/publications/{publication_id}/upgrade")
 async def test_commands_reach_every_kind(
     pipeline: Pipeline, terminal: Terminal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -60,7 +60,7 @@ async def test_commands_reach_every_kind(
         assert "CVE-2099-0002\tmedium" in await run("advisory search openssh timing")
         assert "escapes the document root" in await run("advisory search escaping")
         assert (await run("advisory list --conflicts")).count("CVE-") == 1
-        assert (await run("advisory sources --status failed")).count(".json") == 1
+        assert (await run("advisory publications --status failed")).count(".json") == 1
 
         await run("advisory upgrade later.json")
         assert await pipeline.rows("id", "outbox", "data ->> 'action' = 'advisory.process'")
@@ -92,7 +92,7 @@ async def test_upload_limit_and_invalid_requests(caller: Caller) -> None:
     assert (await post(path, content=b" " * MAX_DOCUMENT_BYTES)).json()["status"] == "processing"
     assert_problem(await post(path, content=b" " * (MAX_DOCUMENT_BYTES + 1)), 413, "body.too_large")
     for uri in ("file:///etc/passwd", "https://a:b@a.test/", "https://a.test/feed?token=s3cr3tvalue"):
-        assert_problem(await post("/v1/advisories/sources", json={"uri": uri}), 422, "advisory.uri")
+        assert_problem(await post("/v1/advisories/publications", json={"uri": uri}), 422, "advisory.uri")
     assert_problem(await post("/v1/advisories/settings", json={"pack": "name: [\0"}), 422, "advisory.pack")
 
 
@@ -151,7 +151,7 @@ async def test_reports_and_findings_include_advisories(pipeline: Pipeline, calle
     page = (await caller.http.get("/v1/report?format=html")).text
 
     assert (finding["severity"], finding["advisories"][0]["severity"]) == ("low", "high")
-    assert (exposure["host"], exposure["sources"][0]["publisher"], exposure["verdict"]) == (
+    assert (exposure["host"], exposure["citations"][0]["publisher"], exposure["verdict"]) == (
         "a.test",
         "DB",
         "confirmed",

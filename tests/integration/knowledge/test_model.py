@@ -74,21 +74,21 @@ async def test_a_trusted_model_commits_only_supported_claims(pipeline: Pipeline)
     ]
     await pipeline.configure(trust_model=True)
     async with model_server(pipeline, lambda _: answer([*unsupported, *FIXED])):
-        source = await pipeline.add("a.md", PROSE + f"\n\n{order}".encode())
+        publication = await pipeline.add("a.md", PROSE + f"\n\n{order}".encode())
 
     assert [(each.predicate, each.value) for each in (await pipeline.subject()).claims] == [
         ("fixed_in", "1.25.1")
     ]
-    assert sum("the model's quotation" in warning for warning in source.warnings) == len(unsupported)
+    assert sum("the model's quotation" in warning for warning in publication.warnings) == len(unsupported)
 
 
 async def test_an_answer_that_is_cut_off_only_loses_model_claims(pipeline: Pipeline) -> None:
     cut_off = reply({"choices": [{"message": {"content": '{"answer": [{"quo'}, "finish_reason": "length"}]})
     async with model_server(pipeline, lambda _: cut_off) as requests:
-        source = await pipeline.add("a.md", PROSE + b"\n\nSeverity: low")
+        publication = await pipeline.add("a.md", PROSE + b"\n\nSeverity: low")
 
-    assert (source.claims, len(requests)) == (1, 1)
-    assert "its answer was too long" in str(source.warnings)
+    assert (publication.claims, len(requests)) == (1, 1)
+    assert "its answer was too long" in str(publication.warnings)
 
 
 async def test_verdicts_are_memoized_and_need_trust(pipeline: Pipeline) -> None:
@@ -126,9 +126,9 @@ async def test_only_transient_model_faults_are_retried(pipeline: Pipeline) -> No
         (Reply(401), 1),
     ):
         async with model_server(pipeline, lambda _: response) as requests:  # noqa: B023
-            source = await pipeline.add("a.md", PROSE)
+            publication = await pipeline.add("a.md", PROSE)
 
-        assert (source.status, len(requests)) == ("failed", attempts)
+        assert (publication.status, len(requests)) == ("failed", attempts)
 
 
 async def test_a_spent_budget_only_loses_model_claims(pipeline: Pipeline) -> None:

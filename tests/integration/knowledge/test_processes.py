@@ -44,8 +44,10 @@ async def queue_remaining_kinds(pipeline: Pipeline) -> None:
         {"action": "pin", "subject": "CVE-2099-0002", "predicate": "severity", "value": "low"}
     )
     async with pipeline.session() as session:
-        (source_id,), *_ = await pipeline.rows("source_id", "knowledge_docs", "is_current")
-        await session.enqueue(UPGRADE_INGEST_MODE, [ModeUpgrade(source_id=str(source_id), mode="graph")])
+        (publication_id,), *_ = await pipeline.rows("publication_id", "knowledge_docs", "is_current")
+        await session.enqueue(
+            UPGRADE_INGEST_MODE, [ModeUpgrade(publication_id=str(publication_id), mode="graph")]
+        )
         await maintenance.request_sweep(session)
         await maintenance.request_reprocessing(session)
 
@@ -101,7 +103,9 @@ async def test_all_kinds_reach_the_same_truth_despite_kills(pipeline: Pipeline, 
     assert await pipeline.rows("kind, status", "work_items", "status <> 'done'") == [
         ("ingest_metadata", "failed")
     ]
-    assert (await pipeline.source(broken)).reason == "/modified must be an ISO 8601 time, but is 'timed out'."
+    assert (
+        await pipeline.publication(broken)
+    ).reason == "/modified must be an ISO 8601 time, but is 'timed out'."
     assert len(await pipeline.rows("item_id", "work_attempts", "outcome = 'expired'")) >= 3
     assert await pipeline.alerts() == [("detected", "CVE-2099-0001")]
 

@@ -7,7 +7,7 @@ import pytest
 from markdown_it import MarkdownIt
 
 from runlane.core.errors import Refused
-from runlane.knowledge.model import SourceRank
+from runlane.knowledge.model import PublisherRank
 from tests.support.knowledge.advisories import CVE, osv
 from tests.support.knowledge.pipeline import Pipeline
 
@@ -30,7 +30,7 @@ async def test_a_claim_that_arrives_before_the_commit_voids_it(pipeline: Pipelin
 
 
 async def test_a_conflict_that_returns_is_resolved_again(pipeline: Pipeline) -> None:
-    await pipeline.add("a.json", osv(severity="medium"), rank=SourceRank.PROSE)
+    await pipeline.add("a.json", osv(severity="medium"), rank=PublisherRank.PROSE)
     for severity in ("low", "high", "low"):
         await pipeline.add("b.md", f"# {CVE}\nSeverity: {severity}".encode())
 
@@ -122,20 +122,20 @@ async def test_articles_are_inert_and_never_evidence(pipeline: Pipeline) -> None
     assert article is not None
     html = MarkdownIt().render(article.markdown)
 
-    sources = await pipeline.add_all({"own.md": article.markdown.encode(), "own.html": html.encode()})
+    publications = await pipeline.add_all({"own.md": article.markdown.encode(), "own.html": html.encode()})
 
     assert "&lt;img src=x&gt;" in html
     assert not [tag for tag in ("<img", "<a ") if tag in html]
-    assert [each.status for each in sources.values()] == ["skipped", "skipped"]
+    assert [each.status for each in publications.values()] == ["skipped", "skipped"]
 
 
 async def test_a_revoked_grant_writes_no_article(pipeline: Pipeline) -> None:
-    source_id = await pipeline.submit("a.json", osv())
+    publication_id = await pipeline.submit("a.json", osv())
     await pipeline.drain(hold={"reconcile_living_wiki"})
 
     await pipeline.configure(wiki=False)
     assert await pipeline.rows("kind", "work_dead_letters") == [("reconcile_living_wiki",)]
-    assert ((await pipeline.subject()).article, (await pipeline.source(source_id)).status) == (
+    assert ((await pipeline.subject()).article, (await pipeline.publication(publication_id)).status) == (
         None,
         "ingested",
     )

@@ -16,7 +16,7 @@ from runlane.bridge.bus.dead_letters import DeadLetterStatus
 from runlane.bridge.events import EVENT_POLICY, BusEvent
 from runlane.db.connection import Connection, Pool
 from runlane.settings import Settings
-from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.event_bus import (
     are_published,
@@ -47,7 +47,7 @@ def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 async def operator(api: ApiHarness) -> AsyncIterator[tuple[httpx2.AsyncClient, str]]:
     pepper = check_pepper(api.settings.key_pepper.get_secret_value())
     async with api.pool.acquire() as conn, conn.transaction():
-        key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
+        key = await create_key(conn, NewKey("ops", None, [Permission.PLATFORM_ADMIN]), pepper)
     async with api.client(key.plaintext) as http:
         yield http, key.plaintext
 
@@ -204,7 +204,7 @@ async def test_pause_requires_a_known_lane_and_a_platform_key(api: ApiHarness, c
         for verb in ("pause", "resume"):
             assert_problem(await ops.post(f"/v1/platform/lanes/mail/{verb}"), 404, "lane.not_found")
             refused = await caller.http.post(f"/v1/platform/lanes/audit/{verb}")
-            assert_problem(refused, 403, "key.scope")
+            assert_problem(refused, 403, "key.permission")
 
 
 async def test_cli_pauses_lanes_and_purges_unroutable_entries(

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mar
 # one failed and archived, and one that depends on both.
 HEALTHY = """
 INSERT INTO workspaces (id, name) VALUES ('{w}', 'w'), ('{other}', 'other');
-INSERT INTO workers (id, scope, workspace_id, name, token_digest)
+INSERT INTO workers (id, tenancy, workspace_id, name, token_digest)
   VALUES ('{worker}', 'workspace', '{w}', 'k', decode(repeat('ab', 32), 'hex'));
 INSERT INTO targets (id, workspace_id, kind, value) VALUES ('{target}', '{w}', 'domain', 'lab.test');
 INSERT INTO job_histories (id, workspace_id, name, status, definition, closed_at)
@@ -142,10 +142,10 @@ VIOLATIONS = {
         WITH n AS (INSERT INTO internal_networks (workspace_id, name) VALUES ('{w}', 'n') RETURNING id)
         UPDATE jobs SET network_id = n.id FROM n
         """,
-    "I9.shared": "UPDATE workers SET scope = 'shared', workspace_id = NULL",
+    "I9.shared": "UPDATE workers SET tenancy = 'shared', workspace_id = NULL",
     "I9.restricted_jobs": """
         UPDATE jobs SET workspace_workers_only = true;
-        UPDATE workers SET scope = 'shared', workspace_id = NULL;
+        UPDATE workers SET tenancy = 'shared', workspace_id = NULL;
         UPDATE workspaces SET allow_shared = true
         """,
     "I9.projects": """
@@ -159,10 +159,11 @@ VIOLATIONS = {
         """,
     "I9.tools": "UPDATE tools SET workspace_id = '{other}' WHERE id = 'dnsprobe'",
     "K1.claims_are_cited": """
-        INSERT INTO knowledge_sources (id, workspace_id, uri, is_fetched) VALUES ('{w}', '{w}', 'a', false);
+        INSERT INTO knowledge_publications (id, workspace_id, uri, is_fetched)
+          VALUES ('{w}', '{w}', 'a', false);
         INSERT INTO knowledge_slots (id, workspace_id, subject, predicate, product)
           VALUES ('{w}', '{w}', 'A', 'severity', '');
-        INSERT INTO knowledge_claims (workspace_id, slot_id, source_id, node_id, rank, status, stated_at,
+        INSERT INTO knowledge_claims (workspace_id, slot_id, publication_id, node_id, rank, status, stated_at,
                                       lineage, fingerprint, publisher, method, value, title, locator, quote)
           VALUES ('{w}', '{w}', '{w}', '{w}', 'prose', 'active', now(), '', '', '', '', '', '', '', '')""",
     "K2.facts_are_supported": """

@@ -176,7 +176,7 @@ async def test_first_and_latest_urls_screenshots_and_open_runs_responses_stay(
     page = {"url": URL, "status": 200}
     records = {
         Category.HTTP_PROBE: page,
-        Category.URL_DISCOVERY: page | {"depth": 0, "source": "link"},
+        Category.URL_DISCOVERY: page | {"depth": 0, "found_in": "link"},
         Category.SCREENSHOT: screenshot(URL),
     }
     new_run = "INSERT INTO job_histories (workspace_id, name, definition) VALUES ($1, 'r', '{}') RETURNING id"

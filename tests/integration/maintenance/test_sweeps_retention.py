@@ -47,7 +47,7 @@ RETURNING id
 """
 EVIDENCE = """
 WITH w AS (
-  INSERT INTO workers (scope, workspace_id, name, token_digest, status, incarnation)
+  INSERT INTO workers (tenancy, workspace_id, name, token_digest, status, incarnation)
   VALUES ('workspace', $1, 'w', decode(repeat('00', 32), 'hex'), 'offline', gen_random_uuid()) RETURNING id
 ), a AS (
   INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation, claim_key,

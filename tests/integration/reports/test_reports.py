@@ -71,7 +71,7 @@ async def scan(
             "favicon_sha256": "ab" * 32,
         }
         await merge(Category.HTTP_PROBE, response)
-        await merge(Category.URL_DISCOVERY, {"url": ORIGIN, "status": 302, "depth": 0, "source": "start"})
+        await merge(Category.URL_DISCOVERY, {"url": ORIGIN, "status": 302, "depth": 0, "found_in": "start"})
         await merge(Category.VULNERABILITIES, *findings, coverage=COVERAGE)
     return run_id
 
@@ -135,7 +135,7 @@ async def test_proxy_test_or_nmap_script_alone_leaves_a_service_unchecked(
     await merge_harness.rows(
         """
         WITH worker AS (
-          INSERT INTO workers (scope, workspace_id, name, token_digest)
+          INSERT INTO workers (tenancy, workspace_id, name, token_digest)
           VALUES ('workspace', $1, 'w', sha256('w')) RETURNING id
         ), step AS (
           INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id)
@@ -279,7 +279,7 @@ async def test_oversized_results_fail_instead_of_being_truncated(
     assert_problem(await owner.http.get(f"/v1/runs/{run_id}/diff"), 422, "diff.too_large")
 
 
-async def test_report_checks_the_workspace_and_scopes(
+async def test_report_checks_the_workspace_and_permissions(
     api: ApiHarness, merge_harness: MergeHarness, caller: Caller
 ) -> None:
     of_run, of_target = (
@@ -290,7 +290,7 @@ async def test_report_checks_the_workspace_and_scopes(
     assert_problem(await caller.http.get(of_run), 404, "run.not_found")
     assert_problem(await caller.http.get(of_target), 404, "target.not_found")
     async with api.caller_in(merge_harness.workspace_id, ["inventory:read"]) as reader:
-        assert_problem(await reader.http.get(of_run), 403, "key.scope")
+        assert_problem(await reader.http.get(of_run), 403, "key.permission")
 
 
 @pytest.mark.checks_route_event("DELETE /v1/targets/{target_id}")

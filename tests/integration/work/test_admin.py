@@ -81,12 +81,12 @@ async def test_cancel_by_filter_works_in_chunks_within_one_workspace(
 ) -> None:
     monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 3)
     other = await another_workspace(pool)
-    (other_item,) = await other.add(item(source="doc/1"))
-    await queue.add(*(item(n, source="doc/1") for n in range(5)), item(source="doc/2"))
+    (other_item,) = await other.add(item(label="doc/1"))
+    await queue.add(*(item(n, label="doc/1") for n in range(5)), item(label="doc/2"))
 
     async def next_chunk() -> int:
         async with pool.acquire() as conn, conn.transaction():
-            return len(await cancel_items(conn, queue.workspace_id, ItemSelector(source="doc/1"), OPERATOR))
+            return len(await cancel_items(conn, queue.workspace_id, ItemSelector(label="doc/1"), OPERATOR))
 
     assert [await next_chunk() for _ in range(3)] == [3, 2, 0]
     assert await other.status(other_item) == ["runnable"]
@@ -94,10 +94,10 @@ async def test_cancel_by_filter_works_in_chunks_within_one_workspace(
 
 
 async def test_cancel_is_audited_with_secrets_masked(queue: QueueHarness, pool: Pool) -> None:
-    one, first, second = await queue.add(item(), item(source="s"), item(source="s"))
+    one, first, second = await queue.add(item(), item(label="s"), item(label="s"))
     async with pool.acquire() as conn, conn.transaction():
         await cancel_items(conn, queue.workspace_id, ItemSelector(ids=(one,)), OPERATOR)
-        await cancel_items(conn, queue.workspace_id, ItemSelector(source="s"), OPERATOR)
+        await cancel_items(conn, queue.workspace_id, ItemSelector(label="s"), OPERATOR)
 
     entries = await pool.fetch(
         "SELECT subject, data, attributes FROM outbox WHERE type = 'operator.acted' ORDER BY id"
@@ -233,7 +233,7 @@ async def test_archiving_works_in_chunks_and_skips_unfinished_items(queue: Queue
 
 
 async def test_item_details_include_history_but_no_lease_token(queue: QueueHarness, api_pool: Pool) -> None:
-    failed = await failed_item(queue, payload='{"doc": 1}', source="doc/1")
+    failed = await failed_item(queue, payload='{"doc": 1}', label="doc/1")
     held_by = (await queue.row(failed))["lease_token"]
     (waiting,) = await queue.add(item(after=(failed,)))
 
@@ -248,11 +248,11 @@ async def test_item_details_include_history_but_no_lease_token(queue: QueueHarne
 
 
 async def test_paginated_list_includes_the_last_error(queue: QueueHarness, api_pool: Pool) -> None:
-    await queue.add(*(item(n, source="doc/1") for n in range(5)), item(kind=OTHER_KIND, queue="extraction"))
+    await queue.add(*(item(n, label="doc/1") for n in range(5)), item(kind=OTHER_KIND, queue="extraction"))
     await queue.fail(*(claim.ref for claim in await queue.claim(3)))
     await queue.archive(limit=1)
     filters = ItemFilter(
-        ItemSelector(status=WorkStatus.FAILED, kind="render_doc", queue="general", source="doc/1")
+        ItemSelector(status=WorkStatus.FAILED, kind="render_doc", queue="general", label="doc/1")
     )
 
     async with workspace_transaction(api_pool, queue.workspace_id) as conn:

@@ -64,7 +64,7 @@ async def test_batch_with_dependencies_is_enqueued_with_one_audit_entry(caller: 
     file, folder, last = await post_items(
         caller,
         FILE,
-        {**FOLDER, "after": [0], "source": "mail", "priority": 9},
+        {**FOLDER, "after": [0], "label": "mail", "priority": 9},
         {**FOLDER, "after": [1], "delay_s": 60},
         reason="for the archive",
     )
@@ -72,7 +72,7 @@ async def test_batch_with_dependencies_is_enqueued_with_one_audit_entry(caller: 
     assert [entry["status"] for entry in (file, folder, last)] == ["runnable", "pending", "pending"]
     detail = await read(caller, f"/{folder['id']}")
     assert (detail["kind"], detail["queue"], detail["priority"]) == ("seal_folder", "general", 9)
-    assert (detail["payload"], detail["source"]) == ({"folder": "mail"}, "mail")
+    assert (detail["payload"], detail["label"]) == ({"folder": "mail"}, "mail")
     assert [entry["id"] for entry in detail["dependencies"]] == [file["id"]]
     assert [entry["id"] for entry in detail["dependents"]] == [last["id"]]
     assert (await read(caller, f"/{file['id']}"))["priority"] == 4
@@ -158,8 +158,8 @@ async def test_repeated_idempotency_key_enqueues_once(caller: Caller, pool: Pool
 
 
 async def test_list_supports_filters_and_pagination(caller: Caller, queue: QueueHarness) -> None:
-    failed = await failed_item(queue, source="doc/1")
-    added = await queue.add(item(key="k", source="doc/1"), item(kind=OTHER_KIND, queue="extraction"))
+    failed = await failed_item(queue, label="doc/1")
+    added = await queue.add(item(key="k", label="doc/1"), item(kind=OTHER_KIND, queue="extraction"))
     keyed, other = map(str, added)
     hour = timedelta(hours=1)
     now = datetime.now(UTC)
@@ -169,7 +169,7 @@ async def test_list_supports_filters_and_pagination(caller: Caller, queue: Queue
     assert await list_ids(caller, status="failed") == [failed]
     assert await list_ids(caller, kind=OTHER_KIND) == [other]
     assert await list_ids(caller, queue="extraction") == [other]
-    assert await list_ids(caller, source="doc/1") == [keyed, failed]
+    assert await list_ids(caller, label="doc/1") == [keyed, failed]
     assert await list_ids(caller, key="k") == [keyed]
     assert await list_ids(caller, since=(now - hour).isoformat(), until=(now + hour).isoformat()) == [
         other,
@@ -340,10 +340,10 @@ async def test_bulk_retry_returns_the_number_of_items(
     caller: Caller, queue: QueueHarness, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 2)
-    failed = [await failed_item(queue, source="doc/1") for _ in range(3)]
-    other = await failed_item(queue, source="doc/2")
+    failed = [await failed_item(queue, label="doc/1") for _ in range(3)]
+    other = await failed_item(queue, label="doc/2")
 
-    request = {"source": "doc/1", "reason": "fixed"}
+    request = {"label": "doc/1", "reason": "fixed"}
     done = [(await caller.http.post(f"{PATH}/retry", json=request)).json()["items"] for _ in range(3)]
 
     assert done == [2, 1, 0]
@@ -410,7 +410,7 @@ async def test_retry_closes_the_dead_letter_but_keeps_it(caller: Caller, queue: 
     assert page["items"] + rest["items"] == letters
 
 
-async def test_work_item_routes_require_their_scopes(
+async def test_work_item_routes_require_their_permissions(
     api: ApiHarness, caller: Caller, queue: QueueHarness
 ) -> None:
     failed = await failed_item(queue)
@@ -420,10 +420,10 @@ async def test_work_item_routes_require_their_scopes(
         api.caller_in(caller.workspace_id, ["jobs:read", "jobs:write"]) as unrelated,
     ):
         assert await list_ids(reader) == [failed]
-        assert_problem(await reader.http.post(f"{PATH}/{failed}/retry"), 403, "key.scope")
-        assert_problem(await writer.http.get(PATH), 403, "key.scope")
-        assert_problem(await unrelated.http.get(PATH), 403, "key.scope")
-        assert_problem(await unrelated.http.post(PATH, json={"items": [FILE]}), 403, "key.scope")
+        assert_problem(await reader.http.post(f"{PATH}/{failed}/retry"), 403, "key.permission")
+        assert_problem(await writer.http.get(PATH), 403, "key.permission")
+        assert_problem(await unrelated.http.get(PATH), 403, "key.permission")
+        assert_problem(await unrelated.http.post(PATH, json={"items": [FILE]}), 403, "key.permission")
         assert (await writer.http.post(f"{PATH}/{failed}/retry")).status_code == 200
 
 

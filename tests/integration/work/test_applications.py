@@ -212,7 +212,7 @@ async def test_logs_and_output_are_tagged_with_their_item(runner: RunnerHarness)
 
     for row in rows:
         own = [line for line in lines if line["event"] == "handler_log" and str(row["id"]) in line["item"]]
-        assert [(line["log_level"], line["source"], line["message"]) for line in own] == [
+        assert [(line["log_level"], line["logger"], line["message"]) for line in own] == [
             ("info", "shop", "two\nlines"),
             ("error", "shop", "trouble"),
             ("info", "output", "subprocess"),

@@ -31,14 +31,14 @@ def queue(pool: Pool, workspace_id: UUID) -> QueueHarness:
 
 
 async def test_claim_returns_the_items_fields_and_sets_its_lease(queue: QueueHarness) -> None:
-    (added,) = await queue.enqueue(item(7, key="k", source="doc/1", provenance={"by": "test"}))
+    (added,) = await queue.enqueue(item(7, key="k", label="doc/1", provenance={"by": "test"}))
 
     (claimed,) = await queue.claim(5, worker="host/1")
 
     assert (claimed.ref.id, claimed.ref.workspace_id) == (added.id, queue.workspace_id)
     assert (claimed.kind, claimed.queue, claimed.priority) == (KIND, "general", 5)
     assert (claimed.payload, claimed.provenance) == ({"n": 7}, {"by": "test"})
-    assert (claimed.key, claimed.source, claimed.progress) == ("k", "doc/1", None)
+    assert (claimed.key, claimed.label, claimed.progress) == ("k", "doc/1", None)
     assert (claimed.attempt, claimed.failures, claimed.epoch) == (1, 0, 0)
     row = await queue.row(added.id)
     assert (row["status"], row["worker"], row["lease_token"]) == ("running", "host/1", claimed.ref.token)

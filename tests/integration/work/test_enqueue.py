@@ -109,7 +109,7 @@ async def test_same_key_and_body_returns_the_item_even_after_archiving(
 
 
 @pytest.mark.parametrize(
-    "change", [{"payload": '{"n": 2}'}, {"priority": 6}, {"source": "s"}, {"delay": timedelta(seconds=1)}]
+    "change", [{"payload": '{"n": 2}'}, {"priority": 6}, {"label": "s"}, {"delay": timedelta(seconds=1)}]
 )
 async def test_same_key_with_a_different_body_is_rejected(
     queue: QueueHarness, change: dict[str, object]
@@ -257,10 +257,10 @@ async def test_delayed_item_is_claimed_only_when_due(queue: QueueHarness) -> Non
 
 @pytest.mark.parametrize(
     "change",
-    [{"key": "x" * (MAX_KEY_LENGTH + 1)}, {"key": ""}, {"key": "a\0b"}, {"source": "\ud800"}, {"source": ""}],
-    ids=["long", "empty", "NUL", "half a pair", "no source"],
+    [{"key": "x" * (MAX_KEY_LENGTH + 1)}, {"key": ""}, {"key": "a\0b"}, {"label": "\ud800"}, {"label": ""}],
+    ids=["long", "empty", "NUL", "half a pair", "no label"],
 )
-async def test_invalid_key_or_source_is_rejected(queue: QueueHarness, change: dict[str, object]) -> None:
+async def test_invalid_key_or_label_is_rejected(queue: QueueHarness, change: dict[str, object]) -> None:
     assert (await enqueue_error(queue, item(**change))).code == "work.item"
 
 

@@ -25,7 +25,7 @@ from hypothesis.stateful import (
 
 from runlane.core.errors import Conflict, Invalid
 from runlane.db.connection import Connection, Pool, encode_json, open_pool
-from runlane.maintenance.invariants import INVARIANTS, InvariantScope
+from runlane.maintenance.invariants import INVARIANTS, InvariantTiming
 from runlane.work.claims import PLANNER_SETTINGS, claim_items
 from runlane.work.limits import build_rules
 from runlane.work.model import ClaimedItem, NewItem, WorkClaimRequest
@@ -294,7 +294,7 @@ class WorkQueue(RuleBasedStateMachine):
     def rows(self) -> dict[UUID, tuple[object, ...]]:
         return {row["id"]: tuple(row.values())[1:] for row in self.run(self.pool.fetch(_ROWS))}
 
-    def violations(self, when: InvariantScope) -> list[str]:
+    def violations(self, when: InvariantTiming) -> list[str]:
         invariants = [entry for entry in INVARIANTS if entry.name.startswith("I10.") and entry.when is when]
         assert invariants
         return [entry.name for entry in invariants if self.run(self.pool.fetch(entry.sql))]
@@ -302,7 +302,7 @@ class WorkQueue(RuleBasedStateMachine):
     @invariant()
     def rows_match_model(self) -> None:
         assert self.rows() == self.model.snapshot
-        assert self.violations(InvariantScope.ALWAYS) == []
+        assert self.violations(InvariantTiming.ALWAYS) == []
         self.counts["steps"] += bool(self.model.items)
 
     def teardown(self) -> None:
@@ -311,7 +311,7 @@ class WorkQueue(RuleBasedStateMachine):
         self.run(queue.expire_leases())
         while claimed := self.run(queue.claim(100, "last")):
             self.run(queue.complete(*(claim.ref for claim in claimed)))
-        assert self.violations(InvariantScope.ALWAYS) + self.violations(InvariantScope.AT_REST) == []
+        assert self.violations(InvariantTiming.ALWAYS) + self.violations(InvariantTiming.AT_REST) == []
 
 
 class Account(Payload):

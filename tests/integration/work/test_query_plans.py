@@ -63,7 +63,7 @@ async def populate(pool: Pool) -> None:
         "INSERT INTO workspaces (name) SELECT 'w' || n FROM generate_series(1, $1) n", WORKSPACES
     )
     await pool.execute(
-        """INSERT INTO work_items (workspace_id, kind, lane, status, priority, source, ended_at)
+        """INSERT INTO work_items (workspace_id, kind, lane, status, priority, label, ended_at)
            SELECT $1, $2, 'general', 'done', 5, 'doc/' || n, now() FROM generate_series(1, $3::int) n""",
         workspace_id, KIND, DONE,
     )  # fmt: skip
@@ -225,7 +225,7 @@ async def test_lists_and_metrics_avoid_full_scans(pool: Pool, crowded: UUID, set
     reader = await open_pool(settings.database_system_url, size=1, min_size=0)
     try:
         by_status = await _rows_read(reader, crowded, ItemSelector(status=WorkStatus.DONE))
-        by_source = await _rows_read(reader, crowded, ItemSelector(source="doc/17"))
+        by_label = await _rows_read(reader, crowded, ItemSelector(label="doc/17"))
         everything = await _rows_read(reader, crowded, ItemSelector())
         recent = await _rows_read(
             reader, crowded, ItemSelector(), since=datetime.now(UTC) - timedelta(hours=1)
@@ -233,7 +233,7 @@ async def test_lists_and_metrics_avoid_full_scans(pool: Pool, crowded: UUID, set
     finally:
         await reader.close()
 
-    assert max(by_status, by_source, everything, recent) < 600
+    assert max(by_status, by_label, everything, recent) < 600
     counts = await plan(pool, metrics._COUNTS)
     assert "work_items_runnable" in counts
 

@@ -141,7 +141,7 @@ async def test_each_matching_event_becomes_one_item_in_its_workspace(
         await produce(pool, [wanted[0], failed(workspace_id, KIND), failed(other, escalate.kind.name)])
         await produce(pool, wanted)
         await until(
-            lambda: pool.fetchval("SELECT true FROM work_items WHERE source = $1", f"event/{wanted[2].id}")
+            lambda: pool.fetchval("SELECT true FROM work_items WHERE label = $1", f"event/{wanted[2].id}")
         )
 
     rows = await pool.fetch(

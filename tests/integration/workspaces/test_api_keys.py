@@ -1,4 +1,4 @@
-"""API keys: authentication, scopes, storage and rotation."""
+"""API keys: authentication, permissions, storage and rotation."""
 
 import itertools
 from datetime import UTC, datetime, timedelta
@@ -77,16 +77,20 @@ async def test_metrics_key_can_only_read_metrics(api: ApiHarness, pool: Pool) ->
     async with api.client(key.plaintext) as http:
         assert (await http.get("/v1/platform/metrics")).status_code == 200
         for path in ("/v1/platform/lanes", "/v1/targets"):
-            assert_problem(await http.get(path), 403, "key.scope")
+            assert_problem(await http.get(path), 403, "key.permission")
 
 
-async def test_wildcard_excludes_worker_join_and_platform_scopes() -> None:
+async def test_wildcard_excludes_worker_join_and_platform_permissions() -> None:
     principal = api_keys.Principal(None, None, "", frozenset({"*"}))  # type: ignore[arg-type] # ids do not matter
 
-    principal.require(api_keys.Scope.RUNS_WRITE)
-    for scope in (api_keys.Scope.WORKER_JOIN, api_keys.Scope.PLATFORM_ADMIN, api_keys.Scope.PLATFORM_METRICS):
+    principal.require(api_keys.Permission.RUNS_WRITE)
+    for permission in (
+        api_keys.Permission.WORKER_JOIN,
+        api_keys.Permission.PLATFORM_ADMIN,
+        api_keys.Permission.PLATFORM_METRICS,
+    ):
         with pytest.raises(Forbidden):
-            principal.require(scope)
+            principal.require(permission)
 
 
 async def test_plaintext_is_not_stored_and_last_use_updates_once_a_minute(caller: Caller, pool: Pool) -> None:
@@ -120,9 +124,9 @@ async def test_creating_and_revoking_a_key_emit_events(pool: Pool, caller: Calle
     assert not any(caller.key in row["data"] for row in rows)
 
 
-async def test_unknown_scope_is_refused(pool: Pool) -> None:
+async def test_unknown_permission_is_refused(pool: Pool) -> None:
     async with pool.acquire() as conn, conn.transaction():
-        with pytest.raises(Invalid, match="Unknown scope"):
+        with pytest.raises(Invalid, match="Unknown permission"):
             await api_keys.create_key(conn, api_keys.NewKey("x", None, ["runs:everything"]), b"p" * 32)
 
 
@@ -165,7 +169,7 @@ async def test_rotated_key_works_until_the_overlap_ends(pool: Pool, workspace_id
             "SELECT expires_at - created_at FROM api_keys WHERE id = $1", new.key_id
         )
 
-    assert before[0].scopes == before[1].scopes == {"runs:read", "jobs:read"}
+    assert before[0].permissions == before[1].permissions == {"runs:read", "jobs:read"}
     assert [row.id for row in listed] == [new.key_id]
     assert timedelta(days=89) < lifetime < timedelta(days=91)
     published = await pool.fetch("SELECT type FROM outbox WHERE type LIKE '%api_key.%' ORDER BY id")

@@ -80,7 +80,7 @@ async def test_secret_lifecycle_never_reveals_the_value(caller: Caller, pool: Po
     assert audited[0]["data"]["reason"] == "for the shop"
 
 
-async def test_secret_is_protected_by_workspace_scope_and_database_role(
+async def test_secret_is_protected_by_workspace_permission_and_database_role(
     api: ApiHarness, caller: Caller, settings: Settings
 ) -> None:
     await caller.http.put("/v1/secrets/site", json={"value": VALUE})
@@ -102,7 +102,7 @@ async def test_secret_is_protected_by_workspace_scope_and_database_role(
         await conn.close()
 
     assert seen == []
-    assert_problem(refused, 403, "key.scope")
+    assert_problem(refused, 403, "key.permission")
     assert_problem(foreign, 404, "secret.not_found")
 
 

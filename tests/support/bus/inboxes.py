@@ -38,12 +38,12 @@ def cancelled(workspace_id: UUID, run_id: UUID) -> Envelope:
 
 
 async def add_key(
-    pool: Pool, settings: Settings, workspace_id: UUID, name: str, scopes: Sequence[str] = ("*",)
+    pool: Pool, settings: Settings, workspace_id: UUID, name: str, permissions: Sequence[str] = ("*",)
 ) -> str:
     """Create an API key and return its plaintext."""
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     async with pool.acquire() as conn, conn.transaction():
-        return (await create_key(conn, NewKey(name, workspace_id, scopes), pepper)).plaintext
+        return (await create_key(conn, NewKey(name, workspace_id, permissions), pepper)).plaintext
 
 
 async def sequence_events(pool: Pool, events: Sequence[Envelope] = ()) -> None:

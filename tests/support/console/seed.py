@@ -60,7 +60,7 @@ _LOOKUPS: Final = {
     "host_id": "assets WHERE value = 'shop.acme.test'",
     "service_id": "asset_services WHERE title LIKE 'Acme Shop%'",
     "screenshot_id": "screenshots WHERE true",
-    "source_id": "knowledge_sources WHERE true",
+    "publication_id": "knowledge_publications WHERE true",
     "letter_id": "dead_letters WHERE true",
     "key_id": "api_keys WHERE name LIKE 'CI%'",
     "notification_id": "notifications WHERE recipient LIKE 'member/%'",
@@ -99,7 +99,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     await insert_session(pool, await post("/members", email="bo@acme.test", group="analysts"))
     await caller.http.put(
         "/v1/permission-groups",
-        json={"name": f"triage{label}", "scopes": ["inventory:read", "inventory:write"]},
+        json={"name": f"triage{label}", "permissions": ["inventory:read", "inventory:write"]},
     )
     target = await post("/targets", value="acme.test")
     await post("/targets/tags", scope={"targets": [target]}, add=["production", "external"])
@@ -131,7 +131,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     saved = await caller.http.put("/v1/definitions", json={"definition": {"name": "weekly", "jobs": steps}})
     ids["definition_id"] = saved.json()["id"]
     listed = {"name": "registrar", "kind": "list", "url": "https://example.com/hosts.txt"}
-    ids["host_source_id"] = (await caller.http.put("/v1/sources", json=listed)).json()["id"]
+    ids["source_id"] = (await caller.http.put("/v1/sources", json=listed)).json()["id"]
     ids["network_id"] = await post("/networks", name=f"Office{label}", cidrs=["10.1.0.0/16"])
     ids["exclusion_id"] = await post(
         "/exclusions", scope={"hosts": ["old.acme.test"]}, allow_unknown_hosts=True, reason=f"Fragile{label}"
@@ -148,7 +148,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     )
     queue = QueueHarness(pool, workspace_id)
     failed = await queue.add(
-        item(1, source=f"advisories/openssh.pdf{label}"), item(2, source="advisories/nginx.pdf")
+        item(1, label=f"advisories/openssh.pdf{label}"), item(2, label="advisories/nginx.pdf")
     )
     await queue.fail(*(claim.ref for claim in await queue.claim(2)), error=f"The PDF is encrypted.{suffix}")
     (waiting,) = await queue.add(item(3, after=(failed[0],)))
@@ -257,7 +257,7 @@ class FakeScanner:
             "references": ["javascript:alert(1)" if suffix else "https://example.com/hardening"],
         }
         hsts = {"check": "missing-hsts", "name": "HSTS header missing", "severity": "low", "url": origin}
-        link = {"status": 200, "content_type": "text/html", "depth": 1, "source": "link"}
+        link = {"status": 200, "content_type": "text/html", "depth": 1, "found_in": "link"}
         query = HOSTILE.replace(" ", "/") if suffix else "news"
         records: dict[str, list[object]] = {
             "subdomains": [

@@ -132,25 +132,25 @@ class Pipeline:
 
     async def submit(self, uri: str, content: bytes | None = None, **options: Any) -> UUID:
         async with self.session() as session:
-            return await service.add_source(
-                session, service.NewSource(uri, content, **options), AuditContext()
+            return await service.add_publication(
+                session, service.NewPublication(uri, content, **options), AuditContext()
             )
 
-    async def source(self, source_id: UUID) -> queries.SourceRow:
+    async def publication(self, publication_id: UUID) -> queries.PublicationRow:
         async with self.pool.acquire() as conn:
-            return await queries.get_source(conn, self.workspace_id, source_id)
+            return await queries.get_publication(conn, self.workspace_id, publication_id)
 
-    async def add(self, uri: str, content: bytes | None = None, **options: Any) -> queries.SourceRow:
-        source_id = await self.submit(uri, content, **options)
+    async def add(self, uri: str, content: bytes | None = None, **options: Any) -> queries.PublicationRow:
+        publication_id = await self.submit(uri, content, **options)
         await self.drain()
-        return await self.source(source_id)
+        return await self.publication(publication_id)
 
     async def add_all(
         self, files: Mapping[str, bytes], seed: int | None = None
-    ) -> dict[str, queries.SourceRow]:
+    ) -> dict[str, queries.PublicationRow]:
         ids = {name: await self.submit(name, content) for name, content in files.items()}
         await self.drain(seed=seed)
-        return {name: await self.source(source_id) for name, source_id in ids.items()}
+        return {name: await self.publication(publication_id) for name, publication_id in ids.items()}
 
     async def submit_patches(self, *changes: Mapping[str, object]) -> None:
         async with self.session() as session:

@@ -140,7 +140,7 @@ class ClaimModel:
         self.runs.append(run_id)
         if is_paused:
             await self.pool.execute(
-                "INSERT INTO pauses (scope, workspace_id) VALUES ('workspace', $1)", workspace_id
+                "INSERT INTO pauses (level, workspace_id) VALUES ('workspace', $1)", workspace_id
             )
 
     async def _add_worker(self, plan: WorkerPlan) -> None:
@@ -149,8 +149,8 @@ class ClaimModel:
         network = self.networks[plan.tenant] if plan.tenant is not None and plan.in_network else None
         toolset = "probe" if plan.is_probe else "browser"
         worker_id = await self.pool.fetchval(
-            """INSERT INTO workers (scope, workspace_id, network_id, name, token_digest, incarnation, status,
-                                    toolsets, slots)
+            """INSERT INTO workers (tenancy, workspace_id, network_id, name, token_digest, incarnation,
+                                    status, toolsets, slots)
                VALUES ($1, $2, $3, 'w', $4, $5, $6, $7, $8) RETURNING id""",
             "shared" if tenant is None else "workspace",
             tenant,

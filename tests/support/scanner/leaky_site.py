@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.cli import Terminal
 from tests.support.ports import free_port
 from tests.support.scanner.worker_harness import WorkerHarness
@@ -43,9 +43,11 @@ class Site:
 async def open_site(full_deployment: WorkerHarness, tmp_path: Path) -> AsyncIterator[Site]:
     """A scanned range in which one host serves an environment file."""
     settings = full_deployment.settings
-    scopes = [each for each in Scope if each.startswith(("runs", "targets", "inventory", "policies"))]
+    permissions = [
+        each for each in Permission if each.startswith(("runs", "targets", "inventory", "policies"))
+    ]
     async with full_deployment.pool.acquire() as conn:
-        request = NewKey("tester", full_deployment.workspace_id, scopes)
+        request = NewKey("tester", full_deployment.workspace_id, permissions)
         key = await create_key(conn, request, settings.key_pepper.get_secret_value().encode())
     with run_nginx(tmp_path / "nginx", "") as nginx:
         site = Site(Terminal(settings.api_url, key.plaintext, tmp_path, settings), nginx, free_port())

@@ -120,7 +120,7 @@ async def enroll(
     """Insert an online worker without starting to poll its queue."""
     incarnation = uuid4()
     worker_id = await pool.fetchval(
-        """INSERT INTO workers (scope, workspace_id, network_id, name, token_digest, incarnation, status,
+        """INSERT INTO workers (tenancy, workspace_id, network_id, name, token_digest, incarnation, status,
                                 toolsets, slots, heartbeat_at, stream_seen_at)
            VALUES ($5, $1, $6, 'test host', $2, $3, 'online', ARRAY[$7], $4, clock_timestamp(),
                    clock_timestamp())

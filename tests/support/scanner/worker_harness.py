@@ -23,7 +23,7 @@ from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanning.worker.config import ScanLimits, ScanSettings
 from runlane.scanning.worker.worker import run_scan_worker
 from runlane.settings import Settings
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.api_harness import open_app, served
 from tests.support.factories import insert_workspace
 from tests.support.ports import free_port
@@ -225,7 +225,7 @@ async def open_worker_harness(settings: Settings, pool: Pool, folder: Path) -> A
     workspace_id = await insert_workspace(pool, "test", ["127.0.0.0/8"])
     async with pool.acquire() as conn:
         pepper = settings.key_pepper.get_secret_value().encode()
-        key = await create_key(conn, NewKey("enroll", workspace_id, [Scope.WORKER_JOIN]), pepper)
+        key = await create_key(conn, NewKey("enroll", workspace_id, [Permission.WORKER_JOIN]), pepper)
     harness = WorkerHarness(served, pool, workspace_id, key.plaintext, folder)
     await harness.start_api()
     await harness.start_gateway()

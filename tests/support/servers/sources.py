@@ -10,10 +10,10 @@ import pytest
 from runlane.local.embedded import conda
 from runlane.local.embedded.binaries import from_variable, from_wheel_or_system
 from runlane.local.embedded.errors import StackError
-from runlane.local.embedded.selection import SOURCE_VARIABLE
+from runlane.local.embedded.selection import DISTRIBUTOR_VARIABLE
 
-WHEELS: Final[Mapping[str, str]] = {SOURCE_VARIABLE: "wheels"}
-CONDA_FORGE: Final[Mapping[str, str]] = {SOURCE_VARIABLE: "conda-forge"}
+WHEELS: Final[Mapping[str, str]] = {DISTRIBUTOR_VARIABLE: "wheels"}
+CONDA_FORGE: Final[Mapping[str, str]] = {DISTRIBUTOR_VARIABLE: "conda-forge"}
 
 
 def stack_environment(source: Mapping[str, str] = WHEELS) -> dict[str, str]:

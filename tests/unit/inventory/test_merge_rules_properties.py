@@ -65,7 +65,7 @@ names = st.sampled_from(
         "protocol",
         "zone",
         "method",
-        "scope",
+        "prefix",
         "url",
         "checks",
         "addresses",
@@ -164,7 +164,7 @@ def test_coverage_parsers_never_raise(coverage: dict[str, object]) -> None:
         "ports": "1",
         "zone": "a.test",
         "method": ["axfr"],
-        "scope": "http://a.test/",
+        "prefix": "http://a.test/",
         "url": "http://a.test/",
         "checks": ["x"],
     }
@@ -229,13 +229,15 @@ def test_coverage_address_is_normalized() -> None:
     assert coverage.ports == ((1, 1),)
 
 
-@pytest.mark.parametrize("scope", ["http://a.test/x", "http://a.test/?q", "ftp://a.test/", "a.test", 5, None])
-def test_scope_must_be_a_directory_url(scope: object) -> None:
-    assert url_coverage({"scope": scope}) is None
+@pytest.mark.parametrize(
+    "prefix", ["http://a.test/x", "http://a.test/?q", "ftp://a.test/", "a.test", 5, None]
+)
+def test_prefix_must_be_a_directory_url(prefix: object) -> None:
+    assert url_coverage({"prefix": prefix}) is None
 
 
-def test_scope_is_normalized() -> None:
-    assert url_coverage({"scope": "HTTP://A.test:80"}) == "http://a.test/"
+def test_prefix_is_normalized() -> None:
+    assert url_coverage({"prefix": "HTTP://A.test:80"}) == "http://a.test/"
 
 
 @pytest.mark.parametrize(

@@ -137,7 +137,7 @@ class ApiKeyCreated(Payload):
 
     key_id: UUID
     name: Text
-    scopes: tuple[Text, ...]
+    permissions: tuple[Text, ...]
 
 
 class ApiKeyRevoked(Payload):

@@ -11,7 +11,7 @@ class DocumentCommitted(Payload):
     The information extracted from it replaces the information from the previous version.
     """
 
-    source_id: UUID
+    publication_id: UUID
     doc_id: UUID
     title: Text
     claims: Count

@@ -52,4 +52,4 @@ def _locate(rule: HttpRule, url: Url) -> Url:
     segments, first = url.path.split("/"), path.split("/")[1]
     if first and first in segments:
         return replace(url, path="/".join(segments[: segments.index(first)]) + path, query=query)
-    return replace(url, path=path, query=query) if rule.scope == "root" and first else url
+    return replace(url, path=path, query=query) if rule.applies_to == "root" and first else url

@@ -90,7 +90,7 @@ def parse_line(line: bytes) -> KeyedRecord:
         "content_type": _content_type(nested(response, "headers")),
         # katana does not report depth. Only the start URL has no source page.
         "depth": 1 if text_or_none(request, "source") else 0,
-        "source": _source(request),
+        "found_in": _source(request),
     }
     return KeyedRecord(url.origin, record)
 
@@ -101,7 +101,7 @@ def conclude(job: ToolJob, _options: ToolOptions, records: Sequence[RawRecord]) 
     The result is always marked as incomplete, because katana does not report whether it visited every page.
     """
     is_reachable = any(record.get("status") is not None for record in records)
-    return ToolOutcome(complete=False, reachable=is_reachable, coverage={"scope": job_origin(job)})
+    return ToolOutcome(complete=False, reachable=is_reachable, coverage={"prefix": job_origin(job)})
 
 
 def _content_type(headers: Fields) -> str | None:

@@ -11,8 +11,8 @@ import re2
 MAX_EVIDENCE_LENGTH: Final = 500
 PATH_DETECTORS: Final = ("traversal", "bypass", "parameters", "copies", "scripts")
 """The web detectors that choose their own requests, and so are only for built-in checks."""
-CRAWL_SCOPES: Final = ("pages", "endpoints", "redirects")
-"""The scopes whose URLs come from the crawl. `pages` examines its responses, `endpoints` requests its JSON
+CRAWLED: Final = ("pages", "endpoints", "redirects")
+"""The `applies_to` values that use the crawl. `pages` examines its responses, `endpoints` requests its JSON
 URLs again, and `redirects` requests its links with another site as their destination."""
 
 _MAX_PATTERN_BYTES: Final = 1024 * 1024
@@ -47,8 +47,8 @@ class HttpRule(_Section):
     """The requests of a web check, and the conditions that a vulnerable response meets."""
 
     paths: Sequence[str] = ()
-    scope: Literal["root", "directories", "pages", "endpoints", "redirects"] = "root"
-    """`paths` are relative to the root or to every directory. For the others, see `CRAWL_SCOPES`."""
+    applies_to: Literal["root", "directories", "pages", "endpoints", "redirects"] = "root"
+    """`paths` are relative to the root or to every directory. For the others, see `CRAWLED`."""
     product: str | None = None
     """A case-insensitive pattern that recognizes the product in a page or its headers."""
     method: Literal["GET", "POST", "PROPFIND"] = "GET"

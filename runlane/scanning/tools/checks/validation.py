@@ -14,7 +14,7 @@ from pydantic import TypeAdapter, ValidationError
 from runlane.core.validation import field_errors
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import (
-    CRAWL_SCOPES,
+    CRAWLED,
     PATH_DETECTORS,
     PLACEHOLDER,
     Check,
@@ -95,10 +95,10 @@ def _find_exchange_problems(check: Check) -> Iterator[str]:
 
 
 def _find_http_problems(rule: HttpRule) -> Iterator[str]:
-    if bool(rule.paths) == (rule.scope in CRAWL_SCOPES):
-        yield "http.paths: Either list the paths to request, or set `scope: pages`"
-    if rule.scope in ("endpoints", "redirects") and (rule.method != "GET" or rule.body):
-        yield f"http.method: The scope {rule.scope!r} allows only GET without a body. List paths instead"
+    if bool(rule.paths) == (rule.applies_to in CRAWLED):
+        yield "http.paths: Either list the paths to request, or set `applies_to: pages`"
+    if rule.applies_to in ("endpoints", "redirects") and (rule.method != "GET" or rule.body):
+        yield f"http.method: Checks of {rule.applies_to} allow only GET without a body. List paths instead"
     for path in rule.paths:
         if not re.fullmatch(r"/(?!/)[!-~]{0,500}", path) or re.search(r"[#\\]|/\.\.?(/|$)", path):
             yield f"http.paths: Use a percent-encoded path such as /status?full=1 (got {path!r:.80})"

@@ -213,7 +213,7 @@ async def test_deliveries_can_be_inspected_and_replayed(api: ApiHarness, caller:
     assert shown["attempt_history"][0]["excerpt"] == "thanks"
     assert shown["body"]["type"] == "job.cancelled"
     assert seen["attempt_history"][0]["excerpt"] is None
-    assert_problem(refused, 403, "key.scope")
+    assert_problem(refused, 403, "key.permission")
     audited = await harness.list_events("operator.")
     assert len(audited) == 2
 
@@ -285,7 +285,7 @@ async def test_backfill_delivers_each_past_event_once(api: ApiHarness, caller: C
     assert sorted(delivered) == sorted(str(item.id) for item in (*old, *findings, findings[1]))
     assert_problem(refused[0], 422, "integration.time")
     assert_problem(refused[1], 422, "filter.no_match")
-    assert_problem(forbidden, 403, "key.scope")
+    assert_problem(forbidden, 403, "key.permission")
     assert len(await harness.list_events("operator.")) == 3
 
 

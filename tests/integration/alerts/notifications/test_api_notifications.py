@@ -122,9 +122,9 @@ async def test_mute_is_listed_until_deleted(caller: Caller) -> None:
     assert_problem(gone, 404, "notification_mute.not_found")
 
 
-async def test_inbox_and_rules_need_their_scopes(api: ApiHarness, caller: Caller) -> None:
+async def test_inbox_and_rules_need_their_permissions(api: ApiHarness, caller: Caller) -> None:
     async with api.caller_in(caller.workspace_id, ["notifications:read"]) as reader:
         assert (await reader.http.get(f"{ROOT}/rules")).status_code == 200
-        assert_problem(await reader.http.put(f"{ROOT}/rules", json={"name": "x"}), 403, "key.scope")
+        assert_problem(await reader.http.put(f"{ROOT}/rules", json={"name": "x"}), 403, "key.permission")
     async with api.caller_in(caller.workspace_id, ["jobs:read"]) as other:
-        assert_problem(await other.http.get(ROOT), 403, "key.scope")
+        assert_problem(await other.http.get(ROOT), 403, "key.permission")

@@ -112,7 +112,7 @@ async def test_large_audience_is_notified_once_across_chunks(
     monkeypatch.setattr(notification_service, "MAX_ROWS_PER_BATCH", 100)
     other = await insert_workspace(pool, "other")
     await pool.execute(
-        "INSERT INTO api_keys (workspace_id, name, prefix, digest, scopes)"
+        "INSERT INTO api_keys (workspace_id, name, prefix, digest, permissions)"
         " SELECT w, 'n' || n, left(md5(w || '/' || n), 20), sha256((w || '/' || n)::bytea), '{*}'"
         " FROM unnest($1::uuid[]) w, generate_series(1, 250) n",
         [workspace_id, other],
@@ -154,7 +154,7 @@ async def test_lane_transaction_respects_the_row_limit(
     monkeypatch.setattr(notification_service, "MAX_ROWS_PER_BATCH", 50)
     await pool.execute("INSERT INTO lane_checkpoints (lane) VALUES ('notifications')")
     await pool.execute(
-        "INSERT INTO api_keys (workspace_id, name, prefix, digest, scopes)"
+        "INSERT INTO api_keys (workspace_id, name, prefix, digest, permissions)"
         " SELECT $1, 'n' || n, left(md5(n::text), 20), sha256(n::text::bytea), '{*}'"
         " FROM generate_series(1, 10) n",
         workspace_id,

@@ -11,7 +11,7 @@ from tests.support.console.seed import HOSTILE, seed_workspace
 
 @pytest_asyncio.fixture
 async def console(api: ApiHarness, caller: Caller) -> AsyncIterator[ConsoleClient]:
-    """A member with all scopes, signed in to the workspace of `caller`."""
+    """A member with all permissions, signed in to the workspace of `caller`."""
     async with signed_in(api, caller.workspace_id) as client:
         yield client
 

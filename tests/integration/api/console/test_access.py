@@ -6,7 +6,7 @@ from typing import Final
 import pytest
 
 from api.console.app import load_routes
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import (
     ConsoleClient,
@@ -34,8 +34,8 @@ async def csrf_of(client: ConsoleClient) -> dict[str, list[str]]:
     return {"_csrf": form_values(await client.open("/account/theme"))["_csrf"]}
 
 
-def test_only_personal_routes_need_no_scope_and_changes_need_a_write_scope() -> None:
-    assert {route.path for route in ROUTES if not route.scope} == {
+def test_only_personal_routes_need_no_permission_and_changes_need_a_write_permission() -> None:
+    assert {route.path for route in ROUTES if not route.permission} == {
         "/",
         "/live",
         "/account",
@@ -47,7 +47,9 @@ def test_only_personal_routes_need_no_scope_and_changes_need_a_write_scope() -> 
         "/account/theme",
         "/account/sign-out",
     }
-    assert {route.path for route in ROUTES if route.is_action and str(route.scope).endswith(":read")} == {
+    assert {
+        route.path for route in ROUTES if route.is_action and str(route.permission).endswith(":read")
+    } == {
         "/audit/export",
         "/report",
         "/notifications/read",
@@ -66,15 +68,17 @@ async def test_every_route_needs_a_session(api: ApiHarness, caller: Caller) -> N
             assert response.status_code == (401 if route.is_action else 405), route.path
 
 
-async def test_every_route_needs_its_scope(api: ApiHarness, console: ConsoleClient) -> None:
+async def test_every_route_needs_its_permission(api: ApiHarness, console: ConsoleClient) -> None:
     csrf = await csrf_of(console)
-    for route in (route for route in ROUTES if route.scope):
-        await api.pool.execute("UPDATE permission_groups SET scopes = $1", list(set(Scope) - {route.scope}))
+    for route in (route for route in ROUTES if route.permission):
+        await api.pool.execute(
+            "UPDATE permission_groups SET permissions = $1", list(set(Permission) - {route.permission})
+        )
         for method in ("GET", "POST") if route.is_action else ("GET",):
             response = await console.http.request(method, any_path(route.path), data=csrf)
             assert response.status_code == 403, route.path
-            assert f"'{route.scope}'" in text_of(response)
-    assert await api.pool.fetchval(_REFUSALS) == sum(route.is_action for route in ROUTES if route.scope)
+            assert f"'{route.permission}'" in text_of(response)
+    assert await api.pool.fetchval(_REFUSALS) == sum(route.is_action for route in ROUTES if route.permission)
 
 
 @pytest.mark.slow
@@ -126,12 +130,14 @@ async def test_other_workspaces_see_and_change_nothing(
     assert await api.pool.fetchrow(_CHANGES, caller.workspace_id) == before
 
 
-async def test_members_cannot_gain_scopes_through_keys_or_scans(
+async def test_members_cannot_gain_permissions_through_keys_or_scans(
     api: ApiHarness, console: ConsoleClient
 ) -> None:
-    await api.pool.execute("UPDATE permission_groups SET scopes = '{workspace:admin,runs:write}'")
-    for scope in ("*", "platform:admin", "worker:join", "secrets:write"):
-        assert (await console.submit("/keys/new", {"name": "k", "scopes": scope})).status_code == 403
+    await api.pool.execute("UPDATE permission_groups SET permissions = '{workspace:admin,runs:write}'")
+    for permission in ("*", "platform:admin", "worker:join", "secrets:write"):
+        assert (
+            await console.submit("/keys/new", {"name": "k", "permissions": permission})
+        ).status_code == 403
     key_id = await api.pool.fetchval("SELECT id FROM api_keys")
     for verb in ("rotate", "revoke"):
         assert (await console.submit(f"/keys/{key_id}/{verb}")).status_code == 403

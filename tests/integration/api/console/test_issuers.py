@@ -28,7 +28,7 @@ JOIN_BODY = worker_bodies("", "", str(uuid4()))[JOIN]
 @pytest_asyncio.fixture
 async def eve(api: ApiHarness, caller: Caller) -> AsyncIterator[ConsoleClient]:
     """An administrator in the group `owners`. Ray is the other administrator."""
-    await caller.http.put("/v1/permission-groups", json={"name": "owners", "scopes": ["*"]})
+    await caller.http.put("/v1/permission-groups", json={"name": "owners", "permissions": ["*"]})
     async with api.pool.acquire() as conn, conn.transaction():
         await members.save_member(conn, caller.workspace_id, RAY, "admins")
     async with signed_in(api, caller.workspace_id, "owners", EVE) as browser:
@@ -39,8 +39,8 @@ def secret_in(response: httpx2.Response) -> str:
     return str(re.findall(r"(?:rl_|token=)[\w-]{43,}", response.text)[0])
 
 
-async def create_key(browser: ConsoleClient, scope: str = "*") -> str:
-    return secret_in(await browser.submit("/keys/new", {"name": "robot", "scopes": scope}))
+async def create_key(browser: ConsoleClient, permission: str = "*") -> str:
+    return secret_in(await browser.submit("/keys/new", {"name": "robot", "permissions": permission}))
 
 
 async def id_of(api: ApiHarness, key: str) -> UUID:
@@ -86,7 +86,9 @@ async def test_former_administrator_keeps_no_access(
         hers = [key, await create_key(impostor, "runs:read"), await enroll(api, enrollment)]
         his, unused = await create_key(ray), await eve.submit(link_form)
         invitation = await post(api, key, "/v1/members", {"email": "eve@home.test", "group": "admins"})
-        await api.pool.execute("UPDATE api_keys SET expires_at = now() WHERE 'worker:join' = ANY (scopes)")
+        await api.pool.execute(
+            "UPDATE api_keys SET expires_at = now() WHERE 'worker:join' = ANY (permissions)"
+        )
         assert all(await accepted(api, *hers))
 
         if change == "removal":
@@ -94,7 +96,9 @@ async def test_former_administrator_keeps_no_access(
         elif change == "move":
             await caller.http.put(f"{path}/group", json={"group": "viewers"})
         elif change == "group edit":
-            await caller.http.put("/v1/permission-groups", json={"name": "owners", "scopes": ["runs:read"]})
+            await caller.http.put(
+                "/v1/permission-groups", json={"name": "owners", "permissions": ["runs:read"]}
+            )
         else:
             async with api.pool.acquire() as conn, conn.transaction():
                 await members.save_member(conn, caller.workspace_id, EVE, "viewers")
@@ -107,14 +111,16 @@ async def test_former_administrator_keeps_no_access(
     assert (invited["status"], invited["invited_by"]) == ("expired", ["robot (key)", EVE])
 
 
-async def test_administrator_with_fewer_scopes_keeps_only_the_keys_within_them(
+async def test_administrator_with_fewer_permissions_keeps_only_the_keys_within_them(
     api: ApiHarness, caller: Caller, eve: ConsoleClient
 ) -> None:
-    keys = [await create_key(eve, scope) for scope in ("runs:read", "secrets:write", "worker:join", "*")]
-    await caller.http.put("/v1/permission-groups", json={"name": "owners", "scopes": ["*", "runs:read"]})
+    keys = [
+        await create_key(eve, permission) for permission in ("runs:read", "secrets:write", "worker:join", "*")
+    ]
+    await caller.http.put("/v1/permission-groups", json={"name": "owners", "permissions": ["*", "runs:read"]})
     assert all(await accepted(api, *keys))
-    scopes = ["workspace:admin", "runs:read"]
-    await caller.http.put("/v1/permission-groups", json={"name": "owners", "scopes": scopes})
+    permissions = ["workspace:admin", "runs:read"]
+    await caller.http.put("/v1/permission-groups", json={"name": "owners", "permissions": permissions})
     assert await accepted(api, *keys) == [True, False, False, False]
 
 
@@ -168,7 +174,7 @@ async def test_credential_requested_during_a_demotion_is_refused(
 ) -> None:
     key, link = await create_key(eve, "worker:join"), await eve.submit(f"{await path_of(api, RAY)}/link")
     requests = {
-        "key": lambda: eve.submit("/keys/new", {"name": "late", "scopes": "*"}),
+        "key": lambda: eve.submit("/keys/new", {"name": "late", "permissions": "*"}),
         "session": lambda: eve.submit("/sign-in", {"token": secret_in(link)}),
         "worker": lambda: post(api, key, JOIN, JOIN_BODY),
     }
@@ -214,7 +220,7 @@ async def test_sessions_are_listed_and_ended_from_the_cli(
         ids = {row[1]: row[0] for row in rows}
         codes = [(await terminal.run("admin", "session", "end", ids[EVE])).code for _ in range(2)]
     assert codes == [0, ExitCode.NOT_FOUND]
-    assert_problem(await caller.http.delete(f"/v1/sessions/{ids[MEMBER]}"), 403, "scope.not_grantable")
+    assert_problem(await caller.http.delete(f"/v1/sessions/{ids[MEMBER]}"), 403, "permission.not_grantable")
     assert [await is_signed_in(eve), await is_signed_in(console)] == [False, True]
     assert await api.pool.fetchval("SELECT count(*) FROM outbox WHERE data ->> 'action' = 'session.end'") == 1
 

@@ -49,7 +49,7 @@ async def test_pages_name_the_hosts_findings_and_certificates_that_matter(
 
 async def test_excluded_hosts_say_so(console: ConsoleClient, ids: dict[str, str]) -> None:
     for form in ({"host": "shop.acme.test"}, {"host": "127.9.0.3"}, {"port": "22"}):
-        await console.submit("/scope/exclusions/new", form)
+        await console.submit("/policies/exclusions/new", form)
     assert "Excluded" in text_of(await console.open(f"/inventory/hosts/{ids['host_id']}"), ".badges")
     rows = await download(console, "/inventory?sort=value")
     assert [row["Host"] for row in rows if row["Status"] == "excluded"] == ["ci.acme.test", "shop.acme.test"]

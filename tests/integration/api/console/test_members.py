@@ -29,8 +29,8 @@ async def invite(caller: Caller, group: str = "viewers", email: str = "bo@acme.t
     return await caller.http.post("/v1/members", json={"email": email, "group": group})
 
 
-async def save_group(caller: Caller, name: str, *scopes: str) -> httpx2.Response:
-    return await caller.http.put("/v1/permission-groups", json={"name": name, "scopes": scopes})
+async def save_group(caller: Caller, name: str, *permissions: str) -> httpx2.Response:
+    return await caller.http.put("/v1/permission-groups", json={"name": name, "permissions": permissions})
 
 
 async def path_of(api: ApiHarness, subject: str = MEMBER) -> str:
@@ -53,13 +53,13 @@ async def test_cli_changes_apply_to_an_open_session_and_are_published(
             assert result.code == code, result.err
             return result.out
 
-        await run("admin permission-group save team --scope runs:read")
+        await run("admin permission-group save team --permission runs:read")
         link = await run("admin member invite Bo@Acme.test --group team")
         assert "bo@acme.test\tteam\tinvited" in await run("admin member list")
         assert [await follow(browser, link) for _ in range(2)] == [200, 401]
         await run("admin member invite bo@acme.test", ExitCode.REFUSED)
         await browser.open("/runs")
-        await run("admin permission-group save team --scope jobs:read")
+        await run("admin permission-group save team --permission jobs:read")
         assert (await browser.http.get("/runs")).status_code == 403
         await run("admin permission-group delete team", ExitCode.REFUSED)
         await run("admin member update BO@acme.test --group viewers")
@@ -93,11 +93,11 @@ async def test_invalid_input_is_rejected(caller: Caller) -> None:
     for email in ("admin", "a b@acme.test", "\u212aim@acme.test"):
         assert_problem(await invite(caller, email=email), 422, "member.email")
     assert_problem(await invite(caller, "nobody"), 404, "permission_group.not_found")
-    assert_problem(await save_group(caller, "team", "runs"), 422, "permission_group.unknown_scope")
+    assert_problem(await save_group(caller, "team", "runs"), 422, "permission_group.unknown_permission")
     assert_problem(await save_group(caller, "viewers", "*"), 409, "permission_group.built_in")
 
 
-async def test_administrators_manage_only_scopes_that_they_have(api: ApiHarness, caller: Caller) -> None:
+async def test_administrators_manage_only_permissions_that_they_have(api: ApiHarness, caller: Caller) -> None:
     high = (await save_group(caller, "high", "secrets:write")).json()["id"]
     await save_group(caller, "low", "runs:read")
     above, below = [
@@ -117,7 +117,7 @@ async def test_administrators_manage_only_scopes_that_they_have(api: ApiHarness,
             await limited.http.post(f"{above}/sign-in-link"),
             await limited.http.delete(above),
         ):
-            assert_problem(response, 403, "scope.not_grantable")
+            assert_problem(response, 403, "permission.not_grantable")
 
 
 async def test_creator_of_a_link_gains_nothing_from_a_later_promotion(
@@ -155,7 +155,7 @@ async def test_last_administrator_is_kept(api: ApiHarness, caller: Caller) -> No
 
     for response in (refused, moved, await save_group(caller, "owners", "runs:read")):
         assert_problem(response, 409, "member.last_administrator")
-    assert (await caller.http.get(refused.url.path)).json()["scopes"] == ["workspace:admin"]
+    assert (await caller.http.get(refused.url.path)).json()["permissions"] == ["workspace:admin"]
 
 
 @pytest.mark.parametrize(("method", "suffix"), [("DELETE", ""), ("PUT", "/group")])

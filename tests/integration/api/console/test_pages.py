@@ -174,11 +174,9 @@ async def test_cve_data_says_when_it_is_missing_failed_or_loaded(
         assert "NVD ✕ Failed It was cancelled." in text_of(await console.open("/advisories"))
         assert "NVD ✕ Failed 0" in text_of(await member.open("/advisories"))
 
-    await api.pool.execute(
-        "UPDATE feeds SET status = 'loaded', records = 1200, source = 'https://mirror.test'"
-    )
+    await api.pool.execute("UPDATE feeds SET status = 'loaded', records = 1200, uri = 'https://mirror.test'")
     loaded = text_of(await console.open("/advisories"))
     assert "NVD ✓ Loaded 1,200" in loaded
     assert "No CVE data" not in loaded + text_of(await console.open("/findings"))
     await console.submit("/advisories/sync", {"feeds": "nvd"})
-    assert await api.pool.fetchval("SELECT source FROM feeds") == "https://mirror.test"
+    assert await api.pool.fetchval("SELECT uri FROM feeds") == "https://mirror.test"

@@ -282,7 +282,7 @@ async def test_console_invites_a_member_to_a_project(caller: Caller, console: Co
 
 async def test_limited_administrator_loses_their_keys(api: ApiHarness, caller: Caller) -> None:
     async with signed_in(api, caller.workspace_id, "admins", OWN) as console:
-        created = await console.submit("/keys/new", {"name": "mine", "scopes": "inventory:read"})
+        created = await console.submit("/keys/new", {"name": "mine", "permissions": "inventory:read"})
         assert created.status_code == 200
         member_id = await _find(api.pool, "members")
         assert_problem(await _limit(caller, member_id, []), 409, "member.last_administrator")

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.integration
 
 SENSITIVE: Final = re.compile(r"/(members|keys|workers/invite|account/(?!theme|sign-out))")
 ACTIONS: Final = [route for route in load_routes() if route.is_action]
-KEY: Final = {"name": "robot", "scopes": "*"}
+KEY: Final = {"name": "robot", "permissions": "*"}
 _CHANGES: Final = "SELECT count(*) FROM outbox WHERE data::text NOT LIKE '%sign_in_failed%'"
 
 

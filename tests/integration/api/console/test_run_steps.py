@@ -119,10 +119,15 @@ async def test_step_shows_failures_first_and_logs_only_with_permission(
     job = await console.open(completed)
     assert re.match(r"0 \S+ INFO output: Checking", text_of(job, "pre"))
     assert [link for link in links_of(job, "dd a") if link.startswith("/work-items/")]
-    for scopes in (["jobs:read", "work_items:read"], ["jobs:read"], ["work_items:read"]):
-        await runs.api.pool.execute("UPDATE permission_groups SET scopes = $1", ["runs:read", *scopes])
+    for permissions in (["jobs:read", "work_items:read"], ["jobs:read"], ["work_items:read"]):
+        await runs.api.pool.execute(
+            "UPDATE permission_groups SET permissions = $1", ["runs:read", *permissions]
+        )
         for each in (path, f"{path}/steps/check", failed):
-            assert (log in (await console.http.get(each)).text) == (len(scopes) == 2), (each, scopes)
+            assert (log in (await console.http.get(each)).text) == (len(permissions) == 2), (
+                each,
+                permissions,
+            )
 
 
 async def test_failed_scan_starts_with_the_tools_own_message(runs: Runs, console: ConsoleClient) -> None:

@@ -97,7 +97,7 @@ async def test_code_is_required_and_works_once(api: ApiHarness, app: Authenticat
 async def test_link_asks_for_the_code_and_keeps_the_factor(
     api: ApiHarness, caller: Caller, console: ConsoleClient, app: Authenticator, source: str
 ) -> None:
-    await api.pool.execute("UPDATE permission_groups SET scopes = '{*}'")
+    await api.pool.execute("UPDATE permission_groups SET permissions = '{*}'")
     await create_link(api, caller.workspace_id, "admins", BO)
     path = await path_of(api)
     if source == "console":

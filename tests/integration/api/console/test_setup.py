@@ -21,10 +21,12 @@ async def test_a_refused_range_leads_to_the_page_on_which_an_operator_allows_it(
     api: ApiHarness, caller: Caller, console: ConsoleClient
 ) -> None:
     for path, field in (("/runs/new", "target"), ("/targets/new", "text")):
-        assert links_of(await console.submit(path, {field: "192.168.1.0/24"}), "[role=alert] a") == ["/scope"]
+        assert links_of(await console.submit(path, {field: "192.168.1.0/24"}), "[role=alert] a") == [
+            "/policies"
+        ]
     async with signed_in(api, caller.workspace_id, "admins", "bo") as admin:
-        assert (await admin.http.get("/scope/ranges/new")).status_code == 403
-    await console.submit("/scope/ranges/new", {"cidr": "192.168.1.0/24"})
+        assert (await admin.http.get("/policies/ranges/new")).status_code == 403
+    await console.submit("/policies/ranges/new", {"cidr": "192.168.1.0/24"})
     assert "Run started." in text_of(await console.submit("/runs/new", {"target": "192.168.1.0/24"}))
 
 
@@ -101,7 +103,7 @@ async def test_an_import_may_exceed_the_size_of_a_form_only_with_a_session(
 async def test_an_uploaded_advisory_can_be_read(
     api: ApiHarness, caller: Caller, console: ConsoleClient
 ) -> None:
-    uploaded = await console.submit("/advisories/sources/upload", file=("/home/ana/nginx.json", osv()))
+    uploaded = await console.submit("/advisories/publications/upload", file=("/home/ana/nginx.json", osv()))
     assert "Processing nginx.json" in text_of(uploaded)
     await Pipeline(api.pool, caller.workspace_id).drain()
     article = text_of(await console.open("/advisories/article?subject=CVE-2099-1000"))

@@ -19,7 +19,7 @@ from runlane.bridge.bus import queries as bus_queries
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.telemetry.metrics import render_metrics
-from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.event_bus import cancelled, created, produce
 from tests.support.cli import Terminal
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.integration
 async def platform(api: ApiHarness) -> AsyncIterator[httpx2.AsyncClient]:
     pepper = check_pepper(api.settings.key_pepper.get_secret_value())
     async with api.pool.acquire() as conn, conn.transaction():
-        key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
+        key = await create_key(conn, NewKey("ops", None, [Permission.PLATFORM_ADMIN]), pepper)
     async with api.client(key.plaintext) as http:
         yield http
 
@@ -109,7 +109,7 @@ async def test_event_filters_are_scoped_to_the_workspace(api: ApiHarness, caller
     assert_problem(refused, 404, "event.not_found")
     assert platform_ids[:4] == newest_first
     assert_problem(await caller.http.get("/v1/events", params={"after": "x"}), 422, "cursor.invalid")
-    assert_problem(await caller.http.get("/v1/platform/events"), 403, "key.scope")
+    assert_problem(await caller.http.get("/v1/platform/events"), 403, "key.permission")
 
 
 async def test_pruned_events_are_listed_from_the_audit_log(caller: Caller, pool: Pool) -> None:
@@ -215,8 +215,8 @@ async def test_lane_health_is_exposed_in_status_and_metrics(
     assert "# TYPE bridge_publish_seconds histogram" in lanes_text
     assert 'bridge_handler_seconds_count{lane="audit"} ' in lanes_text
     assert "bridge_retention_seconds " in lanes_text
-    assert_problem(await caller.http.get("/v1/platform/lanes"), 403, "key.scope")
-    assert_problem(await caller.http.get("/v1/platform/metrics"), 403, "key.scope")
+    assert_problem(await caller.http.get("/v1/platform/lanes"), 403, "key.permission")
+    assert_problem(await caller.http.get("/v1/platform/metrics"), 403, "key.permission")
 
 
 async def test_cli_shows_events_and_dead_letters(
@@ -239,4 +239,4 @@ async def test_cli_shows_events_and_dead_letters(
     assert json.loads(shown.out)["sequence"] == newest
     assert dlq.out.count("ValueError: no") == 2
     assert json.loads(redriven.out) == {"count": 2}
-    assert "key.scope" in refused.err
+    assert "key.permission" in refused.err

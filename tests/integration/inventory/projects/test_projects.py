@@ -14,7 +14,7 @@ from runlane.bridge.events import BusEvent, Envelope
 from runlane.db.connection import Pool
 from runlane.inventory import trigger_queue
 from runlane.inventory.projects import membership
-from runlane.inventory.trigger_queue import DiscoverySource
+from runlane.inventory.trigger_queue import Discoverer
 from runlane.registry.runs.cancel import cancel_run
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
@@ -292,7 +292,7 @@ async def test_finding_triggers_only_definitions_whose_filters_match(
     findings = [await insert_finding(pool, caller, asset) for asset in assets]
 
     async with pool.acquire() as conn, conn.transaction():
-        finder = DiscoverySource(caller.workspace_id, uuid4(), "webcheck")
+        finder = Discoverer(caller.workspace_id, uuid4(), "webcheck")
         merged = [
             make_event(caller, event, vulnerability_id=findings[0], asset_id=assets[0], severity="high")
         ]

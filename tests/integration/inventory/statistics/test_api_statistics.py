@@ -7,7 +7,7 @@ import pytest
 from lanes.tasks import summaries
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.inboxes import failed
 from tests.support.bus.projections import project_events
@@ -71,7 +71,7 @@ async def test_summary_rebuild_requires_a_platform_key(
     path = "/v1/platform/summaries/rebuild"
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     async with pool.acquire() as conn, conn.transaction():
-        key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
+        key = await create_key(conn, NewKey("ops", None, [Permission.PLATFORM_ADMIN]), pepper)
 
     assert (await caller.http.post(path)).status_code == 403
     async with api.client(key.plaintext) as ops:

@@ -12,7 +12,7 @@ from runlane.core.errors import NotFound
 from runlane.db import locks
 from runlane.db.connection import Pool
 from runlane.registry.jobs.admission import admit_chunk
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.scanner.scan_host import enroll
@@ -91,14 +91,16 @@ async def test_invalid_network_is_rejected(api: ApiHarness, caller: Caller) -> N
         ({"name": "none", "cidrs": []}, 422, "request.invalid"),
         ({"name": str(uuid4()), "cidrs": [SITE]}, 422, "name.ambiguous"),
     ]
-    async with api.caller_in(caller.workspace_id, [Scope.TARGETS_READ, Scope.TARGETS_WRITE]) as reader:
+    async with api.caller_in(
+        caller.workspace_id, [Permission.TARGETS_READ, Permission.TARGETS_WRITE]
+    ) as reader:
         forbidden = await reader.http.post("/v1/networks", json={"name": "mine", "cidrs": [SITE]})
         seen = await reader.http.get("/v1/networks")
 
     assert same_range.status_code == 201
     for body, status, code in cases:
         assert_problem(await caller.http.post("/v1/networks", json=body), status, code)
-    assert_problem(forbidden, 403, "key.scope")
+    assert_problem(forbidden, 403, "key.permission")
     assert len(seen.json()["items"]) == 2
 
 
@@ -109,7 +111,7 @@ async def test_referenced_network_cannot_be_deleted(api: ApiHarness, caller: Cal
     targeted = (await create_target(caller, "10.1.2.3", "site")).json()["id"]
     host = await enroll(pool, caller.workspace_id, network_id=UUID(site))
     async with pool.acquire() as conn, conn.transaction():
-        new = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(site))
+        new = NewKey("edge", caller.workspace_id, [Permission.WORKER_JOIN], network_id=UUID(site))
         key = await create_key(conn, new, pepper)
     rate = (await caller.http.put("/v1/rate-limits", json={"network": site, "per_second": 9})).json()["id"]
     port = {"port": 22, "network": "site"}
@@ -185,7 +187,7 @@ async def test_network_of_another_workspace_is_not_found(api: ApiHarness, caller
 
     for response in responses:
         assert_problem(response, 404, "network.not_found")
-    key = NewKey("edge", caller.workspace_id, [Scope.WORKER_JOIN], network_id=UUID(foreign))
+    key = NewKey("edge", caller.workspace_id, [Permission.WORKER_JOIN], network_id=UUID(foreign))
     async with pool.acquire() as conn:
         with pytest.raises(NotFound):
             await create_key(conn, key, api.app.state.resources.pepper)

@@ -41,7 +41,7 @@ async def test_only_the_chosen_targets_are_read(pool: Pool, workspace_id: UUID) 
     await pool.execute("ANALYZE targets")
     new = await insert_workspace(pool, "new", [])
     ids = (await add_targets(pool, new))[:CHOSEN]
-    source = selection.source_from_scope(Scope(targets=list(map(str, ids))))
+    source = selection.selection_from_scope(Scope(targets=list(map(str, ids))))
     statements: dict[str, tuple[Any, ...]] = {
         "missing": (selection._MISSING, new, ids),
         "selection": query.to_sql(source.query, workspace_id=new, **source.params),

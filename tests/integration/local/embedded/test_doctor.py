@@ -94,7 +94,7 @@ async def test_schema_and_disk_are_checked_without_the_owners_url(configure: Con
 async def test_failed_feed_is_reported_with_its_reason(stack: Stack, configure: Configure) -> None:
     async with open_connection(stack.urls.database_system) as conn:
         await conn.execute(
-            "INSERT INTO feeds (name, source, is_scheduled, is_replacement, status, error, requested_at) "
+            "INSERT INTO feeds (name, uri, is_scheduled, is_replacement, status, error, requested_at) "
             "VALUES ('kev', '/feeds', false, false, 'failed', 'No route.', now())"
         )
         [check] = await check_feeds(configure())

@@ -233,10 +233,10 @@ def test_http_records_have_title_server_and_favicon(full: Scan) -> None:
     }
 
 
-def test_url_records_have_status_depth_and_source(full: Scan) -> None:
-    found = {page.url: (page.status, page.depth, page.source) for page in full.urls}
+def test_url_records_have_status_depth_and_place(full: Scan) -> None:
+    found = {page.url: (page.status, page.depth, page.found_in) for page in full.urls}
 
-    assert found == {page.url: (page.status, page.depth, page.source) for page in full.manifest.urls}
+    assert found == {page.url: (page.status, page.depth, page.found_in) for page in full.manifest.urls}
 
 
 async def test_wildcard_zone_does_not_yield_the_word_list(launcher: Launcher) -> None:

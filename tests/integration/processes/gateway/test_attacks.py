@@ -23,7 +23,7 @@ from runlane.processes.gateway.errors import GatewayError
 from runlane.processes.gateway.server import MAX_MESSAGE_BYTES
 from runlane.processes.gateway.worker_cache import MAX_POLLS, WorkerCache
 from runlane.registry.fleet.service import revoke_worker
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.factories import insert_workspace
 from tests.support.scanner.gateway_host import (
     SERVICE,
@@ -48,7 +48,7 @@ async def other_workspace_key(deployment: WorkerHarness) -> str:
     other = await insert_workspace(deployment.pool, "other")
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     async with deployment.pool.acquire() as conn:
-        return (await create_key(conn, NewKey("enroll", other, [Scope.WORKER_JOIN]), pepper)).plaintext
+        return (await create_key(conn, NewKey("enroll", other, [Permission.WORKER_JOIN]), pepper)).plaintext
 
 
 class TestCredentials:

@@ -17,7 +17,7 @@ from runlane.bridge.events.payloads.inventory import VulnerabilityDetected
 from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
 from runlane.inventory import trigger_queue
-from runlane.inventory.trigger_queue import MAX_HOPS, DiscoverySource
+from runlane.inventory.trigger_queue import MAX_HOPS, Discoverer
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.service import save_definition
 from runlane.settings import Settings
@@ -186,9 +186,9 @@ async def test_finding_triggers_only_definitions_with_matching_filters(
     asset_id = await api.pool.fetchval("SELECT id FROM assets")
     await api.pool.execute("DELETE FROM pending_triggers")
 
-    source = DiscoverySource(caller.workspace_id, run_id, "webcheck")
+    discoverer = Discoverer(caller.workspace_id, run_id, "webcheck")
     async with api.pool.acquire() as conn, conn.transaction():
-        await trigger_queue.queue_discovery_triggers(conn, source, [_finding(caller, asset_id)])
+        await trigger_queue.queue_discovery_triggers(conn, discoverer, [_finding(caller, asset_id)])
     await relay(api, settings)
 
     rows = await api.pool.fetch("SELECT name, hops FROM job_histories WHERE trigger = 'event'")

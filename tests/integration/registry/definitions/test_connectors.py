@@ -26,7 +26,7 @@ from runlane.registry.lifecycle.metrics import registry_metrics
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.runs.explain import explain_job, explain_run
 from runlane.scanning.tools.connectors import ImageManifest, Manifest, read_manifest
-from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
@@ -309,7 +309,7 @@ async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_pa
     assert f"the tool {added.json['tool_id']} is disabled" in plan.json()["missing"]
     assert_problem(cross_tenant, 404, "connector.not_found")
     assert hidden.json()["items"] == []
-    assert_problem(platform, 403, "key.scope")
+    assert_problem(platform, 403, "key.permission")
     assert_problem(malformed, 422, "connector.invalid")
     problem = assert_problem(host_network, 422, "connector.invalid")
     assert "Network 'host' is not allowed" in str(problem["fields"])
@@ -321,7 +321,7 @@ async def test_platform_connector_is_read_only_for_workspaces(api: ApiHarness, p
     pepper = check_pepper(api.settings.key_pepper.get_secret_value())
     async with api.caller("ours") as ours:
         async with pool.acquire() as conn, conn.transaction():
-            key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
+            key = await create_key(conn, NewKey("ops", None, [Permission.PLATFORM_ADMIN]), pepper)
         async with api.client(key.plaintext) as ops:
             created = await ops.post("/v1/platform/connectors", json={"manifest": yaml.safe_dump(ECHO)})
             off = await ops.post("/v1/platform/connectors/echo/disable", json={"reason": "broken"})

@@ -54,7 +54,7 @@ async def test_unusual_claims_in_a_group_get_their_own_responses(deployment: Wor
 
 async def test_policies_apply_to_grouped_claims(deployment: WorkerHarness) -> None:
     ids = [await dispatch(deployment, await start_run(deployment, 1)) for _ in range(3)]
-    pause = "INSERT INTO pauses (workspace_id, scope) VALUES ($1, 'workspace')"
+    pause = "INSERT INTO pauses (workspace_id, level) VALUES ($1, 'workspace')"
     await deployment.pool.execute(pause, deployment.workspace_id)
     async with joined_host(deployment) as host:
         batches = await asyncio.gather(*(host.api.claim(each, each, 1) for each in ids))

@@ -10,7 +10,7 @@ import pytest_asyncio
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.api_keys import operator
 from tests.support.cli import Terminal
@@ -124,8 +124,8 @@ async def test_actions_are_idempotent_and_check_worker_state(
     assert [row["action"] for row in await pool.fetch(AUDIT_ACTIONS)] == [
         "worker.drain", "worker.undrain", "worker.revoke", "worker.delete",
     ]  # fmt: skip
-    async with api.caller_in(caller.workspace_id, [Scope.WORKERS_READ]) as reader:
-        assert_problem(await reader.http.post(f"{path}/drain"), 403, "key.scope")
+    async with api.caller_in(caller.workspace_id, [Permission.WORKERS_READ]) as reader:
+        assert_problem(await reader.http.post(f"{path}/drain"), 403, "key.permission")
     assert_problem(await caller.http.post(f"/v1/workers/{uuid4()}/drain"), 404, "worker.not_found")
 
 

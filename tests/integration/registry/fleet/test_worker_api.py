@@ -9,7 +9,7 @@ from runlane.core.errors import Conflict, Forbidden, Invalid, TooLarge, Unauthen
 from runlane.scanning.protocol import HeartbeatRequest
 from runlane.scanning.worker.client import WorkerApi
 from runlane.scanning.worker.spool import Spool
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import (
     IDLE_HEARTBEAT,
@@ -49,14 +49,16 @@ class TestJoin:
             (queue,) = host.joined.queues
             assert (queue.task_queue, queue.slots) == (names.scan_queue(deployment.workspace_id, "probe"), 2)
 
-    async def test_key_without_the_scope_is_rejected(self, deployment: WorkerHarness) -> None:
+    async def test_key_without_the_permission_is_rejected(self, deployment: WorkerHarness) -> None:
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
         async with deployment.pool.acquire() as conn:
-            key = await create_key(conn, NewKey("other", deployment.workspace_id, [Scope.RUNS_WRITE]), pepper)
+            key = await create_key(
+                conn, NewKey("other", deployment.workspace_id, [Permission.RUNS_WRITE]), pepper
+            )
         with pytest.raises(Forbidden) as refused:
             async with joined_host(deployment, key.plaintext):
                 pass
-        assert refused.value.code == "key.scope"
+        assert refused.value.code == "key.permission"
 
     @pytest.mark.parametrize("secret", ["rlw_" + "0" * 32 + "_" + "x" * 43, "nonsense", "rl_abc_def"])
     async def test_wrong_secret_is_rejected(self, deployment: WorkerHarness, secret: str) -> None:
@@ -165,7 +167,7 @@ class TestClaim:
     ) -> None:
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
         async with deployment.pool.acquire() as conn:
-            key = await create_key(conn, NewKey("shared", None, [Scope.WORKER_JOIN]), pepper)
+            key = await create_key(conn, NewKey("shared", None, [Permission.WORKER_JOIN]), pepper)
         queue = names.shared_scan_queue("probe")
         dispatch_id = await dispatch(deployment, await deployment.start_run(1), queue)
         async with joined_host(deployment, key.plaintext) as host, open_stream(deployment, host):

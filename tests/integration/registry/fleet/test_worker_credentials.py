@@ -12,7 +12,7 @@ from temporalio.api.workflowservice import v1 as api
 from runlane.core.errors import Conflict, Unauthenticated
 from runlane.scanning.worker.credentials import CurrentToken, TokenRotator, load_credential
 from runlane.scanning.worker.poller import GatewayConfig, connect
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.scanner.gateway_host import RawGatewayClient, present_host, raises_status, raw_host
 from tests.support.scanner.worker_harness import WorkerHarness, run_core_services
 from tests.support.scanner.worker_host import IDLE_HEARTBEAT, JoinedWorker, join_request, joined_host
@@ -24,13 +24,13 @@ END_OVERLAP = "UPDATE workers SET previous_expires_at = clock_timestamp()"
 
 
 async def request_rotation(
-    deployment: WorkerHarness, worker_id: object, scope: str = Scope.WORKERS_WRITE
+    deployment: WorkerHarness, worker_id: object, permission: str = Permission.WORKERS_WRITE
 ) -> httpx2.Response:
-    """Request a rotation through the API with a key that has this scope."""
+    """Request a rotation through the API with a key that has this permission."""
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
-    workspace_id = None if scope == Scope.PLATFORM_ADMIN else deployment.workspace_id
+    workspace_id = None if permission == Permission.PLATFORM_ADMIN else deployment.workspace_id
     async with deployment.pool.acquire() as conn:
-        key = await create_key(conn, NewKey("operator", workspace_id, [scope]), pepper)
+        key = await create_key(conn, NewKey("operator", workspace_id, [permission]), pepper)
     path = f"/v1/{'platform/' if workspace_id is None else ''}workers/{worker_id}/rotate"
     headers = {"Authorization": f"Bearer {key.plaintext}"}
     async with httpx2.AsyncClient(base_url=deployment.settings.api_url, trust_env=False) as http:
@@ -246,8 +246,8 @@ async def test_rotation_is_rejected_for_unknown_inaccessible_or_revoked_worker(
     async with joined_host(deployment) as host:
         worker_id = UUID(host.joined.worker_id)
         unknown = await request_rotation(deployment, uuid4())
-        cross_tenant = await request_rotation(deployment, worker_id, Scope.PLATFORM_ADMIN)
-        unentitled = await request_rotation(deployment, worker_id, Scope.WORKERS_READ)
+        cross_tenant = await request_rotation(deployment, worker_id, Permission.PLATFORM_ADMIN)
+        unentitled = await request_rotation(deployment, worker_id, Permission.WORKERS_READ)
         await deployment.pool.execute("UPDATE workers SET status = 'revoked'")
         revoked = await request_rotation(deployment, worker_id)
 
@@ -257,7 +257,7 @@ async def test_rotation_is_rejected_for_unknown_inaccessible_or_revoked_worker(
     assert responses == [
         (404, "worker.not_found"),
         (404, "worker.not_found"),
-        (403, "key.scope"),
+        (403, "key.permission"),
         (409, "worker.revoked"),
     ]
 
@@ -265,9 +265,9 @@ async def test_rotation_is_rejected_for_unknown_inaccessible_or_revoked_worker(
 async def test_platform_key_rotates_shared_worker_token(deployment: WorkerHarness) -> None:
     pepper = deployment.settings.key_pepper.get_secret_value().encode()
     async with deployment.pool.acquire() as conn:
-        key = await create_key(conn, NewKey("shared", None, [Scope.WORKER_JOIN]), pepper)
+        key = await create_key(conn, NewKey("shared", None, [Permission.WORKER_JOIN]), pepper)
     async with joined_host(deployment, key.plaintext) as host:
-        response = await request_rotation(deployment, host.joined.worker_id, Scope.PLATFORM_ADMIN)
+        response = await request_rotation(deployment, host.joined.worker_id, Permission.PLATFORM_ADMIN)
         token = await host.api.rotate_token()
         host.api.use_token(token)
         assert not (await host.api.heartbeat(IDLE_HEARTBEAT)).must_rotate

@@ -10,7 +10,7 @@ from api.worker_protocol import control
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.registry.runs.cancel import cancel_run
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.factories import insert_workspace
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.scanner.worker_host import (
@@ -31,7 +31,7 @@ class TestStream:
         other = await insert_workspace(deployment.pool, "other")
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
         async with deployment.pool.acquire() as conn:
-            key = await create_key(conn, NewKey("enroll", other, [Scope.WORKER_JOIN]), pepper)
+            key = await create_key(conn, NewKey("enroll", other, [Permission.WORKER_JOIN]), pepper)
         run_id = await deployment.start_run(1)
         async with (
             joined_host(deployment) as host,

@@ -13,7 +13,7 @@ from tests.support.scanner.scan_host import FakeScanWorker, enroll
 pytestmark = pytest.mark.integration
 
 CONFIG = {"allow": ["0.0.0.0/0"], "timeout_s": 999_999, "sleep_ms": 10}
-SHARE = "UPDATE workers SET scope = 'shared', workspace_id = NULL WHERE id = $1"
+SHARE = "UPDATE workers SET tenancy = 'shared', workspace_id = NULL WHERE id = $1"
 
 
 async def start_and_claim(host: FakeScanWorker) -> ClaimResult:

@@ -93,7 +93,7 @@ async def test_host_with_many_addresses_gets_a_job_for_each(merge_harness: Merge
 async def test_names_beyond_the_limit_of_a_job_are_flagged(merge_harness: MergeHarness) -> None:
     site, kind = merge_harness, Category.URL_DISCOVERY
     pages = [
-        {"url": f"http://app.lab.test/{page}", "depth": 1, "source": "link"}
+        {"url": f"http://app.lab.test/{page}", "depth": 1, "found_in": "link"}
         | {"names": [f"{page}{number}.lab.test" for number in range(600)]}
         for page in "ab"
     ]

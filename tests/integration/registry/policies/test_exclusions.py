@@ -13,7 +13,7 @@ from runlane.db.connection import Pool
 from runlane.registry.policies import exclusions as policy_exclusions
 from runlane.registry.runs.exclusions import MAX_EXCLUSIONS, NewExclusion, create_exclusion
 from runlane.scanning.tools.exclusions import infer_exclusion, parse_denied
-from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from runlane_sdk import Scope as HostScope
 from tests.support.api_harness import ApiHarness, assert_problem, served
 from tests.support.cli import Terminal
@@ -197,7 +197,7 @@ async def test_api_and_cli_manage_exclusions(api: ApiHarness, pool: Pool, tmp_pa
     assert_problem(bad, 422, "scope.host")
     assert_problem(cross_tenant, 404, "exclusion.not_found")
     assert_problem(no_target, 404, "target.not_found")
-    assert_problem(refused, 403, "key.scope")
+    assert_problem(refused, 403, "key.permission")
     assert removed.json["id"] == row["id"]
     actions = await pool.fetch(
         "SELECT data ->> 'action' AS action FROM outbox WHERE data ? 'action' ORDER BY id"
@@ -208,7 +208,7 @@ async def test_api_and_cli_manage_exclusions(api: ApiHarness, pool: Pool, tmp_pa
 async def test_workspace_cannot_delete_or_bypass_platform_exclusion(api: ApiHarness, pool: Pool) -> None:
     async with pool.acquire() as conn, conn.transaction():
         pepper = check_pepper(api.settings.key_pepper.get_secret_value())
-        key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
+        key = await create_key(conn, NewKey("ops", None, [Permission.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
     async with api.caller("ours") as owner:
         body = {"scope": {"hosts": ["*.mil"]}, "reason": "law"}

@@ -15,7 +15,7 @@ from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.policies import rate_limits
 from runlane.registry.runs.explain import explain_run
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.workspaces.api_keys import NewKey, Scope, check_pepper, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.factories import insert_workspace
@@ -237,7 +237,7 @@ async def test_rate_limit_api_is_idempotent_audited_and_tenant_scoped(
     missing = await caller.http.put("/v1/rate-limits", json=body | {"scope": {"targets": [str(uuid4())]}})
     async with pool.acquire() as conn, conn.transaction():
         pepper = check_pepper(api.settings.key_pepper.get_secret_value())
-        key = await create_key(conn, NewKey("ops", None, [Scope.PLATFORM_ADMIN]), pepper)
+        key = await create_key(conn, NewKey("ops", None, [Permission.PLATFORM_ADMIN]), pepper)
     headers = {"Authorization": f"Bearer {key.plaintext}"}
     platform = await caller.http.put("/v1/platform/rate-limits", json={"per_second": 9}, headers=headers)
     async with api.caller("theirs") as other_tenant:

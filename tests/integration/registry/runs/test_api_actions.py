@@ -6,7 +6,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.workspaces.api_keys import NewKey, Scope, create_key
+from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
 pytestmark = pytest.mark.integration
@@ -261,7 +261,7 @@ async def test_active_pauses_are_listed_with_author_and_reason(
     started = await start(api, caller)
     pepper = api.settings.key_pepper.get_secret_value().encode()
     async with pool.acquire() as conn:
-        key = await create_key(conn, NewKey("platform", None, [Scope.PLATFORM_ADMIN]), pepper)
+        key = await create_key(conn, NewKey("platform", None, [Permission.PLATFORM_ADMIN]), pepper)
     body = {"reason": "the customer called"}
 
     run = (await caller.http.post(f"/v1/runs/{started.run}/pause", json=body)).json()
@@ -271,7 +271,7 @@ async def test_active_pauses_are_listed_with_author_and_reason(
     async with api.client(key.plaintext) as operator:
         everything = (await operator.post("/v1/platform/pauses", json={"reason": "upgrade"})).json()
         listed = (await caller.http.get("/v1/pauses")).json()["items"]
-        assert_problem(await caller.http.post("/v1/platform/pauses"), 403, "key.scope")
+        assert_problem(await caller.http.post("/v1/platform/pauses"), 403, "key.permission")
         assert_problem(await caller.http.delete(f"/v1/pauses/{everything['id']}"), 404, "pause.not_found")
         lifted = (await operator.delete(f"/v1/platform/pauses/{everything['id']}")).json()
     resumed = await caller.http.post(f"/v1/runs/{started.run}/resume")
@@ -280,7 +280,7 @@ async def test_active_pauses_are_listed_with_author_and_reason(
             assert (await caller.http.delete(f"/v1/pauses/{pause['id']}")).status_code == 200
 
     assert again == run
-    assert [(p["scope"], p["created_by"], p["reason"]) for p in listed] == [
+    assert [(p["level"], p["created_by"], p["reason"]) for p in listed] == [
         ("run", "test", "the customer called"), ("toolset", "test", None), ("workspace", "test", None),
         ("platform", "platform", "upgrade"),
     ]  # fmt: skip

@@ -15,7 +15,7 @@ from tests.support.registry.dispatched_run import RunShape, dispatched_run
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are changed without their events
 
 WORKER = """
-INSERT INTO workers (scope, workspace_id, name, token_digest, incarnation, status, toolsets, slots)
+INSERT INTO workers (tenancy, workspace_id, name, token_digest, incarnation, status, toolsets, slots)
 VALUES ('workspace', $1, 'edge', $2, uuidv7(), $3, '{probe}', '{"probe": 4}')
 ON CONFLICT DO NOTHING
 """
@@ -58,15 +58,15 @@ async def test_pending_reason_tracks_state_changes(api: ApiHarness, caller: Call
     await pool.execute("UPDATE jobs SET target_id = NULL")
     assert (await _explain(caller, job_id))[0] == "target_deleted"
 
-    for scope, of_workspace, of_run, expected in (
+    for level, of_workspace, of_run, expected in (
         ("run", workspace_id, run.run_id, "run_paused"),
         ("workspace", workspace_id, None, "workspace_paused"),
         ("platform", None, None, "maintenance"),
     ):
         await pool.execute(
-            """INSERT INTO pauses (scope, workspace_id, run_id, reason, created_by)
+            """INSERT INTO pauses (level, workspace_id, run_id, reason, created_by)
                VALUES ($1, $2, $3, 'upgrade', 'ana')""",
-            scope,
+            level,
             of_workspace,
             of_run,
         )

@@ -284,7 +284,7 @@ async def test_jobs_can_be_looked_up_by(api: ApiHarness, caller: Caller, pool: P
     (job,) = await pool.fetch(
         """
         WITH worker AS (
-          INSERT INTO workers (scope, workspace_id, name, token_digest)
+          INSERT INTO workers (tenancy, workspace_id, name, token_digest)
           VALUES ('workspace', $1, 'w', sha256('w')) RETURNING id
         ), asset AS (
           INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
@@ -310,7 +310,7 @@ async def test_job_shows_attempts_and_errors(api: ApiHarness, caller: Caller, po
     await pool.execute(
         """
         WITH worker AS (
-          INSERT INTO workers (scope, workspace_id, name, token_digest) VALUES ('workspace', $1, 'w', $3)
+          INSERT INTO workers (tenancy, workspace_id, name, token_digest) VALUES ('workspace', $1, 'w', $3)
           RETURNING id
         ), attempt AS (
           INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation,

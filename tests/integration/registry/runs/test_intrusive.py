@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from runlane.settings import Settings
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import BUILT_IN_GROUPS
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.triggers import end_runs, relay
@@ -190,7 +190,7 @@ async def test_analysts_schedule_stops_when_its_definition_becomes_intrusive(
 
 
 async def test_declaring_a_connector_read_only_needs_the_permission(api: ApiHarness, admin: Caller) -> None:
-    async with api.caller_in(admin.workspace_id, [Scope.POLICIES_WRITE]) as caller:
+    async with api.caller_in(admin.workspace_id, [Permission.POLICIES_WRITE]) as caller:
         assert_problem(
-            await caller.http.post("/v1/connectors", json={"manifest": MANIFEST}), 403, "key.scope"
+            await caller.http.post("/v1/connectors", json={"manifest": MANIFEST}), 403, "key.permission"
         )

@@ -171,13 +171,13 @@ async def test_paused_run_releases_jobs_uncharged_and_sleeps_until_resumed(
     assert PAUSED_RECHECK_S >= 3600
 
 
-@pytest.mark.parametrize("scope", ["toolset", "workspace", "platform"])
-async def test_paused_jobs_cannot_be_claimed(run_harness: RunHarness, scope: str) -> None:
+@pytest.mark.parametrize("level", ["toolset", "workspace", "platform"])
+async def test_paused_jobs_cannot_be_claimed(run_harness: RunHarness, level: str) -> None:
     run_id = await run_harness.start(graph(a=[]))
     await run_harness.until(DISPATCHED, run_id, 1)
     host = await enroll(run_harness.pool, run_harness.workspace_id)
-    workspace_id = None if scope == "platform" else run_harness.workspace_id
-    request = NewPause(workspace_id, toolset="probe" if scope == "toolset" else None)
+    workspace_id = None if level == "platform" else run_harness.workspace_id
+    request = NewPause(workspace_id, toolset="probe" if level == "toolset" else None)
     dispatch_id = UUID(str(await run_harness.value("SELECT dispatch_id FROM jobs")))
     async with run_harness.pool.acquire() as conn, conn.transaction():
         paused = await pauses.create_pause(conn, request, AUDIT)

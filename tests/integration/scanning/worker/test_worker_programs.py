@@ -110,7 +110,7 @@ async def test_running_worker_gets_fingerprints_and_reports_its_templates(
         await pool.execute("UPDATE workers SET tools = '{}'")
         await pool.execute(
             """WITH feed AS (
-                 INSERT INTO feeds (name, source, is_scheduled, is_replacement, status, active_serial)
+                 INSERT INTO feeds (name, uri, is_scheduled, is_replacement, status, active_serial)
                  VALUES ('recog', '', false, false, 'loaded', 1))
                INSERT INTO advisories (feed, serial, key, subject, modified_at, title, is_exploited,
                                        is_rejected, fingerprint)

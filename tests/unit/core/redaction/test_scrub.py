@@ -38,7 +38,7 @@ def test_field_with_a_credential_name_is_dropped(name: str) -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        "key_id", "name", "monkey", "public_key", "keyboard", "scopes", "passport_number", "tokenizer",
+        "key_id", "name", "monkey", "public_key", "keyboard", "permissions", "passport_number", "tokenizer",
         "maxTokens", "secretary", "concerts", "certificate", "certificateChain", "certExpiry", "cert_sha256",
         "apiKeyId", "accessKeyId", "passwordChangedAt", "tokenCount", "tokenType", "token_endpoint",
     ],

@@ -14,10 +14,10 @@ import psutil
 import pytest
 
 from runlane.local.embedded import binaries, conda
-from runlane.local.embedded.binaries import PATH_VARIABLES, Binary, Source
+from runlane.local.embedded.binaries import PATH_VARIABLES, Binary, Distributor
 from runlane.local.embedded.errors import ServerNotFound, StackError
 from runlane.local.embedded.privileges import RunAs
-from runlane.local.embedded.selection import SOURCE_VARIABLE, predict_binary, select_binaries
+from runlane.local.embedded.selection import DISTRIBUTOR_VARIABLE, predict_binary, select_binaries
 from runlane.local.embedded.urls import is_external
 from tests.support.waiting import WAIT_S, is_process_alive, until
 
@@ -87,7 +87,7 @@ async def test_explicit_path_takes_precedence(machine: Machine, server: str) -> 
 
     binary = await machine.start(server, **{PATH_VARIABLES[server]: str(folder)})
 
-    assert (binary.source, binary.path.parent) == (Source.PATH, folder)
+    assert (binary.distributor, binary.path.parent) == (Distributor.PATH, folder)
     assert machine.installations == []
     assert await machine.start(server, "second", **{PATH_VARIABLES[server]: str(binary.path)}) == binary
     assert await machine.start(server) == binary
@@ -155,7 +155,7 @@ async def test_seaweedfs_cannot_replace_garage(machine: Machine) -> None:
 
 
 async def test_wheels_are_the_stated_fallback_without_an_installer(machine: Machine) -> None:
-    assert (await machine.start("s3")).source is Source.WHEELS
+    assert (await machine.start("s3")).distributor is Distributor.WHEELS
     assert "Neither micromamba nor conda" in machine.messages[0]
     assert "from third-party wheels" in machine.messages[1]
 
@@ -169,17 +169,17 @@ async def test_failed_installation_falls_back_unless_conda_forge_is_required(
 ) -> None:
     machine.add_installer(then=then)
 
-    assert (await machine.start("s3")).source is Source.WHEELS
+    assert (await machine.start("s3")).distributor is Distributor.WHEELS
     assert problem in machine.messages[-2]
     with pytest.raises(StackError, match=problem):
-        await machine.start("s3", "second", **{SOURCE_VARIABLE: "conda-forge"})
+        await machine.start("s3", "second", **{DISTRIBUTOR_VARIABLE: "conda-forge"})
 
 
 async def test_unwritable_cache_falls_back(machine: Machine) -> None:
     machine.add_installer()
     (machine.root / "cache").touch()
 
-    assert (await machine.start("s3")).source is Source.WHEELS
+    assert (await machine.start("s3")).distributor is Distributor.WHEELS
     assert "XDG_CACHE_HOME" in machine.messages[0]
 
 
@@ -199,7 +199,7 @@ async def test_cache_that_another_user_controls_is_never_run(
     else:
         pytest.skip("Only root can give a folder away.")
 
-    assert (await machine.start("s3", "second")).source is Source.WHEELS
+    assert (await machine.start("s3", "second")).distributor is Distributor.WHEELS
     with pytest.raises(StackError, match="Another user can modify"):
         await machine.start("s3")
     with pytest.raises(StackError, match="Another user can modify"):
@@ -228,7 +228,7 @@ async def test_cache_that_postgres_cannot_enter_falls_back(
     machine.add_installer()
     monkeypatch.setattr("runlane.local.embedded.selection.unprivileged_identity", refuse)
 
-    assert (await machine.start("postgres")).source is Source.WHEELS
+    assert (await machine.start("postgres")).distributor is Distributor.WHEELS
 
 
 async def test_interrupted_installation_is_stopped_and_repeated(machine: Machine) -> None:
@@ -241,7 +241,7 @@ async def test_interrupted_installation_is_stopped_and_repeated(machine: Machine
 
     assert not psutil.pid_exists(int(machine.installations[0].split()[0]))
     machine.add_installer()
-    assert (await machine.start("s3")).source is Source.CONDA_FORGE
+    assert (await machine.start("s3")).distributor is Distributor.CONDA_FORGE
     assert len(machine.installations) == 2
 
 
@@ -265,7 +265,7 @@ async def test_state_from_wheels_keeps_them_when_an_installer_appears(machine: M
     await machine.start("s3")
     machine.add_installer()
 
-    assert (await machine.start("s3")).source is Source.WHEELS
+    assert (await machine.start("s3")).distributor is Distributor.WHEELS
     assert machine.installations == []
 
 
@@ -281,7 +281,7 @@ async def test_state_from_conda_forge_never_falls_back(machine: Machine) -> None
     first = await machine.start("s3")
     shutil.rmtree(machine.root / "cache")
 
-    assert await machine.start("s3", **{SOURCE_VARIABLE: "wheels"}) == first
+    assert await machine.start("s3", **{DISTRIBUTOR_VARIABLE: "wheels"}) == first
     assert "keeps the servers that created it" in machine.messages[-1]
     shutil.rmtree(machine.root / "cache")
     shutil.rmtree(machine.root / "bin")
@@ -332,14 +332,14 @@ async def test_prediction_installs_nothing_and_follows_the_state(machine: Machin
     machine.add_installer()
 
     assert predict_binary(machine.root / "state", "s3", machine.env) is None
-    chosen = await machine.start("s3", **{SOURCE_VARIABLE: "wheels"})
+    chosen = await machine.start("s3", **{DISTRIBUTOR_VARIABLE: "wheels"})
     assert predict_binary(machine.root / "state", "s3", machine.env) == chosen
     assert (machine.installations, machine.messages) == ([], [])
 
 
-async def test_unknown_source_is_rejected(machine: Machine) -> None:
+async def test_unknown_distributor_is_rejected(machine: Machine) -> None:
     with pytest.raises(StackError, match=r"'pip'\. Use auto, conda-forge or wheels"):
-        await machine.start("s3", **{SOURCE_VARIABLE: "pip"})
+        await machine.start("s3", **{DISTRIBUTOR_VARIABLE: "pip"})
 
 
 def test_a_server_is_external_only_when_all_its_variables_are_set() -> None:

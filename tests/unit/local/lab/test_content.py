@@ -3,7 +3,7 @@
 import pytest
 
 from runlane.local.lab.content import Origin, linked_paths, render_response
-from runlane.local.lab.model import SECURITY_HEADERS, LinkSource, PlantedFinding, Site, SitePage, WebConfig
+from runlane.local.lab.model import SECURITY_HEADERS, LinkPlace, PlantedFinding, Site, SitePage, WebConfig
 
 ORIGIN = Origin("http", "a.test", 8080)
 
@@ -96,7 +96,7 @@ def test_directory_listing_uses_autoindex_markup() -> None:
     ],
 )
 def test_reference_is_resolved_against_its_page(href: str, path: str) -> None:
-    assert linked_paths(ORIGIN, "/d/", SitePage("/d/", links=(href,))) == [(path, LinkSource.LINK)]
+    assert linked_paths(ORIGIN, "/d/", SitePage("/d/", links=(href,))) == [(path, LinkPlace.LINK)]
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def test_linked_paths_include_their_source() -> None:
     page = SitePage("/", links=("/l",), forms=("/f",), scripts=("/s",))
 
     assert linked_paths(ORIGIN, "/", page) == [
-        ("/s", LinkSource.SCRIPT),
-        ("/l", LinkSource.LINK),
-        ("/f", LinkSource.FORM),
+        ("/s", LinkPlace.SCRIPT),
+        ("/l", LinkPlace.LINK),
+        ("/f", LinkPlace.FORM),
     ]

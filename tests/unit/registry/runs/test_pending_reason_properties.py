@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from runlane.registry.lifecycle.pending_reason import (
     ActivePause,
     LimitUsage,
-    PauseScope,
+    PauseLevel,
     PendingReason,
     PendingState,
     QueuedBatch,
@@ -35,7 +35,7 @@ states = st.builds(
     due_at=moments,
     failures=st.integers(0, 3),
     blackout=st.none() | st.just("blackout until tomorrow"),
-    pauses=st.lists(st.builds(ActivePause, st.sampled_from(PauseScope), moments, texts, texts), max_size=3),
+    pauses=st.lists(st.builds(ActivePause, st.sampled_from(PauseLevel), moments, texts, texts), max_size=3),
     is_run_started=st.booleans(),
     step_status=st.sampled_from((StepStatus.WAITING, StepStatus.RUNNING, StepStatus.CANCELLED)),
     open_needs=st.lists(st.text(max_size=5), max_size=2),
@@ -75,13 +75,13 @@ def test_removing_each_reported_cause_eventually_unblocks_the_job(state: Pending
 def _without(state: PendingState, reason: PendingReason) -> PendingState:
     match reason:
         case PendingReason.MAINTENANCE:
-            return _lifted(state, PauseScope.PLATFORM)
+            return _lifted(state, PauseLevel.PLATFORM)
         case PendingReason.WORKSPACE_PAUSED:
-            return _lifted(state, PauseScope.WORKSPACE)
+            return _lifted(state, PauseLevel.WORKSPACE)
         case PendingReason.RUN_PAUSED:
-            return _lifted(state, PauseScope.RUN)
+            return _lifted(state, PauseLevel.RUN)
         case PendingReason.TOOLSET_PAUSED:
-            return _lifted(state, PauseScope.TOOLSET)
+            return _lifted(state, PauseLevel.TOOLSET)
         case PendingReason.RUN_NOT_STARTED:
             return replace(state, is_run_started=True)
         case PendingReason.UPSTREAM | PendingReason.CANCELLED:
@@ -106,12 +106,12 @@ def _without(state: PendingState, reason: PendingReason) -> PendingState:
             raise AssertionError(reason)
 
 
-def _lifted(state: PendingState, scope: PauseScope) -> PendingState:
-    return replace(state, pauses=[pause for pause in state.pauses if pause.scope is not scope])
+def _lifted(state: PendingState, level: PauseLevel) -> PendingState:
+    return replace(state, pauses=[pause for pause in state.pauses if pause.level is not level])
 
 
 def test_pause_text_has_author_time_and_reason() -> None:
-    pause = ActivePause(PauseScope.RUN, NOW, "ana", "customer asked")
+    pause = ActivePause(PauseLevel.RUN, NOW, "ana", "customer asked")
 
     explanation = explain(replace(UNBLOCKED, pauses=[pause]))
 

@@ -33,14 +33,14 @@ async def crawl(server: WebServer, **options: Any) -> tuple[dict[str, UrlRecord]
     assert parsed.reasons == {}
     urls = [record for record in parsed.records if isinstance(record, UrlRecord)]
     assert len({record.url for record in urls}) == len(urls)
-    assert done.coverage == {"scope": f"{origin}/"}
+    assert done.coverage == {"prefix": f"{origin}/"}
     return {record.url.removeprefix(origin): record for record in urls}, done
 
 
 def links(body: str, url: str = "http://app.test/dir/page", **headers: str) -> list[tuple[str, str]]:
     head = {"content-type": "text/html", **headers}
     response = WebResponse(parse_url(url), 200, head, (), body.encode(), False, 1, None)
-    return [(str(link.url), link.source) for link in find_links(response)]
+    return [(str(link.url), link.found_in) for link in find_links(response)]
 
 
 async def test_each_url_is_reported_once_at_its_minimum_depth() -> None:
@@ -55,7 +55,7 @@ async def test_each_url_is_reported_once_at_its_minimum_depth() -> None:
     async with serve_http(site(pages)) as server:
         found, done = await crawl(server, intrusive=True)
 
-    assert {path: (record.status, record.depth, record.source) for path, record in found.items()} == {
+    assert {path: (record.status, record.depth, record.found_in) for path, record in found.items()} == {
         "/": (200, 0, "start"),
         "/s.js": (200, 1, "script"),
         "/a": (200, 1, "link"),
@@ -89,7 +89,7 @@ async def test_urls_from_robots_and_sitemaps_have_depth_one() -> None:
     async with serve_http(respond) as server:
         found, _ = await crawl(server)
 
-    assert {path: (record.depth, record.source) for path, record in found.items()} == {
+    assert {path: (record.depth, record.found_in) for path, record in found.items()} == {
         "/": (0, "start"),
         "/secret/": (1, "robots"),
         "/ok": (1, "robots"),

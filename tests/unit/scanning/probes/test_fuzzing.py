@@ -262,7 +262,7 @@ async def read_http(head: bytes, body: bytes) -> None:
         response.next_url or url,
     ]
     for each in urls:
-        assert_storable(Category.URL_DISCOVERY, {"url": str(each), "depth": 1, "source": "link"})
+        assert_storable(Category.URL_DISCOVERY, {"url": str(each), "depth": 1, "found_in": "link"})
     record = {
         "title": response.page.title,
         "headers": response.headers,
@@ -276,7 +276,9 @@ async def read_http(head: bytes, body: bytes) -> None:
     answers = [HttpAnswer(each, b"HTTP/1.1 200 OK\r\n" + response.body, key) for each, key in places]
     orjson.dumps(web_witness.describe_answers(answers, is_signed_in=False))
     orjson.dumps([str(witness), witness.find_obstacle("app.test", has_content=False)])
-    rules = (check.http for check in builtin_checks().values() if check.http and check.http.scope != "root")
+    rules = (
+        check.http for check in builtin_checks().values() if check.http and check.http.applies_to != "root"
+    )
     orjson.dumps(
         [
             response.inconclusive,

@@ -170,11 +170,11 @@ def test_katana_line_is_parsed() -> None:
             "status": 200,
             "content_type": "text/html",
             "depth": 1,
-            "source": "form",
+            "found_in": "form",
         },
     )
     assert is_readable(Category.URL_DISCOVERY, read.record)
-    assert katana.parse_line(b'{"request":{"endpoint":"http://[::1]:8443/"}}').record["source"] == "start"
+    assert katana.parse_line(b'{"request":{"endpoint":"http://[::1]:8443/"}}').record["found_in"] == "start"
 
 
 def resolve(answers: dict[str, dict[str, Any]], wildcard: Sequence[str] = ()) -> dict[object, object]:

@@ -208,7 +208,7 @@ async def test_katana_skips_logout_links_excluded_paths_and_other_ports(
         )
 
     assert set(web.targets) == {"/", "/robots.txt", "/about", *(["/hidden"] if intrusive else [])}
-    assert values(result, "source") == (["start", "robots", "link"] if intrusive else ["start", "link"])
+    assert values(result, "found_in") == (["start", "robots", "link"] if intrusive else ["start", "link"])
     assert result.error is None
 
 

@@ -102,7 +102,7 @@ def test_http_record_is_normalized() -> None:
 
 def test_url_key_is_the_hash_of_the_normalized_url() -> None:
     record = records.parse_url_record(
-        {"url": "HTTP://a.test:80/x#y", "status": None, "depth": 1, "source": "link"}
+        {"url": "HTTP://a.test:80/x#y", "status": None, "depth": 1, "found_in": "link"}
     )
 
     assert record.url == "http://a.test/x"

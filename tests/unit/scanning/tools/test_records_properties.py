@@ -40,7 +40,7 @@ FIELD_NAMES = (
         "title",
         "headers",
     ),
-    *("redirects", "technologies", "depth", "source", "check", "severity", "evidence", "references", "cwe"),
+    *("redirects", "technologies", "depth", "found_in", "check", "severity", "evidence", "references", "cwe"),
     *("not_after", "san", "body_sha256", "final_url", "version"),
 )
 KEYS = st.text() | st.sampled_from(FIELD_NAMES)

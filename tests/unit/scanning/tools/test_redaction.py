@@ -146,7 +146,11 @@ async def test_import_keeps_no_token(tmp_path: Path) -> None:
 def test_rotating_token_gives_one_url_and_one_finding() -> None:
     keys = set()
     for token in (secrets.token_hex(16) for _ in range(2)):
-        raw = {"url": f"http://a.test/a.js;jsessionid={token}?token={token}", "depth": 1, "source": "script"}
+        raw = {
+            "url": f"http://a.test/a.js;jsessionid={token}?token={token}",
+            "depth": 1,
+            "found_in": "script",
+        }
         raw |= {"check": "a", "name": "a", "severity": "low"}
         keys |= {parse(redact_value(raw)).key for parse in (parse_url_record, parse_finding_record)}
 

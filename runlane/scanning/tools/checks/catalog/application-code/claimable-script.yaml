@@ -10,5 +10,5 @@ cwe: [CWE-829]
 references: ['https://cheatsheetseries.owasp.org/cheatsheets/Third_Party_Javascript_Management_Cheat_Sheet.html']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   detector: scripts

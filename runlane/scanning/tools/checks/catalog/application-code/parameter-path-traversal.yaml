@@ -11,6 +11,6 @@ tested_with: PHP
 values: [../../../../../../../../../../etc/passwd]
 intrusive: true
 http:
-  scope: pages
+  applies_to: pages
   detector: parameters
   match: ['(?P<evidence>root:[x*]:0:0:)']

@@ -12,7 +12,7 @@ references: ['https://cheatsheetseries.owasp.org/cheatsheets/Cross_Site_Scriptin
 tested_with: PHP
 values: ['1"''></runlane>']
 http:
-  scope: pages
+  applies_to: pages
   detector: parameters
   status: [200, 400, 404, 500]
   match_headers: '(?im)^content-type: text/html'

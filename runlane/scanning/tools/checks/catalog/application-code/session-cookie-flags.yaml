@@ -9,6 +9,6 @@ cwe: [CWE-1004]
 references: ['https://cheatsheetseries.owasp.org/cheatsheets/Session_Management_Cheat_Sheet.html']
 tested_with: PHP
 http:
-  scope: pages
+  applies_to: pages
   detector: cookies
   status: [200, 301, 302, 303, 307, 401]

@@ -12,7 +12,7 @@ tested_with: PHP
 values: ['1''"']
 intrusive: true
 http:
-  scope: pages
+  applies_to: pages
   detector: parameters
   status: [200, 400, 404, 500]
   # MySQL, PostgreSQL, SQLite, SQL Server and Oracle

@@ -13,7 +13,7 @@ tested_with: PHP
 values: ['runlane{{7*191}}runlane${7*191}']
 intrusive: true
 http:
-  scope: pages
+  applies_to: pages
   detector: parameters
   status: [200, 400, 404]
   match: ['(?P<evidence>runlane1,?337)']

@@ -9,7 +9,7 @@ cwe: [CWE-942]
 references: ['https://developer.mozilla.org/en-US/docs/Web/HTTP/CORS']
 tested_with: nginx
 http:
-  scope: endpoints
+  applies_to: endpoints
   headers:
     Origin: 'https://runlane.invalid'
   status: [200, 401]

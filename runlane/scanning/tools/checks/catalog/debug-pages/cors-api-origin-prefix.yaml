@@ -9,7 +9,7 @@ cwe: [CWE-942]
 references: ['https://developer.mozilla.org/en-US/docs/Web/HTTP/CORS']
 tested_with: nginx
 http:
-  scope: endpoints
+  applies_to: endpoints
   names_only: true
   headers:
     Origin: 'https://{{host}}.runlane.invalid'

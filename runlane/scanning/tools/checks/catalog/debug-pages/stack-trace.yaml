@@ -9,7 +9,7 @@ cwe: [CWE-209]
 references: ['https://cheatsheetseries.owasp.org/cheatsheets/Error_Handling_Cheat_Sheet.html']
 tested_with: PHP
 http:
-  scope: pages
+  applies_to: pages
   status: [400, 404, 500]
   match:
     - '(?P<evidence>Traceback \(most recent call last\)|\w+\.java:\d+\)|\.php</b> on line|node_modules/[\w/.-]+:\d+:\d+|<b>Stack Trace:</b>)'

@@ -9,7 +9,7 @@ cwe: [CWE-319]
 references: ['https://cheatsheetseries.owasp.org/cheatsheets/Transport_Layer_Security_Cheat_Sheet.html']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   status: [200, 401, 403]
   detector: password
   match: ['(?i)type\s*=\s*.?password'] # For the excerpt

@@ -9,5 +9,5 @@ cwe: [CWE-319]
 references: ['https://developer.mozilla.org/en-US/docs/Web/Security/Mixed_content']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   detector: mixed

@@ -11,7 +11,7 @@ nuclei: [aws-access-key-value]
 tested_with: nginx
 # The pattern leaves out AWS's example keys, and the IDs in signed URLs.
 http:
-  scope: pages
+  applies_to: pages
   match:
     - '(([?&]|&amp;|\\u0026)AWSAccessKeyId=)?\b(?P<evidence>AKIA)[A-Z0-9]{12}([A-LN-Z0-9][A-Z0-9]{3}|M[A-OQ-Z0-9][A-Z0-9]{2}|MP[A-KM-Z0-9][A-Z0-9])([^\w/%&+]|$)'
   ignore: 'XXXX|EXAMPLE|YOUR|AWSAccessKeyId='

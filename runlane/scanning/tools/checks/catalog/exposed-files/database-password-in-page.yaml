@@ -9,7 +9,7 @@ cwe: [CWE-798]
 references: ['https://cheatsheetseries.owasp.org/cheatsheets/Secrets_Management_Cheat_Sheet.html']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   match:
     - '\b(?P<evidence>postgres(ql)?|mysql|mariadb|mongodb|amqps?|rediss?)(\+\w+)?:(\\?/){2}[\w.%-]*:[\w!%][\w!%$&*+=^~.-]{2,}@[\w.\[\]:-]*'
   # Placeholder passwords, and hosts that are local or reserved for examples.

@@ -11,5 +11,5 @@ nuclei: [dir-listing]
 tested_with: Apache, Caddy, Spark, rclone
 http:
   paths: [/]
-  scope: directories
+  applies_to: directories
   detector: listing

@@ -11,5 +11,5 @@ nuclei: [laravel-env, generic-env]
 tested_with: Apache
 http:
   paths: [/.env]
-  scope: directories
+  applies_to: directories
   detector: env

@@ -12,5 +12,5 @@ nuclei: [git-config]
 tested_with: Apache
 http:
   paths: [/.git/HEAD]
-  scope: directories
+  applies_to: directories
   detector: git

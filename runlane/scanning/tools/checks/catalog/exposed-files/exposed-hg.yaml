@@ -9,6 +9,6 @@ nuclei: [exposed-hg]
 tested_with: nginx
 http:
   paths: [/.hg/requires]
-  scope: directories
+  applies_to: directories
   format: file
   match: ['(?m)^(revlogv1|share-safe)$']

@@ -10,6 +10,6 @@ references: ['https://cwe.mitre.org/data/definitions/530.html']
 tested_with: PHP
 values: [NAME~, NAME.bak, NAME.old, .NAME.swp]
 http:
-  scope: pages
+  applies_to: pages
   detector: copies
   match: ['(?P<evidence><\?php)\s']

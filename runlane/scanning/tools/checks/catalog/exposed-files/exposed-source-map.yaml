@@ -10,6 +10,6 @@ cwe: [CWE-540]
 references: ['https://developer.mozilla.org/en-US/docs/Glossary/Source_map']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   format: json
   match: ['"mappings"\s*:', '"sourcesContent"\s*:\s*\[\s*"']

@@ -9,5 +9,5 @@ nuclei: [svn-wc-db]
 tested_with: nginx
 http:
   paths: [/.svn/wc.db]
-  scope: directories
+  applies_to: directories
   match: ['^SQLite format 3\0']

@@ -9,5 +9,5 @@ cwe: [CWE-798]
 references: ['https://cheatsheetseries.owasp.org/cheatsheets/Key_Management_Cheat_Sheet.html']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   match: ['(?P<evidence>BEGIN [A-Z ]*PRIVATE KEY)-----(\s|\\+[rn])+([A-Za-z0-9+/]{40}|Proc-Type)']

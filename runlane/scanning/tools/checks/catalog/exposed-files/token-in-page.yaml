@@ -9,7 +9,7 @@ cwe: [CWE-798]
 references: ['https://cheatsheetseries.owasp.org/cheatsheets/Secrets_Management_Cheat_Sheet.html']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   match:
     - '\b(?P<evidence>gh[pousr]_|github_pat_|glpat-|xox[bp]-|[sr]k_live_|sk-ant-|sk-proj-|shpat_|dop_v1_|dckr_pat_|glrt-|gldt-)[\w-]{20,}'
   # Placeholders, and names that consist of words.

@@ -11,6 +11,6 @@ cwe: [CWE-601]
 references: ['https://cheatsheetseries.owasp.org/cheatsheets/Unvalidated_Redirects_and_Forwards_Cheat_Sheet.html']
 tested_with: nginx
 http:
-  scope: redirects
+  applies_to: redirects
   status: [301, 302, 303, 307, 308]
   match_headers: '(?m)^location: (https?:)?//runlane\.invalid/'

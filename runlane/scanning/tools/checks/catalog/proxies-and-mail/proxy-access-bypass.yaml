@@ -11,5 +11,5 @@ cwe: [CWE-436]
 references: ['https://cwe.mitre.org/data/definitions/436.html']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   detector: bypass

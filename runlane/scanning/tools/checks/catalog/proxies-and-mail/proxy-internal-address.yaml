@@ -8,7 +8,7 @@ cwe: [CWE-200]
 references: ['https://nginx.org/en/docs/http/ngx_http_proxy_module.html#proxy_redirect']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   names_only: true
   status: [301, 302, 303, 307, 308]
   match_headers: '(?m)^location: https?://(?P<evidence>(10\.\d+|192\.168|172\.(1[6-9]|2\d|3[01]))\.\d+\.\d+)[:/\n]'

@@ -11,5 +11,5 @@ cwe: [CWE-22]
 references: ['https://owasp.org/www-community/attacks/Path_Traversal']
 tested_with: nginx
 http:
-  scope: pages
+  applies_to: pages
   detector: traversal

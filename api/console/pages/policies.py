@@ -27,7 +27,7 @@ from api.schemas import SCOPE_PARAMS, RequestModel, ScopeParams, ShortValue
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
 from runlane.workspaces import service as workspaces
-from runlane.workspaces.api_keys import Scope
+from runlane.workspaces.api_keys import Permission
 
 _CIDRS_HELP: Final = "One per line, such as 10.1.0.0/16."
 
@@ -69,14 +69,14 @@ async def load_networks(context: Context) -> dict[str, str]:
 
 async def load_network_field(context: Context, help_text: str) -> Field:
     """Return a menu of the internal networks, which is hidden if there are none."""
-    names = await load_networks(context) if context.can(Scope.TARGETS_READ) else {}
+    names = await load_networks(context) if context.can(Permission.TARGETS_READ) else {}
     return Field(
         "network", "Internal network", help_text, kind="select" if names else "hidden", choices=names
     )
 
 
-@page("/scope", Scope.TARGETS_READ, "Policies")
-async def show_scope(context: Context) -> View:
+@page("/policies", Permission.TARGETS_READ, "Policies")
+async def show_policies(context: Context) -> View:
     access = context.access
     (workspace,) = await workspaces.list_workspaces(access.conn, access.workspace_id)
     ranges = Table(
@@ -85,8 +85,8 @@ async def show_scope(context: Context) -> View:
         title="Allowed private ranges",
         note="Private and loopback addresses are scanned only in these ranges. Operators can change them.",
         empty="Only public addresses can be scanned.",
-        buttons=["/scope/ranges/new"],
-        actions=lambda cidr: [with_query("/scope/ranges/remove", cidr=cidr)],
+        buttons=["/policies/ranges/new"],
+        actions=lambda cidr: [with_query("/policies/ranges/remove", cidr=cidr)],
     )
     found = await networks.list_networks(access, context.query(PageQuery))
     internal = Table(
@@ -98,11 +98,11 @@ async def show_scope(context: Context) -> View:
         title="Internal networks",
         note="Sites that only their own scan workers can reach.",
         empty="No internal networks.",
-        buttons=["/scope/networks/new"],
-        actions=lambda row: [f"/scope/networks/{row.id}/{verb}" for verb in ("edit", "delete")],
+        buttons=["/policies/networks/new"],
+        actions=lambda row: [f"/policies/networks/{row.id}/{verb}" for verb in ("edit", "delete")],
         wrap=True,
     )
-    policies = await _load_policies(context) if context.can(Scope.RUNS_READ) else []
+    policies = await _load_policies(context) if context.can(Permission.RUNS_READ) else []
     return View("Policies", [ranges, *policies, internal, Pager(found.next)])
 
 
@@ -139,8 +139,8 @@ async def _load_policies(context: Context) -> list[Table]:
             title="Exclusions",
             note="Never scanned, even if a target covers them.",
             empty="Nothing is excluded.",
-            buttons=["/scope/exclusions/new"],
-            actions=lambda row: [f"/scope/exclusions/{row.id}/delete"] if row.workspace_id else [],
+            buttons=["/policies/exclusions/new"],
+            actions=lambda row: [f"/policies/exclusions/{row.id}/delete"] if row.workspace_id else [],
             wrap=True,
         ),
         Table(
@@ -149,8 +149,8 @@ async def _load_policies(context: Context) -> list[Table]:
             title="Blackouts",
             note="Periods in which no scan job starts.",
             empty="Runs may start at any time.",
-            buttons=["/scope/blackouts/new", "/scope/blackouts/weekly"],
-            actions=lambda row: [f"/scope/blackouts/{row.id}/delete"],
+            buttons=["/policies/blackouts/new", "/policies/blackouts/weekly"],
+            actions=lambda row: [f"/policies/blackouts/{row.id}/delete"],
             wrap=True,
         ),
         Table(
@@ -159,8 +159,8 @@ async def _load_policies(context: Context) -> list[Table]:
             title="Rate limits",
             note="The packets or requests that the hosts receive in total.",
             empty="No rate limits.",
-            buttons=["/scope/rates/new"],
-            actions=lambda row: [f"/scope/rates/{row.id}/delete"] if row.workspace_id else [],
+            buttons=["/policies/rates/new"],
+            actions=lambda row: [f"/policies/rates/{row.id}/delete"] if row.workspace_id else [],
             wrap=True,
         ),
     ]
@@ -178,7 +178,7 @@ def _describe_period(window: Blackout) -> str:
 
 
 # A workspace's worker may run inside the installation's own network, so its admins cannot widen the ranges.
-@action("/scope/ranges/new", Scope.PLATFORM_ADMIN, "Allow range")
+@action("/policies/ranges/new", Permission.PLATFORM_ADMIN, "Allow range")
 async def allow_range(context: Context) -> Form:
     async def submit(body: RangeForm) -> None:
         async with context.platform() as platform:
@@ -192,7 +192,7 @@ async def allow_range(context: Context) -> Form:
     return Form(text, submit, "Range allowed.", model=RangeForm, fields=fields)
 
 
-@action("/scope/ranges/remove", Scope.PLATFORM_ADMIN, "Remove", "danger")
+@action("/policies/ranges/remove", Permission.PLATFORM_ADMIN, "Remove", "danger")
 async def remove_range(context: Context) -> Form:
     async def submit(body: RangeForm) -> None:
         async with context.platform() as platform:
@@ -204,7 +204,7 @@ async def remove_range(context: Context) -> Form:
     return Form(text, submit, "Range removed.", model=RangeForm, fields=[Field("cidr", "Address range")])
 
 
-@action("/scope/networks/new", Scope.WORKERS_WRITE, "Add network")
+@action("/policies/networks/new", Permission.WORKERS_WRITE, "Add network")
 async def create_network(context: Context) -> Form:
     return Form(
         "Targets in an internal network are scanned only by the workers that you add to it.",
@@ -215,7 +215,7 @@ async def create_network(context: Context) -> Form:
     )
 
 
-@action("/scope/networks/{network_id:uuid}/edit", Scope.WORKERS_WRITE, "Edit")
+@action("/policies/networks/{network_id:uuid}/edit", Permission.WORKERS_WRITE, "Edit")
 async def edit_network(context: Context, network_id: UUID) -> Form:
     network = await networks.get_network(context.access, network_id, Response())
     return Form(
@@ -239,7 +239,7 @@ async def edit_network(context: Context, network_id: UUID) -> Form:
     )
 
 
-@action("/scope/networks/{network_id:uuid}/delete", Scope.WORKERS_WRITE, "Delete", "danger")
+@action("/policies/networks/{network_id:uuid}/delete", Permission.WORKERS_WRITE, "Delete", "danger")
 async def delete_network(context: Context, network_id: UUID) -> Form:
     network = await networks.get_network(context.access, network_id, Response())
     return Form(
@@ -249,7 +249,7 @@ async def delete_network(context: Context, network_id: UUID) -> Form:
     )
 
 
-@action("/scope/exclusions/new", Scope.POLICIES_WRITE, "Exclude")
+@action("/policies/exclusions/new", Permission.POLICIES_WRITE, "Exclude")
 async def create_exclusion(context: Context) -> Form:
     async def submit(body: ExclusionForm) -> Done:
         created = await exclusions.create_exclusion(context.access, validate(NewExclusion, _to_request(body)))
@@ -265,7 +265,7 @@ async def create_exclusion(context: Context) -> Form:
     return Form("Matching jobs stop now, and later runs skip it.", submit, model=ExclusionForm, fields=fields)
 
 
-@action("/scope/exclusions/{exclusion_id:uuid}/delete", Scope.POLICIES_WRITE, "Remove", "danger")
+@action("/policies/exclusions/{exclusion_id:uuid}/delete", Permission.POLICIES_WRITE, "Remove", "danger")
 async def delete_exclusion(context: Context, exclusion_id: UUID) -> Form:
     rows = {row.id: row for row in (await exclusions.list_exclusions(context.access)).items}
     exclusion = require_found(rows.get(exclusion_id), "exclusion", exclusion_id)
@@ -286,7 +286,7 @@ async def _load_blackout_fields(context: Context) -> list[Field]:
     ]
 
 
-@action("/scope/blackouts/new", Scope.POLICIES_WRITE, "Add blackout")
+@action("/policies/blackouts/new", Permission.POLICIES_WRITE, "Add blackout")
 async def create_blackout(context: Context) -> Form:
     return Form(
         "Jobs that are due in this period wait until it ends.",
@@ -301,7 +301,7 @@ async def create_blackout(context: Context) -> Form:
     )
 
 
-@action("/scope/blackouts/weekly", Scope.POLICIES_WRITE, "Add weekly blackout")
+@action("/policies/blackouts/weekly", Permission.POLICIES_WRITE, "Add weekly blackout")
 async def create_weekly_blackout(context: Context) -> Form:
     days = {str(number): name for number, name in enumerate(calendar.day_name, 1)}
     period = [
@@ -321,7 +321,7 @@ async def create_weekly_blackout(context: Context) -> Form:
     return Form(text, submit, "Blackout added.", model=WeeklyBlackoutForm, fields=fields)
 
 
-@action("/scope/blackouts/{window_id:uuid}/delete", Scope.POLICIES_WRITE, "Remove", "danger")
+@action("/policies/blackouts/{window_id:uuid}/delete", Permission.POLICIES_WRITE, "Remove", "danger")
 async def delete_blackout(context: Context, window_id: UUID) -> Form:
     rows = {row.id: row for row in (await blackouts.list_blackouts(context.access)).items}
     window = require_found(rows.get(window_id), "blackout", window_id)
@@ -332,7 +332,7 @@ async def delete_blackout(context: Context, window_id: UUID) -> Form:
     )
 
 
-@action("/scope/rates/new", Scope.POLICIES_WRITE, "Set rate limit")
+@action("/policies/rates/new", Permission.POLICIES_WRITE, "Set rate limit")
 async def set_rate_limit(context: Context) -> Form:
     network = await load_network_field(context, "Limit only this network.")
     return Form(
@@ -344,7 +344,7 @@ async def set_rate_limit(context: Context) -> Form:
     )
 
 
-@action("/scope/rates/{rate_id:uuid}/delete", Scope.POLICIES_WRITE, "Remove", "danger")
+@action("/policies/rates/{rate_id:uuid}/delete", Permission.POLICIES_WRITE, "Remove", "danger")
 async def delete_rate_limit(context: Context, rate_id: UUID) -> Form:
     rows = {row.id: row for row in (await rates.list_rate_limits(context.access)).items}
     limit = require_found(rows.get(rate_id), "rate", rate_id)
