@@ -5,14 +5,13 @@ import os
 import re
 
 from alembic import context
-from sqlalchemy import Connection, text
+from sqlalchemy import Connection, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from migrations.sql import execute
 from runlane.db.connection import connect_options
 from runlane.db.tables import metadata
-
-LOCK_TIMEOUT = "5s"
-"""A migration that waits for a lock blocks all queries behind it, so it gives up quickly."""
+from runlane.maintenance.migrate import LOCK_TIMEOUT, read_member_views
 
 
 def _url() -> str:
@@ -22,6 +21,22 @@ def _url() -> str:
 def _include_name(name: str | None, type_: str, _parents: object) -> bool:
     """Exclude outbox partitions, which are created and dropped at run time, from schema comparison."""
     return not (type_ == "table" and re.fullmatch(r"outbox_(default|\d{8})", name or ""))
+
+
+def _is_autocommit(connection: Connection) -> bool:
+    return connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT"
+
+
+def _drop_member_views(connection: Connection) -> None:
+    """Let the transaction alter or drop columns that the views use."""
+    if not _is_autocommit(connection):
+        connection.exec_driver_sql("DROP VIEW IF EXISTS runlane_member.vulnerabilities CASCADE")
+
+
+def _create_member_views(connection: Connection) -> None:
+    """Restore the views before the transaction commits, so that no other session finds them missing."""
+    if not _is_autocommit(connection):
+        execute(read_member_views())
 
 
 def _run(connection: Connection) -> None:
@@ -35,6 +50,9 @@ def _run(connection: Connection) -> None:
         compare_server_default=True,
         autogenerate_plugins=["alembic.autogenerate.*", "~alembic.autogenerate.comments"],
     )
+    if "destination_rev" in context.get_context().opts:  # Commands such as `alembic check` only read.
+        event.listen(connection, "begin", _drop_member_views)
+        event.listen(connection, "commit", _create_member_views)
     with context.begin_transaction():
         context.run_migrations()
 

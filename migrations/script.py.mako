@@ -2,10 +2,9 @@
 
 from migrations.sql import execute
 
-revision = ${repr(up_revision)}
-down_revision = ${repr(down_revision)}
+revision = "${up_revision}"
+down_revision = "${down_revision}"
 
 
 def upgrade() -> None:
-    """${message}."""
     execute("")

@@ -45,33 +45,6 @@ END $$;
 
 GRANT SELECT ON feeds, advisories, advisory_ranges TO runlane_member;
 
--- For this role, these views come before the tables of the same name in the search path.
+-- For the views in `migrations/member_views.sql`.
 CREATE SCHEMA runlane_member;
 GRANT USAGE ON SCHEMA runlane_member TO runlane_member;
-
--- A finding that several projects share is named after one of the member's own hosts. Its evidence is withheld if it
--- was recorded on another. A migration that changes the table's columns must create both views again.
-DO $$
-BEGIN
-  EXECUTE format($sql$
-    CREATE VIEW runlane_member.vulnerabilities WITH (security_invoker) AS
-    SELECT %s FROM public.vulnerabilities v LEFT JOIN LATERAL (
-      SELECT asset_id, service_id, url FROM finding_locations
-      WHERE finding_id = v.id AND NOT EXISTS (SELECT FROM project_assets m WHERE m.asset_id = v.asset_id)
-      ORDER BY status <> 'open', id LIMIT 1) own ON true
-    -- Redundant, but unlike a policy it lets the planner start from the hosts of a small project.
-    WHERE v.id IN (SELECT finding_id FROM finding_locations JOIN project_assets USING (workspace_id, asset_id))
-  $sql$, (
-    SELECT string_agg(format(CASE
-      WHEN attname IN ('asset_id', 'service_id', 'url') THEN 'CASE WHEN %2$s THEN v.%1$I ELSE own.%1$I END AS %1$I'
-      WHEN attname IN ('evidence', 'reproduction', 'matched_at') THEN 'CASE WHEN %2$s THEN v.%1$I END AS %1$I'
-      WHEN attname = 'matches' THEN $sql$CASE WHEN %2$s THEN v.%1$I ELSE '[]' END AS %1$I$sql$
-      ELSE 'v.%1$I' END, attname, 'own.asset_id IS NULL'), ', ' ORDER BY attnum)
-    FROM pg_attribute WHERE attrelid = 'public.vulnerabilities'::regclass AND attnum > 0 AND NOT attisdropped));
-
-  EXECUTE format('CREATE VIEW runlane_member.finding_counts WITH (security_invoker) AS
-                  SELECT %s, 1 AS findings FROM runlane_member.vulnerabilities', (
-    SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) FROM pg_attribute
-    WHERE attrelid = 'public.finding_counts'::regclass AND attnum > 0 AND NOT attisdropped AND attname <> 'findings'));
-END $$;
-GRANT SELECT ON ALL TABLES IN SCHEMA runlane_member TO runlane_member;

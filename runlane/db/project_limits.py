@@ -1,6 +1,7 @@
 """Limiting a workspace's transaction to the hosts and findings of some projects.
 
-PostgreSQL enforces the limit; see `migrations/baseline/19_project_access.sql`.
+PostgreSQL enforces the limit; see `migrations/baseline/19_project_access.sql` and
+`migrations/member_views.sql`.
 """
 
 from collections.abc import AsyncIterator, Collection
@@ -12,7 +13,10 @@ from uuid import UUID
 from runlane.db.connection import Connection
 
 _SET_PROJECTS: Final = "SELECT set_config('runlane.projects', $1::uuid[]::text, true)"
-_LIMIT: Final = "SET LOCAL ROLE runlane_member; SET LOCAL search_path = runlane_member, public"
+# A migration locks this view first, and so must a member, or the two could deadlock. The lock also fails if
+# the view is missing, where a query would read the table behind it.
+_LIMIT: Final = """SET LOCAL ROLE runlane_member; SET LOCAL search_path = runlane_member, public;
+LOCK runlane_member.vulnerabilities IN ACCESS SHARE MODE"""
 _LIFT: Final = "SET LOCAL ROLE NONE; SET LOCAL search_path = DEFAULT"
 
 _limited: ContextVar[Connection | None] = ContextVar("limited_connection", default=None)

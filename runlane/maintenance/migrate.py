@@ -36,6 +36,9 @@ log = structlog.get_logger(__name__)
 
 SCHEMA_BEHIND_CODE: Final = "schema.behind"
 
+LOCK_TIMEOUT: Final = "5s"
+"""A migration that waits for a lock blocks all queries behind it, so it gives up quickly."""
+
 _MIN_RETRY_DELAY: Final = timedelta(milliseconds=200)
 _MAX_RETRY_DELAY: Final = timedelta(seconds=2)
 _REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
@@ -76,6 +79,18 @@ async def is_at_head(url: str) -> bool:
     """
     async with open_connection(url) as conn:
         return not is_behind(await get_revision(conn))
+
+
+def read_member_views() -> str:
+    """Return the script that recreates the views for members who are limited to projects."""
+    return resources.files("migrations").joinpath("member_views.sql").read_text()
+
+
+async def refresh_member_views(url: str) -> None:
+    """Recreate the members' views, whose file can change without a migration. A newer schema keeps its own."""
+    async with open_connection(url) as conn:
+        if await get_revision(conn) == head():
+            await conn.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; {read_member_views()}")
 
 
 async def seed_tools(pool: Pool, *, enable_noop: bool) -> None:
