@@ -139,6 +139,11 @@ CREATE INDEX finding_locations_finding ON finding_locations (finding_id);
 CREATE INDEX finding_locations_service ON finding_locations (workspace_id, address, site, key) WHERE site IS NOT NULL;
 CREATE INDEX finding_locations_observed ON finding_locations (observed_id);
 
+-- The one rule for a finding's hosts, and so for its projects and the members who see it: an open finding is on the
+-- hosts of its open locations, and any other on all of them. It is here because row-level security needs it too.
+CREATE FUNCTION runlane_location_applies(location_status text, finding_status text) RETURNS boolean
+  IMMUTABLE PARALLEL SAFE RETURN location_status = 'open' OR finding_status NOT IN ('open', 'confirmed');
+
 CREATE TABLE finding_activity (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL,

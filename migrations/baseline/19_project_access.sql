@@ -24,9 +24,8 @@ BEGIN
     ('{asset_addresses, host_marks, ports, asset_services, urls, run_observations, finding_locations}', of_host),
     ('{technologies, http_responses, screenshots, service_checks, service_coverage}', of_service),
     ('{url_observations}', 'EXISTS (SELECT FROM urls u WHERE u.id = url_id)'),
-    -- As in the findings list's filter by project, an open finding does not count where it is clear.
-    ('{vulnerabilities}', $sql$EXISTS (SELECT FROM finding_locations l WHERE l.finding_id = vulnerabilities.id
-       AND (l.status = 'open' OR vulnerabilities.status NOT IN ('open', 'confirmed')))$sql$),
+    ('{vulnerabilities}', 'EXISTS (SELECT FROM finding_locations l WHERE l.finding_id = vulnerabilities.id
+       AND runlane_location_applies(l.status, vulnerabilities.status))'),
     ('{finding_activity, finding_transitions}', of_finding),
     ('{members}', 'project_ids IS NULL OR project_ids && ' || own_projects || '
        OR EXISTS (SELECT FROM vulnerabilities v WHERE v.assignee_id = members.id)'),

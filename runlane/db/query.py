@@ -96,6 +96,11 @@ def _number_parameters(sql: str) -> tuple[str, list[str]]:
     return _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}", sql), names
 
 
+def to_fragment(expression: ColumnElement[Any]) -> str:
+    """Write a Core expression as text, so that raw SQL can use the same rule. It may hold only constants."""
+    return str(expression.compile(dialect=_DIALECT, compile_kwargs={"literal_binds": True}))
+
+
 async def execute(conn: Connection, statement: Query, /, *args: object, **params: object) -> int:
     """Run a statement and return the number of rows it affected."""
     status = await conn.execute(*to_sql(statement, *args, **params))

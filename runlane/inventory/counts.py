@@ -10,14 +10,11 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.inventory.locations import finding_sql, of_host_sql
-from runlane.inventory.triage import IS_OPEN, UNCOUNTED_VERDICT
+from runlane.inventory.triage import IS_OPEN, counted_sql
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_COUNTED: Final = 1_000
 """The number of findings after which a count stops, so that its cost does not grow with the inventory."""
-
-IS_COUNTED: Final = f"v.{IS_OPEN} AND v.verdict IS DISTINCT FROM '{UNCOUNTED_VERDICT}'"
-"""The SQL condition for the findings `v` that totals include."""
 
 Counts: TypeAlias = defaultdict[UUID, dict[str, int]]
 """For each id, the number of findings by severity."""
@@ -33,7 +30,7 @@ _OPEN: Final = f"""
 SELECT owner_id, v.effective_severity, count(DISTINCT v.id)
 FROM unnest($2::uuid[]) AS a (id), {of_host_sql("$1", "a.id")} l, {finding_sql("l")} v,
      unnest(ARRAY[a.id, nullif(l.service_id, a.id)]) AS owner_id
-WHERE owner_id IS NOT NULL AND l.status = 'open' AND {IS_COUNTED} GROUP BY 1, 2
+WHERE owner_id IS NOT NULL AND l.status = 'open' AND {counted_sql("v")} GROUP BY 1, 2
 """
 
 # Uses the index run_observations_severity.
@@ -53,7 +50,7 @@ WHERE o.workspace_id = $1 AND o.run_id = $2 AND o.severity IS NOT NULL GROUP BY 
 # Without OFFSET, the planner expects a single target to leave one host, and pairs each with each finding.
 _WORST: Final = f"""
 SELECT id, value FROM (
-  SELECT a.id, a.value, v.severity_rank, {IS_COUNTED} AS is_counted FROM vulnerabilities v
+  SELECT a.id, a.value, v.severity_rank, {counted_sql("v")} AS is_counted FROM vulnerabilities v
   CROSS JOIN LATERAL (
     SELECT DISTINCT asset_id FROM finding_locations WHERE finding_id = v.id AND status = 'open') l
   JOIN assets a ON a.workspace_id = $1 AND a.id = l.asset_id

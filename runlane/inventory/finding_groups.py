@@ -21,12 +21,10 @@ from runlane.inventory.queries import (
     FindingRow,
     InventoryFilter,
     facet_conditions,
-    is_counted,
-    is_overdue,
     resolve_filter,
     select_findings,
 )
-from runlane.inventory.triage import OPEN_STATUSES
+from runlane.inventory.triage import OPEN_STATUSES, is_counted, is_overdue
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_MATCHES: Final = 10_000

@@ -117,14 +117,16 @@ def finding_sql(location: str) -> str:
     return f"LATERAL (SELECT * FROM vulnerabilities WHERE id = {location}.finding_id OFFSET 0)"
 
 
-def affected_sql(finding: str, *, all_hosts: bool = False) -> dict[str, str]:
-    """Build SQL expressions for the `hosts` and `addresses` of the finding with this alias, and their counts.
+def affected_locations_sql(finding: str) -> str:
+    """Build a subquery for the locations that a finding names: the open ones, or all once none is open."""
+    return f"""(SELECT workspace_id, asset_id, address FROM finding_locations WHERE finding_id = {finding}.id
+  ORDER BY status <> 'open' FETCH FIRST ROW WITH TIES)"""
 
-    They cover its open locations, or all of them once none is open.
-    """
+
+def affected_sql(finding: str, *, all_hosts: bool = False) -> dict[str, str]:
+    """Build SQL expressions for a finding's affected `hosts` and `addresses`, and for their counts."""
     limit = "ALL" if all_hosts else MAX_LISTED
-    rows = f"""FROM (SELECT asset_id, address FROM finding_locations WHERE finding_id = {finding}.id
-  ORDER BY status <> 'open' FETCH FIRST ROW WITH TIES) l"""
+    rows = f"FROM {affected_locations_sql(finding)} l"
     return {
         "hosts": f"""ARRAY(SELECT DISTINCT (SELECT value FROM assets h WHERE h.id = l.asset_id) {rows}
   ORDER BY 1 LIMIT {limit})""",

@@ -40,7 +40,7 @@ from runlane.inventory.locations import MAX_LISTED, affected_sql
 from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve_list_scope
 from runlane.inventory.sources import marks
 from runlane.inventory.targets.selection import hosts_in, in_ranges
-from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, TODAY, UNCOUNTED_VERDICT, FindingStatus
+from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, UNCOUNTED_VERDICT, FindingStatus, is_overdue
 from runlane.scanning.tools.records import RecordSeverity
 
 
@@ -456,15 +456,6 @@ def facet_conditions(
     return conditions
 
 
-def is_counted(table: FromClause) -> query.Condition:
-    """Match the findings that totals include while they are open."""
-    return table.c.verdict.is_distinct_from(UNCOUNTED_VERDICT)
-
-
-def is_overdue(table: FromClause) -> query.Condition:
-    return table.c.due_on.is_not(None) & (table.c.due_on < TODAY) & (table.c.risk >= OPEN_RISK)
-
-
 async def resolve_filter(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> InventoryFilter:
     """Resolve the scope. Raise `NotFound` for a mistyped name, which would seem to have no findings."""
     if filters.assignee and filters.assignee != UNASSIGNED:
@@ -664,12 +655,12 @@ def _has_location(*conditions: query.Condition) -> query.Condition:
     """
     place, v, own = finding_locations.c, vulnerabilities.c, vulnerabilities.alias().c
     # PostgreSQL can start from the hosts only if nothing but equalities refers to the outer query.
-    is_settled = select(own.risk < OPEN_RISK).where(own.id == place.finding_id).scalar_subquery()
+    status = select(own.status).where(own.id == place.finding_id).scalar_subquery()
     return (
         select(place.id)
         .join_from(finding_locations, assets, _references(finding_locations, "asset_id", assets))
         .where(place.workspace_id == v.workspace_id, place.finding_id == v.id, *conditions)
-        .where((place.status == query.inline("open")) | is_settled)
+        .where(func.runlane_location_applies(place.status, status))
         .correlate(vulnerabilities)
         .exists()
     )

@@ -15,9 +15,10 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_addresses, asset_services, assets, targets
-from runlane.inventory.counts import IS_COUNTED, Counts
+from runlane.inventory.counts import Counts
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.queries import AssetRow, InventoryFilter, resolve_filter, select_assets
+from runlane.inventory.triage import counted_sql
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +80,7 @@ FROM unnest($2::uuid[]) AS a (id)
 _OPEN_ON_ADDRESS: Final = f"""
 SELECT a.id, v.effective_severity, count(DISTINCT v.id)
 FROM unnest($2::uuid[]) AS a (id), {of_host_sql("$1", "a.id")} l, {finding_sql("l")} v
-WHERE l.status = 'open' AND {IS_COUNTED}
+WHERE l.status = 'open' AND {counted_sql("v")}
   AND coalesce(l.address = $3::text::inet, l.service_id = ANY($4::uuid[]) OR l.service_id IS NULL)
 GROUP BY 1, 2
 """

@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import Any, Final, TypedDict
 from uuid import UUID
 
-from sqlalchemy import Date, case, cast, func, select, update
+from sqlalchemy import Date, FromClause, case, cast, func, select, update
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -36,6 +36,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, members, vulnerabilities
+from runlane.db.tables.inventory import OPEN_RISK
 from runlane.inventory.locations import discard_evidence, finding_sql
 from runlane.scanning.tools.records import RecordSeverity
 
@@ -64,11 +65,14 @@ class FindingStatus(StrEnum):
     FALSE_POSITIVE = "false_positive"
 
 
-IS_OPEN: Final = f"status IN ('{FindingStatus.OPEN}', '{FindingStatus.CONFIRMED}')"
-"""The SQL condition for an open finding. Prefix it with the table alias."""
+OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
+UNSETTLED_STATUSES: Final = (*OPEN_STATUSES, FindingStatus.UNREACHABLE)
+"""The statuses that a scan may resolve. They also alert when the severity rises, because an unreachable
+finding opens again without an alert."""
 
-IS_UNSETTLED: Final = "status IN ('open', 'confirmed', 'unreachable')"
-"""The SQL condition for a finding that a scan may resolve. Prefix it with the table alias."""
+IS_OPEN: Final = f"status IN {tuple(map(str, OPEN_STATUSES))}"
+IS_UNSETTLED: Final = f"status IN {tuple(map(str, UNSETTLED_STATUSES))}"
+"""SQL conditions on a finding. Prefix them with the table alias."""
 
 UNCOUNTED_VERDICT: Final = "possible"
 """The one rule for totals: they count each open finding once, except the exposures with this verdict.
@@ -81,10 +85,8 @@ MANUAL_VALUES: Final = """num_nonnulls(triage, severity_override,
   CASE WHEN dated_by IS DISTINCT FROM 'project' THEN due_on END)"""
 """SQL for the number of a finding's values that users have set."""
 
-OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
-_ALERTING_STATUSES: Final = (*OPEN_STATUSES, FindingStatus.UNREACHABLE)
-"""An unreachable finding opens again without an alert, so a rise in its severity cannot wait until then."""
 TODAY: Final = cast(func.timezone(query.inline("UTC"), func.statement_timestamp()), Date)
+TODAY_SQL: Final = query.to_fragment(TODAY)
 ASSIGNEE: Final = (
     select(members.c.subject)
     .where(
@@ -94,7 +96,7 @@ ASSIGNEE: Final = (
     .scalar_subquery()
 )
 _LAST_OPEN_SEVERITY: Final = case(
-    (vulnerabilities.c.status.in_(_ALERTING_STATUSES), vulnerabilities.c.effective_severity),
+    (vulnerabilities.c.status.in_(UNSETTLED_STATUSES), vulnerabilities.c.effective_severity),
     else_=func.coalesce(vulnerabilities.c.last_open_severity, vulnerabilities.c.effective_severity),
 )
 """A closed finding does not alert when its severity rises, so it has to when a user reopens it."""
@@ -148,16 +150,26 @@ class _Update:
     is_bulk: bool
 
 
-def projects_of_sql(finding: str) -> str:
-    """Build a query for the IDs of the projects of the finding with this alias. IDs may repeat.
+def is_counted(table: FromClause) -> query.Condition:
+    """Match the findings that totals include while they are open."""
+    return table.c.verdict.is_distinct_from(UNCOUNTED_VERDICT)
 
-    These are the projects of its open locations, or of all once it is closed. `queries._has_location` and the
-    policy in `19_project_access.sql` apply the same rule, in forms that can start from a project's hosts.
-    """
+
+def counted_sql(finding: str) -> str:
+    """Build the condition that the finding with this alias is open, and that totals include it."""
+    return f"{finding}.{IS_OPEN} AND {query.to_fragment(is_counted(vulnerabilities.alias(finding)))}"
+
+
+def is_overdue(table: FromClause) -> query.Condition:
+    return table.c.due_on.is_not(None) & (table.c.due_on < TODAY) & (table.c.risk >= OPEN_RISK)
+
+
+def projects_of_sql(finding: str) -> str:
+    """Build a query for the IDs of the projects of the finding with this alias. IDs may repeat."""
     return f"""SELECT m.project_id FROM finding_locations l, LATERAL (
   SELECT project_id FROM project_assets
   WHERE workspace_id = l.workspace_id AND asset_id = l.asset_id OFFSET 0) m
-WHERE l.finding_id = {finding}.id AND (l.status = 'open' OR NOT {finding}.{IS_OPEN})"""
+WHERE l.finding_id = {finding}.id AND runlane_location_applies(l.status, {finding}.status)"""
 
 
 _RECORD_ACTIVITY: Final = """
@@ -466,7 +478,7 @@ def _is_raised(row: Record, changes: Mapping[str, object]) -> bool:
     """Return whether the changes leave a finding open or unreachable, and more severe than it last was."""
     after, rank = dict(row) | dict(changes), list(RecordSeverity).index
     severity = _identify(after)["severity"]
-    return after["status"] in _ALERTING_STATUSES and rank(severity) > rank(row["previous_severity"])
+    return after["status"] in UNSETTLED_STATUSES and rank(severity) > rank(row["previous_severity"])
 
 
 def _describe_rise(before: Record, after: Record | Mapping[str, object]) -> VulnerabilityDetected:

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG, Envelope, Severity
+from runlane.bridge.events import EVENT_CATALOG, Envelope
+from runlane.bridge.events.digests import meets_minimum_sql
 from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.names import IMPORT_KIND
 from runlane.db.connection import Connection
@@ -35,8 +36,7 @@ def severity_matches_sql(severity: str) -> str:
 
     NULL stands for another event, and passes: a stored trigger has only the types that can meet its minimum.
     """
-    rank = f"array_position(ARRAY{[each.value for each in Severity]}, {{}})".format
-    return f"""({rank(severity)} < {rank("o.entry ->> 'min_severity'")}) IS NOT TRUE"""
+    return meets_minimum_sql(severity, "o.entry ->> 'min_severity'") + " IS NOT FALSE"
 
 
 def filter_matches_sql(key: str, value: str) -> str:

@@ -87,7 +87,7 @@ def read_member_views() -> str:
 
 
 async def refresh_member_views(url: str) -> None:
-    """Recreate the members' views, whose file can change without a migration. A newer schema keeps its own."""
+    """Recreate the members' views, whose file can change without a migration, unless the schema is newer."""
     async with open_connection(url) as conn:
         if await get_revision(conn) == head():
             await conn.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'; {read_member_views()}")

@@ -9,7 +9,8 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import run_observations, vulnerabilities
 from runlane.inventory import history
-from runlane.inventory.queries import InventoryFilter, is_counted, select_findings, select_services
+from runlane.inventory.queries import InventoryFilter, select_findings, select_services
+from runlane.inventory.triage import is_counted
 from runlane.knowledge.coverage import has_exploitation_data
 from runlane.registry.runs.queries import get_run_summary
 from runlane.reports.model import SUPPRESSED

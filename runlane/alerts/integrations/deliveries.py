@@ -43,6 +43,7 @@ from runlane.bridge.events.digests import (
     SEVERITY_ORDER,
     count_individual,
     is_always_individual,
+    severity_rank_sql,
 )
 from runlane.bridge.events.filters import EventFacts
 from runlane.bridge.events.outbound import outbound_body
@@ -173,7 +174,6 @@ INSERT INTO tickets (workspace_id, integration_id, subject)
 SELECT $1, $2, unnest($3::text[]) ON CONFLICT DO NOTHING
 """
 
-_LEVELS: Final = ", ".join(f"'{severity}'" for severity in SEVERITY_ORDER)
 
 # A message is sent and parsed once, however many integrations receive it.
 _INSERT: Final = """
@@ -206,7 +206,7 @@ DO UPDATE SET
     FROM (VALUES (0, deliveries.severity, deliveries.subject, deliveries.body),
                  (1, excluded.severity, excluded.subject, excluded.body))
       AS each (ordinal, severity, subject, body)
-    ORDER BY array_position(ARRAY[{_LEVELS}], each.severity) DESC, each.ordinal LIMIT 1)
+    ORDER BY {severity_rank_sql("each.severity")} DESC, each.ordinal LIMIT 1)
 """
 
 

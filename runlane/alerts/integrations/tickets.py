@@ -33,7 +33,7 @@ from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import deliveries, integrations, tickets
 from runlane.inventory.event_filters import locate_events
 from runlane.inventory.queries import FindingRow, get_finding
-from runlane.inventory.triage import IS_UNSETTLED, OPEN_STATUSES, FindingStatus
+from runlane.inventory.triage import IS_UNSETTLED, UNSETTLED_STATUSES
 from runlane.work import kinds, payloads
 from runlane.work.enqueue import enqueue
 from runlane.work.model import new_item
@@ -155,7 +155,7 @@ async def request_ticket(
             raise Invalid(detail, code="ticket.link", fields={"link": detail})
         async with whole_workspace(conn):
             return await request_ticket(conn, workspace_id, finding_id, audit, str(integration.id), link)
-    if not link and finding.status not in (*OPEN_STATUSES, FindingStatus.UNREACHABLE):
+    if not link and finding.status not in UNSETTLED_STATUSES:
         detail = f"The finding's status is {finding.status}, so it needs no ticket. Reopen it first."
         raise Conflict(detail, code="ticket.not_needed")
     details = {"key": _parse_link(integration, link.strip())} if link else {}

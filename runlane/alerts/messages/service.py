@@ -18,7 +18,7 @@ from runlane.alerts.messages.model import (
     describe,
 )
 from runlane.bridge.events import Envelope, Severity
-from runlane.bridge.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_severity
+from runlane.bridge.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_severity, severity_rank_sql
 from runlane.bridge.events.filters import EventFacts
 from runlane.core.hosts import format_endpoint
 from runlane.core.redaction.scrub import scrub_excerpt
@@ -160,7 +160,7 @@ def merge_entries_sql(stored: str, added: str) -> str:
     """Build a SQL expression that keeps the worst entries of two JSON arrays of `DigestEntry`."""
     return f"""to_jsonb(ARRAY(
   SELECT entry FROM jsonb_array_elements({stored} || {added}) WITH ORDINALITY AS each (entry, ordinal)
-  ORDER BY array_position('{{{",".join(SEVERITY_ORDER)}}}', entry ->> 'severity') DESC, ordinal
+  ORDER BY {severity_rank_sql("entry ->> 'severity'")} DESC, ordinal
   LIMIT {MAX_DIGEST_ENTRIES}))"""
 
 

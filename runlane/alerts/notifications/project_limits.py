@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The events that a member who is limited to projects may be told about."""
 
 from collections.abc import Collection, Sequence
@@ -9,16 +10,16 @@ from runlane.bridge.events import BusEvent
 from runlane.bridge.events.filters import EventFacts
 from runlane.db.connection import Connection
 from runlane.inventory.event_filters import select_events
+from runlane.inventory.locations import affected_locations_sql
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.scope import Scope
 
 _TYPES: Final = ("asset.*", "vulnerability.*", "project.summarized")
 """Events about runs, jobs and targets can name the hosts of other projects."""
 
-_HOSTS: Final = """
+_HOSTS: Final = f"""
 SELECT wanted.id::text, ARRAY(
-  SELECT asset_id::text FROM finding_locations WHERE workspace_id = $1 AND finding_id = wanted.id
-  ORDER BY status <> 'open' FETCH FIRST ROW WITH TIES)
+  SELECT asset_id::text FROM {affected_locations_sql("wanted")} l WHERE workspace_id = $1)
 FROM unnest($2::uuid[]) AS wanted (id)
 """
 

@@ -41,6 +41,7 @@ from runlane.bridge.events.digests import (
     count_individual,
     get_severity,
     severities_from,
+    severity_rank_sql,
 )
 from runlane.bridge.events.filters import EventFacts
 from runlane.bridge.events.payloads.delivery import NotificationPayload
@@ -165,18 +166,17 @@ ORDER BY u.ordinal
 RETURNING id, workspace_id, type
 """
 
+_IS_MORE_SEVERE: Final = f"{severity_rank_sql('u.severity')} > {severity_rank_sql('n.severity')}"
 _EXTEND_DIGESTS: Final = f"""
 UPDATE notifications n SET
   seq = nextval('notifications_seq'), events = n.events + u.events, updated_at = clock_timestamp(),
   event_ids = (n.event_ids || u.event_ids::uuid[])[1:$6],
   occurred_at = greatest(n.occurred_at, u.occurred_at),
-  severity = CASE WHEN array_position($7::text[], u.severity) > array_position($7, n.severity)
-                  THEN u.severity ELSE n.severity END,
-  title = CASE WHEN array_position($7, u.severity) > array_position($7, n.severity)
-               THEN u.title ELSE n.title END,
+  severity = CASE WHEN {_IS_MORE_SEVERE} THEN u.severity ELSE n.severity END,
+  title = CASE WHEN {_IS_MORE_SEVERE} THEN u.title ELSE n.title END,
   entries = {merge_entries_sql("n.entries", "u.entries::jsonb")},
   read_at = NULL
-FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[], $5::timestamptz[], $8::text[], $9::text[])
+FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[], $5::timestamptz[], $7::text[], $8::text[])
   AS u (id, events, event_ids, severity, occurred_at, title, entries)
 WHERE n.id = u.id
 """
@@ -341,7 +341,7 @@ async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_Route
             for key, rest in additions.items()
         ]
         texts = await _load_texts(conn, list(additions.values()))
-        await conn.execute(_EXTEND_DIGESTS, *zip(*rows, strict=True), MAX_DIGEST_IDS, SEVERITY_ORDER, *texts)
+        await conn.execute(_EXTEND_DIGESTS, *zip(*rows, strict=True), MAX_DIGEST_IDS, *texts)
     await _insert_drafts(conn, drafts)
 
 

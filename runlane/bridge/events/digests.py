@@ -8,6 +8,7 @@ worst findings. The announcement of a critical finding is never part of a digest
 Source: event bridge specification.
 """
 
+import json
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final, get_args
@@ -62,3 +63,14 @@ def is_always_individual(event_type: str, data: Mapping[str, object]) -> bool:
 def severities_from(minimum: Severity) -> tuple[Severity, ...]:
     """Return `minimum` and all higher severities."""
     return SEVERITY_ORDER[SEVERITY_ORDER.index(minimum) :]
+
+
+def meets_minimum_sql(severity: str, minimum: str) -> str:
+    """Build the SQL condition that `severity` is one of `severities_from(minimum)`. NULL if either is."""
+    accepted = json.dumps({each: severities_from(each) for each in Severity})
+    return f"('{accepted}'::jsonb -> ({minimum}) ? {severity})"
+
+
+def severity_rank_sql(severity: str) -> str:
+    """Build a SQL expression for the position of a severity in `SEVERITY_ORDER`."""
+    return f"array_position(ARRAY{list(map(str, SEVERITY_ORDER))}, {severity})"

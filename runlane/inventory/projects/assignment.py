@@ -20,9 +20,7 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.inventory.locations import of_host_sql
-from runlane.inventory.triage import IS_OPEN, UNCOUNTED_VERDICT, projects_of_sql
-
-TODAY_SQL: Final = "(statement_timestamp() AT TIME ZONE 'UTC')::date"
+from runlane.inventory.triage import TODAY_SQL, counted_sql, projects_of_sql
 
 
 def owner_sql(finding: str) -> str:
@@ -51,7 +49,7 @@ FROM unnest($2::uuid[]) AS wanted (id),
          WHEN p.days IS NOT NULL
          THEN greatest(v.due_from + p.days, least(v.due_on, {TODAY_SQL} + p.days)) END AS due_on
     OFFSET 0) next
-WHERE v.workspace_id = $1 AND v.{IS_OPEN} AND v.verdict IS DISTINCT FROM '{UNCOUNTED_VERDICT}'
+WHERE v.workspace_id = $1 AND {counted_sql("v")}
   AND (next.assignee_id, next.due_on) IS DISTINCT FROM (v.assignee_id, v.due_on)
 """
 

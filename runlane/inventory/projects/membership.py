@@ -15,7 +15,8 @@ from uuid import UUID, uuid4
 from sqlalchemy import select
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events import EVENT_CATALOG, Severity, envelope
+from runlane.bridge.events.digests import meets_minimum_sql
 from runlane.bridge.events.payloads.automation import ProjectAssets, ProjectTriggerMatched
 from runlane.core import names
 from runlane.db import query
@@ -72,8 +73,6 @@ _LOCK_PROJECTS: Final = """
 SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL ORDER BY id FOR NO KEY UPDATE
 """
 
-_LEVELS: Final = "(ARRAY['info', 'low', 'medium', 'high', 'critical'])"
-
 
 def lookup_sql(table: str, condition: str) -> str:
     """Return a join operand that looks up the rows of `table` once for each preceding row.
@@ -116,11 +115,12 @@ def match_rules_sql(hosts: str, condition: str) -> str:
     ON h.gone_at IS NULL
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'technology')
   UNION ALL
-  SELECT l.id, 'severity', least.level
+  SELECT l.id, 'severity', minimum
   FROM looked l
   JOIN {of_host_sql("l.workspace_id", "l.id")} at ON at.status = 'open'
   JOIN {finding_sql("at")} v ON v.{IS_OPEN}
-  CROSS JOIN LATERAL unnest({_LEVELS}[:array_position({_LEVELS}, v.effective_severity)]) least (level)
+  JOIN unnest(ARRAY{list(map(str, Severity))}) minimum
+    ON {meets_minimum_sql("v.effective_severity", "minimum")}
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'severity')
 ), matched AS MATERIALIZED (
   SELECT r.project_id, f.id AS asset_id FROM facts f JOIN rules r ON r.kind = f.kind AND r.value = f.value
@@ -234,7 +234,8 @@ _QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
 # Triggers whose scope has no projects are queued when the finding is merged.
 _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
     f"""(
-  SELECT DISTINCT m.project_id, m.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id, v.severity
+  SELECT DISTINCT m.project_id, m.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id,
+    v.effective_severity AS severity
   FROM unnest($3::uuid[]) AS wanted (id)
   CROSS JOIN {lookup_sql("vulnerabilities", "id = wanted.id")} v
   CROSS JOIN {lookup_sql("finding_locations", "finding_id = v.id")} at

@@ -12,21 +12,24 @@ from uuid import UUID
 from sqlalchemy import func
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events import EVENT_CATALOG, Severity, envelope
+from runlane.bridge.events.digests import severities_from
 from runlane.bridge.events.payloads.automation import ProjectSummary
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import vulnerabilities
-from runlane.inventory.projects.assignment import ASSIGNMENT_COLUMNS, TODAY_SQL, emit_assignments, owner_sql
-from runlane.inventory.queries import InventoryFilter, is_counted, is_overdue, select_findings
+from runlane.inventory.projects.assignment import ASSIGNMENT_COLUMNS, emit_assignments, owner_sql
+from runlane.inventory.queries import InventoryFilter, select_findings
 from runlane.inventory.scopes import Scope
-from runlane.inventory.triage import IS_OPEN, OPEN_STATUSES
+from runlane.inventory.triage import IS_OPEN, OPEN_STATUSES, TODAY_SQL, is_counted, is_overdue
 
 DUE_SOON_DAYS: Final = 3
 
+_IS_OVERDUE: Final = query.to_fragment(is_overdue(vulnerabilities.alias("v")))
+
 # A new due date or assignee makes a new reminder.
-_REMINDER: Final = f"""concat_ws('/', CASE WHEN v.due_on < {TODAY_SQL} THEN 'overdue' ELSE 'due_soon' END,
+_REMINDER: Final = f"""concat_ws('/', CASE WHEN {_IS_OVERDUE} THEN 'overdue' ELSE 'due_soon' END,
   v.due_on - DATE 'epoch', v.assignee_id)"""
 
 _NEEDS_REMINDER: Final = f"""v.{IS_OPEN} AND v.due_on <= {TODAY_SQL} + {DUE_SOON_DAYS}
@@ -43,7 +46,7 @@ UPDATE vulnerabilities v SET last_reminder = {_REMINDER}
 WHERE {_NEEDS_REMINDER} AND id = ANY (ARRAY(
   SELECT id FROM vulnerabilities WHERE id = ANY ($1::uuid[])
   ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE))
-RETURNING {ASSIGNMENT_COLUMNS}, v.due_on < {TODAY_SQL} AS is_overdue,
+RETURNING {ASSIGNMENT_COLUMNS}, {_IS_OVERDUE} AS is_overdue,
   coalesce((SELECT id FROM members WHERE id = v.assignee_id AND removed_at IS NULL), {owner_sql("v")})
     AS member_id
 """
@@ -87,7 +90,7 @@ async def send_summaries(conn: Connection, project_ids: Sequence[UUID]) -> list[
     for workspace_id, project_id, name, owner_id, now in rows:
         conditions = {
             "open_findings": is_open,
-            "urgent_findings": is_open & v.effective_severity.in_(("high", "critical")),
+            "urgent_findings": is_open & v.effective_severity.in_(severities_from(Severity.HIGH)),
             "overdue_findings": is_overdue(vulnerabilities),
             "undated_findings": is_open & v.due_on.is_(None),
             "new_findings": v.first_seen > now - timedelta(days=7),

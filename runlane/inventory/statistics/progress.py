@@ -15,8 +15,8 @@ from sqlalchemy import ColumnElement, Date, Float, Subquery, cast, extract, func
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import finding_transitions, vulnerabilities
-from runlane.inventory.queries import InventoryFilter, is_counted, is_overdue, resolve_filter, select_findings
-from runlane.inventory.triage import OPEN_STATUSES, TODAY
+from runlane.inventory.queries import InventoryFilter, resolve_filter, select_findings
+from runlane.inventory.triage import OPEN_STATUSES, TODAY, is_counted, is_overdue
 from runlane.scanning.tools.records import RecordSeverity
 
 DEFAULT_DAYS: Final = 30

@@ -22,12 +22,12 @@ from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
 from runlane.db.project_limits import is_limited
 from runlane.db.tables import ports, targets
-from runlane.inventory.counts import IS_COUNTED
 from runlane.inventory.finding_groups import count_by_severity
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.queries import InventoryFilter, select_assets, select_services
 from runlane.inventory.statistics.model import AffectedResources
 from runlane.inventory.targets.overlaps import request_recount
+from runlane.inventory.triage import counted_sql
 
 RUNS_PER_CHUNK: Final = 10
 TARGETS_PER_RUN: Final = 1_000
@@ -227,7 +227,7 @@ WITH counted AS MATERIALIZED (
            count(*) FILTER (WHERE v.effective_severity = 'critical') AS critical
     FROM (SELECT DISTINCT l.finding_id FROM {contained_sql("t")} a, {of_host_sql("a.workspace_id", "a.id")} l
           WHERE l.status = 'open') l, {finding_sql("l")} v
-    WHERE {IS_COUNTED}
+    WHERE {counted_sql("v")}
   ) AS open
 ), held AS MATERIALIZED (
   SELECT s.workspace_id, s.target_id, s.invalidations = c.invalidations AS is_current

@@ -23,7 +23,7 @@ from runlane.db.project_limits import whole_workspace
 from runlane.inventory import history
 from runlane.inventory.queries import FindingRow, get_finding
 from runlane.inventory.targets.selection import selection_from_hosts
-from runlane.inventory.triage import OPEN_STATUSES, FindingStatus
+from runlane.inventory.triage import UNSETTLED_STATUSES
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.definitions.service import read_definition
@@ -43,7 +43,6 @@ MANUAL_FINDING_NOTE: Final = (
 
 _DEFAULT: Final = BUILTIN["domain_discovery"]
 _MAX_NAME_LENGTH: Final = 200
-_UNSETTLED: Final = (*OPEN_STATUSES, FindingStatus.UNREACHABLE)
 
 
 class RetestResult(StrEnum):
@@ -260,7 +259,7 @@ async def _get_retest(conn: Connection, workspace_id: UUID, finding: FindingRow)
         result, detail = RetestResult.RUNNING, "The retest has not finished."
     elif version:
         # An exposure is not updated while its advisory is being processed.
-        is_unchanged = finding.status in _UNSETTLED or (
+        is_unchanged = finding.status in UNSETTLED_STATUSES or (
             finding.version == version and not finding.resolved_at
         )
         is_affected = (is_unchanged or finding.last_seen > run.created_at) and finding.verdict != "fixed"
