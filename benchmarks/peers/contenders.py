@@ -25,7 +25,7 @@ from benchmarks.work_kinds import NOOP
 from runlane.cli.platform import Platform
 from runlane.db.connection import Pool
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
-from runlane.work.states import RUNNABLE_WORK, RUNNING_WORK
+from runlane.work.states import runnable_sql, running_sql
 from tests.support.paths import ROOT
 
 PEER_PYTHON: Final = ROOT / ".tools" / "peers" / "bin" / "python"
@@ -35,8 +35,8 @@ SPACING_S: Final = 0.053
 _PEER_REDIS_DB: Final = 13
 
 _WORK_IS_BUSY: Final = f"""
-SELECT EXISTS (SELECT FROM work_items w WHERE {RUNNABLE_WORK})
-  OR EXISTS (SELECT FROM work_items w WHERE {RUNNING_WORK})
+SELECT EXISTS (SELECT FROM work_items w WHERE {runnable_sql("w")})
+  OR EXISTS (SELECT FROM work_items w WHERE {running_sql("w")})
 """  # noqa: S608  # Interpolates only constants.
 
 _WRITTEN: Final = """

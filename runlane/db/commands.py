@@ -239,10 +239,11 @@ def _to_command(row: Record) -> TemporalCommand:
 
 _RUNS = f"""
 job_histories
-WHERE '{names.RUN_PREFIX}' || id = ANY($1::text[]) AND id = ANY($2::uuid[]) AND closed_at IS NULL
+WHERE '{names.RUN_PREFIX}' || id = ANY($workflow_ids::text[]) AND id = ANY($run_ids::uuid[])
+  AND closed_at IS NULL
 """
 
-_SHARDS = "run_shards WHERE workflow_id = ANY($1::text[]) AND closed_at IS NULL"
+_SHARDS = "run_shards WHERE workflow_id = ANY($workflow_ids::text[]) AND closed_at IS NULL"
 
 
 def _build_nudge_sql(lock: str, skipped_rows: str = "") -> str:
@@ -296,7 +297,8 @@ async def nudge(conn: Connection, workflow_ids: Sequence[str]) -> int:
     Returns the number of nudges queued.
     """
     # To avoid deadlocks, runs' rows are locked before shards' rows, each in id order.
-    return int(await conn.fetchval(_NUDGE, list(workflow_ids), _parse_run_ids(workflow_ids)))
+    run_ids = _parse_run_ids(workflow_ids)
+    return int(await query.fetch_value(conn, _NUDGE, workflow_ids=workflow_ids, run_ids=run_ids))
 
 
 async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
@@ -307,7 +309,8 @@ async def nudge_nowait(conn: Connection, workflow_ids: Sequence[str]) -> int:
     """
     # A workflow with a pending nudge is skipped, unless another transaction has locked its row. Such a
     # workflow might handle the pending nudge before this transaction commits, so it needs another nudge.
-    return int(await conn.fetchval(_NUDGE_NOWAIT, list(workflow_ids), _parse_run_ids(workflow_ids)))
+    run_ids = _parse_run_ids(workflow_ids)
+    return int(await query.fetch_value(conn, _NUDGE_NOWAIT, workflow_ids=workflow_ids, run_ids=run_ids))
 
 
 def _parse_run_ids(workflow_ids: Sequence[str]) -> list[UUID]:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 
@@ -45,7 +46,7 @@ def run_dispatch(run_id: UUID) -> str:
 def lock_sql(name_sql: str) -> str:
     """Build a SQL expression that waits for an exclusive advisory lock, for use in a larger statement.
 
-    `name_sql` is a SQL expression for the lock's name, such as `$2`.
+    `name_sql` is a SQL expression for the lock's name, such as `$name`.
     """
     return f"pg_advisory_xact_lock(hashtextextended({name_sql}, 0))"
 
@@ -54,14 +55,14 @@ def try_lock_sql(name_sql: str) -> str:
     """Build a SQL condition that tries to take an exclusive advisory lock without waiting.
 
     The condition is true if the lock was taken. `name_sql` is a SQL expression for the lock's name, such as
-    `$2`.
+    `$name`.
     """
     return f"pg_try_advisory_xact_lock(hashtextextended({name_sql}, 0))"
 
 
 async def lock(conn: Connection, name: str) -> None:
     """Take an exclusive advisory lock until the transaction ends, waiting if necessary."""
-    await conn.execute(f"SELECT {lock_sql('$1')}", name)
+    await query.execute(conn, f"SELECT {lock_sql('$name')}", name=name)
 
 
 async def lock_shared(conn: Connection, name: str) -> None:
@@ -71,7 +72,7 @@ async def lock_shared(conn: Connection, name: str) -> None:
 
 async def try_lock(conn: Connection, name: str) -> bool:
     """Take an exclusive advisory lock without waiting. Return False if another session holds it."""
-    return bool(await conn.fetchval(f"SELECT {try_lock_sql('$1')}", name))
+    return bool(await query.fetch_value(conn, f"SELECT {try_lock_sql('$name')}", name=name))
 
 
 async def lock_inventory(conn: Connection, target_ids: Iterable[UUID]) -> None:

@@ -10,7 +10,7 @@ errors. The caller owns the transaction.
 
 import dataclasses
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from enum import Enum
 from functools import cache, lru_cache
@@ -96,6 +96,11 @@ def _number_parameters(sql: str) -> tuple[str, list[str]]:
     return _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}", sql), names
 
 
+def arrays(rows: Iterable[Iterable[object]], *names: str) -> dict[str, Sequence[object]]:
+    """Turn rows into one named array parameter for each of their columns, for `unnest`."""
+    return dict(zip(names, list(zip(*rows, strict=True)) or [()] * len(names), strict=True))
+
+
 def to_fragment(expression: ColumnElement[Any]) -> str:
     """Write a Core expression as text, so that raw SQL can use the same rule. It may hold only constants."""
     return str(expression.compile(dialect=_DIALECT, compile_kwargs={"literal_binds": True}))
@@ -113,6 +118,13 @@ async def fetch_records(
 ) -> list[Record]:
     """Run a query and return its rows as untyped asyncpg records."""
     return await conn.fetch(*to_sql(statement, *args, **params))
+
+
+async def fetch_record(
+    conn: Connection, statement: Query, /, *args: object, **params: object
+) -> Record | None:
+    """Return the first row as an untyped asyncpg record, or None if there is no row."""
+    return await conn.fetchrow(*to_sql(statement, *args, **params))
 
 
 async def fetch_all(

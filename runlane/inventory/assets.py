@@ -47,7 +47,7 @@ from runlane.scanning.tools.targets import TargetKind
 # OFFSET 0 forces one lookup per asset, whatever the statistics say about the workspace.
 _ENSURE: Final = f"""
 WITH target AS (
-  SELECT id, kind, value, network_id FROM ({targets_by_id_sql("$2")}) chosen
+  SELECT id, kind, value, network_id FROM ({targets_by_id_sql("$target_ids")}) chosen
 ), own AS (
   SELECT id AS target_id, value, network_id,
          CASE kind WHEN 'ip' THEN ARRAY[value::inet] ELSE '{{}}'::inet[] END AS addresses
@@ -62,10 +62,11 @@ WITH target AS (
 )
 INSERT INTO assets (workspace_id, target_id, run_id, value, network_id, addresses, first_seen, last_seen,
                     created_at)
-SELECT $1, target_id, $3, value, network_id, addresses, statement_timestamp(), statement_timestamp(),
-       coalesce((SELECT h.created_at FROM job_histories h WHERE h.id = $3), clock_timestamp())
+SELECT $workspace_id, target_id, $run_id, value, network_id, addresses, statement_timestamp(),
+  statement_timestamp(),
+       coalesce((SELECT h.created_at FROM job_histories h WHERE h.id = $run_id), clock_timestamp())
 FROM own, runlane_path(network_id, value) AS own_path
-WHERE NOT EXISTS (SELECT FROM assets a WHERE a.workspace_id = $1 AND a.path = own_path OFFSET 0)
+WHERE NOT EXISTS (SELECT FROM assets a WHERE a.workspace_id = $workspace_id AND a.path = own_path OFFSET 0)
 ORDER BY value, network_id
 ON CONFLICT (workspace_id, path) DO NOTHING
 RETURNING id, target_id, value
@@ -163,24 +164,25 @@ def _is_selected_sql(host: str, run: str) -> str:
 _KNOWN_NAMES: Final = f"""
 SELECT t.id, ARRAY(
   SELECT a.value FROM {contained_sql("t")} a WHERE a.enabled
-  ORDER BY a.gone_at DESC NULLS FIRST, a.last_seen, a.value LIMIT $4) AS names
+  ORDER BY a.gone_at DESC NULLS FIRST, a.last_seen, a.value LIMIT $limit) AS names
 FROM targets t
-WHERE t.workspace_id = $1 AND t.id = ANY($3::uuid[]) AND t.kind = 'domain'
+WHERE t.workspace_id = $workspace_id AND t.id = ANY($target_ids::uuid[]) AND t.kind = 'domain'
 UNION ALL
 SELECT t.id, ARRAY(
   SELECT a.value FROM (
     SELECT l.asset_id, max(v.risk) AS risk FROM (
-      SELECT id, risk FROM vulnerabilities WHERE workspace_id = $1 AND status NOT IN ('resolved', 'closed')
-        AND port IS NOT NULL ORDER BY risk DESC LIMIT 10 * $4) v,
+      SELECT id, risk FROM vulnerabilities
+      WHERE workspace_id = $workspace_id AND status NOT IN ('resolved', 'closed')
+        AND port IS NOT NULL ORDER BY risk DESC LIMIT 10 * $limit) v,
       LATERAL (SELECT asset_id FROM finding_locations WHERE finding_id = v.id OFFSET 0) l
     GROUP BY 1) l, LATERAL (SELECT * FROM assets WHERE id = l.asset_id OFFSET 0) a
   WHERE a.enabled AND a.path IS NOT NULL AND a.network_id IS NOT DISTINCT FROM t.network_id
-    AND NOT pg_input_is_valid(a.value, 'inet') AND NOT {_is_selected_sql("a", "$2")}
-  ORDER BY l.risk DESC, a.value LIMIT $4)
-FROM unnest($3::uuid[]) wanted, LATERAL (SELECT * FROM targets WHERE id = wanted OFFSET 0) t
-WHERE t.workspace_id = $1 AND t.kind <> 'domain' AND NOT EXISTS (
+    AND NOT pg_input_is_valid(a.value, 'inet') AND NOT {_is_selected_sql("a", "$run_id")}
+  ORDER BY l.risk DESC, a.value LIMIT $limit)
+FROM unnest($target_ids::uuid[]) wanted, LATERAL (SELECT * FROM targets WHERE id = wanted OFFSET 0) t
+WHERE t.workspace_id = $workspace_id AND t.kind <> 'domain' AND NOT EXISTS (
   SELECT FROM run_targets r, LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) o
-  WHERE r.run_id = $2 AND r.target_id < t.id AND NOT r.is_partial AND o.kind <> 'domain'
+  WHERE r.run_id = $run_id AND r.target_id < t.id AND NOT r.is_partial AND o.kind <> 'domain'
     AND o.deleted_at IS NULL AND o.network_id IS NOT DISTINCT FROM t.network_id OFFSET 0)
 """
 
@@ -220,7 +222,9 @@ async def ensure_primary_assets(
         none are built if it is None.
     """
     # New assets get the run's creation time, because a step ignores assets created after its start.
-    rows = await conn.fetch(_ENSURE, workspace_id, list(target_ids), run_id)
+    rows = await query.fetch_records(
+        conn, _ENSURE, workspace_id=workspace_id, target_ids=list(target_ids), run_id=run_id
+    )
     if run_id is None:
         return []
     return [asset_discovered(workspace_id, run_id, row["id"], row["target_id"], row["value"]) for row in rows]
@@ -237,7 +241,8 @@ async def list_known_names(
     The run's first address or range in each network gets the names outside the run that have the riskiest
     findings, because their servers may have moved to the run's addresses.
     """
-    rows = await conn.fetch(_KNOWN_NAMES, workspace_id, run_id, target_ids, MAX_KNOWN_NAMES)
+    params = {"workspace_id": workspace_id, "run_id": run_id, "target_ids": target_ids}
+    rows = await query.fetch_records(conn, _KNOWN_NAMES, **params, limit=MAX_KNOWN_NAMES)
     return {row["id"]: row["names"] for row in rows}
 
 

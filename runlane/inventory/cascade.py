@@ -11,6 +11,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core.names import MANUAL_TOOL
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.inventory import events
@@ -22,11 +23,11 @@ from runlane.inventory.locations import (
     finding_sql,
     of_host_sql,
 )
-from runlane.inventory.observations import MergeTracker, columns
+from runlane.inventory.observations import MergeTracker
 from runlane.inventory.planner_statistics import of_asset_sql
 from runlane.inventory.triage import IS_OPEN
 
-_ASSETS: Final = """unnest($1::uuid[], $2::uuid[]) AS k (workspace_id, id)
+_ASSETS: Final = """unnest($workspace_ids::uuid[], $asset_ids::uuid[]) AS k (workspace_id, id)
 JOIN assets a ON a.workspace_id = k.workspace_id AND a.id = k.id"""
 
 _OF_ASSET: Final = f"o.workspace_id = a.workspace_id AND {of_asset_sql('o', 'a.id')}"
@@ -121,15 +122,16 @@ async def cascade_closures(
     # Hosts and services that closed earlier are checked too, because a delayed scan result may have added
     # entries to them since.
     runs = {(workspace_id, asset_id): run_id for workspace_id, asset_id, run_id in assets}
-    affected = await conn.fetch(_AFFECTED, *columns(list(runs))) if runs else []
+    keys = query.arrays(runs, "workspace_ids", "asset_ids")
+    affected = await query.fetch_records(conn, _AFFECTED, **keys) if runs else []
     if not affected:
         return
-    keys = columns([tuple(row) for row in affected])
-    for row in await conn.fetch(_CLOSE_PORTS, *keys):
+    keys = query.arrays(affected, *keys)
+    for row in await query.fetch_records(conn, _CLOSE_PORTS, **keys):
         tracker.events.append(events.port_closed(to_row(row, events.PortChange)))
-    for row in await conn.fetch(_CLOSE_SERVICES, *keys):
+    for row in await query.fetch_records(conn, _CLOSE_SERVICES, **keys):
         tracker.events.append(events.service_closed(to_row(row, events.ServiceChange), row["value"]))
-    await conn.execute(_CLOSE_URLS, *keys)
+    await query.execute(conn, _CLOSE_URLS, **keys)
     evidence = [
         Evidence(
             workspace_id,
@@ -140,9 +142,9 @@ async def cascade_closures(
             reason,
             is_final=True,
         )
-        for workspace_id, asset_id, key, at, reason in await conn.fetch(_UNREACHABLE, *keys)
+        for workspace_id, asset_id, key, at, reason in await query.fetch_records(conn, _UNREACHABLE, **keys)
     ]
     changes = await apply_evidence(conn, evidence)
     tracker.events += changes
-    for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys):
+    for row in await query.fetch_records(conn, _REMOVE_TECHNOLOGIES, **keys):
         tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))

@@ -28,7 +28,7 @@ class HostName:
 
 _OPEN: Final = f"""
 SELECT owner_id, v.effective_severity, count(DISTINCT v.id)
-FROM unnest($2::uuid[]) AS a (id), {of_host_sql("$1", "a.id")} l, {finding_sql("l")} v,
+FROM unnest($ids::uuid[]) AS a (id), {of_host_sql("$workspace_id", "a.id")} l, {finding_sql("l")} v,
      unnest(ARRAY[a.id, nullif(l.service_id, a.id)]) AS owner_id
 WHERE owner_id IS NOT NULL AND l.status = 'open' AND {counted_sql("v")} GROUP BY 1, 2
 """
@@ -36,9 +36,9 @@ WHERE owner_id IS NOT NULL AND l.status = 'open' AND {counted_sql("v")} GROUP BY
 # Uses the index run_observations_severity.
 _SEEN: Final = f"""
 SELECT r.id, s.name, (SELECT count(*) FROM (
-  SELECT FROM run_observations WHERE workspace_id = $1 AND run_id = r.id AND severity = s.name
+  SELECT FROM run_observations WHERE workspace_id = $workspace_id AND run_id = r.id AND severity = s.name
   ORDER BY observed_at LIMIT {MAX_COUNTED}) seen)
-FROM unnest($2::uuid[]) AS r (id), unnest($3::text[]) AS s (name)
+FROM unnest($ids::uuid[]) AS r (id), unnest($severities::text[]) AS s (name)
 """
 
 _NEW: Final = """
@@ -72,12 +72,12 @@ FROM unnest($2::uuid[]) AS a (id)
 
 async def count_open(conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID]) -> Counts:
     """Count the open findings of assets, both by asset id and by the id of each of their services."""
-    return await _fetch(conn, _OPEN, workspace_id, list(set(asset_ids)))
+    return await _fetch(conn, _OPEN, workspace_id=workspace_id, ids=list(set(asset_ids)))
 
 
 async def count_seen(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> Counts:
     """Count the findings that each run reported, before triage: up to `MAX_COUNTED` of each severity."""
-    return await _fetch(conn, _SEEN, workspace_id, run_ids, list(RecordSeverity))
+    return await _fetch(conn, _SEEN, workspace_id=workspace_id, ids=run_ids, severities=list(RecordSeverity))
 
 
 async def count_new(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
@@ -96,8 +96,8 @@ async def get_open_ports(
     return {row[0]: row[1] for row in await conn.fetch(_PORTS, workspace_id, asset_ids)}
 
 
-async def _fetch(conn: Connection, statement: str, *arguments: object) -> Counts:
+async def _fetch(conn: Connection, statement: str, **params: object) -> Counts:
     counts: Counts = defaultdict(dict)
-    for key, severity, count in await conn.fetch(statement, *arguments):
+    for key, severity, count in await query.fetch_records(conn, statement, **params):
         counts[key][severity] = count
     return counts

@@ -16,6 +16,7 @@ from runlane.bridge.events import LEAVES
 from runlane.bridge.events.digests import get_severity
 from runlane.bridge.events.filters import EventFacts, check_filter, list_types, matches
 from runlane.core.errors import Invalid, Refused
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql
 from runlane.db.pagination import PageRequest
@@ -31,14 +32,14 @@ MAX_SEARCH_CHUNKS: Final = 10
 def _referenced_sql(table: str, field: str) -> str:
     """Join the references in one payload field (`r`) with their rows (`x`)."""
     row = lookup_sql(table, f"id = r.id AND r.field = '{field}'")
-    return f"refs r JOIN {row} x ON x.workspace_id = $1"
+    return f"refs r JOIN {row} x ON x.workspace_id = $workspace_id"
 
 
-# $2 is a scope and $3 its projects. A reference stands for hosts or, with `is_tree`, also for all below them.
+# A reference stands for hosts or, with `is_tree`, also for all below them.
 # Project rules are evaluated here too, because the projects lane may not have seen a new host yet, or may
 # already have removed one that has gone.
 _REFERENCES_IN_SCOPE: Final = f"""
-WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
+WITH refs AS (SELECT * FROM unnest($fields::text[], $ids::uuid[]) AS r (field, id)
 ), runs AS (SELECT x.id, x.project_id FROM {_referenced_sql("job_histories", "run_id")}
 ), scheduled AS (SELECT x.id, x.run -> 'scope' AS scope FROM {_referenced_sql("schedules", "schedule_id")}
 ), places (ref, network_id, value, is_tree, addresses) AS (
@@ -62,10 +63,12 @@ WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
   CROSS JOIN {lookup_sql("targets", "id = r.target_id")} t
   LEFT JOIN {lookup_sql("run_hosts", "run_id = h.id AND target_id = t.id AND r.is_partial")} x ON true
   UNION ALL
-  SELECT s.id, t.network_id, t.value, true, NULL FROM scheduled s JOIN targets t ON t.workspace_id = $1
+  SELECT s.id, t.network_id, t.value, true, NULL
+  FROM scheduled s JOIN targets t ON t.workspace_id = $workspace_id
   WHERE t.deleted_at IS NULL AND (s.scope -> 'targets' ? t.id::text OR s.scope -> 'tags' ?| t.tags)
   UNION ALL
-  SELECT s.id, a.network_id, a.value, false, NULL FROM scheduled s JOIN assets a ON a.workspace_id = $1
+  SELECT s.id, a.network_id, a.value, false, NULL
+  FROM scheduled s JOIN assets a ON a.workspace_id = $workspace_id
   WHERE a.tags <> '{{}}' AND a.deleted_at IS NULL AND s.scope -> 'tags' ?| a.tags
   UNION ALL
   SELECT s.id, NULL, ltrim(entry, '*.'), entry ~ '[*/]', NULL
@@ -75,28 +78,30 @@ WITH refs AS (SELECT * FROM unnest($4::text[], $5::uuid[]) AS r (field, id)
   FROM scheduled s, jsonb_array_elements_text(s.scope -> 'projects') entry,
     {lookup_sql("project_assets", "project_id = entry::uuid")} m, {lookup_sql("assets", "id = m.asset_id")} a
 ), hosts AS MATERIALIZED (
-  SELECT $1::uuid AS workspace_id, p.ref, p.network_id, p.value, p.is_tree, at.path,
+  SELECT $workspace_id::uuid AS workspace_id, p.ref, p.network_id, p.value, p.is_tree, at.path,
     at.path || '~' AS path_end, coalesce(a.id, p.ref) AS id, coalesce(p.addresses, a.addresses) AS addresses,
     a.tags
   FROM places p
   CROSS JOIN LATERAL (SELECT runlane_path(p.network_id, p.value) COLLATE "C" AS path OFFSET 0) at
-  LEFT JOIN {lookup_sql("assets", "workspace_id = $1 AND path = at.path")} a ON true
-), {match_rules_sql("hosts a", "cardinality($3::uuid[]) > 0")}
+  LEFT JOIN {lookup_sql("assets", "workspace_id = $workspace_id AND path = at.path")} a ON true
+), {match_rules_sql("hosts a", "cardinality($project_ids::uuid[]) > 0")}
 SELECT ref FROM hosts h
-WHERE runlane_in_scope($2, $1, network_id, value) OR id IN (SELECT asset_id FROM matched) OR is_tree AND (
+WHERE runlane_in_scope($scope, $workspace_id, network_id, value) OR id IN (SELECT asset_id FROM matched)
+OR is_tree AND (
   EXISTS (SELECT FROM {contained_sql("h", "targets")} t
-          WHERE $2 -> 'targets' ? t.id::text OR $2 -> 'tags' ?| t.tags)
-  OR $2 ? 'tags' AND EXISTS (
+          WHERE $scope -> 'targets' ? t.id::text OR $scope -> 'tags' ?| t.tags)
+  OR $scope ? 'tags' AND EXISTS (
     SELECT FROM assets a
-    WHERE a.workspace_id = $1 AND a.tags <> '{{}}' AND a.path ^@ h.path AND $2 -> 'tags' ?| a.tags)
-  OR EXISTS (SELECT FROM jsonb_array_elements_text($2 -> 'hosts') entry
+    WHERE a.workspace_id = $workspace_id AND a.tags <> '{{}}' AND a.path ^@ h.path
+      AND $scope -> 'tags' ?| a.tags)
+  OR EXISTS (SELECT FROM jsonb_array_elements_text($scope -> 'hosts') entry
              WHERE runlane_path(h.network_id, ltrim(entry, '*.')) ^@ h.path)
-  OR cardinality($3) > 0 AND EXISTS (
+  OR cardinality($project_ids) > 0 AND EXISTS (
     SELECT FROM {contained_sql("h")} a,
-      {lookup_sql("project_assets", "project_id = ANY($3) AND asset_id = a.id")} m))
-UNION SELECT id FROM runs WHERE project_id = ANY($3)
-UNION SELECT id FROM scheduled WHERE scope -> 'projects' ?| $3::text[]
-UNION SELECT r.id FROM {_referenced_sql("targets", "target_id")} WHERE $2 -> 'tags' ?| x.tags
+      {lookup_sql("project_assets", "project_id = ANY($project_ids) AND asset_id = a.id")} m))
+UNION SELECT id FROM runs WHERE project_id = ANY($project_ids)
+UNION SELECT id FROM scheduled WHERE scope -> 'projects' ?| $project_ids::text[]
+UNION SELECT r.id FROM {_referenced_sql("targets", "target_id")} WHERE $scope -> 'tags' ?| x.tags
 """
 
 
@@ -151,13 +156,9 @@ async def locate_events(
             continue
         if not (resolved := await _resolve_known(conn, workspace_id, scope) if has_names else scope):
             continue
-        rows = await conn.fetch(
-            _REFERENCES_IN_SCOPE,
-            workspace_id,
-            resolved.as_json(),
-            resolved.projects,
-            *zip(*references, strict=True),
-        )
+        params = {"workspace_id": workspace_id, "scope": resolved.as_json(), "project_ids": resolved.projects}
+        arrays = query.arrays(references, "fields", "ids")
+        rows = await query.fetch_records(conn, _REFERENCES_IN_SCOPE, **params, **arrays)
         inside = {*(str(row[0]) for row in rows), *resolved.targets, *resolved.projects}
         for event in found:
             if any(key in inside for _, key in event.references):

@@ -10,6 +10,7 @@ from uuid import UUID
 from runlane.core.names import MANUAL_TOOL
 from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_text
+from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.query import to_row
 from runlane.db.tables import vulnerabilities
@@ -115,7 +116,7 @@ RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS 
           old.id IS NULL AS is_new, old.status <> v.status AS is_back, old.status AS status_before
 """
 
-_SIGHTINGS: Final = """json_to_recordset($1::text::json) AS r (
+_SIGHTINGS: Final = """json_to_recordset($rows::text::json) AS r (
   workspace_id uuid, finding_id uuid, asset_ids uuid[], address inet, tcp_port int, key bytea, site bytea,
   url text, tool_id text, profile_key bytea, witness jsonb, first_seen timestamptz, last_seen timestamptz,
   run_started_at timestamptz)"""
@@ -285,9 +286,9 @@ async def _upsert_locations(
         if not finding["is_new"]:
             known.append(rows[-1])
             causes[finding["id"]] = (observed.newest.run_id, observed.newest.observed_at)
-    await conn.execute(_UPSERT_LOCATIONS, to_json(rows))
+    await query.execute(conn, _UPSERT_LOCATIONS, rows=to_json(rows))
     if known:
-        await conn.execute(_UPDATE_OTHER_LOCATIONS, to_json(known))
+        await query.execute(conn, _UPDATE_OTHER_LOCATIONS, rows=to_json(known))
         await choose_hosts(conn, list(causes))
         changes = await settle(conn, causes)
         tracker.events += changes

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.inventory import events, history
@@ -19,7 +20,6 @@ from runlane.inventory.observations import (
     MergeJob,
     MergeTracker,
     can_prove_absence,
-    columns,
     non_http_port,
 )
 from runlane.inventory.planner_statistics import of_asset_sql
@@ -28,7 +28,8 @@ from runlane.inventory.triage import IS_OPEN
 
 _SERVICES: Final = """
 SELECT s.workspace_id, s.id, s.asset_id, s.port, count(*)::int AS misses, max(job.at) AS at
-FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::uuid[], $5::timestamptz[])
+FROM unnest($workspace_ids::uuid[], $asset_ids::uuid[], $ports::int[], $run_ids::uuid[],
+  $times::timestamptz[])
   AS job (workspace_id, asset_id, port, run_id, at)
 JOIN asset_services s ON s.workspace_id = job.workspace_id AND s.asset_id = job.asset_id
   AND s.port = job.port AND s.protocol = 'tcp'
@@ -50,8 +51,7 @@ def _count_misses_sql(table: str, closed_at: str, condition: str) -> str:
     Each scan that gets a non-HTTP response increments `missed` in the service's rows of `table`. When
     `missed` reaches `MISSES_TO_CLOSE`, the row is closed by setting the timestamp column `closed_at`.
 
-    `condition` joins a row (alias `o`) to its service (alias `s`). Parameters `$1` to `$5` are arrays of the
-    scans' workspace IDs, asset IDs, ports, run IDs and times.
+    `condition` joins a row (alias `o`) to its service (alias `s`).
     """
     return f"""
 UPDATE {table} o SET
@@ -72,7 +72,8 @@ _REMOVE_TECHNOLOGIES: Final = (
 
 _WEB_FINDINGS: Final = f"""
 SELECT job.workspace_id, l.id, job.run_id, job.at, job.port
-FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::uuid[], $5::timestamptz[])
+FROM unnest($workspace_ids::uuid[], $asset_ids::uuid[], $ports::int[], $run_ids::uuid[],
+  $times::timestamptz[])
     AS job (workspace_id, asset_id, port, run_id, at),
   {of_host_sql("job.workspace_id", "job.asset_id")} l, {finding_sql("l")} v
 WHERE l.status = 'open' AND l.url IS NOT NULL AND v.port = job.port AND v.{IS_OPEN}
@@ -100,10 +101,12 @@ async def clear_web_details(
         return
     rescans = await find_rescans(conn, [job for job, _ in probes])
     misses = [*probes, *[each for each in probes if each[0].run_id in rescans] * (MISSES_TO_CLOSE - 1)]
-    keys = columns([(j.workspace_id, j.asset_id, port, j.run_id, j.observed_at) for j, port in misses])
-    cleared = {(row["asset_id"], row["port"]): row["id"] for row in await conn.fetch(_CLEAR_SERVICES, *keys)}
-    await conn.execute(_CLOSE_URLS, *keys)
-    for row in await conn.fetch(_REMOVE_TECHNOLOGIES, *keys):
+    scans = [(j.workspace_id, j.asset_id, port, j.run_id, j.observed_at) for j, port in misses]
+    keys = query.arrays(scans, "workspace_ids", "asset_ids", "ports", "run_ids", "times")
+    services = await query.fetch_records(conn, _CLEAR_SERVICES, **keys)
+    cleared = {(row["asset_id"], row["port"]): row["id"] for row in services}
+    await query.execute(conn, _CLOSE_URLS, **keys)
+    for row in await query.fetch_records(conn, _REMOVE_TECHNOLOGIES, **keys):
         if row["at"] is not None:
             tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
     evidence = [
@@ -116,7 +119,7 @@ async def clear_web_details(
             f"Port {port} no longer speaks HTTP.",
             is_final=run_id in rescans,
         )
-        for workspace_id, key, run_id, at, port in await conn.fetch(_WEB_FINDINGS, *keys)
+        for workspace_id, key, run_id, at, port in await query.fetch_records(conn, _WEB_FINDINGS, **keys)
     ]
     changes = await apply_evidence(conn, evidence)
     tracker.events += changes

@@ -218,13 +218,13 @@ async def get_attributes(
 
 
 _UNCHECKED: Final = f"""
-SELECT v.effective_severity, count(DISTINCT v.id) FROM {run_assets_sql("$2")} a
-JOIN job_histories h ON h.id = $2 AND h.kind NOT IN ('import', 'tasks')
-CROSS JOIN {of_host_sql("$1", "a.id")} l CROSS JOIN {finding_sql("l")} v
-WHERE h.workspace_id = $1 AND l.status = 'open' AND v.{IS_OPEN}
+SELECT v.effective_severity, count(DISTINCT v.id) FROM {run_assets_sql("$run_id")} a
+JOIN job_histories h ON h.id = $run_id AND h.kind NOT IN ('import', 'tasks')
+CROSS JOIN {of_host_sql("$workspace_id", "a.id")} l CROSS JOIN {finding_sql("l")} v
+WHERE h.workspace_id = $workspace_id AND l.status = 'open' AND v.{IS_OPEN}
   AND (v.check_id ^@ (v.tool_id || ':')) IS NOT TRUE  -- a tool's imported raw output, which no scan rechecks
   AND v.tool_id IS DISTINCT FROM '{MANUAL_TOOL}'
-  AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $2 AND o.entry_id = v.id)
+  AND NOT EXISTS (SELECT FROM run_observations o WHERE o.run_id = $run_id AND o.entry_id = v.id)
   AND (SELECT o.is_present FROM run_observations o WHERE o.entry_id = v.id AND o.observed_at < h.created_at
        ORDER BY o.observed_at DESC LIMIT 1)
 GROUP BY 1
@@ -233,7 +233,10 @@ GROUP BY 1
 
 async def count_unchecked_findings(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
     """Count, by severity, the open findings of earlier scans of a run's targets that it did not recheck."""
-    return {row[0]: row[1] for row in await conn.fetch(_UNCHECKED, workspace_id, run_id)}
+    return {
+        row[0]: row[1]
+        for row in await query.fetch_records(conn, _UNCHECKED, workspace_id=workspace_id, run_id=run_id)
+    }
 
 
 # An import's observations can be much older than its run.
@@ -284,7 +287,8 @@ def _is_reopened_sql(observation: str, since: str) -> str:
     """Build the condition that a scan reopened a finding between `since` and an observation of it."""
     return f"""EXISTS (
   SELECT FROM finding_transitions
-  WHERE finding_id = {observation}.entry_id AND workspace_id = $1 AND NOT is_manual AND status = 'open'
+  WHERE finding_id = {observation}.entry_id AND workspace_id = $workspace_id AND NOT is_manual
+    AND status = 'open'
     AND previous_status IN ('resolved', 'closed') AND changed_at <= {observation}.observed_at
     AND changed_at > {since} OFFSET 0)"""
 
@@ -295,14 +299,14 @@ _SEEN_BEFORE: Final = """(
 
 _REOPENED: Final = f"""
 SELECT count(*) FROM run_observations o
-WHERE o.workspace_id = $1 AND o.run_id = $2 AND o.severity IS NOT NULL
+WHERE o.workspace_id = $workspace_id AND o.run_id = $run_id AND o.severity IS NOT NULL
   AND {_is_reopened_sql("o", _SEEN_BEFORE)}
 """
 
 
 async def count_reopened(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
     """Count the resolved or closed findings that a run detected again."""
-    return int(await conn.fetchval(_REOPENED, workspace_id, run_id))
+    return int(await query.fetch_value(conn, _REOPENED, workspace_id=workspace_id, run_id=run_id))
 
 
 _DIFF: Final = f"""
@@ -310,22 +314,24 @@ SELECT e.entry_id, after.kind, before.is_present AS was_present, after.is_presen
   coalesce(before.attributes, '{{}}') AS before, after.attributes AS after,
   a.value AS host, coalesce(v.port, s.port) AS port, s.protocol, v.url, v.name, v.discriminator,
   reopening.is_reopened
-FROM (SELECT DISTINCT entry_id FROM run_observations WHERE workspace_id = $1 AND run_id = ANY ($7)) e
-CROSS JOIN LATERAL ({_state_sql("$2", "$3", "NULL")}) after
-LEFT JOIN LATERAL ({_state_sql("$4", "coalesce($5, after.observed_at)", "$2")}) before ON true
-JOIN assets a ON a.workspace_id = $1 AND a.id = after.asset_id
+FROM (SELECT DISTINCT entry_id FROM run_observations
+  WHERE workspace_id = $workspace_id AND run_id = ANY ($run_ids)) e
+CROSS JOIN LATERAL ({_state_sql("$run_id", "$until", "NULL")}) after
+LEFT JOIN LATERAL ({_state_sql("$base_run_id", "coalesce($since, after.observed_at)", "$run_id")}) before
+  ON true
+JOIN assets a ON a.workspace_id = $workspace_id AND a.id = after.asset_id
 JOIN targets t ON t.id = a.target_id AND t.deleted_at IS NULL
 LEFT JOIN asset_services s ON s.id = e.entry_id
 LEFT JOIN vulnerabilities v ON v.id = e.entry_id
 CROSS JOIN LATERAL (SELECT after.kind = 'finding' AND after.is_present
-  AND ($4 IS NULL OR NOT before.is_present)
+  AND ($base_run_id IS NULL OR NOT before.is_present)
   AND {_is_reopened_sql("after", "before.observed_at")} AS is_reopened OFFSET 0) reopening
 WHERE after.is_present <> coalesce(before.is_present, false) OR reopening.is_reopened
    OR before.attributes || after.attributes <> after.attributes || before.attributes
    OR after.kind = 'service'
       AND NOT (before.attributes @> after.attributes OR before.attributes <@ after.attributes)
 ORDER BY a.value, port NULLS FIRST, v.name NULLS FIRST, e.entry_id
-LIMIT $6
+LIMIT $limit
 """
 
 
@@ -348,7 +354,10 @@ async def diff_run(
         run_ids += await query.fetch_values(conn, _RUNS_BETWEEN, workspace_id, run_ids)
         since = await _observed_at(conn, workspace_id, base_run_id)
         (since, base_run_id), (until, run_id) = sorted([(since, base_run_id), (until, run_id)])
-    rows = await conn.fetch(_DIFF, workspace_id, run_id, until, base_run_id, since, MAX_CHANGES + 1, run_ids)
+    runs = {"run_id": run_id, "base_run_id": base_run_id, "run_ids": run_ids}
+    rows = await query.fetch_records(
+        conn, _DIFF, workspace_id=workspace_id, **runs, since=since, until=until, limit=MAX_CHANGES + 1
+    )
     if len(rows) > MAX_CHANGES:
         detail = (
             f"Run '{run_id}' has more than {MAX_CHANGES} changes, which is too many to compare. "

@@ -272,10 +272,10 @@ async def discard_evidence(conn: Connection, finding_ids: Collection[UUID]) -> N
 
 
 _SHARED_WITH_OTHERS: Final = f"""
-SELECT l.id, l.finding_id FROM assets a, {of_host_sql("$1", "a.id")} l
-WHERE a.workspace_id = $1 AND (a.id = $2 OR a.target_id = $2) AND EXISTS (
+SELECT l.id, l.finding_id FROM assets a, {of_host_sql("$workspace_id", "a.id")} l
+WHERE a.workspace_id = $workspace_id AND (a.id = $owner_id OR a.target_id = $owner_id) AND EXISTS (
   SELECT FROM finding_locations o WHERE o.finding_id = l.finding_id
-    AND (SELECT $2 NOT IN (id, target_id) FROM assets WHERE id = o.asset_id) OFFSET 0)
+    AND (SELECT $owner_id NOT IN (id, target_id) FROM assets WHERE id = o.asset_id) OFFSET 0)
 """
 
 
@@ -285,18 +285,20 @@ async def release_hosts(conn: Connection, workspace_id: UUID, owner_id: UUID) ->
     `owner_id` is the host, or the `target_id` of the hosts.
     """
     await locks.lock_findings(conn, [workspace_id])
-    if rows := await conn.fetch(_SHARED_WITH_OTHERS, workspace_id, owner_id):
+    if rows := await query.fetch_records(
+        conn, _SHARED_WITH_OTHERS, workspace_id=workspace_id, owner_id=owner_id
+    ):
         ids = [row["id"] for row in rows]
         await conn.execute(_LOCK_ROWS, ids)
         await conn.execute("DELETE FROM finding_locations WHERE id = ANY ($1::uuid[])", ids)
         await choose_hosts(conn, {row["finding_id"] for row in rows})
 
 
-_PLACES: Final = """unnest($2::uuid[], $3::uuid[], $4::inet[], $5::uuid[])
+_PLACES: Final = """unnest($service_ids::uuid[], $asset_ids::uuid[], $addresses::inet[], $owner_ids::uuid[])
   AS r (service_id, asset_id, address, owner_id)"""
 
 _DROP_EXPOSED: Final = f"""
-DELETE FROM finding_locations WHERE workspace_id = $1 AND id = ANY (ARRAY(
+DELETE FROM finding_locations WHERE workspace_id = $workspace_id AND id = ANY (ARRAY(
   SELECT l.id FROM {_PLACES},
     LATERAL (SELECT * FROM finding_locations WHERE observed_id = r.service_id OFFSET 0) l,
     {finding_sql("l")} v
@@ -306,7 +308,8 @@ DELETE FROM finding_locations WHERE workspace_id = $1 AND id = ANY (ARRAY(
 _ADD_EXPOSED: Final = f"""
 INSERT INTO finding_locations (workspace_id, finding_id, asset_id, service_id, observed_id, address, key,
                                first_seen, last_seen)
-SELECT $1, v.id, r.asset_id, r.service_id, r.service_id, r.address, v.fingerprint, v.last_seen, v.last_seen
+SELECT $workspace_id, v.id, r.asset_id, r.service_id, r.service_id, r.address, v.fingerprint, v.last_seen,
+  v.last_seen
 FROM {_PLACES},
   LATERAL (SELECT * FROM vulnerabilities WHERE service_id = r.owner_id AND verdict IS NOT NULL OFFSET 0) v
 ON CONFLICT DO NOTHING
@@ -321,5 +324,6 @@ async def place_exposures(
     Each place is a service's ID, asset ID and address, and the ID of the service that has its exposures.
     Matching decides an exposure's status, so these locations stay open.
     """
+    arrays = query.arrays(places, "service_ids", "asset_ids", "addresses", "owner_ids")
     for statement in (_DROP_EXPOSED, _ADD_EXPOSED) if places else ():
-        await conn.execute(statement, workspace_id, *zip(*places, strict=True))
+        await query.execute(conn, statement, workspace_id=workspace_id, **arrays)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.inventory import events, history
@@ -33,9 +34,9 @@ from runlane.inventory.subjects import (
     pin_assets,
 )
 from runlane.inventory.upserts import (
-    CERTIFICATE_COLUMNS,
     array_literal,
     assign_sql,
+    certificate_columns_sql,
     certificate_json,
     entry_presence_sql,
     presence_sql,
@@ -118,7 +119,7 @@ ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
   {entry_presence_sql("s", "closed_at")}
 RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at,
           old.id IS NULL AS is_new, old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back,
-          {CERTIFICATE_COLUMNS}
+          {certificate_columns_sql("s")}
 """
 
 
@@ -126,7 +127,7 @@ def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL"
     """Build SQL that closes the ports in `table` that repeated scans no longer find open.
 
     Each scan that checked a port without finding it open increments the port's `missed` column. The port is
-    closed when `missed` reaches `$9`. The statement returns the closed rows. Parameters `$1` to `$8` are
+    closed when `missed` reaches `MISSES_TO_CLOSE`. The statement returns the closed rows. Its parameters are
     arrays with one element per scan.
 
     `is_covered` is an extra SQL condition that the port's row (alias `o`) must meet. `max_misses` is a SQL
@@ -138,8 +139,8 @@ def _close_sql(table: str, *, is_covered: str = "true", max_misses: str = "NULL"
 WITH scanned AS MATERIALIZED (
   SELECT workspace_id, asset_id, addresses::inet[] AS addresses, protocol, observed_at,
          ports::int4multirange - inconclusive::int4multirange AS ports, unscanned::inet[] AS unscanned
-  FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[],
-              $8::timestamptz[])
+  FROM unnest($workspace_ids::uuid[], $asset_ids::uuid[], $addresses::text[], $unscanned::text[],
+              $protocols::text[], $ports::text[], $inconclusive::text[], $times::timestamptz[])
     AS job (workspace_id, asset_id, addresses, unscanned, protocol, ports, inconclusive, observed_at)
 ), missing AS (
   SELECT o.id, LEAST(o.missed + count(*)::int, {max_misses}) AS missed, max(scanned.observed_at) AS at
@@ -151,7 +152,7 @@ WITH scanned AS MATERIALIZED (
     AND (scanned.addresses <> '{{}}' OR a.addresses = '{{}}' AND a.records <> '{{}}')
   GROUP BY o.id
 ), counted AS (
-  UPDATE {table} o SET missed = m.missed, closed_at = CASE WHEN m.missed >= $9 THEN m.at END
+  UPDATE {table} o SET missed = m.missed, closed_at = CASE WHEN m.missed >= {MISSES_TO_CLOSE} THEN m.at END
   FROM missing m
   WHERE o.id = m.id AND o.missed < m.missed
   RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.closed_at AS at
@@ -360,8 +361,10 @@ async def _close(
                 ranges = (_multirange(coverage.ports), _multirange(coverage.inconclusive))
                 rows += [(job.workspace_id, host.asset_id, *where, *ranges, job.observed_at)] * misses
     if rows:
-        ports = await conn.fetch(_CLOSE_PORTS, *columns(rows), MISSES_TO_CLOSE)
-        services = await conn.fetch(_CLOSE_SERVICES, *columns(rows), MISSES_TO_CLOSE)
+        names = "workspace_ids", "asset_ids", "addresses", "unscanned", "protocols", "ports", "inconclusive"
+        scans = query.arrays(rows, *names, "times")
+        ports = await query.fetch_records(conn, _CLOSE_PORTS, **scans)
+        services = await query.fetch_records(conn, _CLOSE_SERVICES, **scans)
         tracker.events += [events.port_closed(to_row(row, events.PortChange)) for row in ports]
         tracker.events += [
             events.service_closed(to_row(row, events.ServiceChange), row["value"]) for row in services

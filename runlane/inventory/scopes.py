@@ -18,6 +18,7 @@ from uuid import UUID
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.hosts import normalize_host, normalize_name, parse_range
 from runlane.core.names import is_uuid
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.scanning.tools.targets import containing_values
 from runlane_sdk.scope import Scope
@@ -34,11 +35,14 @@ _MAX_CANDIDATES: Final = 500
 """Names that are compared with an unknown one, on each side of it in alphabetical order."""
 
 _NAMES: Final = {
-    "target": "SELECT id, value AS name FROM targets WHERE workspace_id = $1 AND deleted_at IS NULL",
-    "project": "SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL",
-    "tag": """SELECT unnest(tags) AS name FROM targets WHERE workspace_id = $1 AND deleted_at IS NULL
-  UNION SELECT unnest(tags) FROM assets WHERE workspace_id = $1 AND tags <> '{}' AND deleted_at IS NULL""",
-    "host": "SELECT value AS name FROM assets WHERE workspace_id = $1 AND deleted_at IS NULL",
+    "target": """SELECT id, value AS name FROM targets
+  WHERE workspace_id = $workspace_id AND deleted_at IS NULL""",
+    "project": "SELECT id, name FROM projects WHERE workspace_id = $workspace_id AND deleted_at IS NULL",
+    "tag": """SELECT unnest(tags) AS name FROM targets
+  WHERE workspace_id = $workspace_id AND deleted_at IS NULL
+  UNION SELECT unnest(tags) FROM assets
+  WHERE workspace_id = $workspace_id AND tags <> '{}' AND deleted_at IS NULL""",
+    "host": "SELECT value AS name FROM assets WHERE workspace_id = $workspace_id AND deleted_at IS NULL",
 }
 _REMEDIES: Final = {
     "target": "List targets with `runlane target list`.",
@@ -50,8 +54,8 @@ _REMEDIES: Final = {
 _suggested_kinds: ContextVar[Collection[str]] = ContextVar("suggested_kinds", default=tuple(_NAMES))
 
 _MATCHES_PATTERN: Final = f"""
-SELECT EXISTS (SELECT FROM ({_NAMES["target"]}) t WHERE runlane_is_listed($2, name))
-    OR EXISTS (SELECT FROM ({_NAMES["host"]}) a WHERE runlane_is_listed($2, name))
+SELECT EXISTS (SELECT FROM ({_NAMES["target"]}) t WHERE runlane_is_listed($hosts, name))
+    OR EXISTS (SELECT FROM ({_NAMES["host"]}) a WHERE runlane_is_listed($hosts, name))
 """
 
 # Unlike `<<=`, comparisons are leakproof, so they can use the index under row-level security.
@@ -201,8 +205,8 @@ async def _find_ids(conn: Connection, workspace_id: UUID, kind: str, texts: Iter
     wanted: dict[UUID | str, list[str]] = {UUID(text) if is_uuid(text) else text: [] for text in texts}
     for column, key_type in (("id", UUID), ("name", str)):
         if keys := [key for key in wanted if isinstance(key, key_type)]:
-            statement = f"SELECT * FROM ({_NAMES[kind]}) known WHERE {column} = ANY ($2)"
-            for row in await conn.fetch(statement, workspace_id, keys):
+            statement = f"SELECT * FROM ({_NAMES[kind]}) known WHERE {column} = ANY ($keys)"
+            for row in await query.fetch_records(conn, statement, workspace_id=workspace_id, keys=keys):
                 wanted[row[column]].append(str(row["id"]))
     for key, ids in wanted.items():
         if not ids:
@@ -214,9 +218,11 @@ async def _find_ids(conn: Connection, workspace_id: UUID, kind: str, texts: Iter
 
 
 async def _find_unknown(conn: Connection, workspace_id: UUID, kind: str, names: Collection[str]) -> list[str]:
-    statement = f"SELECT name FROM ({_NAMES[kind]}) known WHERE name = ANY ($2)"
-    known = await conn.fetch(statement, workspace_id, list(names)) if names else ()
-    return sorted(set(names) - {row["name"] for row in known})
+    statement = f"SELECT name FROM ({_NAMES[kind]}) known WHERE name = ANY ($names)"
+    known = (
+        await query.fetch_values(conn, statement, workspace_id=workspace_id, names=[*names]) if names else ()
+    )
+    return sorted(set(names).difference(known))
 
 
 def _check_patterns(hosts: Sequence[str]) -> None:
@@ -235,7 +241,10 @@ async def _check_hosts(
         values = [each for each in containing_values(first) if not discovered or each == host or "/" in each]
         if len(await _find_unknown(conn, workspace_id, "target", values)) < len(values):
             continue
-        if not (is_pattern(host) and await conn.fetchval(_MATCHES_PATTERN, workspace_id, [host])):
+        if not (
+            is_pattern(host)
+            and await query.fetch_value(conn, _MATCHES_PATTERN, workspace_id=workspace_id, hosts=[host])
+        ):
             unknown.append(host)
     if unknown and not discovered:
         addresses = await find_used_ranges(conn, workspace_id, unknown)
@@ -249,9 +258,11 @@ async def _not_found(conn: Connection, workspace_id: UUID, kind: str, name: str)
         f"(SELECT name FROM ({_NAMES[source]}) known WHERE name {side} LIMIT {_MAX_CANDIDATES})"
         for source in {"host": ("host", "target")}.get(kind, (kind,))
         if source in _suggested_kinds.get()
-        for side in ("< $2 ORDER BY name DESC", "> $2 ORDER BY name")
+        for side in ("< $name ORDER BY name DESC", "> $name ORDER BY name")
     )
-    candidates = [row["name"] for row in await conn.fetch(statement, workspace_id, name)] if statement else []
+    candidates = (
+        await query.fetch_values(conn, statement, workspace_id=workspace_id, name=name) if statement else []
+    )
     suggestion = "".join(
         f"Did you mean '{each}'? " for each in get_close_matches(name.lower(), candidates, 1)
     )

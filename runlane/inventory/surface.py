@@ -79,9 +79,10 @@ FROM unnest($2::uuid[]) AS a (id)
 
 _OPEN_ON_ADDRESS: Final = f"""
 SELECT a.id, v.effective_severity, count(DISTINCT v.id)
-FROM unnest($2::uuid[]) AS a (id), {of_host_sql("$1", "a.id")} l, {finding_sql("l")} v
+FROM unnest($host_ids::uuid[]) AS a (id), {of_host_sql("$workspace_id", "a.id")} l, {finding_sql("l")} v
 WHERE l.status = 'open' AND {counted_sql("v")}
-  AND coalesce(l.address = $3::text::inet, l.service_id = ANY($4::uuid[]) OR l.service_id IS NULL)
+  AND coalesce(l.address = $address::text::inet, l.service_id = ANY($service_ids::uuid[])
+    OR l.service_id IS NULL)
 GROUP BY 1, 2
 """
 
@@ -145,9 +146,8 @@ async def summarize_address(
     listeners = await list_listeners(conn, workspace_id, host_ids)
     here = {each.id: each for each in listeners if address in map(str, each.addresses)}
     findings: Counts = defaultdict(dict)
-    for key, severity, count in await conn.fetch(
-        _OPEN_ON_ADDRESS, workspace_id, host_ids, address, list(here)
-    ):
+    params = {"workspace_id": workspace_id, "host_ids": host_ids, "address": address, "service_ids": [*here]}
+    for key, severity, count in await query.fetch_records(conn, _OPEN_ON_ADDRESS, **params):
         findings[key][severity] = count
     return findings, {
         key: sorted({each.port for each in here.values() if each.host_id == key}) for key in host_ids

@@ -325,7 +325,7 @@ async def close_unreachable(conn: Connection, finding_ids: Sequence[UUID], days:
 
 
 async def _change_status(conn: Connection, statement: str, locked: Sequence[Record]) -> list[UUID]:
-    rows = await conn.fetch(statement, [row["id"] for row in locked])
+    rows = await query.fetch_records(conn, statement, ids=[row["id"] for row in locked])
     await discard_evidence(conn, [row["id"] for row in rows if row["status"] == FindingStatus.OPEN])
     leaves = EVENT_CATALOG.vulnerability
     by_status = {
@@ -357,7 +357,7 @@ async def _change_status(conn: Connection, statement: str, locked: Sequence[Reco
 
 # Of the exposures that one upgrade closes, only those that have alerted cause an event.
 _CHANGED: Final = """
-WHERE v.id = ANY($1::uuid[])
+WHERE v.id = ANY($ids::uuid[])
 RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, status,
           statement_timestamp() AS at,
           verdict IS NULL OR verdict <> 'possible' AND is_alerted AS is_announced

@@ -6,7 +6,7 @@ projects and applications are queued by the projects lane.
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Final
 from uuid import UUID
 
@@ -14,6 +14,7 @@ from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.digests import meets_minimum_sql
 from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.names import IMPORT_KIND
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 
@@ -25,55 +26,59 @@ HOPS_EXCEEDED: Final = MAX_HOPS + 1
 
 FINDING_EVENT: Final = EVENT_CATALOG.vulnerability.detected.name
 
-TRIGGER_ENTRIES_SQL: Final = "jsonb_array_elements(d.body -> 'on') WITH ORDINALITY AS o (entry, rule)"
-"""SQL that expands the triggers of the definition aliased `d` into numbered rows aliased `o`."""
-TRIGGER_TYPES_SQL: Final = "coalesce(o.entry -> 'types', jsonb_build_array(o.entry))"
-"""SQL for the JSON array of the event types of the trigger aliased `o`."""
 
+def triggers_sql(definition: str) -> str:
+    """Build a join operand for a definition's triggers, with the columns `(entry, rule)`: JSON and number.
 
-def severity_matches_sql(severity: str) -> str:
-    """Build a condition for whether a finding's severity meets the minimum of the trigger aliased `o`.
-
-    NULL stands for another event, and passes: a stored trigger has only the types that can meet its minimum.
+    The functions below take an entry as `trigger`. All of their other arguments are SQL expressions too.
     """
-    return meets_minimum_sql(severity, "o.entry ->> 'min_severity'") + " IS NOT FALSE"
+    return f"LATERAL jsonb_array_elements({definition}.body -> 'on') WITH ORDINALITY"
 
 
-def filter_matches_sql(key: str, value: str) -> str:
-    """Build a SQL condition for whether an event passes one filter of a trigger that starts a scan.
+def event_types_sql(trigger: str) -> str:
+    """Build the JSON array of a trigger's event types."""
+    return f"coalesce({trigger} -> 'types', jsonb_build_array({trigger}))"
 
-    `key` names the filter, and `value` is a SQL expression for the event's value. For example, with the key
-    `tools`, the trigger `{"tools": ["mine"]}` accepts only the value `mine`. A trigger without that key
-    accepts any value. The query must provide the trigger's JSON as `o.entry`.
+
+def finding_matches_sql(trigger: str, severity: str, tool: str) -> str:
+    """Build the condition that an event meets a trigger's minimum severity, and comes from one of its tools.
+
+    An event without a severity passes, because a stored trigger has only the types that can meet its minimum.
     """
-    return f"(NOT o.entry ? '{key}' OR o.entry -> '{key}' ? {value})"
+    is_severe = meets_minimum_sql(severity, f"{trigger} ->> 'min_severity'")
+    return f"{is_severe} IS NOT FALSE AND {_accepts_sql(trigger, 'tools', tool)}"
+
+
+def _accepts_sql(trigger: str, key: str, value: str) -> str:
+    """Build the condition that `value` is in a trigger's list `key`, or that it has no such list."""
+    return f"(NOT {trigger} ? '{key}' OR {trigger} -> '{key}' ? {value})"
 
 
 _SUBSCRIBED_EVENTS: Final = f"""
-SELECT DISTINCT jsonb_array_elements_text({TRIGGER_TYPES_SQL}) AS event
-FROM workflow_definitions d CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
+SELECT DISTINCT jsonb_array_elements_text({event_types_sql("o.entry")}) AS event
+FROM workflow_definitions d CROSS JOIN {triggers_sql("d")} o (entry, rule)
+WHERE d.workspace_id = $workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
 """
 
 # The projects lane queues a finding for the projects of a scope, once it has updated their membership.
 _QUEUE_EVENTS: Final = f"""
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)
-SELECT DISTINCT d.workspace_id, d.id, least(coalesce(h.hops, $3::int) + 1, {HOPS_EXCEEDED}), e.event,
+SELECT DISTINCT d.workspace_id, d.id, least(coalesce(h.hops, $hops::int) + 1, {HOPS_EXCEEDED}), e.event,
        o.rule, h.id, t.id, a.value
-FROM unnest($4::text[], $5::uuid[], $6::uuid[], $7::uuid[], $8::text[])
-  AS e (event, target_id, asset_id, service_id, severity)
-LEFT JOIN asset_services s ON s.workspace_id = $1 AND s.id = e.service_id
-LEFT JOIN assets a ON a.workspace_id = $1 AND a.id = coalesce(e.asset_id, s.asset_id)
+FROM unnest($events::text[], $target_ids::uuid[], $asset_ids::uuid[], $service_ids::uuid[],
+            $severities::text[]) AS e (event, target_id, asset_id, service_id, severity)
+LEFT JOIN asset_services s ON s.workspace_id = $workspace_id AND s.id = e.service_id
+LEFT JOIN assets a ON a.workspace_id = $workspace_id AND a.id = coalesce(e.asset_id, s.asset_id)
 LEFT JOIN LATERAL (
   SELECT c.id FROM {containing_sql("a")} c
-  WHERE EXISTS (SELECT FROM run_targets WHERE run_id = $2 AND target_id = c.id OFFSET 0)) scanned ON true
-JOIN targets t ON t.workspace_id = $1 AND t.id = coalesce(scanned.id, e.target_id, a.target_id)
+  WHERE EXISTS (SELECT FROM run_targets WHERE run_id = $run_id AND target_id = c.id OFFSET 0)) scanned ON true
+JOIN targets t ON t.workspace_id = $workspace_id AND t.id = coalesce(scanned.id, e.target_id, a.target_id)
   AND t.deleted_at IS NULL
-LEFT JOIN job_histories h ON h.workspace_id = $1 AND h.id = $2
-JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
-CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-WHERE {TRIGGER_TYPES_SQL} ? e.event AND {filter_matches_sql("tools", "$9::text")}
-  AND {severity_matches_sql("e.severity")}
+LEFT JOIN job_histories h ON h.workspace_id = $workspace_id AND h.id = $run_id
+JOIN workflow_definitions d ON d.workspace_id = $workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
+CROSS JOIN {triggers_sql("d")} o (entry, rule)
+WHERE {event_types_sql("o.entry")} ? e.event
+  AND {finding_matches_sql("o.entry", "e.severity", "$tool_id::text")}
   AND (e.event <> '{FINDING_EVENT}' OR (o.entry -> 'scope') - 'projects' IS DISTINCT FROM '{{}}')
   AND h.kind IS DISTINCT FROM '{IMPORT_KIND}'
 """
@@ -85,24 +90,24 @@ WITH matching AS MATERIALIZED (
   SELECT d.workspace_id, d.id, h.hops, o.rule
   FROM job_histories h
   JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
-  CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-  WHERE h.id = $1 AND h.kind <> '{IMPORT_KIND}' AND {TRIGGER_TYPES_SQL} ? $2
-    AND {filter_matches_sql("definitions", "(h.definition ->> 'name')")}
+  CROSS JOIN {triggers_sql("d")} o (entry, rule)
+  WHERE h.id = $run_id AND h.kind <> '{IMPORT_KIND}' AND {event_types_sql("o.entry")} ? $event
+    AND {_accepts_sql("o.entry", "definitions", "(h.definition ->> 'name')")}
 )
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)
-SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2, m.rule, $1, t.id, x.host
+SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $event, m.rule, $run_id, t.id, x.host
 FROM matching m, run_targets r
 CROSS JOIN LATERAL (SELECT id, deleted_at FROM targets WHERE id = r.target_id OFFSET 0) t
-LEFT JOIN run_hosts x ON r.is_partial AND x.run_id = $1 AND x.target_id = r.target_id
-WHERE r.run_id = $1 AND t.deleted_at IS NULL AND EXISTS (SELECT FROM matching)
+LEFT JOIN run_hosts x ON r.is_partial AND x.run_id = $run_id AND x.target_id = r.target_id
+WHERE r.run_id = $run_id AND t.deleted_at IS NULL AND EXISTS (SELECT FROM matching)
 """
 
 _QUEUE_APPLICATION_EVENTS: Final = f"""
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule)
 SELECT d.workspace_id, d.id, 1, e.event, o.rule
-FROM workflow_definitions d CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-JOIN unnest($2::text[]) AS e (event) ON {TRIGGER_TYPES_SQL} ? e.event
-WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
+FROM workflow_definitions d CROSS JOIN {triggers_sql("d")} o (entry, rule)
+JOIN unnest($events::text[]) AS e (event) ON {event_types_sql("o.entry")} ? e.event
+WHERE d.workspace_id = $workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
 """
 
 
@@ -123,10 +128,8 @@ async def queue_target_triggers(
     Runs can trigger one another through events. `hops` is the number of runs in the chain that led to this
     event, and is used to stop endless loops.
     """
-    if target_ids:
-        nulls = [None] * len(target_ids)
-        columns = ([event] * len(target_ids), list(target_ids), nulls, nulls, nulls)
-        await conn.execute(_QUEUE_EVENTS, workspace_id, None, hops, *columns, None)
+    rows = [(event, target_id, None, None, None) for target_id in target_ids]
+    await _queue_events(conn, Discoverer(workspace_id, None), rows, hops)
 
 
 async def queue_discovery_triggers(
@@ -136,17 +139,17 @@ async def queue_discovery_triggers(
     found = [event for event in envelopes if event.type in TRIGGER_EVENTS]
     if not found:
         return
-    subscribed = {row["event"] for row in await conn.fetch(_SUBSCRIBED_EVENTS, discoverer.workspace_id)}
-    if matching := [event for event in found if event.type in subscribed]:
-        columns = zip(*((event.type, *_event_columns(event.data)) for event in matching), strict=True)
-        await conn.execute(
-            _QUEUE_EVENTS,
-            discoverer.workspace_id,
-            discoverer.run_id,
-            0,
-            *map(list, columns),
-            discoverer.tool_id,
-        )
+    subscribed = await query.fetch_values(conn, _SUBSCRIBED_EVENTS, workspace_id=discoverer.workspace_id)
+    rows = [(event.type, *_event_columns(event.data)) for event in found if event.type in subscribed]
+    await _queue_events(conn, discoverer, rows, hops=0)
+
+
+async def _queue_events(
+    conn: Connection, discoverer: Discoverer, rows: Sequence[Sequence[object]], hops: int
+) -> None:
+    if rows:
+        arrays = query.arrays(rows, "events", "target_ids", "asset_ids", "service_ids", "severities")
+        await query.execute(conn, _QUEUE_EVENTS, **asdict(discoverer), **arrays, hops=hops)
 
 
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
@@ -154,12 +157,12 @@ async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None
 
     The event is queued once for each whole target and each single host of the ended run.
     """
-    await conn.execute(_QUEUE_RUN_END, run_id, event)
+    await query.execute(conn, _QUEUE_RUN_END, run_id=run_id, event=event)
 
 
 async def queue_application_triggers(conn: Connection, workspace_id: UUID, events: Collection[str]) -> None:
     """Queue an application's events, given as `emitted:NAME`, for the definitions that they trigger."""
-    await conn.execute(_QUEUE_APPLICATION_EVENTS, workspace_id, list(events))
+    await query.execute(conn, _QUEUE_APPLICATION_EVENTS, workspace_id=workspace_id, events=list(events))
 
 
 def _event_columns(data: Mapping[str, object]) -> tuple[object, ...]:

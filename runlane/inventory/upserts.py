@@ -3,17 +3,19 @@
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime
-from typing import Final
 
 import orjson
 
 from runlane.scanning.tools.records import Certificate
 
-CERTIFICATE_COLUMNS: Final = """s.tls ->> 'subject_cn' AS certificate, s.tls ->> 'not_after' AS not_after,
-  s.tls ->> 'expired' = 'true' AND s.tls ->> 'not_after' IS NOT NULL
+
+def certificate_columns_sql(service: str) -> str:
+    """Build a service's RETURNING columns. `is_expired` is true when a certificate is first seen expired."""
+    tls = f"{service}.tls"
+    return f"""{tls} ->> 'subject_cn' AS certificate, {tls} ->> 'not_after' AS not_after,
+  {tls} ->> 'expired' = 'true' AND {tls} ->> 'not_after' IS NOT NULL
     AND (old.tls -> 'not_after', old.tls -> 'expired')
-        IS DISTINCT FROM (s.tls -> 'not_after', s.tls -> 'expired') AS is_expired"""
-"""RETURNING columns for service `s`. `is_expired` is true the first time a certificate is seen expired."""
+        IS DISTINCT FROM ({tls} -> 'not_after', {tls} -> 'expired') AS is_expired"""
 
 
 def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:

@@ -27,9 +27,9 @@ from runlane.inventory.observations import (
 )
 from runlane.inventory.subjects import PinnedAsset, filter_own_records, pin_assets
 from runlane.inventory.upserts import (
-    CERTIFICATE_COLUMNS,
     array_literal,
     assign_sql,
+    certificate_columns_sql,
     certificate_json,
     entry_presence_sql,
     presence_sql,
@@ -72,7 +72,7 @@ ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
 RETURNING s.workspace_id, s.id, s.asset_id, s.port, s.protocol, s.last_seen AS at, old.id IS NULL AS is_new,
           old.web_seen_at IS NULL AS is_first_answer,
           old.closed_at IS NOT NULL AND s.closed_at IS NULL AS is_back,
-          {CERTIFICATE_COLUMNS}
+          {certificate_columns_sql("s")}
 """
 
 _OBSERVE: Final = """

@@ -174,8 +174,8 @@ ORDER BY h.id LIMIT $2
 """
 
 _IS_MISSCHEDULED: Final = f"""
-j.run_id = ANY($1::uuid[]) AND {_IS_FAR_FUTURE} AND NOT EXISTS (
-  SELECT FROM unnest($2::uuid[], $3::timestamptz[]) AS w (workspace_id, until)
+j.run_id = ANY($run_ids::uuid[]) AND {_IS_FAR_FUTURE} AND NOT EXISTS (
+  SELECT FROM unnest($workspace_ids::uuid[], $ends::timestamptz[]) AS w (workspace_id, until)
   WHERE w.workspace_id = j.workspace_id AND w.until = j.due_at)
 """
 
@@ -220,11 +220,11 @@ async def reschedule_jobs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUI
         for workspace_id in await query.fetch_values(conn, workspaces.distinct())
         for window in await blackouts.list_open_windows(conn, workspace_id)
     ]
-    windows = [workspace_id for workspace_id, _ in window_ends], [until for _, until in window_ends]
-    found = await query.fetch_values(conn, _MISSCHEDULED_RUNS, list(run_ids), *windows)
+    windows = query.arrays(window_ends, "workspace_ids", "ends")
+    found = await query.fetch_values(conn, _MISSCHEDULED_RUNS, run_ids=run_ids, **windows)
     if found:
         await commands.nudge_runs(conn, found)  # Lock order: runs before jobs.
-        await conn.execute(_RESCHEDULE_JOBS, found, *windows)
+        await query.execute(conn, _RESCHEDULE_JOBS, run_ids=found, **windows)
     return found
 
 

@@ -26,14 +26,14 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import api_replicas
 from runlane.registry.fleet.presence import handle_lost_workers
-from runlane.registry.fleet.routing import WORKER_QUEUE_SQL
+from runlane.registry.fleet.routing import worker_queue_sql
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 
 GATEWAY_ALIVE_S: Final = 15  # A gateway is alive if it recorded polls this recently.
 REPLICA_ALIVE_S: Final = 10  # An API replica is alive if it confirmed its streams this recently.
 SILENT_S: Final = 60  # From the specification.
 
-_CUTOFF: Final = "clock_timestamp() - make_interval(secs => {s})"
+_CUTOFF: Final = "clock_timestamp() - make_interval(secs => $poll_s)"
 
 # The toolsets for which a worker has not polled recently, although a batch is waiting and a slot is free.
 _IN_DISPATCH: Final = f"j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NULL"
@@ -44,13 +44,14 @@ ARRAY(
                                WHERE p.worker_id = w.id AND p.toolset = t.toolset)) < {_CUTOFF}
     AND EXISTS (
       SELECT FROM dispatches d
-      WHERE d.task_queue = {WORKER_QUEUE_SQL} AND d.closed_at IS NULL AND d.created_at < {_CUTOFF}
+      WHERE d.task_queue = {worker_queue_sql("w", "t.toolset")} AND d.closed_at IS NULL
+        AND d.created_at < {_CUTOFF}
         AND EXISTS (SELECT FROM jobs j WHERE {_IN_DISPATCH} AND j.status = {PENDING}))
     AND coalesce((w.slots ->> t.toolset)::int, 1) > (
       SELECT count(DISTINCT d.id)
       FROM dispatches d
       JOIN jobs j ON {_IN_DISPATCH} AND j.status = {IN_PROGRESS} AND j.worker_id = w.id
-      WHERE d.task_queue = {WORKER_QUEUE_SQL} AND d.closed_at IS NULL)
+      WHERE d.task_queue = {worker_queue_sql("w", "t.toolset")} AND d.closed_at IS NULL)
   ORDER BY 1)
 """
 
@@ -61,25 +62,25 @@ _IS_OBSERVED: Final = f"""w.status = 'online' AND w.stream_seen_at IS NOT NULL A
 
 _FIND_NOT_POLLING: Final = f"""
 SELECT w.id FROM workers w
-WHERE w.id > $1 AND w.status IN ('online', 'offline') AND w.stream_seen_at IS NOT NULL
+WHERE w.id > $after AND w.status IN ('online', 'offline') AND w.stream_seen_at IS NOT NULL
   AND (w.not_polling <> '{{}}' OR ({_IS_OBSERVED} AND {_IDLE_TOOLSETS} <> '{{}}'))
-ORDER BY w.id LIMIT $2
-""".replace("{s}", "$3")
+ORDER BY w.id LIMIT $limit
+"""
 
 _FLAG_NOT_POLLING: Final = f"""
 UPDATE workers w SET not_polling = i.toolsets, not_polling_since = clock_timestamp()
 FROM (SELECT w.id, {_IDLE_TOOLSETS} AS toolsets FROM workers w
-      WHERE w.id = ANY($1::uuid[]) AND {_IS_OBSERVED}) i
+      WHERE w.id = ANY($ids::uuid[]) AND {_IS_OBSERVED}) i
 WHERE w.id = i.id AND w.not_polling = '{{}}' AND i.toolsets <> '{{}}'
 RETURNING w.id
-""".replace("{s}", "$2")
+"""
 
 _MARK_NOT_POLLING_OFFLINE: Final = f"""
 UPDATE workers w SET status = 'offline'
-WHERE w.id = ANY($1::uuid[]) AND w.not_polling_since < {_CUTOFF} AND {_IS_OBSERVED}
+WHERE w.id = ANY($ids::uuid[]) AND w.not_polling_since < {_CUTOFF} AND {_IS_OBSERVED}
   AND {_IDLE_TOOLSETS} && w.not_polling
 RETURNING w.*, clock_timestamp() AS gone_at
-""".replace("{s}", "$2")
+"""
 
 _FIND_FLAGGED: Final = (
     "SELECT id, not_polling FROM workers WHERE id = ANY($1::uuid[]) AND not_polling <> '{}'"
@@ -95,7 +96,7 @@ async def find_not_polling(conn: Connection, after: UUID, limit: int, poll_s: fl
     that an earlier check marked as `not_polling` are returned too.
     """
     # Uses the index dispatches_queued.
-    return await query.fetch_values(conn, _FIND_NOT_POLLING, after, limit, poll_s)
+    return await query.fetch_values(conn, _FIND_NOT_POLLING, after=after, limit=limit, poll_s=poll_s)
 
 
 async def handle_not_polling(conn: Connection, worker_ids: Sequence[UUID], poll_s: float) -> list[UUID]:
@@ -106,9 +107,11 @@ async def handle_not_polling(conn: Connection, worker_ids: Sequence[UUID], poll_
 
     Returns the ids of the workers that got their first instruction or were marked as offline.
     """
-    flagged = await query.fetch_values(conn, _FLAG_NOT_POLLING, list(worker_ids), poll_s)
+    flagged = await query.fetch_values(conn, _FLAG_NOT_POLLING, ids=list(worker_ids), poll_s=poll_s)
     offline = await handle_lost_workers(
-        conn, await conn.fetch(_MARK_NOT_POLLING_OFFLINE, list(worker_ids), poll_s), "not_polling"
+        conn,
+        await query.fetch_records(conn, _MARK_NOT_POLLING_OFFLINE, ids=list(worker_ids), poll_s=poll_s),
+        "not_polling",
     )
     await conn.execute(
         _NOTIFY_WORKERS,

@@ -8,6 +8,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core.hosts import format_endpoint
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.inventory.queries import ServiceRow
 from runlane.inventory.service_checks import OPEN_PROXY_CHECK
@@ -25,11 +26,12 @@ _CHECK_JOBS: Final = f"""
 SELECT j.run_id, j.tool_id, a.coverage -> 'checks' AS checks, (j.spec ->> 'port')::int AS port,
   coalesce(j.service_id, j.subject_id) AS subject_id, j.spec -> 'shared_with' AS shared_with
 FROM jobs j JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
-WHERE j.workspace_id = $1 AND j.status = '{JobStatus.COMPLETED}' AND j.category = '{Category.VULNERABILITIES}'
+WHERE j.workspace_id = $workspace_id AND j.status = '{JobStatus.COMPLETED}'
+  AND j.category = '{Category.VULNERABILITIES}'
   AND NOT {is_rerun("j")}
 UNION ALL
 SELECT run_id, tool_id, checks, port, subject_id, shared_with
-FROM compacted_jobs, unnest(subject_ids) subject_id WHERE workspace_id = $1"""
+FROM compacted_jobs, unnest(subject_ids) subject_id WHERE workspace_id = $workspace_id"""
 
 # Jobs are grouped by their lists of checks, because most have the same one.
 _OF_RUN, _OF_SERVICES = (
@@ -40,14 +42,15 @@ SELECT j.tool_id, jsonb_path_query_array(coalesce(j.checks, '[]'), '$[*] ? (@.ty
 FROM ({_CHECK_JOBS}) j
 LEFT JOIN LATERAL (
   SELECT s.id FROM jsonb_array_elements_text(j.shared_with) host, LATERAL (
-    SELECT id FROM asset_services WHERE workspace_id = $1 AND asset_id = host::uuid
+    SELECT id FROM asset_services WHERE workspace_id = $workspace_id AND asset_id = host::uuid
       AND port = j.port AND protocol = 'tcp' AND service <> 'http' OFFSET 0) s
 ) shared ON true
 WHERE {scope} GROUP BY 1, 2
 """
     for scope in (
-        "j.run_id = $2",
-        "($2::uuid IS NULL OR j.run_id = $2) AND (j.subject_id = ANY($3::uuid[]) OR shared.id = ANY($3))",
+        "j.run_id = $run_id",
+        """($run_id::uuid IS NULL OR j.run_id = $run_id)
+  AND (j.subject_id = ANY($ids::uuid[]) OR shared.id = ANY($ids))""",
     )
 )
 
@@ -85,9 +88,11 @@ async def summarize_checks(
 ) -> CheckSummary:
     """Summarize the checks on `services` by one run or by all retained jobs, or all checks of a whole run."""
     if run_id and is_whole_run:
-        rows = await conn.fetch(_OF_RUN, workspace_id, run_id)
+        rows = await query.fetch_records(conn, _OF_RUN, workspace_id=workspace_id, run_id=run_id)
     else:
-        rows = await conn.fetch(_OF_SERVICES, workspace_id, run_id, [row.id for row in services])
+        rows = await query.fetch_records(
+            conn, _OF_SERVICES, workspace_id=workspace_id, run_id=run_id, ids=[row.id for row in services]
+        )
     lists: dict[str, list[list[UUID]]] = defaultdict(list)
     checked: set[UUID] = set()
     for tool_id, checks, subjects, sharing in rows:

@@ -23,7 +23,7 @@ from runlane.work.admin import CHUNK_SIZE, cancel_items
 from runlane.work.kinds import AnyKind
 from runlane.work.model import ItemSelector
 from runlane.work.registry import BUILT_IN
-from runlane.work.states import RUNNABLE_WORK
+from runlane.work.states import runnable_sql
 from runlane_sdk.kinds import KindSpec
 
 HEARTBEAT_INTERVAL: Final = timedelta(seconds=10)
@@ -69,16 +69,18 @@ ON CONFLICT (name, worker) DO UPDATE SET live_until = excluded.live_until
 RETURNING old.live_until IS NULL OR old.live_until < statement_timestamp() AS has_started
 """
 
-REPLACES: Final = """
-own.spec -> 'application' = k.spec -> 'application' AND (own.name = k.name OR own.modules @> k.modules)
-"""
-"""SQL condition: the worker of row `own` has another version of the task in row `k`, or has deleted it."""
+
+def replaces_sql(own: str, other: str) -> str:
+    """Build the condition that the worker of the row `own` changed or deleted the task in the row `other`."""
+    return f"""{own}.spec -> 'application' = {other}.spec -> 'application'
+  AND ({own}.name = {other}.name OR {own}.modules @> {other}.modules)"""
+
 
 _REMOVE_REPLACED: Final = f"""
 DELETE FROM work_kinds k WHERE k.live_until < statement_timestamp() AND EXISTS (
   SELECT FROM work_kinds own WHERE own.worker = $1 AND (
     (own.name = k.name AND own.spec -> 'application' <> k.spec -> 'application')
-    OR ({REPLACES} AND k.live_until < statement_timestamp() - $2::interval)))
+    OR ({replaces_sql("own", "k")} AND k.live_until < statement_timestamp() - $2::interval)))
 RETURNING name, live_until, spec -> 'on' <> '[]' AS had_events
 """
 
@@ -86,7 +88,7 @@ RETURNING name, live_until, spec -> 'on' <> '[]' AS had_events
 _FIND_UNSUBSCRIBED: Final = f"""
 SELECT w.workspace_id, array_agg(w.id) AS ids
 FROM work_items w JOIN work_item_details d ON d.workspace_id = w.workspace_id AND d.item_id = w.id
-WHERE {RUNNABLE_WORK} AND w.kind = $1 AND w.created_at >= $2 AND d.provenance ? 'on' AND NOT EXISTS (
+WHERE {runnable_sql("w")} AND w.kind = $1 AND w.created_at >= $2 AND d.provenance ? 'on' AND NOT EXISTS (
   SELECT FROM work_kinds k WHERE k.name = $1
     AND k.spec -> 'on' ?| ARRAY(SELECT jsonb_array_elements_text(d.provenance -> 'on')))
 GROUP BY w.workspace_id

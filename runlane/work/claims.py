@@ -33,16 +33,16 @@ from runlane.work.kinds import eligible_queues
 from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
 from runlane.work.states import (
     GRACE,
-    HAS_NO_PREDECESSOR,
     INTERRUPTED,
     INTERRUPTED_ERROR,
     MAX_LOSSES,
     QUARANTINED,
-    RUNNABLE_WORK,
-    RUNNING_WORK,
     WorkStatus,
     WorkVerb,
+    has_no_predecessor_sql,
     row_allows_sql,
+    runnable_sql,
+    running_sql,
 )
 from runlane_sdk.kinds import ClaimLane
 
@@ -67,14 +67,14 @@ _IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
 _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
 
 # Recovers items whose leases expired more than $grace ago. The consecutive losses are the latest
-# attempts that are known to have started. RUNNING_WORK looks redundant, but without it the planner assumes
+# attempts that are known to have started. `running_sql` looks redundant, but without it the planner assumes
 # on an idle queue that a third of all items have expired. Index: work_items_leases.
 # Locking returns an item's newest version, which may belong to a claim that committed after this statement's
 # snapshot. That claim's attempt is invisible and would stay open, so the subquery leaves the item for later.
 _RECOVER_EXPIRED: Final = f"""
 lost AS MATERIALIZED (
   SELECT workspace_id, id, attempt, losses, lease_expires_at, is_unrepeatable FROM work_items w
-  WHERE {RUNNING_WORK} AND lease_expires_at < statement_timestamp() - $grace::interval
+  WHERE {running_sql("w")} AND lease_expires_at < statement_timestamp() - $grace::interval
     AND (SELECT true FROM work_attempts a
          WHERE a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.attempt = w.attempt)
   ORDER BY lease_expires_at LIMIT $max_recovered::bigint FOR NO KEY UPDATE SKIP LOCKED
@@ -119,10 +119,10 @@ lost AS MATERIALIZED (
 
 _IS_ELIGIBLE: Final = f"""
 w.run_after <= statement_timestamp() AND w.kind = ANY($kinds::text[])
-  AND ($worker = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {HAS_NO_PREDECESSOR}
+  AND ($worker = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {has_no_predecessor_sql("w")}
 """
 _IS_DUE: Final = (
-    f"{RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
+    f"{runnable_sql('w')} AND {_IS_ELIGIBLE} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
 )
 
 # The first due item of the next workspace in queue `q.lane`. A skip scan passes over delayed items.
@@ -139,7 +139,7 @@ _SUSPECT: Final = f"""
 suspects AS MATERIALIZED (
   SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
 ), suspect AS (
-  SELECT w.id FROM suspects w WHERE {RUNNABLE_WORK} AND {_IS_ELIGIBLE} AND w.lane = ANY($queues::text[])
+  SELECT w.id FROM suspects w WHERE {runnable_sql("w")} AND {_IS_ELIGIBLE} AND w.lane = ANY($queues::text[])
     AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $worker)
   ORDER BY w.id LIMIT 1
 )
@@ -156,7 +156,7 @@ WITH RECURSIVE {{limit_parts}} {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
 ), heads AS (
   SELECT DISTINCT ON (workspace_id) * FROM queues ORDER BY workspace_id, priority DESC, run_after, id
 ), busy AS MATERIALIZED (
-  SELECT workspace_id, count(*) AS items FROM work_items w WHERE {RUNNING_WORK} GROUP BY workspace_id
+  SELECT workspace_id, count(*) AS items FROM work_items w WHERE {running_sql("w")} GROUP BY workspace_id
 ), chosen AS (
   SELECT h.workspace_id, coalesce(b.items, 0) AS running,
     coalesce(array_position($recent_workspaces::uuid[], h.workspace_id), 0) AS recency
@@ -253,10 +253,10 @@ def _recovery_event(row: Record) -> Envelope:
 
 
 _IS_WAITING: Final = f"""
-{RUNNABLE_WORK} AND w.lane = ANY($queues::text[]) AND w.kind = ANY($kinds::text[])
-AND ($worker = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {HAS_NO_PREDECESSOR} AND NOT (
+{runnable_sql("w")} AND w.lane = ANY($queues::text[]) AND w.kind = ANY($kinds::text[])
+AND ($worker = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {has_no_predecessor_sql("w")} AND NOT (
   {_IS_SUSPECT} AND EXISTS (
-    SELECT FROM work_items w WHERE {RUNNING_WORK} AND {_IS_SUSPECT} AND w.worker = $worker))
+    SELECT FROM work_items w WHERE {running_sql("w")} AND {_IS_SUSPECT} AND w.worker = $worker))
 """
 
 # Leases of all queues count, because every claim recovers them all. The limits on `run_after` let a skip scan
@@ -269,7 +269,7 @@ SELECT CASE
     {{next_check}},
     (SELECT min(w.run_after) FROM work_items w
      WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp() + $horizon::interval),
-    (SELECT min(w.lease_expires_at) FROM work_items w WHERE {RUNNING_WORK}) + $grace::interval
+    (SELECT min(w.lease_expires_at) FROM work_items w WHERE {running_sql("w")}) + $grace::interval
   ) - statement_timestamp()
 END
 """
@@ -306,7 +306,7 @@ _QUEUES: Final = f"""
 WITH RECURSIVE lanes AS (
   SELECT '' AS lane
   UNION ALL
-  SELECT (SELECT min(w.lane) FROM work_items w WHERE {RUNNABLE_WORK} AND w.lane > l.lane)
+  SELECT (SELECT min(w.lane) FROM work_items w WHERE {runnable_sql("w")} AND w.lane > l.lane)
   FROM lanes l WHERE l.lane IS NOT NULL
 )
 SELECT lane FROM lanes WHERE lane <> ''

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Final
 
 from runlane.bridge.bus import outbox
+from runlane.db import query
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS, enqueue
@@ -38,12 +39,12 @@ from runlane.work.usage import sum_usage
 # Avoids a join, which would scan the whole table if it was planned while the table was empty. This is safe
 # because ids are unique across workspaces. Index: work_item_edges_dependents.
 _OPEN_EDGES: Final = (
-    "e.workspace_id = ANY($1::uuid[]) AND e.dep_id = ANY($2::uuid[]) AND e.satisfied_at IS NULL"
+    "e.workspace_id = ANY($workspace_ids::uuid[]) AND e.dep_id = ANY($ids::uuid[]) AND e.satisfied_at IS NULL"
 )
 
 _LOCK_WITH_DEPENDENTS: Final = f"""
 WITH named AS MATERIALIZED (
-  SELECT * FROM unnest($1::uuid[], $2::uuid[]) AS n (workspace_id, id)
+  SELECT * FROM unnest($workspace_ids::uuid[], $ids::uuid[]) AS n (workspace_id, id)
 ), wanted AS MATERIALIZED (
   SELECT workspace_id, id FROM named
   UNION
@@ -108,7 +109,7 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
         return []
     refs = [report.ref for report in reports]
     workspaces, ids, tokens = claim_arrays(refs)
-    await conn.execute(_LOCK_WITH_DEPENDENTS, workspaces, ids)
+    await query.execute(conn, _LOCK_WITH_DEPENDENTS, workspace_ids=workspaces, ids=ids)
     usage = [clean_usage(report.usage) for report in reports]
     rows = await conn.fetch(_COMPLETE, workspaces, ids, tokens, usage)
     await sum_usage(conn, rows)
@@ -136,9 +137,8 @@ async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:
     """
     if not done:
         return
-    edges = await conn.fetch(
-        _SATISFY_EDGES, [row["workspace_id"] for row in done], [row["id"] for row in done]
-    )
+    keys = query.arrays(((row["workspace_id"], row["id"]) for row in done), "workspace_ids", "ids")
+    edges = await query.fetch_records(conn, _SATISFY_EDGES, **keys)
     if not edges:
         return
     satisfied = Counter((row["workspace_id"], row["item_id"]) for row in edges)

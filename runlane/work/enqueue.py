@@ -173,7 +173,7 @@ FROM generate_series(1, $1) ORDER BY id
 
 _FIND_BY_KEY: Final = """
 SELECT id, key, kind, body_hash, status, attempt, predecessor_id, ended_at IS NOT NULL AS has_ended
-FROM work_items WHERE workspace_id = $1 AND key = ANY($2::text[])
+FROM work_items WHERE workspace_id = $workspace_id AND key = ANY($keys::text[])
 """
 
 # A claim skips locked items, so an unclaimed one cannot start before the caller's writes have committed.
@@ -181,7 +181,8 @@ _LOCK_BY_KEY: Final = f"""
 WITH found AS MATERIALIZED ({_FIND_BY_KEY})
 SELECT w.id, w.key, w.kind, w.body_hash, w.status, w.attempt, w.predecessor_id,
   w.ended_at IS NOT NULL AS has_ended
-FROM found f JOIN work_items w ON w.workspace_id = $1 AND w.id = f.id AND w.key IS NOT DISTINCT FROM f.key
+FROM found f JOIN work_items w
+  ON w.workspace_id = $workspace_id AND w.id = f.id AND w.key IS NOT DISTINCT FROM f.key
 ORDER BY f.id FOR NO KEY UPDATE OF w
 """
 
@@ -211,13 +212,14 @@ WITH inserted AS (
   INSERT INTO work_items
     (workspace_id, id, kind, lane, status, priority, key, body_hash, label, open_deps, run_after, limit_key,
      predecessor_id)
-  SELECT $1, i.id, i.kind, i.lane,
+  SELECT $workspace_id, i.id, i.kind, i.lane,
     CASE WHEN i.open_deps > 0 THEN '{WorkStatus.PENDING}' ELSE '{WorkStatus.RUNNABLE}' END,
     i.priority, i.key, i.body_hash, i.label, coalesce(i.open_deps, 0),
     coalesce(i.run_after, clock.at + i.delay, clock.at), runlane_limit_key(i.limit_key::jsonb),
     i.predecessor_id
-  FROM unnest($2::uuid[], $3::text[], $4::text[], $5::int[], $6::text[], $7::bytea[], $8::text[], $9::int[],
-              $10::timestamptz[], $11::interval[], $12::text[], $13::uuid[])
+  FROM unnest($ids::uuid[], $kinds::text[], $queues::text[], $priorities::int[], $keys::text[],
+              $hashes::bytea[], $labels::text[], $open_deps::int[], $run_after::timestamptz[],
+              $delays::interval[], $limit_keys::text[], $predecessor_ids::uuid[])
     AS i (id, kind, lane, priority, key, body_hash, label, open_deps, run_after, delay, limit_key,
           predecessor_id),
     (SELECT clock_timestamp() AS at) AS clock
@@ -226,9 +228,9 @@ WITH inserted AS (
   RETURNING open_deps
 ), details AS (
   INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
-  SELECT $1, d.id, d.payload::jsonb, d.provenance::jsonb
-  FROM unnest($2::uuid[], $14::text[], $15::text[]) AS d (id, payload, provenance)
-  WHERE (SELECT count(*) FROM inserted) = cardinality($2)
+  SELECT $workspace_id, d.id, d.payload::jsonb, d.provenance::jsonb
+  FROM unnest($ids::uuid[], $payloads::text[], $provenances::text[]) AS d (id, payload, provenance)
+  WHERE (SELECT count(*) FROM inserted) = cardinality($ids)
 )
 SELECT count(*), CASE WHEN min(open_deps) = 0 THEN pg_notify('{names.WORK_CHANNEL}', '') END FROM inserted
 """
@@ -288,7 +290,9 @@ async def _resolve_keys(
     keyed = {index: plan.items[index] for index in plan.order if index in plan.hashes}
     may_change = any(item.release_key or item.debounce is not None for item in keyed.values())
     keys = [item.key for item in keyed.values()]
-    found = await conn.fetch(_LOCK_BY_KEY if may_change else _FIND_BY_KEY, workspace_id, keys)
+    found = await query.fetch_records(
+        conn, _LOCK_BY_KEY if may_change else _FIND_BY_KEY, workspace_id=workspace_id, keys=keys
+    )
     rows = {row["key"]: row for row in found}
     existing, predecessors, released = {}, {}, []
     for index, item in keyed.items():
@@ -400,27 +404,28 @@ async def _insert_items(
         for text in repeat(encode_provenance(provenance), len(list(same)))
     ]
     keys = [item.key for item in items]
-    optional_columns: list[Sequence[object]] = [
-        keys,
-        [plan.hashes.get(index) for index in new_ids],
-        [item.label for item in items],
-        [open_deps.get(item_id) for item_id in ids],
-        [item.run_after for item in items],
-        [_total_delay(item) for item in items],
-        [item.limit_key for item in items],
-        [predecessors.get(index) for index in new_ids],
-    ]
-    inserted = await conn.fetchval(
+    optional: dict[str, Sequence[object]] = {
+        "keys": keys,
+        "hashes": [plan.hashes.get(index) for index in new_ids],
+        "labels": [item.label for item in items],
+        "open_deps": [open_deps.get(item_id) for item_id in ids],
+        "run_after": [item.run_after for item in items],
+        "delays": [_total_delay(item) for item in items],
+        "limit_keys": [item.limit_key for item in items],
+        "predecessor_ids": [predecessors.get(index) for index in new_ids],
+    }
+    inserted = await query.fetch_value(
+        conn,
         _INSERT_KEYED_ITEMS if any(keys) else _INSERT_ITEMS,
-        workspace_id,
-        ids,
-        [item.kind for item in items],
-        [item.queue for item in items],
-        [item.priority for item in items],
+        workspace_id=workspace_id,
+        ids=ids,
+        kinds=[item.kind for item in items],
+        queues=[item.queue for item in items],
+        priorities=[item.priority for item in items],
+        payloads=[keep_floats(item.payload) for item in items],
+        provenances=provenances,
         # Encoding an array costs time for each element, and `unnest` pads an empty one with nulls.
-        *(column if any(column) else [] for column in optional_columns),
-        [keep_floats(item.payload) for item in items],
-        provenances,
+        **{name: column if any(column) else [] for name, column in optional.items()},
     )
     if inserted < len(items):
         raise _KeyConflict

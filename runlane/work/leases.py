@@ -10,7 +10,7 @@ from runlane.db.connection import Connection
 from runlane.work import events
 from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.model import AttemptOutcome, ClaimRef, LeaseRenewal, clean_error, encode_progress
-from runlane.work.states import GRACE, RUNNING_WORK, WorkStatus, WorkVerb, row_allows_sql
+from runlane.work.states import GRACE, WorkStatus, WorkVerb, row_allows_sql, running_sql
 
 LIMIT_LOCK_WAIT: Final = "SET LOCAL lock_timeout = '200ms'"
 """For transactions over several items, which must not hold some rows while they wait for another."""
@@ -70,7 +70,7 @@ WHERE w.lease_token = r.token AND {row_allows_sql(WorkVerb.COMPLETE)}
 _EXPIRE: Final = f"""
 WITH held AS MATERIALIZED (
   SELECT w.workspace_id, w.id FROM work_items w
-  WHERE {RUNNING_WORK} AND w.worker = $1 AND coalesce(w.workspace_id = $3::uuid, true)
+  WHERE {running_sql("w")} AND w.worker = $1 AND coalesce(w.workspace_id = $3::uuid, true)
   ORDER BY w.id FOR NO KEY UPDATE
 )
 UPDATE work_items w SET lease_expires_at = least(w.lease_expires_at, statement_timestamp() - $2::interval)

@@ -15,7 +15,7 @@ from runlane.db.connection import Connection
 from runlane.work.kinds import AnyKind
 from runlane.work.model import ClaimRef, WorkClaimRequest
 from runlane.work.registry import merge_limits, parse_rate
-from runlane.work.states import RUNNING_WORK
+from runlane.work.states import running_sql
 from runlane_sdk.kinds import Limit
 
 # `free` is the number of items that a group may still start. A worker finds the running items of kinds that
@@ -32,7 +32,7 @@ rules AS MATERIALIZED (
     least(r.concurrency - count(*) + count(u.expires_at), r.rate - count(u.expires_at)) AS free
   FROM rules r, LATERAL (
     SELECT workspace_id, limit_key, NULL AS expires_at FROM work_items w
-    WHERE {RUNNING_WORK} AND (w.kind = ANY(r.kinds) OR r.name = ANY(w.held_limits))
+    WHERE {running_sql("w")} AND (w.kind = ANY(r.kinds) OR r.name = ANY(w.held_limits))
     UNION ALL
     SELECT workspace_id, limit_key, expires_at FROM work_starts s
     WHERE s.limit_name = r.name AND s.expires_at > statement_timestamp()

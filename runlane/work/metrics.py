@@ -6,7 +6,7 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily
 
 from runlane.db.connection import Connection
-from runlane.work.states import RUNNABLE_WORK, RUNNING_WORK
+from runlane.work.states import runnable_sql, running_sql
 from runlane_sdk.kinds import ClaimLane
 
 _HELP: Final = {
@@ -21,9 +21,9 @@ _HELP: Final = {
 _COUNTS: Final = f"""
 WITH live AS (
   SELECT lane, aged, statement_timestamp() - greatest(run_after, created_at) AS waited
-  FROM work_items w WHERE {RUNNABLE_WORK}
+  FROM work_items w WHERE {runnable_sql("w")}
   UNION ALL
-  SELECT lane, aged, NULL FROM work_items w WHERE {RUNNING_WORK}
+  SELECT lane, aged, NULL FROM work_items w WHERE {running_sql("w")}
 )
 SELECT lane AS queue,
   count(*) FILTER (WHERE waited >= '0') AS due, count(*) FILTER (WHERE waited < '0') AS delayed,

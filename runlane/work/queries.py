@@ -23,7 +23,7 @@ from runlane.db.tables import (
 from runlane.work.dead_letters import WorkDeadLetterRow, list_item_dead_letters
 from runlane.work.model import ItemSelector
 from runlane.work.registry import BUILT_IN, IS_LIVE
-from runlane.work.states import ENDED, RUNNABLE_WORK, RUNNING_WORK, WorkStatus
+from runlane.work.states import ENDED, WorkStatus, runnable_sql, running_sql
 from runlane_sdk.effects import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
 
 MAX_LIST_LENGTH: Final = 1_000
@@ -359,8 +359,8 @@ def _min_uuid7(moment: datetime) -> UUID:
 
 _UNCLAIMED_KINDS: Final = f"""
 SELECT w.kind FROM work_items w
-WHERE {RUNNABLE_WORK} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
-EXCEPT SELECT w.kind FROM work_items w WHERE {RUNNING_WORK} AND w.lease_expires_at > statement_timestamp()
+WHERE {runnable_sql("w")} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
+EXCEPT SELECT w.kind FROM work_items w WHERE {running_sql("w")} AND w.lease_expires_at > statement_timestamp()
 ORDER BY kind
 """
 

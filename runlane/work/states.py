@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The work item state machine, its time limits and the SQL conditions derived from it.
 
 Source: work queue specification, "Work Item Lifecycle".
@@ -101,11 +102,18 @@ def row_allows_sql(verb: WorkVerb) -> str:
     return f"coalesce({allows_sql(verb, 'w')}, false)"
 
 
-HAS_NO_PREDECESSOR: Final = """(w.predecessor_id IS NULL OR coalesce((
+def has_no_predecessor_sql(item: str) -> str:
+    """Build the condition that the item with this alias did not take its key from an unfinished one."""
+    return f"""({item}.predecessor_id IS NULL OR coalesce((
   SELECT p.ended_at IS NOT NULL FROM work_items p
-  WHERE p.workspace_id = w.workspace_id AND p.id = w.predecessor_id), true))"""
-"""SQL condition: item `w` did not take its key from an item that is still unfinished."""
+  WHERE p.workspace_id = {item}.workspace_id AND p.id = {item}.predecessor_id), true))"""
 
-RUNNABLE_WORK: Final = "w.ended_at IS NULL AND w.lease_expires_at IS NULL AND w.open_deps = 0"
-RUNNING_WORK: Final = "w.lease_expires_at IS NOT NULL"
-"""Conditions on `w` that match the partial indexes work_items_runnable and work_items_leases."""
+
+def runnable_sql(item: str) -> str:
+    """Build the condition of the partial index work_items_runnable."""
+    return f"{item}.ended_at IS NULL AND {item}.lease_expires_at IS NULL AND {item}.open_deps = 0"
+
+
+def running_sql(item: str) -> str:
+    """Build the condition of the partial index work_items_leases."""
+    return f"{item}.lease_expires_at IS NOT NULL"

@@ -26,7 +26,7 @@ from runlane.core.schedule_spec import Overlap, parse_timing, validate_spec
 from runlane.db import query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.tables import work_items, workspaces
-from runlane.work.applications import REPLACES
+from runlane.work.applications import replaces_sql
 from runlane.work.enqueue import enqueue
 from runlane.work.kinds import AnyKind
 from runlane.work.model import MAX_ITEMS, build_item
@@ -50,7 +50,7 @@ _SUBSCRIPTIONS: Final = _TRIGGERS.format(condition="k.spec -> 'on' <> '[]'")
 _SCHEDULES: Final = _TRIGGERS.format(
     condition=f"""k.spec ->> 'cron' IS NOT NULL AND NOT EXISTS (
       SELECT FROM work_kinds own
-      WHERE least(own.live_until, statement_timestamp()) > k.live_until AND {REPLACES})"""
+      WHERE least(own.live_until, statement_timestamp()) > k.live_until AND {replaces_sql("own", "k")})"""
 )
 
 

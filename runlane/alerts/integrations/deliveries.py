@@ -183,16 +183,21 @@ INSERT INTO deliveries
 SELECT r.workspace_id, i.id, r.event_id, r.type, r.severity, r.subject, r.sequence, r.body,
   r.digest, r.events, coalesce(r.due_at, clock_timestamp()), r.entries,
   CASE WHEN i.is_disabled THEN 'skipped' ELSE 'pending' END,
-  CASE WHEN i.is_disabled THEN clock_timestamp() END, CASE WHEN i.is_disabled THEN $14::text END
-FROM unnest($1::uuid[], $2::text[], $3::uuid[], $4::text[], $5::text[], $6::text[], $7::bigint[],
-            $8::text[]::jsonb[], $9::text[], $10::int[], $11::timestamptz[], $12::text[]::jsonb[])
+  CASE WHEN i.is_disabled THEN clock_timestamp() END, CASE WHEN i.is_disabled THEN $reason::text END
+FROM unnest($workspace_ids::uuid[], $integration_ids::text[], $event_ids::uuid[], $types::text[],
+            $severities::text[], $subjects::text[], $sequences::bigint[], $bodies::text[]::jsonb[],
+            $digests::text[], $events::int[], $due_times::timestamptz[], $entries::text[]::jsonb[])
   AS r (workspace_id, integration_ids, event_id, type, severity, subject, sequence, body, digest, events,
         due_at, entries)
 CROSS JOIN LATERAL (
-  SELECT id, id = ANY($13::uuid[]) AS is_disabled
+  SELECT id, id = ANY($disabled_ids::uuid[]) AS is_disabled
   FROM unnest(string_to_array(r.integration_ids, ',')::uuid[]) AS id) AS i
 """
 
+_INSERT_ARRAYS: Final = (
+    *("workspace_ids", "integration_ids", "event_ids", "types", "severities", "subjects", "sequences"),
+    *("bodies", "digests", "events", "due_times", "entries"),
+)
 _INSERT_INDIVIDUAL: Final = f"{_INSERT} ON CONFLICT (integration_id, event_id, replay) DO NOTHING"
 
 _UPSERT_DIGESTS: Final = f"""
@@ -351,7 +356,8 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
     combined = list(map(_to_values, digests.values(), entries))
     for statement, rows in ((_INSERT_INDIVIDUAL, individual), (_UPSERT_DIGESTS, combined)):
         if rows:
-            await conn.execute(statement, *zip(*rows, strict=True), disabled, DISABLED_REASON)
+            arrays = query.arrays(rows, *_INSERT_ARRAYS)
+            await query.execute(conn, statement, **arrays, disabled_ids=disabled, reason=DISABLED_REASON)
     await schedule_senders(conn, sorted(matched))
 
 
@@ -368,7 +374,7 @@ async def skip_pending_deliveries(
     await query.execute(conn, statement)
 
 
-# When each active integration in $1 can next send. An ordered integration waits for its first delivery. Test
+# When each active integration can next send. An ordered integration waits for its first delivery. Test
 # deliveries (sequence 0) ignore `held_until`. Indexes: `deliveries_pending`, `deliveries_ordered`.
 _NEXT_DUE: Final = """
 held AS (
@@ -377,7 +383,7 @@ held AS (
      WHERE t.integration_id = i.id AND t.state = 'pending' AND t.sequence = 0
      ORDER BY t.id LIMIT 1) AS test_at
   FROM integrations i
-  WHERE id = ANY($1::uuid[]) AND status = 'active' AND deleted_at IS NULL
+  WHERE id = ANY($ids::uuid[]) AND status = 'active' AND deleted_at IS NULL
   ORDER BY id {lock}
 ), waiting AS (
   SELECT h.id, h.workspace_id, h.wakeup_at,
@@ -427,7 +433,7 @@ async def schedule_senders(conn: Connection, integration_ids: Sequence[UUID]) ->
 
     Call this in the transaction that inserts the deliveries. Idempotent.
     """
-    await conn.execute(_SCHEDULE_SENDERS, list(integration_ids))
+    await query.execute(conn, _SCHEDULE_SENDERS, ids=list(integration_ids))
 
 
 async def release_sender(conn: Connection, integration_id: UUID) -> None:
@@ -441,7 +447,7 @@ async def release_sender(conn: Connection, integration_id: UUID) -> None:
 
 async def find_idle(conn: Connection, integration_ids: Sequence[UUID]) -> list[UUID]:
     """Filter `integration_ids` to the integrations that are active but have no delivery to send now."""
-    return await query.fetch_values(conn, _FIND_IDLE, list(integration_ids))
+    return await query.fetch_values(conn, _FIND_IDLE, ids=list(integration_ids))
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:

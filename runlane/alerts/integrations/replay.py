@@ -145,29 +145,31 @@ WHERE latest.state <> 'pending' AND ($3::text IS NULL OR latest.state = $3)
 ORDER BY latest.sequence, latest.id LIMIT $4
 """
 
-# The events of the types $3 after the sequence number $4. They come from the outbox or, once pruned there,
+# The events of $types after the sequence number $after. They come from the outbox or, once pruned there,
 # from the audit log. Indexes: `outbox_by_workspace`, `audit_events_bus`, and the unique one of `deliveries`.
 _PAST_EVENTS: Final = """
 SELECT * FROM (
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data, o.attributes, o.occurred_at
    FROM outbox o
-   WHERE o.workspace_id = $1 AND o.batch_last_seq > greatest($4, (SELECT pruned_seq FROM bus_state))
-     AND o.created_at >= $5 AND o.created_at < $6 AND o.batch_types && $3::text[] AND {is_new}
-   ORDER BY o.batch_last_seq, o.bus_seq LIMIT $7)
+   WHERE o.workspace_id = $workspace_id
+     AND o.batch_last_seq > greatest($after, (SELECT pruned_seq FROM bus_state))
+     AND o.created_at >= $since AND o.created_at < $until AND o.batch_types && $types::text[] AND {is_new}
+   ORDER BY o.batch_last_seq, o.bus_seq LIMIT $limit)
   UNION ALL
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data,
      jsonb_strip_nulls(jsonb_build_object('actorid', o.actor_id, 'actortype', o.actor_type,
        'actorissuers', o.actor_issuers, 'outcome', o.outcome)),
      o.occurred_at
    FROM audit_events o
-   WHERE o.workspace_id = $1 AND o.bus_seq <= (SELECT pruned_seq FROM bus_state)
-     AND o.occurred_at >= $5 AND o.occurred_at < $6 AND {is_new}
-   ORDER BY o.bus_seq LIMIT $7)
+   WHERE o.workspace_id = $workspace_id AND o.bus_seq <= (SELECT pruned_seq FROM bus_state)
+     AND o.occurred_at >= $since AND o.occurred_at < $until AND {is_new}
+   ORDER BY o.bus_seq LIMIT $limit)
 ) AS event
-ORDER BY bus_seq LIMIT $7
+ORDER BY bus_seq LIMIT $limit
 """.format(
-    is_new="""o.type = ANY($3) AND o.bus_seq > $4::bigint
-     AND NOT EXISTS (SELECT FROM deliveries d WHERE d.integration_id = $2 AND d.event_id = o.event_id)"""
+    is_new="""o.type = ANY($types) AND o.bus_seq > $after::bigint
+     AND NOT EXISTS (SELECT FROM deliveries d
+       WHERE d.integration_id = $integration_id AND d.event_id = o.event_id)"""
 )
 
 _INSERT_PAST_EVENTS: Final = """
@@ -265,11 +267,14 @@ async def backfill(
     wanted = await resolve_integration_filter(conn, ref.workspace_id, integration.kind, filters.events)
     subscriber = Subscriber(**{name: getattr(integration, name) for name in Subscriber.__match_args__})
     own = list_types(integration.filter, list_receivable_types(integration.kind, integration.filter.types))
-    search = (ref.workspace_id, ref.integration_id, list_types(wanted, {*own, *FOLLOW_UP_EVENTS}))
+    types = list_types(wanted, {*own, *FOLLOW_UP_EVENTS})
+    search = {**asdict(ref), "types": types, "since": filters.since, "until": until}
     found: list[OutboundEvent] = []
     after = 0
     while len(found) <= filters.limit and (
-        rows := await conn.fetch(_PAST_EVENTS, *search, after, filters.since, until, MAX_REPLAY_SIZE + 1)
+        rows := await query.fetch_records(
+            conn, _PAST_EVENTS, **search, after=after, limit=MAX_REPLAY_SIZE + 1
+        )
     ):
         after, events = rows[-1]["bus_seq"], {each.facts: each for each in map(_to_event, rows)}
         selected = await select_events(conn, ref.workspace_id, wanted, events)

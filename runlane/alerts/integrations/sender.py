@@ -170,7 +170,7 @@ RETURNING workspace_id, kind, config, is_ordered, failures, clock_timestamp() AS
 
 _CLAIM: Final = """
 UPDATE deliveries d
-SET attempts = attempts + 1, due_at = clock_timestamp() + $3::interval,
+SET attempts = attempts + 1, due_at = clock_timestamp() + $lease::interval,
     losses = losses + (claimed_at IS NOT NULL)::int, claimed_at = clock_timestamp()
 FROM ({chosen}) AS c
 WHERE d.id = c.id
@@ -180,15 +180,16 @@ RETURNING d.id, d.event_id, d.type, d.subject, d.sequence, d.body, d.events, d.a
 
 _CLAIM_UNORDERED: Final = _CLAIM.format(
     chosen="""
-  SELECT id FROM deliveries WHERE integration_id = $1 AND state = 'pending' AND due_at <= clock_timestamp()
-  ORDER BY due_at LIMIT $2 FOR NO KEY UPDATE"""
+  SELECT id FROM deliveries
+  WHERE integration_id = $integration_id AND state = 'pending' AND due_at <= clock_timestamp()
+  ORDER BY due_at LIMIT $limit FOR NO KEY UPDATE"""
 )
 
 _CLAIM_ORDERED: Final = _CLAIM.format(
     chosen="""
   SELECT id FROM (
-    SELECT id, due_at FROM deliveries WHERE integration_id = $1 AND state = 'pending'
-    ORDER BY sequence, id LIMIT $2) AS first
+    SELECT id, due_at FROM deliveries WHERE integration_id = $integration_id AND state = 'pending'
+    ORDER BY sequence, id LIMIT $limit) AS first
   WHERE first.due_at <= clock_timestamp()"""
 )
 
@@ -196,8 +197,9 @@ _CLAIM_ORDERED: Final = _CLAIM.format(
 _CLAIM_TESTS: Final = _CLAIM.format(
     chosen="""
   SELECT id FROM deliveries
-  WHERE integration_id = $1 AND state = 'pending' AND sequence = 0 AND due_at <= clock_timestamp()
-  ORDER BY id LIMIT $2 FOR NO KEY UPDATE"""
+  WHERE integration_id = $integration_id AND state = 'pending' AND sequence = 0
+    AND due_at <= clock_timestamp()
+  ORDER BY id LIMIT $limit FOR NO KEY UPDATE"""
 )
 
 _FINALIZE: Final = """
@@ -269,7 +271,7 @@ async def claim_deliveries(
     )
     statement = _CLAIM_ORDERED if endpoint["is_ordered"] else _CLAIM_UNORDERED
     statement = _CLAIM_TESTS if endpoint["is_held"] else statement
-    rows = await conn.fetch(statement, integration_id, limit, LEASE)
+    rows = await query.fetch_records(conn, statement, integration_id=integration_id, limit=limit, lease=LEASE)
     if not rows:
         return None
     ref = IntegrationRef(endpoint["workspace_id"], integration_id)

@@ -80,20 +80,21 @@ _ACTIVE_MUTES: Final = (
 )
 
 _APPROVER_PERMISSIONS: Final = f"ARRAY['{ALL_PERMISSIONS}', '{Permission.RUNS_APPROVE}']"
+_RECIPIENT_PERMISSIONS: Final = f"ARRAY{list(map(str, RECIPIENT_PERMISSIONS))}"
 _RECIPIENTS: Final = f"""
 SELECT w.id AS workspace_id, k.*
-FROM unnest($1::uuid[]) u (id)
+FROM unnest($workspace_ids::uuid[]) u (id)
 JOIN workspaces w ON w.id = u.id AND w.deleted_at IS NULL
 CROSS JOIN LATERAL (
   SELECT m.subject AS name, '{names.member_subject("")}' || m.id AS inbox, m.min_severity, m.muted_types,
     m.project_ids, g.permissions && {_APPROVER_PERMISSIONS} AS may_approve,
     m.invitation_expires_at IS NOT NULL AS is_invited
   FROM members m JOIN permission_groups g ON g.id = m.permission_group_id
-  WHERE m.workspace_id = w.id AND m.removed_at IS NULL AND g.permissions && $2::text[]
+  WHERE m.workspace_id = w.id AND m.removed_at IS NULL AND g.permissions && {_RECIPIENT_PERMISSIONS}
     AND (m.invitation_expires_at IS NULL OR m.invitation_expires_at > clock_timestamp())
   UNION
   SELECT name, name, NULL, NULL, NULL, bool_or(permissions && {_APPROVER_PERMISSIONS}), false FROM api_keys
-  WHERE workspace_id = w.id AND permissions && $2::text[] AND revoked_at IS NULL
+  WHERE workspace_id = w.id AND permissions && {_RECIPIENT_PERMISSIONS} AND revoked_at IS NULL
     AND (expires_at IS NULL OR expires_at > clock_timestamp())
   GROUP BY name
 ) k
@@ -116,7 +117,7 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
     member_inboxes: dict[tuple[UUID, str], str] = {}
     for row in await query.fetch_records(conn, _ACTIVE_MUTES, workspace_ids=workspace_ids):
         mutes[row["workspace_id"]].append(query.to_row(row, Mute))
-    for row in await conn.fetch(_RECIPIENTS, workspace_ids, RECIPIENT_PERMISSIONS):
+    for row in await query.fetch_records(conn, _RECIPIENTS, workspace_ids=workspace_ids):
         eligible[row["workspace_id"]].add(row["inbox"])
         if row["project_ids"] is not None:
             limits[row["inbox"]] = frozenset(row["project_ids"])
@@ -148,7 +149,7 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
 
 async def count_recipients(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, int]:
     """Count the eligible recipients per workspace, omitting workspaces that have none."""
-    rows = await conn.fetch(_COUNT_RECIPIENTS, workspace_ids, RECIPIENT_PERMISSIONS)
+    rows = await query.fetch_records(conn, _COUNT_RECIPIENTS, workspace_ids=workspace_ids)
     return {row["workspace_id"]: row["size"] for row in rows}
 
 
@@ -178,7 +179,9 @@ async def save_rule(conn: Connection, workspace_id: UUID, rule: RoutingRule, aud
     """
     validate_resource_name(rule.name)
     event_filter = await resolve_filter(conn, workspace_id, rule.filter, NOTIFYING_TYPES, _RECEIVER)
-    eligible = {row["name"] for row in await conn.fetch(_RECIPIENTS, [workspace_id], RECIPIENT_PERMISSIONS)}
+    eligible = {
+        row["name"] for row in await query.fetch_records(conn, _RECIPIENTS, workspace_ids=[workspace_id])
+    }
     if unknown := sorted(set(rule.recipients) - eligible):
         detail = (
             f"Unknown recipient {unknown[0]!r}. Use the name of a member or key with `notifications:read`."

@@ -218,7 +218,7 @@ _LOCK_LANE: Final = f"""
 SELECT lane.last_seq, lane.read_seq, least(lane.last_seq, greatest(lane.start_seq, bus.pruned_seq)),
   bus.published_seq, lane.paused_at IS NOT NULL AS is_paused
 FROM lane_checkpoints lane CROSS JOIN bus_state bus
-WHERE lane.lane = $1 AND {try_lock_sql("$2")}
+WHERE lane.lane = $lane AND {try_lock_sql("$consumer")}
 FOR UPDATE OF lane
 """
 
@@ -230,7 +230,7 @@ UPDATE lane_checkpoints SET
 WHERE lane = $1
 """
 
-_ADD_NEW_TO_INBOX: Final = "INSERT INTO lane_inbox (lane, event_id) SELECT $1, unnest($2::uuid[])"
+_ADD_NEW_TO_INBOX: Final = "INSERT INTO lane_inbox (lane, event_id) SELECT $lane, unnest($event_ids::uuid[])"
 _ADD_TO_INBOX: Final = f"{_ADD_NEW_TO_INBOX} ON CONFLICT DO NOTHING RETURNING event_id"
 
 
@@ -288,7 +288,7 @@ async def lock_lane(conn: Connection, lane: str) -> LanePosition | None:
 
     Returns None if another process holds the lock.
     """
-    rows = await conn.fetch(_LOCK_LANE, lane, lane_consumer(lane))
+    rows = await query.fetch_records(conn, _LOCK_LANE, lane=lane, consumer=lane_consumer(lane))
     return LanePosition(*rows[0].values()) if rows else None
 
 
@@ -320,9 +320,9 @@ async def add_to_inbox(conn: Connection, lane: str, event_ids: Sequence[UUID]) -
     if len(event_ids) >= MIN_OPTIMISTIC_INSERT:
         with suppress(asyncpg.UniqueViolationError):
             async with conn.transaction():
-                await conn.execute(_ADD_NEW_TO_INBOX, lane, event_ids)
+                await query.execute(conn, _ADD_NEW_TO_INBOX, lane=lane, event_ids=event_ids)
             return set(event_ids)
-    return set(await query.fetch_values(conn, _ADD_TO_INBOX, lane, event_ids))
+    return set(await query.fetch_values(conn, _ADD_TO_INBOX, lane=lane, event_ids=event_ids))
 
 
 async def advance(conn: Connection, lane: str, progress: CheckpointUpdate, *, read_seq: int) -> None:

@@ -5,7 +5,7 @@ Every event stays in the outbox table for 7 days. After that, an event is listed
 log.
 """
 
-from dataclasses import astuple, dataclass
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -23,14 +23,15 @@ from runlane.db.tables import bus_state
 
 _NO_CURSOR: Final = 2**63 - 1
 
-_RANGE: Final = "($4::timestamptz IS NULL OR {column} >= $4) AND ($5::timestamptz IS NULL OR {column} < $5)"
-_SUBJECT: Final = "($3::text IS NULL OR subject = $3)"
+_RANGE: Final = """($since::timestamptz IS NULL OR {column} >= $since)
+  AND ($until::timestamptz IS NULL OR {column} < $until)"""
+_SUBJECT: Final = "($subject::text IS NULL OR subject = $subject)"
 
 
 def _build_list_query(workspace: str) -> str:
     """Build the SQL that lists one page of events, newest first, from the outbox and the audit log.
 
-    `workspace` is an SQL condition, such as `workspace_id = $1`.
+    `workspace` is an SQL condition, such as `workspace_id = $workspace_id`.
     """
     # Do not simplify the conditions on `type` and `batch_last_seq`: with the obvious forms, the planner
     # underestimates the matching rows and sorts the whole outbox instead of using its index.
@@ -39,29 +40,30 @@ SELECT * FROM (
   (SELECT bus_seq AS sequence, event_id, workspace_id, type, subject, occurred_at, attributes, data,
      'outbox' AS stored_in
    FROM outbox
-   WHERE {workspace} AND bus_seq < $6::bigint AND {_SUBJECT} AND {_RANGE.format(column="created_at")}
-     AND batch_last_seq < least($6, {2**62}) + {MAX_BATCH_EVENTS}
+   WHERE {workspace} AND bus_seq < $before::bigint AND {_SUBJECT} AND {_RANGE.format(column="created_at")}
+     AND batch_last_seq < least($before, {2**62}) + {MAX_BATCH_EVENTS}
      AND bus_seq > (SELECT pruned_seq FROM bus_state)
-     AND ($2::text[] IS NULL OR $2 && batch_types AND CASE WHEN type = ANY ($2) THEN true ELSE false END)
-   ORDER BY batch_last_seq DESC, bus_seq DESC LIMIT $7)
+     AND ($types::text[] IS NULL OR $types && batch_types
+       AND CASE WHEN type = ANY ($types) THEN true ELSE false END)
+   ORDER BY batch_last_seq DESC, bus_seq DESC LIMIT $limit)
   UNION ALL
   (SELECT bus_seq, event_id, workspace_id, type, subject, occurred_at,
      jsonb_strip_nulls(jsonb_build_object(
        'actorid', actor_id, 'actortype', actor_type, 'actorissuers', actor_issuers, 'outcome', outcome)),
      data, 'audit'
    FROM audit_events
-   WHERE {workspace} AND bus_seq < $6 AND bus_seq <= (SELECT pruned_seq FROM bus_state) AND {_SUBJECT}
-     AND ($2 IS NULL OR type = ANY ($2)) AND {_RANGE.format(column="occurred_at")}
-   ORDER BY bus_seq DESC LIMIT $7)
+   WHERE {workspace} AND bus_seq < $before AND bus_seq <= (SELECT pruned_seq FROM bus_state) AND {_SUBJECT}
+     AND ($types IS NULL OR type = ANY ($types)) AND {_RANGE.format(column="occurred_at")}
+   ORDER BY bus_seq DESC LIMIT $limit)
 ) AS event
-ORDER BY sequence DESC LIMIT $7
+ORDER BY sequence DESC LIMIT $limit
 """
 
 
-LIST_EVENTS: Final = _build_list_query("workspace_id = $1")
+LIST_EVENTS: Final = _build_list_query("workspace_id = $workspace_id")
 """Lists one workspace's events. Uses the indexes outbox_by_workspace and audit_events_bus."""
 
-LIST_ALL_EVENTS: Final = _build_list_query("$1::uuid IS NULL")
+LIST_ALL_EVENTS: Final = _build_list_query("true")
 """Lists the events of all workspaces. Uses the indexes outbox_by_sequence and audit_events_all."""
 
 _COUNT_BY_TYPE: Final = (
@@ -117,10 +119,9 @@ async def list_events(
         detail = "Events are always listed newest first. Remove the `sort` parameter."
         raise Invalid(detail, code="sort.unknown", fields={"sort": detail})
     page.reject_id_suffix()
-    arguments = (workspace_id, *astuple(filters), _parse_cursor(page.after), page.limit + 1)
-    rows = await query.fetch_all(
-        conn, LIST_ALL_EVENTS if workspace_id is None else LIST_EVENTS, EventRow, *arguments
-    )
+    params = {"workspace_id": workspace_id, "before": _parse_cursor(page.after), "limit": page.limit + 1}
+    statement = LIST_ALL_EVENTS if workspace_id is None else LIST_EVENTS
+    rows = await query.fetch_all(conn, statement, EventRow, **asdict(filters), **params)
     items = rows[: page.limit]
     cursor = str(items[-1].sequence) if len(rows) > page.limit else None
     return EventListing(items, cursor, await query.fetch_value(conn, select(bus_state.c.pruned_seq)))
@@ -128,8 +129,8 @@ async def list_events(
 
 async def get_event(conn: Connection, workspace_id: UUID, sequence: int) -> EventRow:
     """Return the workspace's event with this sequence number, or raise `event.not_found`."""
-    arguments = (workspace_id, *astuple(EventSearch()), sequence + 1, 1)
-    row = await query.fetch_optional(conn, LIST_EVENTS, EventRow, *arguments)
+    params = {"workspace_id": workspace_id, "before": sequence + 1, "limit": 1}
+    row = await query.fetch_optional(conn, LIST_EVENTS, EventRow, **asdict(EventSearch()), **params)
     if row is None or row.sequence != sequence:
         raise not_found(
             "event", sequence, "Events are deleted after 7 days unless they belong to the audit log."

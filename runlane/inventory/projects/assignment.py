@@ -29,16 +29,19 @@ def owner_sql(finding: str) -> str:
   WHERE id = ANY (ARRAY({projects_of_sql(finding)})) AND owner_id IS NOT NULL ORDER BY id LIMIT 1)"""
 
 
-ASSIGNMENT_COLUMNS: Final = """v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity, v.due_on,
-  (SELECT subject FROM members WHERE id = v.assignee_id) AS assignee, clock_timestamp() AS at"""
-"""The columns of the finding `v` that `emit_assignments` needs, besides `member_id`."""
+def assignment_columns_sql(finding: str) -> str:
+    """Build the columns of the finding with this alias that `emit_assignments` needs, besides `member_id`."""
+    own = ("workspace_id", "id", "asset_id", "check_id", "effective_severity", "due_on")
+    return f"""{", ".join(f"{finding}.{name}" for name in own)},
+  (SELECT subject FROM members WHERE id = {finding}.assignee_id) AS assignee, clock_timestamp() AS at"""
+
 
 # More days count from the start. Fewer count from today, so that a rise in severity never makes a finding
 # overdue at once, and never postpones it.
 _CHANGES: Final = f"""
 SELECT v.id, next.*, next.assignee_id IS DISTINCT FROM v.assignee_id AS is_reassigned,
   next.due_on IS DISTINCT FROM v.due_on AS is_redated
-FROM unnest($2::uuid[]) AS wanted (id),
+FROM unnest($ids::uuid[]) AS wanted (id),
   LATERAL (SELECT * FROM vulnerabilities WHERE id = wanted.id OFFSET 0) v,
   LATERAL (SELECT min((days_to_fix ->> v.effective_severity)::int) AS days FROM projects
            WHERE id = ANY (ARRAY({projects_of_sql("v")})) HAVING count(*) > 0) p,
@@ -49,7 +52,7 @@ FROM unnest($2::uuid[]) AS wanted (id),
          WHEN p.days IS NOT NULL
          THEN greatest(v.due_from + p.days, least(v.due_on, {TODAY_SQL} + p.days)) END AS due_on
     OFFSET 0) next
-WHERE v.workspace_id = $1 AND {counted_sql("v")}
+WHERE v.workspace_id = $workspace_id AND {counted_sql("v")}
   AND (next.assignee_id, next.due_on) IS DISTINCT FROM (v.assignee_id, v.due_on)
 """
 
@@ -66,8 +69,8 @@ WITH changed AS (
     assigned_by = CASE WHEN c.is_reassigned THEN 'project' ELSE v.assigned_by END,
     dated_by = CASE WHEN c.is_redated THEN 'project' ELSE v.dated_by END,
     due_from = CASE WHEN c.due_on IS NOT NULL THEN coalesce(v.due_from, {TODAY_SQL}) END
-  FROM ({_CHANGES}) c WHERE v.id = c.id AND v.id = ANY ($2)
-  RETURNING {ASSIGNMENT_COLUMNS}, v.assignee_id AS member_id, c.is_reassigned, c.is_redated
+  FROM ({_CHANGES}) c WHERE v.id = c.id AND v.id = ANY ($ids)
+  RETURNING {assignment_columns_sql("v")}, v.assignee_id AS member_id, c.is_reassigned, c.is_redated
 ), recorded AS (
   INSERT INTO finding_activity (workspace_id, finding_id, comment, changes)
   SELECT workspace_id, id, 'Set by its project.',
@@ -79,14 +82,17 @@ SELECT * FROM changed WHERE is_reassigned AND member_id IS NOT NULL
 """
 
 _OF_HOSTS: Final = f"""
-SELECT DISTINCT l.finding_id FROM unnest($2::uuid[]) AS host (id), {of_host_sql("$1", "host.id")} l
+SELECT DISTINCT l.finding_id
+FROM unnest($ids::uuid[]) AS host (id), {of_host_sql("$workspace_id", "host.id")} l
 """
 
 
 async def assign_findings_of_hosts(conn: Connection, workspace_id: UUID, asset_ids: Collection[UUID]) -> None:
     """Call `assign_findings` for all findings of these hosts."""
     if asset_ids:
-        finding_ids = await query.fetch_values(conn, _OF_HOSTS, workspace_id, list(asset_ids))
+        finding_ids = await query.fetch_values(
+            conn, _OF_HOSTS, workspace_id=workspace_id, ids=list(asset_ids)
+        )
         await assign_findings(conn, workspace_id, finding_ids)
 
 
@@ -96,15 +102,17 @@ async def assign_findings(conn: Connection, workspace_id: UUID, finding_ids: Seq
     A finding that is in no project, is not open or is only a `possible` exposure stays as it is.
     """
     # The second statement sees what a user changed while the first waited for its locks.
-    if finding_ids and (locked := await query.fetch_values(conn, _LOCK, workspace_id, finding_ids)):
-        rows = await conn.fetch(_APPLY, workspace_id, locked)
+    if finding_ids and (
+        locked := await query.fetch_values(conn, _LOCK, workspace_id=workspace_id, ids=finding_ids)
+    ):
+        rows = await query.fetch_records(conn, _APPLY, workspace_id=workspace_id, ids=locked)
         await emit_assignments(conn, EVENT_CATALOG.vulnerability.assigned, rows)
 
 
 async def emit_assignments(
     conn: Connection, leaf: Leaf[VulnerabilityAssignment], rows: Sequence[Record]
 ) -> None:
-    """Emit an event for each row of `ASSIGNMENT_COLUMNS`. Several for one member reach them as a digest."""
+    """Emit an event for each row of `assignment_columns_sql`. Several for one member become a digest."""
     counts = Counter(row["member_id"] for row in rows)
     events = [
         envelope(

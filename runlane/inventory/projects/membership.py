@@ -29,10 +29,9 @@ from runlane.inventory.triage import IS_OPEN
 from runlane.inventory.trigger_queue import (
     HOPS_EXCEEDED,
     MAX_HOPS,
-    TRIGGER_ENTRIES_SQL,
-    TRIGGER_TYPES_SQL,
-    filter_matches_sql,
-    severity_matches_sql,
+    event_types_sql,
+    finding_matches_sql,
+    triggers_sql,
 )
 
 CHUNK_SIZE: Final = 1_000
@@ -85,7 +84,7 @@ def lookup_sql(table: str, condition: str) -> str:
 
 
 def match_rules_sql(hosts: str, condition: str) -> str:
-    """Build CTEs that evaluate the rules of the projects `$3`. The last is `matched (project_id, asset_id)`.
+    """Build CTEs that evaluate the rules of `$project_ids`. The last is `matched (project_id, asset_id)`.
 
     `hosts` is a FROM item with the alias `a` and the columns of `assets`, and `condition` filters it.
     """
@@ -93,7 +92,7 @@ def match_rules_sql(hosts: str, condition: str) -> str:
   SELECT a.workspace_id, a.id, t.id AS target_id, a.value, a.addresses, t.tags || a.tags AS tags
   FROM {hosts} CROSS JOIN {containing_sql("a")} t WHERE {condition}
 ), rules AS MATERIALIZED (
-  SELECT s.project_id, s.kind, s.value FROM project_scopes s WHERE s.project_id = ANY($3::uuid[])
+  SELECT s.project_id, s.kind, s.value FROM project_scopes s WHERE s.project_id = ANY($project_ids::uuid[])
 ), facts AS MATERIALIZED (
   SELECT l.id, 'domain' AS kind, array_to_string(x.labels[n:], '.') AS value
   FROM looked l CROSS JOIN LATERAL (SELECT string_to_array(l.value, '.') AS labels) x
@@ -132,20 +131,21 @@ def match_rules_sql(hosts: str, condition: str) -> str:
 
 
 _WANTED_ASSETS: Final = (
-    f"unnest($2::uuid[]) AS wanted (id) CROSS JOIN {lookup_sql('assets', 'id = wanted.id')} a"
+    f"unnest($asset_ids::uuid[]) AS wanted (id) CROSS JOIN {lookup_sql('assets', 'id = wanted.id')} a"
 )
 
 SYNC_MEMBERSHIP: Final = f"""
-WITH {match_rules_sql(_WANTED_ASSETS, "a.workspace_id = $1 AND a.gone_at IS NULL")}, members AS (
+WITH {match_rules_sql(_WANTED_ASSETS, "a.workspace_id = $workspace_id AND a.gone_at IS NULL")}, members AS (
   SELECT project_id, asset_id FROM project_assets
-  WHERE workspace_id = $1 AND asset_id = ANY($2::uuid[]) AND project_id = ANY($3::uuid[])
+  WHERE workspace_id = $workspace_id AND asset_id = ANY($asset_ids::uuid[])
+    AND project_id = ANY($project_ids::uuid[])
 ), removed AS (
   DELETE FROM project_assets m USING (TABLE members EXCEPT TABLE matched) x
   WHERE m.project_id = x.project_id AND m.asset_id = x.asset_id
   RETURNING m.project_id, m.asset_id
 ), added AS (
   INSERT INTO project_assets (workspace_id, project_id, asset_id)
-  SELECT $1, project_id, asset_id FROM (TABLE matched EXCEPT TABLE members ORDER BY 1, 2) x
+  SELECT $workspace_id, project_id, asset_id FROM (TABLE matched EXCEPT TABLE members ORDER BY 1, 2) x
   -- The lock skips an asset that was deleted after this statement began.
   CROSS JOIN LATERAL (SELECT FROM assets WHERE id = x.asset_id FOR KEY SHARE) a
   ON CONFLICT DO NOTHING
@@ -212,23 +212,25 @@ def _queue_triggers_sql(members: str, condition: str = "") -> str:
     return f"""
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, project_id,
                               host)
-SELECT DISTINCT $1::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $2::text, o.rule, m.run_id, t.id, p.id,
-       a.value
+SELECT DISTINCT $workspace_id::uuid, d.id, least(m.hops + 1, {HOPS_EXCEEDED}), $event::text, o.rule, m.run_id,
+       t.id, p.id, a.value
 FROM {members}
 JOIN projects p ON p.id = m.project_id
-JOIN {lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $1
+JOIN {lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $workspace_id
 CROSS JOIN LATERAL (SELECT o.id FROM {containing_sql("a")} o ORDER BY o.path DESC LIMIT 1) t
-JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
-CROSS JOIN LATERAL {TRIGGER_ENTRIES_SQL}
-WHERE {TRIGGER_TYPES_SQL} ? $2 AND coalesce(o.entry -> 'scope' -> 'projects' ? p.id::text, true) {condition}
+JOIN workflow_definitions d ON d.workspace_id = $workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
+CROSS JOIN {triggers_sql("d")} o (entry, rule)
+WHERE {event_types_sql("o.entry")} ? $event
+  AND coalesce(o.entry -> 'scope' -> 'projects' ? p.id::text, true) {condition}
   AND NOT EXISTS (SELECT FROM {lookup_sql("job_histories", "id = m.run_id")} i
-                  WHERE i.workspace_id = $1 AND i.kind = '{names.IMPORT_KIND}')
+                  WHERE i.workspace_id = $workspace_id AND i.kind = '{names.IMPORT_KIND}')
 RETURNING definition_id, project_id, hops
 """
 
 
 _QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
-    "unnest($3::uuid[], $4::uuid[], $5::uuid[], $6::int[]) AS m (project_id, asset_id, run_id, hops)"
+    """unnest($project_ids::uuid[], $asset_ids::uuid[], $run_ids::uuid[], $hops::int[])
+  AS m (project_id, asset_id, run_id, hops)"""
 )
 
 # Triggers whose scope has no projects are queued when the finding is merged.
@@ -236,14 +238,14 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
     f"""(
   SELECT DISTINCT m.project_id, m.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id,
     v.effective_severity AS severity
-  FROM unnest($3::uuid[]) AS wanted (id)
+  FROM unnest($ids::uuid[]) AS wanted (id)
   CROSS JOIN {lookup_sql("vulnerabilities", "id = wanted.id")} v
   CROSS JOIN {lookup_sql("finding_locations", "finding_id = v.id")} at
   CROSS JOIN {lookup_sql("project_assets", "workspace_id = v.workspace_id AND asset_id = at.asset_id")} m
-  LEFT JOIN {lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $1
-  WHERE v.workspace_id = $1) m""",
+  LEFT JOIN {lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $workspace_id
+  WHERE v.workspace_id = $workspace_id) m""",
     f"""AND o.entry -> 'scope' ? 'projects'
-  AND {severity_matches_sql("m.severity")} AND {filter_matches_sql("tools", "m.tool_id")}""",
+  AND {finding_matches_sql("o.entry", "m.severity", "m.tool_id")}""",
 )
 
 
@@ -261,7 +263,9 @@ async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Seq
     await assign_findings_of_hosts(conn, workspace_id, [asset.asset_id for asset in assets])
     if findings := [change.finding_id for change in changes if change.is_new_finding and change.finding_id]:
         cause = EVENT_CATALOG.vulnerability.detected.name
-        triggers = await conn.fetch(_QUEUE_FINDING_TRIGGERS, workspace_id, cause, findings)
+        triggers = await query.fetch_records(
+            conn, _QUEUE_FINDING_TRIGGERS, workspace_id=workspace_id, event=cause, ids=findings
+        )
         await _emit_trigger_matches(conn, workspace_id, cause, triggers)
 
 
@@ -308,7 +312,8 @@ async def _sync_membership(
     the assets that were added or removed.
     """
     origins = {asset.asset_id: asset for asset in assets}
-    changes = await conn.fetch(SYNC_MEMBERSHIP, workspace_id, list(origins), list(project_names))
+    ids = {"asset_ids": list(origins), "project_ids": list(project_names)}
+    changes = await query.fetch_records(conn, SYNC_MEMBERSHIP, workspace_id=workspace_id, **ids)
     if not changes:
         return []
     grouped: dict[tuple[UUID, bool], list[UUID]] = defaultdict(list)
@@ -337,7 +342,10 @@ async def _sync_membership(
     await outbox.insert(conn, events)
     if added:
         cause = leaves.added.name
-        triggers = await conn.fetch(_QUEUE_ASSET_TRIGGERS, workspace_id, cause, *zip(*added, strict=True))
+        arrays = query.arrays(added, "project_ids", "asset_ids", "run_ids", "hops")
+        triggers = await query.fetch_records(
+            conn, _QUEUE_ASSET_TRIGGERS, workspace_id=workspace_id, event=cause, **arrays
+        )
         await _emit_trigger_matches(conn, workspace_id, cause, triggers)
     return [row["asset_id"] for row in changes]
 

@@ -19,7 +19,7 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import vulnerabilities
-from runlane.inventory.projects.assignment import ASSIGNMENT_COLUMNS, emit_assignments, owner_sql
+from runlane.inventory.projects.assignment import assignment_columns_sql, emit_assignments, owner_sql
 from runlane.inventory.queries import InventoryFilter, select_findings
 from runlane.inventory.scopes import Scope
 from runlane.inventory.triage import IS_OPEN, OPEN_STATUSES, TODAY_SQL, is_counted, is_overdue
@@ -46,7 +46,7 @@ UPDATE vulnerabilities v SET last_reminder = {_REMINDER}
 WHERE {_NEEDS_REMINDER} AND id = ANY (ARRAY(
   SELECT id FROM vulnerabilities WHERE id = ANY ($1::uuid[])
   ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE))
-RETURNING {ASSIGNMENT_COLUMNS}, {_IS_OVERDUE} AS is_overdue,
+RETURNING {assignment_columns_sql("v")}, {_IS_OVERDUE} AS is_overdue,
   coalesce((SELECT id FROM members WHERE id = v.assignee_id AND removed_at IS NULL), {owner_sql("v")})
     AS member_id
 """

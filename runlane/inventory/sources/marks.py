@@ -51,8 +51,9 @@ class RecordRow:
 _DANGLING_REASON: Final = """CASE
   WHEN r.is_dangling THEN 'In the zone, ' || r.value || ' leads to no address.'
   WHEN r.type IN ('A', 'AAAA') AND r.value IN (
-    SELECT name FROM source_records d WHERE workspace_id = $1 AND is_released AND NOT EXISTS (
-      SELECT FROM source_records WHERE workspace_id = $1 AND path = d.path AND NOT is_released OFFSET 0))
+    SELECT name FROM source_records d WHERE workspace_id = $workspace_id AND is_released AND NOT EXISTS (
+      SELECT FROM source_records
+      WHERE workspace_id = $workspace_id AND path = d.path AND NOT is_released OFFSET 0))
     THEN 'The AWS account no longer has ' || r.value || '.'
   WHEN r.type = 'CNAME' AND EXISTS (
     SELECT FROM assets h, LATERAL (
@@ -125,15 +126,15 @@ WITH current AS MATERIALIZED (
   WHERE NOT c.stored <@ c.marks AND m.asset_id = c.id AND m.mark <> ALL (c.marks)
 )
 INSERT INTO host_marks (workspace_id, asset_id, mark)
-SELECT $1, c.id, mark
+SELECT $workspace_id, c.id, mark
 FROM (SELECT * FROM current WHERE NOT marks <@ stored OFFSET 0) c, unnest(c.marks) AS mark,
   LATERAL (SELECT FROM assets WHERE id = c.id FOR KEY SHARE SKIP LOCKED) kept
 WHERE mark <> ALL (c.stored)
 """
-_ALL: Final = "(SELECT * FROM {} WHERE workspace_id = $1)"
+_ALL: Final = "(SELECT * FROM {} WHERE workspace_id = $workspace_id)"
 _CHOSEN_HOSTS: Final = """(
-  SELECT a.* FROM unnest($2::uuid[]) AS wanted, LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a
-  WHERE a.workspace_id = $1)"""
+  SELECT a.* FROM unnest($ids::uuid[]) AS wanted, LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a
+  WHERE a.workspace_id = $workspace_id)"""
 _CHOSEN_RECORDS: Final = f"""(
   SELECT r.* FROM {_CHOSEN_HOSTS} a,
   LATERAL (SELECT * FROM source_records WHERE workspace_id = a.workspace_id AND path = a.path OFFSET 0) r)"""
@@ -159,16 +160,19 @@ def has_mark(mark: str) -> ColumnElement[bool]:
 async def refresh_all(conn: Connection, workspace_id: UUID, timeout_s: float | None = None) -> None:
     """Recompute a workspace's marks. Call this after the transaction has taken its other locks."""
     await locks.lock(conn, f"marks/{workspace_id}")
-    await conn.execute(_REFRESH_RECORDS % _ALL.format("source_records"), workspace_id, timeout=timeout_s)
-    await conn.execute(_REFRESH_HOSTS % _ALL.format("assets"), workspace_id, timeout=timeout_s)
+    for statement in (
+        _REFRESH_RECORDS % _ALL.format("source_records"),
+        _REFRESH_HOSTS % _ALL.format("assets"),
+    ):
+        await conn.execute(*query.to_sql(statement, workspace_id=workspace_id), timeout=timeout_s)
 
 
 async def refresh_hosts(conn: Connection, workspace_id: UUID, asset_ids: Collection[UUID]) -> None:
     """Like `refresh_all`, for the distinct hosts `asset_ids` and their records."""
     if asset_ids and await query.exists(conn, sources, sources.c.workspace_id == workspace_id):
         await locks.lock(conn, f"marks/{workspace_id}")
-        await conn.execute(_REFRESH_RECORDS % _CHOSEN_RECORDS, workspace_id, list(asset_ids))
-        await conn.execute(_REFRESH_HOSTS % _CHOSEN_HOSTS, workspace_id, list(asset_ids))
+        for statement in (_REFRESH_RECORDS % _CHOSEN_RECORDS, _REFRESH_HOSTS % _CHOSEN_HOSTS):
+            await query.execute(conn, statement, workspace_id=workspace_id, ids=list(asset_ids))
 
 
 async def list_records(

@@ -51,18 +51,18 @@ class TargetSelection:
     cte: str | None = None
 
 
-def targets_by_id_sql(ids: str, workspace: str = "$1") -> str:
-    """Return a query for a workspace's existing targets whose ids are in the SQL array `ids`."""
+def targets_by_id_sql(ids: str) -> str:
+    """Return a query for the existing targets of `$workspace_id` whose ids are in the SQL array `ids`."""
     # OFFSET 0 forces one lookup by id each. The planner expects a new workspace to have a single target, and
     # would otherwise compare each of the workspace's targets with each id.
     return f"""
 SELECT t.* FROM (SELECT DISTINCT unnest({ids}::uuid[]) ORDER BY 1) AS wanted (id)
 CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = wanted.id OFFSET 0) AS t
-WHERE t.workspace_id = {workspace} AND t.deleted_at IS NULL"""
+WHERE t.workspace_id = $workspace_id AND t.deleted_at IS NULL"""
 
 
 _BY_ID: Final = f"""
-SELECT id AS target_id, NULL::text AS host FROM ({targets_by_id_sql("$targets", "$workspace_id")}) chosen
+SELECT id AS target_id, NULL::text AS host FROM ({targets_by_id_sql("$targets")}) chosen
 """
 
 _BY_TAG: Final = """

@@ -23,8 +23,11 @@ from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.tables import pending_triggers
-from runlane.inventory.targets.selection import TargetSelection, selection_from_scope
-from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, TRIGGER_TYPES_SQL
+from runlane.inventory.targets.selection import (
+    TargetSelection,
+    selection_from_scope,
+)
+from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, event_types_sql
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
@@ -113,7 +116,7 @@ CROSS JOIN LATERAL (
     SELECT coalesce(q.host, t.value) WHERE q.host IS NOT NULL OR t.kind <> 'cidr'
     UNION SELECT a.value FROM {contained_sql("t")} a WHERE q.host IS NULL AND a.gone_at IS NULL) h (host)
   WHERE NOT w.is_whole AND runlane_in_scope(s.scope, t.workspace_id, t.network_id, host)) chosen
-WHERE {TRIGGER_TYPES_SQL} ? q.event
+WHERE {event_types_sql("o.entry")} ? q.event
 """
 
 

@@ -34,11 +34,14 @@ UNION ALL
 SELECT r.workflow_id FROM run_shards r JOIN blocked b ON b.id = r.run_id WHERE r.closed_at IS NULL
 """
 
-WORKER_QUEUE_SQL: Final = f"""CASE w.tenancy
-  WHEN 'shared' THEN '{names.SHARED_QUEUE_PREFIX}' || t.toolset
-  ELSE '{names.SCAN_QUEUE_PREFIX}' || w.workspace_id || coalesce('{names.NETWORK_PART}' || w.network_id, '')
-       || '.' || t.toolset END"""
-"""SQL for the task queue of worker `w` and toolset `t`."""
+
+def worker_queue_sql(worker: str, toolset: str) -> str:
+    """Build SQL for a worker's task queue for a toolset, given the worker's alias and an expression."""
+    return f"""CASE {worker}.tenancy
+  WHEN 'shared' THEN '{names.SHARED_QUEUE_PREFIX}' || {toolset}
+  ELSE '{names.SCAN_QUEUE_PREFIX}' || {worker}.workspace_id
+       || coalesce('{names.NETWORK_PART}' || {worker}.network_id, '') || '.' || {toolset} END"""
+
 
 # Skip workflows with jobs in progress on a worker that left: they are about to receive its activity results,
 # and an earlier resync would count released jobs as lost.
@@ -46,8 +49,8 @@ _STRANDED = f"""
 SELECT DISTINCT d.workflow_id
 FROM workers w
 CROSS JOIN unnest(w.toolsets) AS t (toolset)
-JOIN dispatches d ON d.closed_at IS NULL AND d.task_queue = {WORKER_QUEUE_SQL}
-WHERE w.id = ANY($1::uuid[])
+JOIN dispatches d ON d.closed_at IS NULL AND d.task_queue = {worker_queue_sql("w", "t.toolset")}
+WHERE w.id = ANY($worker_ids::uuid[])
   AND NOT EXISTS (
     SELECT FROM workers o
     WHERE o.status = 'online' AND o.deleted_at IS NULL AND t.toolset = ANY(o.toolsets)
@@ -63,7 +66,7 @@ _LOST = f"""
 {_STRANDED}
 UNION
 SELECT d.workflow_id FROM jobs j JOIN dispatches d ON d.id = j.dispatch_id
-WHERE j.worker_id = ANY($1::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NULL
+WHERE j.worker_id = ANY($worker_ids::uuid[]) AND j.{LIVE_JOB} AND j.dispatch_id IS NOT NULL
   AND j.status = {IN_PROGRESS}
 """
 
@@ -99,7 +102,7 @@ async def recover_jobs(conn: Connection, worker_ids: Sequence[UUID]) -> int:
 async def _nudge(conn: Connection, statement: str, worker_ids: Sequence[UUID]) -> int:
     if not worker_ids:
         return 0
-    rows = await conn.fetch(statement, list(worker_ids))
+    rows = await query.fetch_records(conn, statement, worker_ids=list(worker_ids))
     return await commands.nudge(conn, [row["workflow_id"] for row in rows]) if rows else 0
 
 

@@ -147,7 +147,7 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 MAX_LISTED_ASSETS: Final = 5_000
 """A run with more assets finds them by walking the workspace's, instead of sorting its own for each chunk."""
 
-_ASSET_IDS: Final = f"SELECT ARRAY(SELECT a.id FROM {run_assets_sql('$1')} a LIMIT $2 + 1)"
+_ASSET_IDS: Final = f"SELECT ARRAY(SELECT a.id FROM {run_assets_sql('$run_id')} a LIMIT $limit + 1)"
 
 # OFFSET 0 keeps the order, so that LIMIT ends the lookups.
 _WALKED: Final = {
@@ -448,7 +448,7 @@ async def _choose_statement(
         if step["late_since"] is None:
             return statement, option
         statement, params = _LATE_NAMES, params | option
-    ids = await conn.fetchval(_ASSET_IDS, step["run_id"], MAX_LISTED_ASSETS)
+    ids = await query.fetch_value(conn, _ASSET_IDS, run_id=step["run_id"], limit=MAX_LISTED_ASSETS)
     if len(ids) > MAX_LISTED_ASSETS:
         return statement.format_map(_WALKED), params | {"workspace_id": step["workspace_id"]}
     return statement.format_map(_LISTED), params | {"asset_ids": ids}

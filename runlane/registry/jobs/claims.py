@@ -96,7 +96,7 @@ _RUNNABLE_SHAPE = "j.target_id IS NOT NULL AND j.spec IS NOT NULL"
 # workspace's allowed networks apply neither to shared workers, which run in the platform's network, nor to
 # workers bound to an internal network.
 _LOAD_CONTEXT = f"""
-SELECT {locks.lock_sql("$2")}, d.workspace_id, d.task_queue, t.toolset, s.tool_id,
+SELECT {locks.lock_sql("$claim_key")}, d.workspace_id, d.task_queue, t.toolset, s.tool_id,
        t.timeout_s, s.closed_at IS NULL AS is_open, s.config, d.size, coalesce(n.cidrs, '{{}}') AS cidrs,
        CASE WHEN w.tenancy = 'shared' OR w.network_id IS NOT NULL THEN '{{}}' ELSE ws.allowed_networks END
          AS allowed_networks, w.network_id, ws.authorities,
@@ -108,9 +108,9 @@ FROM dispatches d
 JOIN run_steps s ON s.run_id = d.run_id AND s.step_id = d.step_id
 JOIN tools t ON t.id = s.tool_id
 JOIN workspaces ws ON ws.id = d.workspace_id
-LEFT JOIN workers w ON w.id = $3
+LEFT JOIN workers w ON w.id = $worker_id
 LEFT JOIN internal_networks n ON n.id = w.network_id
-WHERE d.id = $1
+WHERE d.id = $dispatch_id
 """
 
 # Batch-wide conditions are evaluated once, so pauses and exclusions cost nothing per job unless some exist.
@@ -192,7 +192,8 @@ async def claim_jobs(conn: Connection, request: ClaimRequest) -> ClaimResult:
         Forbidden: `worker.queue` if the worker does not serve the batch's task queue.
     """
     # Uses the index jobs_dispatched.
-    context = await conn.fetchrow(_LOAD_CONTEXT, request.dispatch_id, request.claim_key, request.worker_id)
+    ids = {"dispatch_id": request.dispatch_id, "worker_id": request.worker_id}
+    context = await query.fetch_record(conn, _LOAD_CONTEXT, **ids, claim_key=request.claim_key)
     if context is None:
         return ClaimResult(request.dispatch_id)
     workspace_id, dispatch_id = context["workspace_id"], request.dispatch_id

@@ -74,7 +74,7 @@ _ELIGIBLE: Final = f"""run_id = $run_id AND step_id = $step_id AND {LIVE_JOB} AN
     AND dispatch_id IS NULL AND ($has_no_worker OR {ZONE_SQL} = ANY($served_zones::uuid[]))
     AND (target_id = ANY($exhausted::uuid[]) OR run_id = ANY($exhausted)
          OR cardinality($exhausted) > 0 AND EXISTS (
-           SELECT FROM rates r WHERE r.id = ANY($exhausted) AND {rate_limits.covers_sql("jobs")}))
+           SELECT FROM rates r WHERE r.id = ANY($exhausted) AND {rate_limits.covers_sql("r", "jobs")}))
         IS NOT TRUE
     AND (cardinality($crowded::text[]) = 0 OR (spec ->> 'address' = ANY($crowded)) IS NOT TRUE)"""
 

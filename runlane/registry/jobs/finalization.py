@@ -23,7 +23,7 @@ from uuid import UUID
 
 from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_excerpt, scrub_text
-from runlane.db import commands
+from runlane.db import commands, query
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.registry.fleet.presence import is_near_outage_sql
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS, PENDING, is_optional_sql, job_allows_sql
@@ -487,9 +487,8 @@ _SLOW_WORKFLOWS: Final = (
     f"SELECT DISTINCT d.workflow_id FROM dispatches d WHERE {_is_slow_sql(str(SLOW_BATCH_S))} LIMIT $1"
 )
 
-_SLOW_BATCHES: Final = (
-    f"SELECT d.id FROM dispatches d WHERE d.run_id = $1 AND d.workflow_id = $2 AND {_is_slow_sql('$3')}"
-)
+_SLOW_BATCHES: Final = f"""SELECT d.id FROM dispatches d
+WHERE d.run_id = $run_id AND d.workflow_id = $workflow_id AND {_is_slow_sql("$wait_s")}"""
 
 
 async def nudge_slow_batches(conn: Connection, limit: int) -> int:
@@ -507,4 +506,6 @@ async def list_slow_batches(
 ) -> list[UUID]:
     """Return the ids of a workflow's running batches whose results have waited at least `wait_s`."""
     # Uses the index dispatches_open.
-    return [row["id"] for row in await conn.fetch(_SLOW_BATCHES, run_id, workflow_id, wait_s)]
+    return await query.fetch_values(
+        conn, _SLOW_BATCHES, run_id=run_id, workflow_id=workflow_id, wait_s=wait_s
+    )

@@ -9,6 +9,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core import names
+from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 
@@ -26,15 +27,15 @@ SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 """
 
 
-_NUDGE_AFTER_RUN: Final = _nudge_sql("(SELECT schedule_id FROM job_histories WHERE id = $1)")
-_NUDGE_BY_SCHEDULE: Final = _nudge_sql("$1")
+_NUDGE_AFTER_RUN: Final = _nudge_sql("(SELECT schedule_id FROM job_histories WHERE id = $run_id)")
+_NUDGE_BY_SCHEDULE: Final = _nudge_sql("$schedule_id")
 
 
 async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:
     """Wake the workflows of scheduled scans that were waiting for this run, which has just ended."""
     # No signal can be missed: both a workflow that starts to wait and the transaction that ends the run lock
     # the run's row. Uses the index schedule_firings_waiting.
-    await conn.execute(_NUDGE_AFTER_RUN, run_id)
+    await query.execute(conn, _NUDGE_AFTER_RUN, run_id=run_id)
 
 
 async def nudge_firings(conn: Connection, schedule_id: UUID) -> None:
@@ -42,4 +43,4 @@ async def nudge_firings(conn: Connection, schedule_id: UUID) -> None:
 
     A scan is delayed while it waits for the schedule's previous run to end.
     """
-    await conn.execute(_NUDGE_BY_SCHEDULE, schedule_id)
+    await query.execute(conn, _NUDGE_BY_SCHEDULE, schedule_id=schedule_id)

@@ -10,6 +10,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bridge.bus import outbox
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.registry.lifecycle.events import job_skipped_event
 from runlane.registry.lifecycle.guards import job_allows_sql
@@ -22,14 +23,11 @@ _RUN_ENTRY: Final = f"""(CASE x.kind WHEN '{ExclusionKind.DOMAIN}' THEN '*.'
   WHEN '{ExclusionKind.PORT}' THEN ':' ELSE '' END || x.value)"""
 
 
-def covers_sql(job: str) -> str:
-    """Build a SQL condition that is true if an exclusion applies to a job.
-
-    The query must alias the exclusions table as `x`. `job` is its alias for the jobs table.
-    """
-    return f"""(x.workspace_id IS NULL OR x.workspace_id = {job}.workspace_id)
-  AND (x.port IS NULL OR x.port::text = {job}.spec ->> 'port')
-  AND {coverage.covers_sql(job, "x.scope", "x.network_id")}"""
+def covers_sql(exclusion: str, job: str) -> str:
+    """Build a SQL condition for whether an exclusion applies to a job. Both are aliases."""
+    return f"""({exclusion}.workspace_id IS NULL OR {exclusion}.workspace_id = {job}.workspace_id)
+  AND ({exclusion}.port IS NULL OR {exclusion}.port::text = {job}.spec ->> 'port')
+  AND {coverage.covers_sql(job, f"{exclusion}.scope", f"{exclusion}.network_id")}"""
 
 
 def is_excluded_sql(job: str) -> str:
@@ -37,7 +35,7 @@ def is_excluded_sql(job: str) -> str:
 
     `job` is the alias of the jobs table.
     """
-    return f"""(EXISTS (SELECT FROM exclusions x WHERE {covers_sql(job)})
+    return f"""(EXISTS (SELECT FROM exclusions x WHERE {covers_sql("x", job)})
   OR EXISTS (SELECT FROM {_RUN_EXCLUSIONS} WHERE run.id = {job}.run_id AND (
     {_RUN_ENTRY} = ':' || ({job}.spec ->> 'port') OR {coverage.contacts_sql(job, _RUN_ENTRY)})))"""
 
@@ -57,7 +55,7 @@ WITH skippable AS (
   {lock}
 )
 UPDATE jobs
-SET status = '{JOBS.target_status(JobVerb.SKIP)}', completed_at = clock_timestamp(), reason = $2,
+SET status = '{JOBS.target_status(JobVerb.SKIP)}', completed_at = clock_timestamp(), reason = $reason,
   dispatch_id = NULL
 FROM skippable
 WHERE jobs.id = skippable.id AND jobs.workspace_id = skippable.workspace_id
@@ -65,10 +63,11 @@ RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, j
 """
 
 
-_SKIP_JOBS: Final = _skip_sql("id = ANY($1::uuid[])")
-_SKIP_EXCLUDED: Final = _skip_sql(f"id = ANY($1::uuid[]) AND {is_excluded_sql('jobs')}")
+_SKIP_JOBS: Final = _skip_sql("id = ANY($selection::uuid[])")
+_SKIP_EXCLUDED: Final = _skip_sql(f"id = ANY($selection::uuid[]) AND {is_excluded_sql('jobs')}")
 _SKIP_DISPATCHED: Final = _skip_sql(
-    f"dispatch_id = $1 AND completed_at IS NULL AND {is_excluded_sql('jobs')}", "FOR UPDATE SKIP LOCKED"
+    f"dispatch_id = $selection AND completed_at IS NULL AND {is_excluded_sql('jobs')}",
+    "FOR UPDATE SKIP LOCKED",
 )
 
 # A tool can be led to any host, so every job gets all excluded hosts. The rules of a project also describe
@@ -157,7 +156,7 @@ async def get_deny_lists(
 async def _skip_and_publish(
     conn: Connection, statement: str, selection: object, reason: str = OUT_OF_SCOPE
 ) -> int:
-    rows = await conn.fetch(statement, selection, reason)
+    rows = await query.fetch_records(conn, statement, selection=selection, reason=reason)
     for start in range(0, len(rows), outbox.INSERT_CHUNK):
         chunk = rows[start : start + outbox.INSERT_CHUNK]
         await outbox.insert(conn, [job_skipped_event(row, row["run_id"], reason) for row in chunk])

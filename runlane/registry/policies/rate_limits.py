@@ -61,9 +61,10 @@ StepKey: TypeAlias = tuple[UUID, str]
 """A run id and a step id."""
 
 
-def covers_sql(job: str) -> str:
-    """Build a SQL condition for whether the workspace's rate limit with the alias `r` applies to a job."""
-    return f"r.workspace_id = {job}.workspace_id AND {coverage.covers_sql(job, 'r.scope', 'r.network_id')}"
+def covers_sql(rate: str, job: str) -> str:
+    """Build a SQL condition for whether a workspace's rate limit applies to a job. Both are aliases."""
+    in_scope = coverage.covers_sql(job, f"{rate}.scope", f"{rate}.network_id")
+    return f"{rate}.workspace_id = {job}.workspace_id AND {in_scope}"
 
 
 def keys_sql(job: str) -> str:
@@ -73,19 +74,19 @@ def keys_sql(job: str) -> str:
     limit uses each target's.
     """
     return f"""(ARRAY[{job}.target_id, {job}.workspace_id]
-  || ARRAY(SELECT r.id FROM rates r WHERE {covers_sql(job)} ORDER BY r.id))"""
+  || ARRAY(SELECT r.id FROM rates r WHERE {covers_sql("r", job)} ORDER BY r.id))"""
 
 
-# `$3` is the highest rate that a step needs. Limits that are high enough are not compared with the targets.
+# Limits that are high enough for every step are not compared with the targets.
 _LOWEST: Final = f"""
 SELECT r.per_second FROM rates r
-WHERE r.per_second < $3 AND (r.workspace_id IS NULL OR r.workspace_id = $1 AND EXISTS (
+WHERE r.per_second < $needed AND (r.workspace_id IS NULL OR r.workspace_id = $workspace_id AND EXISTS (
   SELECT FROM run_targets rt, LATERAL (
     SELECT workspace_id, network_id, id AS target_id, NULL::uuid AS asset_id,
            jsonb_build_object('host', value) AS spec
     FROM targets WHERE id = rt.target_id OFFSET 0) j
-  WHERE rt.run_id = $2 AND {covers_sql("j")}))
-UNION ALL SELECT rate_per_s FROM job_histories WHERE workspace_id = $1 AND id = $2
+  WHERE rt.run_id = $run_id AND {covers_sql("r", "j")}))
+UNION ALL SELECT rate_per_s FROM job_histories WHERE workspace_id = $workspace_id AND id = $run_id
 ORDER BY per_second LIMIT 1
 """
 
@@ -107,7 +108,9 @@ async def check_rates_sufficient(
     needs = {step.step_id: required_rate(step.tool, step.config) for step in definition.scan_steps}
     if max(needs.values(), default=1) <= 1:
         return
-    lowest = await conn.fetchval(_LOWEST, workspace_id, run_id, max(needs.values()))
+    lowest = await query.fetch_value(
+        conn, _LOWEST, workspace_id=workspace_id, run_id=run_id, needed=max(needs.values())
+    )
     errors = {}
     for step in definition.scan_steps:
         if lowest is not None and _is_throttled(step.tool_id) and needs[step.step_id] > lowest:
@@ -219,23 +222,26 @@ class RateReservation:
     """True if the reservation belongs to another step and takes precedence over the requesting one."""
 
 
-_PRIORITY: Final = """(
+def _priority_sql(run: str, step: str) -> str:
+    return f"""(
   SELECT coalesce(s.priority, h.priority) FROM run_steps s JOIN job_histories h ON h.id = s.run_id
   WHERE s.run_id = {run} AND s.step_id = {step} AND s.closed_at IS NULL)"""
+
 
 # A closed step has a NULL priority, and therefore no reservation.
 _FIND_RESERVATION: Final = f"""
 WITH due AS MATERIALIZED (
-  SELECT w.run_id, w.step_id, w.key, w.since, {_PRIORITY.format(run="w.run_id", step="w.step_id")} AS priority
+  SELECT w.run_id, w.step_id, w.key, w.since, {_priority_sql("w.run_id", "w.step_id")} AS priority
   FROM rate_waiters w
-  WHERE w.workspace_id = $1 AND w.times_bypassed >= {MAX_BYPASSES}
+  WHERE w.workspace_id = $workspace_id AND w.times_bypassed >= {MAX_BYPASSES}
     AND w.checked_at > clock_timestamp() - make_interval(secs => {WAITER_TIMEOUT_S})
 ), first AS (
   SELECT run_id, step_id, priority FROM due WHERE priority IS NOT NULL
   ORDER BY priority, since, run_id, step_id LIMIT 1
 )
 SELECT f.run_id, f.step_id, array_agg(d.key ORDER BY d.key) AS keys,
-  (f.run_id, f.step_id) <> ($2, $3) AND f.priority <= {_PRIORITY.format(run="$2", step="$3")} AS is_first
+  (f.run_id, f.step_id) <> ($run_id, $step_id)
+    AND f.priority <= {_priority_sql("$run_id", "$step_id")} AS is_first
 FROM first f JOIN due d ON (d.run_id, d.step_id) = (f.run_id, f.step_id)
 GROUP BY f.run_id, f.step_id, f.priority
 """
@@ -278,7 +284,9 @@ async def find_reservation(conn: Connection, workspace_id: UUID, step: StepKey) 
     wants to start jobs now. If it must wait for the reservation's owner, the result's `has_precedence` is
     true.
     """
-    row = await conn.fetchrow(_FIND_RESERVATION, workspace_id, *step)
+    row = await query.fetch_record(
+        conn, _FIND_RESERVATION, workspace_id=workspace_id, run_id=step[0], step_id=step[1]
+    )
     return (
         RateReservation((row["run_id"], row["step_id"]), row["keys"], bool(row["is_first"])) if row else None
     )
@@ -305,14 +313,16 @@ def applies_sql(workspace: str, run: str, tool: str) -> str:
             OR (SELECT run.rate_per_s IS NOT NULL FROM job_histories run WHERE run.id = {run})))"""
 
 
-_IS_ACTIVE: Final = f"""(a.ended_at IS NULL OR a.outcome IN ('lost', 'released', 'cancelled')
-       AND a.ended_at > clock_timestamp() - make_interval(secs => {LINGER_S}))"""
+def _holds_sql(attempt: str, share: str) -> str:
+    """Build the condition that an attempt still holds a share. Both are aliases."""
+    return f"""{attempt}.job_id = {share}.job_id AND {attempt}.attempt = {share}.attempt
+  AND ({attempt}.ended_at IS NULL OR {attempt}.outcome IN ('lost', 'released', 'cancelled')
+       AND {attempt}.ended_at > clock_timestamp() - make_interval(secs => {LINGER_S}))"""
 
-_ATTEMPT: Final = "a.job_id = s.job_id AND a.attempt = s.attempt"
 
 _PRUNE: Final = f"""
 DELETE FROM rate_shares s
-WHERE s.workspace_id = $1 AND NOT EXISTS (SELECT FROM job_attempts a WHERE {_ATTEMPT} AND {_IS_ACTIVE})
+WHERE s.workspace_id = $1 AND NOT EXISTS (SELECT FROM job_attempts a WHERE {_holds_sql("a", "s")})
 """
 
 _RATES: Final = """
@@ -324,20 +334,20 @@ WHERE workspace_id = $1 AND closed_at IS NULL AND rate_per_s IS NOT NULL
 
 _USED: Final = f"""
 SELECT j.target_id, j.run_id, {keys_sql("j")} AS keys, sum(s.per_second)::int AS used
-FROM rate_shares s JOIN job_attempts a ON {_ATTEMPT},
+FROM rate_shares s JOIN job_attempts a ON {_holds_sql("a", "s")},
   LATERAL (SELECT * FROM jobs WHERE id = s.job_id OFFSET 0) j
-WHERE s.workspace_id = $1 AND {_IS_ACTIVE}
+WHERE s.workspace_id = $1
 GROUP BY 1, 2, 3
 """
 
 # Dispatched but unclaimed jobs will need a share, unless they have no live worker. For a step with a
-# reservation ($2, $3), the jobs of other steps do not count because they will be granted none.
+# reservation, the jobs of other steps do not count because they will be granted none.
 _UNCLAIMED: Final = f"""
 SELECT j.target_id, j.run_id, {keys_sql("j")} AS keys, count(*)::int AS jobs
 FROM dispatches d
 JOIN jobs j ON j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING}
-WHERE d.workspace_id = $1 AND d.closed_at IS NULL
-  AND ($2::uuid IS NULL OR (d.run_id, d.step_id) = ($2, $3::text))
+WHERE d.workspace_id = $workspace_id AND d.closed_at IS NULL
+  AND ($run_id::uuid IS NULL OR (d.run_id, d.step_id) = ($run_id, $step_id::text))
   AND EXISTS (SELECT FROM workers w
               WHERE w.status = 'online' AND w.deleted_at IS NULL AND j.toolset = ANY(w.toolsets)
                 AND (w.workspace_id = d.workspace_id OR w.tenancy = 'shared'))
@@ -477,10 +487,9 @@ async def get_capacity(
     capacity.apply_reservation()
     if count_unclaimed:
         allocator = capacity.allocator
-        only = (
-            step if capacity.reservation is not None and capacity.reservation.step == step else (None, None)
-        )
-        for row in await conn.fetch(_UNCLAIMED, workspace_id, *only):
+        run_id, step_id = step if capacity.reservation and capacity.reservation.step == step else (None, None)
+        params = {"workspace_id": workspace_id, "run_id": run_id, "step_id": step_id}
+        for row in await query.fetch_records(conn, _UNCLAIMED, **params):
             for _ in range(row["jobs"]):
                 if not allocator.allocate(capacity.get_keys(row)):
                     break

@@ -102,12 +102,13 @@ def _cancel_sql(lock: str) -> str:
     return f"""
 WITH live AS (
   SELECT id, status AS was FROM jobs
-  WHERE workspace_id = $3 AND id = ANY($4::uuid[]) AND {job_allows_sql(JobVerb.CANCEL)}
+  WHERE workspace_id = $workspace_id AND id = ANY($ids::uuid[]) AND {job_allows_sql(JobVerb.CANCEL)}
   ORDER BY id
   {lock}
 )
 UPDATE jobs
-SET status = '{JOBS.target_status(JobVerb.CANCEL)}', completed_at = clock_timestamp(), reason = $1, cause = $2
+SET status = '{JOBS.target_status(JobVerb.CANCEL)}', completed_at = clock_timestamp(), reason = $reason,
+  cause = $cause
 FROM live
 WHERE jobs.id = live.id
 RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, jobs.attempt,
@@ -273,7 +274,8 @@ async def cancel_jobs(
 
     Runs must be locked before jobs, so the caller must first lock the jobs' runs with `commands.nudge_runs`.
     """
-    rows = await conn.fetch(_cancel_sql("FOR UPDATE"), audit.clean_reason, cause, workspace_id, job_ids)
+    params = {"workspace_id": workspace_id, "ids": job_ids, "reason": audit.clean_reason, "cause": cause}
+    rows = await query.fetch_records(conn, _cancel_sql("FOR UPDATE"), **params)
     await _record_cancellations(conn, rows, audit, cause)
     await notify_workers(conn, rows)
     return len(rows)
@@ -312,7 +314,9 @@ async def _cancel_first_chunk(
     # If an operation follows, it takes over the jobs that a merge has locked, so the request need not wait.
     statement = _cancel_sql("FOR UPDATE SKIP LOCKED" if has_more else "FOR UPDATE")
     job_ids = [row["id"] for row in chunk]
-    rows = await conn.fetch(statement, audit.clean_reason, cause, run.workspace_id, job_ids)
+    rows = await query.fetch_records(
+        conn, statement, reason=audit.clean_reason, cause=cause, workspace_id=run.workspace_id, ids=job_ids
+    )
     await _record_cancellations(conn, rows, audit, cause)
     if not has_more:
         return rows, len(rows)

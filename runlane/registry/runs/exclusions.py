@@ -80,7 +80,7 @@ _COLUMNS: Final = query.columns(exclusions, ExclusionRow, jobs=literal(0))
 _COVERED_JOBS: Final = f"""
 SELECT j.id, j.workspace_id, j.run_id, j.status = {PENDING} AS is_pending
 FROM exclusions x
-JOIN jobs j ON j.{LIVE_JOB} AND {exclusion_policy.covers_sql("j")}
+JOIN jobs j ON j.{LIVE_JOB} AND {exclusion_policy.covers_sql("x", "j")}
 WHERE x.id = $1
 ORDER BY j.workspace_id, j.id
 """
@@ -202,7 +202,7 @@ SELECT id FROM (
   JOIN targets t ON t.workspace_id = $1 AND t.id = a.target_id
   LEFT JOIN unnest(a.addresses) AS address ON true
   WHERE a.workspace_id = $1 AND a.id = ANY($2::uuid[])) job
-WHERE EXISTS (SELECT FROM exclusions x WHERE {exclusion_policy.covers_sql("job")} OFFSET 0)
+WHERE EXISTS (SELECT FROM exclusions x WHERE {exclusion_policy.covers_sql("x", "job")} OFFSET 0)
 """
 
 

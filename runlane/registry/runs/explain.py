@@ -97,12 +97,12 @@ SELECT j.step_id, j.network_id, j.target_id IS NOT NULL AS has_target, j.dispatc
        max(j.failures) AS failures, j.{SUSPECT} AS is_suspect, j.workspace_workers_only,
        min(d.task_queue) AS task_queue,
        min(d.created_at) AS queued_at,
-       CASE WHEN cardinality($3::uuid[]) > 0
-            THEN ARRAY(SELECT key FROM unnest({rate_limits.keys_sql("j")}) key WHERE key = ANY($3))
+       CASE WHEN cardinality($exhausted::uuid[]) > 0
+            THEN ARRAY(SELECT key FROM unnest({rate_limits.keys_sql("j")}) key WHERE key = ANY($exhausted))
        END AS exhausted_keys
 FROM jobs j
 LEFT JOIN dispatches d ON d.id = j.dispatch_id
-WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.{LIVE_JOB} AND j.status = {PENDING}"""
+WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.{LIVE_JOB} AND j.status = {PENDING}"""
 
 _GROUP: Final = "GROUP BY 1, 2, 3, 4, 5, is_suspect, j.workspace_workers_only, exhausted_keys"
 
@@ -138,12 +138,12 @@ JOIN workspaces w ON w.id = s.workspace_id
 JOIN tools t ON t.id = s.tool_id
 LEFT JOIN waiting g ON g.step_id = s.step_id
 LEFT JOIN internal_networks n ON n.id = g.network_id
-WHERE s.workspace_id = $1 AND s.run_id = $2 AND (s.closed_at IS NULL OR g.jobs > 0)
+WHERE s.workspace_id = $workspace_id AND s.run_id = $run_id AND (s.closed_at IS NULL OR g.jobs > 0)
 ORDER BY s.position, g.is_queued, g.due_at
 """
 
 _RUN_STATE: Final = _STATE_TEMPLATE.format(waiting=_PENDING_GROUPS, group=_GROUP)
-_JOB_STATE: Final = _STATE_TEMPLATE.format(waiting=f"{_PENDING_GROUPS} AND j.id = $4", group=_GROUP)
+_JOB_STATE: Final = _STATE_TEMPLATE.format(waiting=f"{_PENDING_GROUPS} AND j.id = $job_id", group=_GROUP)
 
 _JOBS_AHEAD: Final = f"""
 SELECT count(*) FROM (
@@ -218,7 +218,8 @@ async def explain_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> Job
     job = require_found(await conn.fetchrow(*query.to_sql(lookup)), "job", job_id, JOB_HINT)
     identity = (job_id, job["run_id"], job["step_id"])
     exhausted_rates = await rate_limits.get_exhausted_rates(conn, workspace_id)
-    rows = await conn.fetch(_JOB_STATE, workspace_id, job["run_id"], list(exhausted_rates), job_id)
+    ids = {"workspace_id": workspace_id, "run_id": job["run_id"], "job_id": job_id}
+    rows = await query.fetch_records(conn, _JOB_STATE, **ids, exhausted=list(exhausted_rates))
     row = next((row for row in rows if row["jobs"]), None)
     if row is None:
         return JobDiagnosis(*identity, JobStatus(job["status"]), None, _describe_status(job), None)
@@ -241,7 +242,9 @@ async def explain_run(
     status = require_found(await query.fetch_value(conn, lookup), "run", run_id, RUN_HINT)
     steps: dict[str, list[Record]] = {}
     exhausted_rates = await rate_limits.get_exhausted_rates(conn, workspace_id)
-    for row in await conn.fetch(_RUN_STATE, workspace_id, run_id, list(exhausted_rates)):
+    for row in await query.fetch_records(
+        conn, _RUN_STATE, workspace_id=workspace_id, run_id=run_id, exhausted=list(exhausted_rates)
+    ):
         if step_id is None or row["step_id"] == step_id:
             steps.setdefault(row["step_id"], []).append(row)
     groups = [row for rows in steps.values() for row in rows]

@@ -13,6 +13,7 @@ from pydantic import TypeAdapter
 
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import IMPORT_KIND, TASKS_KIND
+from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql
 from runlane.db.crud import require_found
@@ -162,7 +163,7 @@ WHERE h.workspace_id = $1 AND h.id = $2
 _IS_SILENT_RANGE: Final = f"""j.status = '{JobStatus.COMPLETED}'
   AND j.reason = '{JobReason.UNREACHABLE}' AND j.spec ? 'ports' AND EXISTS (
     SELECT FROM jobs part
-    WHERE (part.run_id, part.step_id, part.subject_id) = ($2, j.step_id, j.subject_id)
+    WHERE (part.run_id, part.step_id, part.subject_id) = ($run_id, j.step_id, j.subject_id)
       AND part.spec -> 'address' = j.spec -> 'address' AND part.status = '{JobStatus.COMPLETED}'
       AND part.reason IS DISTINCT FROM j.reason)"""
 """Whether job `j` got no response from a range of ports, although its host responded in another range."""
@@ -170,7 +171,7 @@ _IS_SILENT_RANGE: Final = f"""j.status = '{JobStatus.COMPLETED}'
 _FILTERED: Final = f"""
 SELECT count(DISTINCT coalesce(j.spec ->> 'address', j.spec ->> 'host'))
 FROM jobs j LEFT JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
-WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.category = '{Category.PORTS_SCANNER}'
+WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.category = '{Category.PORTS_SCANNER}'
   AND NOT {is_rerun("j")} AND (a.coverage ? 'inconclusive' OR {_IS_SILENT_RANGE})
 """
 
@@ -187,11 +188,11 @@ WITH ended AS (
       ELSE coalesce(j.reason, j.status) END AS reason,
     CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.reason END AS detail
   FROM jobs j
-  WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.completed_at IS NOT NULL
+  WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.completed_at IS NOT NULL
     AND (j.status <> '{JobStatus.COMPLETED}' OR j.reason IS NOT NULL) AND NOT {is_rerun("j")}
     AND NOT EXISTS (
       SELECT FROM run_observations o
-      WHERE j.status = '{JobStatus.COMPLETED}' AND o.run_id = $2 AND o.entry_id = j.service_id
+      WHERE j.status = '{JobStatus.COMPLETED}' AND o.run_id = $run_id AND o.entry_id = j.service_id
         AND NOT o.is_present)
 ), ranked AS (
   SELECT *, count(*) OVER gap AS jobs, row_number() OVER (gap ORDER BY id) AS rank
@@ -205,11 +206,12 @@ SELECT s.step_id, coalesce(j.status, s.status) AS status, coalesce(j.jobs, 0) AS
     j.detail,
     (SELECT a.summary ->> 'note' FROM job_attempts a WHERE a.job_id = j.id AND a.attempt = j.attempt),
     (SELECT e.message FROM job_error_logs e
-     WHERE e.workspace_id = $1 AND e.job_id = j.id AND e.attempt = j.attempt
+     WHERE e.workspace_id = $workspace_id AND e.job_id = j.id AND e.attempt = j.attempt
      ORDER BY e.last_occurred_at DESC LIMIT 1)) AS detail
 FROM run_steps s
-LEFT JOIN ranked j ON j.step_id = s.step_id AND j.rank <= $3
-WHERE s.workspace_id = $1 AND s.run_id = $2 AND (j.id IS NOT NULL OR s.status = '{StepStatus.CANCELLED}')
+LEFT JOIN ranked j ON j.step_id = s.step_id AND j.rank <= $limit
+WHERE s.workspace_id = $workspace_id AND s.run_id = $run_id
+  AND (j.id IS NOT NULL OR s.status = '{StepStatus.CANCELLED}')
 ORDER BY s.position, j.status, j.reason, j.rank
 """
 
@@ -266,7 +268,9 @@ async def get_run_outcome(
         )
     run = require_found(await conn.fetchrow(_RUN, workspace_id, run_id), "run", run_id, RUN_HINT)
     gaps: dict[tuple[str, str, str], CoverageGap] = {}
-    for row in await conn.fetch(_GAPS, workspace_id, run_id, max_subjects):
+    for row in await query.fetch_records(
+        conn, _GAPS, workspace_id=workspace_id, run_id=run_id, limit=max_subjects
+    ):
         key = (row["step_id"], row["status"], row["reason"])
         if key not in gaps:
             description = (
@@ -332,7 +336,9 @@ def summarize_error(error: str) -> str:
 async def count_filtered_addresses(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
     """Count the addresses that responded to a run's port scan, but not on every port."""
     saved = await conn.fetchval(_SAVED.format("filtered_addresses"), workspace_id, run_id)
-    return int(await conn.fetchval(_FILTERED, workspace_id, run_id) if saved is None else saved)
+    if saved is not None:
+        return int(saved)
+    return int(await query.fetch_value(conn, _FILTERED, workspace_id=workspace_id, run_id=run_id))
 
 
 def _format_subject(row: Record) -> str:

@@ -10,6 +10,7 @@ import pytest_asyncio
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool, open_connection, open_pool, workspace_transaction
+from runlane.db.query import to_sql
 from runlane.inventory import assets, triage, trigger_queue
 from runlane.inventory.projects import membership
 from runlane.knowledge import truth
@@ -120,13 +121,22 @@ async def test_membership_reads_only_the_chosen_assets(pool: Pool, new: UUID) ->
     ]
     project_id = await pool.fetchval("SELECT id FROM projects WHERE workspace_id = $1 AND name = 'all'", new)
     nulls = [None] * CHOSEN
-    added = ([project_id] * CHOSEN, asset_ids, runs, [0] * CHOSEN)
+    added = {
+        "project_ids": [project_id] * CHOSEN,
+        "asset_ids": asset_ids,
+        "run_ids": runs,
+        "hops": [0] * CHOSEN,
+    }
     statements: dict[str, tuple[str, *tuple[object, ...]]] = {
         "origins": (membership._ASSET_ORIGINS, new, nulls, services, findings, nulls),
         "chunk": (membership.NEXT_ASSETS, new, None, datetime.now(UTC), CHOSEN),
-        "sync": (membership.SYNC_MEMBERSHIP, new, asset_ids, projects),
-        "asset triggers": (membership._QUEUE_ASSET_TRIGGERS, new, "added", *added),
-        "finding triggers": (membership._QUEUE_FINDING_TRIGGERS, new, "added", findings),
+        "sync": to_sql(
+            membership.SYNC_MEMBERSHIP, workspace_id=new, asset_ids=asset_ids, project_ids=projects
+        ),
+        "asset triggers": to_sql(membership._QUEUE_ASSET_TRIGGERS, workspace_id=new, event="added", **added),
+        "finding triggers": to_sql(
+            membership._QUEUE_FINDING_TRIGGERS, workspace_id=new, event="added", ids=findings
+        ),
     }
 
     discarded = {name: await count_discarded_rows(pool, *statement) for name, statement in statements.items()}
@@ -168,7 +178,8 @@ async def test_staleness_reads_only_the_chosen_slots(pool: Pool, new: UUID) -> N
 async def test_name_lookups_read_only_the_chosen_targets(pool: Pool, new: UUID) -> None:
     targets = await choose(pool, new, "targets")
 
-    assert await count_discarded_rows(pool, assets._KNOWN_NAMES, new, None, targets, 10) <= CHOSEN
+    names = to_sql(assets._KNOWN_NAMES, workspace_id=new, run_id=None, target_ids=targets, limit=10)
+    assert await count_discarded_rows(pool, *names) <= CHOSEN
     assert await count_discarded_rows(pool, rate_limits._NAMES, new, targets) <= CHOSEN
 
 
@@ -185,10 +196,10 @@ async def run_id(pool: Pool, new: UUID) -> UUID:
 
 
 async def test_run_end_reads_the_targets_only_if_a_trigger_matches(pool: Pool, run_id: UUID) -> None:
-    statement = ("run_targets", trigger_queue._QUEUE_RUN_END, run_id)
+    statement = ("run_targets", trigger_queue._QUEUE_RUN_END)
 
-    assert await count_rows_read(pool, *statement, "run.completed") == 0
-    assert await count_rows_read(pool, *statement, "run.failed") == ROWS
+    assert await count_rows_read(pool, *statement, run_id=run_id, event="run.completed") == 0
+    assert await count_rows_read(pool, *statement, run_id=run_id, event="run.failed") == ROWS
     assert await pool.fetchval("SELECT count(*) FROM pending_triggers WHERE run_id = $1", run_id) == ROWS
 
 
@@ -199,7 +210,9 @@ async def test_run_end_looks_up_each_target_by_id(
         await open_pool(database.api, size=1, name="test", planner=planner) as api_pool,
         workspace_transaction(api_pool, new) as conn,
     ):
-        read = await count_rows_read(conn, "targets", trigger_queue._QUEUE_RUN_END, run_id, "run.failed")
+        read = await count_rows_read(
+            conn, "targets", trigger_queue._QUEUE_RUN_END, run_id=run_id, event="run.failed"
+        )
 
     assert read == ROWS
 
@@ -214,11 +227,13 @@ async def test_ids_of_another_workspace_are_ignored(pool: Pool, workspace_id: UU
     ]
     statements: list[tuple[str, *tuple[object, ...]]] = [
         (membership._ASSET_ORIGINS, asset_ids, services, findings, [None]),
-        (membership._QUEUE_FINDING_TRIGGERS, "added", findings),
-        (membership.SYNC_MEMBERSHIP, asset_ids, projects),
         (truth._UPDATE_STALENESS, slots, {"severity": 30}, truth.STALE_ABOVE),
     ]
 
     for sql, *args in statements:
         assert not await pool.fetch(sql, workspace_id, *args)
         assert await pool.fetch(sql, other, *args)
+    params = {"event": "added", "ids": findings, "asset_ids": asset_ids, "project_ids": projects}
+    for sql in (membership._QUEUE_FINDING_TRIGGERS, membership.SYNC_MEMBERSHIP):
+        assert not await pool.fetch(*to_sql(sql, workspace_id=workspace_id, **params))
+        assert await pool.fetch(*to_sql(sql, workspace_id=other, **params))

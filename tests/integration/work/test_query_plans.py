@@ -193,7 +193,7 @@ async def test_next_due_query_uses_only_partial_indexes(database: Database, crow
 async def test_worker_operations_use_the_primary_key(pool: Pool, crowded: UUID) -> None:
     found = "".join(
         [
-            await plan(pool, completion._LOCK_WITH_DEPENDENTS, [], []),
+            await plan(pool, completion._LOCK_WITH_DEPENDENTS, workspace_ids=[], ids=[]),
             await plan(pool, completion._COMPLETE, [], [], [], []),
             await plan(pool, completion._UNBLOCK_DEPENDENTS, [], [], []),
             await plan(pool, leases._RENEW, [], [], [], [], []),
@@ -217,8 +217,10 @@ async def test_key_and_dependent_lookups_use_their_indexes(pool: Pool, crowded: 
     await pool.execute("VACUUM ANALYZE work_items, work_item_edges")
 
     for statement in (enqueue._FIND_BY_KEY, enqueue._LOCK_BY_KEY):
-        assert "work_items_key" in await plan(pool, statement, crowded, ["k"])
-    assert "work_item_edges_dependents" in await plan(pool, completion._SATISFY_EDGES, [crowded], [uuid4()])
+        assert "work_items_key" in await plan(pool, statement, workspace_id=crowded, keys=["k"])
+    assert "work_item_edges_dependents" in await plan(
+        pool, completion._SATISFY_EDGES, workspace_ids=[crowded], ids=[uuid4()]
+    )
 
 
 async def test_lists_and_metrics_avoid_full_scans(pool: Pool, crowded: UUID, settings: Settings) -> None:

@@ -66,15 +66,15 @@ FROM {WITH_FINDINGS}, LATERAL (SELECT CASE
   WHEN {_IS_NEW_CLOSURE} OR t.state = 'closed' AND t.handled_end IS NOT NULL THEN 'start'
   WHEN t.state = 'closed' AND t.retest = 'inconclusive' AND v.tool_id IS NOT NULL
     AND v.last_seen > t.retested_at THEN 'seen_again' END) AS next (step)
-WHERE t.workspace_id = $1 AND t.integration_id = $2 AND step IS NOT NULL
+WHERE t.workspace_id = $workspace_id AND t.integration_id = $integration_id AND step IS NOT NULL
 """
 
 
 async def advance_retests(pool: Pool, integration: IntegrationRow) -> None:
     """Report a tracker's finished retests, and start those that its closed tickets need. Idempotent."""
     ref = IntegrationRef(integration.workspace_id, integration.id)
-    key, is_running = (ref.workspace_id, ref.integration_id), tickets.c.retest == "running"
-    for row in await pool.fetch(f"{_DUE} ORDER BY step = 'start', t.closed_at", *key):
+    key, is_running = asdict(ref), tickets.c.retest == "running"
+    for row in await pool.fetch(*query.to_sql(f"{_DUE} ORDER BY step = 'start', t.closed_at", **key)):
         async with pool.acquire() as conn, conn.transaction():
             if row["step"] == "start":
                 own = (tickets.c.workspace_id == ref.workspace_id, tickets.c.integration_id == integration.id)
@@ -84,10 +84,10 @@ async def advance_retests(pool: Pool, integration: IntegrationRow) -> None:
             if (await get_integration(conn, ref, lock=True)).status != "active":
                 return
             ticket = await query.fetch_optional(
-                conn, f"{_DUE} AND t.subject = $3", _DueTicket, *key, row["subject"]
+                conn, f"{_DUE} AND t.subject = $subject", _DueTicket, **key, subject=row["subject"]
             )
             if ticket and (values := await _take_step(conn, integration, ticket)):
-                statement = update(tickets).filter_by(**asdict(ref), subject=ticket.subject)
+                statement = update(tickets).filter_by(**key, subject=ticket.subject)
                 await query.execute(conn, statement.values(values))
 
 

@@ -21,6 +21,7 @@ from runlane.alerts.integrations.secrets import decrypt_secrets
 from runlane.alerts.integrations.transports.transport import Endpoint, OutboundMessage, SendResult
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
+from runlane.db.query import to_sql
 from runlane.maintenance.model import SweepPart
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness, cancelled, respond_with
 from tests.support.bus.receivers import Received, receiver, sender
@@ -404,10 +405,12 @@ async def test_claim_does_not_scan_finished_deliveries(delivery_harness: Deliver
             transaction = conn.transaction()
             await transaction.start()
             explained = await conn.fetchval(
-                f"EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) {statement}",
-                hook,
-                8,
-                timedelta(minutes=1),
+                *to_sql(
+                    f"EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, FORMAT JSON) {statement}",
+                    integration_id=hook,
+                    limit=8,
+                    lease=timedelta(minutes=1),
+                )
             )
             await transaction.rollback()
         assert explained[0]["Plan"]["Shared Hit Blocks"] + explained[0]["Plan"]["Shared Read Blocks"] < 100

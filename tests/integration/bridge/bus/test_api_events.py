@@ -17,6 +17,7 @@ from lanes.runner import run_lanes
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus import queries as bus_queries
 from runlane.db.connection import Pool
+from runlane.db.query import to_sql
 from runlane.settings import Settings
 from runlane.telemetry.metrics import render_metrics
 from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
@@ -157,10 +158,11 @@ async def test_event_page_does_not_scan_other_workspaces(
     await owner.close()
 
     async def read(statement: str, workspace_id: UUID | None, cursor: int) -> int:
+        explain = f"EXPLAIN (ANALYZE, TIMING OFF, BUFFERS OFF, FORMAT JSON) {statement}"
+        unset = dict.fromkeys(("types", "subject", "since", "until"))
         (row,) = await pool.fetch(
-            f"EXPLAIN (ANALYZE, TIMING OFF, BUFFERS OFF, FORMAT JSON) {statement}",
-            workspace_id, None, None, None, None, cursor, 51,
-        )  # fmt: skip
+            *to_sql(explain, workspace_id=workspace_id, before=cursor, limit=51, **unset)
+        )
         return max_rows_read(row[0][0]["Plan"])
 
     for cursor in (15_000, 20_001):

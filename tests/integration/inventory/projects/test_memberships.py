@@ -325,7 +325,13 @@ async def test_evaluating_a_chunk_does_not_scan_all_assets(pool: Pool, workspace
     await pool.execute("ANALYZE assets, project_assets, project_scopes, projects, pending_triggers")
 
     chunk = await plan(pool, membership.NEXT_ASSETS, workspace_id, None, START, 1_000)
-    sync = await plan(pool, membership.SYNC_MEMBERSHIP, workspace_id, projects[:1], projects)
+    sync = await plan(
+        pool,
+        membership.SYNC_MEMBERSHIP,
+        workspace_id=workspace_id,
+        asset_ids=projects[:1],
+        project_ids=projects,
+    )
     due = await plan(pool, membership.NEXT_DUE)
     called = await plan(pool, triggers._CREATE_PROJECT_COMMANDS)
 

@@ -45,7 +45,7 @@ async def test_only_the_chosen_targets_are_read(pool: Pool, workspace_id: UUID) 
     statements: dict[str, tuple[Any, ...]] = {
         "missing": (selection._MISSING, new, ids),
         "selection": query.to_sql(source.query, workspace_id=new, **source.params),
-        "assets": (assets._ENSURE, new, ids, None),
+        "assets": query.to_sql(assets._ENSURE, workspace_id=new, target_ids=ids, run_id=None),
     }
 
     discarded = {name: await count_discarded_rows(pool, *statement) for name, statement in statements.items()}
@@ -61,7 +61,9 @@ async def test_deleted_and_foreign_targets_are_missing(pool: Pool, workspace_id:
 
     async with pool.acquire() as conn:
         missing = await selection.find_missing_targets(conn, workspace_id, ids)
-        found = await conn.fetch(selection.targets_by_id_sql("$2"), workspace_id, ids)
+        found = await query.fetch_records(
+            conn, selection.targets_by_id_sql("$ids"), workspace_id=workspace_id, ids=ids
+        )
 
     assert missing == [deleted, foreign, UUID(int=1)]
     assert [row["id"] for row in found] == [own]

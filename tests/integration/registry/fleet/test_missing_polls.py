@@ -13,6 +13,7 @@ import pytest
 import pytest_asyncio
 
 from runlane.db.connection import Pool
+from runlane.db.query import to_sql
 from runlane.maintenance import workers
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.processes.gateway import poll_recorder
@@ -168,7 +169,14 @@ async def test_missing_polls_query_reads_only_open_batches_and_live_jobs(
     async with pool.acquire() as conn, conn.transaction():
         await conn.execute("SET LOCAL plan_cache_mode = force_generic_plan")
         await conn.execute("SET LOCAL enable_seqscan = off")  # The other tables are tiny.
-        rows = await conn.fetch(f"EXPLAIN (COSTS OFF) {workers._FIND_NOT_POLLING}", UUID(int=0), 1_000, 60.0)
+        rows = await conn.fetch(
+            *to_sql(
+                f"EXPLAIN (COSTS OFF) {workers._FIND_NOT_POLLING}",
+                after=UUID(int=0),
+                limit=1_000,
+                poll_s=60.0,
+            )
+        )
     plan = "\n".join(row[0] for row in rows)
 
     assert "dispatches_queued" in plan

@@ -143,7 +143,7 @@ async def test_target_move_and_worker_job_count_skip_finished_jobs(
 
 
 async def test_lost_worker_recovery_uses_dispatched_index(pool: Pool, many_finished: UUID) -> None:
-    query_plan = await plan(pool, routing._LOST, [uuid4()])
+    query_plan = await plan(pool, routing._LOST, worker_ids=[uuid4()])
 
     assert "jobs_dispatched" in query_plan
     assert "Seq Scan on jobs" not in query_plan
@@ -198,7 +198,7 @@ async def test_waiting_and_overdue_firings_are_found_by_index(pool: Pool, worksp
     await pool.execute("VACUUM ANALYZE schedules")
     await pool.execute("VACUUM ANALYZE schedule_firings")
 
-    closing = await plan(pool, wakeups._NUDGE_AFTER_RUN, uuid4())
+    closing = await plan(pool, wakeups._NUDGE_AFTER_RUN, run_id=uuid4())
     overdue = await plan(pool, firings._OVERDUE, uuid4(), 1000)
 
     assert "schedule_firings_waiting" in closing

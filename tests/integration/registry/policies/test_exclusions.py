@@ -157,7 +157,7 @@ async def test_sql_and_python_matching_agree(pool: Pool, workspace_id: UUID) -> 
 SELECT ARRAY(SELECT host FROM exclusions x, (
   SELECT $1::uuid AS workspace_id, NULL::uuid AS target_id, NULL::uuid AS network_id, NULL::uuid AS asset_id,
          host, jsonb_build_object('host', host) AS spec FROM unnest($2::text[]) host) j
-WHERE {policy_exclusions.covers_sql("j")})
+WHERE {policy_exclusions.covers_sql("x", "j")})
 """  # noqa: S608
 
     for entry in entries:

@@ -7,6 +7,7 @@ import pytest
 
 from runlane.core import names
 from runlane.db.connection import Pool
+from runlane.db.query import to_sql
 from runlane.registry.runs import explain
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
@@ -150,14 +151,15 @@ async def test_diagnosis_queries_use_indexes(caller: Caller, pool: Pool, setting
     await owner.close()
 
     async def plan(statement: str, *args: object) -> str:
-        rows = await pool.fetch(f"EXPLAIN (COSTS OFF) {statement}", caller.workspace_id, *args)
+        rows = await pool.fetch(f"EXPLAIN (COSTS OFF) {statement}", *args)
         return "\n".join(row[0] for row in rows)
 
+    params = {"workspace_id": caller.workspace_id, "run_id": run.run_id, "job_id": job_id}
     plans = [
-        await plan(explain._JOB_STATE, run.run_id, [], job_id),
-        await plan(explain._RUN_STATE, run.run_id, []),
-        await plan(explain._JOBS_AHEAD, job_id),
-        await plan(explain._BATCHES_AHEAD, job_id),
+        await plan(*to_sql(explain._JOB_STATE, exhausted=[], **params)),
+        await plan(*to_sql(explain._RUN_STATE, exhausted=[], **params)),
+        await plan(explain._JOBS_AHEAD, caller.workspace_id, job_id),
+        await plan(explain._BATCHES_AHEAD, caller.workspace_id, job_id),
     ]
 
     assert all("Seq Scan on jobs" not in item for item in plans), plans
