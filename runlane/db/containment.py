@@ -14,13 +14,17 @@ from uuid import UUID
 
 from sqlalchemy import bindparam, func, select, text
 
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.query import Condition
 from runlane.db.tables import assets, targets
 
 _OWNER: Final = targets.alias("owner")
 
 IS_PRIMARY: Final = (
-    select(_OWNER.c.id).filter_by(workspace_id=assets.c.workspace_id, path=assets.c.path).offset(0).exists()
+    select(_OWNER.c.id)
+    .filter_by(workspace_id=assets.c.workspace_id, path=assets.c.path)
+    .suffix_with(AS_LOOKUP)
+    .exists()
 )
 """Whether an asset is itself a target."""
 
@@ -51,22 +55,21 @@ def of_run_targets(run_id: UUID) -> Condition:
 def run_assets_sql(run: str) -> str:
     """Build a subquery for the assets that a run selected. Overlapping targets yield an asset twice."""
     return f"""(
-  SELECT a.* FROM run_targets r, LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) t,
+  SELECT a.* FROM run_targets r, {lookup_sql("targets", "id = r.target_id")} t,
     {contained_sql("t")} a
   WHERE r.run_id = {run} AND NOT r.is_partial
   UNION ALL
-  SELECT a.* FROM run_hosts r, LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) t, LATERAL (
-    SELECT * FROM assets WHERE workspace_id = t.workspace_id AND path = runlane_path(t.network_id, r.host)
-    OFFSET 0) a
+  SELECT a.* FROM run_hosts r, {lookup_sql("targets", "id = r.target_id")} t,
+    {lookup_sql("assets", "workspace_id = t.workspace_id AND path = runlane_path(t.network_id, r.host)")} a
   WHERE r.run_id = {run})"""
 
 
-# OFFSET 0 forces one lookup per outer row, and ORDER BY favors the right index when statistics are outdated.
+# ORDER BY favors the right index when statistics are outdated.
 def contained_sql(target: str, table: str = "assets") -> str:
     """Build a join operand for the assets, or targets, that the target with the alias `target` contains."""
     return f"""LATERAL (
   SELECT * FROM {table} WHERE workspace_id = {target}.workspace_id
-    AND path >= {target}.path AND path < {target}.path_end ORDER BY path OFFSET 0)"""
+    AND path >= {target}.path AND path < {target}.path_end ORDER BY path {AS_LOOKUP})"""
 
 
 def containing_sql(row: str) -> str:
@@ -75,6 +78,5 @@ def containing_sql(row: str) -> str:
     A target contains itself. The one with the greatest `path` is the most specific.
     """
     return f"""LATERAL (
-  SELECT found.* FROM unnest(runlane_path_prefixes({row}.path)) AS prefix, LATERAL (
-    SELECT * FROM targets WHERE workspace_id = {row}.workspace_id AND path = prefix OFFSET 0) found
-  OFFSET 0)"""
+  SELECT found.* FROM unnest(runlane_path_prefixes({row}.path)) AS prefix,
+    {lookup_sql("targets", f"workspace_id = {row}.workspace_id AND path = prefix")} found {AS_LOOKUP})"""

@@ -12,6 +12,7 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
+from runlane.db.lookups import lookup_sql
 
 RELAY_ITERATION: Final = "relay.turn"
 SCAN_EVENTS: Final = "scan_events"
@@ -22,7 +23,7 @@ _INVENTORY_NAMESPACE: Final = 0x494E_5645
 _LOCK_INVENTORY: Final = f"""
 SELECT pg_advisory_xact_lock({_INVENTORY_NAMESPACE}, key) FROM (
   SELECT DISTINCT hashtext(coalesce(o.id, t.id)::text) AS key FROM unnest($1::uuid[]) AS wanted
-  CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = wanted OFFSET 0) t
+  CROSS JOIN {lookup_sql("targets", "id = wanted")} t
   LEFT JOIN {containing_sql("t")} o ON true
   ORDER BY 1) keys
 """

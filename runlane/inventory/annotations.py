@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The tags and the note that people give a host."""
 
 from collections.abc import Collection, Sequence
@@ -13,6 +14,7 @@ from runlane.core.errors import Invalid, NotFound
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
+from runlane.db.lookups import lookup_sql
 from runlane.db.tables import assets
 from runlane.inventory.projects.membership import request_reevaluation
 from runlane.inventory.projects.model import RuleKind
@@ -24,11 +26,11 @@ from runlane.scanning.tools.targets import MAX_TAGS, check_tags
 MAX_TARGETS: Final = 1_000
 """Targets whose hosts one request may tag. Each takes an entry in PostgreSQL's lock table."""
 
-_UPDATE_TAGS: Final = """
+_UPDATE_TAGS: Final = f"""
 WITH chosen AS MATERIALIZED (
   SELECT a.id, ARRAY(SELECT tag FROM (
     SELECT unnest(a.tags || $3::text[]) EXCEPT SELECT unnest($4::text[])) AS kept (tag) ORDER BY tag) AS tags
-  FROM unnest($2::uuid[]) AS wanted, LATERAL (SELECT id, tags FROM assets WHERE id = wanted OFFSET 0) a
+  FROM unnest($2::uuid[]) AS wanted, {lookup_sql("assets", "id = wanted", "id, tags")} a
 ), changed AS (
   UPDATE assets a SET tags = chosen.tags FROM chosen
   WHERE a.workspace_id = $1 AND a.id = chosen.id AND a.tags <> chosen.tags

@@ -16,6 +16,7 @@ from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory import events, history
 from runlane.inventory.cascade import cascade_closures
 from runlane.inventory.events import asset_discovered
@@ -44,7 +45,6 @@ from runlane.inventory.upserts import (
 from runlane.scanning.tools.records import MAX_KNOWN_NAMES, SubdomainRecord
 from runlane.scanning.tools.targets import TargetKind
 
-# OFFSET 0 forces one lookup per asset, whatever the statistics say about the workspace.
 _ENSURE: Final = f"""
 WITH target AS (
   SELECT id, kind, value, network_id FROM ({targets_by_id_sql("$target_ids")}) chosen
@@ -66,7 +66,7 @@ SELECT $workspace_id, target_id, $run_id, value, network_id, addresses, statemen
   statement_timestamp(),
        coalesce((SELECT h.created_at FROM job_histories h WHERE h.id = $run_id), clock_timestamp())
 FROM own, runlane_path(network_id, value) AS own_path
-WHERE NOT EXISTS (SELECT FROM assets a WHERE a.workspace_id = $workspace_id AND a.path = own_path OFFSET 0)
+WHERE NOT EXISTS (SELECT FROM assets a WHERE a.workspace_id = $workspace_id AND a.path = own_path {AS_LOOKUP})
 ORDER BY value, network_id
 ON CONFLICT (workspace_id, path) DO NOTHING
 RETURNING id, target_id, value
@@ -91,8 +91,8 @@ RETURNING a.workspace_id, a.id, a.target_id, a.network_id, a.value, a.last_seen 
           old.id IS NULL AS is_new, old.gone_at IS NOT NULL AND a.gone_at IS NULL AS is_back
 """
 
-_IS_PRIMARY: Final = """EXISTS (
-  SELECT FROM targets WHERE workspace_id = a.workspace_id AND path = a.path OFFSET 0)"""
+_IS_PRIMARY: Final = f"""EXISTS (
+  SELECT FROM targets WHERE workspace_id = a.workspace_id AND path = a.path {AS_LOOKUP})"""
 
 # The first miss already drops the addresses, because they may have a new owner.
 _CLOSE: Final = f"""
@@ -100,7 +100,7 @@ WITH job AS (
   SELECT job.*, t.network_id, t.path, t.path_end
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::text[], $6::text[])
     WITH ORDINALITY AS job (workspace_id, target_id, run_id, observed_at, zone, absent, number)
-  CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = job.target_id OFFSET 0) t
+  CROSS JOIN {lookup_sql("targets", "id = job.target_id")} t
 ), covered AS (
   SELECT a.id, job.number, job.run_id, job.observed_at
   FROM job
@@ -158,7 +158,8 @@ RETURNING a.workspace_id, a.id, a.target_id, a.value, job.at, job.run_id, old.go
 
 def _is_selected_sql(host: str, run: str) -> str:
     return f"""EXISTS (SELECT FROM {containing_sql(host)} c, LATERAL (
-  SELECT FROM run_targets WHERE run_id = {run} AND target_id = c.id AND NOT is_partial OFFSET 0) selected)"""
+  SELECT FROM run_targets WHERE run_id = {run} AND target_id = c.id
+    AND NOT is_partial {AS_LOOKUP}) selected)"""
 
 
 _KNOWN_NAMES: Final = f"""
@@ -174,16 +175,16 @@ SELECT t.id, ARRAY(
       SELECT id, risk FROM vulnerabilities
       WHERE workspace_id = $workspace_id AND status NOT IN ('resolved', 'closed')
         AND port IS NOT NULL ORDER BY risk DESC LIMIT 10 * $limit) v,
-      LATERAL (SELECT asset_id FROM finding_locations WHERE finding_id = v.id OFFSET 0) l
-    GROUP BY 1) l, LATERAL (SELECT * FROM assets WHERE id = l.asset_id OFFSET 0) a
+      {lookup_sql("finding_locations", "finding_id = v.id", "asset_id")} l
+    GROUP BY 1) l, {lookup_sql("assets", "id = l.asset_id")} a
   WHERE a.enabled AND a.path IS NOT NULL AND a.network_id IS NOT DISTINCT FROM t.network_id
     AND NOT pg_input_is_valid(a.value, 'inet') AND NOT {_is_selected_sql("a", "$run_id")}
   ORDER BY l.risk DESC, a.value LIMIT $limit)
-FROM unnest($target_ids::uuid[]) wanted, LATERAL (SELECT * FROM targets WHERE id = wanted OFFSET 0) t
+FROM unnest($target_ids::uuid[]) wanted, {lookup_sql("targets", "id = wanted")} t
 WHERE t.workspace_id = $workspace_id AND t.kind <> 'domain' AND NOT EXISTS (
-  SELECT FROM run_targets r, LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) o
+  SELECT FROM run_targets r, {lookup_sql("targets", "id = r.target_id")} o
   WHERE r.run_id = $run_id AND r.target_id < t.id AND NOT r.is_partial AND o.kind <> 'domain'
-    AND o.deleted_at IS NULL AND o.network_id IS NOT DISTINCT FROM t.network_id OFFSET 0)
+    AND o.deleted_at IS NULL AND o.network_id IS NOT DISTINCT FROM t.network_id {AS_LOOKUP})
 """
 
 # These names belong to targets that the merge has not locked. One that is locked is being scanned anyway.

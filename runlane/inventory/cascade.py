@@ -13,6 +13,7 @@ from uuid import UUID
 from runlane.core.names import MANUAL_TOOL
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.query import to_row
 from runlane.inventory import events
 from runlane.inventory.locations import (
@@ -41,7 +42,8 @@ WHERE a.gone_at IS NOT NULL OR EXISTS (
   WHERE s.workspace_id = a.workspace_id AND {of_asset_sql("s", "a.id")} AND s.closed_at IS NOT NULL
   UNION ALL
   SELECT FROM ports p
-  WHERE p.workspace_id = a.workspace_id AND {of_asset_sql("p", "a.id")} AND p.closed_at IS NOT NULL OFFSET 0)
+  WHERE p.workspace_id = a.workspace_id AND {of_asset_sql("p", "a.id")}
+    AND p.closed_at IS NOT NULL {AS_LOOKUP})
 """
 
 _CLOSE_PORTS, _CLOSE_SERVICES = (
@@ -79,8 +81,7 @@ FROM {_ASSETS}, LATERAL (
     SELECT shared.* FROM (
       SELECT DISTINCT address FROM ports p
       WHERE p.workspace_id = a.workspace_id AND {of_asset_sql("p", "a.id")} AND p.closed_at IS NOT NULL) p,
-      {at_service_sql("a", "p.address")} shared
-    OFFSET 0) l,
+      {at_service_sql("a", "p.address")} shared {AS_LOOKUP}) l,
   {finding_sql("l")} v,
   LATERAL (SELECT GREATEST(CASE WHEN l.asset_id = a.id THEN a.gone_at END, (
     SELECT closed_at FROM asset_services
@@ -89,7 +90,7 @@ FROM {_ASSETS}, LATERAL (
     SELECT closed_at FROM ports
     WHERE (workspace_id, asset_id, address, port, protocol)
       = (a.workspace_id, a.id, l.address, v.port, v.protocol) AND l.address = ANY (a.addresses))) AS at
-    OFFSET 0) closed
+    {AS_LOOKUP}) closed
 WHERE l.status = 'open' AND l.last_seen < closed.at AND v.verdict IS NULL
   AND v.tool_id IS DISTINCT FROM '{MANUAL_TOOL}'
   AND v.status NOT IN ('resolved', 'closed')
@@ -105,8 +106,7 @@ WHERE o.id = ANY (ARRAY(
   CROSS JOIN LATERAL (
     SELECT t.id FROM technologies t
     WHERE t.workspace_id = s.workspace_id AND t.service_id = s.id AND t.gone_at IS NULL
-      AND t.last_seen < s.closed_at
-    OFFSET 0) t))
+      AND t.last_seen < s.closed_at {AS_LOOKUP}) t))
 RETURNING o.workspace_id, o.service_id, o.name, o.version, o.gone_at AS at
 """
 

@@ -9,6 +9,7 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.triage import IS_OPEN, counted_sql
 from runlane.scanning.tools.records import RecordSeverity
@@ -43,11 +44,11 @@ FROM unnest($ids::uuid[]) AS r (id), unnest($severities::text[]) AS s (name)
 
 _NEW: Final = """
 SELECT o.run_id, o.severity, count(*) FROM run_observations o
-JOIN vulnerabilities v ON v.workspace_id = $1 AND v.id = o.entry_id AND v.run_id = $2
-WHERE o.workspace_id = $1 AND o.run_id = $2 AND o.severity IS NOT NULL GROUP BY 1, 2
+JOIN vulnerabilities v ON v.workspace_id = $workspace_id AND v.id = o.entry_id AND v.run_id = $run_id
+WHERE o.workspace_id = $workspace_id AND o.run_id = $run_id AND o.severity IS NOT NULL GROUP BY 1, 2
 """
 
-# Without OFFSET, the planner expects a single target to leave one host, and pairs each with each finding.
+# In a join, the planner expects a single target to leave one host, and pairs each with each finding.
 _WORST: Final = f"""
 SELECT id, value FROM (
   SELECT a.id, a.value, v.severity_rank, {counted_sql("v")} AS is_counted FROM vulnerabilities v
@@ -56,7 +57,7 @@ SELECT id, value FROM (
   JOIN assets a ON a.workspace_id = $1 AND a.id = l.asset_id
   WHERE v.workspace_id = $1 AND v.{IS_OPEN} AND NOT EXISTS (
     SELECT FROM targets t WHERE t.workspace_id = $1 AND t.id = a.target_id AND t.deleted_at IS NOT NULL
-    OFFSET 0)
+    {AS_LOOKUP})
   ORDER BY v.risk DESC, v.id DESC LIMIT {MAX_COUNTED}) worst
 WHERE is_counted
 GROUP BY id, value ORDER BY array_agg(severity_rank ORDER BY severity_rank DESC) DESC, value LIMIT $2
@@ -82,7 +83,7 @@ async def count_seen(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUI
 
 async def count_new(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
     """Count, by severity, the findings that a run was the first to report."""
-    return (await _fetch(conn, _NEW, workspace_id, run_id))[run_id]
+    return (await _fetch(conn, _NEW, workspace_id=workspace_id, run_id=run_id))[run_id]
 
 
 async def list_worst_hosts(conn: Connection, workspace_id: UUID, limit: int) -> list[HostName]:

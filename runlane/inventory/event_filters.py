@@ -19,8 +19,9 @@ from runlane.core.errors import Invalid, Refused
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.pagination import PageRequest
-from runlane.inventory.projects.membership import lookup_sql, match_rules_sql
+from runlane.inventory.projects.membership import match_rules_sql
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane_sdk.event_filter import EventFilter
 
@@ -82,7 +83,7 @@ WITH refs AS (SELECT * FROM unnest($fields::text[], $ids::uuid[]) AS r (field, i
     at.path || '~' AS path_end, coalesce(a.id, p.ref) AS id, coalesce(p.addresses, a.addresses) AS addresses,
     a.tags
   FROM places p
-  CROSS JOIN LATERAL (SELECT runlane_path(p.network_id, p.value) COLLATE "C" AS path OFFSET 0) at
+  CROSS JOIN LATERAL (SELECT runlane_path(p.network_id, p.value) COLLATE "C" AS path {AS_LOOKUP}) at
   LEFT JOIN {lookup_sql("assets", "workspace_id = $workspace_id AND path = at.path")} a ON true
 ), {match_rules_sql("hosts a", "cardinality($project_ids::uuid[]) > 0")}
 SELECT ref FROM hosts h

@@ -12,6 +12,7 @@ from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.query import to_row
 from runlane.db.tables import vulnerabilities
 from runlane.inventory import events, history, rechecks
@@ -132,7 +133,7 @@ SELECT DISTINCT ON (a.id, r.key, r.address) r.workspace_id, r.finding_id, r.find
     SELECT DISTINCT address FROM ports
     WHERE workspace_id = r.workspace_id AND asset_id = a.id AND missed = 0 AND closed_at IS NULL) END,
   r.first_seen, r.last_seen
-FROM {_SIGHTINGS}, unnest(r.asset_ids) wanted, LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a
+FROM {_SIGHTINGS}, unnest(r.asset_ids) wanted, {lookup_sql("assets", "id = wanted")} a
 ORDER BY a.id, r.key, r.address, r.last_seen DESC
 ON CONFLICT (workspace_id, asset_id, key, address) DO UPDATE SET
   service_id = coalesce(excluded.service_id, v.service_id),
@@ -154,15 +155,13 @@ WITH other AS MATERIALIZED (
   SELECT l.id, max(r.last_seen) AS at, bool_or(l.address = r.address) AS is_confirmed,
     bool_and(l.last_seen < r.run_started_at AND {has_left_sql("l.address", "h")}) AS has_left
   FROM {_SIGHTINGS}, LATERAL (
-    SELECT own.* FROM unnest(r.asset_ids) wanted, LATERAL (
-      SELECT * FROM finding_locations
-      WHERE (workspace_id, asset_id, key) = (r.workspace_id, wanted, r.key) OFFSET 0) own
+    SELECT own.* FROM unnest(r.asset_ids) wanted,
+      {lookup_sql("finding_locations", "(workspace_id, asset_id, key) = (r.workspace_id, wanted, r.key)")} own
     UNION ALL
     SELECT * FROM finding_locations
     WHERE r.site = {ANY_NAME}
-      AND (workspace_id, address, site, key) = (r.workspace_id, r.address, r.site, r.key)
-    OFFSET 0) l,
-    LATERAL (SELECT * FROM assets WHERE id = l.asset_id OFFSET 0) h
+      AND (workspace_id, address, site, key) = (r.workspace_id, r.address, r.site, r.key) {AS_LOOKUP}) l,
+    {lookup_sql("assets", "id = l.asset_id")} h
   WHERE l.finding_id = r.finding_id AND l.last_seen < r.last_seen
   GROUP BY l.id
 ), dropped AS (

@@ -21,6 +21,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, run_assets_sql
 from runlane.db.crud import require_found
+from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.comparison import Attributes, describe_changes, flatten
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.observations import MergeJob, columns
@@ -115,8 +116,7 @@ CROSS JOIN LATERAL (
   WHERE v.missed > 0 OR coalesce(v.unreachable_at, v.resolved_at) IS NOT NULL AND v.triage IS NULL
     OR (a.is_missing OR (SELECT missed > 0 FROM asset_services WHERE id = l.service_id)) AND NOT EXISTS (
       SELECT FROM finding_locations o WHERE o.finding_id = v.id AND o.asset_id <> a.id AND o.status = 'open'
-        AND (a.is_missing OR o.address <> l.address) OFFSET 0)
-  OFFSET 0
+        AND (a.is_missing OR o.address <> l.address) {AS_LOOKUP}) {AS_LOOKUP}
 ) entry
 WHERE (SELECT o.is_present AND o.observed_at < job.observed_at FROM run_observations o
        WHERE o.entry_id = entry.id ORDER BY o.observed_at DESC LIMIT 1)
@@ -290,7 +290,7 @@ def _is_reopened_sql(observation: str, since: str) -> str:
   WHERE finding_id = {observation}.entry_id AND workspace_id = $workspace_id AND NOT is_manual
     AND status = 'open'
     AND previous_status IN ('resolved', 'closed') AND changed_at <= {observation}.observed_at
-    AND changed_at > {since} OFFSET 0)"""
+    AND changed_at > {since} {AS_LOOKUP})"""
 
 
 _SEEN_BEFORE: Final = """(
@@ -325,7 +325,7 @@ LEFT JOIN asset_services s ON s.id = e.entry_id
 LEFT JOIN vulnerabilities v ON v.id = e.entry_id
 CROSS JOIN LATERAL (SELECT after.kind = 'finding' AND after.is_present
   AND ($base_run_id IS NULL OR NOT before.is_present)
-  AND {_is_reopened_sql("after", "before.observed_at")} AS is_reopened OFFSET 0) reopening
+  AND {_is_reopened_sql("after", "before.observed_at")} AS is_reopened {AS_LOOKUP}) reopening
 WHERE after.is_present <> coalesce(before.is_present, false) OR reopening.is_reopened
    OR before.attributes || after.attributes <> after.attributes || before.attributes
    OR after.kind = 'service'

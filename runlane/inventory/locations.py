@@ -21,6 +21,7 @@ from runlane.bridge.events import Envelope
 from runlane.core.addresses import Address
 from runlane.db import locks, query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory import events
 from runlane.inventory.observations import MISSES_TO_CLOSE
 from runlane.inventory.upserts import to_json
@@ -92,14 +93,14 @@ def has_left_sql(address: str, host: str) -> str:
     """
     return f"""(CASE WHEN {host}.addresses <> '{{}}' THEN {address} = ANY ({host}.addresses) ELSE EXISTS (
   SELECT FROM ports own WHERE own.workspace_id = {host}.workspace_id AND own.asset_id = {host}.id
-    AND own.address = {address} AND own.missed = 0 AND own.closed_at IS NULL OFFSET 0) END IS NOT TRUE)"""
+    AND own.address = {address} AND own.missed = 0 AND own.closed_at IS NULL {AS_LOOKUP}) END IS NOT TRUE)"""
 
 
 def of_host_sql(workspace: str, host: str) -> str:
     """Build a join operand for the locations of a host. Both arguments are SQL expressions for IDs."""
     return f"""LATERAL (
   SELECT * FROM finding_locations WHERE workspace_id = {workspace} AND asset_id = {host}
-  ORDER BY key OFFSET 0)"""
+  ORDER BY key {AS_LOOKUP})"""
 
 
 def at_service_sql(host: str, address: str) -> str:
@@ -109,12 +110,12 @@ def at_service_sql(host: str, address: str) -> str:
   WHERE workspace_id = {host}.workspace_id AND address = {address} AND site = {ANY_NAME}
     AND asset_id <> {host}.id AND (SELECT network_id IS NOT DISTINCT FROM {host}.network_id
                                      AND deleted_at IS NULL FROM assets WHERE id = peer.asset_id)
-  OFFSET 0)"""
+  {AS_LOOKUP})"""
 
 
 def finding_sql(location: str) -> str:
     """Build a join operand for the finding of the location with this alias."""
-    return f"LATERAL (SELECT * FROM vulnerabilities WHERE id = {location}.finding_id OFFSET 0)"
+    return f"{lookup_sql('vulnerabilities', f'id = {location}.finding_id')}"
 
 
 def affected_locations_sql(finding: str) -> str:
@@ -145,9 +146,9 @@ WHERE id = ANY (ARRAY(
 ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
 """
 
-_STATES: Final = """
+_STATES: Final = f"""
 SELECT l.* FROM unnest($1::uuid[]) wanted,
-  LATERAL (SELECT * FROM finding_locations WHERE id = wanted OFFSET 0) l
+  {lookup_sql("finding_locations", "id = wanted")} l
 """
 
 _SAVE: Final = """
@@ -188,7 +189,7 @@ async def apply_evidence(conn: Connection, evidence: Sequence[Evidence]) -> list
 
 # The leading location is the least settled one. A name that has gone does not hide the fix that another name
 # of the same address shows. Accepted, false positive and manually ended findings keep their status.
-_SETTLE: Final = """
+_SETTLE: Final = f"""
 WITH settled AS MATERIALIZED (
   SELECT v.id, lead.status_reason, lead.missed, every.*, CASE
       WHEN v.status IN ('open', 'confirmed') AND lead.status = 'open' THEN v.status
@@ -196,7 +197,7 @@ WITH settled AS MATERIALIZED (
       WHEN v.status = 'resolved' AND v.triage IS NULL AND lead.status = 'open' THEN 'open'
       ELSE v.status END AS status
   FROM unnest($1::uuid[]) wanted,
-    LATERAL (SELECT * FROM vulnerabilities WHERE id = wanted OFFSET 0) v,
+    {lookup_sql("vulnerabilities", "id = wanted")} v,
     LATERAL (SELECT max(ended_at) AS ended_at, max(rechecked_at) AS rechecked_at,
                array_agg(address) FILTER (WHERE status = 'resolved') AS clear
              FROM finding_locations WHERE finding_id = v.id) every,
@@ -275,7 +276,7 @@ _SHARED_WITH_OTHERS: Final = f"""
 SELECT l.id, l.finding_id FROM assets a, {of_host_sql("$workspace_id", "a.id")} l
 WHERE a.workspace_id = $workspace_id AND (a.id = $owner_id OR a.target_id = $owner_id) AND EXISTS (
   SELECT FROM finding_locations o WHERE o.finding_id = l.finding_id
-    AND (SELECT $owner_id NOT IN (id, target_id) FROM assets WHERE id = o.asset_id) OFFSET 0)
+    AND (SELECT $owner_id NOT IN (id, target_id) FROM assets WHERE id = o.asset_id) {AS_LOOKUP})
 """
 
 
@@ -300,7 +301,7 @@ _PLACES: Final = """unnest($service_ids::uuid[], $asset_ids::uuid[], $addresses:
 _DROP_EXPOSED: Final = f"""
 DELETE FROM finding_locations WHERE workspace_id = $workspace_id AND id = ANY (ARRAY(
   SELECT l.id FROM {_PLACES},
-    LATERAL (SELECT * FROM finding_locations WHERE observed_id = r.service_id OFFSET 0) l,
+    {lookup_sql("finding_locations", "observed_id = r.service_id")} l,
     {finding_sql("l")} v
   WHERE (l.address, v.service_id) IS DISTINCT FROM (r.address, r.owner_id)))
 """
@@ -311,7 +312,7 @@ INSERT INTO finding_locations (workspace_id, finding_id, asset_id, service_id, o
 SELECT $workspace_id, v.id, r.asset_id, r.service_id, r.service_id, r.address, v.fingerprint, v.last_seen,
   v.last_seen
 FROM {_PLACES},
-  LATERAL (SELECT * FROM vulnerabilities WHERE service_id = r.owner_id AND verdict IS NOT NULL OFFSET 0) v
+  {lookup_sql("vulnerabilities", "service_id = r.owner_id AND verdict IS NOT NULL")} v
 ON CONFLICT DO NOTHING
 """
 

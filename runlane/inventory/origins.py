@@ -18,6 +18,7 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 from runlane.db.crud import require_found
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import assets
 from runlane.inventory.events import asset_discovered
 from runlane.inventory.mentions import OriginKind
@@ -114,9 +115,9 @@ WITH seen AS (
     coalesce(h.name, s.via, (SELECT value FROM assets WHERE id = s.scanned_id), t.value) AS via
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::timestamptz[], $6::text[], $7::text[],
               $8::uuid[]) AS s (workspace_id, run_id, target_id, name, at, kind, via, scanned_id)
-  CROSS JOIN LATERAL (SELECT value, network_id FROM targets WHERE id = s.target_id OFFSET 0) t
-  CROSS JOIN LATERAL (SELECT runlane_path(t.network_id, s.name) COLLATE "C" AS path OFFSET 0) p
-  CROSS JOIN LATERAL (SELECT id FROM assets WHERE workspace_id = s.workspace_id AND path = p.path OFFSET 0) a
+  CROSS JOIN {lookup_sql("targets", "id = s.target_id", "value, network_id")} t
+  CROSS JOIN LATERAL (SELECT runlane_path(t.network_id, s.name) COLLATE "C" AS path {AS_LOOKUP}) p
+  CROSS JOIN {lookup_sql("assets", "workspace_id = s.workspace_id AND path = p.path", "id")} a
   LEFT JOIN (SELECT id, name FROM job_histories WHERE id = ANY ($2) AND kind = '{IMPORT_KIND}') h
     ON h.id = s.run_id AND s.kind IN ('tool', 'import')
   WHERE a.id IS DISTINCT FROM s.scanned_id
@@ -150,18 +151,18 @@ ORDER BY first_seen, kind, first_via
 
 _FIND_TARGETS: Final = f"""
 SELECT h.value, t.id AS target_id, t.value = h.value AS is_primary,
-       NOT EXISTS (SELECT FROM assets WHERE workspace_id = $1 AND path = h.path OFFSET 0) AS is_new
+       NOT EXISTS (SELECT FROM assets WHERE workspace_id = $1 AND path = h.path {AS_LOOKUP}) AS is_new
 FROM (SELECT $1::uuid AS workspace_id, value, runlane_path($2, value) COLLATE "C" AS path
-      FROM unnest($3::text[]) AS value OFFSET 0) h
+      FROM unnest($3::text[]) AS value {AS_LOOKUP}) h
 LEFT JOIN LATERAL (SELECT o.id, o.value FROM {containing_sql("h")} o ORDER BY o.path LIMIT 1) t ON true
 """
 
 # A name gets no address: a source does not prove what the name resolves to.
-_ADD_LISTED: Final = """
+_ADD_LISTED: Final = f"""
 INSERT INTO assets (workspace_id, network_id, target_id, value, addresses, first_seen, last_seen)
-SELECT $1, $2, t.id, u.value, CASE WHEN t.kind = 'domain' THEN '{}' ELSE ARRAY[u.value::inet] END, $3, $3
+SELECT $1, $2, t.id, u.value, CASE WHEN t.kind = 'domain' THEN '{{}}' ELSE ARRAY[u.value::inet] END, $3, $3
 FROM unnest($4::uuid[], $5::text[]) AS u (target_id, value),
-  LATERAL (SELECT id, kind FROM targets WHERE workspace_id = $1 AND id = u.target_id OFFSET 0) t
+  LATERAL (SELECT id, kind FROM targets WHERE workspace_id = $1 AND id = u.target_id {AS_LOOKUP}) t
 ORDER BY u.value
 ON CONFLICT (workspace_id, path) DO NOTHING
 RETURNING id, target_id, value

@@ -9,6 +9,7 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.query import to_row
 from runlane.inventory import events, history
 from runlane.inventory.former_web import clear_web_details
@@ -74,8 +75,7 @@ SELECT m.*, EXISTS (
   SELECT FROM ports o, assets a
   WHERE (o.workspace_id, o.asset_id, o.port, o.protocol) = (m.workspace_id, m.asset_id, m.port, m.protocol)
     AND a.id = o.asset_id AND o.closed_at IS NULL AND o.first_seen < m.at AND o.address <> m.address
-    AND (a.addresses = '{{}}' OR o.address <> ALL (a.addresses))
-  OFFSET 0) AS has_moved
+    AND (a.addresses = '{{}}' OR o.address <> ALL (a.addresses)) {AS_LOOKUP}) AS has_moved
 FROM merged m WHERE is_new OR is_back
 """
 
@@ -296,10 +296,10 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
     tracker.defer(build_events)
 
 
-_WEB_PORTS: Final = """
+_WEB_PORTS: Final = f"""
 SELECT p.asset_id, p.port FROM unnest($1::uuid[]) wanted,
-  LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a,
-  LATERAL (SELECT * FROM ports WHERE workspace_id = a.workspace_id AND asset_id = a.id OFFSET 0) p
+  {lookup_sql("assets", "id = wanted")} a,
+  {lookup_sql("ports", "workspace_id = a.workspace_id AND asset_id = a.id")} p
 WHERE p.address = ANY (a.addresses) AND p.service = 'http' AND p.missed = 0 AND p.closed_at IS NULL
 """
 

@@ -16,6 +16,7 @@ from runlane.core.hosts import MalformedHost, normalize_name
 from runlane.db import containment, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.project_limits import is_limited
 from runlane.db.tables import (
@@ -318,7 +319,9 @@ async def list_assets(
         riskier = select(other.c.id).where(
             other.c.asset_id == worst.c.asset_id, tuple_(*other.c[rank]) > tuple_(*worst.c[rank])
         )
-        statement = statement.join(worst, worst.c.asset_id == assets.c.id).where(~riskier.offset(0).exists())
+        statement = statement.join(worst, worst.c.asset_id == assets.c.id).where(
+            ~riskier.suffix_with(AS_LOOKUP).exists()
+        )
     orders = {**ASSET_ORDERS, "risk": tuple(worst.c[rank])}
     return await fetch_page(conn, statement, orders, page, AssetRow, joined_key=worst.c.location_id)
 
@@ -359,7 +362,11 @@ def select_services(
     conditions = _conditions(asset_services, workspace_id, filters)
     if not filters.include_gone:
         conditions.append(asset_services.c.closed_at.is_(None))
-    earlier = _select_peers(asset_services.c.id).where(asset_services.c.id < _OWN.c.id, *conditions).offset(0)
+    earlier = (
+        _select_peers(asset_services.c.id)
+        .where(asset_services.c.id < _OWN.c.id, *conditions)
+        .suffix_with(AS_LOOKUP)
+    )
     # A service can have many rows. If each named all the others, the result would grow quadratically.
     limit = case((earlier.exists(), MAX_LISTED), else_=_NO_LIMIT) if all_hosts else MAX_LISTED
     statement = _select_services(ServiceRow, limit).where(*conditions)
@@ -598,7 +605,7 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
     if is_limited():
         # With few targets, the planner expects an anti join to leave one host. It would then pair each host
         # with each finding, because the member's view of the findings has no index by host.
-        deleted = deleted.offset(0)
+        deleted = deleted.suffix_with(AS_LOOKUP)
     at_address = [_listens_in] if table is asset_services or table is screenshots else []
     if table is vulnerabilities:
         at_address = [_is_found_in]
@@ -640,7 +647,11 @@ def _listens_in(ranges: Sequence[str]) -> query.Condition:
         in_ranges(ports.c.address, ranges),
         ports.c.closed_at.is_(None) | services.closed_at.is_not(None),
     )
-    return services.address.is_(None) | in_ranges(services.address, ranges) | found.offset(0).exists()
+    return (
+        services.address.is_(None)
+        | in_ranges(services.address, ranges)
+        | found.suffix_with(AS_LOOKUP).exists()
+    )
 
 
 def _is_found_in(ranges: Sequence[str]) -> query.Condition:

@@ -15,6 +15,7 @@ from uuid import UUID
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import lookup_sql
 from runlane.inventory.locations import (
     ANY_NAME,
     Evidence,
@@ -95,8 +96,8 @@ SELECT job.id AS job_id, v.id, l.id AS location_id, l.site = {ANY_NAME} AS is_of
     job.address = ANY (l.siblings)) THEN host(l.address) END AS lost_address
 FROM unnest($1::uuid[], $2::uuid[], $3::text[]::inet[], $4::uuid[], $5::text[], $6::timestamptz[])
     AS job (id, asset_id, address, run_id, tool_id, observed_at),
-  LATERAL (SELECT * FROM assets WHERE id = job.asset_id OFFSET 0) a,
-  LATERAL (SELECT * FROM job_histories WHERE id = job.run_id OFFSET 0) h,
+  {lookup_sql("assets", "id = job.asset_id")} a,
+  {lookup_sql("job_histories", "id = job.run_id")} h,
   LATERAL (
     SELECT own.* FROM {of_host_sql("a.workspace_id", "a.id")} own
     WHERE own.last_seen < job.observed_at AND (own.address IS NULL OR own.address = job.address

@@ -21,6 +21,7 @@ from runlane.core.hosts import MalformedHost, normalize_name
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import related_domains, targets
 from runlane.inventory.mentions import Doubt, OriginKind
@@ -76,7 +77,7 @@ class RelatedDomain:
 
 
 def _is_covered_sql(network: str) -> str:
-    place = f'(SELECT l.workspace_id, runlane_path({network}, l.name) COLLATE "C" AS path OFFSET 0)'
+    place = f'(SELECT l.workspace_id, runlane_path({network}, l.name) COLLATE "C" AS path {AS_LOOKUP})'
     return f"EXISTS (SELECT FROM {place} place, {containing_sql('place')} o)"
 
 
@@ -88,8 +89,8 @@ WITH leads AS (
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::timestamptz[], $6::text[], $7::text[],
               $8::text[], $9::text[], $10::int[])
     AS l (job_id, workspace_id, target_id, asset_id, at, value, name, kind, doubt, domain_count)
-  CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = l.target_id OFFSET 0) t
-  LEFT JOIN LATERAL (SELECT value FROM assets WHERE id = l.asset_id OFFSET 0) a ON true
+  CROSS JOIN {lookup_sql("targets", "id = l.target_id")} t
+  LEFT JOIN {lookup_sql("assets", "id = l.asset_id", "value")} a ON true
   WHERE NOT {_is_covered_sql("t.network_id")} AND (t.network_id IS NULL OR NOT {_is_covered_sql("NULL")})
 ), best AS MATERIALIZED (
   SELECT DISTINCT ON (workspace_id, value) l.*, (

@@ -1,9 +1,11 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The record of when each tool last examined a service, from which `registry.jobs.rotation` selects."""
 
 from collections.abc import Sequence
 from typing import Final
 
 from runlane.db.connection import Connection
+from runlane.db.lookups import lookup_sql
 from runlane.inventory.observations import MergeJob, check_coverage, columns
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason
@@ -24,18 +26,18 @@ _LASTING_OBSTACLES: Final = (
 _HARMLESS_REASONS: Final = (None, JobReason.WITHHELD, JobReason.INCOMPLETE, JobReason.NO_APPLICATION)
 
 # A job with `only` repeats a few checks, so it just takes its address's turn.
-_RECORD: Final = """
+_RECORD: Final = f"""
 INSERT INTO service_checks AS c (workspace_id, service_id, tool_id, options, address, network_id, port, state,
                                  tried_at, settled_at, checked_at)
-SELECT DISTINCT ON (2, 3, 4, 5) j.workspace_id, s.id, j.tool_id, j.spec #>> '{digests,0}',
+SELECT DISTINCT ON (2, 3, 4, 5) j.workspace_id, s.id, j.tool_id, j.spec #>> '{{digests,0}}',
   (j.spec ->> 'address')::inet, j.network_id, s.port,
-  CASE WHEN j.spec ? 'only' THEN NULL WHEN r.is_settled THEN j.spec #>> '{digests,1}' ELSE '' END, r.at,
+  CASE WHEN j.spec ? 'only' THEN NULL WHEN r.is_settled THEN j.spec #>> '{{digests,1}}' ELSE '' END, r.at,
   CASE WHEN r.is_settled AND NOT j.spec ? 'only' THEN r.at END,
   CASE WHEN r.is_checked AND NOT j.spec ? 'only' THEN r.at END
 FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::boolean[], $5::boolean[])
     AS r (workspace_id, id, at, is_settled, is_checked),
-  LATERAL (SELECT * FROM jobs WHERE (workspace_id, id) = (r.workspace_id, r.id) OFFSET 0) j,
-  LATERAL (SELECT * FROM asset_services WHERE id = j.service_id OFFSET 0) s
+  {lookup_sql("jobs", "(workspace_id, id) = (r.workspace_id, r.id)")} j,
+  {lookup_sql("asset_services", "id = j.service_id")} s
 WHERE j.spec ? 'digests'
 ORDER BY 2, 3, 4, 5, r.at DESC
 ON CONFLICT (service_id, tool_id, options, address) DO UPDATE SET

@@ -19,6 +19,7 @@ from runlane.core.addresses import parse_address
 from runlane.core.hosts import normalize_host
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory import events
 from runlane.inventory.locations import choose_hosts, get_run_starts, has_left_sql
 from runlane.inventory.observations import CheckCoverage, MergeJob, MergeTracker, check_coverage, columns
@@ -178,14 +179,14 @@ def _identify_site(check: CheckJob, record: FindingRecord) -> bytes:
 _OF_HOSTS: Final = f"""
 SELECT l.asset_id, l.key, host(l.address) AS address, l.site, l.last_seen, found.has_left,
   (SELECT fingerprint FROM vulnerabilities WHERE id = l.finding_id), found.has_left AND EXISTS (
-    SELECT FROM finding_locations o, LATERAL (SELECT * FROM assets WHERE id = o.asset_id OFFSET 0) h
+    SELECT FROM finding_locations o, {lookup_sql("assets", "id = o.asset_id")} h
     WHERE o.finding_id = l.finding_id AND o.status = 'open' AND NOT {has_left_sql("o.address", "h")}
-      AND NOT EXISTS (SELECT FROM asset_services WHERE id = o.service_id AND missed > 0) OFFSET 0) AS is_held
+      AND NOT EXISTS (SELECT FROM asset_services WHERE id = o.service_id AND missed > 0)
+    {AS_LOOKUP}) AS is_held
 FROM unnest($1::uuid[], $2::uuid[], $3::bytea[]) AS k (workspace_id, asset_id, key),
-  LATERAL (SELECT * FROM finding_locations
-           WHERE (workspace_id, asset_id, key) = (k.workspace_id, k.asset_id, k.key) OFFSET 0) l,
+  {lookup_sql("finding_locations", "(workspace_id, asset_id, key) = (k.workspace_id, k.asset_id, k.key)")} l,
   LATERAL (SELECT {has_left_sql("l.address", "a")} AS has_left
-           FROM assets a WHERE id = l.asset_id OFFSET 0) found
+           FROM assets a WHERE id = l.asset_id {AS_LOOKUP}) found
 ORDER BY l.last_seen DESC, l.address
 """
 
@@ -195,10 +196,10 @@ _NAMES: Final = """FROM finding_locations o WHERE finding_id = l.finding_id
 # A finding has departed from an address if it has names, and all of them now point elsewhere.
 _OF_SERVICES: Final = f"""
 SELECT k.number, (SELECT fingerprint FROM vulnerabilities WHERE id = l.finding_id),
-  EXISTS (SELECT {_NAMES} OFFSET 0) AND NOT EXISTS (
+  EXISTS (SELECT {_NAMES} {AS_LOOKUP}) AND NOT EXISTS (
     SELECT {_NAMES}
       AND EXISTS (SELECT FROM asset_addresses WHERE asset_id = o.asset_id AND address = l.address)
-    OFFSET 0) AS has_departed
+    {AS_LOOKUP}) AS has_departed
 FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::bytea[], $5::bytea[])
     WITH ORDINALITY AS k (workspace_id, network_id, address, site, key, number),
   LATERAL (SELECT * FROM finding_locations l
@@ -210,17 +211,16 @@ FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::bytea[], $5::bytea[])
 
 # A site that was deployed anew has another ETag, so its front page is enough here. A name that keeps its
 # weak address has not moved, and only its own checks can show whether another name is the same site.
-_MOVED_HOSTS: Final = """
+_MOVED_HOSTS: Final = f"""
 SELECT k.number, array_agg(d.asset_id ORDER BY l.site <> k.site, d.asset_id)
 FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::bytea[], $5::bytea[], $6::text[], $7::boolean[])
     WITH ORDINALITY AS k (workspace_id, network_id, address, site, key, front, is_default_site, number),
-  LATERAL (SELECT * FROM asset_addresses
-           WHERE workspace_id = k.workspace_id AND address = k.address::inet OFFSET 0) d,
+  {lookup_sql("asset_addresses", "workspace_id = k.workspace_id AND address = k.address::inet")} d,
   LATERAL (SELECT site FROM finding_locations l
            WHERE (workspace_id, asset_id, key) = (k.workspace_id, d.asset_id, k.key) AND address <> d.address
              AND (site = k.site OR witness ->> '/' = k.front)
              AND (k.is_default_site OR NOT EXISTS (
-               SELECT FROM asset_addresses WHERE asset_id = d.asset_id AND address = l.address OFFSET 0))
+               SELECT FROM asset_addresses WHERE asset_id = d.asset_id AND address = l.address {AS_LOOKUP}))
            LIMIT 1) l
 WHERE (SELECT network_id IS NOT DISTINCT FROM k.network_id AND deleted_at IS NULL FROM assets
        WHERE id = d.asset_id)
@@ -228,14 +228,14 @@ GROUP BY 1
 """
 
 # An alias can be scanned before the inventory knows that its canonical name has moved.
-_CANONICAL_NAMES: Final = """
+_CANONICAL_NAMES: Final = f"""
 WITH RECURSIVE chain AS (
   SELECT a.id AS alias_id, a.id, a.workspace_id, a.network_id, a.records, 0 AS hops
-  FROM unnest($1::uuid[]) wanted, LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a
+  FROM unnest($1::uuid[]) wanted, {lookup_sql("assets", "id = wanted")} a
   UNION ALL
   SELECT c.alias_id, a.id, a.workspace_id, a.network_id, a.records, c.hops + 1 FROM chain c, LATERAL (
     SELECT * FROM assets WHERE workspace_id = c.workspace_id
-      AND path = runlane_path(c.network_id, lower(rtrim(c.records -> 'CNAME' ->> 0, '.'))) OFFSET 0) a
+      AND path = runlane_path(c.network_id, lower(rtrim(c.records -> 'CNAME' ->> 0, '.'))) {AS_LOOKUP}) a
   WHERE c.records ? 'CNAME' AND c.hops < 8
 )
 SELECT DISTINCT ON (alias_id) alias_id, id FROM chain WHERE hops > 0 ORDER BY alias_id, hops DESC

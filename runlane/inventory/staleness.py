@@ -13,6 +13,7 @@ from uuid import UUID
 from runlane.bridge.bus import outbox
 from runlane.db import locks, query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory import events
 from runlane.inventory.triage import IS_OPEN
 
@@ -38,7 +39,7 @@ AND coalesce(
 """
 
 _HAS_DUE_ENTRIES: Final = " OR ".join(
-    f"EXISTS (SELECT FROM {table} o WHERE {is_due} OFFSET 0)" for table, is_due in _IS_DUE.items()
+    f"EXISTS (SELECT FROM {table} o WHERE {is_due} {AS_LOOKUP})" for table, is_due in _IS_DUE.items()
 )
 
 _FIND: Final = f"""

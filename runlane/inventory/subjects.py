@@ -15,6 +15,7 @@ from runlane.core.hosts import normalize_host
 from runlane.db import locks
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql
+from runlane.db.lookups import lookup_sql
 from runlane.inventory.observations import MergeJob, MergeTracker
 from runlane.scanning.tools import Category
 
@@ -42,13 +43,12 @@ JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) ON j.workspace_id = 
 WHERE j.spec ->> 'address' IS NOT NULL OR j.spec ? 'imported'
 """
 
-_SHARING_ASSETS: Final = """
+_SHARING_ASSETS: Final = f"""
 SELECT j.id AS job_id, a.id, a.target_id, a.value
 FROM unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id)
 JOIN jobs j ON j.workspace_id = s.workspace_id AND j.id = s.id
 CROSS JOIN LATERAL jsonb_array_elements_text(j.spec -> 'shared_with') AS shared (id)
-CROSS JOIN LATERAL (
-  SELECT * FROM assets WHERE workspace_id = j.workspace_id AND id = shared.id::uuid OFFSET 0) a
+CROSS JOIN {lookup_sql("assets", "workspace_id = j.workspace_id AND id = shared.id::uuid")} a
 """
 
 _SERVICES: Final = """

@@ -13,6 +13,7 @@ from sqlalchemy import ColumnElement, false, func, null, select
 from runlane.core.addresses import Address
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_addresses, asset_services, assets, targets
 from runlane.inventory.counts import Counts
@@ -56,19 +57,19 @@ class SurfaceChange:
     protocol: str | None
 
 
-_LISTENER: Final = """
+_LISTENER: Final = f"""
 SELECT s.id, s.asset_id AS host_id, s.port, s.protocol, s.service, s.scheme, s.address,
   s.closed_at IS NULL AS is_open,
   ARRAY(SELECT address FROM asset_addresses d
         WHERE d.workspace_id = $1 AND d.asset_id = s.asset_id AND (d.address = s.address OR EXISTS (
           SELECT FROM ports p
           WHERE (p.workspace_id, p.asset_id, p.address, p.port, p.protocol)
-                = ($1, s.asset_id, d.address, s.port, s.protocol) AND p.closed_at IS NULL OFFSET 0))
+                = ($1, s.asset_id, d.address, s.port, s.protocol) AND p.closed_at IS NULL {AS_LOOKUP}))
         ORDER BY address) AS addresses,
   (SELECT id FROM screenshots WHERE workspace_id = $1 AND service_id = s.id
    ORDER BY observed_at DESC LIMIT 1) AS screenshot_id
 FROM unnest($2::uuid[]) AS wanted (id),
-  LATERAL (SELECT * FROM asset_services WHERE workspace_id = $1 AND {} = wanted.id OFFSET 0) s
+  LATERAL (SELECT * FROM asset_services WHERE workspace_id = $1 AND {{}} = wanted.id {AS_LOOKUP}) s
 ORDER BY s.port, s.protocol
 """
 
@@ -91,7 +92,7 @@ _IS_IN_USE: Final = ~func.pg_input_is_valid(assets.c.value, query.inline("inet")
     select(asset_services.c.id)
     .filter_by(workspace_id=assets.c.workspace_id, asset_id=assets.c.id)
     .correlate(assets)
-    .offset(0)
+    .suffix_with(AS_LOOKUP)
     .exists()
 )
 

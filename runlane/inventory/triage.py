@@ -33,6 +33,7 @@ from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, members, vulnerabilities
@@ -168,7 +169,7 @@ def projects_of_sql(finding: str) -> str:
     """Build a query for the IDs of the projects of the finding with this alias. IDs may repeat."""
     return f"""SELECT m.project_id FROM finding_locations l, LATERAL (
   SELECT project_id FROM project_assets
-  WHERE workspace_id = l.workspace_id AND asset_id = l.asset_id OFFSET 0) m
+  WHERE workspace_id = l.workspace_id AND asset_id = l.asset_id {AS_LOOKUP}) m
 WHERE l.finding_id = {finding}.id AND runlane_location_applies(l.status, {finding}.status)"""
 
 

@@ -11,12 +11,13 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bridge.events import EVENT_CATALOG, Envelope
-from runlane.bridge.events.digests import meets_minimum_sql
+from runlane.bridge.events.digests import minimums_met_sql
 from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.names import IMPORT_KIND
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 
 MAX_HOPS: Final = 3
 """The maximum length of a chain of runs that trigger each other. A constraint on `hops` enforces it too."""
@@ -45,7 +46,7 @@ def finding_matches_sql(trigger: str, severity: str, tool: str) -> str:
 
     An event without a severity passes, because a stored trigger has only the types that can meet its minimum.
     """
-    is_severe = meets_minimum_sql(severity, f"{trigger} ->> 'min_severity'")
+    is_severe = f"({minimums_met_sql(severity)} ? ({trigger} ->> 'min_severity'))"
     return f"{is_severe} IS NOT FALSE AND {_accepts_sql(trigger, 'tools', tool)}"
 
 
@@ -71,7 +72,8 @@ LEFT JOIN asset_services s ON s.workspace_id = $workspace_id AND s.id = e.servic
 LEFT JOIN assets a ON a.workspace_id = $workspace_id AND a.id = coalesce(e.asset_id, s.asset_id)
 LEFT JOIN LATERAL (
   SELECT c.id FROM {containing_sql("a")} c
-  WHERE EXISTS (SELECT FROM run_targets WHERE run_id = $run_id AND target_id = c.id OFFSET 0)) scanned ON true
+  WHERE EXISTS (SELECT FROM run_targets WHERE run_id = $run_id AND target_id = c.id {AS_LOOKUP})
+) scanned ON true
 JOIN targets t ON t.workspace_id = $workspace_id AND t.id = coalesce(scanned.id, e.target_id, a.target_id)
   AND t.deleted_at IS NULL
 LEFT JOIN job_histories h ON h.workspace_id = $workspace_id AND h.id = $run_id
@@ -84,7 +86,7 @@ WHERE {event_types_sql("o.entry")} ? e.event
 """
 
 # Most runs match no trigger, and their targets are then not read. The planner expects a new run to have a
-# single target, and would otherwise look for triggers once per target. OFFSET 0 forces a lookup by id.
+# single target, and would otherwise look for triggers once per target.
 _QUEUE_RUN_END: Final = f"""
 WITH matching AS MATERIALIZED (
   SELECT d.workspace_id, d.id, h.hops, o.rule
@@ -97,7 +99,7 @@ WITH matching AS MATERIALIZED (
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)
 SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $event, m.rule, $run_id, t.id, x.host
 FROM matching m, run_targets r
-CROSS JOIN LATERAL (SELECT id, deleted_at FROM targets WHERE id = r.target_id OFFSET 0) t
+CROSS JOIN {lookup_sql("targets", "id = r.target_id", "id, deleted_at")} t
 LEFT JOIN run_hosts x ON r.is_partial AND x.run_id = $run_id AND x.target_id = r.target_id
 WHERE r.run_id = $run_id AND t.deleted_at IS NULL AND EXISTS (SELECT FROM matching)
 """

@@ -8,6 +8,7 @@ from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.events import url_discovered
 from runlane.inventory.mentions import OriginKind
 from runlane.inventory.observations import (
@@ -68,7 +69,6 @@ ON CONFLICT (run_id, url_id) DO UPDATE SET
 WHERE (excluded.observed_at, excluded.status IS NOT NULL) >= (o.observed_at, o.status IS NOT NULL)
 """
 
-# OFFSET 0 forces one lookup per job. A join could read the URLs of all assets.
 _CLOSE: Final = f"""
 WITH missing AS (
   SELECT u.id, count(*)::int AS misses, max(job.observed_at) AS observed_at
@@ -77,7 +77,7 @@ WITH missing AS (
   CROSS JOIN LATERAL (
     SELECT u.id, u.url, u.last_seen FROM urls u
     WHERE u.workspace_id = job.workspace_id AND {of_asset_sql("u", "job.asset_id")} AND u.gone_at IS NULL
-    OFFSET 0) u
+    {AS_LOOKUP}) u
   WHERE u.last_seen < job.observed_at AND starts_with(u.url, job.prefix)
     AND NOT u.url ^@ ANY (SELECT jsonb_array_elements_text(job.inconclusive::jsonb))
   GROUP BY u.id

@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.query import to_row
 from runlane.inventory import events, history
 from runlane.inventory.former_web import merge_former_web_services
@@ -111,7 +112,7 @@ SELECT * FROM merged WHERE is_new OR is_back
 """
 
 # Tools recognize different technologies, so only the tool that detected one can find it absent.
-_REMOVE_TECHNOLOGIES: Final = """
+_REMOVE_TECHNOLOGIES: Final = f"""
 WITH probe AS (
   SELECT DISTINCT workspace_id, asset_id, port, tool_id, observed_at
   FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[], $5::timestamptz[])
@@ -127,7 +128,7 @@ WITH probe AS (
         WHERE s.workspace_id = probe.workspace_id AND s.asset_id = probe.asset_id AND s.port = probe.port
           AND s.protocol = 'tcp')
       AND t.gone_at IS NULL AND t.last_seen < probe.observed_at AND coalesce(t.tool_id = probe.tool_id, true)
-    OFFSET 0) t
+    {AS_LOOKUP}) t
   GROUP BY t.id
 ), counted AS (
   UPDATE technologies t SET missed = m.missed, gone_at = CASE WHEN m.missed >= $6 THEN m.at END

@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Lookup of what the public feeds and a workspace's documents say about products and subjects."""
 
 from collections import defaultdict
@@ -8,6 +9,7 @@ from typing import Final
 from sqlalchemy import select
 
 from runlane.db import query
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import knowledge_claims as claims
 from runlane.db.tables import knowledge_publications as publications
 from runlane.db.tables import knowledge_slots as slots
@@ -20,17 +22,16 @@ from runlane.knowledge.session import Session
 
 _PRECEDENCE: Final = ("cve", "nvd", "osv", "kev", "ubuntu", "debian", "epss")
 
-# OFFSET 0 keeps these as lookups, whatever the statistics say in the middle of a load.
-_RANGES: Final = """
+_RANGES: Final = f"""
 SELECT r.feed, a.key, a.subject,
   r.vendor, r.product, r.publisher, r.status, r.versions, r.fixes, r.platforms, r.release, r.edition
-FROM (SELECT * FROM advisory_ranges WHERE product = ANY ($1) AND (feed = 'kev') = $2 OFFSET 0) AS r
+FROM (SELECT * FROM advisory_ranges WHERE product = ANY ($1) AND (feed = 'kev') = $2 {AS_LOOKUP}) AS r
 JOIN feeds AS f ON f.name = r.feed AND r.serial <= f.active_serial,
-LATERAL (SELECT * FROM advisories WHERE feed = r.feed AND serial = r.serial OFFSET 0) AS a
+{lookup_sql("advisories", "feed = r.feed AND serial = r.serial")} AS a
 ORDER BY r.feed, r.serial
 """
-_RECORDS: Final = """
-SELECT a.* FROM (SELECT * FROM advisories WHERE subject = ANY ($1) OFFSET 0) AS a
+_RECORDS: Final = f"""
+SELECT a.* FROM (SELECT * FROM advisories WHERE subject = ANY ($1) {AS_LOOKUP}) AS a
 JOIN feeds AS f ON f.name = a.feed AND a.serial <= f.active_serial
 ORDER BY array_position($2::text[], a.feed), a.key
 """

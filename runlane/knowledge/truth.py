@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Recomputation of slots when their claims change.
 
 Each fact is stored in a row called a slot. A document's value for a fact is called a claim. A transaction
@@ -21,6 +22,7 @@ from runlane.bridge.events.payloads.knowledge import FactChanged
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.crud import require_found
+from runlane.db.lookups import lookup_sql
 from runlane.db.tables import knowledge_claims as claims
 from runlane.db.tables import knowledge_slots as slots
 from runlane.knowledge import exposures, policies, wiki
@@ -248,19 +250,16 @@ async def _propagate(session: Session, changed: Sequence[Slot]) -> None:
         await wiki.request_reconciliation(session)
 
 
-# OFFSET 0 forces one lookup per slot. Without statistics for the workspace, the planner expects it to have a
-# single row, and would compare each of its documents with each slot.
-_UPDATE_STALENESS: Final = """
+_UPDATE_STALENESS: Final = f"""
 WITH scored AS (
   SELECT s.id, round(1 - power(2, -least(50, greatest(0,
     extract(epoch FROM clock_timestamp() - max(d.confirmed_at)) / 86400 / ($3::jsonb ->> s.predicate)::int
   ))), 3)::float8 AS staleness
   FROM unnest($2::uuid[]) AS wanted (id)
-  CROSS JOIN LATERAL (SELECT * FROM knowledge_slots WHERE id = wanted.id OFFSET 0) AS s
-  LEFT JOIN LATERAL (SELECT * FROM knowledge_claims
-                     WHERE workspace_id = s.workspace_id AND slot_id = s.id OFFSET 0) AS c
+  CROSS JOIN {lookup_sql("knowledge_slots", "id = wanted.id")} AS s
+  LEFT JOIN {lookup_sql("knowledge_claims", "workspace_id = s.workspace_id AND slot_id = s.id")} AS c
     ON s.pin IS NULL AND c.superseded_at IS NULL AND c.status <> 'retracted' AND c.value = ANY(s.accepted)
-  LEFT JOIN LATERAL (SELECT * FROM knowledge_docs WHERE id = c.doc_id OFFSET 0) AS d ON d.workspace_id = $1
+  LEFT JOIN {lookup_sql("knowledge_docs", "id = c.doc_id")} AS d ON d.workspace_id = $1
   WHERE s.workspace_id = $1
   GROUP BY s.id, s.predicate
 )

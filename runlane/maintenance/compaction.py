@@ -11,6 +11,7 @@ from uuid import UUID
 from runlane.core.names import IMPORT_KIND, TASKS_KIND
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
@@ -32,8 +33,8 @@ WHERE id > $1 AND closed_at < clock_timestamp() - make_interval(days => $3) AND 
   AND kind NOT IN ('{IMPORT_KIND}', '{TASKS_KIND}') AND rescan_of IS NULL
   AND NOT EXISTS (SELECT FROM run_outcomes WHERE run_id = h.id)
   AND NOT EXISTS (SELECT FROM pending_scan_events WHERE run_id = h.id)
-  AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id AND completed_at IS NULL OFFSET 0)
-  AND EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND {_IS_ROUTINE} OFFSET 0)
+  AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id AND completed_at IS NULL {AS_LOOKUP})
+  AND EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND {_IS_ROUTINE} {AS_LOOKUP})
 ORDER BY id LIMIT $2
 """
 
@@ -51,7 +52,9 @@ async def save_outcomes(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]
     return [run["id"] for run in runs]
 
 
-_CAN_COMPACT: Final = f"EXISTS (SELECT FROM run_outcomes WHERE run_id = j.run_id OFFSET 0) AND {_IS_ROUTINE}"
+_CAN_COMPACT: Final = (
+    f"EXISTS (SELECT FROM run_outcomes WHERE run_id = j.run_id {AS_LOOKUP}) AND {_IS_ROUTINE}"
+)
 
 # Ids sort by creation time, so the bound skips the jobs of recent runs.
 _ROUTINE_JOBS: Final = f"""
@@ -72,7 +75,7 @@ WITH gone AS (
     SELECT coalesce(coverage -> 'checks', '[]') AS checks, j.spec -> 'shared_with' AS shared_with,
       CASE WHEN j.spec ? 'shared_with' THEN (j.spec ->> 'port')::int END AS port,
       coalesce(j.service_id, j.subject_id) AS subject_id
-    FROM job_attempts WHERE job_id = j.id AND j.category = '{Category.VULNERABILITIES}' OFFSET 0) c ON true
+    FROM job_attempts WHERE job_id = j.id AND j.category = '{Category.VULNERABILITIES}' {AS_LOOKUP}) c ON true
   GROUP BY 1, 2, 3, 4, 5, 6, 7
 )
 SELECT id FROM gone
@@ -90,10 +93,10 @@ async def compact_jobs(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
 
 
 # An open run reads its own responses to decide which services have changed.
-_REPLACED_RESPONSES: Final = """
+_REPLACED_RESPONSES: Final = f"""
 SELECT id FROM http_responses r
 WHERE id > $1 AND (SELECT closed_at IS NOT NULL FROM job_histories WHERE id = r.run_id) AND EXISTS (
-  SELECT FROM http_responses WHERE service_id = r.service_id AND observed_at > r.observed_at OFFSET 0)
+  SELECT FROM http_responses WHERE service_id = r.service_id AND observed_at > r.observed_at {AS_LOOKUP})
 ORDER BY id LIMIT $2
 """
 
@@ -107,21 +110,22 @@ async def delete_responses(conn: Connection, ids: Sequence[UUID]) -> list[UUID]:
     return await query.fetch_values(conn, "DELETE FROM http_responses WHERE id = ANY ($1) RETURNING id", ids)
 
 
-_EXPIRED_RUNS: Final = """
+_EXPIRED_RUNS: Final = f"""
 SELECT id FROM job_histories h
 WHERE id > $1 AND closed_at < clock_timestamp() - make_interval(days => $3) AND jobs_pruned_at IS NULL
-  AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id OFFSET 0)
+  AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id {AS_LOOKUP})
 ORDER BY id LIMIT $2
 """
 
 _REPETITIONS: Final = {
     "run_observations": (
         "entry_id",
-        """r.kind <> 'finding' AND (
+        f"""r.kind <> 'finding' AND (
           SELECT (is_present, attributes) = (r.is_present, r.attributes) FROM run_observations
           WHERE entry_id = r.entry_id AND observed_at < r.observed_at ORDER BY observed_at DESC LIMIT 1)
         AND EXISTS (
-          SELECT FROM run_observations WHERE entry_id = r.entry_id AND observed_at > r.observed_at OFFSET 0)
+          SELECT FROM run_observations
+          WHERE entry_id = r.entry_id AND observed_at > r.observed_at {AS_LOOKUP})
         """,
     ),
     "url_observations": (
@@ -130,10 +134,10 @@ _REPETITIONS: Final = {
     ),
     "screenshots": (
         "service_id",
-        """(SELECT sha256 = r.sha256 FROM screenshots
+        f"""(SELECT sha256 = r.sha256 FROM screenshots
             WHERE service_id = r.service_id AND observed_at < r.observed_at ORDER BY observed_at DESC LIMIT 1)
         AND EXISTS (
-          SELECT FROM screenshots WHERE service_id = r.service_id AND observed_at > r.observed_at OFFSET 0)
+          SELECT FROM screenshots WHERE service_id = r.service_id AND observed_at > r.observed_at {AS_LOOKUP})
         """,
     ),
 }

@@ -26,6 +26,7 @@ from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.commands import CommandKind, enqueue_start
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import job_histories, jobs
 from runlane.registry.lifecycle import events as lifecycle_events
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING, takes_reruns_sql
@@ -325,11 +326,11 @@ WITH out AS MATERIALIZED (
 ), batches AS MATERIALIZED (
   SELECT out.dispatch_id, d.id IS NULL AS is_missing, d.workflow_id, d.closed_at FROM out
   LEFT JOIN LATERAL (
-    SELECT d.id, d.workflow_id, d.closed_at FROM dispatches d WHERE d.id = out.dispatch_id OFFSET 0
+    SELECT d.id, d.workflow_id, d.closed_at FROM dispatches d WHERE d.id = out.dispatch_id {AS_LOOKUP}
   ) d ON true
 ), closed_shards AS MATERIALIZED (
   SELECT b.workflow_id FROM (SELECT DISTINCT workflow_id FROM batches) b,
-  LATERAL (SELECT s.closed_at FROM run_shards s WHERE s.workflow_id = b.workflow_id OFFSET 0) s
+  LATERAL (SELECT s.closed_at FROM run_shards s WHERE s.workflow_id = b.workflow_id {AS_LOOKUP}) s
   WHERE s.closed_at < clock_timestamp() - interval '{ORPHANED_S} s'
 )
 SELECT dispatch_id FROM batches

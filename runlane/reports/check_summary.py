@@ -10,6 +10,7 @@ from uuid import UUID
 from runlane.core.hosts import format_endpoint
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.queries import ServiceRow
 from runlane.inventory.service_checks import OPEN_PROXY_CHECK
 from runlane.registry.lifecycle.guards import is_rerun
@@ -43,7 +44,7 @@ FROM ({_CHECK_JOBS}) j
 LEFT JOIN LATERAL (
   SELECT s.id FROM jsonb_array_elements_text(j.shared_with) host, LATERAL (
     SELECT id FROM asset_services WHERE workspace_id = $workspace_id AND asset_id = host::uuid
-      AND port = j.port AND protocol = 'tcp' AND service <> 'http' OFFSET 0) s
+      AND port = j.port AND protocol = 'tcp' AND service <> 'http' {AS_LOOKUP}) s
 ) shared ON true
 WHERE {scope} GROUP BY 1, 2
 """

@@ -23,6 +23,7 @@ from runlane.bridge.events.filters import EventFacts
 from runlane.core.hosts import format_endpoint
 from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.db.connection import Connection
+from runlane.db.lookups import lookup_sql
 from runlane.inventory.event_filters import locate_events
 from runlane.inventory.locations import MAX_LISTED, affected_sql
 from runlane_sdk.event_filter import EventFilter
@@ -54,11 +55,11 @@ _BY_IDS: Final = """
 SELECT u.workspace_id, u.id, found.* FROM unnest($1::uuid[], $2::uuid[]) AS u (workspace_id, id)
 CROSS JOIN LATERAL ({} WHERE r.workspace_id = u.workspace_id AND r.id = u.id LIMIT 1) AS found
 """
-_SHARING_HOSTS: Final = """
+_SHARING_HOSTS: Final = f"""
 SELECT DISTINCT ON (a.value) a.id, a.value, l.url, a.id = v.asset_id AS has_evidence
 FROM vulnerabilities v, LATERAL (
   SELECT asset_id, url FROM finding_locations WHERE finding_id = v.id UNION SELECT v.asset_id, v.url) l,
-  LATERAL (SELECT id, value FROM assets WHERE id = l.asset_id OFFSET 0) a
+  {lookup_sql("assets", "id = l.asset_id", "id, value")} a
 WHERE v.workspace_id = $1 AND v.id = $2 ORDER BY a.value, l.url
 """
 _ADVICE: Final = ("evidence", "remediation", "description")

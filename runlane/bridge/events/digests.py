@@ -65,10 +65,10 @@ def severities_from(minimum: Severity) -> tuple[Severity, ...]:
     return SEVERITY_ORDER[SEVERITY_ORDER.index(minimum) :]
 
 
-def meets_minimum_sql(severity: str, minimum: str) -> str:
-    """Build the SQL condition that `severity` is one of `severities_from(minimum)`. NULL if either is."""
-    accepted = json.dumps({each: severities_from(each) for each in Severity})
-    return f"('{accepted}'::jsonb -> ({minimum}) ? {severity})"
+def minimums_met_sql(severity: str) -> str:
+    """Build the JSON array of the minimum severities that `severity` meets. It is NULL if that is."""
+    met = {each: [minimum for minimum in Severity if each in severities_from(minimum)] for each in Severity}
+    return f"('{json.dumps(met)}'::jsonb -> {severity})"
 
 
 def severity_rank_sql(severity: str) -> str:

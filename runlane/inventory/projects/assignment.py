@@ -19,6 +19,7 @@ from runlane.bridge.events.policy import CAUSE_BULK
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.locations import of_host_sql
 from runlane.inventory.triage import TODAY_SQL, counted_sql, projects_of_sql
 
@@ -42,7 +43,7 @@ _CHANGES: Final = f"""
 SELECT v.id, next.*, next.assignee_id IS DISTINCT FROM v.assignee_id AS is_reassigned,
   next.due_on IS DISTINCT FROM v.due_on AS is_redated
 FROM unnest($ids::uuid[]) AS wanted (id),
-  LATERAL (SELECT * FROM vulnerabilities WHERE id = wanted.id OFFSET 0) v,
+  {lookup_sql("vulnerabilities", "id = wanted.id")} v,
   LATERAL (SELECT min((days_to_fix ->> v.effective_severity)::int) AS days FROM projects
            WHERE id = ANY (ARRAY({projects_of_sql("v")})) HAVING count(*) > 0) p,
   LATERAL (SELECT
@@ -51,7 +52,7 @@ FROM unnest($ids::uuid[]) AS wanted (id),
     CASE WHEN NOT coalesce(v.dated_by = 'project', v.due_on IS NULL) THEN v.due_on
          WHEN p.days IS NOT NULL
          THEN greatest(v.due_from + p.days, least(v.due_on, {TODAY_SQL} + p.days)) END AS due_on
-    OFFSET 0) next
+    {AS_LOOKUP}) next
 WHERE v.workspace_id = $workspace_id AND {counted_sql("v")}
   AND (next.assignee_id, next.due_on) IS DISTINCT FROM (v.assignee_id, v.due_on)
 """

@@ -15,13 +15,14 @@ from uuid import UUID, uuid4
 from sqlalchemy import select
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, Severity, envelope
-from runlane.bridge.events.digests import meets_minimum_sql
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.digests import minimums_met_sql
 from runlane.bridge.events.payloads.automation import ProjectAssets, ProjectTriggerMatched
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql
+from runlane.db.lookups import lookup_sql
 from runlane.db.tables import project_assets, projects
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.projects.assignment import assign_findings_of_hosts
@@ -73,16 +74,6 @@ SELECT id, name FROM projects WHERE workspace_id = $1 AND deleted_at IS NULL ORD
 """
 
 
-def lookup_sql(table: str, condition: str) -> str:
-    """Return a join operand that looks up the rows of `table` once for each preceding row.
-
-    The planner expects a workspace that is newer than the statistics to have a single row, so a plain join
-    can compare all of the workspace's rows with each id. OFFSET 0 prevents that. `condition` must not compare
-    `workspace_id` with a parameter, or any index that starts with that column would look good enough.
-    """
-    return f"LATERAL (SELECT * FROM {table} WHERE {condition} OFFSET 0)"
-
-
 def match_rules_sql(hosts: str, condition: str) -> str:
     """Build CTEs that evaluate the rules of `$project_ids`. The last is `matched (project_id, asset_id)`.
 
@@ -118,8 +109,7 @@ def match_rules_sql(hosts: str, condition: str) -> str:
   FROM looked l
   JOIN {of_host_sql("l.workspace_id", "l.id")} at ON at.status = 'open'
   JOIN {finding_sql("at")} v ON v.{IS_OPEN}
-  JOIN unnest(ARRAY{list(map(str, Severity))}) minimum
-    ON {meets_minimum_sql("v.effective_severity", "minimum")}
+  CROSS JOIN jsonb_array_elements_text({minimums_met_sql("v.effective_severity")}) minimum
   WHERE EXISTS (SELECT FROM rules WHERE kind = 'severity')
 ), matched AS MATERIALIZED (
   SELECT r.project_id, f.id AS asset_id FROM facts f JOIN rules r ON r.kind = f.kind AND r.value = f.value

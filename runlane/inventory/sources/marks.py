@@ -15,6 +15,7 @@ from sqlalchemy import ColumnElement, func, literal_column, select
 
 from runlane.db import locks, query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import assets, host_marks, source_records, sources
 from runlane.inventory.sources.model import DELEGATION, ZONE, SourceKind
@@ -48,19 +49,19 @@ class RecordRow:
 
 
 # Why the record `r` points nowhere. It is NULL without evidence.
-_DANGLING_REASON: Final = """CASE
+_DANGLING_REASON: Final = f"""CASE
   WHEN r.is_dangling THEN 'In the zone, ' || r.value || ' leads to no address.'
   WHEN r.type IN ('A', 'AAAA') AND r.value IN (
     SELECT name FROM source_records d WHERE workspace_id = $workspace_id AND is_released AND NOT EXISTS (
       SELECT FROM source_records
-      WHERE workspace_id = $workspace_id AND path = d.path AND NOT is_released OFFSET 0))
+      WHERE workspace_id = $workspace_id AND path = d.path AND NOT is_released {AS_LOOKUP}))
     THEN 'The AWS account no longer has ' || r.value || '.'
   WHEN r.type = 'CNAME' AND EXISTS (
-    SELECT FROM assets h, LATERAL (
-      SELECT * FROM vulnerabilities WHERE workspace_id = h.workspace_id AND asset_id = h.id OFFSET 0) v
+    SELECT FROM assets h,
+      {lookup_sql("vulnerabilities", "workspace_id = h.workspace_id AND asset_id = h.id")} v
     WHERE h.workspace_id = r.workspace_id AND h.path = r.path
       AND v.check_id IN ('dangling-cname', 'stale-cname') AND v.status IN ('open', 'confirmed', 'accepted')
-    OFFSET 0)
+    {AS_LOOKUP})
     THEN 'A scan found that the alias leads to a name that does not exist.' END"""
 
 _IS_PROVIDER: Final = f"s.kind <> '{SourceKind.CERTIFICATE_TRANSPARENCY}'"
@@ -71,7 +72,7 @@ def _is_provided(condition: str) -> str:
     return f"""EXISTS (
   SELECT FROM source_records r JOIN sources s ON s.id = r.source_id
   WHERE r.workspace_id = assets.workspace_id AND {condition} AND NOT r.is_released
-    AND {_IS_PROVIDER} OFFSET 0)"""
+    AND {_IS_PROVIDER} {AS_LOOKUP})"""
 
 
 _PARENTS: Final = "runlane_path_prefixes(assets.path)"
@@ -84,9 +85,10 @@ _IS_IN_LISTED_ZONE: Final = f"""(
   WHERE r.workspace_id = assets.workspace_id AND r.path = ANY({_PARENTS})
     AND r.type IN ('{ZONE}', '{DELEGATION}') AND NOT r.is_released AND {_IS_PROVIDER}
   ORDER BY length(r.path) DESC, r.type <> '{ZONE}' LIMIT 1) = '{ZONE}'"""
-_HAS_SERVICE: Final = """EXISTS (
+_HAS_SERVICE: Final = f"""EXISTS (
   SELECT FROM asset_services o
-  WHERE o.workspace_id = assets.workspace_id AND o.asset_id = assets.id AND o.closed_at IS NULL OFFSET 0)"""
+  WHERE o.workspace_id = assets.workspace_id AND o.asset_id = assets.id
+    AND o.closed_at IS NULL {AS_LOOKUP})"""
 
 # A name can be missing only from a zone that a provider lists in full.
 _HOST_MARKS: Final = {
@@ -99,9 +101,9 @@ _HOST_MARKS: Final = {
   ELSE (assets.addresses <> '{{}}' OR {_HAS_SERVICE})
     AND {_IS_IN_LISTED_ZONE}
     AND NOT {_is_provided(f"r.path = ANY({_WILDCARDS})")} END""",
-    HostMark.DANGLING: """EXISTS (
+    HostMark.DANGLING: f"""EXISTS (
   SELECT FROM source_records r WHERE r.workspace_id = assets.workspace_id AND r.path = assets.path
-    AND r.dangling_reason IS NOT NULL OFFSET 0)""",
+    AND r.dangling_reason IS NOT NULL {AS_LOOKUP})""",
     HostMark.RELEASED: "NOT assets.enabled",
 }
 _MARKS: Final = ", ".join(
@@ -112,7 +114,7 @@ _MARKS: Final = ", ".join(
 _REFRESH_RECORDS: Final = f"""
 WITH current AS MATERIALIZED (SELECT r.id, r.dangling_reason, {_DANGLING_REASON} AS reason FROM %s r)
 UPDATE source_records r SET dangling_reason = c.reason
-FROM (SELECT * FROM current WHERE dangling_reason IS DISTINCT FROM reason OFFSET 0) c,
+FROM (SELECT * FROM current WHERE dangling_reason IS DISTINCT FROM reason {AS_LOOKUP}) c,
   LATERAL (SELECT id FROM source_records WHERE id = c.id FOR UPDATE SKIP LOCKED) held
 WHERE r.id = held.id
 """
@@ -127,17 +129,17 @@ WITH current AS MATERIALIZED (
 )
 INSERT INTO host_marks (workspace_id, asset_id, mark)
 SELECT $workspace_id, c.id, mark
-FROM (SELECT * FROM current WHERE NOT marks <@ stored OFFSET 0) c, unnest(c.marks) AS mark,
+FROM (SELECT * FROM current WHERE NOT marks <@ stored {AS_LOOKUP}) c, unnest(c.marks) AS mark,
   LATERAL (SELECT FROM assets WHERE id = c.id FOR KEY SHARE SKIP LOCKED) kept
 WHERE mark <> ALL (c.stored)
 """
 _ALL: Final = "(SELECT * FROM {} WHERE workspace_id = $workspace_id)"
-_CHOSEN_HOSTS: Final = """(
-  SELECT a.* FROM unnest($ids::uuid[]) AS wanted, LATERAL (SELECT * FROM assets WHERE id = wanted OFFSET 0) a
+_CHOSEN_HOSTS: Final = f"""(
+  SELECT a.* FROM unnest($ids::uuid[]) AS wanted, {lookup_sql("assets", "id = wanted")} a
   WHERE a.workspace_id = $workspace_id)"""
 _CHOSEN_RECORDS: Final = f"""(
   SELECT r.* FROM {_CHOSEN_HOSTS} a,
-  LATERAL (SELECT * FROM source_records WHERE workspace_id = a.workspace_id AND path = a.path OFFSET 0) r)"""
+  {lookup_sql("source_records", "workspace_id = a.workspace_id AND path = a.path")} r)"""
 
 _OF_HOST: Final = (
     select(host_marks.c.mark)

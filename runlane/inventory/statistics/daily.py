@@ -22,6 +22,7 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import daily_statistics
 from runlane.inventory.statistics.model import METRICS, CounterKey, Granularity, StatisticKind
 
@@ -79,7 +80,7 @@ WITH due AS (
   SELECT due.id, due.day, count(t.id) AS targets, sum(s.assets) AS assets, sum(s.own_ports) AS ports,
          sum(s.own_services) AS services
   FROM due
-  LEFT JOIN LATERAL (SELECT * FROM {OUTERMOST_TARGETS} t WHERE t.workspace_id = due.id OFFSET 0) t ON true
+  LEFT JOIN LATERAL (SELECT * FROM {OUTERMOST_TARGETS} t WHERE t.workspace_id = due.id {AS_LOOKUP}) t ON true
   LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id AND t.is_outermost
   GROUP BY due.id, due.day
 ), kept AS (

@@ -14,6 +14,7 @@ from sqlalchemy import ColumnElement, Date, Float, Subquery, cast, extract, func
 
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import finding_transitions, vulnerabilities
 from runlane.inventory.queries import InventoryFilter, resolve_filter, select_findings
 from runlane.inventory.triage import OPEN_STATUSES, TODAY, is_counted, is_overdue
@@ -181,8 +182,13 @@ async def _read_ages(
     )
     age = _days_between(detected_at.scalar_subquery(), func.statement_timestamp())
     is_open = findings.c.status.in_(OPEN_STATUSES)
-    # OFFSET keeps PostgreSQL from repeating the subquery for each aggregate.
-    rows = select(*findings.c["severity", "overdue"], age.label("days")).where(is_open).offset(0).subquery()
+    # The hint keeps PostgreSQL from repeating the subquery for each aggregate.
+    rows = (
+        select(*findings.c["severity", "overdue"], age.label("days"))
+        .where(is_open)
+        .suffix_with(AS_LOOKUP)
+        .subquery()
+    )
     bands = {
         f"band_{number}": (rows.c.days >= low) & (rows.c.days < high)
         for number, (low, high) in enumerate(AGE_BANDS.values())

@@ -20,6 +20,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.project_limits import is_limited
 from runlane.db.tables import ports, targets
 from runlane.inventory.finding_groups import count_by_severity
@@ -202,10 +203,10 @@ def _count_once_sql(table: str, is_shared: str) -> str:
         WHERE (workspace_id, address, port, protocol) = (x.workspace_id, x.address, x.port, x.protocol)
           AND id < x.id AND closed_at IS NULL AND {is_shared}
           AND (SELECT network_id IS NOT DISTINCT FROM a.network_id AND gone_at IS NULL AND deleted_at IS NULL
-               FROM assets WHERE id = o.asset_id) OFFSET 0))
+               FROM assets WHERE id = o.asset_id) {AS_LOOKUP}))
     FROM {contained_sql("t")} a, LATERAL (
       SELECT *, {is_shared} AS is_shared FROM {table}
-      WHERE workspace_id = a.workspace_id AND asset_id = a.id AND closed_at IS NULL OFFSET 0) x
+      WHERE workspace_id = a.workspace_id AND asset_id = a.id AND closed_at IS NULL {AS_LOOKUP}) x
     WHERE a.gone_at IS NULL)"""
 
 
@@ -215,7 +216,7 @@ _RECOUNT: Final = f"""
 WITH counted AS MATERIALIZED (
   SELECT g.workspace_id, g.target_id, g.invalidations, live.*, p.*, s.*, open.*
   FROM unnest($1::uuid[], $2::uuid[], $3::bigint[]) AS g (workspace_id, target_id, invalidations)
-  CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = g.target_id OFFSET 0) t
+  CROSS JOIN {lookup_sql("targets", "id = g.target_id")} t
   CROSS JOIN LATERAL (SELECT count(*) AS assets FROM {contained_sql("t")} a WHERE a.gone_at IS NULL) AS live
   CROSS JOIN {_count_once_sql("ports", "true")} AS p (ports, own_ports)
   CROSS JOIN {_count_once_sql("asset_services", _IS_SHARED)} AS s (services, own_services)

@@ -8,6 +8,7 @@ from uuid import UUID
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 
 _TARGETS: Final = f"""
 SELECT t.id FROM assets a, {containing_sql("a")} t WHERE a.workspace_id = $1 AND a.id = $2 ORDER BY t.id
@@ -30,11 +31,11 @@ WITH target AS (
   SELECT DISTINCT p.workspace_id, p.address, p.port
   FROM (SELECT * FROM unnest($3::uuid[], $4::uuid[])
         UNION SELECT a.workspace_id, a.id FROM target t, {contained_sql("t")} a) AS e (workspace_id, id),
-    LATERAL (SELECT * FROM ports WHERE workspace_id = e.workspace_id AND asset_id = e.id OFFSET 0) p
+    {lookup_sql("ports", "workspace_id = e.workspace_id AND asset_id = e.id")} p
 ), peer AS (
   SELECT DISTINCT (SELECT target_id FROM assets WHERE id = p.asset_id) AS target_id FROM service s, LATERAL (
     SELECT asset_id FROM ports WHERE (workspace_id, address, port) = (s.workspace_id, s.address, s.port)
-      AND closed_at IS NULL OFFSET 0) p
+      AND closed_at IS NULL {AS_LOOKUP}) p
 )
 INSERT INTO target_summaries AS s (workspace_id, target_id)
 SELECT o.workspace_id, o.id FROM target t, {containing_sql("t")} o
@@ -42,13 +43,13 @@ UNION
 SELECT o.workspace_id, o.id FROM target t, {contained_sql("t", "targets")} o
 UNION
 SELECT o.workspace_id, o.id
-FROM peer, LATERAL (SELECT * FROM targets WHERE id = peer.target_id OFFSET 0) t, {containing_sql("t")} o
+FROM peer, {lookup_sql("targets", "id = peer.target_id")} t, {containing_sql("t")} o
 UNION
 SELECT o.workspace_id, o.id FROM (
   SELECT * FROM unnest($3::uuid[], $4::uuid[])
   UNION
   SELECT f.workspace_id, l.asset_id FROM unnest($5::uuid[], $6::uuid[]) AS f (workspace_id, id),
-    LATERAL (SELECT asset_id FROM finding_locations WHERE finding_id = f.id OFFSET 0) l
+    {lookup_sql("finding_locations", "finding_id = f.id", "asset_id")} l
 ) AS e (workspace_id, id)
 JOIN assets a ON a.workspace_id = e.workspace_id AND a.id = e.id
 CROSS JOIN {containing_sql("a")} o

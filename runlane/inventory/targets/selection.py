@@ -28,6 +28,7 @@ from runlane.core.addresses import parse_address
 from runlane.core.hosts import parse_range
 from runlane.db import containment, query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.query import Condition
 from runlane.db.tables import asset_addresses, assets, project_assets, targets
 from runlane.inventory.scopes import ListScope, Scope, is_pattern
@@ -53,11 +54,9 @@ class TargetSelection:
 
 def targets_by_id_sql(ids: str) -> str:
     """Return a query for the existing targets of `$workspace_id` whose ids are in the SQL array `ids`."""
-    # OFFSET 0 forces one lookup by id each. The planner expects a new workspace to have a single target, and
-    # would otherwise compare each of the workspace's targets with each id.
     return f"""
 SELECT t.* FROM (SELECT DISTINCT unnest({ids}::uuid[]) ORDER BY 1) AS wanted (id)
-CROSS JOIN LATERAL (SELECT * FROM targets WHERE id = wanted.id OFFSET 0) AS t
+CROSS JOIN {lookup_sql("targets", "id = wanted.id")} AS t
 WHERE t.workspace_id = $workspace_id AND t.deleted_at IS NULL"""
 
 
@@ -90,7 +89,7 @@ UNION SELECT workspace_id, path, value FROM targets
     AND (value = ANY ($hosts) OR $patterns <> '[]' AND runlane_is_listed($patterns, value))
 UNION SELECT workspace_id, runlane_path(network_id, host(address)), host(address)
   FROM (SELECT * FROM targets WHERE workspace_id = $workspace_id AND deleted_at IS NULL
-          AND CASE kind WHEN 'cidr' THEN value::inet && ANY ($ranges::text[]::inet[]) END OFFSET 0) t,
+          AND CASE kind WHEN 'cidr' THEN value::inet && ANY ($ranges::text[]::inet[]) END {AS_LOOKUP}) t,
     generate_series(0, ({CIDR_SIZE}) - 1) n, LATERAL (SELECT host(value::inet + n)::inet AS address) a
   WHERE address <<= ANY ($ranges::text[]::inet[])""")
 
@@ -98,8 +97,8 @@ _BY_HOST_TAG: Final = _with_target_sql("""
 SELECT * FROM assets
 WHERE workspace_id = $workspace_id AND tags <> '{}' AND tags && $tags::text[] AND gone_at IS NULL""")
 
-_BY_PROJECT: Final = _with_target_sql("""
-SELECT a.* FROM project_assets m, LATERAL (SELECT * FROM assets WHERE id = m.asset_id OFFSET 0) a
+_BY_PROJECT: Final = _with_target_sql(f"""
+SELECT a.* FROM project_assets m, {lookup_sql("assets", "id = m.asset_id")} a
 WHERE m.workspace_id = $workspace_id AND m.project_id = ANY ($projects::uuid[])""")
 
 _BY_RUN: Final = """
@@ -177,7 +176,13 @@ def hosts_in(
         matches.append(containment.of_target(UUID(scope.targets[0])))
     elif scope.targets or scope.tags:
         owner, host = targets.alias(), assets.alias()
-        contained = select(host.c.id).where(_contains(owner, host)).order_by(host.c.path).offset(0).lateral()
+        contained = (
+            select(host.c.id)
+            .where(_contains(owner, host))
+            .order_by(host.c.path)
+            .suffix_with(AS_LOOKUP)
+            .lateral()
+        )
         ids = select(contained.c.id).join_from(owner, contained, true())
         matches.append(
             assets.c.id.in_(ids.where(owner.c.workspace_id == workspace_id, _is_named(owner, scope)))

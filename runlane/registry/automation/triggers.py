@@ -22,6 +22,7 @@ from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import pending_triggers
 from runlane.inventory.targets.selection import (
     TargetSelection,
@@ -103,12 +104,12 @@ CROSS JOIN LATERAL (
   SELECT CASE WHEN NOT o.entry ? 'scope' THEN '{{}}'
               WHEN q.event = '{FINDING_EVENT}' AND q.project_id IS NULL
                 THEN nullif((o.entry -> 'scope') - 'projects', '{{}}')
-              ELSE o.entry -> 'scope' END AS scope OFFSET 0) s
+              ELSE o.entry -> 'scope' END AS scope {AS_LOOKUP}) s
 CROSS JOIN LATERAL (
   SELECT q.host IS NULL
     AND (s.scope = '{{}}' OR EXISTS (
       SELECT FROM {containing_sql("t")} c
-      WHERE s.scope -> 'targets' ? c.id::text OR s.scope -> 'tags' ?| c.tags)) AS is_whole OFFSET 0) w
+      WHERE s.scope -> 'targets' ? c.id::text OR s.scope -> 'tags' ?| c.tags)) AS is_whole {AS_LOOKUP}) w
 CROSS JOIN LATERAL (
   SELECT NULL AS host WHERE w.is_whole
   UNION ALL

@@ -26,7 +26,7 @@ WITH blocked AS (
   FROM workers w
   JOIN job_histories h ON h.closed_at IS NULL AND h.blocked_reason IS NOT NULL
   JOIN workspaces s ON s.id = h.workspace_id
-  WHERE w.id = ANY($1::uuid[])
+  WHERE w.id = ANY($worker_ids::uuid[])
     AND (w.workspace_id = h.workspace_id OR (w.tenancy = 'shared' AND s.allow_shared))
 )
 SELECT '{names.RUN_PREFIX}' || id AS workflow_id FROM blocked

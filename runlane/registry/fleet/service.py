@@ -40,6 +40,7 @@ from runlane.core.errors import Conflict, Unauthenticated
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.status_guards import status_in
 from runlane.db.tables import worker_polls, workers
 from runlane.inventory.targets.networks import pin_network_by_id
@@ -160,14 +161,14 @@ SET heartbeat_at = clock_timestamp(), tools = coalesce($4, tools),
 WHERE id = $1 AND incarnation = $2 AND status <> 'revoked'
 """
 
-# OFFSET 0 forces one lookup per job. Statistics rarely know the running jobs, so a join can be quadratic.
+# Statistics rarely know the running jobs, so a join can be quadratic.
 _FIND_STALE_JOBS = f"""
 SELECT r.job_id, r.attempt
 FROM unnest($2::uuid[], $3::int[]) AS r (job_id, attempt)
 WHERE NOT EXISTS (
   SELECT FROM jobs j
   WHERE j.id = r.job_id AND j.attempt = r.attempt AND j.worker_id = $1 AND j.status = {IN_PROGRESS}
-  OFFSET 0)
+  {AS_LOOKUP})
 """
 
 

@@ -29,6 +29,7 @@ from runlane.core.addresses import is_internal_only, parse_address
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql, run_assets_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory import trigger_queue
 from runlane.inventory.assets import ensure_primary_assets
 from runlane.inventory.locations import finding_sql, of_host_sql
@@ -72,7 +73,7 @@ WITH selected AS MATERIALIZED ({selection}), chosen AS MATERIALIZED (
   LEFT JOIN LATERAL (
     SELECT {CIDR_SIZE} AS size FROM targets, run_targets
     WHERE id = s.target_id AND kind = 'cidr'
-      AND (run_id, target_id) = ($run_id, s.target_id) AND is_new OFFSET 0
+      AND (run_id, target_id) = ($run_id, s.target_id) AND is_new {AS_LOOKUP}
   ) t ON true
 )
 UPDATE run_targets r SET is_new = false
@@ -149,25 +150,26 @@ MAX_LISTED_ASSETS: Final = 5_000
 
 _ASSET_IDS: Final = f"SELECT ARRAY(SELECT a.id FROM {run_assets_sql('$run_id')} a LIMIT $limit + 1)"
 
-# OFFSET 0 keeps the order, so that LIMIT ends the lookups.
+# AS_LOOKUP keeps the order, so that LIMIT ends the lookups.
 _WALKED: Final = {
-    table: f"(SELECT * FROM {table} WHERE workspace_id = $workspace_id AND id > $after ORDER BY id OFFSET 0)"
+    table: f"""(
+  SELECT * FROM {table} WHERE workspace_id = $workspace_id AND id > $after ORDER BY id {AS_LOOKUP})"""
     for table in ("assets", "asset_services")
 } | {
-    "locations": """(
+    "locations": f"""(
   SELECT l.* FROM (SELECT id FROM vulnerabilities WHERE workspace_id = $workspace_id AND id > $after
-                   ORDER BY id OFFSET 0) v,
-    LATERAL (SELECT * FROM finding_locations WHERE finding_id = v.id OFFSET 0) l)"""
+                   ORDER BY id {AS_LOOKUP}) v,
+    {lookup_sql("finding_locations", "finding_id = v.id")} l)"""
 }
 _LISTED: Final = {
-    "assets": "(SELECT * FROM assets WHERE id = ANY ($asset_ids) AND id > $after ORDER BY id OFFSET 0)",
-    "asset_services": """(
-  SELECT s.* FROM assets a, LATERAL (
-    SELECT * FROM asset_services WHERE workspace_id = a.workspace_id AND asset_id = a.id OFFSET 0) s
-  WHERE a.id = ANY ($asset_ids) AND s.id > $after ORDER BY s.id OFFSET 0)""",
+    "assets": f"(SELECT * FROM assets WHERE id = ANY ($asset_ids) AND id > $after ORDER BY id {AS_LOOKUP})",
+    "asset_services": f"""(
+  SELECT s.* FROM assets a,
+    {lookup_sql("asset_services", "workspace_id = a.workspace_id AND asset_id = a.id")} s
+  WHERE a.id = ANY ($asset_ids) AND s.id > $after ORDER BY s.id {AS_LOOKUP})""",
     "locations": f"""(
   SELECT l.* FROM assets a, {of_host_sql("a.workspace_id", "a.id")} l
-  WHERE a.id = ANY ($asset_ids) AND l.finding_id > $after ORDER BY l.finding_id OFFSET 0)""",
+  WHERE a.id = ANY ($asset_ids) AND l.finding_id > $after ORDER BY l.finding_id {AS_LOOKUP})""",
 }
 
 # An asset is scanned once, for the most specific of the run's targets that selects it.
@@ -177,19 +179,19 @@ _TARGET_OF_ASSET = f"""JOIN LATERAL (
     t.kind = 'cidr' OR a.value = t.value OR r.is_listed AS is_named
   FROM job_histories h, {containing_sql("a")} t, LATERAL (
     SELECT is_partial, EXISTS (
-      SELECT FROM run_hosts WHERE run_id = $run_id AND target_id = t.id AND host = a.value OFFSET 0
+      SELECT FROM run_hosts WHERE run_id = $run_id AND target_id = t.id AND host = a.value {AS_LOOKUP}
     ) AS is_listed
-    FROM run_targets WHERE run_id = $run_id AND target_id = t.id OFFSET 0) r
+    FROM run_targets WHERE run_id = $run_id AND target_id = t.id {AS_LOOKUP}) r
   WHERE h.id = $run_id AND (r.is_listed OR NOT r.is_partial)
   ORDER BY t.path DESC LIMIT 1
 ) t ON a.enabled AND (t.is_named OR a.gone_at IS NULL AND NOT t.is_exact)
   AND ($late_since::timestamptz IS NULL
        OR a.run_id = $run_id AND a.created_at > $late_since AND NOT t.is_named)
   AND NOT EXISTS (
-    SELECT FROM step_hosts WHERE (run_id, step_id, asset_id) = ($run_id, $step_id::text, a.id) OFFSET 0)"""
+    SELECT FROM step_hosts WHERE (run_id, step_id, asset_id) = ($run_id, $step_id::text, a.id) {AS_LOOKUP})"""
 
 _OPEN_SERVICES = f"""FROM {{asset_services}} s
-CROSS JOIN LATERAL (SELECT * FROM assets WHERE id = s.asset_id OFFSET 0) a
+CROSS JOIN {lookup_sql("assets", "id = s.asset_id")} a
 {_TARGET_OF_ASSET}
 WHERE s.closed_at IS NULL AND s.first_seen <= $scope_as_of AND s.port = coalesce(t.port, s.port)
   AND s.port NOT BETWEEN {PRINTER_PORTS[0]} AND {PRINTER_PORTS[-1]}"""
@@ -209,16 +211,16 @@ _START_CURSOR: Final = UUID(int=0)
 """An initial cursor that sorts before every id. Unlike NULL, it lets a cached plan seek in the index."""
 
 _SUBJECTS: Final = {
-    # OFFSET 0 forces one lookup per target. With a join, every chunk would read the whole selection.
+    # With a join instead of lookups, every chunk would read the whole selection.
     # A tool that can resolve one name gets a job for each single host of a domain.
-    FanOut.TARGETS: """
+    FanOut.TARGETS: f"""
 (SELECT r.target_id AS subject_id, r.target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, network_id,
         jsonb_build_object('host', t.value, 'kind', t.kind,
                            'address', CASE WHEN t.kind = 'ip' THEN t.value END) AS spec
  FROM run_targets r
  CROSS JOIN LATERAL (
    SELECT * FROM targets t
-   WHERE t.id = r.target_id AND t.deleted_at IS NULL AND t.created_at <= $scope_as_of OFFSET 0
+   WHERE t.id = r.target_id AND t.deleted_at IS NULL AND t.created_at <= $scope_as_of {AS_LOOKUP}
  ) t
  WHERE r.run_id = $run_id AND r.target_id > $after AND NOT r.is_partial
  ORDER BY r.target_id LIMIT $chunk_size)
@@ -228,7 +230,7 @@ UNION ALL
  FROM run_hosts x
  CROSS JOIN LATERAL (
    SELECT t.* FROM targets t JOIN run_targets r ON r.run_id = $run_id AND r.target_id = x.target_id
-   WHERE t.id = x.target_id AND t.deleted_at IS NULL AND t.kind = 'domain' AND r.is_partial OFFSET 0
+   WHERE t.id = x.target_id AND t.deleted_at IS NULL AND t.kind = 'domain' AND r.is_partial {AS_LOOKUP}
  ) t
  WHERE $resolves_one_name AND x.run_id = $run_id AND x.id > $after
  ORDER BY x.id LIMIT $chunk_size)
@@ -292,7 +294,7 @@ SELECT s.id AS subject_id, t.id AS target_id, a.id AS asset_id, s.id AS service_
          SELECT to_jsonb(x) FROM (SELECT s.id, a.value AS host, own.address, s.port, s.protocol, s.service,
                                          s.product, s.version, s.url, s.title) x)) AS spec
 FROM {{asset_services}} s
-CROSS JOIN LATERAL (SELECT * FROM assets WHERE id = s.asset_id OFFSET 0) a
+CROSS JOIN {lookup_sql("assets", "id = s.asset_id")} a
 LEFT JOIN LATERAL (SELECT s.address WHERE s.address = ANY (a.addresses)) own ON true
 {_TARGET_OF_ASSET}
 WHERE s.closed_at IS NULL AND s.first_seen <= $scope_as_of
@@ -306,7 +308,7 @@ SELECT DISTINCT ON (l.finding_id) l.finding_id AS subject_id, t.id AS target_id,
            SELECT v.id, v.check_id, v.name, v.effective_severity AS severity, v.status, a.value AS host,
                   v.port, l.url, v.cve, v.evidence, v.remediation, v.first_seen, v.last_seen) x)) AS spec
 FROM {{locations}} l
-CROSS JOIN LATERAL (SELECT * FROM assets WHERE id = l.asset_id OFFSET 0) a
+CROSS JOIN {lookup_sql("assets", "id = l.asset_id")} a
 {_TARGET_OF_ASSET}
 CROSS JOIN {finding_sql("l")} v
 WHERE l.status = 'open' AND v.{IS_OPEN} AND v.first_seen <= $scope_as_of

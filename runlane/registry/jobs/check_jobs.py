@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 # SQL interpolates only constants; values are bound parameters.
 """The division of a step's checks into jobs: one per service, and one per site and address.
 
@@ -12,6 +13,7 @@ from typing import Any, Final
 
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.jobs import port_jobs
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import FanOut, Tool
@@ -22,20 +24,21 @@ MAX_SITE_ADDRESSES: Final = 4
 
 # An alias stores no addresses, so it gets those that this run scanned.
 # A retest begins with the addresses that have its finding.
-_ADDRESSES: Final = """
+_ADDRESSES: Final = f"""
 SELECT s.id, ARRAY(
   SELECT jsonb_build_object('address', host(p.address), 'service', p.service, 'tls', p.is_tls) FROM ports p
   WHERE (p.workspace_id, p.asset_id, p.port, p.protocol) = (s.workspace_id, s.asset_id, s.port, s.protocol)
     AND p.closed_at IS NULL AND p.missed = 0
-    AND CASE WHEN a.addresses <> '{}' THEN p.address = ANY (a.addresses) ELSE p.last_seen >= h.created_at END
+    AND CASE WHEN a.addresses <> '{{}}'
+      THEN p.address = ANY (a.addresses) ELSE p.last_seen >= h.created_at END
   ORDER BY NOT EXISTS (SELECT FROM finding_locations l WHERE l.finding_id = h.rescan_of AND l.asset_id = a.id
-                         AND l.address = p.address AND l.status <> 'resolved' OFFSET 0),
+                         AND l.address = p.address AND l.status <> 'resolved' {AS_LOOKUP}),
     (SELECT max(tried_at) FROM service_checks
      WHERE (service_id, tool_id, address) = (s.id, $tool_id::text, p.address)) NULLS FIRST,
     p.address) AS addresses
 FROM job_histories h, unnest($service_ids::uuid[]) wanted,
-  LATERAL (SELECT * FROM asset_services WHERE id = wanted OFFSET 0) s,
-  LATERAL (SELECT * FROM assets WHERE id = s.asset_id OFFSET 0) a
+  {lookup_sql("asset_services", "id = wanted")} s,
+  {lookup_sql("assets", "id = s.asset_id")} a
 WHERE h.workspace_id = $workspace_id AND h.id = $run_id
 """
 

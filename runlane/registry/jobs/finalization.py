@@ -25,6 +25,7 @@ from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_excerpt, scrub_text
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record, encode_json
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.fleet.presence import is_near_outage_sql
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS, PENDING, is_optional_sql, job_allows_sql
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
@@ -164,7 +165,7 @@ SELECT j.id, j.attempt, j.workspace_id, j.run_id, j.step_id, j.tool_id, j.catego
        a.staged_outcome, a.coverage, coalesce(a.body_job_id, j.id),
        coalesce(a.body_attempt, j.attempt), a.staged_reason, a.staged_rejections
 FROM job_attempts a
-CROSS JOIN LATERAL (SELECT * FROM jobs WHERE id = a.job_id OFFSET 0) j
+CROSS JOIN {lookup_sql("jobs", "id = a.job_id")} j
 WHERE a.dispatch_id = ANY($1::uuid[]) AND j.dispatch_id = a.dispatch_id AND j.attempt = a.attempt
   AND j.status = {IN_PROGRESS}
 ORDER BY j.id
@@ -469,7 +470,7 @@ def _to_attempt(row: Record) -> OpenAttempt:
     )
 
 
-# OFFSET 0 prevents a join, so that each batch is checked separately, starting from its attempts.
+# Each batch is checked separately, starting from its attempts.
 def _is_slow_sql(wait_s: str) -> str:
     return f"""
 d.closed_at IS NULL AND d.created_at < clock_timestamp() - make_interval(secs => {wait_s})
@@ -478,8 +479,7 @@ AND EXISTS (
   WHERE a.dispatch_id = d.id AND a.ended_at IS NULL
     AND a.staged_at < clock_timestamp()
         - greatest(make_interval(secs => {wait_s}), (clock_timestamp() - d.created_at) / {AGE_DIVISOR})
-    AND j.completed_at IS NULL AND j.status = {IN_PROGRESS}
-  OFFSET 0)
+    AND j.completed_at IS NULL AND j.status = {IN_PROGRESS} {AS_LOOKUP})
 """
 
 

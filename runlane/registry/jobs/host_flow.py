@@ -20,6 +20,7 @@ from uuid import UUID
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, run_assets_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.dispatch import has_live_jobs
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB
@@ -41,7 +42,7 @@ _TOOLS: Final = f"""
 SELECT s.step_id, t.fans_out, t.category, s.late_round,
   t.category = '{Category.PORTS_SCANNER}' AND NOT h.is_exact AND EXISTS (
     SELECT FROM run_targets r WHERE r.run_id = h.id AND NOT r.is_partial
-      AND (SELECT kind = 'domain' FROM targets WHERE id = r.target_id) OFFSET 0) AS finds_names
+      AND (SELECT kind = 'domain' FROM targets WHERE id = r.target_id) {AS_LOOKUP}) AS finds_names
 FROM run_steps s JOIN tools t ON t.id = s.tool_id JOIN job_histories h ON h.id = s.run_id
 WHERE s.run_id = $1
 """
@@ -55,7 +56,7 @@ WITH busy AS MATERIALIZED (
 )
 SELECT DISTINCT ON (a.id) a.id, b.host IS NULL AND NOT EXISTS (
     SELECT FROM unnest($unadmitted::text[]) earlier WHERE NOT EXISTS (
-      SELECT FROM step_hosts WHERE (run_id, step_id, asset_id) = ($run_id, earlier, a.id) OFFSET 0)),
+      SELECT FROM step_hosts WHERE (run_id, step_id, asset_id) = ($run_id, earlier, a.id) {AS_LOOKUP})),
   CASE WHEN $shares_jobs THEN
     ARRAY[a.value, lower(rtrim(a.records -> 'CNAME' ->> 0, '.'))] || ARRAY(
       SELECT host(unnest(a.addresses))
@@ -65,7 +66,7 @@ SELECT DISTINCT ON (a.id) a.id, b.host IS NULL AND NOT EXISTS (
 FROM run_steps s, {run_assets_sql("$run_id")} a LEFT JOIN busy b ON b.host = a.id
 WHERE (s.run_id, s.step_id) = ($run_id, $step_id) AND a.created_at > coalesce(s.late_since, '-infinity')
   AND NOT EXISTS (
-    SELECT FROM step_hosts WHERE (run_id, step_id, asset_id) = ($run_id, $step_id, a.id) OFFSET 0)
+    SELECT FROM step_hosts WHERE (run_id, step_id, asset_id) = ($run_id, $step_id, a.id) {AS_LOOKUP})
 ORDER BY a.id
 """
 
@@ -87,7 +88,7 @@ SET late_round = late_round + 1, late_since = since, scope_as_of = clock_timesta
   admitted_at = NULL, is_flowing = EXISTS (SELECT FROM run_needs WHERE (run_id, step_id) = ($1, s.step_id))
 FROM scope
 WHERE run_id = $1 AND step_id = ANY ($2) AND EXISTS (
-  SELECT FROM run_targets r, LATERAL (SELECT * FROM targets WHERE id = r.target_id OFFSET 0) t,
+  SELECT FROM run_targets r, {lookup_sql("targets", "id = r.target_id")} t,
     {contained_sql("t")} a
   WHERE r.run_id = $1 AND NOT r.is_partial AND t.kind = 'domain' AND a.run_id = $1
     AND a.created_at > since AND a.value <> t.value)

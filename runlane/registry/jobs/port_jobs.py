@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias
 
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.policies import coverage, exclusions
 from runlane.scanning.tools import Tool
 from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS
@@ -47,13 +48,13 @@ ORDER BY j.position
 
 # The row without an address is for a name that the worker resolves. Unless the scan is intrusive, the tool
 # gets only the ports whose protocol is known, because it would probe the others blindly.
-_OPEN_PORTS: Final = """
+_OPEN_PORTS: Final = f"""
 SELECT asset_id, host(address) AS address, array_agg(DISTINCT port ORDER BY port) AS ports FROM ports p
 WHERE workspace_id = $workspace_id AND asset_id = ANY ($asset_ids) AND protocol = 'tcp' AND closed_at IS NULL
   AND ($is_intrusive OR EXISTS (
     SELECT FROM asset_services s
     WHERE (s.workspace_id, s.asset_id, s.port, s.protocol) = ($workspace_id, p.asset_id, p.port, 'tcp')
-      AND s.service IS NOT NULL AND (s.port <> ALL ($listen_only) OR s.banner IS NOT NULL) OFFSET 0))
+      AND s.service IS NOT NULL AND (s.port <> ALL ($listen_only) OR s.banner IS NOT NULL) {AS_LOOKUP}))
 GROUP BY asset_id, ROLLUP (p.address)
 """
 

@@ -16,6 +16,7 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
@@ -31,7 +32,7 @@ _PHASES: Final = 1_024
 
 # Only the steps that this one waits for count, because the others may or may not have reported yet.
 # A weak ETag usually hashes a dynamic page.
-_STATES: Final = """
+_STATES: Final = f"""
 WITH RECURSIVE earlier AS (
   SELECT needs FROM run_needs WHERE (run_id, step_id) = ($run_id, $step_id)
   UNION SELECT n.needs FROM run_needs n, earlier e WHERE (n.run_id, n.step_id) = ($run_id, e.needs)
@@ -43,11 +44,11 @@ SELECT s.id, jsonb_build_array(
   s.tls -> 'subject_cn', s.tls -> 'not_after', s.tls -> 'expired',
   (SELECT (SELECT jsonb_object_agg(key, value) FROM jsonb_each(o.attributes) WHERE key = ANY (own.tools))
    FROM run_observations o WHERE o.run_id = $run_id AND o.entry_id = s.id),
-  (SELECT min(r.response #>> '{headers,etag}') FROM http_responses r
-   WHERE r.run_id = $run_id AND r.service_id = s.id AND r.response #>> '{headers,etag}' ^@ '"'
+  (SELECT min(r.response #>> '{{headers,etag}}') FROM http_responses r
+   WHERE r.run_id = $run_id AND r.service_id = s.id AND r.response #>> '{{headers,etag}}' ^@ '"'
      AND (SELECT step_id FROM jobs WHERE id = r.job_id) = ANY (own.steps)))::text
 FROM own, unnest($service_ids::uuid[]) wanted,
-  LATERAL (SELECT * FROM asset_services WHERE workspace_id = $workspace_id AND id = wanted OFFSET 0) s
+  {lookup_sql("asset_services", "workspace_id = $workspace_id AND id = wanted")} s
 """
 
 # A service that was gone in between may be another one.
@@ -60,11 +61,10 @@ SELECT c.service_id, host(c.address) AS address, c.state, c.settled_at, s.first_
         WHERE v.port = s.port AND l.tool_id = c.tool_id AND l.status <> 'resolved'
           AND coalesce(v.resolved_at, v.closed_at) IS NULL ORDER BY 1) AS open_checks
 FROM unnest($service_ids::uuid[]) wanted,
-  LATERAL (SELECT * FROM asset_services WHERE workspace_id = $workspace_id AND id = wanted OFFSET 0) s,
-  LATERAL (SELECT * FROM service_checks
-           WHERE (service_id, tool_id, options) = (s.id, $tool_id, $options) OFFSET 0) c
+  {lookup_sql("asset_services", "workspace_id = $workspace_id AND id = wanted")} s,
+  {lookup_sql("service_checks", "(service_id, tool_id, options) = (s.id, $tool_id, $options)")} c
 WHERE NOT EXISTS (SELECT FROM run_observations
-                  WHERE entry_id = s.id AND observed_at > c.settled_at AND NOT is_present OFFSET 0)
+                  WHERE entry_id = s.id AND observed_at > c.settled_at AND NOT is_present {AS_LOOKUP})
 """
 
 _COUNT: Final = """

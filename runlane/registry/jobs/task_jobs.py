@@ -18,6 +18,7 @@ from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import jobs, run_steps, work_items
 from runlane.registry.definitions.model import Definition
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED, JobEnding, end_jobs, start_jobs
@@ -41,8 +42,7 @@ _IS_RUNNING: Final = f"s.task IS NOT NULL AND s.status = '{StepStatus.RUNNING}'"
 _IN_STEP: Final = f"j.run_id = s.run_id AND j.step_id = s.step_id AND j.{LIVE_JOB}"
 
 _CHANGED: Final = f"""
-FROM jobs j, LATERAL (
-  SELECT * FROM work_items WHERE workspace_id = j.workspace_id AND id = j.work_item_id OFFSET 0) w
+FROM jobs j, {lookup_sql("work_items", "workspace_id = j.workspace_id AND id = j.work_item_id")} w
 WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL
   AND (w.ended_at IS NOT NULL OR j.status = {PENDING} AND w.attempt > 0)"""
 
@@ -77,17 +77,15 @@ SELECT c.*, coalesce(d.result, a.details -> 'result')::text AS result,
   coalesce(d.last_error, a.details ->> 'last_error', c.reason) AS error
 FROM run_steps s CROSS JOIN LATERAL (
   SELECT j.id, j.work_item_id, w.status, w.attempt, w.reason {_CHANGED} FOR UPDATE OF j SKIP LOCKED) c
-LEFT JOIN LATERAL (
-  SELECT * FROM work_item_details WHERE (workspace_id, item_id) = (s.workspace_id, c.work_item_id) OFFSET 0
-) d ON true
-LEFT JOIN LATERAL (
-  SELECT * FROM work_item_archive WHERE (workspace_id, item_id) = (s.workspace_id, c.work_item_id) OFFSET 0
-) a ON true
+LEFT JOIN
+  {lookup_sql("work_item_details", "(workspace_id, item_id) = (s.workspace_id, c.work_item_id)")} d ON true
+LEFT JOIN
+  {lookup_sql("work_item_archive", "(workspace_id, item_id) = (s.workspace_id, c.work_item_id)")} a ON true
 WHERE s.run_id = $1 AND s.step_id = $2
 """
 
 _LOCK_NEXT: Final = f"""
-SELECT n.* FROM run_steps s, LATERAL (SELECT {_FREE} AS free OFFSET 0) f, LATERAL (
+SELECT n.* FROM run_steps s, LATERAL (SELECT {_FREE} AS free {AS_LOOKUP}) f, LATERAL (
   SELECT j.id, j.spec {_NOT_ENQUEUED} LIMIT greatest(f.free, 0) FOR UPDATE OF j SKIP LOCKED) n
 WHERE s.run_id = $1 AND s.step_id = $2
 """

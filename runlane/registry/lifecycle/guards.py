@@ -5,6 +5,7 @@ from typing import Any, Final
 from sqlalchemy import FromClause
 
 from runlane.core.state_machine import StateMachine
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.query import Condition
 from runlane.db.status_guards import source_statuses_sql, status_in
 from runlane.registry.lifecycle.states import (
@@ -39,14 +40,14 @@ def step_allows_sql(verb: StepVerb, alias: str = "run_steps") -> str:
 def is_rerun(alias: str) -> str:
     """Return a SQL condition that is true if the job aliased `alias` has been replaced by a rerun.
 
-    `OFFSET 0` keeps it one index lookup. As a join, it reads the whole step for each job of a run that the
+    It must stay one index lookup. As a join, it reads the whole step for each job of a run that the
     table's statistics do not know yet.
     """
     return f"""EXISTS (
   SELECT FROM jobs later
   WHERE later.run_id = {alias}.run_id AND later.step_id = {alias}.step_id
     AND later.subject_id = {alias}.subject_id AND later.ordinal = {alias}.ordinal
-    AND later.generation > {alias}.generation OFFSET 0)"""
+    AND later.generation > {alias}.generation {AS_LOOKUP})"""
 
 
 PENDING: Final = f"'{JobStatus.PENDING}'"

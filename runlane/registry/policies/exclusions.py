@@ -12,6 +12,7 @@ from uuid import UUID
 from runlane.bridge.bus import outbox
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.lifecycle.events import job_skipped_event
 from runlane.registry.lifecycle.guards import job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb
@@ -85,10 +86,10 @@ WITH own AS (
 ), selectors AS (
   SELECT kind, value FROM listed UNION SELECT kind, value FROM rules
 ), chosen AS (
-  SELECT t.* FROM selectors s, LATERAL (
-    SELECT * FROM targets WHERE id = CASE s.kind WHEN 'target' THEN s.value::uuid END OFFSET 0) t
+  SELECT t.* FROM selectors s,
+    {lookup_sql("targets", "id = CASE s.kind WHEN 'target' THEN s.value::uuid END")} t
   UNION ALL SELECT t.* FROM (SELECT array_agg(value) AS wanted FROM selectors WHERE kind = 'tag') s, LATERAL (
-    SELECT * FROM targets WHERE wanted IS NOT NULL AND workspace_id = $1 AND tags && wanted OFFSET 0) t
+    SELECT * FROM targets WHERE wanted IS NOT NULL AND workspace_id = $1 AND tags && wanted {AS_LOOKUP}) t
 ), entries (entry) AS (
   SELECT CASE kind WHEN 'domain' THEN '*.' ELSE '' END || value FROM (
     SELECT kind, value FROM selectors WHERE kind IN ('host', 'domain', 'cidr')
@@ -96,12 +97,12 @@ WITH own AS (
     WHERE workspace_id = $1 AND deleted_at IS NULL AND network_id IS NOT DISTINCT FROM $3) places
   UNION ALL SELECT a.value
   FROM (SELECT DISTINCT project_id FROM rules WHERE kind NOT IN ('domain', 'target', 'tag')) p
-  JOIN project_assets m USING (project_id), LATERAL (SELECT * FROM assets WHERE id = m.asset_id OFFSET 0) a
+  JOIN project_assets m USING (project_id), {lookup_sql("assets", "id = m.asset_id")} a
   WHERE a.deleted_at IS NULL AND a.network_id IS NOT DISTINCT FROM $3
   UNION ALL SELECT a.value
   FROM (SELECT array_agg(value) AS wanted FROM selectors WHERE kind = 'tag') s, LATERAL (
     SELECT * FROM assets
-    WHERE wanted IS NOT NULL AND workspace_id = $1 AND tags <> '{{}}' AND tags && wanted OFFSET 0) a
+    WHERE wanted IS NOT NULL AND workspace_id = $1 AND tags <> '{{}}' AND tags && wanted {AS_LOOKUP}) a
   WHERE a.deleted_at IS NULL AND a.network_id IS NOT DISTINCT FROM $3
   UNION ALL SELECT ':' || port FROM own WHERE scope = '{{}}'
   UNION ALL SELECT {_RUN_ENTRY} FROM {_RUN_EXCLUSIONS} WHERE run.workspace_id = $1 AND run.id = $4
@@ -110,10 +111,10 @@ SELECT CASE WHEN pg_input_is_valid(entry, 'inet') THEN entry::inet::text ELSE lt
        NULL::uuid AS job_id
 FROM entries
 UNION SELECT ':' || x.port, j.id
-  FROM unnest($2::uuid[]) AS wanted, LATERAL (SELECT * FROM jobs WHERE id = wanted OFFSET 0) j, LATERAL (
+  FROM unnest($2::uuid[]) AS wanted, {lookup_sql("jobs", "id = wanted")} j, LATERAL (
     SELECT port FROM own
     WHERE port IS NOT NULL AND scope <> '{{}}' AND {coverage.covers_sql("j", "own.scope", "own.network_id")}
-    OFFSET 0) x
+    {AS_LOOKUP}) x
 ORDER BY denied
 """
 

@@ -14,12 +14,13 @@ from uuid import UUID
 from runlane.core import names
 from runlane.db import locks, query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB, PENDING
 
 SHARE_RECHECK_S: Final = 300.0
 """Recheck interval for a step at its cap. One of its own batches usually ends sooner."""
 
-# OFFSET 0 makes each check stop at the first match in its batch, instead of reading all dispatched jobs.
+# Each lookup stops at the first match in its batch, instead of reading all dispatched jobs.
 # Counting the running batches reads every job of the unclaimed ones, so it is done only when the cap applies.
 _USAGE = f"""
 WITH batches AS MATERIALIZED (
@@ -28,7 +29,7 @@ WITH batches AS MATERIALIZED (
 ), others AS MATERIALIZED (
   SELECT EXISTS (SELECT FROM batches d WHERE NOT d.is_own AND EXISTS (
     SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {PENDING}
-    OFFSET 0)) AS wait
+    {AS_LOOKUP})) AS wait
 )
 SELECT (SELECT coalesce(sum(coalesce((w.slots ->> $3)::int, 1)), 0)::int FROM workers w
         WHERE w.tenancy = 'shared' AND w.status = 'online' AND w.deleted_at IS NULL
@@ -37,7 +38,7 @@ SELECT (SELECT coalesce(sum(coalesce((w.slots ->> $3)::int, 1)), 0)::int FROM wo
        (SELECT count(*) FROM batches WHERE is_own)::int AS dispatched,
        CASE WHEN others.wait THEN (SELECT count(*) FROM batches d WHERE d.is_own AND EXISTS (
          SELECT FROM jobs j WHERE j.dispatch_id = d.id AND j.{LIVE_JOB} AND j.status = {IN_PROGRESS}
-         OFFSET 0))::int END AS running,
+         {AS_LOOKUP}))::int END AS running,
        others.wait AS others_wait
 FROM others
 """

@@ -28,6 +28,7 @@ from runlane.core.rate import RateAllocator, RateBudget
 from runlane.db import commands, locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import rates
 from runlane.inventory.scopes import Scope
 from runlane.registry.definitions.model import Definition
@@ -84,7 +85,7 @@ WHERE r.per_second < $needed AND (r.workspace_id IS NULL OR r.workspace_id = $wo
   SELECT FROM run_targets rt, LATERAL (
     SELECT workspace_id, network_id, id AS target_id, NULL::uuid AS asset_id,
            jsonb_build_object('host', value) AS spec
-    FROM targets WHERE id = rt.target_id OFFSET 0) j
+    FROM targets WHERE id = rt.target_id {AS_LOOKUP}) j
   WHERE rt.run_id = $run_id AND {covers_sql("r", "j")}))
 UNION ALL SELECT rate_per_s FROM job_histories WHERE workspace_id = $workspace_id AND id = $run_id
 ORDER BY per_second LIMIT 1
@@ -335,7 +336,7 @@ WHERE workspace_id = $1 AND closed_at IS NULL AND rate_per_s IS NOT NULL
 _USED: Final = f"""
 SELECT j.target_id, j.run_id, {keys_sql("j")} AS keys, sum(s.per_second)::int AS used
 FROM rate_shares s JOIN job_attempts a ON {_holds_sql("a", "s")},
-  LATERAL (SELECT * FROM jobs WHERE id = s.job_id OFFSET 0) j
+  {lookup_sql("jobs", "id = s.job_id")} j
 WHERE s.workspace_id = $1
 GROUP BY 1, 2, 3
 """
@@ -376,7 +377,7 @@ WITH written AS (
   RETURNING job_id
 )
 SELECT j.workspace_id, j.run_id, j.step_id, j.dispatch_id, {keys_sql("j")} AS keys
-FROM written, LATERAL (SELECT * FROM jobs WHERE id = written.job_id OFFSET 0) j
+FROM written, {lookup_sql("jobs", "id = written.job_id")} j
 """
 
 _SHARES: Final = """

@@ -28,6 +28,7 @@ from runlane.core.errors import Invalid, NotFound
 from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.project_limits import whole_workspace
 from runlane.db.tables import exclusions
 from runlane.inventory.scopes import Scope, normalize_hosts
@@ -202,7 +203,7 @@ SELECT id FROM (
   JOIN targets t ON t.workspace_id = $1 AND t.id = a.target_id
   LEFT JOIN unnest(a.addresses) AS address ON true
   WHERE a.workspace_id = $1 AND a.id = ANY($2::uuid[])) job
-WHERE EXISTS (SELECT FROM exclusions x WHERE {exclusion_policy.covers_sql("x", "job")} OFFSET 0)
+WHERE EXISTS (SELECT FROM exclusions x WHERE {exclusion_policy.covers_sql("x", "job")} {AS_LOOKUP})
 """
 
 

@@ -12,6 +12,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.jobs.finalization import FinalizedAttempt
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED
 from runlane.registry.lifecycle.guards import is_rerun
@@ -78,7 +79,7 @@ UNION ALL
 SELECT j.step_id, '{RETRIED}', a.outcome, count(*), ''
 FROM jobs j CROSS JOIN LATERAL (
   SELECT outcome FROM job_attempts
-  WHERE job_id = j.id AND (attempt < j.attempt OR j.status = '{JobStatus.PENDING}') OFFSET 0) a
+  WHERE job_id = j.id AND (attempt < j.attempt OR j.status = '{JobStatus.PENDING}') {AS_LOOKUP}) a
 WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.step_id = ANY($3::text[])
   AND j.failures + j.free_attempts > 0
 GROUP BY 1, 2, 3

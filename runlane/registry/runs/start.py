@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Starting and resuming scan runs.
 
 Starting a run is one transaction. It stores the run, its steps and its first jobs, and queues a request to
@@ -21,6 +22,7 @@ from runlane.db import locks, query
 from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import job_histories, secrets, tools, workspaces
 from runlane.inventory.scopes import Scope, name_scope, resolve_scope
 from runlane.inventory.targets.selection import (
@@ -137,26 +139,25 @@ class StartedRun:
 
 
 # The extra row reveals that the limit was exceeded. A target that already is an asset needs no preparation.
-# OFFSET 0 forces one lookup per target, whatever the statistics say.
 # Returns the number of rows, the number of addresses in whole CIDR targets, and the explicit ids that were
 # not selected.
-_INSERT_TARGETS = """
-WITH {cte}selected AS MATERIALIZED (SELECT * FROM ({query}) selection LIMIT {limit} + 1),
+_INSERT_TARGETS = f"""
+WITH {{cte}}selected AS MATERIALIZED (SELECT * FROM ({{query}}) selection LIMIT {{limit}} + 1),
 chosen AS MATERIALIZED (
   SELECT s.*, t.kind, t.value, t.path
   FROM (SELECT target_id, bool_and(host IS NOT NULL) AS is_partial FROM selected GROUP BY 1 ORDER BY 1) s
-  LEFT JOIN LATERAL (SELECT kind, value, path FROM targets WHERE id = s.target_id OFFSET 0) t ON true
+  LEFT JOIN {lookup_sql("targets", "id = s.target_id", "kind, value, path")} t ON true
 ), inserted AS (
   INSERT INTO run_targets (workspace_id, run_id, target_id, is_partial, is_new)
   SELECT $workspace_id::uuid, $run_id::uuid, c.target_id, c.is_partial, NOT EXISTS (
-    SELECT FROM assets a WHERE a.workspace_id = $workspace_id AND a.path = c.path OFFSET 0)
+    SELECT FROM assets a WHERE a.workspace_id = $workspace_id AND a.path = c.path {AS_LOOKUP})
   FROM chosen c
 ), hosts AS (
   INSERT INTO run_hosts (workspace_id, run_id, target_id, host)
   SELECT $workspace_id, $run_id, target_id, host FROM selected WHERE host IS NOT NULL
 )
 SELECT (SELECT count(*) FROM selected),
-  coalesce(sum({cidr_size}) FILTER (WHERE kind = 'cidr' AND NOT is_partial), 0),
+  coalesce(sum({{cidr_size}}) FILTER (WHERE kind = 'cidr' AND NOT is_partial), 0),
   ARRAY(SELECT unnest($explicit_ids::uuid[]) EXCEPT SELECT target_id FROM chosen ORDER BY 1)
 FROM chosen
 """

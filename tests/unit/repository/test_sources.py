@@ -87,6 +87,7 @@ def test_layers_below_the_database_are_declared_pure() -> None:
     [
         (r"pg_(try_)?advisory", "runlane/db/locks.py"),
         (r"\.add_termination_listener\(", "runlane/db/listener.py"),
+        (r"(?i)offset 0\b|\.offset\(0\)", "runlane/db/lookups.py"),
     ],
 )
 def test_shared_mechanism_has_one_implementation(pattern: str, module: str) -> None:

@@ -1,0 +1,19 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The planner hint "look up each row by key". CONTRIBUTING.md explains when to use it."""
+
+from typing import Final
+
+AS_LOOKUP: Final = "OFFSET 0"
+"""Ends a subquery that `lookup_sql` cannot build. In SQLAlchemy Core, write `.suffix_with(AS_LOOKUP)`.
+
+It skips no rows, but PostgreSQL cannot merge such a subquery into the outer join, and so runs it as written.
+"""
+
+
+def lookup_sql(table: str, key: str, columns: str = "*") -> str:
+    """Build a join operand that looks up the rows of `table` that match `key`, once for each preceding row.
+
+    `key` is a SQL condition that an index serves. If it has a row's ID, compare `workspace_id` outside the
+    lookup, or any index that starts with that column would look good enough to the planner.
+    """
+    return f"LATERAL (SELECT {columns} FROM {table} WHERE {key} {AS_LOOKUP})"
