@@ -14,14 +14,11 @@ folder=$(absolute "$1")
 require_docker
 fetch_images "$images_from"
 
-# Runlane would refuse this database too, but only after it has replaced the current one.
+# Nothing is replaced unless this image can read the dump.
 image=$(list_upstream_images | grep ^postgres:)
-table=$(docker run --rm --interactive --network none --entrypoint sh "$image" \
-    -c 'pg_restore --data-only --table alembic_version --file - && cat >/dev/null' <"$folder/runlane.dump") ||
+docker run --rm --interactive --network none --entrypoint sh "$image" \
+    -c 'pg_restore --data-only --table alembic_version --file - && cat >/dev/null' <"$folder/runlane.dump" >/dev/null ||
     fail "Cannot read $folder/runlane.dump with the image $image. Nothing was changed. Remove the cause above, or add --archive."
-if revision=$(grep -E '^[01][0-9]{3}_|^baseline$' <<<"$table"); then
-    fail "$folder is from a development build before Runlane 0.1.0 (revision $revision). Nothing was changed. Restore it with the build that made it."
-fi
 
 projects=$(
     docker compose config 2>/dev/null | sed -n 's/^name: //p' || true

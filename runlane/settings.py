@@ -32,8 +32,6 @@ from pydantic_settings import (
 
 from runlane.core import names
 from runlane.core.config import (
-    FINALIZE_JOBS,
-    FINALIZE_WAIT_S,
     DispatchLimits,
     PublicEndpoints,
     StorageConfig,
@@ -637,8 +635,6 @@ class Settings(BaseSettings):
             open_shards=self.max_open_shards,
             min_batch_size=self.dispatch_min_batch_size,
             max_batch_size=self.dispatch_max_batch_size,
-            finalize_jobs=FINALIZE_JOBS,
-            finalize_wait_s=FINALIZE_WAIT_S,
         )
 
     @property

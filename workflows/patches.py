@@ -10,7 +10,5 @@ To change a workflow's commands:
 from collections.abc import Mapping
 from typing import Final
 
-PATCHES: Final[Mapping[str, str]] = {
-    "report-skipped-steps-together": "0.1.0: One timeline row names all the steps that are skipped at once.",
-}
+PATCHES: Final[Mapping[str, str]] = {}
 """Maps each patch id to `"<version>: <description of the change>"`."""

@@ -374,12 +374,8 @@ class RunWorkflow:
             summary=to_summary(f"Skip steps: {', '.join(step_ids)}"),
             **policies.TRANSACTION,
         )
-        if len(step_ids) > 1 and workflow.patched("report-skipped-steps-together"):
-            self._steps |= {each: replace(self._steps[each], status=StepStatus.SKIPPED) for each in step_ids}
-            self._report(describe_skipped(step_ids))
-            return
-        for step_id in step_ids:
-            self._set_status(step_id, StepStatus.SKIPPED)
+        self._steps |= {each: replace(self._steps[each], status=StepStatus.SKIPPED) for each in step_ids}
+        self._report(describe_skipped(step_ids))
 
     async def _close(self, verb: RunVerb) -> None:
         self._status = await workflow.execute_local_activity_method(
@@ -480,7 +476,7 @@ class RunWorkflow:
         self._steps[step_id] = replace(self._steps[step_id], status=status)
         if step_id in self._step_activities:
             self._sync_step_activities()
-        elif status in (StepStatus.COMPLETED, StepStatus.FAILED, StepStatus.SKIPPED):
+        elif status in (StepStatus.COMPLETED, StepStatus.FAILED):
             text = self._progress.describe_step(self._steps[step_id])
             self._report(text, is_failure=status is StepStatus.FAILED)
 

@@ -135,10 +135,7 @@ async def _check_database(settings: Settings, name: str) -> str | None:
 
     with suppress(*DRIVER_ERRORS):
         if getattr(settings, name):
-            try:
-                return await _find_database_problem(settings, name)
-            except Unavailable as error:
-                return error.detail
+            return await _find_database_problem(settings, name)
         async with open_connection(settings.session_database_url) as conn:
             return DIRECT_URL_REQUIRED if await is_behind_pooler(conn) else None
     return None
@@ -149,13 +146,10 @@ async def _find_database_problem(settings: Settings, name: str) -> str | None:
 
     from runlane.db.connection import open_connection
     from runlane.maintenance.db_health import MINIMUM_POSTGRES, describe_role
-    from runlane.maintenance.migrate import get_revision
 
     try:
         async with open_connection(getattr(settings, name)) as conn:
             role = await describe_role(conn)
-            with suppress(asyncpg.InsufficientPrivilegeError):  # Not every role may read the revision.
-                await get_revision(conn)
     except ssl.SSLCertVerificationError as error:
         return f"The server's certificate is not trusted ({error.verify_message}). {_CA_REMEDY}"
     except (OSError, ValueError, asyncpg.PostgresError) as error:

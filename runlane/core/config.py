@@ -62,13 +62,6 @@ class TemporalConfig:
         return self.tls or self.address.startswith(_TLS_SCHEME)
 
 
-FINALIZE_JOBS: Final = 1_600
-"""Sixteen full batches. Result activities grow that large only while batches end faster than they merge."""
-
-FINALIZE_WAIT_S: Final = 1.0
-"""The `DispatchLimits.finalize_wait_s` of new runs."""
-
-
 @dataclass
 class DispatchLimits:
     """Limits on how many batches of jobs one workflow sends to scan workers, and on the batches' size."""
@@ -83,13 +76,10 @@ class DispatchLimits:
     """The minimum jobs per batch, provided that enough are due."""
     max_batch_size: int = 100
     """The maximum jobs per batch. A tool's own limit may be lower."""
-    finalize_jobs: int = 500
+    finalize_jobs: int = 1_600
     """The number of jobs at which no more batches are added to one result activity. Batches are never split.
 
-    The default applies to workflows that were started without this field. New ones get `FINALIZE_JOBS`.
+    Result activities reach these sixteen full batches only while batches end faster than they merge.
     """
-    finalize_wait_s: float = 0.0
-    """How long the results of a batch may wait for those of others, while batches end in quick succession.
-
-    The default applies to workflows that were started without this field. New ones get `FINALIZE_WAIT_S`.
-    """
+    finalize_wait_s: float = 1.0
+    """How long the results of a batch may wait for those of others, while batches end in quick succession."""

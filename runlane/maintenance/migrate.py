@@ -43,8 +43,6 @@ _MIN_RETRY_DELAY: Final = timedelta(milliseconds=200)
 _MAX_RETRY_DELAY: Final = timedelta(seconds=2)
 _REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
 _DOWN_REVISION: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
-_BEFORE_BASELINE: Final = re.compile(r"[01]\d{3}_\w+|baseline")
-"""The revisions of development builds, which must not pass for newer ones. See also `deploy/restore.sh`."""
 _ALEMBIC_LOCK: Final = threading.Lock()
 """Alembic keeps the current connection in module globals, so concurrent upgrades would mix up databases."""
 
@@ -147,22 +145,11 @@ def is_behind(revision: str | None) -> bool:
 
 
 async def get_revision(conn: Connection) -> str | None:
-    """Return the database's revision, or None if it has never been migrated.
-
-    Raises:
-        Unavailable: `schema.unsupported` if the database is from before the baseline migration.
-    """
+    """Return the database's revision, or None if it has never been migrated."""
     try:
         revision: str | None = await conn.fetchval("SELECT version_num FROM alembic_version")
     except asyncpg.UndefinedTableError:
         return None
-    if revision and _BEFORE_BASELINE.fullmatch(revision):
-        raise Unavailable(
-            f"The database is from a development build before Runlane 0.1.0 (revision {revision}) and cannot "
-            "be upgraded. It was not changed. Use an empty database, or a new RUNLANE_STATE_DIR for a local "
-            "installation. To export its data, run the build that created it.",
-            code="schema.unsupported",
-        )
     return revision
 
 
@@ -170,7 +157,7 @@ async def require_current(conn: Connection) -> None:
     """Check that the database has all of this release's migrations.
 
     Raises:
-        Unavailable: `schema.behind` if migrations are missing, or `schema.unsupported`.
+        Unavailable: `schema.behind` if migrations are missing.
     """
     found = await get_revision(conn)
     if is_behind(found):

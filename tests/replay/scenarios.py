@@ -86,13 +86,6 @@ async def _background_admission(harness: RunHarness) -> ScenarioResult:
     return _run_result(run_id, status, "run_background_admission")
 
 
-async def _several_steps_skipped(harness: RunHarness) -> ScenarioResult:
-    async with harness.workers(), harness.host(lambda _step_id, _job: FakeResult(Outcome.FATAL, error="no")):
-        run_id = await harness.start(graph(a=[], b=["a"], c=["b"]))
-        status = await harness.wait_for_result(run_id)
-    return _run_result(run_id, status, "run_several_steps_skipped")
-
-
 async def _step_failed(harness: RunHarness) -> ScenarioResult:
     def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
         return FakeResult(Outcome.FATAL, error="no such thing") if step_id == "a" else FakeResult()
@@ -401,7 +394,6 @@ SCENARIOS: Final = (
     Scenario(_run_completed, ("run_completed",), "completed"),
     Scenario(_background_admission, ("run_background_admission",), "completed"),
     Scenario(_step_failed, ("run_step_failed_dependents_skipped",), "failed"),
-    Scenario(_several_steps_skipped, ("run_several_steps_skipped",), "failed"),
     Scenario(_worker_lost, ("run_worker_lost",), "completed"),
     Scenario(_worker_disconnected, ("run_worker_disconnected",), "completed"),
     Scenario(_disconnected_then_delayed, ("run_worker_disconnected_then_delayed",), "completed"),

@@ -35,7 +35,7 @@ Rules = Annotated[
     typer.Option(
         "--rule",
         metavar="KIND=VALUE",
-        help="Repeatable; KIND: domain, cidr, target, group, tag, port, technology, severity.",
+        help="Repeatable; KIND: domain, cidr, target, tag, port, technology, severity.",
     ),
 ]
 Owner = Annotated[str | None, typer.Option("--owner", help="The member who gets its findings, or none.")]

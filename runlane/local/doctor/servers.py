@@ -143,8 +143,6 @@ async def _check_schema(settings: Settings) -> list[CheckResult]:
     try:
         async with open_connection(url) as connection:
             revision = await migrate.get_revision(connection)
-    except Unavailable as error:
-        return [CheckResult("schema", CheckLevel.FAIL, error.detail)]
     except (*DRIVER_ERRORS, ValueError) as error:
         detail = f"Cannot read the revision: {describe_error(error)} Check {variable(field)} and the server."
         return [CheckResult("schema", CheckLevel.FAIL, detail)]

@@ -17,7 +17,6 @@ from runlane.registry.jobs.finalization import FinalizedAttempt
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS
 from runlane.scanning.tools.outcomes import Outcome
 
@@ -35,28 +34,12 @@ _REASONS: Final[dict[str, str]] = {
 MAX_CAUSES: Final = 5
 """The most that one call of `count_jobs` returns. Jobs with a rarer cause show their reason."""
 
-_KNOWN_CAUSES: Final = {
-    "The DNS server did not respond": "the DNS server did not respond",
-    "is not installed": "a program is not installed on the worker",
-    "The host cannot start the tool": "the worker cannot start the program",
-    "The tool was killed by signal": "the tool was killed by a signal",
-    "No space left on device": "a disk is full",
-    "Too many open files": "the worker has too many open files",
-    "Network is unreachable": "the network is unreachable",
-    "Connection refused": "a connection was refused",
-    "Permission denied": "a permission was denied",
-    "timed out": "a timeout expired",
-}
-"""The phrase for a scan tool's error that contains the key. The first match applies."""
 
 _EXCEPTION_CLASS: Final = r"^(?:[\w.<>]+\.)?([A-Z][A-Za-z]{2,60})(?::|\n|$)"
 
-_CAUSE: Final = f"""(
-  SELECT CASE j.reason WHEN '{TASK_FAILED}' THEN 'the task raised ' || substring(e.message FROM $4::text)
-  ELSE (
-    SELECT phrase FROM unnest($5::text[], $6::text[]) WITH ORDINALITY AS known (sign, phrase, position)
-    WHERE j.toolset <> '{WORKFLOW_TOOLSET}' AND strpos(e.message, sign) > 0 ORDER BY position LIMIT 1) END
-  FROM job_error_logs e WHERE e.workspace_id = $1 AND e.job_id = j.id
+_CAUSE: Final = """(
+  SELECT substring(e.message FROM $4::text) FROM job_error_logs e
+  WHERE e.workspace_id = $1 AND e.job_id = j.id
   ORDER BY e.last_occurred_at DESC LIMIT 1)"""
 
 # Only jobs that were retried need their attempts to be read. A cancelled job's reason is free text.
@@ -65,7 +48,8 @@ _COUNT: Final = f"""
 SELECT j.step_id, CASE WHEN j.status <> '{JobStatus.COMPLETED}' AND {is_rerun("j")} THEN '{RETRIED}'
                        ELSE j.status END,
        CASE WHEN j.status <> '{JobStatus.CANCELLED}' THEN j.reason END, count(*),
-       coalesce(CASE WHEN j.status = '{JobStatus.FAILED}' THEN {_CAUSE} END, '')
+       coalesce(CASE WHEN j.status = '{JobStatus.FAILED}' AND j.reason = '{TASK_FAILED}'
+                     THEN {_CAUSE} END, '')
 FROM jobs j
 WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.step_id = ANY($3::text[]) AND j.completed_at IS NOT NULL
 GROUP BY 1, 2, 3, 5
@@ -97,13 +81,13 @@ class JobCount:
     """A code such as `unreachable` or `timed_out`, or empty."""
     count: int
     cause: str = ""
-    """A phrase that says more than `reason`, such as "the task raised KeyError"."""
+    """The class of the exception that a task raised, such as `KeyError`, or empty."""
 
     def describe(self) -> str:
         """Return a phrase such as "2 retries (the tool timed out)"."""
         retries = "retry" if self.count == 1 else "retries"
         text = f"{self.count:,} {retries if self.outcome == RETRIED else self.outcome}"
-        reason = self.cause or _REASONS.get(self.reason)
+        reason = f"the task raised {self.cause}" if self.cause else _REASONS.get(self.reason)
         return f"{text} ({reason[0].lower()}{reason[1:]})" if reason else text
 
 
@@ -133,7 +117,7 @@ async def count_jobs(
     conn: Connection, workspace_id: UUID, run_id: UUID, step_ids: Sequence[str]
 ) -> list[JobCount]:
     """Count the ended jobs and the retries of these steps. This reads all of their jobs."""
-    patterns = _EXCEPTION_CLASS, list(_KNOWN_CAUSES), list(_KNOWN_CAUSES.values())
-    counts = [JobCount(*row) for row in await conn.fetch(_COUNT, workspace_id, run_id, step_ids, *patterns)]
+    rows = await conn.fetch(_COUNT, workspace_id, run_id, step_ids, _EXCEPTION_CLASS)
+    counts = [JobCount(*row) for row in rows]
     common = [item.cause for item in sorted(counts, key=lambda item: -item.count) if item.cause][:MAX_CAUSES]
     return sum_counts(item if item.cause in common else replace(item, cause="") for item in counts)

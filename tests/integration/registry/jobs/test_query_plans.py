@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 import pytest_asyncio
 
-from runlane.core.config import FINALIZE_JOBS
+from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
 from runlane.db.query import to_sql
 from runlane.local.embedded.supervisor import Stack
@@ -259,7 +259,8 @@ async def test_large_group_of_results_is_not_compared_with_every_running_job(
     pool: Pool, many_finished: UUID
 ) -> None:
     """The statistics were gathered while no job was in progress."""
-    ids, attempts = [uuid4() for _ in range(FINALIZE_JOBS)], [1] * FINALIZE_JOBS
+    ids = [uuid4() for _ in range(DispatchLimits().finalize_jobs)]
+    attempts = [1] * len(ids)
 
     async with pool.acquire() as conn, conn.transaction():
         # In a smaller table, the planner prefers a sequential scan by itself.

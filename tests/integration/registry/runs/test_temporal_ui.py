@@ -68,9 +68,9 @@ async def test_failed_run_fails_its_workflow_with_the_step_and_reason(
     assert HOST_TEXT not in str(list((await harness.handle(run_id).fetch_history()).events))
 
 
-async def test_failure_names_a_known_cause_but_quotes_nothing(run_harness: RunHarness) -> None:
+async def test_failure_names_its_reason_but_quotes_nothing(run_harness: RunHarness) -> None:
     def tool(step_id: str, job: ClaimedJobRow) -> FakeResult:
-        return FakeResult(Outcome.FATAL, error=f"{HOST_TEXT}: The DNS server did not respond.")
+        return FakeResult(Outcome.FATAL, error=f"LookupError: {HOST_TEXT}")
 
     async with run_harness.host(tool):
         run_id = await run_harness.start(graph(a=[], b=["a"], c=["b"]), count=6)
@@ -79,7 +79,7 @@ async def test_failure_names_a_known_cause_but_quotes_nothing(run_harness: RunHa
 
     cause, handle = failure.value.cause, run_harness.handle(run_id)
     assert isinstance(cause, ApplicationError)
-    assert cause.message == "Step a (noop) failed. Jobs: 6 failed (the DNS server did not respond)."
+    assert cause.message == "Step a (noop) failed. Jobs: 6 failed (the tool failed with a permanent error)."
     assert cause.details[0][:2] == [cause.message, "Skipped steps: b, c."]
     assert (await read_labels(run_harness, run_id))[-2:] == cause.details[0][:2]
     assert HOST_TEXT not in str(list((await handle.fetch_history()).events))

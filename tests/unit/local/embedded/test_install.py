@@ -176,19 +176,11 @@ def prepare_restore(clone: Path, pg_restore: str, container: str = 'shift 8; sh 
     return task
 
 
-@pytest.mark.parametrize(
-    ("scripts", "message"),
-    [
-        (["echo 1410_feeds"], "(revision 1410_feeds)"),
-        (["echo baseline"], "(revision baseline)"),
-        (["exit 1"], "Cannot read"),
-        (["echo initial", "exit 125"], "Cannot read"),
-    ],
-)
-def test_old_or_unreadable_backup_changes_nothing(clone: Path, scripts: list[str], message: str) -> None:
+@pytest.mark.parametrize("scripts", [["exit 1"], ["echo initial", "exit 125"]])
+def test_unreadable_backup_changes_nothing(clone: Path, scripts: list[str]) -> None:
     task = prepare_restore(clone, *scripts)
 
-    assert message in run(clone, "deploy/restore.sh", ".", "--replace")
+    assert "Cannot read" in run(clone, "deploy/restore.sh", ".", "--replace")
     assert task.read_text() == "new"
 
 
