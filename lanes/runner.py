@@ -79,7 +79,6 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         "triggers": partial(run_triggers, pool),
         "operations": partial(backlogs.run_operations, pool),
         "task_steps": partial(backlogs.run_task_steps, pool),
-        "blackouts": partial(backlogs.run_blackouts, pool),
         "project_membership": partial(poll, partial(backlogs.evaluate_projects, pool)),
         "scan_events": partial(backlogs.run_scan_events, pool),
         "summaries": partial(run_summaries, pool),

@@ -29,9 +29,7 @@ async def list_blackouts(access: ReadRuns) -> Blackouts:
 @router.post("/blackouts", status_code=201, responses=problems(NotFound, Conflict))
 async def create_blackout(access: WritePolicies, body: NewBlackout) -> Blackout:
     """Create a blackout window: a period during which scan jobs do not start for the hosts of a scope."""
-    request = blackouts.NewWindow(
-        access.workspace_id, _parse_period(body), body.scope, body.policy, body.network
-    )
+    request = blackouts.NewWindow(access.workspace_id, _parse_period(body), body.scope, body.network)
     row = await blackouts.create_window(access.conn, request, access.audit_context(body.reason))
     return Blackout.model_validate(row)
 

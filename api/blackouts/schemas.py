@@ -15,7 +15,6 @@ from api.schemas import (
     ScopeField,
     Timestamp,
 )
-from runlane.registry.policies.blackout_windows import BlackoutPolicy
 from runlane_sdk.scope import Scope
 
 
@@ -33,9 +32,6 @@ class BlackoutOptions(ReasonRequest):
     ends_at: Timestamp | None = None
     weekly: WeeklyWindow | None = None
     network: NetworkRef = Field(default=None, description="Cover only this internal network (name or id).")
-    policy: BlackoutPolicy = Field(
-        default=BlackoutPolicy.FINISH, description="Let running jobs finish, or rerun them later."
-    )
 
 
 class NewBlackout(BlackoutOptions):
@@ -50,7 +46,6 @@ class Blackout(ResponseModel):
     id: UUID
     scope: Scope
     network_id: UUID | None
-    policy: BlackoutPolicy
     starts_at: datetime | None
     ends_at: datetime | None
     weekdays: list[int] | None

@@ -38,7 +38,7 @@ from api.problems import problems
 from api.routers import create_router
 from api.runs.reruns import Reruns
 from api.runs.routes import RunId
-from api.runs.schemas import NewPriority, PriorityChanged, Rerun
+from api.runs.schemas import Rerun
 from api.schemas import Items, PageOf, ReasonRequest, get_reason
 from runlane.clients.storage import CorruptObject
 from runlane.core.errors import Conflict, NotFound
@@ -47,7 +47,7 @@ from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.maintenance.workflow_health import explain_workflow
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.runs import bulk, cancel, priority, queries, rerun
+from runlane.registry.runs import bulk, cancel, queries, rerun
 from runlane.registry.runs.attempts import (
     StoredResult,
     get_stored_result,
@@ -110,14 +110,6 @@ async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | Non
     audit = access.audit_context(get_reason(body))
     is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, audit)
     return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
-
-
-@router.post("/jobs/{job_id}/priority", responses=problems(NotFound, Conflict))
-async def set_job_priority(access: WriteJobs, job_id: JobId, body: NewPriority) -> PriorityChanged:
-    """Set the priority of an unfinished job. A pending job is queued again at the new priority."""
-    audit = access.audit_context(body.reason)
-    result = await priority.set_job_priority(access.conn, access.workspace_id, job_id, body.priority, audit)
-    return PriorityChanged(run_id=result.run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
 
 
 @router.post(

@@ -21,9 +21,7 @@ from api.resources import Resources
 from api.routers import create_router
 from api.runs.reruns import Reruns
 from api.runs.schemas import (
-    NewPriority,
     NewRun,
-    PriorityChanged,
     Rerun,
     RerunRun,
     Run,
@@ -47,7 +45,7 @@ from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
-from runlane.registry.runs import approvals, cancel, priority, rerun, start
+from runlane.registry.runs import approvals, cancel, rerun, start
 from runlane.registry.runs import queries as run_queries
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.plan import build_plan, draft_run
@@ -170,14 +168,6 @@ async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None
     return Pause.model_validate(result.row)
 
 
-@router.post("/runs/{run_id}/priority", responses=problems(NotFound, Conflict))
-async def set_run_priority(access: WriteRuns, run_id: RunId, body: NewPriority) -> PriorityChanged:
-    """Set the priority of a run. It applies to the run's unfinished jobs and to those created later."""
-    audit = access.audit_context(body.reason)
-    result = await priority.set_run_priority(access.conn, access.workspace_id, run_id, body.priority, audit)
-    return PriorityChanged(run_id=run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
-
-
 @router.post(
     "/runs/{run_id}/rerun",
     status_code=202,
@@ -232,18 +222,6 @@ async def refuse_step(
     step, audit = StepIdentity(access.workspace_id, run_id, step_id), access.audit_context(get_reason(body))
     await approvals.decide(access.conn, step, audit, is_approved=False)
     return StepDecided(run_id=run_id, step_id=step_id, approved=False)
-
-
-@router.post("/runs/{run_id}/steps/{step_id}/priority", responses=problems(NotFound, Conflict))
-async def set_step_priority(
-    access: WriteRuns, run_id: RunId, step_id: StepId, body: NewPriority
-) -> PriorityChanged:
-    """Set the priority of a step. It applies to the step's unfinished jobs and to those created later."""
-    step = StepIdentity(access.workspace_id, run_id, step_id)
-    result = await priority.set_step_priority(
-        access.conn, step, body.priority, access.audit_context(body.reason)
-    )
-    return PriorityChanged(run_id=run_id, priority=body.priority, jobs=result.jobs, moved=result.moved)
 
 
 @router.get("/runs/{run_id}/progress", responses=problems(NotFound))

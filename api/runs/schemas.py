@@ -186,12 +186,6 @@ class RunDetail(Run):
     summary: RunOutcome | None = Field(None, description="Null until the run has finished.")
 
 
-class NewPriority(ReasonRequest):
-    """A request to change the priority of a run, step or job."""
-
-    priority: Priority
-
-
 class RerunRun(ReasonRequest):
     """A request to repeat a run."""
 
@@ -215,15 +209,6 @@ class StepCancelled(ResponseModel):
     run_id: UUID
     step_id: str
     jobs: int = Field(description="The number of jobs cancelled; 0 if the step was already cancelled.")
-
-
-class PriorityChanged(ResponseModel):
-    """The result of a priority change."""
-
-    run_id: UUID
-    priority: Priority
-    jobs: int = Field(description="The number of jobs whose priority changed.")
-    moved: int = Field(description="How many of those jobs were pending and have been requeued.")
 
 
 class Rerun(ResponseModel):

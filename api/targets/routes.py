@@ -10,7 +10,6 @@ from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf
 from api.targets.schemas import (
-    MoveTargetRequest,
     NewTarget,
     Target,
     TargetImport,
@@ -22,7 +21,6 @@ from api.targets.schemas import (
 from runlane.core.errors import Conflict, NotFound
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import ImportRequest, TagUpdate
-from runlane.registry.jobs import target_moves
 
 router = create_router("targets")
 
@@ -84,15 +82,3 @@ async def delete_target(access: WriteTargets, target_id: TargetId) -> Target:
     """
     row = await service.delete_target(access.conn, access.workspace_id, target_id, access.actor)
     return Target.model_validate(row)
-
-
-@router.post("/targets/{target_id}/network", responses=problems(NotFound, Conflict))
-async def move_target(access: WriteTargets, target_id: TargetId, body: MoveTargetRequest) -> Target:
-    """Move a target into an internal network or out of one. Idempotent.
-
-    The target's pending jobs are requeued for the scan workers that serve its new location.
-    """
-    conn, audit = access.conn, access.audit_context(body.reason)
-    return Target.model_validate(
-        await target_moves.move_target(conn, access.workspace_id, target_id, body.network, audit)
-    )

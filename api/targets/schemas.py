@@ -80,12 +80,6 @@ class TargetQuery(ScopeParams, PageQuery):
         return TargetFilter(self.value, self.scope, self.network, self.search)
 
 
-class MoveTargetRequest(ReasonRequest):
-    """A request to move a scan target into an internal network, or out of one."""
-
-    network: NetworkRef
-
-
 class UpdateTagsRequest(ReasonRequest):
     """A selection of targets or hosts, and the tags to add to and remove from them."""
 

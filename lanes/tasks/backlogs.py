@@ -1,8 +1,8 @@
 """Background tasks that make large database changes in small chunks, one transaction per chunk.
 
-The tasks interrupt jobs when a blackout window begins, apply bulk operations to jobs, update which assets
-belong to each project, pass the jobs of task steps through the work queue, and emit the events of finished
-runs. Any number of processes can run the tasks at once.
+The tasks apply bulk operations to jobs, update which assets belong to each project, pass the jobs of task
+steps through the work queue, and emit the events of finished runs. Any number of processes can run the tasks
+at once.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from runlane.core.backoff import pause
 from runlane.db.connection import Pool
 from runlane.db.listener import run_on_notify
 from runlane.inventory.projects import membership
-from runlane.registry.jobs import preemption, task_jobs
+from runlane.registry.jobs import task_jobs
 from runlane.registry.runs import bulk, cancel
 from runlane.registry.runs import events as run_events
 
@@ -26,36 +26,11 @@ log = structlog.get_logger(__name__)
 
 _ITEM_CANCELLED: Final = AuditContext(reason="Its work item was cancelled.")
 
-BLACKOUT_POLL_INTERVAL: Final = timedelta(seconds=2)
 SCAN_EVENTS_POLL_INTERVAL: Final = timedelta(seconds=1)
 OPERATION_POLL_INTERVAL: Final = timedelta(seconds=10)
 """Polling picks up bulk operations that a crashed process left unfinished."""
 TASK_POLL_INTERVALS: Final = (timedelta(milliseconds=20), timedelta(seconds=1))
 """While a task step is running: the interval after a change, and the longest that it grows to."""
-
-
-async def run_blackouts(pool: Pool, stop: asyncio.Event) -> None:
-    while not stop.is_set():
-        if jobs := await interrupt_all(pool):
-            log.info("jobs_interrupted", jobs=jobs)
-        await pause(BLACKOUT_POLL_INTERVAL, stop)
-
-
-async def interrupt_all(pool: Pool) -> int:
-    """Requeue the running jobs that must stop because a blackout window has begun.
-
-    Returns the number of jobs requeued.
-    """
-    async with pool.acquire() as conn:
-        workspaces = await preemption.find_workspaces(conn)
-    released = 0
-    for workspace_id in workspaces:
-        jobs = preemption.CHUNK_SIZE
-        while jobs >= preemption.CHUNK_SIZE:
-            async with pool.acquire() as conn, conn.transaction():
-                jobs = await preemption.preempt_jobs(conn, workspace_id)
-            released += jobs
-    return released
 
 
 async def run_operations(pool: Pool, stop: asyncio.Event) -> None:

@@ -6,7 +6,6 @@ CREATE TABLE tools (
   category text NOT NULL,
   fans_out text NOT NULL CHECK (fans_out IN ('targets', 'hosts', 'services', 'web_services')),
   toolset text NOT NULL,
-  shape text NOT NULL CHECK (shape IN ('stream', 'each', 'many')),
   version text NOT NULL,
   timeout_s double precision NOT NULL CHECK (timeout_s > 0),
   parallelism integer NOT NULL CHECK (parallelism > 0),

@@ -97,7 +97,6 @@ CREATE TABLE run_steps (
   task text,
   for_each text CHECK (for_each IN ('host', 'service', 'finding')),
   warning text,
-  priority smallint CHECK (priority BETWEEN 0 AND 4),
   scope_as_of timestamptz,
   admit_cursor uuid,
   admitted_at timestamptz,
@@ -116,7 +115,6 @@ CREATE TABLE run_steps (
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
 );
 COMMENT ON COLUMN run_steps.scope_as_of IS 'Subjects created after this time are out of scope.';
-COMMENT ON COLUMN run_steps.priority IS 'For jobs not yet admitted; NULL inherits from the run.';
 COMMENT ON COLUMN run_steps.jobs_total IS 'Jobs admitted so far.';
 COMMENT ON COLUMN run_steps.admit_cursor IS 'Last admitted subject.';
 COMMENT ON COLUMN run_steps.is_flowing IS 'Earlier steps are still passing hosts on to it.';

@@ -137,7 +137,6 @@ CREATE TABLE blackout_windows (
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   scope jsonb NOT NULL DEFAULT '{}',
   network_id uuid,
-  policy text NOT NULL DEFAULT 'finish' CHECK (policy IN ('finish', 'cancel')),
   starts_at timestamptz,
   ends_at timestamptz,
   weekdays smallint[],
@@ -152,4 +151,3 @@ CREATE TABLE blackout_windows (
   CHECK ((starts_at IS NULL) <> (weekdays IS NULL)),
   FOREIGN KEY (workspace_id, network_id) REFERENCES internal_networks (workspace_id, id)
 );
-COMMENT ON COLUMN blackout_windows.policy IS 'Whether running jobs finish or are requeued.';

@@ -92,7 +92,7 @@ GRANT SELECT (workspace_id, integration_id, name, key_id, created_at, expires_at
 GRANT SELECT (id, workspace_id, member_id, issuers) ON passwords TO runlane_api;
 GRANT SELECT (id, workspace_id, member_id, recovery_digests) ON second_factors TO runlane_api;
 
--- Deleting or moving a target requests a recount. The API role cannot write the counts.
+-- Deleting a target requests a recount. The API role cannot write the counts.
 GRANT INSERT (workspace_id, target_id), UPDATE (stale_since, invalidations) ON target_summaries TO runlane_api;
 CREATE POLICY tenant_write ON target_summaries TO runlane_api
   USING (workspace_id = nullif(current_setting('runlane.workspace', true), '')::uuid);

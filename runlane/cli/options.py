@@ -18,7 +18,6 @@ from runlane.cli.errors import CommandError, ExitCode
 DEFAULT_DEFINITION = "domain_discovery"
 
 Reason = Annotated[str | None, typer.Option("--reason", help="Reason to record in the audit log.")]
-PriorityName = Annotated[str, typer.Argument(help="One of: critical, high, normal, low, background.")]
 Apps = Annotated[
     list[str] | None, typer.Option("--app", metavar="MODULE", help="Module with your tasks. Repeatable.")
 ]

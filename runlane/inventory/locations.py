@@ -281,7 +281,7 @@ WHERE a.workspace_id = $workspace_id AND (a.id = $owner_id OR a.target_id = $own
 
 
 async def release_hosts(conn: Connection, workspace_id: UUID, owner_id: UUID) -> None:
-    """Leave shared findings to their other hosts before a host or target is deleted or moved.
+    """Leave shared findings to their other hosts before a host or target is deleted.
 
     `owner_id` is the host, or the `target_id` of the hosts.
     """

@@ -99,7 +99,6 @@ async def seed_tools(pool: Pool, *, enable_noop: bool) -> None:
             "category": tool.category,
             "fans_out": tool.fans_out,
             "toolset": tool.toolset,
-            "shape": tool.runner.process_mode,
             "version": tool.version,
             "timeout_s": tool.timeout_s,
             "parallelism": tool.parallelism,

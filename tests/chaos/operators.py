@@ -8,7 +8,6 @@ from typing import Final, TypeAlias
 
 from runlane.cli.client import Json
 from runlane.cli.lab_scan import target_id
-from runlane.registry.lifecycle.states import Priority
 from tests.chaos.audit_checks import ChangeSignal, Exchange, Operator, Request
 from tests.chaos.containers import Containers
 from tests.chaos.load import ACTED, NOOP, SECRET, target_names
@@ -24,10 +23,6 @@ _ACTED_RUN: Final = "SELECT id FROM job_histories WHERE kind = $1 ORDER BY id DE
 _CLOSED_RUN: Final = (
     "SELECT id FROM job_histories WHERE kind = $1 AND closed_at IS NOT NULL ORDER BY id DESC LIMIT 5"
 )
-_JOB: Final = """
-SELECT j.id FROM jobs j JOIN job_histories h ON h.id = j.run_id
-WHERE h.closed_at IS NULL AND j.completed_at IS NULL ORDER BY j.id LIMIT 200
-"""
 _ACTED_JOB: Final = """
 SELECT j.id FROM jobs j JOIN job_histories h ON h.id = j.run_id
 WHERE h.kind = $1 ORDER BY j.id DESC LIMIT 80
@@ -88,8 +83,6 @@ class RandomOperator:
 
     def _actions(self) -> dict[Action, int]:
         actions: dict[Action, int] = {
-            self._prioritize_run: 2,
-            self._prioritize_job: 2,
             self._pause_run: 2,
             self._pause_toolset: 2,
             self._pause_all: 1,
@@ -108,21 +101,6 @@ class RandomOperator:
             self._rerun_run: 1,
         }
         return {**actions, self._disable: 1} if self._containers is not None else actions
-
-    async def _prioritize_run(self) -> None:
-        if (run_id := await self._pick(_OPEN_RUN)) is not None:
-            step = self._rng.choice(["", "/steps/first", "/steps/only"])
-            await self._act(
-                Request(
-                    f"/v1/runs/{run_id}{step}/priority", self._priority(), change_signal=ChangeSignal.NONE
-                )
-            )
-
-    async def _prioritize_job(self) -> None:
-        if (job_id := await self._pick(_JOB)) is not None:
-            await self._act(
-                Request(f"/v1/jobs/{job_id}/priority", self._priority(), change_signal=ChangeSignal.NONE)
-            )
 
     async def _pause_run(self) -> None:
         if (run_id := await self._pick(_OPEN_RUN)) is None:
@@ -150,7 +128,6 @@ class RandomOperator:
             "scope": scope,
             "starts_at": (now - timedelta(minutes=1)).isoformat(),
             "ends_at": (now + timedelta(hours=1)).isoformat(),
-            "policy": self._rng.choice(["cancel", "cancel", "finish"]),
         }
         await self._restrict_temporarily("/v1/blackouts", Request("/v1/blackouts", window))
 
@@ -255,9 +232,6 @@ class RandomOperator:
     async def _pick(self, query: str, *arguments: object) -> str | None:
         rows = await self._installation.pool.fetch(query, *arguments)
         return str(self._rng.choice(rows)["id"]) if rows else None
-
-    def _priority(self) -> Json:
-        return {"priority": self._rng.choice(list(Priority))}
 
     @property
     def _unique_number(self) -> int:

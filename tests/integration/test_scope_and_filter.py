@@ -573,15 +573,13 @@ SCOPES: Final = {
 }
 
 
-async def find_scopes(
-    site: Site, subject: str = "", event_type: str = "job.failed", **data: object
-) -> set[str]:
+async def find_scopes(site: Site, **data: object) -> set[str]:
     """Return the names of the `SCOPES` that contain an event."""
     key, found = site.caller.workspace_id, set()
     async with site.pool.acquire() as conn:
         for name, scope in SCOPES.items():
             wanted = await event_filters.resolve_filter(conn, key, EventFilter(scope=scope))
-            event = EventFacts(key, event_type, Severity.HIGH, subject, data)
+            event = EventFacts(key, "job.failed", Severity.HIGH, data)
             found |= {name for _ in await event_filters.select_events(conn, key, wanted, [event])}
     return found
 
@@ -620,7 +618,6 @@ async def test_event_concerns_its_most_specific_reference(site: Site) -> None:
     assert await find_scopes(site, service_id=service, run_id=run_id) == {"lab", "data"}
     assert await find_scopes(site, job_id=job, run_id=run_id) == {"www"}
     assert await find_scopes(site, target_id=shop, run_id=run_id) == {"www", "data"}
-    assert await find_scopes(site, f"target/{shop}", "target.updated") == {"www", "data"}
     assert await find_scopes(site, project_id=site.ids["data"]) == {"data"}
     assert await find_scopes(site, asset_id=uuid4(), run_id=run_id) == set()
     assert await find_scopes(site, target_id=await get_id(site, "targets", "theirs.test")) == set()

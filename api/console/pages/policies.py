@@ -278,12 +278,7 @@ async def delete_exclusion(context: Context, exclusion_id: UUID) -> Form:
 
 
 async def _load_blackout_fields(context: Context) -> list[Field]:
-    return [
-        *scope_fields(),
-        await load_network_field(context, "Cover only this network."),
-        Field("policy", "Running jobs"),
-        REASON,
-    ]
+    return [*scope_fields(), await load_network_field(context, "Cover only this network."), REASON]
 
 
 @action("/policies/blackouts/new", Permission.POLICIES_WRITE, "Add blackout")

@@ -36,7 +36,7 @@ from api.jobs.routes import get_job, get_run_pending_reasons, list_jobs
 from api.jobs.schemas import JobQuery, StepQuery
 from api.pauses.routes import list_pauses
 from api.runs import routes as rest
-from api.runs.schemas import NewPriority, RerunRun, Run, RunDetail, RunQuery
+from api.runs.schemas import RerunRun, Run, RunDetail, RunQuery
 from api.schemas import ScopeParams
 from runlane.core import names
 from runlane.inventory import counts, history
@@ -139,7 +139,7 @@ async def show_run(context: Context, run_id: UUID) -> View:
         blocks.append(Table(jobs.items, JOB_COLUMNS, title="Latest jobs", more=Link("All jobs", jobs_path)))
     if outcome is None:
         blocks += await _explain_waiting(context, run_id)
-        actions = [f"{path}/priority", f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]
+        actions = [f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]
     else:
         blocks.append(_explain_gaps(run, outcome))
         if run.kind == names.IMPORT_KIND:
@@ -288,18 +288,6 @@ async def pause_run(context: Context, run_id: UUID) -> Form:
 async def resume_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     return Form(f"Resume “{run.name}”?", partial(rest.resume_run, context.access, run_id), "Run resumed.")
-
-
-@action("/runs/{run_id:uuid}/priority", Permission.RUNS_WRITE, "Set priority")
-async def set_priority(context: Context, run_id: UUID) -> Form:
-    run = await rest.get_run(context.access, context.resources, run_id)
-    return Form(
-        f"The priority applies to the unfinished and future jobs of “{run.name}”.",
-        partial(rest.set_run_priority, context.access, run_id),
-        "Priority changed.",
-        model=NewPriority,
-        fields=[Field("priority", default=list(Priority)[run.priority]), REASON],
-    )
 
 
 async def _rerun(context: Context, run_id: UUID, body: RerunRun) -> Done:

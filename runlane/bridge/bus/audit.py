@@ -24,12 +24,10 @@ class AuditAction(StrEnum):
     """The kinds of operator action that the audit log records, such as cancelling a run."""
 
     RUN_CANCEL = "run.cancel"
-    RUN_PRIORITY = "run.priority"
     RUN_RERUN = "run.rerun"
     RUN_RESUME = "run.resume"
     STEP_APPROVE = "step.approve"
     STEP_CANCEL = "step.cancel"
-    STEP_PRIORITY = "step.priority"
     STEP_REFUSE = "step.refuse"
     CONNECTOR = "connector.add"
     CONNECTOR_DISABLE = "connector.disable"
@@ -42,7 +40,6 @@ class AuditAction(StrEnum):
     DEAD_LETTERS_PURGE = "dead_letters.purge"
     DEAD_LETTERS_REDRIVE = "dead_letters.redrive"
     JOB_CANCEL = "job.cancel"
-    JOB_PRIORITY = "job.priority"
     JOB_RERUN = "job.rerun"
     JOB_REMERGE = "job.remerge"
     JOBS_CANCEL = "jobs.cancel"
@@ -95,7 +92,6 @@ class AuditAction(StrEnum):
     SOURCE = "source.save"
     SOURCE_REMOVE = "source.remove"
     SOURCE_SYNC = "source.sync"
-    TARGET_NETWORK = "target.network"
     TARGETS_TAG = "targets.tag"
     WORK_CANCEL = "work.cancel"
     WORK_ENQUEUE = "work.enqueue"
@@ -118,7 +114,6 @@ _LEAF_BY_ACTION: Final[Mapping[AuditAction, Leaf[Any]]] = {
     AuditAction.NETWORK_CREATE: EVENT_CATALOG.network.created,
     AuditAction.NETWORK_DELETE: EVENT_CATALOG.network.deleted,
     AuditAction.REPORT_EXPORT: EVENT_CATALOG.report.exported,
-    AuditAction.TARGET_NETWORK: EVENT_CATALOG.target.updated,
     AuditAction.TARGETS_TAG: EVENT_CATALOG.target.updated,
     **dict.fromkeys(
         (

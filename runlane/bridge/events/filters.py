@@ -32,7 +32,6 @@ HOST_REFERENCES: Final = (
 """The payload fields that say which hosts an event concerns. The first one that is set decides."""
 
 _EMITTED: Final = EVENT_CATALOG.application.emitted.name
-_TARGET_UPDATED: Final = EVENT_CATALOG.target.updated.name  # Only its subject names the target.
 _DOMAINS: Final = {
     "finding": "vulnerability",
     "host": "asset",
@@ -52,7 +51,6 @@ class EventFacts:
     workspace_id: UUID
     type: str
     severity: Severity
-    subject: str = ""
     data: Mapping[str, object] = field(default_factory=dict)
     scopes: list[Scope] = field(default_factory=list)
     actor_id: str | None = None
@@ -60,7 +58,7 @@ class EventFacts:
     @classmethod
     def of(cls, event: Envelope) -> Self:
         severity, actor_id = get_severity(event.type, event.data), event.attributes.get("actorid")
-        return cls(event.workspace_id, event.type, severity, event.subject, event.data, actor_id=actor_id)
+        return cls(event.workspace_id, event.type, severity, event.data, actor_id=actor_id)
 
     @property
     def references(self) -> list[tuple[str, str]]:
@@ -68,8 +66,6 @@ class EventFacts:
 
         That is the first of `HOST_REFERENCES`, and a finding, which may have more hosts than that.
         """
-        if self.type == _TARGET_UPDATED:
-            return [("target_id", self.subject.rpartition("/")[2])]
         names = [*[name for name in HOST_REFERENCES if self.data.get(name)][:1], "vulnerability_id"]
         return [(name, str(self.data[name])) for name in dict.fromkeys(names) if self.data.get(name)]
 
@@ -175,6 +171,4 @@ def _get_max_severity(event_type: str) -> Severity:
 
 def _may_be_in_scope(event_type: str, scope: Scope) -> bool:
     references = LEAVES[event_type].payload.model_fields.keys() & HOST_REFERENCES
-    return bool(
-        scope.projects if references == {"project_id"} else references or event_type == _TARGET_UPDATED
-    )
+    return bool(scope.projects if references == {"project_id"} else references)

@@ -12,12 +12,10 @@ app = typer.Typer(no_args_is_help=True, help="Manage time windows in which jobs 
 
 COLUMNS = (
     Column("ID", "id"), Column("SCOPE", "scope"), Column("NETWORK", "network_id"),
-    Column("POLICY", "policy"), Column("FROM", "starts_at"), Column("TO", "ends_at"),
+    Column("FROM", "starts_at"), Column("TO", "ends_at"),
     Column("DAYS", "weekdays"), Column("BEGINS", "begins"), Column("ENDS", "ends"),
     Column("ZONE", "time_zone"), Column("BY", "created_by"), Column("REASON", "reason"),
 )  # fmt: skip
-
-Cancel = Annotated[bool, typer.Option("--cancel", help="Stop running jobs and retry them after the window.")]
 
 
 @app.command("list")
@@ -33,13 +31,12 @@ def once(
     ends_at: Annotated[str, typer.Argument(help="End time (ISO 8601).")],
     scope: Json,
     in_network: InNetwork = None,
-    cancel: Cancel = False,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Create a one-time blackout window."""
     when: Json = {"starts_at": starts_at, "ends_at": ends_at, "reason": reason}
-    _create(when | {"scope": scope, "network": in_network}, cancel, as_json)
+    _create(when | {"scope": scope, "network": in_network}, as_json)
 
 
 @app.command("weekly")
@@ -56,13 +53,12 @@ def weekly(
     scope: Json,
     zone: Annotated[str, typer.Option("--time-zone", help="Time zone, such as Europe/Berlin.")] = "UTC",
     in_network: InNetwork = None,
-    cancel: Cancel = False,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Create a weekly blackout window."""
     window: Json = {"weekdays": days.split(","), "begins": begins, "ends": ends, "time_zone": zone}
-    _create({"weekly": window, "reason": reason, "scope": scope, "network": in_network}, cancel, as_json)
+    _create({"weekly": window, "reason": reason, "scope": scope, "network": in_network}, as_json)
 
 
 @app.command("delete")
@@ -75,7 +71,7 @@ def delete(
     print_result(result, f"Deleted blackout window {result['id']}.", as_json=as_json)
 
 
-def _create(body: Json, cancel: bool, as_json: bool) -> None:
+def _create(body: Json, as_json: bool) -> None:
     with open_client() as client:
-        result = client.post("/v1/blackouts", body | {"policy": "cancel" if cancel else "finish"})
+        result = client.post("/v1/blackouts", body)
     print_result(result, f"Created blackout window {result['id']}.", as_json=as_json)

@@ -14,7 +14,6 @@ from runlane.cli.options import (
     JobId,
     JsonFlag,
     Limit,
-    PriorityName,
     Reason,
     Sort,
     confirm_cancel,
@@ -169,19 +168,6 @@ def cancel(
     print_operation(operation, as_json)
     if operation["finished_at"] is None:
         note("Cancellation is in progress. Follow it with `runlane job operation show @last --wait`.")
-
-
-@app.command("priority")
-def priority(job: JobId, name: PriorityName, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Change the priority of an unfinished job."""
-    with open_client() as client:
-        path = f"{PATH}/{client.resolve(PATH, job)}/priority"
-        result = client.post(path, {"priority": name, "reason": reason})
-    print_result(
-        result,
-        f"Set priority to {name}." if result["jobs"] else f"The priority is already {name}.",
-        as_json=as_json,
-    )
 
 
 @app.command("rerun")

@@ -17,7 +17,6 @@ from runlane.cli.options import (
     Limit,
     MaxAge,
     Options,
-    PriorityName,
     Reason,
     RunId,
     Sort,
@@ -260,19 +259,6 @@ def resume(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None
     print_result(result, f"Resumed run {result['run_id']} ({result['status']}).", as_json=as_json)
 
 
-@app.command("priority")
-def priority(run: RunId, name: PriorityName, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Change the priority of a run and its unfinished and future jobs."""
-    with open_client() as client:
-        path = f"{PATH}/{client.resolve(PATH, run)}/priority"
-        result = client.post(path, {"priority": name, "reason": reason})
-    print_result(
-        result,
-        f"Set {result['jobs']} jobs to priority {name}; {result['moved']} are pending.",
-        as_json=as_json,
-    )
-
-
 @app.command("rerun")
 def rerun(
     run: RunId,
@@ -411,21 +397,6 @@ def cancel_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFl
     print_result(
         result,
         f"Cancelled step {result['step_id']} of run {result['run_id']} and {result['jobs']} jobs.",
-        as_json=as_json,
-    )
-
-
-@step_app.command("priority")
-def prioritize_step(
-    run: RunId, step: StepId, name: PriorityName, reason: Reason = None, as_json: JsonFlag = False
-) -> None:
-    """Change the priority of a step and its unfinished and future jobs."""
-    with open_client() as client:
-        path = f"/v1/runs/{client.resolve('/v1/runs', run)}/steps/{step}/priority"
-        result = client.post(path, {"priority": name, "reason": reason})
-    print_result(
-        result,
-        f"Set {result['jobs']} jobs to priority {name}; {result['moved']} are pending.",
         as_json=as_json,
     )
 

@@ -11,7 +11,6 @@ from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.cli.options import (
     JsonFlag,
     Limit,
-    Reason,
     Sort,
     Tags,
     require_scope,
@@ -122,26 +121,6 @@ def list_targets(
     if network:
         query["network"] = network
     print_list(Listing("/v1/targets", COLUMNS, limit, sort, as_json), query)
-
-
-@app.command("move")
-def move(
-    target: TargetRef,
-    network: Network = None,
-    no_network: Annotated[
-        bool, typer.Option("--no-network", help="Remove the target from its network.")
-    ] = False,
-    reason: Reason = None,
-    as_json: JsonFlag = False,
-) -> None:
-    """Assign a target to an internal network, or remove it from one. Its pending jobs move with it."""
-    if (network is None) != no_network:
-        raise CommandError("Specify either --network or --no-network.", ExitCode.USAGE)
-    with open_client() as client:
-        path = f"/v1/targets/{client.resolve_target(target)}/network"
-        result = client.post(path, {"network": network, "reason": reason})
-    where = f"is now in network {network}" if network else "is no longer in an internal network"
-    print_result(result, f"Target {result['value']} {where}.", as_json=as_json)
 
 
 @app.command("show")

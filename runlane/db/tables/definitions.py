@@ -25,7 +25,6 @@ tools = table(
     required("category", sa.Text),
     required("fans_out", sa.Text),
     required("toolset", sa.Text),
-    required("shape", sa.Text),
     required("version", sa.Text),
     required("timeout_s", sa.Double),  # Time limit of one job.
     required("parallelism", sa.Integer),

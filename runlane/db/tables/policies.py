@@ -102,7 +102,6 @@ blackout_windows = table(
     workspace_id(),
     required("scope", JSONB, default="'{}'"),
     nullable("network_id", sa.Uuid),
-    required("policy", sa.Text, default="'finish'"),  # Whether running jobs finish or are requeued.
     nullable("starts_at", Timestamp),
     nullable("ends_at", Timestamp),
     nullable("weekdays", ARRAY(sa.SmallInteger)),

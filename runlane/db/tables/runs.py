@@ -105,7 +105,6 @@ run_steps = table(
     nullable("task", sa.Text),
     nullable("for_each", sa.Text),
     nullable("warning", sa.Text),  # Why the oldest work item of a task step cannot progress.
-    nullable("priority", sa.SmallInteger),  # For jobs not yet admitted; NULL inherits from the run.
     nullable("scope_as_of", Timestamp),  # Subjects created after this time are out of scope.
     nullable("admit_cursor", sa.Uuid),  # Last admitted subject.
     nullable("admitted_at", Timestamp),

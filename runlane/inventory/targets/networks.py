@@ -143,7 +143,7 @@ async def update_network(
     validate_resource_name(name)
     cidrs = network.cidrs if changes.cidrs is None else parse_cidrs(changes.cidrs)
     if outside := await query.fetch_values(conn, _TARGETS_OUTSIDE, workspace_id, network_id, cidrs):
-        detail = f"The new CIDRs exclude the targets {', '.join(outside)}. Move them or widen the CIDRs."
+        detail = f"The new CIDRs exclude the targets {', '.join(outside)}. Delete them or widen the CIDRs."
         raise Conflict(detail, code="network.in_use")
     await QUOTA.reserve_name(conn, workspace_id, name, networks.c.id != network_id)
     statement = (

@@ -65,7 +65,7 @@ async def list_asset_targets(conn: Connection, workspace_id: UUID, asset_id: UUI
 
 
 async def lock_for_addition(conn: Connection, workspace_id: UUID) -> None:
-    """Keep targets from being deleted or moved, which would hide assets that a new target contains."""
+    """Keep targets from being deleted, which would hide assets that a new target contains."""
     await locks.lock_shared(conn, f"targets/{workspace_id}")
 
 

@@ -1,5 +1,5 @@
 # SQL interpolates only constants; values are bound parameters.
-"""Scan targets: creation, bulk import, tagging, deletion and moves between internal networks."""
+"""Scan targets: creation, bulk import, tagging and deletion."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -7,7 +7,6 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-import asyncpg
 from sqlalchemy import case, cast, select, update
 from sqlalchemy.dialects.postgresql import INET, insert
 
@@ -101,7 +100,7 @@ class ImportResult:
 
 _COLUMNS: Final = query.columns(targets, TargetRow)
 _IS_LIVE: Final = targets.c.deleted_at.is_(None)
-NOT_FOUND_HINT: Final = "List targets with `runlane target list`."
+_NOT_FOUND_HINT: Final = "List targets with `runlane target list`."
 
 
 def select_targets(workspace_id: UUID) -> Statement:
@@ -157,7 +156,7 @@ async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> T
     """Return a target, or raise `target.not_found`."""
     statement = select_targets(workspace_id).where(targets.c.id == target_id)
     target = await query.fetch_optional(conn, statement, TargetRow)
-    return require_found(target, "target", target_id, NOT_FOUND_HINT)
+    return require_found(target, "target", target_id, _NOT_FOUND_HINT)
 
 
 async def count_assets(conn: Connection, workspace_id: UUID, target_id: UUID) -> int:
@@ -304,33 +303,12 @@ async def update_tags(conn: Connection, workspace_id: UUID, request: TagUpdate, 
     return int(changed)
 
 
-OPEN_RUNS: Final = """
+_OPEN_RUNS: Final = """
 SELECT h.id FROM job_histories h
 WHERE h.workspace_id = $1 AND h.closed_at IS NULL
   AND EXISTS (SELECT FROM run_targets r WHERE r.run_id = h.id AND r.target_id = $2)
 ORDER BY h.id
 """
-
-
-async def set_network(
-    conn: Connection, workspace_id: UUID, target: TargetRow, network_id: UUID | None
-) -> None:
-    """Put a locked target and its assets in a network. Raise `target.duplicate` if it already has either."""
-    await release_hosts(conn, workspace_id, target.id)
-    rows = (
-        update(targets).filter_by(workspace_id=workspace_id, id=target.id),
-        update(assets).filter_by(workspace_id=workspace_id, target_id=target.id),
-    )
-    try:
-        for statement in rows:
-            await query.execute(conn, statement.values(network_id=network_id))
-    except asyncpg.UniqueViolationError as error:
-        detail = (
-            f"The destination network already has target '{target.value}' or some of its hosts. "
-            "Delete them there, or delete this target and create it in that network."
-        )
-        raise Conflict(detail, code="target.duplicate") from error
-    await overlaps.request_recount(conn, [(workspace_id, target.id)])
 
 
 _OVERLAPS_ANOTHER: Final = f"""
@@ -382,7 +360,7 @@ async def lock_idle_target(conn: Connection, workspace_id: UUID, target_id: UUID
     # This lock conflicts with the foreign key check of a run that is being started.
     statement = select(targets.c.value).filter_by(workspace_id=workspace_id, id=target_id).with_for_update()
     value = await query.fetch_value(conn, statement)
-    if runs := await query.fetch_values(conn, OPEN_RUNS, workspace_id, target_id):
+    if runs := await query.fetch_values(conn, _OPEN_RUNS, workspace_id, target_id):
         detail = f"Target '{value}' is being scanned. Wait, or use `runlane run cancel {runs[0]}`."
         raise Conflict(detail, code="target.busy")
 

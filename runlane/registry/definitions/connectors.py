@@ -205,7 +205,6 @@ async def _upsert_tool(conn: Connection, request: NewConnector) -> None:
             category=tool.category,
             fans_out=tool.fans_out,
             toolset=tool.toolset,
-            shape=tool.runner.process_mode,
         )
         .on_conflict_do_update(index_elements=["id"], set_=settings, where=is_same_tool)
     )

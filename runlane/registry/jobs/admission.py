@@ -133,7 +133,7 @@ _STEP = f"""
 SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cursor, s.admitted_at, s.status,
        t.fans_out, t.toolset, t.category,
        t.workspace_id IS NOT NULL OR {HAS_SECRETS} AS workspace_only,
-       coalesce(s.priority, h.priority) AS priority, w.allowed_networks::text[] AS allowed_networks,
+       h.priority, w.allowed_networks::text[] AS allowed_networks,
        {exclusions.exists_sql("s.workspace_id", "s.run_id")} AS has_exclusions,
        {is_unprepared_sql("s.run_id")} AS is_unprepared, s.config, s.for_each, h.max_age_days,
        s.is_flowing, s.late_since

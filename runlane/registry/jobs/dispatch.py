@@ -593,8 +593,8 @@ WHERE jobs.id = u.id
 
 _IDS = "SELECT uuidv7() FROM generate_series(1, $1)"
 
-# Jobs are already locked here, and a cancel or priority change holding the run's row may be waiting for them,
-# so waiting could deadlock. That transaction nudges the workflow, whose next call sets the reason.
+# Jobs are already locked here, and a cancel holding the run's row may be waiting for them, so waiting could
+# deadlock. That transaction nudges the workflow, whose next call sets the reason.
 _SET_BLOCKED_REASON = """
 WITH free AS (
   SELECT id FROM job_histories WHERE id = $1 AND closed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED

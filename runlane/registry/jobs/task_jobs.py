@@ -33,7 +33,7 @@ from runlane.work.registry import BUILT_IN, load_kinds, require_kind, validate_p
 from runlane.work.states import WorkStatus
 
 MAX_WAITING: Final = 100
-"""Items of one step that wait in the work queue. Its other jobs can still be paused and reprioritized."""
+"""Items of one step that wait in the work queue. Its other jobs can still be paused."""
 
 STOP_WAIT_S: Final = 7
 """A cancelled task has five seconds to clean up. Its run starts no other task until it has stopped."""

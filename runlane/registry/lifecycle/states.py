@@ -159,7 +159,7 @@ FREE_OUTCOMES: Final = frozenset({Outcome.LOST, Outcome.RELEASED, Outcome.REJECT
 
 
 class Priority(StrEnum):
-    """The priority of a run, step or job, most urgent first."""
+    """The priority of a run and its jobs, most urgent first."""
 
     CRITICAL = "critical"
     HIGH = "high"

@@ -3,17 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
-from enum import StrEnum
 from zoneinfo import ZoneInfo
 
 from runlane.core.errors import Invalid
-
-
-class BlackoutPolicy(StrEnum):
-    """The way to handle jobs that are already running when a blackout window begins."""
-
-    FINISH = "finish"
-    CANCEL = "cancel"  # They are killed without using a retry, and run again after the window closes.
 
 
 @dataclass(frozen=True, slots=True)

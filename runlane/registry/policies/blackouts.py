@@ -2,8 +2,7 @@
 """Blackout windows: periods in which the hosts of a scope are not scanned.
 
 Each job is checked before it is sent to a worker, and again when the worker claims it. If a window applies,
-the job is postponed until the window ends. For jobs that are already running when a window begins, see
-`runlane.registry.jobs.preemption`.
+the job is postponed until the window ends. Jobs that are already running when a window begins finish.
 """
 
 from collections.abc import Sequence
@@ -25,7 +24,6 @@ from runlane.inventory.scopes import Scope
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.policies import coverage
 from runlane.registry.policies.blackout_windows import (
-    BlackoutPolicy,
     OneOffPeriod,
     WeeklyPeriod,
     check_window,
@@ -42,7 +40,6 @@ class NewWindow:
     workspace_id: UUID
     period: WeeklyPeriod | OneOffPeriod
     scope: Scope = field(default_factory=Scope)
-    policy: BlackoutPolicy = BlackoutPolicy.FINISH
     network: str | None = None
     """The name or ID of the internal network that the window is confined to."""
 
@@ -51,7 +48,6 @@ class NewWindow:
 class BlackoutRow(coverage.PolicyRow):
     """A stored blackout window, which either occurs once or repeats weekly."""
 
-    policy: BlackoutPolicy
     starts_at: datetime | None
     ends_at: datetime | None
     weekdays: list[int] | None
@@ -69,8 +65,7 @@ class OpenWindow:
 
     until: datetime
     coverage: tuple[object, UUID | None]
-    """The stored scope and the network ID, as the parameters of `covers_sql`."""
-    policy: BlackoutPolicy
+    """The stored scope and the network ID, as the parameters of `_COVERED`."""
     reason: str | None
 
     @property
@@ -86,13 +81,8 @@ _LIST: Final = select(blackout_windows).filter_by(workspace_id=bindparam("worksp
 _LOCK: Final = _LIST.with_for_update(read=True, key_share=True)
 
 
-def covers_sql(job: str) -> str:
-    """Build a SQL condition for whether the window whose coverage is in `$2` and `$3` applies to a job."""
-    return coverage.covers_sql(job, "$2::jsonb", "$3::uuid")
-
-
 _OPEN: Final = f"jobs.{LIVE_JOB} AND jobs.status = {PENDING}"
-_COVERED: Final = covers_sql("jobs")
+_COVERED: Final = coverage.covers_sql("jobs", "$2::jsonb", "$3::uuid")
 
 
 def _defer_sql(condition: str) -> str:
@@ -139,7 +129,7 @@ async def create_window(conn: Connection, request: NewWindow, audit: AuditContex
     statement = (
         insert(blackout_windows)
         .values(workspace_id=workspace_id, scope=scope.as_json(), network_id=network_id)
-        .values(policy=request.policy, **asdict(request.period))
+        .values(**asdict(request.period))
         .values(reason=audit.clean_reason, created_by=audit.name)
     )
     window = await query.fetch_one(conn, statement.returning(blackout_windows), BlackoutRow)
@@ -186,7 +176,7 @@ async def list_open_windows(
     for row in rows:
         if until := open_until(_to_period(row), now):
             covered = (row["scope"], row["network_id"])
-            windows.append(OpenWindow(until, covered, BlackoutPolicy(row["policy"]), row["reason"]))
+            windows.append(OpenWindow(until, covered, row["reason"]))
     return sorted(windows, key=lambda window: window.until, reverse=True)
 
 

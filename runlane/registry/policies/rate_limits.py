@@ -225,7 +225,7 @@ class RateReservation:
 
 def _priority_sql(run: str, step: str) -> str:
     return f"""(
-  SELECT coalesce(s.priority, h.priority) FROM run_steps s JOIN job_histories h ON h.id = s.run_id
+  SELECT h.priority FROM run_steps s JOIN job_histories h ON h.id = s.run_id
   WHERE s.run_id = {run} AND s.step_id = {step} AND s.closed_at IS NULL)"""
 
 

@@ -1,7 +1,6 @@
 """Helpers that read or lock a workspace's runs, steps and jobs, and check whether they have ended.
 
-Cancellation, priority changes and reruns use them. Always lock the run first, then the step, then the jobs in
-id order.
+Cancellations and reruns use them. Always lock the run first, then the step, then the jobs in id order.
 """
 
 from dataclasses import dataclass
@@ -58,15 +57,11 @@ class LockedRun:
 
 @dataclass(frozen=True, slots=True)
 class LockedStep:
-    """A step of a run whose database row is locked until the transaction ends.
-
-    `priority` is None if the step inherits the run's priority.
-    """
+    """A step of a run whose database row is locked until the transaction ends."""
 
     step_id: str
     tool_id: str
     status: StepStatus
-    priority: int | None
 
     def require_open(self) -> None:
         """Raise `step.closed` if the step has ended."""

@@ -80,7 +80,6 @@ class CopyOptions:
 
     into: UUID
     cause: str
-    priority: int | None = None
     generation: int | None = None
     """The copy's rerun number within its run.
 
@@ -90,20 +89,16 @@ class CopyOptions:
     """Whether the original's failures count against the copy's retry budget."""
 
 
-# The copy uses the target's current network. A conflict means that a concurrent request already reran the
-# job.
+# A conflict means that a concurrent request already reran the job.
 _COPY: Final = """
 INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, target_id, asset_id, service_id,
                   network_id, workspace_workers_only, subject_id, ordinal, spec, priority, generation,
-                  failures_before,
-                  retry_of, cause)
-SELECT j.workspace_id, $2, step_id, tool_id, toolset, category, target_id, asset_id, service_id,
-       CASE WHEN t.id IS NULL THEN j.network_id ELSE t.network_id END,
-       workspace_workers_only, subject_id, ordinal, spec, coalesce($4, priority),
-       CASE WHEN run_id = $2 THEN coalesce($5, generation + 1) ELSE 0 END,
-       CASE WHEN $6 THEN failures_before + failures ELSE 0 END, j.id, $3
-FROM jobs j LEFT JOIN targets t ON t.id = j.target_id AND t.deleted_at IS NULL
-WHERE j.id = ANY($1::uuid[])
+                  failures_before, retry_of, cause)
+SELECT workspace_id, $2, step_id, tool_id, toolset, category, target_id, asset_id, service_id,
+       network_id, workspace_workers_only, subject_id, ordinal, spec, priority,
+       CASE WHEN run_id = $2 THEN coalesce($4, generation + 1) ELSE 0 END,
+       CASE WHEN $5 THEN failures_before + failures ELSE 0 END, id, $3
+FROM jobs WHERE id = ANY($1::uuid[])
 ON CONFLICT (run_id, step_id, subject_id, ordinal, generation) DO NOTHING
 RETURNING id, retry_of
 """
@@ -116,7 +111,7 @@ async def copy_jobs(conn: Connection, job_ids: Sequence[UUID], options: CopyOpti
 
     A job is omitted if it was deleted or has already been copied for this rerun.
     """
-    values = (options.into, options.cause, options.priority, options.generation, options.inherit_failures)
+    values = (options.into, options.cause, options.generation, options.inherit_failures)
     return {row["retry_of"]: row["id"] for row in await conn.fetch(_COPY, list(job_ids), *values)}
 
 
@@ -165,7 +160,7 @@ async def rerun_job(
     run = await lock_run(conn, workspace_id, job.run_id)
     if not merge_only:
         _refuse_import(run)
-    step = await lock_step(conn, run, job.step_id)
+    await lock_step(conn, run, job.step_id)
     # Stop the recovery sweep from rerunning the job as well.
     await query.execute(conn, update(jobs).filter_by(id=job_id, retryable=True).values(retryable=False))
 
@@ -182,8 +177,7 @@ async def rerun_job(
             await check_run_permission(conn, run, audit)
         await commands.nudge_runs(conn, [run.id])
         result = RerunResult(run.id)
-        priority = run.priority if step.priority is None else step.priority
-        options = CopyOptions(run.id, CAUSE, priority, newest["generation"] + 1)
+        options = CopyOptions(run.id, CAUSE, newest["generation"] + 1)
     elif not is_scan:  # Later steps would get only this job's result.
         detail = f"Step '{job.step_id}' has ended. Repeat the whole step with `runlane run rerun --from`."
         raise Conflict(detail, code="step.closed")
@@ -192,14 +186,14 @@ async def rerun_job(
             conn,
             update(run_steps).values(jobs_total=run_steps.c.jobs_total + 1).where(is_step(into, job.step_id)),
         )
-        result, options = RerunResult(into), CopyOptions(into, CAUSE, run.priority)
+        result, options = RerunResult(into), CopyOptions(into, CAUSE)
     else:
         definition = await _single_job_definition(conn, run, job.step_id, follow=follow)
         result = await _copy_run(conn, run, definition, audit, merge_only=merge_only)
         await admission.open_step(conn, result.run_id, job.step_id)
         mark_admitted = update(run_steps).values(admitted_at=query.clock_timestamp(), jobs_total=1)
         await query.execute(conn, mark_admitted.where(is_step(result.run_id, job.step_id)))
-        options = CopyOptions(result.run_id, CAUSE, run.priority)
+        options = CopyOptions(result.run_id, CAUSE)
 
     copies = await copy_jobs(conn, [job_id], options)
     copy_id = require_found(copies.get(job_id), "job", job_id)  # It may have been deleted concurrently.

@@ -64,7 +64,7 @@ async def test_out_of_range_timestamps_are_rejected(api: ApiHarness, caller: Cal
         for path, name in parameters
     ]
     responses += [
-        await caller.http.post("/v1/blackouts", json={"policy": "finish", "starts_at": moment}),
+        await caller.http.post("/v1/blackouts", json={"starts_at": moment}),
         await caller.http.post(f"/v1/integrations/{uuid4()}/replay", json={"since": moment}),
     ]
 

@@ -30,7 +30,6 @@ DEFINITION: Final = {"name": "look", "jobs": {"ports": {"run": "portprobe"}}}
 IN_NETWORK: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
     "target": ("POST", "/v1/targets", {"value": "10.1.2.3", "network": "site"}),
     "targets": ("POST", "/v1/targets/import", {"format": "csv", "text": "10.1.2.3", "network": "site"}),
-    "move": ("POST", "/v1/targets/{target}/network", {"network": "site"}),
     "rate": ("PUT", "/v1/rate-limits", {"per_second": 5, "network": "{site}"}),
     "exclusion": ("POST", "/v1/exclusions", {"port": 22, "network": "site"}),
     "window": ("POST", "/v1/blackouts", {"network": "site", "weekly": {**WEEKLY}}),

@@ -60,8 +60,6 @@ async def test_run_step_and_job_control_commands(terminal: Terminal, caller: Cal
 
     unsure = await terminal.run("job", "cancel", "--run", run)
     both = await terminal.run("job", "cancel", job, "--run", run)
-    higher = await terminal.run("job", "priority", job[-8:], "high", "--json")
-    step = await terminal.run("run", "step", "priority", run, "ports", "low", "--json")
     paused = await terminal.run("run", "pause", run, "--reason", "lunch", "--json")
     tools = await terminal.run("policy", "pause", "create", "--toolset", "probe", "--json")
     listed = await terminal.run("policy", "pause", "list")
@@ -75,8 +73,8 @@ async def test_run_step_and_job_control_commands(terminal: Terminal, caller: Cal
 
     assert (unsure.code, both.code) == (ExitCode.USAGE, ExitCode.USAGE)
     assert "Confirm with --yes" in unsure.err
-    assert [entry.code for entry in (higher, step, paused, tools, lifted, resumed, many, again)] == [0] * 8
-    assert (higher.json["moved"], paused.json["reason"]) == (1, "lunch")
+    assert [entry.code for entry in (paused, tools, lifted, resumed, many, again)] == [0] * 6
+    assert paused.json["reason"] == "lunch"
     levels = [line.split("\t")[1] for line in listed.out.splitlines()]
     assert levels == ["LEVEL", "run", "toolset"]
     assert nothing.code == ExitCode.NOT_FOUND
@@ -194,7 +192,6 @@ async def test_temporal_summary_names_the_definition_and_targets(
 
 TARGET_COMMANDS = (
     "target show {}",
-    "target move {} --no-network",
     "target tag prod --target {}",
     "host summary {}",
     "run start --target {}",

@@ -199,20 +199,6 @@ async def test_merges_of_nested_targets_wait_for_each_other(workspace: Workspace
     assert await scan == 2
 
 
-async def test_moved_target_takes_only_the_hosts_that_are_its_alone(workspace: Workspace) -> None:
-    await workspace.post("networks", name="office", cidrs=["10.0.0.0/24"])
-    await workspace.scan("lab.test")
-    inner, outer = await workspace.add("dev.lab.test"), workspace.targets["lab.test"]
-
-    await workspace.post(f"targets/{outer}/network", network="office")
-
-    assert await workspace.statuses(target=outer) == [("xdev.lab.test", "open")]
-    assert len(await workspace.statuses(target=inner)) == 2
-    assert await workspace.scan("lab.test") == 2  # The same names are other hosts in this network.
-    moved = await workspace.caller.http.post(f"/v1/targets/{inner}/network", json={"network": "office"})
-    assert_problem(moved, 409, "target.duplicate")
-
-
 async def test_asset_cannot_be_deleted_while_any_of_its_targets_is_scanned(workspace: Workspace) -> None:
     await workspace.scan("lab.test")
     await workspace.start("udpcheck", "dev.lab.test")

@@ -67,10 +67,7 @@ class PermissionGroupPayload(Payload):
 
 
 class TargetUpdated(ActionPayload):
-    """One or more scan targets had their tags changed or were assigned to a different network.
-
-    If several targets were changed at once, `resource_id` is the id of their workspace.
-    """
+    """One or more scan targets had their tags changed. `resource_id` is the id of their workspace."""
 
 
 class TargetDeleted(Payload):

@@ -56,7 +56,6 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/runs/new", {"target": "ACME.test\r\nother.test"}, "Targets acme.test , other.test"),
     ("/runs/new", {"tag": "blue", "ports": "80,443", "screenshots": "true"}, "screenshots (screenshot)"),
     ("/targets/{other_target_id}/delete", {}, "not 127.8.0.0/28"),
-    ("/runs/{open_run_id}/priority", {"priority": "high"}, "Priority High"),
     ("/runs/{open_run_id}/pause", {}, "Release check ! Paused"),
     ("/runs/{open_run_id}/resume", {}, "Release check ◐ Running"),
     ("/jobs/{pending_job_id}/cancel", {}, "– Cancelled"),

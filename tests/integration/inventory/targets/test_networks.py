@@ -1,22 +1,17 @@
-"""Internal networks, their targets, and moving targets between them."""
+"""Internal networks and their targets."""
 
-import asyncio
 from pathlib import Path
 from uuid import UUID, uuid4
 
 import httpx2
 import pytest
 
-from runlane.core import names
 from runlane.core.errors import NotFound
-from runlane.db import locks
 from runlane.db.connection import Pool
-from runlane.registry.jobs.admission import admit_chunk
 from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.scanner.scan_host import enroll
-from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -26,7 +21,6 @@ SELECT data ->> 'action' AS action, count(*)::int AS times FROM outbox WHERE dat
 GROUP BY 1 ORDER BY 1
 """
 DEFINITION = {"name": "look", "jobs": {"ports": {"run": "portprobe"}}}
-STATES = "SELECT network_id, dispatch_id IS NOT NULL AS is_queued, status FROM jobs"
 
 
 async def create_network(caller: Caller, name: str = "site", *cidrs: str) -> str:
@@ -38,10 +32,6 @@ async def create_network(caller: Caller, name: str = "site", *cidrs: str) -> str
 
 async def create_target(caller: Caller, value: str, network: str | None) -> httpx2.Response:
     return await caller.http.post("/v1/targets", json={"value": value, "network": network})
-
-
-async def move_target(caller: Caller, target_id: str, network: str | None) -> httpx2.Response:
-    return await caller.http.post(f"/v1/targets/{target_id}/network", json={"network": network})
 
 
 async def start_run(caller: Caller, target_id: str) -> str:
@@ -174,12 +164,10 @@ async def test_same_address_in_two_networks_is_two_targets(caller: Caller, pool:
 async def test_network_of_another_workspace_is_not_found(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     async with api.caller("theirs") as other_tenant:
         foreign = await create_network(other_tenant, "theirs")
-    target_id = await api.add_target(caller, "ours.test")
 
     responses = [
         await create_target(caller, "10.1.2.3", foreign),
         await create_target(caller, "10.1.2.3", "theirs"),
-        await move_target(caller, target_id, foreign),
         await caller.http.post("/v1/targets/import", json={"text": "", "network": foreign}),
         await caller.http.get(f"/v1/targets?network={foreign}"),
         await caller.http.put("/v1/rate-limits", json={"network": foreign, "per_second": 9}),
@@ -207,136 +195,16 @@ async def test_cidr_update_cannot_exclude_existing_targets(caller: Caller) -> No
     assert (await change("10.1.2.0/23")).status_code == 200
 
 
-async def test_pending_jobs_move_with_their_target(caller: Caller, pool: Pool) -> None:
-    here, there = await create_network(caller, "here"), await create_network(caller, "there")
-    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
-    run = await start_run(caller, moved)
-    await pool.execute(
-        """WITH d AS (
-             INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id, call_number,
-                                     task_queue, priority, size)
-             SELECT workspace_id, run_id, step_id, 'run/' || run_id, 'x', 1, $1, 2, 1 FROM jobs
-             RETURNING id, run_id)
-           UPDATE jobs j SET dispatch_id = d.id FROM d WHERE j.run_id = d.run_id""",
-        names.scan_queue(caller.workspace_id, "probe", UUID(here)),
-    )
-
-    responses = [await move_target(caller, moved, "there") for _ in range(2)]
-
-    assert [response.json()["network_id"] for response in responses] == [there, there]
-    assert [tuple(row) for row in await pool.fetch(STATES)] == [(UUID(there), False, "pending")]
-    assert await pool.fetchval("SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1", UUID(run))
-    assert ("target.network", 1) in [tuple(row) for row in await pool.fetch(AUDITED_ACTIONS)]
-
-
-async def test_job_rerun_uses_the_current_network_of_its_target(caller: Caller, pool: Pool) -> None:
-    await create_network(caller, "here")
-    there = await create_network(caller, "there")
-    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
-    await start_run(caller, moved)
+async def test_job_rerun_stays_in_the_network_of_its_target(caller: Caller, pool: Pool) -> None:
+    site = await create_network(caller)
+    await start_run(caller, (await create_target(caller, "10.1.2.3", "site")).json()["id"])
     job = (await caller.http.get("/v1/jobs")).json()["items"][0]["id"]
     await caller.http.post(f"/v1/jobs/{job}/cancel")
 
-    assert (await move_target(caller, moved, "there")).status_code == 200
     again = await caller.http.post(f"/v1/jobs/{job}/rerun")
 
     assert again.is_success, again.text
-    assert await pool.fetchval("SELECT network_id FROM jobs WHERE retry_of = $1", UUID(job)) == UUID(there)
-
-
-async def test_target_with_jobs_in_progress_is_not_moved(caller: Caller, pool: Pool) -> None:
-    here = await create_network(caller, "here")
-    await create_network(caller, "there")
-    busy = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
-    await start_run(caller, busy)
-    host = await enroll(pool, caller.workspace_id, network_id=UUID(here))
-    dispatch_id = await pool.fetchval(
-        """INSERT INTO dispatches (workspace_id, run_id, step_id, workflow_id, workflow_run_id, call_number,
-                                   task_queue, priority, size)
-           SELECT workspace_id, run_id, step_id, 'run/' || run_id, 'x', 1, 'q', 2, 1 FROM jobs RETURNING id"""
-    )
-    await pool.execute("UPDATE jobs SET dispatch_id = $1", dispatch_id)
-    assert (await host.claim(dispatch_id, "key", 1)).jobs
-
-    assert_problem(await move_target(caller, busy, "there"), 409, "target.busy")
-    assert [tuple(row) for row in await pool.fetch(STATES)] == [(UUID(here), True, "in_progress")]
-
-
-async def test_move_does_not_deadlock_with_a_result_merge(caller: Caller, pool: Pool) -> None:
-    await create_network(caller, "here")
-    await create_network(caller, "there")
-    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
-    await start_run(caller, moved)
-
-    async with pool.acquire() as merger, merger.transaction():
-        await merger.execute("SELECT FROM jobs FOR UPDATE")  # a merge locks jobs before targets
-        moving = asyncio.create_task(move_target(caller, moved, "there"))
-        await until(lambda: _waits_or_ended(pool, moving))
-        await merger.execute("SELECT FROM targets FOR KEY SHARE")
-
-    assert_problem(await moving, 409, "target.busy")
-    assert (await move_target(caller, moved, "there")).status_code == 200
-
-
-async def test_move_does_not_deadlock_with_a_cancel_that_waits_for_a_merge(
-    caller: Caller, pool: Pool
-) -> None:
-    await create_network(caller, "here")
-    await create_network(caller, "there")
-    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
-    run = await start_run(caller, moved)
-
-    async with pool.acquire() as merger, merger.transaction():
-        await merger.execute("SELECT FROM jobs FOR UPDATE")
-        cancelling = asyncio.create_task(caller.http.post(f"/v1/runs/{run}/cancel"))
-        await until(lambda: _waits(pool))
-        moving = asyncio.create_task(move_target(caller, moved, "there"))
-        await until(lambda: _waits(pool, sessions=2))
-        await locks.lock_inventory(merger, [UUID(moved)])
-
-    assert [response.is_success for response in await asyncio.gather(cancelling, moving)] == [True, True]
-
-
-async def _waits_or_ended(pool: Pool, task: "asyncio.Task[httpx2.Response]") -> bool:
-    return task.done() or await _waits(pool)
-
-
-async def test_move_to_an_invalid_destination_is_rejected(caller: Caller) -> None:
-    await create_network(caller, "here")
-    await create_network(caller, "there")
-    await create_network(caller, "elsewhere", "10.9.0.0/16")
-    inside = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
-    await create_target(caller, "10.1.2.3", "there")
-
-    assert_problem(await move_target(caller, inside, None), 422, "target.address_refused")
-    assert_problem(await move_target(caller, inside, "elsewhere"), 422, "target.address_refused")
-    assert_problem(await move_target(caller, inside, "there"), 409, "target.duplicate")
-    assert_problem(await move_target(caller, str(uuid4()), "there"), 404, "target.not_found")
-
-
-async def test_job_admitted_during_a_move_ends_up_in_the_new_network(caller: Caller, pool: Pool) -> None:
-    await create_network(caller, "here")
-    there = await create_network(caller, "there")
-    moved = (await create_target(caller, "10.1.2.3", "here")).json()["id"]
-    run = UUID(await start_run(caller, moved))
-    await pool.execute("DELETE FROM jobs")
-    await pool.execute("UPDATE run_steps SET admit_cursor = NULL, admitted_at = NULL, jobs_total = 0")
-
-    async with pool.acquire() as admitter:
-        async with admitter.transaction():
-            assert (await admit_chunk(admitter, run, "ports")).jobs == 1
-            moving = asyncio.create_task(move_target(caller, moved, "there"))
-            await until(lambda: _waits(pool))
-        response = await moving
-
-    assert response.status_code == 200, response.text
-    assert [tuple(row) for row in await pool.fetch(STATES)] == [(UUID(there), False, "pending")]
-
-
-async def _waits(pool: Pool, sessions: int = 1) -> bool:
-    waiting = """SELECT count(*) >= $1 FROM pg_locks JOIN pg_stat_activity USING (pid)
-                 WHERE NOT granted AND datname = current_database()"""
-    return bool(await pool.fetchval(waiting, sessions))
+    assert await pool.fetchval("SELECT network_id FROM jobs WHERE retry_of = $1", UUID(job)) == UUID(site)
 
 
 async def test_cli_manages_networks(api: ApiHarness, caller: Caller, tmp_path: Path) -> None:
@@ -350,12 +218,10 @@ async def test_cli_manages_networks(api: ApiHarness, caller: Caller, tmp_path: P
         key = await terminal.run(
             "admin", "key", "create", "edge", "-w", str(caller.workspace_id), "--network", "site", "--json"
         )
-        moved = await terminal.run("target", "move", "@last", "--no-network")
         refused = await terminal.run("target", "network", "delete", "site")
 
     assert [done.code for done in (created, edited, shown, added, listed, key)] == [0] * 6, key.err
     assert "10.1.0.0/17" in edited.out + edited.err
     assert "10.1.0.0/17" in shown.out
     assert "10.1.2.3" in listed.out
-    assert (moved.code != 0, "target.address_refused" in moved.err) == (True, True)
     assert (refused.code != 0, "network.in_use" in refused.err) == (True, True)

@@ -15,7 +15,7 @@ from runlane.local.embedded.supervisor import Stack
 from runlane.registry.automation import firings, triggers
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet import routing
-from runlane.registry.jobs import admission, claims, dispatch, finalization, preemption, staging, target_moves
+from runlane.registry.jobs import admission, claims, dispatch, finalization, staging
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.policies import blackouts, fair_share
 from runlane.registry.runs import explain, queries
@@ -131,15 +131,13 @@ async def test_live_job_check_skips_finished_jobs(pool: Pool, many_finished: UUI
     assert re.search(r"jobs_(live|dispatchable)", query_plan)
 
 
-async def test_target_move_and_worker_job_count_skip_finished_jobs(
+async def test_worker_job_count_skips_finished_jobs(
     pool: Pool, workspace_id: UUID, many_finished: UUID
 ) -> None:
-    moved = await plan(pool, target_moves._LOCK_LIVE_JOBS, [many_finished], uuid4())
     shown = await plan(pool, queries._COUNT_WORKER_JOBS, workspace_id, uuid4())
 
-    assert "jobs_live" in moved
     assert "jobs_dispatched" in shown
-    assert "Seq Scan" not in moved + shown
+    assert "Seq Scan" not in shown
 
 
 async def test_lost_worker_recovery_uses_dispatched_index(pool: Pool, many_finished: UUID) -> None:
@@ -212,11 +210,9 @@ async def test_blackout_statements_avoid_sequential_scans(pool: Pool, many_finis
     held = await plan(pool, blackouts._DEFER_STEP, datetime.now(UTC), *scope, many_finished, "a")
     held += await plan(pool, blackouts._IS_DEFERRED, datetime.now(UTC), *scope, many_finished, "a")
     batch = await plan(pool, blackouts._DEFER_DISPATCHED, datetime.now(UTC), *scope, uuid4())
-    running = await plan(pool, preemption._RUNNING, uuid4(), *scope, 1_000)
 
     assert "jobs_dispatched" in batch
-    assert "jobs_dispatched" in running
-    assert "Seq Scan on jobs" not in held + batch + running
+    assert "Seq Scan on jobs" not in held + batch
 
 
 async def test_pending_triggers_and_unprepared_targets_are_found_by_index(

@@ -1,4 +1,4 @@
-"""Blackout windows: deferring, releasing and preempting jobs."""
+"""Blackout windows: deferring and releasing jobs."""
 
 import asyncio
 from datetime import UTC, datetime, timedelta
@@ -6,13 +6,11 @@ from uuid import UUID
 
 import pytest
 
-from lanes.tasks.backlogs import interrupt_all
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.registry.jobs import preemption
 from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
-from runlane.registry.policies.blackout_windows import BlackoutPolicy, OneOffPeriod
+from runlane.registry.policies.blackout_windows import OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs, delete_window
 from runlane.registry.runs.explain import explain_job
 from runlane_sdk import Scope
@@ -178,81 +176,17 @@ async def test_job_whose_target_lost_the_tag_is_due_when_the_window_is_removed(
     assert sum(batch.size for batch in again.dispatches) == 2
 
 
-@pytest.mark.parametrize("shape", ["stream", "many"])
-async def test_cancel_window_releases_running_jobs_uncharged(
-    pool: Pool, workspace_id: UUID, shape: str
-) -> None:
-    await pool.execute("UPDATE tools SET shape = $1 WHERE id = 'noop'", shape)
-    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=3))
-    host = await enroll(pool, workspace_id)
-    jobs = {str(job.spec["host"]): job for job in (await host.claim(run.dispatches[0], "key", 10)).jobs}
-    await host.stage(await host.delivery(run.dispatches[0], [(jobs["c.test"], FakeResult())]))
-    await pool.execute("UPDATE targets SET tags = '{shop}' WHERE value <> 'b.test'")
-    async with pool.acquire() as conn, conn.transaction():
-        request = NewWindow(workspace_id, OPEN, Scope(tags=["shop"]), policy=BlackoutPolicy.CANCEL)
-        await create_window(conn, request, AuditContext(name="me"))
-
-    preempted = [await interrupt_all(pool), await interrupt_all(pool)]
-    late = await host.stage(await host.delivery(run.dispatches[0], [(jobs["a.test"], FakeResult())]))
-
-    # If one process runs the whole batch, its other jobs are released too and are due immediately.
-    assert preempted == [1 if shape == "stream" else 2, 0]
-    assert late.accepted == []
-    row = await pool.fetchrow("SELECT * FROM jobs WHERE id = $1", jobs["a.test"].job_id)
-    assert row is not None
-    assert (row["status"], row["due_at"], row["dispatch_id"], row["worker_id"]) == (
-        "pending", OPEN.ends_at, None, None,
-    )  # fmt: skip
-    assert (row["attempt"], row["failures"], row["free_attempts"]) == (1, 0, 0)
-    attempt = await pool.fetchrow("SELECT * FROM job_attempts WHERE job_id = $1", jobs["a.test"].job_id)
-    assert attempt is not None
-    assert (attempt["outcome"], attempt["charged"]) == ("released", False)
-    statuses = {item["id"]: item["status"] for item in await pool.fetch("SELECT id, status FROM jobs")}
-    assert statuses[jobs["c.test"].job_id] == "in_progress"
-    assert statuses[jobs["b.test"].job_id] == ("in_progress" if shape == "stream" else "pending")
-    is_due = "SELECT due_at <= clock_timestamp() FROM jobs WHERE id = $1"
-    assert await pool.fetchval(is_due, jobs["b.test"].job_id)
-    released = await pool.fetchrow("SELECT attributes FROM outbox WHERE type = 'job.released'")
-    assert released is not None
-    assert released["attributes"]["cause"] == "blackout"
-
-
-async def test_preemption_handles_second_window_after_oversized_chunk(
-    pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(preemption, "CHUNK_SIZE", 1)
-    await pool.execute("UPDATE tools SET shape = 'many' WHERE id = 'noop'")
-    run = await dispatched_run(pool, workspace_id, RunShape(batches=2, jobs_each=2))
-    host = await enroll(pool, workspace_id)
-    for dispatch in run.dispatches:
-        await host.claim(dispatch, f"key-{dispatch}", 10)
-    async with pool.acquire() as conn, conn.transaction():
-        await create_window(conn, NewWindow(workspace_id, OPEN, policy=BlackoutPolicy.CANCEL), AuditContext())
-        await create_window(
-            conn,
-            NewWindow(workspace_id, OPEN, Scope(targets=["a.test"]), BlackoutPolicy.CANCEL),
-            AuditContext(),
-        )
-
-    # A single-process batch is released as a whole, so a chunk can exceed its size.
-    assert await interrupt_all(pool) == 4
-    assert await pool.fetchval("SELECT count(*) FROM jobs WHERE status = 'pending'") == 4
-
-
-@pytest.mark.parametrize("policy", [BlackoutPolicy.FINISH, BlackoutPolicy.CANCEL])
-async def test_only_open_cancel_window_preempts(
-    pool: Pool, workspace_id: UUID, policy: BlackoutPolicy
-) -> None:
+async def test_running_job_finishes_in_a_window(pool: Pool, workspace_id: UUID) -> None:
     run = await dispatched_run(pool, workspace_id)
     host = await enroll(pool, workspace_id)
-    await host.claim(run.dispatches[0], "key", 10)
-    later = OneOffPeriod(OPEN.ends_at, OPEN.ends_at + timedelta(days=1))
-    when = OPEN if policy is BlackoutPolicy.FINISH else later
+    (job,) = (await host.claim(run.dispatches[0], "key", 10)).jobs
     async with pool.acquire() as conn, conn.transaction():
-        await create_window(conn, NewWindow(workspace_id, when, policy=policy), AuditContext())
+        await create_window(conn, NewWindow(workspace_id, OPEN), AuditContext())
+        await defer_dispatched_jobs(conn, workspace_id, run.dispatches[0])
 
-    assert await interrupt_all(pool) == 0
-    assert await pool.fetchval("SELECT status FROM jobs") == "in_progress"
+    staged = await host.stage(await host.delivery(run.dispatches[0], [(job, FakeResult())]))
+
+    assert len(staged.accepted) == 1
 
 
 async def test_windows_are_managed_through_the_api(api: ApiHarness, pool: Pool) -> None:
@@ -270,12 +204,11 @@ async def test_windows_are_managed_through_the_api(api: ApiHarness, pool: Pool) 
         removed = await owner.http.delete(path)
         target = await api.add_target(owner)
         unknown = await owner.http.post("/v1/blackouts", json=once | {"scope": {"tags": ["shop"]}})
-        body = once | {"scope": {"targets": [target]}, "policy": "cancel"}
+        body = once | {"scope": {"targets": [target]}}
         scoped = (await owner.http.post("/v1/blackouts", json=body)).json()
 
     assert_problem(unknown, 404, "tag.not_found")
     assert scoped["scope"]["targets"] == ["lab.test"]
-    assert (scoped["policy"], created.json()["policy"]) == ("cancel", "finish")
     assert created.status_code == 201
     assert (created.json()["weekdays"], created.json()["begins"], created.json()["reason"]) == (
         [1, 5],

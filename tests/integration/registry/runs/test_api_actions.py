@@ -1,4 +1,4 @@
-"""Cancelling, reprioritizing, rerunning and pausing through the API."""
+"""Cancelling, rerunning and pausing through the API."""
 
 from dataclasses import dataclass
 from uuid import UUID, uuid4
@@ -68,13 +68,10 @@ async def test_actions_on_another_workspace_return_404(api: ApiHarness, caller: 
 
     for path, body, code in [
         (f"/v1/jobs/{other.job}/cancel", {}, "job.not_found"),
-        (f"/v1/jobs/{other.job}/priority", {"priority": "high"}, "job.not_found"),
         (f"/v1/jobs/{other.job}/rerun", {}, "job.not_found"),
         ("/v1/jobs/cancel", {"run": other.run}, "run.not_found"),
         ("/v1/jobs/cancel", {"scope": {"targets": [str(uuid4())]}}, "target.not_found"),
         (f"{step}/cancel", {}, "run.not_found"),
-        (f"{step}/priority", {"priority": "high"}, "run.not_found"),
-        (f"/v1/runs/{other.run}/priority", {"priority": "high"}, "run.not_found"),
         (f"/v1/runs/{other.run}/rerun", {}, "run.not_found"),
         (f"/v1/runs/{other.run}/pause", {}, "run.not_found"),
         (f"/v1/runs/{other.run}/resume", {}, "run.not_found"),
@@ -101,11 +98,6 @@ async def test_job_cancellation_is_idempotent_and_final(api: ApiHarness, caller:
     assert (job["status"], job["reason"]) == ("cancelled", "wrong scope")
     assert await audited_actions(pool) == ["job.cancel"]
     assert await pool.fetchval("SELECT nudged_at IS NOT NULL FROM job_histories")
-    assert_problem(
-        await caller.http.post(f"/v1/jobs/{started.job}/priority", json={"priority": "high"}),
-        409,
-        "job.final",
-    )
 
 
 @pytest.mark.breaks_invariants  # jobs end without their events
@@ -129,38 +121,14 @@ async def test_invalid_actions_return_stable_error_codes(api: ApiHarness, caller
     await pool.execute("UPDATE run_steps SET status = 'failed', closed_at = now() WHERE step_id = 'a'")
     assert_problem(await caller.http.post(f"/v1/jobs/{started.job}/cancel"), 409, "job.final")
     assert_problem(await caller.http.post(f"{step}/a/cancel"), 409, "step.closed")
-    response = await caller.http.post(f"{step}/a/priority", json={"priority": "low"})
-    assert_problem(response, 409, "step.closed")
 
     await caller.http.post(f"/v1/runs/{started.run}/cancel")
     for path, body in [
         (f"{step}/a/cancel", {}),
-        (f"{step}/b/priority", {"priority": "low"}),
-        (f"/v1/runs/{started.run}/priority", {"priority": "low"}),
         (f"/v1/runs/{started.run}/pause", {}),
         (f"/v1/runs/{started.run}/resume", {}),
     ]:
         assert_problem(await caller.http.post(path, json=body), 409, "run.closed")
-
-
-async def test_priority_change_requeues_pending_jobs(api: ApiHarness, caller: Caller, pool: Pool) -> None:
-    started = await start(api, caller)
-    dispatched = "UPDATE jobs SET dispatch_id = gen_random_uuid() WHERE completed_at IS NULL"
-    await pool.execute(dispatched)
-
-    job = await caller.http.post(f"/v1/jobs/{started.job}/priority", json={"priority": "critical"})
-    ranks = await pool.fetch("SELECT priority, dispatch_id IS NULL FROM jobs ORDER BY step_id")
-    again = await caller.http.post(f"/v1/jobs/{started.job}/priority", json={"priority": "critical"})
-    step = await caller.http.post(f"/v1/runs/{started.run}/steps/b/priority", json={"priority": "low"})
-    run = await caller.http.post(f"/v1/runs/{started.run}/priority", json={"priority": "high"})
-
-    assert [tuple(row) for row in ranks] == [(0, True), (2, False)]
-    assert [(a.json()["jobs"], a.json()["moved"]) for a in (job, again, step, run)] == [
-        (1, 1), (0, 0), (0, 0), (2, 2),
-    ]  # fmt: skip
-    assert await audited_actions(pool) == ["job.priority", "step.priority", "run.priority"]
-    assert await pool.fetchval("SELECT bool_and(priority IS NULL) FROM run_steps")
-    assert await pool.fetchval("SELECT priority FROM job_histories") == 1
 
 
 async def test_cancelling_a_step_affects_only_its_jobs(api: ApiHarness, caller: Caller, pool: Pool) -> None:

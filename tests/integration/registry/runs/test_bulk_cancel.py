@@ -15,10 +15,9 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Actor
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Pool
-from runlane.db.query import to_sql
 from runlane.local.embedded.supervisor import Stack
 from runlane.registry.jobs import finalization
-from runlane.registry.runs import bulk, cancel, priority
+from runlane.registry.runs import bulk, cancel
 from runlane.registry.runs import service as run_service
 from runlane.registry.runs.bulk import CancelFilter, abort, advance, begin_cancel
 from runlane.registry.runs.cancel import cancel_job
@@ -205,7 +204,7 @@ async def test_aborted_operation_leaves_remaining_jobs_pending(
 
 
 @pytest.mark.breaks_invariants  # rows are written without their events
-async def test_cancel_and_priority_queries_do_not_read_finished_jobs(pool: Pool, workspace_id: UUID) -> None:
+async def test_cancel_queries_do_not_read_finished_jobs(pool: Pool, workspace_id: UUID) -> None:
     run_id = await insert_pending_run(pool, workspace_id, 100)
     await pool.execute(
         """INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, category, subject_id, spec,
@@ -217,12 +216,10 @@ async def test_cancel_and_priority_queries_do_not_read_finished_jobs(pool: Pool,
     )
     await pool.execute("VACUUM ANALYZE jobs")
 
-    numbered, *values = to_sql(priority._UPDATE_STEP_JOBS, rank=1, run_id=run_id, step_id="a")
     for sql, arguments in (
         (bulk._MATCHING_JOBS, [workspace_id, *[None] * 5, datetime.now(UTC), 1000]),
         (cancel._FIRST_CHUNK, [run_id, "a", 1000]),
         (bulk._REMAINING_JOBS, [run_id, None, 1000]),
-        (numbered, values),
         (run_service._EMPTY_DISPATCHES, [run_id, "run/x"]),
     ):
         found = await plan(pool, sql, *arguments)

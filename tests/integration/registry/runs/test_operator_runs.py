@@ -1,20 +1,16 @@
 """Operator actions on runs whose workflows are running."""
 
 import asyncio
-from dataclasses import replace
 from uuid import UUID
 
 import pytest
 from temporalio.api.enums.v1 import EventType
 
 from runlane.bridge.bus.audit import AuditContext, StepIdentity
-from runlane.core.config import DispatchLimits
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.dispatch import PAUSED_RECHECK_S
-from runlane.registry.lifecycle.states import Priority
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause
-from runlane.registry.runs import priority
 from runlane.registry.runs.bulk import CancelFilter, begin_cancel
 from runlane.registry.runs.cancel import cancel_job, cancel_step
 from runlane.registry.runs.rerun import rerun_job, rerun_run
@@ -74,28 +70,6 @@ async def test_cancelling_a_step_skips_only_its_dependents(
 
     assert (done.jobs, status) == (2, "cancelled")
     assert await run_harness.count_jobs(run_id) == {"cancelled": 2, "completed": 2}
-
-
-async def test_priority_change_redispatches_jobs_despite_a_full_window(run_harness: RunHarness) -> None:
-    full = replace(run_harness, limits=DispatchLimits(window=1))
-    enrolled = await enroll(run_harness.pool, run_harness.workspace_id, slots=1)  # never polls
-    run_id = await full.start(graph(a=[]), count=3)
-    await run_harness.until(DISPATCHED, run_id, 1)
-    before = await run_harness.value("SELECT id FROM dispatches")
-
-    async with run_harness.pool.acquire() as conn, conn.transaction():
-        done = await priority.set_run_priority(
-            conn, run_harness.workspace_id, run_id, Priority.CRITICAL, AUDIT
-        )
-    await run_harness.relay()
-
-    assert (done.jobs, done.moved) == (3, 3)
-    await run_harness.until("SELECT EXISTS (SELECT FROM dispatches WHERE id <> $1 AND priority = 0)", before)
-    await run_harness.until("SELECT closed_at IS NOT NULL FROM dispatches WHERE id = $1", before)
-    await run_harness.pool.execute("UPDATE workers SET deleted_at = now() WHERE id = $1", enrolled.worker_id)
-    async with run_harness.host(completed):
-        assert await run_harness.wait_for_result(run_id) == "completed"
-    assert await run_harness.value("SELECT bool_and(attempt = 1) FROM jobs")
 
 
 async def test_successful_rerun_prevents_the_step_from_failing(run_harness: RunHarness) -> None:

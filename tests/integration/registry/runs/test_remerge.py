@@ -104,7 +104,7 @@ async def test_failed_remerge_can_be_retried(run_harness: RunHarness) -> None:
     assert await run_harness.count_jobs(last.run_id) == {"completed": 1}
 
 
-async def test_remerge_ignores_rate_limits_and_target_moves(
+async def test_remerge_ignores_rate_limits(
     run_harness: RunHarness,
 ) -> None:
     full = {"name": "t", "jobs": {"a": {"run": "portprobe", "config": {"ports": "1-65535"}}}}
@@ -113,11 +113,6 @@ async def test_remerge_ignores_rate_limits_and_target_moves(
         await run_harness.alter_schema("ALTER TABLE ports ADD CONSTRAINT no_more CHECK (false) NOT VALID")
         await run_harness.wait_for_result(await run_harness.start(parse_definition(full)))
         await run_harness.alter_schema("ALTER TABLE ports DROP CONSTRAINT no_more")
-    await run_harness.pool.execute(
-        """WITH n AS (INSERT INTO internal_networks (workspace_id, name) VALUES ($1, 'site') RETURNING id)
-           UPDATE targets SET network_id = n.id FROM n""",
-        run_harness.workspace_id,
-    )
     await run_harness.pool.execute("INSERT INTO rates (per_second) VALUES (10)")
 
     created = await remerge(run_harness, await run_harness.pool.fetchval(FAILED))

@@ -8,16 +8,14 @@ from uuid import UUID, uuid4
 import pytest
 
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
-from runlane.bridge.bus.audit import AuditContext, StepIdentity
+from runlane.bridge.bus.audit import StepIdentity
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.registry.jobs.admission import admit_chunk
 from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.jobs.staging import StagingResult, stage_results
-from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.cancel import cancel_step
-from runlane.registry.runs.priority import set_step_priority
 from runlane.registry.runs.service import RunOwner, adopt_run
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
@@ -170,12 +168,9 @@ async def test_run_updates_do_not_wait_for_foreign_key_locks(idle_harness: RunHa
             await conn.execute("SET LOCAL lock_timeout = '5s'")
             await adopt_run(conn, run_id, FIRST)
             await admit_chunk(conn, run_id, "a")
-            reprioritized = await set_step_priority(
-                conn, StepIdentity(idle_harness.workspace_id, run_id, "a"), Priority.HIGH, AuditContext()
-            )
             cancelled = await cancel_step(conn, StepIdentity(idle_harness.workspace_id, run_id, "a"))
 
-    assert (reprioritized.jobs, cancelled.jobs) == (2, 2)
+    assert cancelled.jobs == 2
 
 
 async def test_repeated_call_number_returns_the_same_batches(idle_harness: RunHarness) -> None:
