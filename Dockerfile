@@ -71,7 +71,6 @@ RUN echo 'Acquire::https::CaInfo "/etc/ssl/downloads.pem";' >/etc/apt/apt.conf.d
     && rm -rf /var/lib/apt/lists/*
 COPY --from=projectdiscovery/dnsx:v1.2.2 /usr/local/bin/dnsx /usr/local/bin/
 COPY --from=projectdiscovery/httpx:v1.9.0 /usr/local/bin/httpx /usr/local/bin/
-COPY --from=projectdiscovery/katana:v1.2.2 /usr/local/bin/katana /usr/local/bin/
 COPY --from=projectdiscovery/nuclei:v3.10.0 /usr/local/bin/nuclei /usr/local/bin/
 COPY --from=projectdiscovery/subfinder:v2.11.0 /usr/local/bin/subfinder /usr/local/bin/
 

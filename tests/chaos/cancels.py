@@ -45,7 +45,7 @@ class CancelCase:
 CANCEL_CASES: Final = (
     CancelCase("nmap", "job cancel → process exit (process per job)", None),
     CancelCase("noop", "job cancel → dropped by the tool (streaming)", "job_dropped"),
-    CancelCase("naabu", "job cancel → output discarded (shared process)", "job_cancelled"),
+    CancelCase("httpx", "job cancel → output discarded (shared process)", "job_cancelled"),
 )
 
 

@@ -21,9 +21,20 @@ BEGIN_LIMIT_S: Final = 90.0
 _OPTIONS: Final[Mapping[str, Mapping[str, object]]] = {
     "noop": {"sleep_ms": 86_400_000},
     "nmap": {"ports": "80"},
-    "naabu": {"ports": "80"},
+    "httpx": {},
 }
-"""Options by tool. `tests.chaos.programs` provides the fake nmap and naabu."""
+"""Options by tool. `tests.chaos.programs` provides the fake nmap and httpx."""
+
+_INSERT_SERVICES: Final = """
+WITH host AS (
+  INSERT INTO assets (workspace_id, target_id, value, addresses, first_seen, last_seen)
+  SELECT workspace_id, id, value, ARRAY[value::inet], now(), now() FROM targets WHERE id = ANY ($1::uuid[])
+  RETURNING workspace_id, id, value
+)
+INSERT INTO asset_services (workspace_id, asset_id, address, port, protocol, first_seen, last_seen)
+SELECT workspace_id, id, value::inet, 80, 'tcp', now(), now() FROM host
+"""
+"""One service for each target, since httpx scans services."""
 
 
 async def make_targets(installation: Installation) -> list[UUID]:
@@ -36,6 +47,7 @@ async def make_targets(installation: Installation) -> list[UUID]:
             workspace_id,
             list(ADDRESSES),
         )
+        await conn.execute(_INSERT_SERVICES, [row["id"] for row in rows])
     return [row["id"] for row in rows]
 
 

@@ -4,9 +4,9 @@ import os
 from pathlib import Path
 from typing import Final
 
-TOOLSETS: Final = "naabu=4,nmap=4"
+TOOLSETS: Final = "httpx=4,nmap=4"
 
-_NAMES: Final = ("subfinder", "dnsx", "naabu", "httpx", "nuclei", "katana")
+_NAMES: Final = ("subfinder", "dnsx", "httpx", "nuclei")
 
 _BATCH_SCRIPT: Final = """#!/bin/sh
 case " $* " in *" -version "*) echo "[INF] Current Version: v9.8.7" >&2; exit 0;; esac

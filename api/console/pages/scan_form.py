@@ -28,7 +28,7 @@ from runlane.scanning.tools import Category
 from runlane.workspaces.api_keys import Permission
 
 SCAN_TYPES: Final = {
-    "domain_discovery": "Standard: built-in checks, plus nmap, httpx, katana and nuclei",
+    "domain_discovery": "Standard: built-in checks, plus nmap, httpx and nuclei",
     "builtin_only": "Built-in checks only: subdomains, ports, web, DNS and services",
     "third_party_discovery": "Standard, plus subfinder, which sends domains to third parties",
 }

@@ -44,7 +44,7 @@ LONG_TRANSACTION_S: Final = 300.0
 """Far longer than any Runlane statement, and long enough for many dead rows to accumulate."""
 
 S3_TIMEOUT_S: Final = 30.0
-"""SeaweedFS delays uploads for about 20 s after it starts."""
+"""Compose's S3 server delays uploads for about 20 s after it starts."""
 
 _TRANSACTION_CHECK: Final = "oldest transaction"
 

@@ -19,38 +19,6 @@ from runlane.local.embedded.state import LOOPBACK
 BUCKETS: Final = (names.RESULTS_BUCKET, names.SCREENSHOTS_BUCKET)
 
 _PARTIAL_UPLOAD_GLOB: Final = ".tmp.*"
-_SEAWEEDFS_PORT_OPTIONS: Final = {
-    "s3": "s3.port",
-    "s3_grpc": "s3.port.grpc",
-    "s3_master": "master.port",
-    "s3_master_grpc": "master.port.grpc",
-    "s3_volume": "volume.port",
-    "s3_volume_grpc": "volume.port.grpc",
-    "s3_filer": "filer.port",
-    "s3_filer_grpc": "filer.port.grpc",
-}
-_SEAWEEDFS_GOGC: Final = "50"
-"""Go lets garbage grow to this percentage of the live heap, which here is mostly large, fixed buffers."""
-_SINGLE_METADATA_DATABASE: Final = {
-    "WEED_LEVELDB2_ENABLED": "false",
-    "WEED_LEVELDB_ENABLED": "true",
-    "WEED_LEVELDB_DIR": "data/filerldb",
-}
-"""SeaweedFS keeps metadata in eight databases by default, which take 70 MiB more after a restart."""
-_TEMPORARY_BUCKET: Final = "runlane-starting"
-_SEAWEEDFS_OPTIONS: Final = (
-    "-s3",
-    "-s3.iam=false",
-    "-s3.port.iceberg=0",
-    "-disableHttp",  # The filer's and master's HTTP APIs would bypass the S3 keys.
-    "-s3.localSocket=s3.sock",
-    "-filer.localSocket=filer.sock",
-    "-master.volumeSizeLimitMB=1024",
-    "-volume.max=1000",
-    "-volume.minFreeSpace=100MiB",
-    "-volume.preStopSeconds=0",
-    "-idleTimeout=5",  # Shutdown waits until idle internal connections have timed out.
-)
 
 
 class ObjectStore(EmbeddedServer):
@@ -130,32 +98,3 @@ class NanioStore(ObjectStore):
         """Delete partial uploads left by a crash, which the server would otherwise list as objects."""
         for path in (self.folder / "data").rglob(_PARTIAL_UPLOAD_GLOB):
             path.unlink()
-
-
-class SeaweedStore(ObjectStore):
-    """The SeaweedFS S3 server, run as one process. It delays uploads for about 20 s after it starts."""
-
-    port_names = tuple(_SEAWEEDFS_PORT_OPTIONS)
-
-    def spec(self) -> ProcessSpec:
-        ports = [f"-{option}={self.state.port(name)}" for name, option in _SEAWEEDFS_PORT_OPTIONS.items()]
-        # Paths are relative, because -dir is split at commas and socket paths are limited to 108 bytes.
-        argv = (str(self.binary.path), "-logtostderr", "server", "-dir=data", f"-ip={LOOPBACK}", *ports)
-        env = self._process_env() | {
-            "AWS_ACCESS_KEY_ID": self.access_key,
-            "AWS_SECRET_ACCESS_KEY": self.secret_key,
-        }
-        env.setdefault("GOGC", _SEAWEEDFS_GOGC)
-        env |= _SINGLE_METADATA_DATABASE
-        for component in ("SIGNING", "SIGNING_READ", "FILER_SIGNING", "FILER_SIGNING_READ"):
-            env[f"WEED_JWT_{component}_KEY"] = self.state.secret("s3_signing_key")
-        return ProcessSpec(self.name, (*argv, *_SEAWEEDFS_OPTIONS), env, ready=self._ready, cwd=self.folder)
-
-    def _make_buckets(self) -> None:
-        super()._make_buckets()
-        # From its start until the first change, SeaweedFS 4.18 rereads its metadata log in a loop. That
-        # makes its heap grow by 1 MiB per second.
-        with self._connect() as client:
-            if not client.bucket_exists(_TEMPORARY_BUCKET):
-                client.make_bucket(_TEMPORARY_BUCKET)
-            client.remove_bucket(_TEMPORARY_BUCKET)

@@ -124,7 +124,9 @@ async def _locate_all(
 
 def _locate(folder: Path, server: str, distributor: Distributor, env: Mapping[str, str]) -> Binary:
     previous = _previous_binary(folder, server)
-    remedy = f"Set {PATH_VARIABLES[server]} to a matching executable, or use a new state folder."
+    remedy = "Use a new state folder."
+    if variable := PATH_VARIABLES.get(server):
+        remedy = f"Set {variable} to a matching executable, or use a new state folder."
     if (binary := binaries.from_variable(server, env)) is None:
         if distributor is Distributor.PATH and previous is not None:
             try:
@@ -139,8 +141,6 @@ def _locate(folder: Path, server: str, distributor: Distributor, env: Mapping[st
         else:
             binary = binaries.from_wheel_or_system(server, env)
     if previous is not None and not _can_replace(binary, previous):
-        if previous.product == binaries.GARAGE and _has_path(server, env):
-            remedy = f"Unset {PATH_VARIABLES[server]} to keep using Garage."
         raise StackError(
             f"The data in {folder / server} was written by {previous} and cannot be used with {binary} at "
             f"{binary.path}. {remedy}"
@@ -182,7 +182,7 @@ def _requested_distributor(env: Mapping[str, str]) -> Distributor | None:
 
 
 def _has_path(server: str, env: Mapping[str, str]) -> bool:
-    return bool(env.get(PATH_VARIABLES[server]))
+    return server in PATH_VARIABLES and bool(env.get(PATH_VARIABLES[server]))
 
 
 def read_records(folder: Path) -> dict[str, Binary]:

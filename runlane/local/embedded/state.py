@@ -43,7 +43,6 @@ SECRET_NAMES: Final = (
     "redis",
     "s3_access_key",
     "s3_secret_key",
-    "s3_signing_key",
     "s3_rpc_secret",
     "temporal_ui_address",
     "key_pepper",

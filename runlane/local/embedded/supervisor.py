@@ -17,12 +17,12 @@ from typing import Final, Self
 import structlog
 
 from runlane.core.files import write_private
-from runlane.local.embedded.binaries import NANIO, SEAWEEDFS, Binary
+from runlane.local.embedded.binaries import NANIO, Binary
 from runlane.local.embedded.conda import Report
 from runlane.local.embedded.errors import ProcessDied, StackError
 from runlane.local.embedded.fork_server import ForkServer, fork_server_environment
 from runlane.local.embedded.garage import GarageStore
-from runlane.local.embedded.object_store import NanioStore, SeaweedStore
+from runlane.local.embedded.object_store import NanioStore
 from runlane.local.embedded.postgres import PostgresServer
 from runlane.local.embedded.process_monitor import ProcessMonitor, ProcessState, ProcessStatus, stop_leftover
 from runlane.local.embedded.processes import ProcessSpec, format_log_tail, launch
@@ -42,11 +42,6 @@ SERVERS: Final[Mapping[str, type[EmbeddedServer]]] = {
     "s3": GarageStore,
     "temporal": TemporalServer,
 }
-_ALTERNATIVE_SERVERS: Final[Mapping[str, type[EmbeddedServer]]] = {
-    NANIO: NanioStore,
-    SEAWEEDFS.name: SeaweedStore,
-}
-"""The products that need another class than the one in `SERVERS`."""
 START_ATTEMPTS: Final = 5
 RETRY_S: Final = 0.2
 
@@ -72,7 +67,7 @@ class Stack:
         self._services: dict[str, EmbeddedServer] = {}
         for name, server in SERVERS.items():
             if binary := binaries.get(name):
-                implementation = _ALTERNATIVE_SERVERS.get(binary.product, server)
+                implementation = NanioStore if binary.product == NANIO else server
                 self._services[name] = implementation(folder / name, state, self._env, binary)
 
     @classmethod

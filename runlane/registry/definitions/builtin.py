@@ -32,7 +32,6 @@ _PROGRAM_STEPS: Final = {
     "nmap": _optional_step("nmap versions", "nmapprobe", "ports"),
     "nmap_scripts": _optional_step("nmap scripts", "nmapcheck", "ports"),
     "httpx": _optional_step("httpx", "httpx", "http"),
-    "katana": _optional_step("katana", "katana", "http"),
     "nuclei": _optional_step("nuclei", "nuclei", "nmap", "httpx"),  # Their products select its templates.
 }
 

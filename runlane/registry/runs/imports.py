@@ -78,7 +78,7 @@ class ScanImport:
 
     @property
     def tool_id(self) -> str:
-        """The tool that wrote the file, or else the tool that finds nothing."""
+        """The step's tool: the one that wrote the file if Runlane can run it, or else the idle one."""
         if self.file.format and self.file.format in TOOLS:
             return self.file.format
         return next(name for name in TOOLS if TOOLS[name].category is Category.BENCH)
@@ -86,7 +86,7 @@ class ScanImport:
     @property
     def reporter_id(self) -> str:
         """The tool ID of the jobs, and so of their findings."""
-        return names.MANUAL_TOOL if self.file.format is ScanFormat.CSV else self.tool_id
+        return names.MANUAL_TOOL if self.file.format is ScanFormat.CSV else self.file.format or self.tool_id
 
 
 @dataclass(frozen=True, slots=True)

@@ -121,7 +121,7 @@ _LOOKUP: Final = (
 """A page that searches, or shows one entry or file."""
 _VERSION: Final = r"(?:(?:v|ver|version|t|_)=[\w.-]+|[0-9][0-9a-f.]*|[0-9a-f]{8,64})"
 
-HARMLESS_TARGET_PATTERN: Final = (
+_HARMLESS_TARGET: Final = (
     rf"/(?:{_MOUNT}|{_FOLDER}(?:{_PAGE}(?:\?{_QUERY})?|{_LOOKUP})|{_FILE}(?:\?{_VERSION})?)$"
 )
 """Matches the path and query of a harmless URL, if case is ignored. The syntax is RE2's."""
@@ -158,7 +158,7 @@ the probes speak are exempt.
 
 def is_harmless(url: Url) -> bool:
     """Return whether a URL names a dot file or an asset, or a page whose path and query have known parts."""
-    return _matches(HARMLESS_TARGET_PATTERN, url)
+    return _matches(_HARMLESS_TARGET, url)
 
 
 def is_file(url: Url) -> bool:

@@ -25,13 +25,12 @@ _ACTION_WORDS: Final = (
 )
 _WORD_END: Final = r"$|[/?&=;#_-]|(?-i:[A-Z])|\.(?:php|as[ph]|js[pf]|json|cgi|cfm|pl|do|action|[sx]?htm)"
 
-UNSAFE_URL_PATTERN: Final = (
+_UNSAFE_URL: Final = re.compile(
     rf"(?i)^[a-z]+://[^/]+/(?:.*(?:{_SESSION_WORDS})"
     rf"|(?:.*[/?&=;._-])?(?:do)?(?:{_ACTION_WORDS})(?:all|user|account)?)(?:{_WORD_END})"
 )
-"""Matches URLs such as `/logout` and `/item?action=delete`. Valid in both Python and RE2."""
+"""Matches URLs such as `/logout` and `/item?action=delete`."""
 
-_UNSAFE_URL: Final = re.compile(UNSAFE_URL_PATTERN)
 _GLOB: Final = re.compile(r"[/*][^\x00-\x1f]{0,199}")
 
 
@@ -68,21 +67,12 @@ def select_start_urls(texts: Iterable[str], site: Url) -> Iterator[Url]:
                 yield replace(site, path=f"{url.path}/", query="")
 
 
-def exclusion_pattern(glob: str) -> str:
-    """Translate a URL path glob, such as `/admin/*`, to a regular expression (RE2) for whole URLs.
-
-    Commas are escaped, because the scan programs split their option values at commas.
-    """
-    path = ".*".join(map(re.escape, glob.split("*"))).replace(",", r"\x2c")
-    return f"(?i)^[a-z]+://[^/]+{path}"
-
-
 @dataclass(frozen=True, slots=True)
 class PathExclusions:
     globs: tuple[str, ...] = ()
     """Case-insensitive prefixes of the path and query, in which `*` matches any text."""
     allows_unsafe: bool = False
-    """Whether URLs that match `UNSAFE_URL_PATTERN` may be requested."""
+    """Whether URLs such as `/logout` may be requested."""
 
     def covers(self, url: Url) -> bool:
         return _is_excluded(url.path, url.query, self.globs, self.allows_unsafe)

@@ -18,11 +18,12 @@ from xml.etree.ElementTree import Element
 from runlane.core.errors import Invalid, TooLarge
 from runlane.core.hosts import MalformedHost, is_under, normalize_name
 from runlane.scanning.tools import RECORD_PARSERS, manual_findings
-from runlane.scanning.tools.adapters import httpx, naabu, nmap_xml, nuclei
+from runlane.scanning.tools.adapters import httpx, nmap_xml, nuclei
 from runlane.scanning.tools.adapters.adapter import RawRecord
 from runlane.scanning.tools.adapters.nmap_findings import ScriptTarget, read_findings, read_other_output
-from runlane.scanning.tools.adapters.projectdiscovery import text_or_none
+from runlane.scanning.tools.adapters.projectdiscovery import nested, text_list, text_or_none
 from runlane.scanning.tools.outcomes import add_rejection
+from runlane.scanning.tools.portlists import PROTOCOLS
 from runlane.scanning.tools.records import Category, Fields, MalformedRecord, parse_finding_record
 from runlane.scanning.tools.urls import parse_url
 
@@ -40,7 +41,7 @@ _RAW_TRAFFIC: Final = frozenset({"request", "response", "body", "template-encode
 
 
 class ScanFormat(StrEnum):
-    """The scan tool that wrote an imported file. The values are the tools' IDs, except `csv`."""
+    """The scan tool that wrote an imported file. The values are the tool IDs of its jobs, except `csv`."""
 
     NMAP = "nmap"
     NUCLEI = "nuclei"
@@ -249,7 +250,7 @@ def _read_object(file: ScanFile, fields: Fields) -> None:
                 )
             file.add(ScanEntry(Category.HTTP_PROBE, fields.url("url").host, record, time))
         case ScanFormat.NAABU:
-            record = naabu.read_port(fields)
+            record = _read_naabu_port(fields)
             address = str(record["address"])
             host = _name_or_none(text_or_none(fields, "host")) or address
             file.add(ScanEntry(Category.PORTS_SCANNER, host, record, time, address))
@@ -259,6 +260,26 @@ def _read_object(file: ScanFile, fields: Fields) -> None:
             file.entries.append(ScanEntry(Category.SUBDOMAINS, host, {"name": host}, time))
             if (domain := _name_or_none(text_or_none(fields, "input"))) and is_under(host, domain):
                 file.domains.add(domain)
+
+
+def _read_naabu_port(fields: Fields) -> RawRecord:
+    """Convert a naabu result to a port record, or raise `MalformedRecord`."""
+    if port := nested(fields, "port").values:  # Some 2.1 releases write {"Port": 80, "Protocol": 0}.
+        protocol = "udp" if port.get("Protocol") == 1 else "tcp"
+        fields = Fields(
+            {**fields.values, "port": port.get("Port"), "protocol": protocol, "tls": port.get("TLS")}
+        )
+    return {
+        "port": fields.integer("port", 1, 65_535),
+        "protocol": fields.one_of("protocol", PROTOCOLS) if "protocol" in fields.values else "tcp",
+        "address": fields.host("host" if "host" in fields.values and "ip" not in fields.values else "ip"),
+        # naabu also reports false when it did not try TLS.
+        "tls": fields.values.get("tls") is True or fields.values.get("tunnel") == "ssl" or None,
+        "service": text_or_none(fields, "name"),
+        "product": text_or_none(fields, "product"),
+        "version": text_or_none(fields, "version"),
+        "cpe": text_list(fields, "cpes"),
+    }
 
 
 def _name_or_none(text: str | None) -> str | None:

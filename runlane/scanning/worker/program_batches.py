@@ -278,7 +278,7 @@ class SharedProcessBatch(ProgramBatch):
         """Divide the batch's jobs into groups that can each share one process of the scan program.
 
         Jobs share a process only if they have the same scan exclusions. A job with a rate limit runs alone,
-        because the program cannot limit the rate per target. So does a job with its own part of the ports.
+        because the program cannot limit the rate per target.
         """
         groups: dict[Hashable, list[ToolJob]] = {}
         addresses: dict[str, str | None] = {}
@@ -288,9 +288,7 @@ class SharedProcessBatch(ProgramBatch):
             conflicts = (
                 self._adapter.needs_proxy and addresses.setdefault(job.host, job.address) != job.address
             )
-            exclusive_key = (
-                (job_id,) if conflicts or get_job_rate(claimed) or "ports" in claimed.target else ()
-            )
+            exclusive_key = (job_id,) if conflicts or get_job_rate(claimed) else ()
             key = (self._mode.group_key(job), *read_denied(claimed.target.get("deny")), *exclusive_key)
             groups.setdefault(key, []).append(job)
         return list(groups.values())

@@ -44,8 +44,7 @@ class ProgramNetwork:
             reason = JobReason.INCOMPLETE if has_records else JobReason.UNREACHABLE
             outcome = replace(outcome, complete=False, reachable=has_records, reason=reason)
             notes.append(f"A connection to port {job.port} failed: {error}.")
-        # katana requests http://burpsuite/ to identify its proxy.
-        if blocked := sorted(self.proxy.blocked.keys() - {"burpsuite:80"}):
+        if blocked := sorted(self.proxy.blocked):
             notes.append(f"Blocked as excluded or out of scope: {', '.join(blocked[:_MAX_LISTED])}.")
         return replace(outcome, note=" ".join(filter(None, notes)) or None)
 

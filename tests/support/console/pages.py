@@ -31,7 +31,7 @@ CONTENT: Final = {
     "/sources/{source_id}": "https://example.com/hosts.txt",
     "/projects": "Shop",
     "/projects/{project_id}": "Domains shop.acme.test",
-    "/definitions": "lack httpx, katana, nmap, nuclei, subfinder.",
+    "/definitions": "lack httpx, nmap, nuclei, subfinder.",
     "/definitions/{definition_id}": "name: weekly jobs: subdomains:",
     "/targets": "127.8.0.0/28",
     "/targets/{target_id}": "Critical 1 High 1 Medium 1 Low 4 Hosts 4 Services 8",

@@ -1,7 +1,7 @@
 """Stand-ins for the ProjectDiscovery programs, selected by the name under which this script runs.
 
 They make real connections. Their flags, output and defaults follow the source of nuclei 3.10, httpx 1.8,
-naabu 2.6, katana 1.2, dnsx 1.2 and subfinder 2.11, including the behavior that adapters must compensate for.
+dnsx 1.2 and subfinder 2.11, including the behavior that adapters must compensate for.
 """
 
 import json
@@ -20,10 +20,8 @@ from urllib.parse import urljoin, urlsplit
 VERSION_LINES = {
     "subfinder": "Current Version: v9.8.7",
     "dnsx": "Current Version: 9.8.7",
-    "naabu": "Current Version: 9.8.7",
     "httpx": "Current Version: v9.8.7",
     "nuclei": "Nuclei Engine Version: v9.8.7",
-    "katana": "Current version: v9.8.7",
 }
 IMAGE_DATA = {"uses_home": True, "templates": [{"id": "from-the-image", "type": "http", "path": "/"}]}
 """The data in the scanner image, which copies only the program."""
@@ -212,31 +210,6 @@ def httpx(target: str) -> None:
         status, body = get(url)
         title = "".join(re.findall("<title>(.*?)<", body))
         emit({"url": url, "input": target, "status_code": status, "title": title, "failed": False})
-
-
-def katana(start: str) -> None:
-    def matches(name: str, url: str) -> bool:
-        return any(re.search(pattern, url) for pattern in Path(flag(name)).read_text().splitlines())
-
-    requests = [{"endpoint": start}]
-    for path in re.findall(r"Disallow: (\S+)", get(f"{start}robots.txt")[1]):
-        requests.append(
-            {"endpoint": urljoin(start, path), "tag": "file", "attribute": "robotstxt", "source": start}
-        )
-    for link in re.findall(r'href="([^"]+)"', get(start)[1]):
-        requests.append({"endpoint": urljoin(start, link), "tag": "a", "attribute": "href", "source": start})
-    for request in requests:
-        url = request["endpoint"]
-        if matches("-crawl-scope", url) and not matches("-crawl-out-scope", url):
-            emit({"request": request, "response": {"status_code": get(url)[0]}})
-
-
-def naabu(address: str) -> None:
-    """Print no progress and no closed ports."""
-    ranges = [[int(end) for end in part.split("-")] for part in flag("-port").split(",")]
-    for port in (port for ends in ranges for port in range(ends[0], ends[-1] + 1)):
-        with suppress(OSError), socket.create_connection((address, port)):
-            emit({"ip": address, "port": port, "protocol": "tcp", "tls": False})
 
 
 def subfinder(domain: str) -> None:

@@ -9,7 +9,7 @@ from runlane.scanning.catalog import PROBE_NAMES, TOOLSETS
 from tests.support.cli import run_cli
 from tests.support.scanner.fake_projectdiscovery import VERSION_LINES, install
 
-TOOLS = ("httpx", "katana", "naabu", "nuclei", "subfinder")
+TOOLS = ("httpx", "nuclei", "subfinder")
 
 
 def verify(base: str, folders: list[Path], *programs: str) -> tuple[int, dict[str, str]]:

@@ -21,8 +21,8 @@ NAMES = re.compile(rf"(?<![a-z])(?:{'|'.join(TOOLS.keys() - set(Category))})(?![
 PORT_SCANNERS = [name for name in ADAPTERS if scans_port_list(TOOLS[name])]
 DECLARATION = """
 from dataclasses import replace
-from runlane.scanning.tools.adapters import naabu
-TOOL = replace(naabu.TOOL, name="added")
+from runlane.scanning.tools.adapters import httpx
+TOOL = replace(httpx.TOOL, name="added")
 """
 
 

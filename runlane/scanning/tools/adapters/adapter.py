@@ -313,12 +313,6 @@ def require_port(job: ToolJob) -> int:
     return job.port
 
 
-def require_url(job: ToolJob) -> str:
-    if job.url is None:
-        raise BadTarget("The tool needs a URL, but the job's target has none.")
-    return job.url
-
-
 def _parse_address(value: object, host: str) -> str | None:
     if value is None:
         return host if parse_address(host) is not None else None

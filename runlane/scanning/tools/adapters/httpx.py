@@ -51,7 +51,7 @@ def _input_line(job: ToolJob) -> str:
 
 def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolContext) -> Command:
     """Build the httpx command, with one service per line on standard input."""
-    config_args, files = header_files(options, "header", context)
+    config_args, files = header_files(options, context)
     argv = (
         *("httpx", "-json", "-silent", "-no-color", "-disable-update-check"),
         *("-status-code", "-title", "-web-server", "-content-type", "-content-length", "-tech-detect"),

@@ -54,11 +54,11 @@ from runlane.scanning.tools.adapters.projectdiscovery import (
     program,
     proxy_arguments,
     read_object,
-    start_urls,
     text_list,
     text_or_none,
 )
 from runlane.scanning.tools.outcomes import ORDINARY, UNIDENTIFIED, JobReason, finding_key
+from runlane.scanning.tools.paths import PathExclusions, select_start_urls
 from runlane.scanning.tools.records import (
     SEVERITIES,
     Fields,
@@ -113,7 +113,7 @@ def _build_command(
     selection: TemplateSelection,
     *arguments: str,
 ) -> Command:
-    config_args, files = header_files(options, "header", context)
+    config_args, files = header_files(options, context)
     if context.resolver:
         files[_RESOLVERS_FILE] = f"{context.resolver}\n".encode()
     argv = (
@@ -133,8 +133,13 @@ def _build_command(
 
 
 def _input_lines(job: ToolJob, options: ToolOptions) -> list[str]:
+    """Return a web service's root and its `start_urls`, or the address of any other service."""
+    if not job.url:
+        return [_job_key(job)]
+    root, excluded = parse_url(parse_url(job.url).origin), PathExclusions(options.words("exclude_paths"))
+    urls = (url for url in select_start_urls(options.words("start_urls"), root) if not excluded.covers(url))
     # Templates append their paths to the input, so only directories are useful.
-    return [url for url in start_urls(job, options) if url.endswith("/")] if job.url else [_job_key(job)]
+    return [url for url in dict.fromkeys(map(str, (root, *urls))) if url.endswith("/")]
 
 
 def _job_key(job: ToolJob) -> str:

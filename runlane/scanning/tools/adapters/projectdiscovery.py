@@ -3,11 +3,9 @@
 import json
 from typing import Final
 
-from runlane.scanning.tools.adapters.adapter import GIB, Program, ToolContext, ToolJob, require_url
+from runlane.scanning.tools.adapters.adapter import GIB, Program, ToolContext
 from runlane.scanning.tools.adapters.options import ToolOptions
-from runlane.scanning.tools.paths import PathExclusions, select_start_urls
 from runlane.scanning.tools.records import Fields, MalformedRecord
-from runlane.scanning.tools.urls import parse_url
 
 GO_ADDRESS_SPACE: Final = 16 * GIB
 """The virtual memory limit for Go programs, whose runtime reserves far more than it uses."""
@@ -31,13 +29,10 @@ def program(name: str, version: str) -> Program:
     )
 
 
-def header_files(
-    options: ToolOptions, flag: str, context: ToolContext
-) -> tuple[tuple[str, ...], dict[str, bytes]]:
+def header_files(options: ToolOptions, context: ToolContext) -> tuple[tuple[str, ...], dict[str, bytes]]:
     """Build a configuration file that passes the user's custom HTTP headers to a scan program.
 
     A file is used because headers can contain credentials, and command lines are visible to other users.
-    `flag` is the key under which the program expects the headers in the file.
 
     Returns the command-line arguments that load the file, and a mapping from its name to its content.
     """
@@ -46,7 +41,7 @@ def header_files(
     if not headers:
         return (), {}
     lines = [f"{name}: {value}" for name, value in headers.items()]
-    return ("-config", f"{context.folder}/{_CONFIG}"), {_CONFIG: json.dumps({flag: lines}).encode()}
+    return ("-config", f"{context.folder}/{_CONFIG}"), {_CONFIG: json.dumps({"header": lines}).encode()}
 
 
 def proxy_arguments(context: ToolContext) -> tuple[str, ...]:
@@ -90,14 +85,3 @@ def integer_or_none(fields: Fields, name: str) -> int | None:
     if isinstance(value, str) and value.isascii() and value.isdigit() and len(value) < 19:
         return int(value)
     return value if isinstance(value, int) and not isinstance(value, bool) else None
-
-
-def job_origin(job: ToolJob) -> str:
-    return parse_url(require_url(job)).origin
-
-
-def start_urls(job: ToolJob, options: ToolOptions) -> list[str]:
-    """Return a web service's root and its entries of the option `start_urls` that are not excluded."""
-    root, excluded = parse_url(job_origin(job)), PathExclusions(options.words("exclude_paths"))
-    urls = (url for url in select_start_urls(options.words("start_urls"), root) if not excluded.covers(url))
-    return list(dict.fromkeys(map(str, (root, *urls))))

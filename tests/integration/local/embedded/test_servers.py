@@ -36,7 +36,6 @@ from tests.support.waiting import WAIT_S, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-SEAWEEDFS_ONLY = conda.PackageSet(("seaweedfs=4.18",), "SeaweedFS only")
 SLEEPER = ProcessSpec("sleeper", (sys.executable, "-c", "import signal; signal.pause()"))
 PRINTER = """
 import os, signal
@@ -350,24 +349,6 @@ async def test_conda_forge_servers_keep_their_data_and_their_folder(
         await _check_data(stack.urls, "conda")
         programs = {Path(psutil.Process(stack.pid(name)).cmdline()[0]).parent for name in SERVERS}
         assert programs == {conda.prefix(conda.PACKAGES, clean_env) / "bin"}
-
-
-async def test_seaweedfs_keeps_objects_and_requires_keys(tmp_path: Path) -> None:
-    await require_conda_servers(SEAWEEDFS_ONLY)
-    env = stack_environment() | {
-        "RUNLANE_SEAWEEDFS_BIN": str(conda.prefix(SEAWEEDFS_ONLY, os.environ) / "bin")
-    }
-    folder = tmp_path / "spaces, and a comma"
-    async with Stack.open(folder, env, guarded=True) as stack:
-        await _write_data(stack.urls, "conda")
-
-    async with Stack.open(folder, env, guarded=True) as stack:
-        await _check_data(stack.urls, "conda")
-        for port, path in (("s3", ""), ("s3_filer", "/buckets")):
-            url = f"http://{LOOPBACK}:{stack.port(port)}{path}/{names.RESULTS_BUCKET}/conda"
-            assert (await asyncio.to_thread(urllib3.request, "GET", url)).status in {403, 404}
-        sockets = psutil.Process(stack.pid("s3")).net_connections()
-        assert {each.laddr.ip for each in sockets} == {LOOPBACK}
 
 
 def _postgres_only(stack: Stack) -> dict[str, str]:

@@ -53,7 +53,6 @@ async def test_number_of_targets_decides_the_size_of_the_first_batches(
         ("dnsprobe", 7, [5, 2]),
         ("dnsprobe", 28, [7, 7, 7, 7]),
         ("subfinder", 7, [3, 3, 1]),
-        ("naabu", 7, [2, 2, 2, 1]),
         ("noop", 130, [100, 30]),
     ],
 )

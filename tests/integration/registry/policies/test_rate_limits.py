@@ -312,11 +312,11 @@ async def test_dispatch_stops_until_shares_are_freed(pool: Pool, workspace_id: U
 
 async def test_rate_limited_jobs_of_list_based_tool_are_not_batched(pool: Pool, workspace_id: UUID) -> None:
     """They would run sequentially within a batch, and the last ones would time out."""
-    await create_batches(pool, workspace_id, tool="naabu", jobs=40)
+    await create_batches(pool, workspace_id, tool="httpx", jobs=40)
     await pool.execute("UPDATE jobs SET dispatch_id = NULL")
     run_id = await adopt_run(pool)
     await set_rate(pool, workspace_id, 1_000)
-    await enroll(pool, workspace_id, toolset="naabu")
+    await enroll(pool, workspace_id, toolset="httpx")
 
     found = await request_batches(pool, run_id, 101)
 

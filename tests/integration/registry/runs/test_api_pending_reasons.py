@@ -117,7 +117,7 @@ async def test_run_groups_its_jobs_by_pending_reason(api: ApiHarness, caller: Ca
             step: [(0, "upstream")]
             for step in ("ports", "http", "findings", "dns_checks", "service_checks", "udp_checks")
         },
-        **{step: [(0, "upstream")] for step in ("nmap", "nmap_scripts", "httpx", "katana", "nuclei")},
+        **{step: [(0, "upstream")] for step in ("nmap", "nmap_scripts", "httpx", "nuclei")},
     }
     assert [step["groups"][0]["explanation"]["text"] for step in one["steps"]] == ["waiting for subdomains"]
 

@@ -64,7 +64,7 @@ async def test_run_is_stored_while_temporal_is_unavailable(
         "dns_checks",
         "service_checks",
         "udp_checks",
-        *("nmap", "nmap_scripts", "httpx", "katana", "nuclei"),
+        *("nmap", "nmap_scripts", "httpx", "nuclei"),
     ]
     assert run["steps"][1]["needs"] == ["subdomains"]
 

@@ -33,7 +33,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-SLOTS = dict.fromkeys(("subfinder", "naabu", "httpx", "nuclei", "katana"), 2)
+SLOTS = dict.fromkeys(("subfinder", "httpx", "nuclei"), 2)
 
 
 @pytest.fixture
@@ -58,11 +58,13 @@ async def worker_with(full_deployment: WorkerHarness, **toolsets: int) -> AsyncI
         await worker
 
 
-async def scan_ports(full_deployment: WorkerHarness, ports: list[int], *addresses: str) -> UUID:
-    """Start a naabu run on the given addresses."""
-    definition = parse_definition(
-        {"name": "t", "jobs": {"only": {"run": "naabu", "config": {"ports": ports}}}}
-    )
+async def scan_sites(full_deployment: WorkerHarness, ports: list[int], *addresses: str) -> UUID:
+    """Start a run that gives httpx the open ports of the given addresses."""
+    steps = {
+        "ports": {"run": "portprobe", "config": {"ports": ports}},
+        "web": {"run": "httpx", "needs": ["ports"]},
+    }
+    definition = parse_definition({"name": "t", "jobs": steps})
     async with full_deployment.pool.acquire() as conn, conn.transaction():
         targets = [
             await insert_target(conn, full_deployment.workspace_id, "ip", address) for address in addresses
@@ -75,26 +77,27 @@ async def scan_ports(full_deployment: WorkerHarness, ports: list[int], *addresse
 async def test_external_program_results_reach_inventory(
     full_deployment: WorkerHarness, programs: Path
 ) -> None:
-    with (programs / "naabu").open("a") as script:
-        script.write("""print('{"ip": "127.0.0.')""")
+    with (programs / "httpx").open("a") as script:
+        script.write("""print('{"url": "http://127.0.0.')""")
     async with (
         serve_http(lambda _: Reply(), host="127.0.0.5") as one,
         serve_http(lambda _: Reply(), host="127.0.0.6") as other,
-        worker_with(full_deployment, probe=1, naabu=1),
+        worker_with(full_deployment, probe=1, httpx=1),
     ):
-        run_id = await scan_ports(full_deployment, [one.port, other.port], "127.0.0.5", "127.0.0.6")
+        run_id = await scan_sites(full_deployment, [one.port, other.port], "127.0.0.5", "127.0.0.6")
 
         assert await full_deployment.wait_for_run(run_id) == "completed"
 
-    ports = await full_deployment.pool.fetch("SELECT host(address) AS at, port FROM ports ORDER BY address")
-    assert [tuple(row) for row in ports] == [("127.0.0.5", one.port), ("127.0.0.6", other.port)]
+    sites = await full_deployment.pool.fetch("SELECT port, status FROM asset_services ORDER BY address")
+    assert [tuple(row) for row in sites] == [(one.port, 200), (other.port, 200)]
     attempts = await full_deployment.pool.fetch(
-        "SELECT argv[1] AS program, tool_version, is_complete, summary ->> 'note' FROM job_attempts"
+        """SELECT argv[1] AS program, tool_version, is_complete, summary ->> 'note'
+           FROM job_attempts a JOIN jobs j ON j.id = a.job_id WHERE j.step_id = 'web'"""
     )
     unreadable = (
         "1 part(s) of the output could not be read: A line of the scan tool's output is not valid JSON."
     )
-    assert {tuple(row) for row in attempts} == {("naabu", "9.8.7", False, unreadable)}
+    assert {tuple(row) for row in attempts} == {("httpx", "9.8.7", False, unreadable)}
 
 
 async def test_running_worker_gets_fingerprints_and_reports_its_templates(
@@ -202,9 +205,9 @@ async def test_worker_without_usable_toolset_exits(
     full_deployment: WorkerHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    settings = replace(full_deployment.scan_settings(), toolsets={"naabu": 1})
+    settings = replace(full_deployment.scan_settings(), toolsets={"httpx": 1})
 
-    with pytest.raises(JoinFailed, match="None of the toolsets naabu is usable"):
+    with pytest.raises(JoinFailed, match="None of the toolsets httpx is usable"):
         await run_scan_worker(settings, asyncio.Event())
 
 
@@ -221,17 +224,19 @@ async def test_missing_program_disables_only_its_tool(
     assert set(tools.slots) == tools.versions.keys() - {"nuclei-templates"} == SLOTS.keys() - {tool}
 
 
-@pytest.mark.parametrize("tool", ["portprobe", "naabu"])
+@pytest.mark.parametrize("tool", ["portprobe", "nmap"])
 async def test_run_continues_past_discovered_host_that_is_not_allowed(
-    full_deployment: WorkerHarness, programs: Path, tool: str
+    full_deployment: WorkerHarness, tool: str
 ) -> None:
+    if tool == "nmap" and shutil.which(tool) is None:
+        pytest.skip("nmap is not installed")
     await full_deployment.pool.execute("UPDATE workspaces SET allowed_networks = '{127.0.0.0/24}'")
     target_id = await full_deployment.pool.fetchval(
         "INSERT INTO targets (workspace_id, kind, value) VALUES ($1, 'domain', 'lab.test') RETURNING id",
         full_deployment.workspace_id,
     )
     zone = {"lab.test": {"A": ["127.0.0.5"]}, "intranet.lab.test": {"A": ["127.200.0.1"]}}
-    async with serve_dns(zone) as dns, worker_with(full_deployment, probe=1, naabu=1):
+    async with serve_dns(zone) as dns, worker_with(full_deployment, probe=1, nmap=1):
         config = {"resolver": dns.address}
         steps = {
             "names": {"run": "dnsprobe", "config": config},

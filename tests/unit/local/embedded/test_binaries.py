@@ -25,7 +25,6 @@ VERSIONS = {
     "postgres": "postgres (PostgreSQL) 18.6",
     "valkey-server": "Valkey server v=9.1.0 sha=30d80890:0 malloc=jemalloc-5.3.0 bits=64",
     "garage": "garage git:23647ad-modified [features: sqlite]",
-    "weed": "version 30GB 4.18  linux amd64",
     "temporal": "temporal version 0.0.0-DEV (Server 1.31.0, UI 2.49.1)",
 }
 REDIS_7 = "Redis server v=7.0.15 sha=00000000:0"
@@ -104,7 +103,6 @@ async def test_explicit_path_takes_precedence(machine: Machine, server: str) -> 
             {"valkey-server": "hello"},
             "not a Valkey or Redis executable. Its version output was 'hello'",
         ),
-        ("s3", {"weed": "version 30GB 3.97 linux amd64"}, "3.97, but 4.18 or later"),
         ("temporal", {"temporal": "temporal version 1.4.1 (Server 1.28.0, UI 2.39.0)"}, "1.31 or later"),
     ],
 )
@@ -139,19 +137,10 @@ async def test_concurrent_starts_share_one_installation(machine: Machine, instal
     assert "Using Valkey 9.1.0 from conda-forge." in machine.messages
 
 
-async def test_new_state_gets_garage_and_does_not_download_seaweedfs(machine: Machine) -> None:
+async def test_new_state_gets_garage(machine: Machine) -> None:
     machine.add_installer()
 
     assert str(await machine.start("s3")) == "Garage 2.2.0"
-    assert "seaweedfs" not in machine.installations[0].split("--channel")[1]
-
-
-async def test_seaweedfs_cannot_replace_garage(machine: Machine) -> None:
-    machine.add_installer()
-    await machine.start("s3")
-
-    with pytest.raises(StackError, match="Unset RUNLANE_SEAWEEDFS_BIN to keep using Garage"):
-        await machine.start("s3", RUNLANE_SEAWEEDFS_BIN=str(_programs(machine.root / "own", VERSIONS)))
 
 
 async def test_wheels_are_the_stated_fallback_without_an_installer(machine: Machine) -> None:

@@ -342,6 +342,6 @@ def test_scanner_image_and_ci_pin_the_versions_that_the_adapters_are_written_for
     programs = {program.name: program for each in PROGRAMS.values() for program in each}
     pinned = dict(re.findall(r"--from=projectdiscovery/(\w+):(v[\d.]+) ", (ROOT / "Dockerfile").read_text()))
 
-    assert pinned.keys() == {"dnsx", "httpx", "katana", "nuclei", "subfinder"}
+    assert pinned.keys() == {"dnsx", "httpx", "nuclei", "subfinder"}
     assert all(f"{name}@{version}" in programs[name].install for name, version in pinned.items())
     assert f"httpx_version={pinned['httpx']}\n" in (ROOT / ".ci/run").read_text()

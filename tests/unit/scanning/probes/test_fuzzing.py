@@ -55,7 +55,7 @@ from runlane.scanning.probes.technologies import find_technologies
 from runlane.scanning.probes.tls import describe_session
 from runlane.scanning.probes.web_detectors import find_match
 from runlane.scanning.tools import RECORD_PARSERS, Category, adapters
-from runlane.scanning.tools.adapters import katana, nmap, subfinder
+from runlane.scanning.tools.adapters import nmap, subfinder
 from runlane.scanning.tools.adapters.adapter import HttpAnswer
 from runlane.scanning.tools.adapters.options import ToolOptions
 from runlane.scanning.tools.checks import builtin_checks
@@ -302,7 +302,6 @@ async def read_program_output(data: bytes) -> None:
         read_scan_file(data)
     readers = (
         parse_line,
-        katana.parse_line,
         nmap.NmapXmlReader("10.0.0.5", "1-1000").feed,
         subfinder.resolve_names(APP_JOB, ToolOptions(), TOOL_CONTEXT)[1].feed,
     )

@@ -1,7 +1,6 @@
 """The egress proxy, with curl as an independent SOCKS5 client, and path exclusions."""
 
 import asyncio
-import re
 import shutil
 
 import pytest
@@ -9,7 +8,7 @@ import pytest
 from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.job import ProbeOptions
 from runlane.scanning.probes.proxy import EgressProxy
-from runlane.scanning.tools.paths import PathExclusions, exclusion_pattern, read_excluded_paths
+from runlane.scanning.tools.paths import PathExclusions, read_excluded_paths
 from runlane.scanning.tools.urls import parse_url
 from tests.support.scanner.probe_servers import Reply, serve_dns, serve_http
 
@@ -77,7 +76,6 @@ def test_excluded_paths_are_prefixes_with_wildcards(glob: str, path: str, is_exc
     url = parse_url(f"http://app.test{path}")
 
     assert PathExclusions((glob,)).covers(url) is is_excluded
-    assert bool(re.match(exclusion_pattern(glob), str(url))) is is_excluded
 
 
 @pytest.mark.parametrize("value", ["/admin", ["admin"], [1], ["/a"] * 101])

@@ -11,7 +11,7 @@ from runlane.core.rate import AddressSpacer
 from runlane.scanning.probes import webcrawl
 from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.job import BadInput, ProbeOptions, parse_job
-from runlane.scanning.tools.adapters import naabu, nmap, nuclei
+from runlane.scanning.tools.adapters import nmap, nuclei
 from runlane.scanning.tools.adapters.adapter import ToolContext, ToolJob
 from runlane.scanning.tools.adapters.options import ToolOptions
 from tests.support.scanner.probe_servers import LOOPBACK, Reply, Request, page, serve_http
@@ -88,10 +88,6 @@ def test_external_programs_receive_the_rate_limit() -> None:
     assert nmap_argv[nmap_argv.index("--max-rate") + 1] == "7"
     assert not {"-sV", "--script"} & set(nmap_argv)
     assert "--max-rate" not in nmap.scan(JOB, unlimited, CONTEXT)[0].argv
-    naabu_argv = naabu.build_command([JOB], limited, CONTEXT).argv
-    assert naabu_argv[naabu_argv.index("-rate") + 1] == "7"
-    assert "-verify" not in naabu_argv
-    assert "-verify" in naabu.build_command([JOB], unlimited, CONTEXT).argv
     for options, rate in ((unlimited, "40"), (limited, "7")):
         argv = nuclei.build_command([JOB], options, CONTEXT).argv
         assert argv[argv.index("-rate-limit") + 1] == rate

@@ -14,11 +14,9 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.scanning.catalog import PROGRAMS, TOOLS, config_errors
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools import RateControl
-from runlane.scanning.tools.adapters import naabu
 from runlane.scanning.tools.adapters.adapter import BadTarget, ToolJob, read_job
 from runlane.scanning.tools.adapters.options import PORTS, BadOption, ToolOptions, read_options, schema_errors
 from runlane.scanning.tools.outcomes import Outcome
-from runlane.scanning.tools.workloads import PORTS_PER_JOB
 from runlane.scanning.worker.address_pinning import EarlyOutcome, pin_address
 from runlane.scanning.worker.worker import _candidate_toolsets
 from runlane.settings import Settings
@@ -27,7 +25,6 @@ from tests.support.scanner.program_jobs import (
     APP_JOB,
     IPV6_JOB,
     OWN_TEMPLATE,
-    TOOL_CONTEXT,
     first_command,
 )
 
@@ -53,7 +50,6 @@ def test_ipv6_is_passed_in_each_programs_notation() -> None:
         "--",
         "::1",
     )
-    assert first_command("naabu", IPV6_JOB).stdin == b"::1\n"
     assert first_command("httpx", IPV6_JOB).stdin == b"https://[::1]:8443\n"
     assert first_command("nuclei", IPV6_JOB).stdin == b"https://[::1]:8443/\n"
 
@@ -120,7 +116,7 @@ def test_options_are_an_allow_list(name: str) -> None:
             ("nuclei", {"templates": [f"{OWN_TEMPLATE}\n{key}: []"]})
             for key in ("code", "file", "javascript", "flow")
         ),
-        ("katana", {"depth": True}),
+        ("httpx", {"threads": True}),
         ("httpx", {"resolver": "dns.example.com"}),
         ("httpx", {"resolver": "127.0.0.1:99999"}),
         ("httpx", {"allow": ["10.0.0.0/99"]}),
@@ -194,20 +190,9 @@ async def test_subfinder_refuses_internal_networks() -> None:
     )
 
 
-@pytest.mark.parametrize("name", ["naabu", "httpx", "katana", "subfinder"])
+@pytest.mark.parametrize("name", ["httpx", "subfinder"])
 def test_program_without_progress_output_may_stay_silent(name: str) -> None:
     assert ADAPTERS[name].silence_s > TOOLS[name].timeout_s * TOOLS[name].large_max_batch
-
-
-@pytest.mark.parametrize("hosts", [1, 10])
-def test_naabu_rate_lets_a_batch_scan_its_largest_jobs_in_time(hosts: int) -> None:
-    jobs = [ToolJob("job", "a.test", f"192.0.2.{number}") for number in range(hosts)]
-    config = {"ports": f"1-{PORTS_PER_JOB}", "retries": 10, "rate": 200}
-
-    argv = naabu.build_command(jobs, read_options(naabu.ADAPTER.schema, config), TOOL_CONTEXT).argv
-
-    rate = int(argv[argv.index("-rate") + 1])
-    assert hosts * PORTS_PER_JOB * 10 / TOOLS["naabu"].timeout_s < rate <= hosts * 200
 
 
 def test_invalid_screenshot_options_are_rejected() -> None:
@@ -228,11 +213,11 @@ def test_workers_offer_every_tool_with_its_slots_by_default() -> None:
     assert [name for name in PROGRAMS if slots[TOOLS[name].toolset] != TOOLS[name].slots] == []
 
 
-@pytest.mark.parametrize("name", ["katana", "nuclei"])
-def test_start_urls_of_the_service_are_passed_on(name: str) -> None:
+def test_start_urls_of_the_service_are_passed_on() -> None:
     options = ToolOptions(values={"start_urls": [f"{APP_JOB.url}app/", "http://other.test/x/"]})
+    command = first_command("nuclei", options=options)
 
-    assert first_command(name, options=options).stdin.decode().split() == [APP_JOB.url, f"{APP_JOB.url}app/"]
+    assert command.stdin.decode().split() == [APP_JOB.url, f"{APP_JOB.url}app/"]
 
 
 def test_product_name_cannot_inject_a_nuclei_argument_or_file() -> None:

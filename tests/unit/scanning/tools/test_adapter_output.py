@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.scanning.tools import Category, parse_records, records
-from runlane.scanning.tools.adapters import chromium, httpx, katana, naabu, nuclei, subfinder
+from runlane.scanning.tools.adapters import chromium, httpx, nuclei, subfinder
 from runlane.scanning.tools.adapters.adapter import KeyedRecord, ProcessResult, ToolContext, ToolJob
 from runlane.scanning.tools.adapters.options import ToolOptions
 from runlane.scanning.tools.adapters.projectdiscovery import read_object
@@ -30,17 +30,6 @@ def require(value: KeyedRecord | None) -> KeyedRecord:
 def parse_nuclei(line: bytes) -> KeyedRecord | None:
     record = nuclei.read_finding(read_object(line))
     return KeyedRecord("", record) if record else None
-
-
-def test_naabu_line_is_parsed() -> None:
-    line = b'{"host":"app.lab.test","ip":"127.7.0.11","timestamp":"t","port":443,"protocol":"tcp","tls":true}'
-
-    read = naabu.parse_line(line)
-
-    assert read.key == "127.7.0.11"
-    assert records.parse_port_record(read.record) == records.PortRecord(443, "tcp", "127.7.0.11", None, True)
-    assert naabu.parse_line(b'{"ip":"0:0::1","port":22}').key == "::1"
-    assert is_readable(Category.PORTS_SCANNER, read.record)
 
 
 def test_httpx_line_is_parsed() -> None:
@@ -154,29 +143,6 @@ def test_nuclei_errors_narrow_the_coverage_until_it_gives_up(errors: int, is_com
         assert outcome.coverage["inconclusive_checks"] == ["cve-2099-1"]
 
 
-def test_katana_line_is_parsed() -> None:
-    line = (
-        b'{"timestamp":"t","request":{"method":"GET","endpoint":"http://app.lab.test:18080/login","tag":"form",'
-        b'"attribute":"action","source":"http://app.lab.test:18080/"},"response":{"status_code":200,'
-        b'"headers":{"content_type":"text/html"}}}'
-    )
-
-    read = katana.parse_line(line)
-
-    assert read == KeyedRecord(
-        "http://app.lab.test:18080/",
-        {
-            "url": "http://app.lab.test:18080/login",
-            "status": 200,
-            "content_type": "text/html",
-            "depth": 1,
-            "found_in": "form",
-        },
-    )
-    assert is_readable(Category.URL_DISCOVERY, read.record)
-    assert katana.parse_line(b'{"request":{"endpoint":"http://[::1]:8443/"}}').record["found_in"] == "start"
-
-
 def resolve(answers: dict[str, dict[str, Any]], wildcard: Sequence[str] = ()) -> dict[object, object]:
     """Answer dnsx's queries for labels under lab.test, and return the reported DNS records by label."""
     found = tuple({"name": f"{label}.lab.test"} for label in answers)
@@ -240,7 +206,7 @@ HOSTILE = [
 
 @pytest.mark.parametrize("line", HOSTILE, ids=range(len(HOSTILE)))
 def test_hostile_lines_raise_malformed_record(line: bytes) -> None:
-    for read in (naabu.parse_line, httpx.parse_line, parse_nuclei, katana.parse_line):
+    for read in (httpx.parse_line, parse_nuclei):
         with pytest.raises(MalformedRecord):
             read(line)
 
@@ -258,14 +224,10 @@ def test_hostile_lines_raise_malformed_record(line: bytes) -> None:
 )
 def test_arbitrary_objects_do_not_crash_the_parsers(values: dict[str, Any]) -> None:
     samples: list[dict[str, Any]] = [
-        {"ip": "192.0.2.7", "port": 1},
         {"url": "http://a.test", "status_code": 200, "input": "a", "tls": {}, "hash": {}},
         {"template-id": "x", "info": {"name": "n"}, "matched-at": "http://a.test/"},
-        {"request": {"endpoint": "http://a.test/"}, "response": {}},
     ]
-    for read, sample in zip(
-        (naabu.parse_line, httpx.parse_line, parse_nuclei, katana.parse_line), samples, strict=True
-    ):
+    for read, sample in zip((httpx.parse_line, parse_nuclei), samples, strict=True):
         for text in (values, sample | values, sample | dict.fromkeys(sample, values)):
             try:
                 result = read(json.dumps(text).encode())

@@ -24,7 +24,7 @@ from runlane.scanning.worker.programs import ProgramHost
 from runlane.scanning.worker.tool_runners import create_program_batch
 from tests.support.ports import free_port
 from tests.support.scanner.fake_projectdiscovery import install
-from tests.support.scanner.probe_servers import LOOPBACK, Reply, page, serve_dns, serve_http
+from tests.support.scanner.probe_servers import LOOPBACK, Reply, serve_dns, serve_http
 from tests.support.scanner.program_batches import run
 from tests.support.scanner.program_jobs import ADAPTERS, OWN_TEMPLATE
 from tests.support.servers.daemons import require_program, run_nsd
@@ -196,22 +196,6 @@ async def test_program_that_cannot_exclude_paths_sends_no_request_and_says_so(
     assert "ignore 'exclude_paths'" in str(result.error)
 
 
-@pytest.mark.parametrize("intrusive", [False, True])
-async def test_katana_skips_logout_links_excluded_paths_and_other_ports(
-    scanner: Scanner, intrusive: bool
-) -> None:
-    links = ("/about", "/logout", "/item?action=delete", "/billing/1", "http://app.lab.test:1/")
-    body = "".join(f'<a href="{link}">' for link in links) + " Disallow: /hidden"
-    async with serve_http(lambda _: page(body)) as web:
-        (result,) = await scanner.run(
-            "katana", service(web.port), exclude_paths=["/billing/"], intrusive=intrusive
-        )
-
-    assert set(web.targets) == {"/", "/robots.txt", "/about", *(["/hidden"] if intrusive else [])}
-    assert values(result, "found_in") == (["start", "robots", "link"] if intrusive else ["start", "link"])
-    assert result.error is None
-
-
 async def test_httpx_reaches_each_service_at_its_own_address(scanner: Scanner) -> None:
     async with (
         serve_http(lambda _: Reply()) as first,
@@ -253,12 +237,10 @@ async def test_nmap_sends_nothing_to_a_printer(scanner: Scanner) -> None:
     assert (values(result, "port"), received) == ([9103], b"")
 
 
-@pytest.mark.parametrize("tool", ["nmap", "naabu"])
-async def test_port_scan_of_one_address_does_not_cover_the_others(scanner: Scanner, tool: str) -> None:
-    if tool == "nmap":
-        require_program(tool)
+async def test_port_scan_of_one_address_does_not_cover_the_others(scanner: Scanner) -> None:
+    require_program("nmap")
 
-    (result,) = await scanner.run(tool, {"host": "pool.test"}, ports="1")
+    (result,) = await scanner.run("nmap", {"host": "pool.test"}, ports="1")
 
     assert (result.coverage["address"], result.coverage["unscanned"]) == ("127.0.0.1", ["127.0.0.2"])
     assert result.reason is JobReason.INCOMPLETE
@@ -266,6 +248,8 @@ async def test_port_scan_of_one_address_does_not_cover_the_others(scanner: Scann
 
 async def test_failed_lookup_completes_without_proving_absence(scanner: Scanner, tmp_path: Path) -> None:
     with run_nsd(tmp_path, ("127.0.2.2", free_port("127.0.2.2")), {"broken.test": None}) as resolver:
-        (result,) = await replace(scanner, resolver=resolver).run("naabu", {"host": "www.broken.test"})
+        (result,) = await replace(scanner, resolver=resolver).run(
+            "httpx", {"host": "www.broken.test", "port": 80}
+        )
 
     assert (result.outcome, result.reason, result.complete) == (Outcome.COMPLETED, "unresolved", False)

@@ -13,14 +13,14 @@ JOB = ToolJob("job", "127.0.0.1", "127.0.0.1", 80, "http://127.0.0.1:80/")
 HEADERS = {"Authorization": "Bearer q7Zw", "X-Scan": 'a "b"'}
 
 
-@pytest.mark.parametrize(("tool", "flag"), [("httpx", "header"), ("nuclei", "header"), ("katana", "headers")])
-def test_headers_are_passed_in_a_private_file(tool: str, flag: str) -> None:
+@pytest.mark.parametrize("tool", ["httpx", "nuclei"])
+def test_headers_are_passed_in_a_private_file(tool: str) -> None:
     command = first_command(tool, JOB, ToolOptions(values={"headers": HEADERS}))
     plain = first_command(tool, JOB, ToolOptions())
 
     (path,) = command.files.keys() - plain.files.keys()
     assert command.argv[command.argv.index("-config") + 1] == f"/private/{path}"
-    assert json.loads(command.files[path]) == {flag: ["Authorization: Bearer q7Zw", 'X-Scan: a "b"']}
+    assert json.loads(command.files[path]) == {"header": ["Authorization: Bearer q7Zw", 'X-Scan: a "b"']}
     assert "q7Zw" not in " ".join(command.argv) + repr(command)
     assert "-config" not in plain.argv
 

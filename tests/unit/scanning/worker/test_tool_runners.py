@@ -79,7 +79,7 @@ async def test_manifest_of_another_tool_is_rejected() -> None:
 
 async def test_unknown_or_missing_tool_is_rejected() -> None:
     assert reason(None, claim("nothing", None)) == "Tool nothing is unknown to this worker."
-    assert reason(None, claim("naabu", None)) == "Tool naabu is not installed on this host."
+    assert reason(None, claim("httpx", None)) == "Tool httpx is not installed on this host."
     assert isinstance(resolve_tool(PROGRAMS, None, claim("nmap", None)), AvailableTool)
 
 
