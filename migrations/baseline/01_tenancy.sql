@@ -32,7 +32,6 @@ CREATE TABLE members (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL REFERENCES workspaces ON DELETE CASCADE,
   subject text NOT NULL CHECK (length(subject) BETWEEN 1 AND 320),
-  display_name text,
   permission_group_id uuid,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   removed_at timestamptz,

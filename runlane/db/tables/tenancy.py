@@ -51,7 +51,6 @@ members = table(
     uuid_pk(),
     workspace_id(),
     required("subject", sa.Text),
-    nullable("display_name", sa.Text),
     nullable("permission_group_id", sa.Uuid),
     created_at(),
     nullable("removed_at", Timestamp),

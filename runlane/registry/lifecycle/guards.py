@@ -32,9 +32,9 @@ def job_allows_sql(verb: JobVerb, alias: str = "jobs") -> str:
     return f"{alias}.status IN ({source_statuses_sql(JOBS, verb)})"
 
 
-def step_allows_sql(verb: StepVerb, alias: str = "run_steps") -> str:
+def step_allows_sql(verb: StepVerb) -> str:
     """Return a SQL condition for whether a step's status allows the action `verb`, such as cancel."""
-    return f"{alias}.status IN ({source_statuses_sql(STEPS, verb)})"
+    return f"run_steps.status IN ({source_statuses_sql(STEPS, verb)})"
 
 
 def is_rerun(alias: str) -> str:

@@ -94,7 +94,7 @@ class RunHarness:
     temporal: Client
     storage: Storage
     workspace_id: UUID
-    limits: DispatchLimits = field(default_factory=DispatchLimits)
+    limits: DispatchLimits = field(default_factory=lambda: DispatchLimits(finalize_wait_s=0))
     workflows: Sequence[type] = tuple(WORKFLOWS)
     cached_workflows: int = 1000
     """The workflow cache size. With 0, every workflow task replays the history."""
