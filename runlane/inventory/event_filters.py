@@ -192,7 +192,9 @@ async def search_events(
     for _ in range(MAX_SEARCH_CHUNKS):
         listing = await list_events(conn, workspace_id, search, request)
         rows = {
-            EventFacts(row.workspace_id, row.type, get_severity(row.type, row.data), row.data): row
+            EventFacts(
+                row.workspace_id, row.type, get_severity(row.type, row.data), row.subject, row.data
+            ): row
             for row in listing.items
         }
         if workspace_id:

@@ -579,7 +579,7 @@ async def find_scopes(site: Site, **data: object) -> set[str]:
     async with site.pool.acquire() as conn:
         for name, scope in SCOPES.items():
             wanted = await event_filters.resolve_filter(conn, key, EventFilter(scope=scope))
-            event = EventFacts(key, "job.failed", Severity.HIGH, data)
+            event = EventFacts(key, "job.failed", Severity.HIGH, data=data)
             found |= {name for _ in await event_filters.select_events(conn, key, wanted, [event])}
     return found
 

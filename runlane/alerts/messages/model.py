@@ -56,7 +56,7 @@ TITLES: Final = {
     "asset.screenshot": "New screenshot of {endpoint}",
     "asset": "Host {value} {verb}",
     "target.scan": "Scan of {target} {verb}",
-    "target.updated": "Tags of targets changed",
+    "target.updated": "Tags of targets changed: {value}",
     "target": "Target {value} {verb}",
     "network": "Network {value} {verb}",
     "scan.schedule.fired": "Schedule {name} started a run",

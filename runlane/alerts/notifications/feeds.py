@@ -167,7 +167,7 @@ def _event_item(row: Record) -> FeedItem:
         "cause": attributes.get("cause"),
         "data": row["data"],
     }
-    facts = EventFacts(row["workspace_id"], row["type"], severity, row["data"])
+    facts = EventFacts(row["workspace_id"], row["type"], severity, row["subject"], row["data"])
     return FeedItem(row["position"], None, facts, orjson.dumps(body))
 
 
@@ -177,7 +177,7 @@ def _notification_item(row: Record) -> FeedItem:
     fields["text"] = add_count(row["title"], row["events"])
     # A digest has the payload of its first event only, but all of its events belong to one run.
     data = {"run_id": row["run_id"]} if row["events"] > 1 and row["run_id"] else row["data"]
-    facts = EventFacts(row["workspace_id"], row["type"], Severity(row["severity"]), data)
+    facts = EventFacts(row["workspace_id"], row["type"], Severity(row["severity"]), row["subject"], data)
     # `default` handles asyncpg's UUID subclass, which orjson does not recognize.
     body = orjson.dumps(fields, default=str)
     return FeedItem(row["position"], row["recipient"], facts, body)

@@ -51,6 +51,7 @@ class EventFacts:
     workspace_id: UUID
     type: str
     severity: Severity
+    subject: str = ""
     data: Mapping[str, object] = field(default_factory=dict)
     scopes: list[Scope] = field(default_factory=list)
     actor_id: str | None = None
@@ -58,7 +59,7 @@ class EventFacts:
     @classmethod
     def of(cls, event: Envelope) -> Self:
         severity, actor_id = get_severity(event.type, event.data), event.attributes.get("actorid")
-        return cls(event.workspace_id, event.type, severity, event.data, actor_id=actor_id)
+        return cls(event.workspace_id, event.type, severity, event.subject, event.data, actor_id=actor_id)
 
     @property
     def references(self) -> list[tuple[str, str]]:

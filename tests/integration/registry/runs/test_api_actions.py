@@ -123,12 +123,8 @@ async def test_invalid_actions_return_stable_error_codes(api: ApiHarness, caller
     assert_problem(await caller.http.post(f"{step}/a/cancel"), 409, "step.closed")
 
     await caller.http.post(f"/v1/runs/{started.run}/cancel")
-    for path, body in [
-        (f"{step}/a/cancel", {}),
-        (f"/v1/runs/{started.run}/pause", {}),
-        (f"/v1/runs/{started.run}/resume", {}),
-    ]:
-        assert_problem(await caller.http.post(path, json=body), 409, "run.closed")
+    for path in (f"{step}/a/cancel", f"/v1/runs/{started.run}/pause", f"/v1/runs/{started.run}/resume"):
+        assert_problem(await caller.http.post(path, json={}), 409, "run.closed")
 
 
 async def test_cancelling_a_step_affects_only_its_jobs(api: ApiHarness, caller: Caller, pool: Pool) -> None:
