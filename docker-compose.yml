@@ -265,7 +265,7 @@ services:
     command: [admin, serve, api]
     environment:
       <<: *environment
-      RUNLANE_API_HOST: 0.0.0.0
+      RUNLANE_LISTEN_HOST: 0.0.0.0
       RUNLANE_API_PORT: "8300"
       RUNLANE_API_TRUSTED_PROXIES: ${RUNLANE_API_TRUSTED_PROXIES:-${PROXY_SUBNET:-10.213.47.0/28}}
       RUNLANE_PUBLIC_CA_FILE: /run/secrets/ca.pem
@@ -289,7 +289,7 @@ services:
     command: [admin, serve, gateway]
     environment:
       <<: *environment
-      RUNLANE_GATEWAY_HOST: 0.0.0.0
+      RUNLANE_LISTEN_HOST: 0.0.0.0
       RUNLANE_GATEWAY_PORT: "7243"
       RUNLANE_METRICS_HOST: gateway-metrics
     secrets: [runlane_database_system_url, runlane_key_pepper]
@@ -330,7 +330,7 @@ services:
   worker-scan:
     <<: *process
     image: runlane-scanner:${RUNLANE_TAG:-}
-    command: [worker, scan]
+    command: [worker, scan, --max-replicas, "50"]
     deploy:
       replicas: ${SCAN_WORKERS:-1}
       # Chromium has no limits of its own.
@@ -344,20 +344,16 @@ services:
       RUNLANE_S3_PUBLIC_URL: http://s3-proxy:8333
       RUNLANE_WORKER_INVITATION: ""
       RUNLANE_LOG_FORMAT: ${RUNLANE_LOG_FORMAT:-json}
-      RUNLANE_WORKER_MAX_REPLICAS: ${RUNLANE_WORKER_MAX_REPLICAS:-50}
       RUNLANE_WORKER_NAME: ${RUNLANE_WORKER_NAME:-local}
       # Taken from .env, if they are set there.
       RUNLANE_CA_FILE:
       RUNLANE_CONNECTOR_DIR:
       RUNLANE_CONTAINER_ALLOWED_IMAGES:
-      RUNLANE_CONTAINER_ENGINE_URL:
       RUNLANE_CONTAINER_NETWORK:
-      RUNLANE_CONTAINER_PULL_IMAGES:
+      RUNLANE_DRAIN_TIMEOUT_S:
       RUNLANE_LOG_LEVEL:
-      RUNLANE_MAX_CONTAINERS:
       RUNLANE_REDACTION:
       RUNLANE_TEMPLATE_UPDATE_HOURS:
-      RUNLANE_WORKER_DRAIN_TIMEOUT_S:
       RUNLANE_WORKER_TOOLSETS:
     secrets: [runlane_worker_enrollment_key]
     volumes: [*files, "scan-state:/var/lib/runlane"]

@@ -123,11 +123,9 @@ class SweepActivities:
             SweepPart.MISSED_FIRINGS: paged(firings.find_overdue, firings.record_missed),
             SweepPart.EXPIRED_ACCEPTANCES: paged(triage.find_expired, triage.reopen_expired),
             SweepPart.STALE_INVENTORY: paged(
-                staleness.find_unconfirmed, staleness.mark_stale, days=periods.stale_days
+                staleness.find_unconfirmed, staleness.mark_stale, days=staleness.STALE_AFTER_DAYS
             ),
-            SweepPart.UNREACHABLE_FINDINGS: paged(
-                triage.find_long_unreachable, triage.close_unreachable, days=periods.unreachable_days
-            ),
+            SweepPart.UNREACHABLE_FINDINGS: paged(triage.find_long_unreachable, triage.close_unreachable),
             SweepPart.REMINDERS: paged(reminders.find_due_findings, reminders.send_reminders),
             SweepPart.PROJECT_SUMMARIES: paged(reminders.find_due_summaries, reminders.send_summaries),
             SweepPart.OLD_JOBS: paged(retention.find_old_jobs, retention.prune_jobs, days=periods.jobs_days),
@@ -154,13 +152,17 @@ class SweepActivities:
             SweepPart.OLD_ROWS: self._prune_rows,
             SweepPart.DELETED_WORKSPACES: self._purge_workspaces,
             SweepPart.SCHEDULED_WORK: self._enqueue_scheduled,
-            SweepPart.WAITING_WORK: paged(sweeps.find_overdue, sweeps.raise_priorities, policy=config.aging),
+            SweepPart.WAITING_WORK: paged(
+                sweeps.find_overdue, sweeps.raise_priorities, step_s=config.aging_interval_s
+            ),
             SweepPart.EXPOSURES: partial(self._each_knowledge_base, knowledge.refresh_exposures),
             SweepPart.ADVISORIES: partial(self._each_knowledge_base, knowledge.start_sweeps),
             SweepPart.FEEDS: self._update_feeds,
             SweepPart.SOURCES: paged(sources.find_due, sources.advance),
             SweepPart.TICKETS: paged(tickets.find_trackers, tickets.queue_syncs),
-            SweepPart.ENDED_WORK: paged(sweeps.find_archivable, sweeps.archive_items, days=periods.work_days),
+            SweepPart.ENDED_WORK: paged(
+                sweeps.find_archivable, sweeps.archive_items, days=sweeps.ARCHIVE_AFTER_DAYS
+            ),
         }
 
     @activity.defn

@@ -104,7 +104,7 @@ def create_app(settings: Settings) -> FastAPI:
         redirect_slashes=False,
     )
     # Middleware added last runs first, so every rejection becomes a problem document with a request id.
-    app.add_middleware(RequestLimitMiddleware, limit_bytes=settings.body_limit_bytes)
+    app.add_middleware(RequestLimitMiddleware)
     app.add_middleware(AuthenticationMiddleware)
     problems.install(app)
     app.add_middleware(RequestIdMiddleware)
@@ -113,7 +113,7 @@ def create_app(settings: Settings) -> FastAPI:
     # Mounted first, so that console requests are not compared with every API route.
     app.mount(names.CONSOLE_PATH, LazyApp("api.console.app:create_console"))
     app.router.routes.extend(route for router in _ROUTERS for route in router.routes)
-    mcp = LazyApp("api.mcp.server:McpEndpoint", limit_bytes=settings.body_limit_bytes)
+    mcp = LazyApp("api.mcp.server:McpEndpoint")
     app.router.routes.append(Route(names.MCP_PATH, mcp, methods=["POST"]))
     for path in ("/", names.CONSOLE_PATH):
         app.add_route(path, lambda _: RedirectResponse(f"{names.CONSOLE_PATH}/"), include_in_schema=False)

@@ -47,8 +47,7 @@ def set_cookie(
 
 
 def set_session_cookie(request: Request, response: Response, token: str) -> None:
-    max_age_s = _get_resources(request).settings.session_max_hours * 3600
-    set_cookie(request, response, SESSION_COOKIE, token, max_age_s)
+    set_cookie(request, response, SESSION_COOKIE, token, int(sessions.SESSION_LIFETIME.total_seconds()))
 
 
 async def load_session(request: Request, *, is_activity: bool = False) -> Session | None:

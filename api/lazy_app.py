@@ -1,7 +1,6 @@
 """Deferred loading of the MCP SDK and the console, which would otherwise slow down every start of the API."""
 
 import asyncio
-from collections.abc import Callable
 from pkgutil import resolve_name
 
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -13,9 +12,13 @@ class LazyApp:
     `factory` names the function that builds the real app, as `module:function`.
     """
 
-    def __init__(self, factory: str, **options: object) -> None:
-        self._load: Callable[[], ASGIApp] = lambda: resolve_name(factory)(**options)
+    def __init__(self, factory: str) -> None:
+        self._factory = factory
         self._app: ASGIApp | None = None
+
+    def _load(self) -> ASGIApp:
+        app: ASGIApp = resolve_name(self._factory)()
+        return app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if self._app is None:

@@ -21,6 +21,9 @@ from runlane.core.errors import Refused, TooLarge
 from runlane.inventory.sources.model import MAX_FILE_BYTES
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES
 
+MAX_BODY_BYTES: Final = 1024 * 1024
+"""The size limit of a request body, except on the routes for uploads."""
+
 API_HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 LARGE_BODY_BYTES: Final = 64 * 1024
 BODY_TIMEOUT_S: Final = 300.0
@@ -104,14 +107,13 @@ class SecurityHeadersMiddleware:
 class RequestLimitMiddleware:
     """Middleware that receives the body within its limits, and cancels a request whose client has left.
 
-    It raises `TooLarge` as soon as a body exceeds `limit_bytes`. Uploads and large bodies wait for their
+    It raises `TooLarge` as soon as a body exceeds its limit. Uploads and large bodies wait for their
     workspace's share of the process. The body of an import or console upload is in the file
     `request.state.body_path`.
     """
 
-    def __init__(self, app: ASGIApp, *, limit_bytes: int) -> None:
+    def __init__(self, app: ASGIApp) -> None:
         self._app = app
-        self._limit_bytes = limit_bytes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -123,7 +125,7 @@ class RequestLimitMiddleware:
         session = await load_session(Request(scope)) if is_console_upload(scope) else None
         caller, upload_limits = (session, _CONSOLE_UPLOAD_LIMITS) if session else (caller, _UPLOAD_LIMITS)
         workspace_id = caller.workspace_id if caller else None
-        limit_bytes = upload_limits.get(path, self._limit_bytes)
+        limit_bytes = upload_limits.get(path, MAX_BODY_BYTES)
         length = Headers(scope=scope).get("content-length", "")
         if length.isascii() and length.isdigit():
             _check_size(int(length[:20]), limit_bytes)

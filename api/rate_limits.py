@@ -10,10 +10,13 @@ from typing import Final
 from starlette.types import Scope
 
 from runlane.core.errors import RateLimited
-from runlane.settings import Settings
 
 MAX_BUCKETS: Final = 50_000
 """Beyond this many callers, a limiter forgets the one that has been idle longest."""
+REQUESTS_PER_MINUTE: Final = 30_000  # Per API key or member.
+WORKER_REQUESTS_PER_MINUTE: Final = 120_000  # Per scan worker.
+SIGN_INS_PER_MINUTE: Final = 120  # Per client address.
+AUTH_FAILURES_PER_MINUTE: Final = 600  # Per client address.
 COOKIE_AUDITS_PER_MINUTE: Final = 10
 """Audit records per member for session cookies that were sent instead of an API key."""
 
@@ -21,7 +24,7 @@ COOKIE_AUDITS_PER_MINUTE: Final = 10
 class RateLimiter:
     """A token bucket rate limiter with one bucket per caller.
 
-    A caller may use a full minute's allowance in one burst. A rate of 0 disables the limit.
+    A caller may use a full minute's allowance in one burst.
     """
 
     def __init__(self, per_minute: int, label: str, clock: Callable[[], float] = time.monotonic) -> None:
@@ -32,9 +35,7 @@ class RateLimiter:
 
     def consume(self, caller: Hashable) -> None:
         """Count one request, or raise `RateLimited`. A rejected request does not count against the limit."""
-        if not (limit := self._per_minute):
-            return
-        now = self._clock()
+        limit, now = self._per_minute, self._clock()
         tokens, updated_at = self._buckets.pop(caller, (limit, now))
         tokens = min(limit, tokens + (now - updated_at) * limit / 60)
         self._buckets[caller] = (tokens - 1 if tokens >= 1 else tokens, now)
@@ -50,11 +51,11 @@ class RateLimiter:
 class RateLimits:
     """The request rate limiters of one API process."""
 
-    def __init__(self, settings: Settings) -> None:
-        self.requests = RateLimiter(settings.api_requests_per_minute, "requests")
-        self.workers = RateLimiter(settings.api_worker_requests_per_minute, "worker requests")
-        self.sign_ins = RateLimiter(settings.api_sign_ins_per_minute, "sign-in attempts")
-        self.failures = RateLimiter(settings.api_auth_failures_per_minute, "failed authentication attempts")
+    def __init__(self) -> None:
+        self.requests = RateLimiter(REQUESTS_PER_MINUTE, "requests")
+        self.workers = RateLimiter(WORKER_REQUESTS_PER_MINUTE, "worker requests")
+        self.sign_ins = RateLimiter(SIGN_INS_PER_MINUTE, "sign-in attempts")
+        self.failures = RateLimiter(AUTH_FAILURES_PER_MINUTE, "failed authentication attempts")
         self.cookie_audits = RateLimiter(COOKIE_AUDITS_PER_MINUTE, "audit records")
 
 

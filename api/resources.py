@@ -111,7 +111,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
     pepper = check_pepper(settings.key_pepper.get_secret_value())
     keyring = Keyring.from_passphrases(settings.secret_key_texts)
     async with AsyncExitStack() as stack:
-        size = settings.database_api_pool_size
+        size = settings.database_pool_size
         api_pool = await open_pool(settings.database_api_url, size=size, name="runlane-api", min_size=0)
         stack.push_async_callback(api_pool.close)
         pool = await open_pool(
@@ -130,11 +130,11 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         temporal = await connect_temporal(settings.temporal, lazy=True)
         starter = RunStarter(temporal, pool, settings.dispatch_limits)
         stack.push_async_callback(starter.close)
-        control = ControlHub(pool, listeners, grace_s=settings.worker_reconnect_grace_s)
+        control = ControlHub(pool, listeners)
         stack.push_async_callback(control.close)
         startup = asyncio.create_task(_start_when_migrated(control, schema))
         stack.callback(startup.cancel)
-        tails = TailHub(pool, listeners, settings.max_tails_per_workspace)
+        tails = TailHub(pool, listeners)
         stack.push_async_callback(tails.close)
         events, notifications = FeedHub(pool, BusFeed()), FeedHub(pool, NotificationFeed())
         stack.push_async_callback(events.close)
@@ -163,7 +163,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
                 EgressPolicy.from_settings(settings.outbound_allowed_networks, settings.platform_urls)
             ),
             asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS),
-            RateLimits(settings),
+            RateLimits(),
             # One connection of each pool is left for authentication and health checks.
             api_connections=SharedCapacity("database connections", size - 1),
             system_connections=SharedCapacity("database connections", size - 1),

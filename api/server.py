@@ -28,7 +28,7 @@ def serve(settings: Settings) -> None:
     gc.freeze()  # A body with many values triggers collections, which need not visit the imported modules.
     config = uvicorn.Config(
         app,
-        host=settings.api_host,
+        host=settings.listen_host,
         port=settings.api_port,
         loop="uvloop",
         ws="none",

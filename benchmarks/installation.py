@@ -31,15 +31,10 @@ def describe_servers(state_dir: Path) -> list[str]:
 @asynccontextmanager
 async def open_installation(settings: Mapping[str, str]) -> AsyncIterator[Platform]:
     """Run a new installation with these RUNLANE_* variables, and delete it afterwards."""
-    environment = {
-        **os.environ,
-        "RUNLANE_LOG_LEVEL": "warning",
-        "RUNLANE_ENABLE_NOOP_TOOL": "true",
-        **settings,
-    }
+    environment = {**os.environ, "RUNLANE_LOG_LEVEL": "warning", **settings}
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     announce("Starting a temporary installation")
     with tempfile.TemporaryDirectory(prefix="runlane-bench-", ignore_cleanup_errors=True) as folder:
-        options = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True)
+        options = PlatformOptions(Path(folder) / "state", ("127.0.0.0/8",), guarded=True, enable_noop=True)
         async with open_platform(options, environment) as platform:
             yield platform

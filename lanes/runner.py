@@ -24,6 +24,7 @@ from lanes.tasks.lane_reports import run_reports
 from lanes.tasks.outage_monitor import run_outage_monitor
 from lanes.tasks.summaries import run_summaries
 from lanes.tasks.triggers import run_triggers
+from runlane.bridge.bus import stream
 from runlane.core.errors import Refused
 from runlane.core.tasks import poll, run_supervised
 from runlane.db.connection import open_pool
@@ -70,9 +71,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         database_url, size=TASK_POOL_SIZE, name="runlane-tasks", min_size=0, planner=STALL_SETTINGS
     )
     tasks: dict[str, BackgroundTask] = {
-        "relay": partial(
-            run_relay, RelayConfig(database_url, redis_url, settings.stream_max_length, config.cache)
-        ),
+        "relay": partial(run_relay, RelayConfig(database_url, redis_url, stream.MAX_LENGTH, config.cache)),
         "commands": partial(run_command_relay, settings),
         "outage_monitor": partial(run_outage_monitor, settings),
         **{f"lane_{sink.lane}": partial(run_lane, sink, config) for sink in SINKS},

@@ -1,9 +1,12 @@
 """Process configuration from `RUNLANE_*` environment variables or secret files.
 
+A setting is something that an operator would change. Other numbers are constants beside their code.
+
 Each process calls `Settings.load()` once at startup. With `RUNLANE_SECRETS_DIR=/run/secrets`, the file
 `/run/secrets/runlane_key_pepper` supplies `RUNLANE_KEY_PEPPER`.
 """
 
+import difflib
 import os
 import re
 import ssl
@@ -22,13 +25,7 @@ from pydantic import (
     model_validator,
 )
 from pydantic_core import ErrorDetails
-from pydantic_settings import (
-    BaseSettings,
-    InitSettingsSource,
-    PydanticBaseSettingsSource,
-    SettingsConfigDict,
-    SettingsError,
-)
+from pydantic_settings import BaseSettings, SettingsConfigDict, SettingsError
 
 from runlane.core import names
 from runlane.core.config import (
@@ -40,31 +37,23 @@ from runlane.core.config import (
 from runlane.core.errors import Invalid
 from runlane.core.redaction.scrub import Redaction
 from runlane.core.setting_types import (
-    BucketName,
+    BucketPath,
     CaFile,
     GrpcAddress,
     HttpOrigin,
     HttpUrl,
-    KeyPrefix,
     ProxyList,
     RedisUrl,
     Region,
+    TemporalAddress,
     ToolsetList,
     checked,
 )
 from runlane.db.urls import parse_url
 from runlane.knowledge.model import ModelConfig
 from runlane.maintenance.model import Retention, SweepConfig
-from runlane.work.kinds import (
-    EXTRACTION_SLOTS,
-    ITEM_TIMEOUT,
-    MAX_ATTEMPTS,
-    MAX_PREFETCH,
-    AttemptLimits,
-    ProcessLimits,
-)
-from runlane.work.states import AgingPolicy
-from runlane_sdk.kinds import ATTEMPTS, PRIORITIES, TIMEOUTS
+from runlane.work.kinds import ITEM_TIMEOUT, MAX_ATTEMPTS, AttemptLimits, ProcessLimits
+from runlane_sdk.kinds import ATTEMPTS, TIMEOUTS
 from runlane_sdk.rest import HANDLER_MARKER_ENV
 from runlane_sdk.tls import CA_FILE_VARIABLE
 
@@ -77,15 +66,6 @@ LAUNCH_VARIABLES = frozenset(
     | {f"RUNLANE_POSTGRES_{role}_PASSWORD" for role in ("OWNER", "API", "SYSTEM", "BACKUP")}
 )
 """Variables that the embedded stack, the launcher, the CLI, Compose or psql read; they are not settings."""
-
-
-ALIASES = {
-    "work_max_attempts": "PIPELINE_WORK_TRANSIENT_RETRY_MAX_ATTEMPTS",
-    "work_item_timeout_s": "PIPELINE_WORK_ITEM_TIMEOUT_SECS",
-}
-"""Fallback variables, by setting name, read when the `RUNLANE_*` variable is unset.
-Source: work queue specification, "Retry with Exponential Backoff"."""
-
 
 DIRECT_URL_REQUIRED = (
     "RUNLANE_DATABASE_SYSTEM_URL leads to a connection pooler, through which notifications would be lost. "
@@ -123,11 +103,11 @@ class Settings(BaseSettings):
         description="PostgreSQL URL of runlane_system for connections that listen or keep session settings. "
         "Required if the system URL leads to a pooler such as PgBouncer; otherwise it defaults to that URL.",
     )
-    database_api_pool_size: int = Field(
-        10, ge=2, le=500, description="Maximum connections in each of the two pools of an API process."
-    )
-    database_worker_pool_size: int = Field(
-        8, ge=3, le=500, description="Maximum connections in each pool of a core, result or queue worker."
+    database_pool_size: int = Field(
+        10,
+        ge=3,
+        le=500,
+        description="Maximum connections in each pool of the API and of the server's workers.",
     )
     redis_url: RedisUrl = Field(
         "", description="URL of the Redis or Valkey server that carries the event bus."
@@ -144,28 +124,18 @@ class Settings(BaseSettings):
     )
     s3_secret_key: SecretStr = Field(SecretStr(""), description="S3 secret key.")
     s3_region: Region = Field("us-east-1", description="S3 region.")
-    s3_results_bucket: BucketName = Field(
-        names.RESULTS_BUCKET, min_length=1, description="Bucket of staged results."
+    s3_bucket: BucketPath = Field(
+        "",
+        description="One bucket for all objects, optionally with a prefix, as in acme-runlane/production. "
+        "Defaults to the three buckets job-results, screenshots and audit-archive.",
     )
-    s3_screenshots_bucket: BucketName = Field(
-        names.SCREENSHOTS_BUCKET, min_length=1, description="Bucket of screenshots."
-    )
-    s3_audit_bucket: BucketName = Field(
-        names.AUDIT_BUCKET, min_length=1, description="Bucket of archived audit events."
-    )
-    s3_prefix: KeyPrefix = Field(
-        "", description="Prefix of all object keys, which allows sharing buckets with other installations."
-    )
-    temporal_address: GrpcAddress = Field(
-        "", description="Address of the Temporal frontend: host:port, or https://host:port for TLS."
+    temporal_address: TemporalAddress = Field(
+        "",
+        description="Address of the Temporal frontend: host:port, or https://host:port for TLS. An API key, "
+        "a client certificate or a server name also turns TLS on, unless the address starts with http://.",
     )
     temporal_namespace: str = Field(names.TEMPORAL_NAMESPACE, min_length=1, description="Temporal namespace.")
     temporal_api_key: SecretStr = Field(SecretStr(""), description="API key or bearer token for Temporal.")
-    temporal_tls: Annotated[bool | None, BeforeValidator(_none_if_empty)] = Field(
-        None,
-        description="Whether to connect to Temporal with TLS. Defaults to true if an API key, a client "
-        "certificate or a server name is set.",
-    )
     temporal_tls_cert_file: str = Field("", description="PEM client certificate for mutual TLS to Temporal.")
     temporal_tls_key_file: str = Field("", description="Unencrypted PEM private key of that certificate.")
     temporal_tls_server_name: str = Field(
@@ -186,10 +156,9 @@ class Settings(BaseSettings):
         description="PEM file of the authority behind the public addresses, which worker invitations carry. "
         "Defaults to the CA file.",
     )
-    gateway_host: str = Field("127.0.0.1", description="Address that the gateway listens on.")
+    listen_host: str = Field("127.0.0.1", description="Address that the API and the gateway listen on.")
     gateway_port: int = Field(7243, ge=1, le=65535, description="Port that the gateway listens on.")
     api_url: HttpUrl = Field("", description="API URL that workers and the CLI connect to.")
-    api_host: str = Field("127.0.0.1", description="Address that the API listens on.")
     api_port: int = Field(8300, ge=1, le=65535, description="Port that the API listens on.")
     max_inline_result_bytes: int = Field(
         65_536,
@@ -197,28 +166,10 @@ class Settings(BaseSettings):
         le=1_000_000,
         description="Staged results smaller than this are stored in PostgreSQL. 0 stores all of them in S3.",
     )
-    body_limit_bytes: int = Field(1_048_576, ge=1024, description="Maximum size of a request body, in bytes.")
     max_workers_per_workspace: int = Field(
         50,
         ge=1,
         description="Scan workers that a workspace may enroll, not counting those offline for an hour.",
-    )
-    max_tails_per_workspace: int = Field(
-        25, ge=1, le=100, description="Maximum live log tails per workspace, out of 100 per API process."
-    )
-    api_requests_per_minute: int = Field(
-        30_000, ge=0, description="Requests per minute for each API key or member. 0 disables the limit."
-    )
-    api_worker_requests_per_minute: int = Field(
-        120_000, ge=0, description="Requests per minute for each scan worker. 0 disables the limit."
-    )
-    api_sign_ins_per_minute: int = Field(
-        120, ge=0, description="Sign-in requests per minute for each client address. 0 disables the limit."
-    )
-    api_auth_failures_per_minute: int = Field(
-        600,
-        ge=0,
-        description="Failed authentications per minute for each client address. 0 disables the limit.",
     )
     api_trusted_proxies: ProxyList = Field(
         "127.0.0.1,::1",
@@ -233,10 +184,7 @@ class Settings(BaseSettings):
         "HTTPS unless it is on loopback. Defaults to the API URL.",
     )
     session_idle_minutes: int = Field(
-        60, ge=5, le=43_200, description="Minutes of inactivity after which a console session ends."
-    )
-    session_max_hours: int = Field(
-        12, ge=1, le=720, description="Maximum age of a console session, in hours."
+        60, ge=5, le=720, description="Minutes of inactivity after which a console session ends."
     )
     oidc_issuer: str = Field(
         "",
@@ -273,12 +221,6 @@ class Settings(BaseSettings):
         description="API key with the worker:join permission, used when a scan worker first starts.",
     )
     worker_name: str = Field("", description="Name of this scan worker. Defaults to the host name.")
-    worker_max_replicas: int = Field(
-        1,
-        ge=1,
-        le=1000,
-        description="Scan workers that may share a state directory. The second is named NAME-2, and so on.",
-    )
     worker_toolsets: ToolsetList = Field(
         "",
         description="Toolsets of this scan worker and their concurrent batches, such as probe=8,nmap=2. "
@@ -296,24 +238,6 @@ class Settings(BaseSettings):
         ge=0,
         description="Hours between a scan worker's updates of nuclei's templates. With 0 it downloads none.",
     )
-    worker_heartbeat_timeout_s: float = Field(
-        30.0, gt=0, description="Seconds without a heartbeat before a batch is considered lost."
-    )
-    worker_reconnect_grace_s: float = Field(
-        2.0, ge=0, description="Seconds that a scan worker has to reconnect its control stream."
-    )
-    worker_drain_timeout_s: float = Field(
-        0.0, ge=0, description="Seconds that a stopping scan worker waits before releasing unfinished jobs."
-    )
-    worker_credential_rotation_days: int = Field(
-        30, ge=0, description="Age in days at which worker credentials rotate. 0 rotates only on request."
-    )
-    worker_poll_timeout_s: float = Field(
-        60.0,
-        gt=0,
-        description="Seconds that a scan worker may leave eligible work waiting before it must restart "
-        "polling. After twice this time it is considered lost.",
-    )
 
     # Connector containers
     container_allowed_images: str = Field(
@@ -321,46 +245,16 @@ class Settings(BaseSettings):
         description="Image digests that connectors may run on this host: a comma-separated list, or @file "
         "with one per line. Empty disables container mode.",
     )
-    container_engine_url: str = Field(
-        "",
-        description="Container engine URL (unix:// or tcp://). Defaults to DOCKER_HOST, then to the "
-        "standard Docker socket.",
-    )
-    max_containers: int = Field(4, ge=1, le=256, description="Maximum concurrent containers on this host.")
     container_network: str = Field(
         "bridge",
         pattern="^[A-Za-z0-9][A-Za-z0-9_.-]*$",
         description="Container network for connectors that contact targets. The host network is not allowed.",
     )
-    container_pull_images: bool = Field(False, description="Whether to pull allowed images that are missing.")
 
     # Job dispatch
-    enable_noop_tool: bool = Field(
-        False,
-        description="Whether runs may use noop, a tool for tests that can hang or flood a scan worker. "
-        "`runlane admin migrate` and `runlane up` apply it to the whole installation.",
-    )
-    dispatch_max_in_flight: int = Field(
-        64,
-        ge=1,
-        le=200,
-        description="Maximum batches in flight per step. Beyond 16, a step gets only as many as its workers "
-        "have slots.",
-    )
-    dispatch_max_per_workflow: int = Field(
-        200, ge=1, le=1000, description="Maximum batches that one workflow dispatches, including retries."
-    )
     dispatch_min_batch_size: int = Field(
         1, ge=1, le=100, description="Minimum jobs per batch when enough are due. Raise it for throughput."
     )
-    dispatch_max_batch_size: int = Field(
-        100,
-        ge=1,
-        le=100,
-        description="Maximum jobs per batch. It overrides any minimum, and a tool's own limit may be lower. "
-        "Lower it to run fewer jobs at once in each worker slot.",
-    )
-    max_open_shards: int = Field(4, ge=1, le=50, description="Maximum concurrent shards per step.")
 
     # Event bus and integrations
     outbound_allowed_networks: str = Field(
@@ -376,59 +270,29 @@ class Settings(BaseSettings):
     outbound_ca_file: CaFile = Field(
         "", description="File of additional CA certificates that integrations trust."
     )
-    stream_max_length: int = Field(100_000, ge=100, description="Number of entries kept on the event stream.")
 
-    # Work queue
+    # Work queue. Its specification names the first two variables, in "Retry with Exponential Backoff".
     work_max_attempts: int = Field(
         MAX_ATTEMPTS,
         ge=ATTEMPTS[0],
         le=ATTEMPTS[-1],
-        description="Transient failures after which a work item fails, unless its kind sets a limit. Falls "
-        f"back to {ALIASES['work_max_attempts']}.",
+        validation_alias="PIPELINE_WORK_TRANSIENT_RETRY_MAX_ATTEMPTS",
+        description="Transient failures after which a work item fails, unless its kind sets a limit.",
     )
     work_item_timeout_s: float = Field(
         ITEM_TIMEOUT.total_seconds(),
         ge=TIMEOUTS[0].total_seconds(),
         le=TIMEOUTS[-1].total_seconds(),
-        description="Seconds that an attempt may run before the work item fails permanently, unless its "
-        f"kind sets a timeout. Falls back to {ALIASES['work_item_timeout_s']}.",
+        validation_alias="PIPELINE_WORK_ITEM_TIMEOUT_SECS",
+        description="Seconds after which an attempt fails its work item, unless its kind sets a timeout.",
     )
     work_slots: int = Field(
         8, ge=1, le=256, description="Concurrent work items per queue worker, each in its own process."
-    )
-    work_max_prefetch: int = Field(
-        MAX_PREFETCH,
-        ge=0,
-        le=1_000,
-        description="Claimed work items that may wait for a slot while handlers are quick. 0 disables this.",
-    )
-    work_extraction_slots: Annotated[int | None, BeforeValidator(_none_if_empty)] = Field(
-        None,
-        ge=0,
-        le=255,
-        description="Work slots reserved for extraction, which may also use the others. Defaults to "
-        f"{EXTRACTION_SLOTS}, or fewer if that would leave no general slot.",
     )
     work_memory_limit_mb: int = Field(
         ProcessLimits().memory_limit_mb,
         ge=0,
         description="MiB that a handler process may allocate. 0 disables the limit.",
-    )
-    work_recycle_memory_mb: int = Field(
-        ProcessLimits().recycle_memory_mb,
-        ge=1,
-        description="MiB of growth since its imports after which a handler process is replaced.",
-    )
-    work_recycle_items: int = Field(
-        ProcessLimits().recycle_items, ge=1, description="Items after which a handler process is replaced."
-    )
-    work_idle_timeout_s: float = Field(
-        ProcessLimits().idle_s, ge=0, description="Seconds after which an idle handler process ends."
-    )
-    work_import_timeout_s: float = Field(
-        ProcessLimits().import_timeout_s,
-        gt=0,
-        description="Seconds that a handler process may take to start and import the application.",
     )
     work_apps: str = Field("", description="Comma-separated modules with an application's tasks.")
     work_app_name: str = Field(
@@ -436,32 +300,13 @@ class Settings(BaseSettings):
         description="Application that owns those tasks. Defaults to the project's name in pyproject.toml, "
         "or else to one that is derived from the directory's path.",
     )
-    work_queues: str = Field(
-        "", description="Comma-separated queues that a queue worker serves. Empty for all."
-    )
-    work_reload: bool = Field(False, description="Reload the tasks when their files change. For development.")
     work_app_dir: Path = Field(Path(), description="Directory from which those modules are imported and run.")
-    work_python: str = Field(
-        "", description="Interpreter for those modules. Defaults to the directory's .venv, or else Runlane's."
-    )
-    work_drain_timeout_s: float = Field(
-        30.0,
-        ge=0,
-        le=86_400,
-        description="Seconds that a stopping queue worker waits before releasing unfinished items.",
-    )
     work_aging_interval_s: int = Field(
         0,
         ge=0,
         le=2_592_000,
         description="A due work item gains one priority level each time it has waited this many seconds. 0 "
         "disables aging.",
-    )
-    work_aging_max_priority: int = Field(
-        AgingPolicy().ceiling,
-        ge=PRIORITIES[0],
-        le=PRIORITIES[-1],
-        description="Highest priority that a work item can reach through aging.",
     )
 
     # Advisory pipeline
@@ -476,16 +321,8 @@ class Settings(BaseSettings):
     llm_daily_tokens: int = Field(
         1_000_000, ge=0, le=2_000_000_000, description="Model tokens that each workspace may use per UTC day."
     )
-    llm_timeout_s: float = Field(120.0, gt=0, le=1_800, description="Seconds to wait for a model's answer.")
 
     # Retention
-    inventory_stale_days: int = Field(
-        30, ge=1, le=36_500, description="Days after which unconfirmed inventory entries are marked stale."
-    )
-    inventory_unreachable_days: int = Field(
-        30, ge=1, le=36_500, description="Days after which an unreachable finding is closed."
-    )
-    retention_work_days: int = Field(7, ge=1, description="Days before finished work items are archived.")
     retention_jobs_days: int = Field(
         180, ge=1, description="Days to keep finished jobs with their attempts and error logs."
     )
@@ -495,18 +332,18 @@ class Settings(BaseSettings):
         le=36_500,
         description="Days before completed scan jobs that found nothing new are reduced to counts.",
     )
-    retention_results_days: int = Field(30, ge=1, description="Days to keep unreferenced staged results.")
     retention_audit_days: int = Field(
         90, ge=90, description="Days before audit events move to the audit bucket."
     )
-    retention_commands_days: int = Field(7, ge=1, description="Days to keep commands relayed to Temporal.")
-    retention_notifications_days: int = Field(
-        30, ge=1, description="Days to keep notifications, read or not."
-    )
-    retention_statistics_days: int = Field(800, ge=31, description="Days to keep daily statistics.")
-    retention_deliveries_days: int = Field(30, ge=1, description="Days to keep finished deliveries.")
 
-    # Monitoring
+    # Shutdown and monitoring
+    drain_timeout_s: Annotated[float | None, BeforeValidator(_none_if_empty)] = Field(
+        None,
+        ge=0,
+        le=86_400,
+        description="Seconds that a stopping worker waits before it releases unfinished work. Defaults to 30 "
+        "for a queue worker and 0 for a scan worker.",
+    )
     metrics_host: str = Field("127.0.0.1", description="Address of this process's metrics port.")
     metrics_port: int = Field(
         0,
@@ -540,12 +377,6 @@ class Settings(BaseSettings):
     def _check_storage(self) -> Self:
         if bool(self.s3_access_key) != bool(self.s3_secret_key):
             raise ValueError("Set both RUNLANE_S3_ACCESS_KEY and RUNLANE_S3_SECRET_KEY, or neither.")
-        buckets = list(self.storage.buckets.values())
-        if len(set(buckets)) < len(buckets) and not self.s3_prefix:
-            raise ValueError(
-                "Several RUNLANE_S3_*_BUCKET variables name the same bucket. Set RUNLANE_S3_PREFIX to share "
-                "a bucket, or give each variable a different bucket."
-            )
         return self
 
     @model_validator(mode="after")
@@ -553,11 +384,8 @@ class Settings(BaseSettings):
         config = self.temporal
         if not (config.api_key.isascii() and config.api_key.isprintable()):
             raise ValueError("RUNLANE_TEMPORAL_API_KEY must be one line of ASCII text.")
-        if self.temporal_tls is False and (config.uses_tls or config.cert_file):
-            raise ValueError(
-                "RUNLANE_TEMPORAL_TLS is false, but an https:// address or a client certificate requires "
-                "TLS. Unset RUNLANE_TEMPORAL_TLS."
-            )
+        if config.cert_file and not config.uses_tls:
+            raise ValueError("A client certificate requires TLS. Use https:// in RUNLANE_TEMPORAL_ADDRESS.")
         if config.cert_file or config.key_file:
             try:
                 ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(config.cert_file, config.key_file, "")
@@ -588,23 +416,6 @@ class Settings(BaseSettings):
             os.environ[CA_FILE_VARIABLE] = settings.ca_file  # Clients read it from there.
         return settings
 
-    @classmethod
-    def settings_customise_sources(
-        cls,
-        settings_cls: type[BaseSettings],
-        init_settings: PydanticBaseSettingsSource,
-        env_settings: PydanticBaseSettingsSource,
-        dotenv_settings: PydanticBaseSettingsSource,
-        file_secret_settings: PydanticBaseSettingsSource,
-    ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Order the sources of settings, highest precedence first.
-
-        The order is constructor arguments, `RUNLANE_*` variables, secret files, and the alternative variable
-        names in `ALIASES`.
-        """
-        aliased = {name: os.environ[alias] for name, alias in ALIASES.items() if os.environ.get(alias)}
-        return init_settings, env_settings, file_secret_settings, InitSettingsSource(settings_cls, aliased)
-
     @property
     def session_database_url(self) -> str:
         """The database URL for connections that use session features, such as LISTEN.
@@ -617,11 +428,12 @@ class Settings(BaseSettings):
     def temporal(self) -> TemporalConfig:
         api_key = self.temporal_api_key.get_secret_value().strip()
         implies_tls = bool(api_key or self.temporal_tls_cert_file or self.temporal_tls_server_name)
+        address = self.temporal_address.removeprefix("http://")
         return TemporalConfig(
-            self.temporal_address,
+            address,
             self.temporal_namespace,
             api_key,
-            tls=implies_tls if self.temporal_tls is None else self.temporal_tls,
+            tls=implies_tls and address == self.temporal_address,
             server_name=self.temporal_tls_server_name,
             cert_file=self.temporal_tls_cert_file,
             key_file=self.temporal_tls_key_file,
@@ -629,13 +441,7 @@ class Settings(BaseSettings):
 
     @property
     def dispatch_limits(self) -> DispatchLimits:
-        return DispatchLimits(
-            window=self.dispatch_max_in_flight,
-            budget=self.dispatch_max_per_workflow,
-            open_shards=self.max_open_shards,
-            min_batch_size=self.dispatch_min_batch_size,
-            max_batch_size=self.dispatch_max_batch_size,
-        )
+        return DispatchLimits(min_batch_size=self.dispatch_min_batch_size)
 
     @property
     def work_limits(self) -> AttemptLimits:
@@ -646,14 +452,12 @@ class Settings(BaseSettings):
         return AttemptLimits(self.work_max_attempts, timedelta(seconds=self.work_item_timeout_s))
 
     @property
-    def work_process_limits(self) -> ProcessLimits:
-        return ProcessLimits(
-            self.work_memory_limit_mb,
-            self.work_recycle_memory_mb,
-            self.work_recycle_items,
-            self.work_idle_timeout_s,
-            self.work_import_timeout_s,
-        )
+    def queue_drain_s(self) -> float:
+        return 30.0 if self.drain_timeout_s is None else self.drain_timeout_s
+
+    @property
+    def scan_drain_s(self) -> float:
+        return self.drain_timeout_s or 0.0
 
     @property
     def browser_url(self) -> str:
@@ -666,12 +470,12 @@ class Settings(BaseSettings):
         if not self.llm_url:
             return None
         key = self.llm_api_key.get_secret_value().strip()
-        return ModelConfig(self.llm_url, self.llm_model, key, self.llm_daily_tokens, self.llm_timeout_s)
+        return ModelConfig(self.llm_url, self.llm_model, key, self.llm_daily_tokens)
 
     @property
     def gateway_address(self) -> str:
         """The address of the gateway that scan workers connect to."""
-        return self.gateway_public_address or f"{self.gateway_host}:{self.gateway_port}"
+        return self.gateway_public_address or f"{self.listen_host}:{self.gateway_port}"
 
     @property
     def public_endpoints(self) -> PublicEndpoints:
@@ -679,34 +483,12 @@ class Settings(BaseSettings):
         return PublicEndpoints(self.browser_url, self.gateway_address, uploads, ca_file)
 
     @property
-    def engine_url(self) -> str:
-        """Container engine URL, with defaults applied."""
-        return self.container_engine_url or os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
-
-    @property
     def sweep_config(self) -> SweepConfig:
         """The settings for sweeps, such as how long data is kept before it is deleted."""
-        return SweepConfig(
-            self.retention,
-            self.worker_poll_timeout_s,
-            AgingPolicy(self.work_aging_interval_s, self.work_aging_max_priority),
+        retention = Retention(
+            self.retention_jobs_days, self.retention_routine_jobs_days, self.retention_audit_days
         )
-
-    @property
-    def retention(self) -> Retention:
-        return Retention(
-            jobs_days=self.retention_jobs_days,
-            routine_jobs_days=self.retention_routine_jobs_days,
-            results_days=self.retention_results_days,
-            audit_days=self.retention_audit_days,
-            commands_days=self.retention_commands_days,
-            deliveries_days=self.retention_deliveries_days,
-            notifications_days=self.retention_notifications_days,
-            statistics_days=self.retention_statistics_days,
-            stale_days=self.inventory_stale_days,
-            unreachable_days=self.inventory_unreachable_days,
-            work_days=self.retention_work_days,
-        )
+        return SweepConfig(retention, self.work_aging_interval_s)
 
     @property
     def storage(self) -> StorageConfig:
@@ -716,12 +498,7 @@ class Settings(BaseSettings):
             secret_key=self.s3_secret_key.get_secret_value(),
             region=self.s3_region,
             public_url=self.s3_public_url,
-            buckets={
-                names.RESULTS_BUCKET: self.s3_results_bucket,
-                names.SCREENSHOTS_BUCKET: self.s3_screenshots_bucket,
-                names.AUDIT_BUCKET: self.s3_audit_bucket,
-            },
-            prefix=self.s3_prefix.rstrip("/"),
+            shared_bucket=self.s3_bucket,
         )
 
     @property
@@ -729,8 +506,8 @@ class Settings(BaseSettings):
         """The addresses of Runlane's own servers, such as its database. Integrations must not call them."""
         return (
             *(self.database_url, self.database_api_url, self.database_system_url, self.redis_url),
-            *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.api_host}:{self.api_port}"),
-            *(self.database_direct_url, f"{self.gateway_host}:{self.gateway_port}"),
+            *(self.s3_endpoint, self.temporal_address, self.api_url, f"{self.listen_host}:{self.api_port}"),
+            *(self.database_direct_url, f"{self.listen_host}:{self.gateway_port}"),
         )
 
     @property
@@ -747,7 +524,7 @@ class Settings(BaseSettings):
 
 def variable(name: str) -> str:
     """Return the name of the environment variable that sets the `Settings` field `name`."""
-    return _PREFIX + name.upper()
+    return str(Settings.model_fields[name].validation_alias or _PREFIX + name.upper())
 
 
 def invalid_settings(problems: Iterable[str]) -> Invalid:
@@ -762,7 +539,7 @@ def _describe_error(error: ErrorDetails) -> str:
     message = error["msg"].removeprefix("Value error, ").rstrip(".") + "."
     if not error["loc"]:
         return message
-    name = str(error["loc"][0])
+    name = next(name for name in Settings.model_fields if error["loc"][0] in (name, variable(name)))
     if error["type"] != "value_error":  # pydantic's own messages give no remedy.
         description = str(Settings.model_fields[name].description)
         message = description if error["type"] == "string_pattern_mismatch" else f"{message} {description}"
@@ -772,33 +549,15 @@ def _describe_error(error: ErrorDetails) -> str:
     return f"{variable(name)} is invalid{shown}. {message}"
 
 
-def unknown_variables(environment: dict[str, str] | None = None) -> list[str]:
-    """Return the `RUNLANE_*` variables that match no setting, which usually indicates a typo."""
+def describe_unknown_variables() -> list[str]:
+    """Return a warning for each `RUNLANE_*` variable that is not a setting, which is usually a typo."""
     known = set(map(variable, Settings.model_fields)) | LAUNCH_VARIABLES
-    variables = environment if environment is not None else dict(os.environ)
-    return sorted(name for name in variables if name.startswith(_PREFIX) and name not in known)
-
-
-def alias_conflicts(settings: Settings, environment: dict[str, str] | None = None) -> list[str]:
-    """Return a warning for each setting that has conflicting values under two environment variable names.
-
-    Some `RUNLANE_*` variables have an alternative name, listed in `ALIASES`. If both are set, the `RUNLANE_*`
-    variable wins.
-    """
-    variables = environment if environment is not None else dict(os.environ)
-    return [
-        f"{alias}={variables[alias]} is ignored because {_PREFIX}{name.upper()}={getattr(settings, name):g} "
-        "takes precedence. Unset one of them."
-        for name, alias in ALIASES.items()
-        if variables.get(alias) and not _equals_number(variables[alias], getattr(settings, name))
-    ]
-
-
-def _equals_number(text: str, number: float) -> bool:
-    try:
-        return float(text) == number
-    except ValueError:
-        return False
+    warnings = []
+    for name in sorted(name for name in os.environ.keys() - known if name.startswith(_PREFIX)):
+        similar = difflib.get_close_matches(name, known, 1, cutoff=0.9)
+        remedy = f"Did you mean {similar[0]}?" if similar else "See .env.example for the settings."
+        warnings.append(f"{name} is ignored because it is not a setting. {remedy}")
+    return warnings
 
 
 def example_environment() -> str:

@@ -304,7 +304,6 @@ async def settings(
         "redis_url": f"{redis_server}/{TEST_REDIS_DB}",
         "temporal_namespace": await temporal_namespaces.acquire(),
         "state_dir": str(tmp_path / "state"),
-        "stream_max_length": "100000",
     }
     return Settings.model_validate(values)
 

@@ -196,9 +196,8 @@ async def _start_session(
 ) -> Response:
     """Replace the browser's `previous` session, and return a redirect with the new session's cookie."""
     resources = get_resources(request)
-    lifetime = timedelta(hours=resources.settings.session_max_hours)
     token = await sessions.open_session(
-        conn, redeemed, factor_id, lifetime, resources.pepper, used_password=used_password
+        conn, redeemed, factor_id, resources.pepper, used_password=used_password
     )
     if previous:
         await sessions.close_session(conn, previous)

@@ -32,7 +32,7 @@ from starlette.types import Receive, Scope, Send
 from api.authentication import get_principal
 from api.dependencies import get_resources, open_access
 from api.mcp.tools import TOOLS, AgentAccess, AgentTool
-from api.middleware import get_request_id
+from api.middleware import MAX_BODY_BYTES, get_request_id
 from api.problems import to_problem
 from api.schemas import ResponseModel
 from runlane.core import names
@@ -54,8 +54,7 @@ _INSTRUCTIONS: Final = (
 class McpEndpoint:
     """The ASGI app for `POST /mcp/full`. Each tool requires the same API key permission as its REST route."""
 
-    def __init__(self, *, limit_bytes: int) -> None:
-        self._limit_bytes = limit_bytes
+    def __init__(self) -> None:
         self._server: Server[dict[str, Any]] = Server(
             "runlane",
             title="Runlane",
@@ -75,7 +74,7 @@ class McpEndpoint:
                 f"The API key needs one of these permissions: {permissions}.", code="key.permission"
             )
         manager = StreamableHTTPSessionManager(
-            self._server, json_response=True, stateless=True, max_request_body_size=self._limit_bytes
+            self._server, json_response=True, stateless=True, max_request_body_size=MAX_BODY_BYTES
         )
         async with manager.run():
             await manager.handle_request(scope, receive, send)

@@ -24,6 +24,7 @@ from runlane.registry.jobs import logs
 
 MAX_SUBSCRIBERS: Final = 100
 """Maximum subscribers per process. Each holds an HTTP connection."""
+MAX_PER_WORKSPACE: Final = 25
 
 _LISTEN_TIMEOUT: Final = timedelta(seconds=10)
 
@@ -60,10 +61,9 @@ class TailHub:
     Each workspace has a subscriber limit, so that one tenant cannot take all the capacity.
     """
 
-    def __init__(self, pool: Pool, listener_pool: Pool, max_per_workspace: int) -> None:
+    def __init__(self, pool: Pool, listener_pool: Pool) -> None:
         self._pool = pool
         self._listener_pool = listener_pool
-        self._max_per_workspace = max_per_workspace
         self._subscribers: dict[UUID, set[TailSubscriber]] = {}
         self._listener: asyncio.Task[None] | None = None
         self._is_listening = asyncio.Event()
@@ -77,9 +77,9 @@ class TailHub:
             Unavailable: `tail.busy`, if the process is full or stopping.
         """
         workspaces = [other.workspace_id for group in self._subscribers.values() for other in group]
-        if workspaces.count(workspace_id) >= self._max_per_workspace:
+        if workspaces.count(workspace_id) >= MAX_PER_WORKSPACE:
             detail = (
-                f"The workspace is already streaming the live output of {self._max_per_workspace} jobs, "
+                f"The workspace is already streaming the live output of {MAX_PER_WORKSPACE} jobs, "
                 "which is the limit. Close one stream first."
             )
             raise Conflict(detail, code="tail.too_many")

@@ -23,6 +23,9 @@ from runlane.maintenance.workers import record_replica_health
 from runlane.registry.fleet import presence
 from runlane.registry.fleet.service import Worker, stale_incarnation
 
+RECONNECT_GRACE_S: Final = 2.0
+"""How long a scan worker has to reconnect its control stream."""
+
 log = structlog.get_logger(__name__)
 
 PING_S: Final = 2.0
@@ -87,10 +90,9 @@ class ControlHub:
     Call `start` before serving requests, and `close` at shutdown.
     """
 
-    def __init__(self, pool: Pool, listener_pool: Pool, *, grace_s: float) -> None:
+    def __init__(self, pool: Pool, listener_pool: Pool) -> None:
         self._pool = pool
         self._listener_pool = listener_pool
-        self._grace_s = grace_s
         self._replica = uuid4().hex
         self._streams: dict[UUID, set[ControlStream]] = {}
         self._grace_timers: dict[UUID, asyncio.Task[None]] = {}
@@ -184,7 +186,7 @@ class ControlHub:
         try:
             async with self._pool.acquire() as conn:
                 await presence.close_stream(conn, worker_id, incarnation, self._replica)
-            await asyncio.sleep(self._grace_s)
+            await asyncio.sleep(RECONNECT_GRACE_S)
             async with self._pool.acquire() as conn, conn.transaction():
                 if await presence.disconnect_if_gone(conn, worker_id, incarnation):
                     log.warning("worker_disconnected", worker_id=str(worker_id))

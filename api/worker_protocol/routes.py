@@ -149,12 +149,11 @@ async def heartbeat(request: Request) -> Response:
     worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, HeartbeatBody)
     running = [(job.job_id, job.attempt) for job in body.running]
-    max_age_days = resources.settings.worker_credential_rotation_days
     async with resources.system_connection(worker.workspace_id) as conn, conn.transaction():
         lost = await fleet_service.record_heartbeat(
             conn, worker, running, is_draining=body.draining, tools=body.tools
         )
-        must_rotate = await credentials.is_rotation_due(conn, worker.worker_id, max_age_days)
+        must_rotate = await credentials.is_rotation_due(conn, worker.worker_id)
         revision = await feed_service.get_fingerprints_revision(conn)
     cancel = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in lost]
     return _json({"cancel": cancel, "rotate": must_rotate, "fingerprints_revision": revision})
@@ -173,9 +172,8 @@ async def fingerprints(request: Request) -> Response:
 async def credential(request: Request) -> Response:
     """Issue a new authentication token to a scan worker. The old one works until the new one is used."""
     worker, resources = _require_worker(request), get_resources(request)
-    max_age_days = resources.settings.worker_credential_rotation_days
     async with resources.system_connection(worker.workspace_id) as conn, conn.transaction():
-        token = await credentials.issue_token(conn, worker, resources.pepper, max_age_days)
+        token = await credentials.issue_token(conn, worker, resources.pepper)
     return _json({"token": token})
 
 

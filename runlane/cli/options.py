@@ -240,25 +240,12 @@ def confirm_cancel(noun: str, filters: Mapping[str, str], *, yes: bool) -> None:
     typer.confirm(f"Cancel every {noun} with {conditions}?", abort=True, err=True)
 
 
-def export_app_options(
-    apps: list[str] | None,
-    directory: Path | None,
-    python: str | None,
-    *,
-    queues: list[str] | None = None,
-    reload: bool = False,
-) -> None:
+def export_app_options(apps: list[str] | None, directory: Path | None) -> None:
     """Set the `RUNLANE_WORK_*` environment variables that tell workers where the user's task code is.
 
     Child processes inherit the variables. If an argument is None, its variable is not changed.
     """
-    values = {
-        "APPS": ",".join(apps or ()),
-        "APP_DIR": directory,
-        "PYTHON": python,
-        "QUEUES": ",".join(queues or ()),
-        "RELOAD": reload,
-    }
+    values = {"APPS": ",".join(apps or ()), "APP_DIR": directory}
     os.environ.update({f"RUNLANE_WORK_{name}": str(value) for name, value in values.items() if value})
 
 

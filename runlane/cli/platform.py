@@ -38,7 +38,7 @@ from runlane.local.embedded.supervisor import Stack
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.scanning.worker.commands import load_commands
 from runlane.scanning.worker.credentials import delete_credential
-from runlane.settings import Settings
+from runlane.settings import Settings, describe_unknown_variables
 
 PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
     "api": ("admin", "serve", "api"),
@@ -83,6 +83,13 @@ class PlatformOptions:
     """Stop the servers even if this process is killed."""
     fork_server: ForkServer | None = None
     """A running server of `PRELOADED_MODULES`, which saves consecutive installations from importing them."""
+    python: str = ""
+    reload: bool = False
+    """This and `python` are the queue worker's options of the same names."""
+    enable_noop: bool = False
+    """Let runs use the tool for tests, which can hang or flood a scan worker."""
+    entry_point: str = "runlane.cli"
+    """The module that each process runs. Tests wrap it to change constants."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,12 +116,14 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
     """
     configured = Settings.load()
     check_values(configured, ())  # Before any server starts.
+    for warning in describe_unknown_variables():
+        note(f"warning: {warning}")
     commands = load_commands(configured.connector_dir)
     async with Stack.open(
         options.state_dir,
         env,
         guarded=options.guarded,
-        preload=PRELOADED_MODULES,
+        preload=(*PRELOADED_MODULES, options.entry_point),
         fork_server=options.fork_server,
         report=note,
     ) as stack:
@@ -122,11 +131,11 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
         # In a process of its own, so that Alembic does not stay in the supervisor's memory.
         migration = ProcessSpec("migrate", python_argv("runlane.cli", "admin", "migrate"))
-        await migrate_database(settings, lambda _: stack.run_once(migration))
+        await migrate_database(settings, lambda _: stack.run_once(migration), enable_noop=options.enable_noop)
         if settings.work_apps:  # Report import errors here, and accept the tasks as soon as the API is up.
             from runlane.processes.queue_worker import register_application
 
-            await register_application(settings)
+            await register_application(settings, options.python)
         seeded = await _seed(options, settings)
         if manifests := [command.manifest for command in commands.values()]:
             await register_connectors(settings, UUID(seeded.profile.workspace_id), manifests)
@@ -139,7 +148,7 @@ async def _start_processes(stack: Stack, options: PlatformOptions, seeded: Seede
         async with asyncio.TaskGroup() as group:
             group.create_task(stack.start_temporal_ui(), name="start-temporal-ui")
             for name in options.processes:
-                spec = _spec(name, stack, seeded)
+                spec = _spec(name, stack, options, seeded)
                 group.create_task(stack.start_process(spec), name=f"start-{name}")
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
@@ -161,7 +170,7 @@ async def _seed(options: PlatformOptions, settings: Settings) -> Seeded:
     return seeded
 
 
-def _spec(name: str, stack: Stack, seeded: Seeded) -> ProcessSpec:
+def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> ProcessSpec:
     profile = seeded.profile
     port = str(stack.port("api"))
     env = {"RUNLANE_API_URL": profile.api_url, "RUNLANE_API_PORT": port, "PYTHONUNBUFFERED": "1"}
@@ -169,10 +178,14 @@ def _spec(name: str, stack: Stack, seeded: Seeded) -> ProcessSpec:
     if first_port := settings.metrics_port:
         env["RUNLANE_METRICS_PORT"] = str(first_port + list(PROCESSES).index(name))
     ready: Callable[[], Awaitable[None]] | None = None
+    argv = python_argv(options.entry_point, *PROCESSES[name])
     if name == "api":
         ready = ApiProbe(profile).ready
     elif name == "gateway":
         ready = partial(check_listening, stack.port("gateway"))
+    elif name == "work":
+        argv += ("--python", options.python) if options.python else ()
+        argv += ("--reload",) if options.reload else ()
     elif name == "scan":
         ready = WorkerProbe(ApiProbe(profile), seeded.last_join).ready
         env |= dict.fromkeys(SERVER_ONLY_VARIABLES, "")
@@ -180,8 +193,7 @@ def _spec(name: str, stack: Stack, seeded: Seeded) -> ProcessSpec:
         if settings.public_url:  # This host may neither reach nor trust a published installation's TLS proxy.
             env["RUNLANE_GATEWAY_PUBLIC_ADDRESS"] = f"127.0.0.1:{settings.gateway_port}"
             env["RUNLANE_S3_PUBLIC_URL"] = settings.s3_endpoint
-    argv = python_argv("runlane.cli", *PROCESSES[name])
-    drain_s = {"work": settings.work_drain_timeout_s, "scan": settings.worker_drain_timeout_s}.get(name, 0)
+    drain_s = {"work": settings.queue_drain_s, "scan": settings.scan_drain_s}.get(name, 0)
     # A stopping scan worker releases its jobs through the API and reports its batches through the gateway.
     stops_last = name in {"api", "gateway"}
     return ProcessSpec(name, argv, env, ready, stop_grace_s=drain_s + STOP_GRACE_S, stops_last=stops_last)

@@ -28,10 +28,7 @@ _TEMPORAL_CREDENTIALS: Final = "Check RUNLANE_TEMPORAL_API_KEY and RUNLANE_TEMPO
 _TEMPORAL_REJECTIONS: Final = {
     # The SDK reports all connection failures as text.
     "InvalidCertificate": f"Its certificate is not trusted. {_CA_REMEDY}",
-    "InvalidContentType": (
-        "It does not use TLS. Use its TLS port, or an address without https:// and "
-        "RUNLANE_TEMPORAL_TLS=false."
-    ),
+    "InvalidContentType": "It does not use TLS. Use its TLS port, or http://host:port.",
     "AlertReceived": f"It ended the TLS handshake. {_TEMPORAL_CREDENTIALS}",
     "Unauthenticated": f"It rejected the credentials. {_TEMPORAL_CREDENTIALS}",
     "PermissionDenied": f"It denied access. {_TEMPORAL_CREDENTIALS}",

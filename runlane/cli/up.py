@@ -51,16 +51,13 @@ def _is_in_foreground() -> bool:
         return False
 
 
-async def run_up(
-    state_dir: Path, networks: tuple[str, ...], *, is_detached: bool, load_feeds: bool | None
-) -> None:
+async def run_up(options: PlatformOptions, *, is_detached: bool, load_feeds: bool | None) -> None:
     """Start the local installation and run it until SIGINT or SIGTERM. A signal also aborts the start-up.
 
     Raises:
-        CommandError: Another process is already running an installation in `state_dir`.
+        CommandError: Another process is already running an installation in the state directory.
     """
     configure("console", "warning")
-    options = PlatformOptions(state_dir, networks)
     try:
         await until_interrupted(_run(options, is_detached=is_detached, load_feeds=load_feeds))
     except Conflict as error:

@@ -50,7 +50,7 @@ _CHECK_REGION: Final = "Check RUNLANE_S3_REGION and RUNLANE_S3_ENDPOINT."
 _REMEDIES: Final = {
     "InvalidAccessKeyId": _CHECK_KEYS,
     "SignatureDoesNotMatch": _CHECK_KEYS,
-    "AccessDenied": "Check the RUNLANE_S3_*_BUCKET settings and the permissions of the key or role.",
+    "AccessDenied": "Check RUNLANE_S3_BUCKET and the permissions of the key or role.",
     "NoSuchBucket": "Run `runlane admin migrate` to create it.",
     "AuthorizationHeaderMalformed": _CHECK_REGION,
     "PermanentRedirect": _CHECK_REGION,
@@ -195,9 +195,8 @@ def parse_workspace_id(key: str) -> UUID | None:
 class Storage:
     """An S3 client for one kind of stored object, such as job results.
 
-    `bucket` is the default bucket name for this kind of object. `config.buckets` can map it to another name.
-
-    If `config.prefix` is set, the client transparently prepends `<prefix>/<bucket>/` to every key.
+    `bucket` is the default bucket for this kind of object. In a shared bucket it becomes part of the prefix,
+    which the client transparently prepends to every key.
 
     Methods raise `Unavailable` if the server is unreachable or rejects the request.
     """
@@ -205,8 +204,8 @@ class Storage:
     def __init__(
         self, config: StorageConfig, bucket: str = names.RESULTS_BUCKET, *, timeout_s: float = 60.0
     ) -> None:
-        self._bucket = config.buckets.get(bucket, bucket)
-        self._prefix = f"{config.prefix}/{bucket}/" if config.prefix else ""
+        path = f"{config.shared_bucket.rstrip('/')}/{bucket}/".lstrip("/")
+        self._bucket, _, self._prefix = path.partition("/")
         self._config = config
         self._credentials = (
             StaticProvider(config.access_key, config.secret_key)

@@ -3,7 +3,6 @@
 They are defined here so that `Settings` can build them without importing the modules that use them.
 """
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -20,9 +19,8 @@ class StorageConfig:
     secret_key: str = field(repr=False)
     region: str
     public_url: str = ""
-    buckets: Mapping[str, str] = field(default_factory=dict)
-    """The actual bucket for each default name in `runlane.core.names`."""
-    prefix: str = ""
+    shared_bucket: str = ""
+    """`bucket` or `bucket/prefix` for all objects. If empty, each kind of object has its own bucket."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,6 +60,7 @@ WORKERS_CHANNEL: Final = "runlane_workers"  # The id of a scan worker whose row 
 RESULTS_BUCKET: Final = "job-results"  # Source: job registry specification, "Results".
 AUDIT_BUCKET: Final = "audit-archive"
 SCREENSHOTS_BUCKET: Final = "screenshots"
+BUCKETS: Final = (RESULTS_BUCKET, SCREENSHOTS_BUCKET, AUDIT_BUCKET)
 
 # Container labels
 CONTAINER_HOME: Final = "runlane.home"

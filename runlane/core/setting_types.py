@@ -14,6 +14,7 @@ from pydantic import AfterValidator
 
 _HOST: Final = r"(\[[0-9A-Fa-f:.]+\]|[\w.-]+)"
 _PORT: Final = r":(?P<port>\d{1,5})"
+_BUCKET: Final = r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]"
 _SEGMENT: Final = r"[A-Za-z0-9][\w.-]*"
 
 
@@ -80,21 +81,22 @@ GrpcAddress = Annotated[
     str,
     _matching(rf"(https://)?{_HOST}{_PORT}|https://{_HOST}", "Use host:port, or https://host:port for TLS."),
 ]
+TemporalAddress = Annotated[
+    str,
+    _matching(rf"(https?://)?{_HOST}{_PORT}|https://{_HOST}", "Use host:port, or https://host:port for TLS."),
+]
 RedisUrl = Annotated[str, checked(_check_redis_url)]
 CaFile = Annotated[str, checked(_check_ca_file)]
 ProxyList = Annotated[str, checked(_check_proxies)]
 ToolsetList = Annotated[
     str, _matching(r"(\s*([\w-]+\s*(=\s*\d+\s*)?)?(,|$))+", "Use name=slots pairs, such as probe=8,nmap=2.")
 ]
-BucketName = Annotated[
+BucketPath = Annotated[
     str,
     _matching(
-        r"(?!.*(\.\.|\.-|-\.))(?![\d.]+$)[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]",
-        "Use 3 to 63 lowercase letters, digits, dots and hyphens.",
+        rf"(?=.{{,264}}$)(?![^/]*(\.\.|\.-|-\.))(?![\d.]+(/|$)){_BUCKET}(/{_SEGMENT})*/?",
+        "Use a name of 3 to 63 lowercase letters, digits, dots and hyphens, optionally followed by a short "
+        "path, as in acme-runlane/production.",
     ),
-]
-KeyPrefix = Annotated[
-    str,
-    _matching(rf"(?=.{{,200}}$){_SEGMENT}(/{_SEGMENT})*/?", "Use a short path such as runlane/production."),
 ]
 Region = Annotated[str, _matching(r"[A-Za-z0-9]([\w-]{,61}[A-Za-z0-9])?", "Use a name such as us-east-1.")]

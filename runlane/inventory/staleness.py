@@ -17,6 +17,8 @@ from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory import events
 from runlane.inventory.triage import IS_OPEN
 
+STALE_AFTER_DAYS: Final = 30
+
 _CUTOFF: Final = "statement_timestamp() - make_interval(days => $days)"
 _OF_ASSET: Final = "o.workspace_id = a.workspace_id AND o.asset_id = a.id"
 _IS_ADDRESS: Final = "pg_input_is_valid(a.value, 'inet')"

@@ -308,20 +308,21 @@ async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[
     return await _change_status(conn, _EXPIRE, locked)
 
 
-def _is_long_unreachable(days: int) -> query.Condition:
-    return vulnerabilities.c.unreachable_at + timedelta(days=days) < func.statement_timestamp()
+_IS_LONG_UNREACHABLE: Final = (
+    vulnerabilities.c.unreachable_at + timedelta(days=30) < func.statement_timestamp()
+)
 
 
-async def find_long_unreachable(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Return one page of the findings that have been unreachable for `days` days, across all workspaces."""
+async def find_long_unreachable(conn: Connection, after: UUID, limit: int) -> list[UUID]:
+    """Return one page of the findings that have been unreachable for 30 days, across all workspaces."""
     key = vulnerabilities.c.id
-    statement = select(key).where(_is_long_unreachable(days), key > after)
+    statement = select(key).where(_IS_LONG_UNREACHABLE, key > after)
     return await query.fetch_values(conn, statement.order_by(key).limit(limit))
 
 
-async def close_unreachable(conn: Connection, finding_ids: Sequence[UUID], days: int) -> list[UUID]:
+async def close_unreachable(conn: Connection, finding_ids: Sequence[UUID]) -> list[UUID]:
     """Close the findings that `find_long_unreachable` found, and return their IDs. Idempotent."""
-    locked = await _lock(conn, _is_long_unreachable(days), query.any_of(vulnerabilities.c.id, finding_ids))
+    locked = await _lock(conn, _IS_LONG_UNREACHABLE, query.any_of(vulnerabilities.c.id, finding_ids))
     return await _change_status(conn, _CLOSE, locked)
 
 

@@ -4,13 +4,11 @@ Source: job registry specification, "When something goes wrong" and "Retention".
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
-
-from runlane.work.states import AgingPolicy
 
 
 class SweepPart(StrEnum):
@@ -183,24 +181,17 @@ class Retention:
     """The number of days for which each kind of data is kept before a sweep deletes it."""
 
     jobs_days: int = 180
-    results_days: int = 30
-    audit_days: int = 90
-    commands_days: int = 7
-    deliveries_days: int = 30
-    notifications_days: int = 30
-    statistics_days: int = 800
-    idempotency_days: int = 1
-    work_days: int = 7
-    stale_days: int = 30
-    unreachable_days: int = 30
     routine_jobs_days: int = 7
+    audit_days: int = 90
+    results_days: int = 30
 
 
 @dataclass(frozen=True, slots=True)
 class SweepConfig:
-    """The operator's settings for sweeps."""
+    """The periods that sweeps apply."""
 
     retention: Retention = Retention()
+    aging_interval_s: int = 0
+    """How long a due work item waits to gain one priority level. 0 disables aging."""
     poll_s: float = 60.0
     """How long a scan worker may leave eligible work unclaimed."""
-    aging: AgingPolicy = field(default_factory=AgingPolicy)

@@ -28,6 +28,7 @@ from runlane.registry.jobs.rotation import MAX_AGE_DAYS
 
 OUTBOX_DAYS: Final = 7
 """The database function that drops partitions enforces the same minimum age."""
+STATISTICS_DAYS: Final = 800
 
 _OLD_PARTITIONS: Final = f"""
 SELECT c.relname FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
@@ -157,7 +158,7 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
         AND (a.ended_at IS NULL OR a.ended_at > clock_timestamp() - interval '1 day'))"""
     unused = "NOT EXISTS (SELECT FROM jobs j WHERE j.dispatch_id = r.id AND j.completed_at IS NULL)"
     compacted = "r.closed_at IS NOT NULL AND r.run_id IN (SELECT run_id FROM run_outcomes)"
-    old_notification = older("updated_at", periods.notifications_days)
+    old_notification = older("updated_at", 30)
     # A stream subscriber whose position is below `pruned_seq` has missed notifications.
     watermark = f"""
     UPDATE notification_state SET pruned_seq = greatest(pruned_seq, gone.seq)
@@ -165,18 +166,18 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
     WHERE gone.seq > pruned_seq
     """
     return (
-        PruneRule("commands", older("done_at", periods.commands_days)),
+        PruneRule("commands", older("done_at", 7)),
         PruneRule("dispatches", f"({older('closed_at', periods.jobs_days)} OR {compacted}) AND {unused}"),
-        PruneRule("deliveries", f"{older('ended_at', periods.deliveries_days)} AND r.state <> 'pending'"),
+        PruneRule("deliveries", f"{older('ended_at', 30)} AND r.state <> 'pending'"),
         PruneRule("delivery_windows", older("started_at", 1)),
         PruneRule("operations", older("finished_at", periods.jobs_days)),
         PruneRule("pauses", older("resumed_at", periods.jobs_days)),
         PruneRule("schedule_firings", f"{older('due_at', periods.jobs_days)} AND r.outcome <> 'buffered'"),
         PruneRule("service_checks", older("tried_at", max(periods.jobs_days, MAX_AGE_DAYS))),
         PruneRule("run_shards", older("closed_at", periods.jobs_days)),
-        PruneRule("idempotency_keys", older("created_at", periods.idempotency_days)),
+        PruneRule("idempotency_keys", older("created_at", 1)),
         PruneRule("notifications", old_notification, watermark),
-        PruneRule("daily_statistics", older("day", periods.statistics_days)),
+        PruneRule("daily_statistics", older("day", STATISTICS_DAYS)),
         PruneRule("notification_mutes", older("until", 1)),
         PruneRule("rate_shares", unshared),
         PruneRule("rate_waiters", older("checked_at", 1)),

@@ -30,7 +30,7 @@ from runlane.settings import Settings
 from runlane.work import applications, triggers
 from runlane.work.claims import PLANNER_SETTINGS, find_queues
 from runlane.work.functions import WorkerFunctions
-from runlane.work.kinds import AnyKind
+from runlane.work.kinds import AnyKind, ProcessLimits
 from runlane.work.registry import load_kinds
 from runlane.work.runner import client_functions
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
@@ -60,22 +60,17 @@ def build_functions(settings: Settings) -> WorkerFunctions:
     return functions
 
 
-async def register_application(settings: Settings) -> Program:
+async def register_application(settings: Settings, python: str = "") -> Program:
     """Load the application's handler modules (`work_apps`) and register their kinds of work item.
 
-    From then on, the API accepts items of these kinds.
+    From then on, the API accepts items of these kinds. For `python`, see `load_application`.
 
     Raises:
         Invalid: The modules cannot be loaded, or a name belongs to another application (`kind.application`).
     """
     modules, loader = settings.work_apps.replace(",", " ").split(), uuid4().hex
-    program = await load_application(
-        modules,
-        settings.work_app_dir,
-        settings.work_python,
-        settings.work_process_limits,
-        settings.work_app_name,
-    )
+    limits = ProcessLimits(settings.work_memory_limit_mb)
+    program = await load_application(modules, settings.work_app_dir, python, limits, settings.work_app_name)
     async with (
         await connect_database(settings, "runlane-work") as pool,
         pool.acquire() as conn,
@@ -106,36 +101,47 @@ async def check_scopes(conn: Connection, kind: AnyKind) -> None:
             raise Invalid(f"Task {kind.name} has on= with {scope}. {problem}", code="kind.application")
 
 
-async def run_queue_worker(settings: Settings, stop: asyncio.Event) -> None:
+async def run_queue_worker(
+    settings: Settings,
+    stop: asyncio.Event,
+    *,
+    python: str = "",
+    queues: Sequence[str] = (),
+    reload: bool = False,
+) -> None:
     """Process work items until `stop` is set, then give running handlers time to finish.
 
+    The keyword arguments are the options of `runlane worker queue`.
+
     Raises:
-        Invalid: The application (`kind.application`) or the slot settings (`work.slots`) are invalid.
+        Invalid: The application is invalid (`kind.application`).
     """
-    queues = settings.work_queues.replace(",", " ").split()
-    reserved = 0 if queues and ClaimLane.EXTRACTION not in queues else settings.work_extraction_slots
-    slots = WorkerSlots.with_defaults(settings.work_slots, reserved)
-    versions = _load_versions(settings, stop)
+    slots = WorkerSlots.with_reservation(settings.work_slots)
+    if queues and ClaimLane.EXTRACTION not in queues:
+        slots = WorkerSlots(slots.total, extraction=0)
+    versions = _load_versions(settings, stop, python, reload=reload)
     application = await unless_stopped(anext(versions), stop)
     while not stop.is_set():
         async with _serve(settings, application, slots, queues, stop):
             application = await anext(versions, None)
 
 
-async def _load_versions(settings: Settings, stop: asyncio.Event) -> AsyncIterator[Program | None]:
-    """Yield the application, and with `work_reload` each edited version that loads, until `stop` is set."""
-    if not (settings.work_reload and settings.work_apps):
-        yield await register_application(settings) if settings.work_apps else None
+async def _load_versions(
+    settings: Settings, stop: asyncio.Event, python: str, *, reload: bool
+) -> AsyncIterator[Program | None]:
+    """Yield the application, and with `reload` each edited version that loads, until `stop` is set."""
+    if not (reload and settings.work_apps):
+        yield await register_application(settings, python) if settings.work_apps else None
         await stop.wait()
         return
     read_times = partial(read_modification_times, settings.work_app_dir)
     times = await asyncio.to_thread(read_times)
-    yield await register_application(settings)
+    yield await register_application(settings, python)
     while not stop.is_set():
         previous, times = times, await asyncio.to_thread(read_times)
         if times != previous:
             try:
-                yield await register_application(settings)
+                yield await register_application(settings, python)
             except Invalid as error:
                 log.warning("work_reload_failed", reason=error.detail)
         await pause(RELOAD_INTERVAL, stop)
@@ -181,7 +187,7 @@ async def _serve(
     pool = await unless_stopped(connect_database(settings, "runlane-work", PLANNER_SETTINGS), stop)
     function_pool = await open_pool(
         settings.database_system_url,
-        size=min(slots.total, settings.database_worker_pool_size),
+        size=min(slots.total, settings.database_pool_size),
         name="runlane-work-functions",
         min_size=0,
     )
@@ -195,8 +201,7 @@ async def _serve(
         settings.work_limits,
         functions=build_functions(settings),
         function_pool=function_pool,
-        process_limits=settings.work_process_limits,
-        max_prefetch=settings.work_max_prefetch,
+        process_limits=ProcessLimits(settings.work_memory_limit_mb),
         lock_fd=lock.enter_context(hold_lock(lock_folder, incarnation)),
         queues=queues,
     )
@@ -216,7 +221,7 @@ async def _serve(
             with _cancelling(heartbeats):  # The items of a draining worker are not stalled.
                 with _cancelling(loops), monitor_database(pool):
                     yield
-                await executor.drain(timedelta(seconds=settings.work_drain_timeout_s))
+                await executor.drain(timedelta(seconds=settings.queue_drain_s))
         with suppress(*DRIVER_ERRORS):  # The registration then expires instead.
             async with asyncio.timeout(3), pool.acquire() as conn:
                 await applications.mark_stopped(conn, incarnation)

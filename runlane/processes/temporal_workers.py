@@ -53,6 +53,8 @@ RESULT_SLOTS = 8
 SWEEP_SLOTS = 4
 DELIVERY_SLOTS = 300 + MAX_WAITING
 """Integrations that are sending or waiting to send. This exceeds one workspace's integration quota."""
+BATCH_HEARTBEAT_TIMEOUT_S = 30.0
+"""The time without a heartbeat after which a batch is considered lost."""
 SCHEDULE_CHECK_INTERVAL_S = 30.0
 BUILD_ID = version("runlane")
 """By default Temporal hashes every loaded module, which takes 0.3 s and copies 20 MiB of shared memory."""
@@ -82,9 +84,7 @@ async def connect_database(settings: Settings, name: str, planner: Mapping[str, 
     url = settings.session_database_url if planner else settings.database_system_url
     return await _retry_forever(
         "postgresql",
-        lambda: open_pool(
-            url, size=settings.database_worker_pool_size, name=name, min_size=1, planner=planner
-        ),
+        lambda: open_pool(url, size=settings.database_pool_size, name=name, min_size=1, planner=planner),
     )
 
 
@@ -105,7 +105,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
     """Run workflows and their activities until `stop` is set, then let running activities finish."""
     client = await unless_stopped(connect_temporal(settings), stop)
     pool = await unless_stopped(connect_database(settings, "runlane-core"), stop)
-    activities = RunActivities(pool, heartbeat_s=settings.worker_heartbeat_timeout_s)
+    activities = RunActivities(pool, heartbeat_s=BATCH_HEARTBEAT_TIMEOUT_S)
     worker = Worker(
         client,
         task_queue=names.CORE_QUEUE,

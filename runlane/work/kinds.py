@@ -16,8 +16,6 @@ AnyKind: TypeAlias = WorkKind[Payload] | KindSpec
 
 MAX_ATTEMPTS: Final = 3  # Source: work queue specification, "Retry with Exponential Backoff".
 ITEM_TIMEOUT: Final = timedelta(minutes=30)
-EXTRACTION_SLOTS: Final = 3
-MAX_PREFETCH: Final = 256
 
 
 def eligible_queues(claim_lane: str, served: Sequence[str]) -> list[str]:

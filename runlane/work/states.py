@@ -4,7 +4,6 @@
 Source: work queue specification, "Work Item Lifecycle".
 """
 
-from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
 from typing import Final
@@ -73,18 +72,6 @@ INTERRUPTED_ERROR: Final = (
     "work.interrupted: The worker stopped or died during the only attempt (max_attempts=1). "
     "Check what the task has done before you retry it."
 )
-
-
-@dataclass(frozen=True, slots=True)
-class AgingPolicy:
-    """The rule that raises a runnable work item's priority by one for every `step_s` seconds that it waits.
-
-    A `step_s` of 0 disables this.
-    """
-
-    step_s: int = 0
-    ceiling: int = 10
-    """Aging stops here. The default is the highest priority in the specification."""
 
 
 def allows_sql(verb: WorkVerb, alias: str = "work_items") -> str:

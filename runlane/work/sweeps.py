@@ -10,17 +10,20 @@ its data back.
 """
 
 from collections.abc import Sequence
-from dataclasses import asdict
 from typing import Final
 from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.work.states import AgingPolicy, WorkVerb, allows_sql
+from runlane.work.states import WorkVerb, allows_sql
 
-_GAIN: Final = """least(
+MAX_AGED_PRIORITY: Final = 10
+"""Aging stops at the highest priority in the specification."""
+ARCHIVE_AFTER_DAYS: Final = 7
+
+_GAIN: Final = f"""least(
   floor(extract(epoch FROM statement_timestamp() - greatest(w.run_after, w.created_at)) / $step_s::int)
-  - w.aged, $ceiling::int - w.priority)"""
+  - w.aged, {MAX_AGED_PRIORITY} - w.priority)"""
 
 _SHOULD_RISE: Final = f"{allows_sql(WorkVerb.CLAIM, 'w')} AND {_GAIN} > 0"
 
@@ -45,22 +48,22 @@ RETURNING w.id
 """
 
 
-async def find_overdue(conn: Connection, after: UUID, limit: int, policy: AgingPolicy) -> list[UUID]:
+async def find_overdue(conn: Connection, after: UUID, limit: int, step_s: int) -> list[UUID]:
     """Return the next page of ids of work items that have waited long enough to gain priority.
 
-    The list is empty if `policy` disables priority increases.
+    An item gains one level for every `step_s` seconds. With 0, the list is empty.
     """
-    if not policy.step_s:
+    if not step_s:
         return []
-    return await query.fetch_values(conn, _FIND_OVERDUE, **asdict(policy), after=after, limit=limit)
+    return await query.fetch_values(conn, _FIND_OVERDUE, step_s=step_s, after=after, limit=limit)
 
 
-async def raise_priorities(conn: Connection, ids: Sequence[UUID], policy: AgingPolicy) -> list[UUID]:
+async def raise_priorities(conn: Connection, ids: Sequence[UUID], step_s: int) -> list[UUID]:
     """Raise the priority of these work items according to how long they have waited.
 
     Returns the ids of the items that changed. Idempotent, and skips locked rows.
     """
-    return await query.fetch_values(conn, _AGE, **asdict(policy), ids=ids)
+    return await query.fetch_values(conn, _AGE, step_s=step_s, ids=ids)
 
 
 # Index: work_items_archival.

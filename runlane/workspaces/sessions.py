@@ -49,6 +49,7 @@ from runlane.workspaces.members import (
     record_sign_in,
 )
 
+SESSION_LIFETIME: Final = timedelta(hours=12)
 LINK_LIFETIME: Final = timedelta(hours=1)
 RECENT: Final = timedelta(minutes=10)
 """How long a sign-in, or a code that confirmed an action, counts for sensitive actions."""
@@ -244,7 +245,6 @@ async def open_session(
     conn: Connection,
     sign_in: SignIn,
     factor_id: UUID | None,
-    lifetime: timedelta,
     pepper: bytes,
     *,
     used_password: bool = False,
@@ -262,7 +262,7 @@ async def open_session(
     if await query.fetch_value(conn, current) != factor_id:
         raise Unauthenticated("Your second factor has just changed. Sign in again.", code="sign_in.invalid")
     await record_member_action(conn, member, AuditAction.MEMBER_SIGN_IN)
-    return await _issue_token(conn, sessions, sign_in, lifetime, pepper, used_password=used_password)
+    return await _issue_token(conn, sessions, sign_in, SESSION_LIFETIME, pepper, used_password=used_password)
 
 
 async def renew_session(conn: Connection, session: Session, pepper: bytes, *, used_code: bool) -> str:

@@ -33,6 +33,7 @@ from tests.chaos.bus_tenants import NETWORKS, Tenant, WebhookLog, make_tenants, 
 from tests.chaos.fault_injector import FaultInjector
 from tests.chaos.plan import BUS_WEIGHTS, DATA_LOSSES, Injection, plan
 from tests.e2e.installation import DATABASE_ERRORS, remaining_problems, until
+from tests.support.tuned_cli import ENTRY_POINT
 
 REPLICAS: Final = ("lanes", "lanes-2")
 SENDERS: Final = ("results", "core", "postgres")
@@ -82,7 +83,7 @@ class BusPlan:
 
     @property
     def settings(self) -> dict[str, str]:
-        cap = {"RUNLANE_STREAM_MAX_LENGTH": str(SMALL_CAP)} if self.seed % 2 else {}
+        cap = {"TEST_STREAM_MAX_LENGTH": str(SMALL_CAP)} if self.seed % 2 else {}
         return {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": NETWORKS, **cap}
 
     @property
@@ -153,7 +154,7 @@ class BusChaosRun:
 
     async def _start_second_replica(self) -> None:
         env = {"RUNLANE_API_URL": self._platform.settings.api_url, "PYTHONUNBUFFERED": "1"}
-        argv = python_argv("runlane.cli", "admin", "serve", "lanes")
+        argv = python_argv(ENTRY_POINT, "admin", "serve", "lanes")
         await self._platform.stack.start_process(ProcessSpec(REPLICAS[1], argv, env))
 
     async def _lanes_started(self) -> bool:
@@ -278,9 +279,14 @@ async def open_bus_run(
 ) -> AsyncIterator[BusChaosRun]:
     """Start the servers and processes for a run."""
     options = PlatformOptions(
-        folder, processes=("core", "results", "lanes"), guarded=True, fork_server=fork_server
+        folder,
+        processes=("core", "results", "lanes"),
+        guarded=True,
+        fork_server=fork_server,
+        enable_noop=True,
+        entry_point=ENTRY_POINT,
     )
-    environment = {**env, "RUNLANE_LOG_LEVEL": "info", "RUNLANE_ENABLE_NOOP_TOOL": "true", **planned.settings}
+    environment = {**env, "RUNLANE_LOG_LEVEL": "info", **planned.settings}
     async with open_webhook_log() as webhooks, open_platform(options, environment) as platform:
         pool = await open_pool(
             platform.settings.database_system_url, size=PUBLISHERS + 3, name="chaos", min_size=0

@@ -77,7 +77,7 @@ class Containers:
     def settings(self) -> dict[str, str]:
         """The settings that enable container mode."""
         return {
-            "RUNLANE_CONTAINER_ENGINE_URL": self.url,
+            "DOCKER_HOST": self.url,
             "RUNLANE_CONTAINER_ALLOWED_IMAGES": ",".join(self.images.values()),
             "RUNLANE_CONTAINER_NETWORK": self.lab.network,
         }

@@ -277,7 +277,7 @@ class _Scenario:
     async def _run_work_item(self, stalled: list[UUID]) -> None:
         """Check that no hostile item is claimed between the neighbour's request and its item's claim."""
         running = "SELECT count(*) >= $2 FROM work_items WHERE id = ANY($1) AND status = 'running'"
-        slots = WorkerSlots.with_defaults(self._installation.platform.settings.work_slots, None)
+        slots = WorkerSlots.with_reservation(self._installation.platform.settings.work_slots)
         await until(
             lambda: self._pool.fetchval(running, stalled, slots.total - slots.extraction), poll_s=_POLL_S
         )

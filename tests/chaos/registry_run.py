@@ -39,12 +39,12 @@ from tests.e2e.leftovers import missing_objects
 log = structlog.get_logger(__name__)
 
 _SETTINGS: Final = {
-    "RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "3",
+    "TEST_HEARTBEAT_TIMEOUT_S": "3",
     "RUNLANE_WORKER_TOOLSETS": "probe=6",
-    "RUNLANE_DISPATCH_MAX_BATCH_SIZE": "2",  # Many batches give the faults more hand-overs to hit.
+    "TEST_MAX_BATCH_SIZE": "2",  # Many batches give the faults more hand-overs to hit.
 }
-_LARGER_BATCHES: Final = LARGER_BATCHES | {"RUNLANE_DISPATCH_MAX_BATCH_SIZE": "5"}
-_DRAINING: Final = {"RUNLANE_WORKER_DRAIN_TIMEOUT_S": "2"}
+_LARGER_BATCHES: Final = LARGER_BATCHES | {"TEST_MAX_BATCH_SIZE": "5"}
+_DRAINING: Final = {"RUNLANE_DRAIN_TIMEOUT_S": "2"}
 CHECK_EVERY_S: Final = 3.0
 IDLE_LIMIT_S: Final = 240.0
 """The time allowed for all runs to close after the last injection."""

@@ -25,10 +25,10 @@ SAMPLES: Final = 20
 SLEEP_S: Final = 0.01
 
 _SETTINGS: Final = {
-    "RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": str(HEARTBEAT_S),
+    "TEST_HEARTBEAT_TIMEOUT_S": str(HEARTBEAT_S),
     "RUNLANE_WORKER_TOOLSETS": "probe=16",
     "RUNLANE_DISPATCH_MIN_BATCH_SIZE": "4",
-    "RUNLANE_DISPATCH_MAX_BATCH_SIZE": "4",
+    "TEST_MAX_BATCH_SIZE": "4",
 }
 """Any two workers can hold all jobs, and every cancelled job has others in its batch."""
 

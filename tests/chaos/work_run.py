@@ -25,13 +25,14 @@ from tests.chaos.work_checks import LogEntry, check_work, read_execution_log
 from tests.chaos.work_kinds import EXECUTION_LOG, HOLD, SLEEP, SleepPayload
 from tests.e2e.installation import IDLE_TIMEOUT_S, remaining_problems
 from tests.support.paths import ROOT
+from tests.support.tuned_cli import ENTRY_POINT
 from tests.support.waiting import is_process_alive, until
 from tests.support.work.work_queue_harness import QueueHarness
 
 ITEMS: Final = 5_000
 KILLS: Final = 14
 WORKERS: Final = ("work-1", "work-2")
-SETTINGS: Final = {"RUNLANE_WORK_EXTRACTION_SLOTS": "0", "RUNLANE_LOG_LEVEL": "info"}
+SETTINGS: Final = {"TEST_EXTRACTION_SLOTS": "0", "RUNLANE_LOG_LEVEL": "info"}
 
 LONG: Final = max(3 * SLEEP.lease, SLEEP.lease + GRACE) + timedelta(seconds=10)
 """The duration of the first two items, which would be reclaimed without lease renewal."""
@@ -97,7 +98,7 @@ async def run_work_chaos(folder: Path, plan: WorkPlan, fork_server: ForkServer |
         await open_pool(platform.settings.database_system_url, size=2, name="chaos") as pool,
     ):
         await platform.stack.stop_process("temporal")
-        argv = python_argv("runlane.cli", *PROCESSES["work"])
+        argv = python_argv(ENTRY_POINT, *PROCESSES["work"])
         await asyncio.gather(*(platform.stack.start_process(ProcessSpec(name, argv)) for name in WORKERS))
         return await _WorkChaosRun(platform, pool, folder / "executions").run(plan)
 

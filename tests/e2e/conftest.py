@@ -10,6 +10,7 @@ import pytest_asyncio
 
 from runlane.cli.platform import PRELOADED_MODULES
 from runlane.local.embedded.fork_server import ForkServer
+from tests.support.tuned_cli import ENTRY_POINT
 
 
 @pytest_asyncio.fixture(scope="session")
@@ -21,5 +22,6 @@ async def fork_server(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator
     folder = tmp_path_factory.mktemp("fork-server")
     env = {name: value for name, value in os.environ.items() if not name.startswith("RUNLANE_")}
     env["RUNLANE_STATE_DIR"] = str(folder)  # `leftovers.orphan_processes` finds forked processes by it.
-    async with aclosing(ForkServer.start(PRELOADED_MODULES, env, folder / "fork-server.log")) as server:
+    modules = (*PRELOADED_MODULES, ENTRY_POINT)
+    async with aclosing(ForkServer.start(modules, env, folder / "fork-server.log")) as server:
         yield server

@@ -32,12 +32,14 @@ from runlane.local.lab.server import Lab
 from runlane.maintenance.invariants import Violation, check
 from runlane.processes.temporal_workers import connect_temporal
 from runlane.registry.lifecycle.states import JOBS, RUNS
+from runlane.scanning.worker.config import engine_url
 from runlane.scanning.worker.confinement import marked_processes
 from runlane.workspaces.service import allow_networks
 from tests.e2e import leftovers
 from tests.replay.description import describe
 from tests.support.registry.run_harness import wait_for_workflow
 from tests.support.reruns import checking_invariants
+from tests.support.tuned_cli import ENTRY_POINT
 
 log = structlog.get_logger(__name__)
 
@@ -284,9 +286,9 @@ class Installation:
 
     async def _processes(self) -> list[str]:
         """List tool processes, orphan processes and containers."""
-        engine_url, folder = self.platform.settings.engine_url, self.platform.stack.folder
+        folder = self.platform.stack.folder
         orphan_processes = await asyncio.to_thread(self._orphan_processes)
-        return [*await self.tools(), *orphan_processes, *await leftovers.containers(folder, engine_url)]
+        return [*await self.tools(), *orphan_processes, *await leftovers.containers(folder, engine_url())]
 
     async def _unfinished(self) -> list[str]:
         """Describe pending commands, events and results."""
@@ -335,13 +337,22 @@ async def open_installation(
     slow_ms: int = SLOW_MS,
     fork_server: ForkServer | None = None,
 ) -> AsyncIterator[Installation]:
-    """Start the servers, processes and lab, with `settings` in every process's environment."""
+    """Start the servers, processes and lab, with `settings` in every process's environment.
+
+    They may include the variables of `tests.support.tuned_cli`.
+    """
     base = _lab_base(192)
-    options = PlatformOptions(folder, parse_base(base).networks, guarded=True, fork_server=fork_server)
+    options = PlatformOptions(
+        folder,
+        parse_base(base).networks,
+        guarded=True,
+        fork_server=fork_server,
+        enable_noop=True,
+        entry_point=ENTRY_POINT,
+    )
     env = {
         **os.environ,
         "RUNLANE_LOG_LEVEL": "info",
-        "RUNLANE_ENABLE_NOOP_TOOL": "true",
         "RUNLANE_WORKER_TOOLSETS": "probe=8,container=2",
         **settings,
     }

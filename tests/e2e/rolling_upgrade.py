@@ -16,6 +16,7 @@ from runlane.db.connection import Pool
 from runlane.local.embedded.processes import ProcessSpec
 from tests.e2e.installation import Installation, until
 from tests.support.tcp import forward, serve_tcp
+from tests.support.tuned_cli import ENTRY_POINT
 
 RETRYABLE = frozenset({409, 429, 503})
 """409 means that another replica is handling the same request."""
@@ -28,7 +29,7 @@ MAX_OPEN_RUNS = 24
 _OPEN_JOBS = """SELECT count(*) FROM jobs j JOIN job_histories r ON r.id = j.run_id
 WHERE r.name = 'upgrade' AND j.completed_at IS NULL"""
 
-SHORT_HEARTBEATS = {"RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "10"}
+SHORT_HEARTBEATS = {"TEST_HEARTBEAT_TIMEOUT_S": "10"}
 """A batch that Temporal hands to a stopping worker or gateway is recovered only by this timeout."""
 
 PAUSE_S = 0.05
@@ -128,7 +129,7 @@ class Upgrade:
         """Start a temporary replica, restart the process, then stop the replica."""
         stack = self.installation.platform.stack
         replica = f"{name}-next"
-        argv = python_argv("runlane.cli", *PROCESSES[name])
+        argv = python_argv(ENTRY_POINT, *PROCESSES[name])
         initial_relays = await self._relays()
         await stack.start_process(ProcessSpec(replica, argv, env))
         await until(lambda: self._is_ready(replica, 1, initial_relays), STARTUP_TIMEOUT_S)

@@ -28,7 +28,7 @@ async def installation(
     tmp_path_factory: pytest.TempPathFactory, fork_server: ForkServer | None
 ) -> AsyncIterator[Installation]:
     settings = {
-        "RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": str(HEARTBEAT_S),
+        "TEST_HEARTBEAT_TIMEOUT_S": str(HEARTBEAT_S),
         "RUNLANE_MAX_INLINE_RESULT_BYTES": "0",
     }
     async with open_installation(

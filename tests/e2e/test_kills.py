@@ -27,7 +27,7 @@ async def installation(
     tmp_path_factory: pytest.TempPathFactory, fork_server: ForkServer | None
 ) -> AsyncIterator[Installation]:
     """Shared by all tests, so that they also cover repeated kills."""
-    settings = {"RUNLANE_WORKER_HEARTBEAT_TIMEOUT_S": "5"}
+    settings = {"TEST_HEARTBEAT_TIMEOUT_S": "5"}
     async with open_installation(
         tmp_path_factory.mktemp("kills"), settings, scenario="small", fork_server=fork_server
     ) as opened:

@@ -81,7 +81,7 @@ async def test_rolling_restart_loses_no_runs_and_charges_no_attempts(
     )
     settings = {
         **SHORT_HEARTBEATS,
-        "RUNLANE_DISPATCH_MAX_BATCH_SIZE": "5",  # Many batches are then in flight at each restart.
+        "TEST_MAX_BATCH_SIZE": "5",  # Many batches are then in flight at each restart.
         "RUNLANE_GATEWAY_PUBLIC_ADDRESS": f"127.0.0.1:{gateways}",
         "RUNLANE_WORKER_TOOLSETS": "probe=6",
     }

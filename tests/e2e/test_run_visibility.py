@@ -59,7 +59,7 @@ async def installation(
 ) -> AsyncIterator[Installation]:
     """An installation whose dispatch budget is small enough to require child workflows."""
     settings = {
-        "RUNLANE_DISPATCH_MAX_PER_WORKFLOW": "2",
+        "TEST_DISPATCH_BUDGET": "2",
         "RUNLANE_METRICS_HOST": METRICS_HOST,
         "RUNLANE_METRICS_PORT": str(METRICS_PORT),
         "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.port}",

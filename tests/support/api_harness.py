@@ -1,7 +1,6 @@
 """An in-process API on the test's database, and authenticated clients."""
 
 import asyncio
-from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -18,8 +17,8 @@ from runlane.workspaces.api_keys import NewKey, check_pepper, create_key
 from runlane.workspaces.service import create_workspace
 from tests.support.waiting import until
 
-_IDLE: defaultdict[int, list[FastAPI]] = defaultdict(list)
-"""Reusable applications, which are slow to build. The body limit is the only setting fixed at build time."""
+_IDLE: list[FastAPI] = []
+"""Reusable applications, which are slow to build. No setting is fixed at build time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,11 +90,10 @@ async def open_api(settings: Settings, pool: Pool) -> AsyncIterator[ApiHarness]:
 @asynccontextmanager
 async def open_app(settings: Settings) -> AsyncIterator[FastAPI]:
     """Open an application with fresh connections. Later tests reuse it, so do not modify it."""
-    idle = _IDLE[settings.body_limit_bytes]
-    app = idle.pop() if idle else create_app(settings)
+    app = _IDLE.pop() if _IDLE else create_app(settings)
     async with lifespan(settings)(app):
         yield app
-    idle.append(app)
+    _IDLE.append(app)
 
 
 @asynccontextmanager

@@ -18,8 +18,7 @@ RUNLANE_CA_FILE: /etc/runlane/ca/ca.pem
 {{- if eq .name "scan" }}
 RUNLANE_GATEWAY_PUBLIC_ADDRESS: {{ .root.Release.Name }}-gateway:7243
 {{- else }}
-RUNLANE_API_HOST: 0.0.0.0
-RUNLANE_GATEWAY_HOST: 0.0.0.0
+RUNLANE_LISTEN_HOST: 0.0.0.0
 RUNLANE_PUBLIC_URL: https://{{ required "Set host to the server's public name." $values.host }}
 RUNLANE_GATEWAY_PUBLIC_ADDRESS: https://{{ $values.routes.grpcHost | default $values.host }}
 {{- range list "RUNLANE_TEMPORAL_ADDRESS" "RUNLANE_S3_ENDPOINT" }}

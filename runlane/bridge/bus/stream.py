@@ -32,6 +32,9 @@ from runlane_sdk.tls import ca_file
 
 log = structlog.get_logger(__name__)
 
+MAX_LENGTH: Final = 100_000
+"""Entries kept on the stream. Source: event bridge specification, "Delivery guarantees"."""
+
 RETENTION: Final = timedelta(days=7)
 """Lifetime of the stream after its last write. Source: event bridge specification, "Delivery guarantees"."""
 

@@ -39,12 +39,14 @@ def up(
     reload: Reload = False,
 ) -> None:
     """Run Runlane and its servers locally until Ctrl-C."""
+    from runlane.cli.platform import PlatformOptions
     from runlane.cli.up import offer_feeds, run_up
 
-    export_app_options(apps, app_dir, python, reload=reload)
+    export_app_options(apps, app_dir)
     folder = state or state_dir()
     load_feeds = offer_feeds(folder) if feeds is None else feeds
-    asyncio.run(run_up(folder, tuple(allow or ()), is_detached=detach, load_feeds=load_feeds))
+    options = PlatformOptions(folder, tuple(allow or ()), python=python or "", reload=reload)
+    asyncio.run(run_up(options, is_detached=detach, load_feeds=load_feeds))
 
 
 def down(state: StateDir = None, as_json: JsonFlag = False) -> None:

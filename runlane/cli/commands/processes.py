@@ -6,6 +6,7 @@ import signal
 import threading
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -90,16 +91,22 @@ def queue(
     from runlane.processes.queue_worker import run_queue_worker
     from runlane.settings import Settings
 
-    export_app_options(apps, app_dir, python, queues=queues, reload=reload)
+    export_app_options(apps, app_dir)
     if not Settings.load().database_system_url:
         adopt_running_stack(state_dir())
-    _run("queue", run_queue_worker)
+    _run("queue", partial(run_queue_worker, python=python or "", queues=queues or (), reload=reload))
 
 
 def scan(
     invitation: Annotated[
         str, typer.Option("--invitation", metavar="TOKEN", help="From `runlane worker invite`.")
     ] = "",
+    max_replicas: Annotated[
+        int,
+        typer.Option(
+            min=1, max=1000, help="Workers that may share the state directory, as NAME-2 and so on."
+        ),
+    ] = 1,
 ) -> None:
     """Run a scan worker on this host."""
     from runlane.cli.invitations import accept_invitation
@@ -109,7 +116,7 @@ def scan(
     settings = Settings.load()
     check_values(settings, ["state_dir"])
     os.environ.update(accept_invitation(settings, invitation))
-    _run("scan", _run_scan)
+    _run("scan", partial(_run_scan, max_replicas=max_replicas))
 
 
 def migrate(
@@ -167,7 +174,10 @@ async def _check_schema(settings: "Settings") -> None:
 
 
 async def migrate_database(
-    settings: "Settings", apply_migrations: Callable[[str], Awaitable[None]] | None = None
+    settings: "Settings",
+    apply_migrations: Callable[[str], Awaitable[None]] | None = None,
+    *,
+    enable_noop: bool = False,
 ) -> None:
     """Migrate the database, register the built-in scan tools and create the S3 buckets. Idempotent.
 
@@ -176,6 +186,7 @@ async def migrate_database(
     """
     from runlane.cli.startup import require_database
     from runlane.clients.storage import Storage
+    from runlane.core import names
     from runlane.db.connection import open_pool
     from runlane.maintenance.migrate import is_at_head, refresh_member_views, seed_tools, upgrade
 
@@ -187,11 +198,11 @@ async def migrate_database(
         await (apply_migrations or upgrade)(settings.database_url)
     pool = await open_pool(settings.database_system_url, size=1, name="runlane-migrate")
     try:
-        await seed_tools(pool, enable_noop=settings.enable_noop_tool)
+        await seed_tools(pool, enable_noop=enable_noop)
     finally:
         await pool.close()
     if settings.s3_endpoint:
-        for bucket in settings.storage.buckets:
+        for bucket in names.BUCKETS:
             await Storage(settings.storage, bucket).ensure_bucket()
 
 
@@ -207,7 +218,7 @@ async def _run_core(settings: "Settings", stop: asyncio.Event) -> None:
             await asyncio.wait([scheduling], timeout=1)
 
 
-async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
+async def _run_scan(settings: "Settings", stop: asyncio.Event, *, max_replicas: int) -> None:
     import socket
 
     from runlane.scanning.worker.config import ScanLimits, ScanSettings
@@ -218,17 +229,17 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
         api_url=settings.api_url,
         state_dir=settings.state_dir / "worker",
         name=settings.worker_name or socket.gethostname(),
-        max_replicas=settings.worker_max_replicas,
+        max_replicas=max_replicas,
         toolsets=settings.worker_slots,
         enrollment_key=settings.worker_enrollment_key.get_secret_value(),
         temporal_address=settings.gateway_public_address,
         upload_url=settings.s3_public_url,
         template_update_hours=settings.template_update_hours,
         connector_dir=settings.connector_dir,
-        limits=ScanLimits(drain_s=settings.worker_drain_timeout_s),
+        limits=ScanLimits(drain_s=settings.scan_drain_s),
         containers=_container_settings(settings),
     )
-    engine = await _open_engine(settings) if scan_settings.containers is not None else None
+    engine = await _open_engine(scan_settings.containers) if scan_settings.containers else None
     try:
         await run_scan_worker(scan_settings, stop, engine)
     except JoinFailed as error:
@@ -239,23 +250,25 @@ async def _run_scan(settings: "Settings", stop: asyncio.Event) -> None:
 
 
 def _container_settings(settings: "Settings") -> "ContainerSettings | None":
-    from runlane.scanning.worker.config import ContainerSettings, parse_digests
+    from runlane.scanning.catalog import TOOLSETS
+    from runlane.scanning.tools import Toolset
+    from runlane.scanning.worker.config import CONTAINERS_PER_SLOT, ContainerSettings, parse_digests
 
     allowed = parse_digests(settings.container_allowed_images)
     if not allowed:
         return None
-    return ContainerSettings(
-        allowed, settings.max_containers, settings.container_network, may_pull=settings.container_pull_images
-    )
+    slots = settings.worker_slots.get(Toolset.CONTAINER, TOOLSETS[Toolset.CONTAINER])
+    return ContainerSettings(allowed, CONTAINERS_PER_SLOT * slots, settings.container_network)
 
 
-async def _open_engine(settings: "Settings") -> "ContainerEngine | None":
+async def _open_engine(containers: "ContainerSettings") -> "ContainerEngine | None":
     """Connect to the container engine, or warn and return None if it is unavailable."""
     from runlane.core.errors import Unavailable
+    from runlane.scanning.worker.config import engine_url
     from runlane.scanning.worker.containers.engine import ContainerEngine
 
     try:
-        return await ContainerEngine.open(settings.engine_url, settings.max_containers)
+        return await ContainerEngine.open(engine_url(), containers.max_concurrent)
     except Unavailable as error:
         note(f"warning: Connectors are disabled on this host: {error.detail}")
         return None
@@ -264,16 +277,14 @@ async def _open_engine(settings: "Settings") -> "ContainerEngine | None":
 def _load(required: Collection[str] = ()) -> "Settings":
     from runlane.cli.startup import check_values
     from runlane.core.redaction.scrub import use_redaction
-    from runlane.settings import Settings, alias_conflicts, unknown_variables
+    from runlane.settings import Settings, describe_unknown_variables
     from runlane.telemetry.logs import configure
 
     settings = Settings.load()
     use_redaction(settings.redaction)
     configure(settings.log_format, settings.log_level)
-    if unknown := unknown_variables():
-        note(f"warning: Ignoring unknown settings: {', '.join(unknown)}")
-    for conflict in alias_conflicts(settings):
-        note(f"warning: {conflict}")
+    for warning in describe_unknown_variables():
+        note(f"warning: {warning}")
     check_values(settings, required)
     return settings
 
@@ -308,7 +319,7 @@ async def _until_stopped(
     from runlane.telemetry.process import open_telemetry
 
     log, stop = structlog.get_logger(__name__), asyncio.Event()
-    timeout_s = SHUTDOWN_TIMEOUT_S + max(settings.work_drain_timeout_s, settings.worker_drain_timeout_s)
+    timeout_s = SHUTDOWN_TIMEOUT_S + max(settings.queue_drain_s, settings.scan_drain_s)
 
     def abort() -> None:
         log.error("shutdown_timed_out", timeout_s=timeout_s)

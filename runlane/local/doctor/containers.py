@@ -5,7 +5,7 @@ from typing import Final
 
 from runlane.core.errors import Invalid, Unavailable
 from runlane.local.doctor.results import CheckLevel, CheckResult
-from runlane.scanning.worker.config import parse_digests
+from runlane.scanning.worker.config import engine_url, parse_digests
 from runlane.scanning.worker.containers.engine import ContainerEngine
 from runlane.scanning.worker.containers.host import short_digest
 from runlane.settings import Settings
@@ -22,25 +22,22 @@ async def check_containers(settings: Settings) -> list[CheckResult]:
     except Invalid as error:
         return [CheckResult(_IMAGES, CheckLevel.FAIL, f"RUNLANE_CONTAINER_ALLOWED_IMAGES: {error.detail}")]
     try:
-        engine = await ContainerEngine.open(settings.engine_url, 1)
+        engine = await ContainerEngine.open(engine_url(), 1)
     except Unavailable as error:
         if allowed:
             return [CheckResult(_ENGINE, CheckLevel.WARN, f"Connectors cannot run. {error.detail}")]
         return [CheckResult(_ENGINE, CheckLevel.OK, _DISABLED)]
     try:
-        return [
-            await _check_engine(engine, settings.engine_url),
-            await _check_images(engine, settings, allowed),
-        ]
+        return [await _check_engine(engine), await _check_images(engine, settings, allowed)]
     except (Invalid, Unavailable) as error:
         return [CheckResult(_ENGINE, CheckLevel.WARN, error.detail)]
     finally:
         engine.close()
 
 
-async def _check_engine(engine: ContainerEngine, url: str) -> CheckResult:
+async def _check_engine(engine: ContainerEngine) -> CheckResult:
     info = await engine.get_info()
-    description = f"{info.version} (API {info.api_version}) at {url}"
+    description = f"{info.version} (API {info.api_version}) at {engine.url}"
     if info.unsupported_limits:
         return CheckResult(
             _ENGINE, CheckLevel.WARN, f"{description} cannot limit {', '.join(info.unsupported_limits)}"
@@ -57,7 +54,7 @@ async def _check_images(engine: ContainerEngine, settings: Settings, allowed: Co
         detail = f"Network {network!r} uses the host driver. Set RUNLANE_CONTAINER_NETWORK to a bridge."
         return CheckResult(_IMAGES, CheckLevel.FAIL, detail)
     absent = [short_digest(digest) for digest in sorted(allowed) if await engine.find_image(digest) is None]
-    if absent and not settings.container_pull_images:
+    if absent:
         # Only a warning: looking up a registry digest needs the repository name from the manifest.
         return CheckResult(_IMAGES, CheckLevel.WARN, f"No local image has these IDs: {', '.join(absent)}.")
     if driver is None:

@@ -17,7 +17,7 @@ from runlane.scanning.worker.client import WorkerApi
 from runlane.scanning.worker.commands import load_commands
 from runlane.scanning.worker.credentials import CREDENTIAL_FILE
 from runlane.scanning.worker.tool_detection import detect_tools
-from runlane.settings import Settings, alias_conflicts, unknown_variables
+from runlane.settings import Settings, describe_unknown_variables
 from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
 MIN_FREE_BYTES: Final = 1 << 30
@@ -53,14 +53,13 @@ async def check_toolsets(_settings: Settings) -> list[CheckResult]:
 
 
 def check_machine(settings: Settings) -> list[CheckResult]:
-    """Check free disk space, the length of `RUNLANE_KEY_PEPPER`, and whether any settings conflict."""
+    """Check free disk space and the length of `RUNLANE_KEY_PEPPER`."""
     pepper = len(settings.key_pepper.get_secret_value())
     strong = pepper >= MIN_PEPPER_LENGTH
     detail = "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters but needs {MIN_PEPPER_LENGTH}."
     return [
         CheckResult("key pepper", CheckLevel.OK if strong else CheckLevel.FAIL, detail),
         _check_disk_space(settings),
-        *(CheckResult("settings", CheckLevel.WARN, conflict) for conflict in alias_conflicts(settings)),
     ]
 
 
@@ -96,11 +95,8 @@ def _check_disk_space(settings: Settings) -> CheckResult:
 
 
 def _check_variables() -> CheckResult:
-    unknown = unknown_variables()
-    if unknown:
-        return CheckResult(
-            "settings", CheckLevel.WARN, f"Unknown variables (check the spelling): {', '.join(unknown)}"
-        )
+    if warnings := describe_unknown_variables():
+        return CheckResult("settings", CheckLevel.WARN, " ".join(warnings))
     return CheckResult("settings", CheckLevel.OK, "All RUNLANE_* variables are recognized.")
 
 

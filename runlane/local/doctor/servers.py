@@ -91,7 +91,7 @@ async def check_redis(settings: Settings) -> list[CheckResult]:
         detail = f"Cannot connect: {describe_error(error)} Check RUNLANE_REDIS_URL and the server."
         return [CheckResult("redis", CheckLevel.FAIL, detail)]
     fields = {str(name): str(value) for name, value in info.items()}
-    return [*_evaluate_redis(fields), *_evaluate_memory(fields, settings.stream_max_length)]
+    return [*_evaluate_redis(fields), *_evaluate_memory(fields)]
 
 
 async def check_s3(settings: Settings) -> list[CheckResult]:
@@ -106,8 +106,7 @@ async def check_s3(settings: Settings) -> list[CheckResult]:
         if not isinstance(error, StorageRejected):  # This error's message already includes a remedy.
             detail += " Check RUNLANE_S3_ENDPOINT and the server."
         return [CheckResult("s3", CheckLevel.FAIL, detail)]
-    buckets = f"{settings.s3_results_bucket} and {settings.s3_screenshots_bucket}"
-    return [CheckResult("s3", CheckLevel.OK, f"Buckets {buckets} are writable at {settings.s3_endpoint}")]
+    return [CheckResult("s3", CheckLevel.OK, f"Objects can be stored at {settings.s3_endpoint}")]
 
 
 async def _check_role(name: str, settings: Settings, field: str, *, bypasses_rls: bool) -> CheckResult:
@@ -176,12 +175,9 @@ async def _check_disk(settings: Settings) -> list[CheckResult]:
     return [CheckResult("postgres disk", CheckLevel.OK, "accepts new data")]
 
 
-def _evaluate_memory(info: Mapping[str, str], stream_max_length: int) -> list[CheckResult]:
-    usage, limit, needed = (
-        memory_usage(info),
-        int(info.get("maxmemory", 0)),
-        stream_max_length * STREAM_ENTRY_BYTES,
-    )
+def _evaluate_memory(info: Mapping[str, str]) -> list[CheckResult]:
+    usage, limit = memory_usage(info), int(info.get("maxmemory", 0))
+    needed = stream.MAX_LENGTH * STREAM_ENTRY_BYTES
     used = f"{usage:.0%} of maxmemory ({limit >> 20} MiB) is used"
     if usage >= 1:
         return [
@@ -191,8 +187,8 @@ def _evaluate_memory(info: Mapping[str, str], stream_max_length: int) -> list[Ch
         ]
     if usage >= HIGH_MEMORY_USAGE or 0 < limit < needed:
         detail = (
-            f"{used}, and {stream_max_length} events need about {needed >> 20} MiB, so the stream is trimmed "
-            "early. Raise maxmemory or lower RUNLANE_STREAM_MAX_LENGTH."
+            f"{used}, and {stream.MAX_LENGTH} events need about {needed >> 20} MiB, so the stream is trimmed "
+            "early. Raise maxmemory."
         )
         return [CheckResult("redis memory", CheckLevel.WARN, detail)]
     return []

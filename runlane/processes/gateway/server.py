@@ -102,12 +102,12 @@ async def _check_channel(upstream: aio.Channel) -> list[str]:
 async def _serve(gateway: Gateway, workers: WorkerCache, settings: Settings, stop: asyncio.Event) -> None:
     server = aio.server(options=_SERVER_OPTIONS, maximum_concurrent_rpcs=MAX_CONCURRENT_CALLS)
     server.add_generic_rpc_handlers((gateway,))
-    address = f"{settings.gateway_host}:{settings.gateway_port}"
+    address = f"{settings.listen_host}:{settings.gateway_port}"
     try:
         server.add_insecure_port(address)
     except RuntimeError as error:
         raise Unavailable(
-            f"The gateway cannot listen on {address}. Free the port, or change RUNLANE_GATEWAY_HOST or "
+            f"The gateway cannot listen on {address}. Free the port, or change RUNLANE_LISTEN_HOST or "
             f"RUNLANE_GATEWAY_PORT. Cause: {error}"
         ) from error
     await server.start()

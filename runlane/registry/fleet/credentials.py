@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import Interval, bindparam, or_, select, update
+from sqlalchemy import bindparam, select, update
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditAction, AuditContext
@@ -35,14 +35,12 @@ from runlane.registry.fleet.service import (
 )
 from runlane.workspaces.api_keys import hash_secret
 
+MAX_AGE: Final = timedelta(days=30)
 OVERLAP_S: Final = 120.0
 """How long a replaced token stays valid. Exceeds a gateway poll (75 s), so no request is interrupted."""
 
 _NOW: Final = query.clock_timestamp()
-_IS_DUE: Final = or_(
-    workers.c.rotation_requested_at.is_not(None),
-    workers.c.token_issued_at < _NOW - bindparam("max_age", type_=Interval),  # NULL disables the age limit.
-)
+_IS_DUE: Final = workers.c.rotation_requested_at.is_not(None) | (workers.c.token_issued_at < _NOW - MAX_AGE)
 _CHECK_DUE: Final = select(_IS_DUE).where(workers.c.id == bindparam("worker_id"))
 _NOT_REVOKED: Final = workers.c.status != WorkerStatus.REVOKED
 
@@ -69,17 +67,12 @@ async def request_rotation(
     return requested_at
 
 
-async def is_rotation_due(conn: Connection, worker_id: UUID, max_age_days: int) -> bool:
-    """Return whether a scan worker must replace its token.
-
-    It must do so if a rotation was requested, or if the token is older than `max_age_days`. If `max_age_days`
-    is 0, the token's age does not matter.
-    """
-    max_age = timedelta(days=max_age_days) or None
-    return bool(await query.fetch_value(conn, _CHECK_DUE, worker_id=worker_id, max_age=max_age))
+async def is_rotation_due(conn: Connection, worker_id: UUID) -> bool:
+    """Return whether a scan worker must replace its token, because that was requested or the token is old."""
+    return bool(await query.fetch_value(conn, _CHECK_DUE, worker_id=worker_id))
 
 
-async def issue_token(conn: Connection, worker: Worker, pepper: bytes, max_age_days: int) -> str:
+async def issue_token(conn: Connection, worker: Worker, pepper: bytes) -> str:
     """Issue a new authentication token to a scan worker.
 
     The new token replaces the old one when the worker first uses it. If the worker requests another token
@@ -97,7 +90,7 @@ async def issue_token(conn: Connection, worker: Worker, pepper: bytes, max_age_d
         .where(_NOT_REVOKED, _IS_DUE)
         .values(next_digest=hash_secret(token, pepper))
     )
-    if not await query.execute(conn, statement, max_age=timedelta(days=max_age_days) or None):
+    if not await query.execute(conn, statement):
         detail = "No token rotation is due. Request one with `runlane worker rotate`."
         raise Conflict(detail, code=names.ROTATION_NOT_DUE_CODE)
     return token

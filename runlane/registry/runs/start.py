@@ -367,11 +367,7 @@ async def _check_test_tool_enabled(conn: Connection, definition: Definition) -> 
     built_in = (each for each in definition.scan_steps if not each.connector)
     step = next((each for each in built_in if each.tool.category is Category.BENCH), None)
     if step and not await query.fetch_value(conn, select(tools.c.enabled).filter_by(id=step.tool_id)):
-        detail = (
-            f"Step '{step.step_id}' uses the test tool '{step.tool_id}', which is disabled. "
-            "Use another tool, or ask the "
-            "operator to set RUNLANE_ENABLE_NOOP_TOOL=true for `runlane admin migrate` or `runlane up`."
-        )
+        detail = f"Step '{step.step_id}' uses '{step.tool_id}', which is only for tests. Use another tool."
         raise Invalid(detail, code="tool.disabled", fields={"definition": detail})
 
 

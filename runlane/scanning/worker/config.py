@@ -1,5 +1,6 @@
 """Configuration of a scan worker."""
 
+import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -7,6 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from runlane.core.errors import Invalid
+
+CONTAINERS_PER_SLOT: Final = 2
+"""Concurrent containers for each slot of the toolset `container`."""
 
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 
@@ -42,8 +46,6 @@ class ContainerSettings:
     max_concurrent: int = 4
     network: str = "bridge"
     """Network of connectors that contact their targets."""
-    may_pull: bool = False
-    """Whether to pull allowed images that are missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,11 @@ class ScanSettings:
     limits: ScanLimits = field(default_factory=ScanLimits)
     containers: ContainerSettings | None = None
     """The settings for running tools in containers, or None to disable them."""
+
+
+def engine_url() -> str:
+    """Return the URL of the container engine, as Docker's own client finds it."""
+    return os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
 
 
 def parse_digests(text: str) -> frozenset[str]:

@@ -123,6 +123,6 @@ def lock_state_folder(settings: ScanSettings) -> Iterator[ScanSettings]:
             return
     raise Conflict(
         f"Another scan worker is using {settings.state_dir}. Give each worker its own RUNLANE_STATE_DIR, or "
-        "raise RUNLANE_WORKER_MAX_REPLICAS.",
+        "raise --max-replicas.",
         code="worker.state_in_use",
     )

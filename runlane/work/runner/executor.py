@@ -29,8 +29,6 @@ from runlane.work.claims import claim_items, time_until_due
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.kinds import (
-    EXTRACTION_SLOTS,
-    MAX_PREFETCH,
     AnyKind,
     AttemptLimits,
     ProcessLimits,
@@ -82,6 +80,8 @@ from runlane_sdk.protocol import (
 ResultT = TypeVar("ResultT")
 log = structlog.get_logger(__name__)
 
+EXTRACTION_SLOTS: Final = 3
+MAX_PREFETCH: Final = 256  # Claimed items that may wait for a slot while handlers are quick.
 MAX_PENDING_CALLS: Final = 1_000
 STOP_GRACE: Final = timedelta(seconds=5)  # Time between asking a handler to stop and killing it.
 SHUTDOWN_TIMEOUT: Final = timedelta(seconds=10)  # Time for writing results and releasing leases at shutdown.
@@ -97,32 +97,15 @@ class WorkerSlots:
     `total` is the number of slots, each of which runs one item. `extraction` is how many of them are reserved
     for the extraction queue, so that other work cannot starve it. Extraction items may also use the
     unreserved slots.
-
-    Raises:
-        Invalid: `extraction` is negative or leaves no unreserved slot (`work.slots`).
     """
 
     total: int
     extraction: int
 
-    def __post_init__(self) -> None:
-        if not 0 <= self.extraction < self.total:
-            detail = (
-                f"Cannot reserve {self.extraction} of the queue worker's {self.total} slots for extraction."
-            )
-            raise Invalid(
-                f"{detail} Set RUNLANE_WORK_EXTRACTION_SLOTS to a number from 0 to {self.total - 1}.",
-                code="work.slots",
-            )
-
     @classmethod
-    def with_defaults(cls, total: int, extraction: int | None) -> "WorkerSlots":
-        """Build the slot counts of a worker that runs `total` work items at once.
-
-        `extraction` is the number of slots to reserve for that claim lane. It defaults to `EXTRACTION_SLOTS`,
-        reduced if necessary to leave one slot for other work.
-        """
-        return cls(total, min(EXTRACTION_SLOTS, total - 1) if extraction is None else extraction)
+    def with_reservation(cls, total: int) -> "WorkerSlots":
+        """Reserve `EXTRACTION_SLOTS` of `total` slots, or fewer if that would leave none for other work."""
+        return cls(total, min(EXTRACTION_SLOTS, total - 1))
 
     def capacity(self, claim_lane: str, extracting: int, others: int) -> int:
         """Return how many more work items the worker may claim for a claim lane.
@@ -148,7 +131,6 @@ class ExecutorConfig:
     slots: WorkerSlots
     limits: AttemptLimits = field(default_factory=AttemptLimits)
     process_limits: ProcessLimits = field(default_factory=ProcessLimits)
-    max_prefetch: int = MAX_PREFETCH
     stop_grace: timedelta = STOP_GRACE
     functions: WorkerFunctions = field(default_factory=WorkerFunctions)
     function_pool: Pool | None = None  # Keeps slow functions and writers from delaying lease renewals.
@@ -180,7 +162,7 @@ class WorkExecutor:
         self._waiting = WaitingItems(self._release_overdue)  # Of those, the items that wait for a slot,
         self._busy: set[InFlightItem] = set()  # and the items that are in a slot.
         self._slots: dict[asyncio.Task[None], str] = {}  # The queue of each occupied slot.
-        self._prefetch = PrefetchLimit(config.max_prefetch)
+        self._prefetch = PrefetchLimit(MAX_PREFETCH)
         self._replies: dict[InFlightItem, set[asyncio.Task[None]]] = {}
         self._claiming = asyncio.Lock()
         self._is_draining = False

@@ -167,7 +167,7 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         else:
             reason = (
                 f"its imports took more than {limits.import_timeout_s:g} s. "
-                "Raise RUNLANE_WORK_IMPORT_TIMEOUT_S if they need longer."
+                "Move slow imports and initialization into the tasks."
             )
         raise Unavailable(f"A handler process failed to start: {reason}", code="work.child")
 

@@ -37,8 +37,9 @@ def wait(result, condition=lambda result: result.is_finished):
 
 @pytest.fixture(scope="module", autouse=True)
 def worker():
-    command = [f"{os.environ['RUNLANE']}/.venv/bin/runlane", "worker", "queue", "--app", "backend_tasks"]
-    settings = {"RUNLANE_WORK_SLOTS": "1", "RUNLANE_WORK_MAX_PREFETCH": "0"}
+    python = f"{os.environ['RUNLANE']}/.venv/bin/python"
+    command = [python, "-P", "-m", "tests.support.tuned_cli", "worker", "queue", "--app", "backend_tasks"]
+    settings = {"RUNLANE_WORK_SLOTS": "1", "TEST_MAX_PREFETCH": "0"}
     with subprocess.Popen(command, env=os.environ | settings) as process:
         try:
             while echo.module_path not in str(Client().get("/v1/work-items/kinds")):

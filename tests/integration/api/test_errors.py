@@ -8,6 +8,7 @@ import pytest
 from fastapi import FastAPI
 
 from api.app import create_app
+from api.middleware import MAX_BODY_BYTES
 from runlane.core.errors import ImpossibleTransition
 from runlane.db.connection import Pool
 from runlane.settings import Settings
@@ -114,7 +115,7 @@ async def test_oversized_chunked_body_is_rejected(api: ApiHarness, caller: Calle
 
 
 async def test_body_at_the_limit_reaches_the_route(api: ApiHarness, caller: Caller) -> None:
-    limit = api.settings.body_limit_bytes
+    limit = MAX_BODY_BYTES
     body = b'{"value":"' + b"a" * (limit - 12) + b'"}'
     assert len(body) == limit
 

@@ -14,6 +14,7 @@ import pytest
 import pytest_asyncio
 
 from api.mcp.tools import TOOLS
+from api.middleware import MAX_BODY_BYTES
 from runlane.core import names
 from runlane.db.connection import Pool, encode_json
 from runlane.settings import Settings
@@ -253,7 +254,7 @@ async def test_http_errors_use_the_json_rpc_format(api: ApiHarness, caller: Call
             await outsider.http.post(names.MCP_PATH, json=LIST),
             await caller.http.post(names.MCP_PATH, json=LIST, headers={"Origin": "http://evil.test"}),
             await caller.http.get(names.MCP_PATH, headers={"Accept": "text/event-stream"}),
-            await caller.http.post(names.MCP_PATH, content=b" " * (api.settings.body_limit_bytes + 1)),
+            await caller.http.post(names.MCP_PATH, content=b" " * (MAX_BODY_BYTES + 1)),
         ]
 
     errors = [response.json()["error"] for response in responses]

@@ -30,9 +30,12 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest_asyncio.fixture
-async def api(settings: Settings, pool: Pool, waits: list[int]) -> AsyncIterator[ApiHarness]:
-    limits = {f"api_{name}_per_minute": 1 for name in ("requests", "sign_ins", "auth_failures")}
-    async with open_api(settings.model_copy(update=limits), pool) as opened:
+async def api(
+    settings: Settings, pool: Pool, waits: list[int], monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[ApiHarness]:
+    for name in ("REQUESTS", "SIGN_INS", "AUTH_FAILURES"):
+        monkeypatch.setattr(f"api.rate_limits.{name}_PER_MINUTE", 1)
+    async with open_api(settings, pool) as opened:
         yield opened
 
 

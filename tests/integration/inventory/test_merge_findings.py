@@ -161,10 +161,11 @@ async def test_unreachable_finding_closes_after_the_period_and_alerts_if_it_retu
 ) -> None:
     await make_unreachable(merge_harness)
     async with merge_harness.pool.acquire() as conn, conn.transaction():
+        await conn.execute("UPDATE vulnerabilities SET unreachable_at = now() - interval '29 days'")
+        assert await triage.find_long_unreachable(conn, UUID(int=0), 10) == []
         await conn.execute("UPDATE vulnerabilities SET unreachable_at = now() - interval '31 days'")
-        assert await triage.find_long_unreachable(conn, UUID(int=0), 10, days=32) == []
-        ids = await triage.find_long_unreachable(conn, UUID(int=0), 10, days=30)
-        assert [await triage.close_unreachable(conn, ids, days=30) for _ in "12"] == [ids, []]
+        ids = await triage.find_long_unreachable(conn, UUID(int=0), 10)
+        assert [await triage.close_unreachable(conn, ids) for _ in "12"] == [ids, []]
         assert await conn.fetchval("SELECT array_agg(type) FROM outbox") == ["vulnerability.closed"]
     row = await merge_harness.row(ROW)
     assert (row["status"], row["resolved_at"]) == ("closed", None)

@@ -120,7 +120,7 @@ async def test_worker_stops_while_waiting_for_a_server(
 
 @pytest.mark.slow
 def test_shutdown_has_a_deadline() -> None:
-    argv, env = [sys.executable, "-c", HANGING_PROCESS], {"RUNLANE_WORK_DRAIN_TIMEOUT_S": "0"}
+    argv, env = [sys.executable, "-c", HANGING_PROCESS], {"RUNLANE_DRAIN_TIMEOUT_S": "0"}
 
     result = subprocess.run(argv, env=env, capture_output=True, text=True, check=False, timeout=60)
 

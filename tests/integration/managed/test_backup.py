@@ -13,6 +13,7 @@ from temporalio.client import Client, WorkflowExecutionStatus
 
 from runlane.cli.commands.processes import migrate_database
 from runlane.clients.storage import Storage
+from runlane.core import names
 from runlane.db.connection import open_connection, open_pool, workspace_transaction
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import invariants
@@ -99,7 +100,7 @@ async def test_documented_commands_restore_an_installation(servers: Stack, tmp_p
         await insert_target(pool, ours, "domain", "ours.test")
         await insert_pending_run(pool, theirs, jobs=3)
         violations = await find_violations(urls.database_system)
-    buckets = [Storage(settings.storage, name) for name in settings.storage.buckets]
+    buckets = [Storage(settings.storage, name) for name in names.BUCKETS]
     for bucket in buckets:
         await bucket.put("folder/object", b"content")
     temporal = await Client.connect(urls.temporal_address)

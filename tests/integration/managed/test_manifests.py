@@ -28,7 +28,7 @@ LINTERS = conda.PackageSet(("actionlint", "shellcheck"), "10 MB download")
 ENV = {"RUNLANE_TEMPORAL_ADDRESS": "temporal:7233", "RUNLANE_S3_ENDPOINT": "https://s3.test"}
 MINIMAL: dict[str, object] = {"image": {"registry": "r.test/a/"}, "host": "runlane.test", "env": ENV}
 FULL = MINIMAL | {
-    "env": {**ENV, "RUNLANE_LLM_DAILY_TOKENS": 5_000_000, "RUNLANE_TEMPORAL_TLS": False},
+    "env": {**ENV, "RUNLANE_LLM_DAILY_TOKENS": 5_000_000, "RUNLANE_TEMPLATE_UPDATE_HOURS": 0},
     "envFrom": [{"secretRef": {"name": "server"}}],
     "feeds": {"enabled": True, "urls": {"kev": "https://m.test/kev"}},
     "ingress": {"enabled": True},
@@ -109,7 +109,7 @@ def test_each_process_gets_usable_settings(pods: dict[str, Any], tmp_path: Path)
         check_values(settings, required)
         assert (
             (settings.llm_daily_tokens == 5_000_000)
-            == (settings.temporal_tls is False)
+            == (settings.template_update_hours == 0)
             == (process != "scan")
         )
 

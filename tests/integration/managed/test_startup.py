@@ -82,7 +82,7 @@ async def test_rejected_settings_are_named(settings: Settings) -> None:
         ("redis_url", f"{settings.redis_url}?sslmode=require", "'sslmode'"),
         ("s3_secret_key", SecretStr(WRONG), "SignatureDoesNotMatch"),
         ("temporal_namespace", "missing", "no namespace 'missing'"),
-        ("temporal_tls", True, "does not use TLS"),
+        ("temporal_address", f"https://{settings.temporal_address}", "does not use TLS"),
     ):
         message = await rejection(settings, **{name: value})
 
@@ -99,7 +99,7 @@ async def test_closed_temporal_connection_is_retried_for_its_cause(
     monkeypatch.setattr("runlane.clients.temporal.connect", connect)
 
     if closed < startup.TEMPORAL_ATTEMPTS:
-        assert "Use https://" in await rejection(settings, temporal_tls=False)
+        assert "Use https://" in await rejection(settings)
     else:  # A proxy whose server is still starting closes every connection.
         await startup.check_servers(settings, ["temporal_address"])
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
@@ -30,11 +31,11 @@ async def upload(storage: Storage, key: str) -> str:
 
 async def test_installations_share_one_bucket_under_different_prefixes(settings: Settings) -> None:
     bucket = f"shared-{uuid4().hex}"
-    shared = dict.fromkeys(("s3_results_bucket", "s3_screenshots_bucket", "s3_audit_bucket"), bucket)
-    whole, first, second = (
-        Storage(settings.model_copy(update=shared | {"s3_prefix": prefix}).storage)
-        for prefix in ("", "eu/a/", "eu/ab")
+    first, second = (
+        Storage(settings.model_copy(update={"s3_bucket": f"{bucket}/{prefix}"}).storage)
+        for prefix in ("eu/a/", "eu/ab")
     )
+    plain, whole = Storage(replace(settings.storage, shared_bucket=bucket)), Storage(settings.storage, bucket)
     assert not await first.exists()
     await first.ensure_bucket()
 
@@ -43,6 +44,7 @@ async def test_installations_share_one_bucket_under_different_prefixes(settings:
     await first.put("3", b"x")
     await first.screenshot_bucket().put("1", b"x")
     await second.put("1", b"other")
+    await plain.put("1", b"x")
     await first.discard(["3"])
 
     assert [item.key for item in await first.list_page("1", 10)] == ["2"]
@@ -52,6 +54,7 @@ async def test_installations_share_one_bucket_under_different_prefixes(settings:
         "eu/a/job-results/2",
         "eu/a/screenshots/1",
         "eu/ab/job-results/1",
+        "job-results/1",
     ]
 
 

@@ -86,7 +86,7 @@ async def test_temporal_needs_each_credential(secured: Settings, monkeypatch: py
         {"temporal_api_key": SecretStr("wrong")},
         {"temporal_tls_cert_file": "", "temporal_tls_key_file": ""},
         {"temporal_tls_server_name": ""},
-        {"temporal_tls": False},
+        {"temporal_address": f"http://{secured.temporal_address}"},
     ):
         assert await reach_temporal(secured.model_copy(update=change)) == (False, False), change
     monkeypatch.delenv("RUNLANE_CA_FILE")
@@ -106,7 +106,9 @@ async def test_startup_names_rejected_tls_settings(
     await startup.check_servers(secured, ["temporal_address", "s3_endpoint"])
 
     assert "RUNLANE_TEMPORAL_API_KEY" in await rejection("temporal_address", temporal_api_key=SecretStr("x"))
-    assert "Use https://" in await rejection("temporal_address", temporal_tls=False)
+    assert "Use https://" in await rejection(
+        "temporal_address", temporal_address=f"http://{secured.temporal_address}"
+    )
     monkeypatch.delenv("RUNLANE_CA_FILE")
     for name in ("temporal_address", "s3_endpoint", "api_url"):
         assert "RUNLANE_CA_FILE" in await rejection(name, api_url=secured.s3_endpoint)
@@ -208,7 +210,7 @@ async def test_worker_scans_with_one_public_port_tls_everywhere_and_a_pooler(
                 ("public_url", "gateway_public_address", "s3_public_url"), f"https://{host}:{port}"
             ),
             "public_ca_file": str(authority.ca_file),
-            "s3_prefix": "remote",
+            "s3_bucket": "job-results/remote",
             "max_inline_result_bytes": 0,
         }
         harness = open_worker_harness(secured.model_copy(update=changes), pool, tmp_path)

@@ -274,9 +274,9 @@ async def test_broken_application_is_explained(
         await load_application(["broken"], tmp_path, python, ProcessLimits())
 
 
-async def test_import_timeout_is_a_setting(tmp_path: Path) -> None:
+async def test_slow_imports_time_out(tmp_path: Path) -> None:
     (tmp_path / "stuck.py").write_text("import time; time.sleep(600)")
-    limits = Settings.model_validate({"work_import_timeout_s": 0.2}).work_process_limits
+    limits = ProcessLimits(import_timeout_s=0.2)
 
-    with pytest.raises(Invalid, match=r"more than 0\.2 s\. Raise RUNLANE_WORK_IMPORT_TIMEOUT_S"):
+    with pytest.raises(Invalid, match=r"more than 0\.2 s\. Move slow imports"):
         await load_application(["stuck"], tmp_path, "", limits)

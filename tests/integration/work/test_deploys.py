@@ -41,11 +41,11 @@ def welcome(user: int): return 1 / user
 """
 
 
-def release(folder: Path, source: str, module: str = "shop") -> dict[str, object]:
+def release(folder: Path, source: str, module: str = "shop") -> dict[str, Any]:
     """Write an application, and return its worker's settings."""
     folder.mkdir(exist_ok=True)
     (folder / f"{module}.py").write_text(f"from runlane_sdk import current_context, hook, task\n{source}\n")
-    return {"work_apps": module, "work_app_dir": folder, "work_app_name": "shop", "work_drain_timeout_s": 60}
+    return {"work_apps": module, "work_app_dir": folder, "work_app_name": "shop", "drain_timeout_s": 60}
 
 
 async def wait_for_workers(pool: Pool, count: int) -> None:
@@ -185,7 +185,7 @@ async def test_reload_survives_a_broken_edit(
     settings: Settings, pool: Pool, client: Client, tmp_path: Path
 ) -> None:
     with capture_logs() as lines:
-        async with queue_worker(settings, **release(tmp_path / "app", OLD), work_reload=True):
+        async with queue_worker(settings, **release(tmp_path / "app", OLD), reload=True):
             await wait_for_workers(pool, 1)
             release(tmp_path / "app", "def (")
             await until(lambda: "work_reload_failed" in [line["event"] for line in lines])
@@ -316,8 +316,8 @@ async def test_old_worker_obeys_the_limit_of_a_new_version(
     settings: Settings, pool: Pool, client: Client, tmp_path: Path
 ) -> None:
     old = release(tmp_path / "1", OLD)
-    new = release(tmp_path / "2", OLD.replace("@task", "@task(rate='1/hour')")) | {"work_queues": "none"}
-    async with queue_worker(settings, **new):
+    new = release(tmp_path / "2", OLD.replace("@task", "@task(rate='1/hour')"))
+    async with queue_worker(settings, queues=["none"], **new):
         await wait_for_workers(pool, 1)
         first, second = await to_thread(client.enqueue_items, "shop.welcome", [{"user": 1}] * 2)
         async with queue_worker(settings, **old, work_slots=3):

@@ -72,12 +72,18 @@ async def test_reserved_slot_serves_only_extraction_items(
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "slots", "reserved"), [("script", 1, 0), ("script", 3, 0), ("read", 2, 1)])
 async def test_next_free_slot_goes_to_another_workspace(
-    work_runner: RunnerHarness, settings: Settings, kind: str, slots: int, reserved: int
+    work_runner: RunnerHarness,
+    settings: Settings,
+    monkeypatch: pytest.MonkeyPatch,
+    kind: str,
+    slots: int,
+    reserved: int,
 ) -> None:
+    monkeypatch.setattr("runlane.work.runner.executor.EXTRACTION_SLOTS", reserved)
     other = replace(work_runner, workspace_id=(await another_workspace(work_runner.pool)).workspace_id)
     long_ago = datetime(2000, 1, 1, tzinfo=UTC)
     backlog = [await work_runner.enqueue("hang", kind, priority=1_000, run_after=long_ago) for _ in range(20)]
-    async with queue_worker(settings, work_slots=slots, work_extraction_slots=reserved):
+    async with queue_worker(settings, work_slots=slots):
         await work_runner.wait_for_log("begin", slots)
         item = await other.enqueue("hang", kind, priority=10)
         await work_runner.queue.cancel(backlog[0])

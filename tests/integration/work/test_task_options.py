@@ -60,7 +60,7 @@ async def test_retry_options(settings: Settings, pool: Pool, client: Client) -> 
 async def test_worker_serves_only_its_queues(settings: Settings, client: Client) -> None:
     other = await tasks.square.using(client).aenqueue(1)
     sent = await tasks.send.using(client).aenqueue("bob", retries=3)
-    async with worker(settings, work_queues="emails"):
+    async with worker(settings, queues=["emails"]):
         assert await sent.aresult(60) == {"retries": 3}
         with pytest.raises(TimeoutError, match="serves its queue"):
             await other.aresult(0)

@@ -14,7 +14,7 @@ from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
-from runlane.maintenance.model import SweepCounts, SweepPart
+from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.settings import Settings
 
 
@@ -47,8 +47,12 @@ class SweepHarness:
 
 
 @asynccontextmanager
-async def open_sweep_harness(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
+async def open_sweep_harness(
+    settings: Settings, pool: Pool, changed: SweepConfig | None = None
+) -> AsyncIterator[SweepHarness]:
     client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     config = settings.storage
     buckets = SweepBuckets(Storage(config), Storage(config, names.AUDIT_BUCKET))
-    yield SweepHarness(pool, client, buckets, SweepActivities(pool, client, buckets, settings.sweep_config))
+    yield SweepHarness(
+        pool, client, buckets, SweepActivities(pool, client, buckets, changed or settings.sweep_config)
+    )

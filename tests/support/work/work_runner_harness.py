@@ -3,7 +3,7 @@
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -24,22 +24,27 @@ from runlane.work.runner.programs import built_in_program
 from runlane_sdk.handlers import find_handlers
 from runlane_sdk.kinds import KindSpec
 from tests.support.paths import ROOT
+from tests.support.tuned_cli import ENTRY_POINT
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import QueueHarness
 
 APP = {
     "work_apps": "tests.support.work.sample_handlers,tests.support.work.ordinary_tasks",
     "work_app_dir": ROOT,
-    "work_python": sys.executable,
 }
 
 
 @asynccontextmanager
-async def queue_worker(settings: Settings, **changes: object) -> AsyncIterator[None]:
+async def queue_worker(
+    settings: Settings, *, queues: Sequence[str] = (), reload: bool = False, **changes: object
+) -> AsyncIterator[None]:
     """Run a queue worker in this process."""
     stop = asyncio.Event()
-    values = {"work_slots": 2, "work_extraction_slots": 1, "work_drain_timeout_s": 0.0} | APP | changes
-    running = asyncio.create_task(run_queue_worker(settings.model_copy(update=values), stop))
+    values = {"work_slots": 2, "drain_timeout_s": 0.0} | APP | changes
+    settings = settings.model_copy(update=values)
+    running = asyncio.create_task(
+        run_queue_worker(settings, stop, python=sys.executable, queues=queues, reload=reload)
+    )
     try:
         yield
     finally:
@@ -54,11 +59,12 @@ async def worker_process(settings: Settings) -> AsyncIterator[asyncio.subprocess
         "RUNLANE_DATABASE_SYSTEM_URL": settings.database_system_url,
         "RUNLANE_STATE_DIR": str(settings.state_dir),
         "RUNLANE_WORK_SLOTS": "3",
-        "RUNLANE_WORK_EXTRACTION_SLOTS": "1",
-        "RUNLANE_WORK_DRAIN_TIMEOUT_S": "0",
+        "TEST_EXTRACTION_SLOTS": "1",
+        "RUNLANE_DRAIN_TIMEOUT_S": "0",
     } | {f"RUNLANE_{name.upper()}": str(value) for name, value in APP.items()}
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "runlane.cli", "worker", "queue"), env=os.environ | environment
+        *(sys.executable, "-m", ENTRY_POINT, "worker", "queue", "--python", sys.executable),
+        env=os.environ | environment,
     )
     try:
         yield process

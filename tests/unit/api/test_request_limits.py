@@ -24,10 +24,6 @@ def test_retry_after_is_exact_and_idle_time_does_not_accumulate() -> None:
     assert waits == [0, 0, 0, 30, 15, 0, 30]
 
 
-def test_zero_disables_the_limit() -> None:
-    RateLimiter(0, "requests").consume("a")
-
-
 def test_longest_idle_caller_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("api.rate_limits.MAX_BUCKETS", 2)
     limiter = RateLimiter(1, "requests", lambda: 0)

@@ -19,14 +19,14 @@ async def test_slow_subscriber_loses_the_oldest_lines() -> None:
     assert first.first == 1_000 - subscriber.chunks.qsize() - 1
 
 
-def make_hub(share: int) -> TailHub:
+def make_hub() -> TailHub:
     # No database listens on this port.
     pool = asyncpg.create_pool("postgresql://127.0.0.1:1/none", min_size=0)
-    return TailHub(pool, pool, share)
+    return TailHub(pool, pool)
 
 
 async def test_full_or_stopping_hub_rejects_subscribers() -> None:
-    hub, job_id, ours = make_hub(MAX_SUBSCRIBERS), uuid4(), uuid4()
+    hub, job_id, ours = make_hub(), uuid4(), uuid4()
     async with hub.subscribe(job_id, ours) as first:
         hub.check_capacity(ours)
         hub._subscribers[uuid4()] = {TailSubscriber(uuid4()) for _ in range(MAX_SUBSCRIBERS - 1)}
@@ -43,8 +43,9 @@ async def test_full_or_stopping_hub_rejects_subscribers() -> None:
     await hub.close()
 
 
-async def test_workspace_limit_does_not_affect_other_workspaces() -> None:
-    hub, ours, theirs = make_hub(2), uuid4(), uuid4()
+async def test_workspace_limit_does_not_affect_other_workspaces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("api.streaming.tail_hub.MAX_PER_WORKSPACE", 2)
+    hub, ours, theirs = make_hub(), uuid4(), uuid4()
     async with hub.subscribe(uuid4(), ours), hub.subscribe(uuid4(), ours):
         with pytest.raises(Conflict) as too_many:
             hub.check_capacity(ours)

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from runlane.cli.errors import ExitCode
-from runlane.settings import Settings
 from tests.support.cli import run_cli
 
 SECRET = "hunter2"
@@ -33,11 +32,12 @@ def refusal(command: str, env: dict[str, str], folder: Path) -> str:
         ("API_URL", "api.test:8300", "Use a URL such as"),
         ("CA_FILE", "/missing.pem", "('/missing.pem'). Use the path of a readable file"),
         ("CA_FILE", __file__, "PEM certificates"),
-        ("DATABASE_API_POOL_SIZE", "0", "greater than or equal to 2"),
+        ("DATABASE_POOL_SIZE", "0", "greater than or equal to 3"),
         ("DATABASE_API_URL", "", "is not set"),
         ("DATABASE_DIRECT_URL", f"postgres://a:{SECRET}@db/x?sslmode=yes", "Use one of: disable"),
         ("DATABASE_SYSTEM_URL", f"mysql://a:{SECRET}@db/x", "Use the form postgresql://"),
         ("DATABASE_URL", f"host=db password={SECRET}", "Use the form postgresql://"),
+        ("DRAIN_TIMEOUT_S", "-1", "Seconds that a stopping worker waits"),
         ("GATEWAY_PUBLIC_ADDRESS", "gateway.test", "Use host:port"),
         ("KEY_PEPPER", SECRET, "at least 32 characters"),
         ("LLM_URL", f"https://a:{SECRET}@llm.test", "OpenAI-compatible"),
@@ -47,18 +47,17 @@ def refusal(command: str, env: dict[str, str], folder: Path) -> str:
         ("REDIS_URL", f"redis://:{SECRET}@redis.test:port", "Use the form redis://"),
         ("REDIS_URL", f"redis://:{SECRET}@redis.test/events", "Use the form redis://"),
         ("S3_ACCESS_KEY", SECRET, "Set both"),
-        ("S3_AUDIT_BUCKET", "My_Bucket", "lowercase letters"),
+        ("S3_BUCKET", "My_Bucket", "lowercase letters"),
+        ("S3_BUCKET", "10.0.0.1/a", "lowercase letters"),
+        ("S3_BUCKET", "runlane/../other", "a short path"),
         ("S3_ENDPOINT", f"https://a:{SECRET}@s3.test", "Use a URL"),
         ("S3_ENDPOINT", "https://s3.test/bucket", "without a path"),
-        ("S3_PREFIX", "../other", "Use a short path"),
         ("S3_REGION", "eu west", "us-east-1"),
-        ("S3_RESULTS_BUCKET", "", "Bucket of staged results"),
         ("SECRETS_DIR", __file__, "Use a directory"),
         ("SECRET_KEYS", SECRET, "at least 32 characters"),
         ("TEMPORAL_ADDRESS", "grpc://temporal.test:7233", "Use host:port"),
         ("TEMPORAL_ADDRESS", "temporal.test:99999", "Use host:port"),
         ("TEMPORAL_API_KEY", f"{SECRET}\nmore", "one line"),
-        ("TEMPORAL_TLS", "maybe", "valid boolean"),
         ("TEMPORAL_TLS_CERT_FILE", "/missing.pem", "unencrypted key"),
         ("TEMPORAL_TLS_KEY_FILE", SECRET, "unencrypted key"),
         ("WORKER_TOOLSETS", "probe=many", "probe=8,nmap=2"),
@@ -95,15 +94,6 @@ def test_all_bad_values_are_reported_together(command: str, tmp_path: Path) -> N
 
     assert "RUNLANE_API_PORT" in message
     assert "RUNLANE_WORK_SLOTS" in message
-
-
-def test_one_bucket_for_several_purposes_needs_a_prefix(tmp_path: Path) -> None:
-    assert "Set RUNLANE_S3_PREFIX" in refusal(
-        "admin serve api", {"RUNLANE_S3_AUDIT_BUCKET": "screenshots"}, tmp_path
-    )
-    assert (
-        Settings.model_validate({"s3_audit_bucket": "screenshots", "s3_prefix": "a/"}).storage.prefix == "a"
-    )
 
 
 def test_unusable_state_directory_is_named(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from runlane.cli.invitations import accept_invitation
-from runlane.cli.platform import _spec
+from runlane.cli.platform import PlatformOptions, _spec
 from runlane.core.errors import Invalid
 from runlane.core.invitation_tokens import InvitationToken
 from runlane.scanning.worker.credentials import SavedCredential, save_credential
@@ -47,6 +47,6 @@ def test_local_worker_keeps_internal_addresses_when_others_are_invited() -> None
     public = ("RUNLANE_PUBLIC_URL", "RUNLANE_GATEWAY_PUBLIC_ADDRESS", "RUNLANE_S3_PUBLIC_URL")
     server = dict.fromkeys(public, TOKEN.url) | {"RUNLANE_S3_ENDPOINT": "http://127.0.0.1:9000"}
 
-    env = _spec("scan", Mock(environment=lambda: server), Mock()).env
+    env = _spec("scan", Mock(environment=lambda: server), PlatformOptions(Path()), Mock()).env
 
     assert [env[name] for name in public[1:]] == ["127.0.0.1:7243", "http://127.0.0.1:9000"]

@@ -1,8 +1,6 @@
-"""Settings that also accept the variable name used by the specification."""
+"""The number of settings, their derived values, and the variable names used by the specification."""
 
 import os
-import subprocess
-import sys
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -10,13 +8,11 @@ from pathlib import Path
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.local.doctor.host import check_machine
-from runlane.local.doctor.results import CheckLevel
-from runlane.settings import ALIASES, Settings, alias_conflicts, unknown_variables
+from runlane.settings import Settings, describe_unknown_variables
 from runlane.work.kinds import MAX_ATTEMPTS, AttemptLimits
+from tests.support.cli import run_cli
 
-ATTEMPTS, ATTEMPTS_ALIAS = "RUNLANE_WORK_MAX_ATTEMPTS", "PIPELINE_WORK_TRANSIENT_RETRY_MAX_ATTEMPTS"
-TIMEOUT, TIMEOUT_ALIAS = "RUNLANE_WORK_ITEM_TIMEOUT_S", "PIPELINE_WORK_ITEM_TIMEOUT_SECS"
+ATTEMPTS, TIMEOUT = "PIPELINE_WORK_TRANSIENT_RETRY_MAX_ATTEMPTS", "PIPELINE_WORK_ITEM_TIMEOUT_SECS"
 
 Load = Callable[..., Settings]
 
@@ -24,8 +20,8 @@ Load = Callable[..., Settings]
 @pytest.fixture
 def load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Load:
     """Return a function that loads settings from the given variables and secret files."""
-    for name in (ATTEMPTS, ATTEMPTS_ALIAS, TIMEOUT, TIMEOUT_ALIAS):
-        monkeypatch.delenv(name, raising=False)
+    for name in [name for name in os.environ if name.startswith(("RUNLANE_", "PIPELINE_"))]:
+        monkeypatch.delenv(name)
     monkeypatch.setenv("RUNLANE_SECRETS_DIR", str(tmp_path))
 
     def read(files: dict[str, str] | None = None, **variables: str) -> Settings:
@@ -38,50 +34,57 @@ def load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Load:
     return read
 
 
+def test_there_are_few_settings() -> None:
+    assert len(Settings.model_fields) <= 70, "Use a constant, unless an operator would change the value."
+
+
+@pytest.mark.parametrize(
+    ("scheme", "api_key", "uses_tls"),
+    [("", "", False), ("", "k", True), ("https://", "", True), ("http://", "k", False)],
+)
+def test_temporal_api_key_implies_tls_unless_the_scheme_forbids_it(
+    scheme: str, api_key: str, uses_tls: bool
+) -> None:
+    values = {"temporal_address": f"{scheme}temporal.test:7233", "temporal_api_key": api_key}
+    config = Settings.model_validate(values).temporal
+
+    assert (config.target, config.uses_tls) == ("temporal.test:7233", uses_tls)
+
+
+def test_client_certificate_needs_tls(load: Load) -> None:
+    with pytest.raises(Invalid, match="requires TLS"):
+        load(RUNLANE_TEMPORAL_ADDRESS="http://temporal.test:7233", RUNLANE_TEMPORAL_TLS_CERT_FILE="a.pem")
+
+
+@pytest.mark.parametrize(("value", "expected"), [("", (30, 0)), ("0", (0, 0)), ("5", (5, 5))])
+def test_drain_timeout_has_a_default_for_each_kind_of_worker(
+    load: Load, value: str, expected: tuple[int, int]
+) -> None:
+    settings = load(RUNLANE_DRAIN_TIMEOUT_S=value)
+
+    assert (settings.queue_drain_s, settings.scan_drain_s) == expected
+
+
 def test_work_items_get_three_attempts_by_default(load: Load) -> None:
     assert load().work_limits.max_attempts == MAX_ATTEMPTS == 3
 
 
-def test_aliases_are_read(load: Load) -> None:
-    settings = load(**{ATTEMPTS_ALIAS: "5", TIMEOUT_ALIAS: "900"})
+def test_variables_of_the_specification_are_read(load: Load) -> None:
+    settings = load(**{ATTEMPTS: "5", TIMEOUT: "900"})
 
     assert settings.work_limits == AttemptLimits(max_attempts=5, timeout=timedelta(minutes=15))
-    assert alias_conflicts(settings) == []
-    assert set(ALIASES.values()) == {ATTEMPTS_ALIAS, TIMEOUT_ALIAS}
 
 
-def test_conflicting_alias_is_ignored_with_a_doctor_warning(load: Load) -> None:
-    settings = load(**{TIMEOUT: "60", TIMEOUT_ALIAS: "900"})
+def test_variable_takes_precedence_over_secret_file(load: Load) -> None:
+    settings = load({"RUNLANE_WORK_SLOTS": "4", "RUNLANE_LLM_MODEL": "file"}, RUNLANE_WORK_SLOTS="9")
 
-    warning = f"{TIMEOUT_ALIAS}=900 is ignored because {TIMEOUT}=60 takes precedence. Unset one of them."
-    assert settings.work_limits.timeout == timedelta(minutes=1)
-    assert alias_conflicts(settings) == [warning]
-    assert [check.detail for check in check_machine(settings) if check.level is CheckLevel.WARN][
-        -1
-    ] == warning
-
-
-def test_secret_file_takes_precedence_over_alias(load: Load) -> None:
-    settings = load({ATTEMPTS: "4"}, **{ATTEMPTS_ALIAS: "9"})
-
-    assert settings.work_max_attempts == 4
-    assert len(alias_conflicts(settings)) == 1
-
-
-@pytest.mark.parametrize("same", ["60", "60.0", " 60 ", ""])
-def test_alias_with_an_equal_value_is_not_a_conflict(load: Load, same: str) -> None:
-    assert alias_conflicts(load(**{TIMEOUT: "60", TIMEOUT_ALIAS: same})) == []
-
-
-def test_empty_alias_is_ignored(load: Load) -> None:
-    assert load(**{ATTEMPTS_ALIAS: ""}).work_max_attempts == MAX_ATTEMPTS
+    assert (settings.work_slots, settings.llm_model) == (9, "file")
 
 
 @pytest.mark.parametrize("value", ["0", "21", "many", "2.5"])
-def test_invalid_max_attempts_is_rejected_under_either_name(load: Load, value: str) -> None:
-    for name in (ATTEMPTS_ALIAS, ATTEMPTS):
-        with pytest.raises(Invalid, match=ATTEMPTS):
-            load(**{name: value})
+def test_invalid_max_attempts_is_rejected(load: Load, value: str) -> None:
+    with pytest.raises(Invalid, match=ATTEMPTS):
+        load(**{ATTEMPTS: value})
 
 
 @pytest.mark.parametrize("value", ["0", "-5", "nan", "inf", "604801"])
@@ -90,23 +93,16 @@ def test_invalid_timeout_is_rejected(load: Load, value: str) -> None:
         load(**{TIMEOUT: value})
 
 
-def test_aliases_are_not_reported_as_unknown_variables() -> None:
-    assert unknown_variables({ATTEMPTS: "3", TIMEOUT_ALIAS: "9", "RUNLANE_WORK_TIMEOUT": "9"}) == [
-        "RUNLANE_WORK_TIMEOUT"
+def test_unknown_variables_are_reported_with_a_remedy(load: Load) -> None:
+    load(RUNLANE_REDIS_ULR="x", RUNLANE_WORK_TIMEOUT="9", RUNLANE_PROFILE="x", RUNLANE_WORK_SLOTS="2")
+
+    assert describe_unknown_variables() == [
+        "RUNLANE_REDIS_ULR is ignored because it is not a setting. Did you mean RUNLANE_REDIS_URL?",
+        "RUNLANE_WORK_TIMEOUT is ignored because it is not a setting. See .env.example for the settings.",
     ]
 
 
-def test_process_warns_about_alias_conflicts_at_startup(tmp_path: Path) -> None:
-    start = "from runlane.cli.commands.processes import _load; _load()"
-    environment = {TIMEOUT: "60", TIMEOUT_ALIAS: "900", "PATH": os.environ["PATH"]}
+def test_process_warns_about_unknown_variables_at_startup(tmp_path: Path) -> None:
+    result = run_cli("admin", "migrate", cwd=tmp_path, env={"RUNLANE_DATABASE_ULR": "x"})
 
-    done = subprocess.run(
-        [sys.executable, "-c", start],
-        cwd=tmp_path,
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-
-    assert f"warning: {TIMEOUT_ALIAS}=900 is ignored because {TIMEOUT}=60 takes precedence." in done.stderr
+    assert "warning: RUNLANE_DATABASE_ULR is ignored" in result.err

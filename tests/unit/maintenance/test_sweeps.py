@@ -29,7 +29,7 @@ def test_intervals_and_retention_match_the_specification() -> None:
 
     assert (minutes["workers"], minutes["stuck"], minutes["stalled"]) == (1, 1, 2)
     assert minutes["jobs"] == minutes["results"] == minutes["audit"] == 24 * 60
-    assert Settings.model_validate({}).retention == Retention(180, 30, 90)
+    assert Settings.model_validate({}).sweep_config.retention == Retention(180, 7, 90, 30)
 
 
 @pytest.mark.parametrize("name", SWEEPS)

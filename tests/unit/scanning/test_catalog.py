@@ -32,7 +32,7 @@ def find_names(source: str) -> list[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
             node.value = ast.Constant(None)
-    code = ast.unparse(tree).replace("RUNLANE_ENABLE_NOOP_TOOL", "").replace("httpx2", "")  # A library
+    code = ast.unparse(tree).replace("httpx2", "")  # A library
     return NAMES.findall(re.sub("(?<=[a-z])(?=[A-Z])", " ", code).lower())
 
 

@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.core.errors import Invalid
 from runlane.work.runner.executor import WorkerSlots
 
 TOTALS = st.integers(1, 40)
@@ -29,8 +28,6 @@ def test_general_work_never_uses_reserved_slots(total: int, data: st.DataObject)
     assert slots.capacity("extraction", 0, others) == slots.extraction
 
 
-@pytest.mark.parametrize(("total", "extraction"), [(1, 1), (4, 4), (4, 5), (4, -1)])
-def test_out_of_range_reservation_is_rejected(total: int, extraction: int) -> None:
-    with pytest.raises(Invalid, match="Cannot reserve") as raised:
-        WorkerSlots(total, extraction)
-    assert raised.value.code == "work.slots"
+@pytest.mark.parametrize(("total", "extraction"), [(1, 0), (3, 2), (8, 3)])
+def test_reservation_leaves_a_slot_for_other_work(total: int, extraction: int) -> None:
+    assert WorkerSlots.with_reservation(total) == WorkerSlots(total, extraction)

@@ -5,9 +5,7 @@ pulled automatically.
 """
 
 import asyncio
-import contextlib
 import socket
-import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -19,7 +17,7 @@ from docker.errors import NotFound as DockerNotFound
 from docker.utils import kwargs_from_env
 from requests.exceptions import RequestException
 
-from runlane.core.errors import Invalid, NotFound, RunlaneError, Unavailable
+from runlane.core.errors import Invalid, NotFound, Unavailable
 from runlane.scanning.worker.containers import MIB, ContainerExit, ContainerImage, ContainerSpec, EngineInfo
 from runlane.scanning.worker.containers.attachment import ContainerStreams
 
@@ -28,8 +26,6 @@ _NOBODY: Final = 65_534
 
 _CALL_TIMEOUT_S: Final = 30
 """The timeout of one call to the container engine. Job cancellation does not wait for calls in progress."""
-
-_PULL_TIMEOUT_S: Final = 3600.0
 
 _SHARED_MEMORY_BYTES: Final = 8 * MIB
 _CONFLICT: Final = 409
@@ -134,35 +130,6 @@ class ContainerEngine:
         digests = tuple(response.get("RepoDigests") or ())
         return ContainerImage(response["Id"], digests, has_volumes=bool(config.get("Volumes")))
 
-    async def pull(self, repository: str, digest: str) -> None:
-        """Pull an image by digest, in a daemon thread so that a slow registry cannot delay shutdown.
-
-        Raises:
-            Invalid: The registry does not have the image or denies access.
-        """
-        loop = asyncio.get_running_loop()
-        pulled: asyncio.Future[None] = loop.create_future()
-
-        def pull() -> None:
-            error: RunlaneError | None = None
-            try:
-                with _translate_errors():
-                    self._client.pull(repository, tag=digest)
-            except RunlaneError as failure:
-                error = failure
-            with contextlib.suppress(RuntimeError):  # the loop has ended
-                loop.call_soon_threadsafe(_resolve_future, pulled, error)
-
-        threading.Thread(target=pull, name="engine-pull", daemon=True).start()
-        try:
-            async with asyncio.timeout(_PULL_TIMEOUT_S):
-                await pulled
-        except TimeoutError as error:
-            raise Unavailable(
-                f"Pulling the container image {repository} timed out after {_PULL_TIMEOUT_S:g} s. "
-                "Check that this host can reach the image registry."
-            ) from error
-
     async def network_driver(self, name: str) -> str | None:
         """Return a network's driver, such as `bridge`, or None if the network does not exist."""
         response = await self._call(_inspect_or_none, self._client.inspect_network, name)
@@ -206,15 +173,6 @@ class ContainerEngine:
                 return call(*args, **kwargs)
 
         return await asyncio.get_running_loop().run_in_executor(self._pool, translated)
-
-
-def _resolve_future(pulled: asyncio.Future[None], error: RunlaneError | None) -> None:
-    if pulled.done():
-        return
-    if error is None:
-        pulled.set_result(None)
-    else:
-        pulled.set_exception(error)
 
 
 @contextmanager

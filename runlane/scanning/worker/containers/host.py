@@ -114,7 +114,6 @@ class ContainerHost:
     labels: Mapping[str, str]
     """The labels of every container that this worker process creates."""
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    _pulls: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     _late_removals: set[asyncio.Task[None]] = field(default_factory=set)
 
     def select_network(self, manifest: ImageManifest) -> str:
@@ -142,7 +141,7 @@ class ContainerHost:
                     "limited. Rebuild it without VOLUME instructions."
                 )
             return image.id
-        raise Refused(self._handle_missing_image(manifest))
+        raise Refused(f"Image {short_digest(manifest.digest)} is not on this host. Pull or build it there.")
 
     async def require_network(self, manifest: ImageManifest) -> None:
         """Raise `Refused` if the container network for scan tools does not exist."""
@@ -188,7 +187,7 @@ class ContainerHost:
     async def close(self) -> bool:
         """Wait briefly for pending removals and return whether all containers are known to be gone."""
         no_late_removals = not self._late_removals
-        for task in (*self._pulls.values(), *self._late_removals):
+        for task in self._late_removals:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=_CLOSE_TIMEOUT_S)
@@ -196,21 +195,3 @@ class ContainerHost:
         for task in self._tasks:
             task.cancel()
         return all_removed
-
-    def _handle_missing_image(self, manifest: ImageManifest) -> str:
-        message = f"Image {short_digest(manifest.digest)} is not on this host."
-        if not self.settings.may_pull:
-            return message
-        pull = self._pulls.get(manifest.digest)
-        if pull is None or pull.done():
-            # Pull in the background. Jobs that need the image are rejected and retried later.
-            self._pulls[manifest.digest] = self.spawn(self._pull(manifest))
-        return f"{message} It is being pulled."
-
-    async def _pull(self, manifest: ImageManifest) -> None:
-        try:
-            await self.engine.pull(manifest.image, manifest.digest)
-        except (Refused, Unavailable) as error:
-            log.warning("image_pull_failed", digest=manifest.digest, detail=error.detail)
-        else:
-            log.info("image_pulled", digest=manifest.digest)

@@ -3,8 +3,8 @@
 A background task removes each container, even if the caller is cancelled. Until it is removed, a container
 counts against the worker's limit of concurrent containers.
 
-A job never waits for an image to be pulled. If the image is missing, the worker rejects the job; this does
-not count as one of the job's retries.
+Images are never pulled. If one is missing, the worker rejects the job; this does not count as one of the
+job's retries.
 """
 
 import asyncio

@@ -151,7 +151,7 @@ async def test_sign_in_that_overlaps_adding_a_factor_opens_no_session(
     async with api.pool.acquire() as conn, conn.transaction():
         redeemed = await passwords.redeem(conn, verified)
         with pytest.raises(Unauthenticated, match="second factor"):
-            await sessions.open_session(conn, redeemed, factor_id, timedelta(hours=1), b"")
+            await sessions.open_session(conn, redeemed, factor_id, b"")
 
 
 async def test_recovery_code_works_once_and_is_stored_as_a_hash(

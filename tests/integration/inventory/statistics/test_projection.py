@@ -464,4 +464,4 @@ async def test_old_days_are_pruned_and_statistics_are_read_by_index(pool: Pool, 
     assert "daily_statistics_pkey" in str(read)
     assert "Seq Scan" not in str(read)
     assert "target_summaries_stale" in str(stale)
-    assert pruned == 10 * (1_000 - Retention().statistics_days)
+    assert pruned == 10 * (1_000 - retention.STATISTICS_DAYS)

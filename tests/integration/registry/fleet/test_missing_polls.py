@@ -15,7 +15,7 @@ import pytest_asyncio
 from runlane.db.connection import Pool
 from runlane.db.query import to_sql
 from runlane.maintenance import workers
-from runlane.maintenance.model import SweepCounts, SweepPart
+from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.processes.gateway import poll_recorder
 from runlane.registry.fleet import polls
 from runlane.registry.fleet.polls import WorkerPoll
@@ -64,9 +64,7 @@ async def deployment(
 
 @pytest_asyncio.fixture
 async def sweeps(settings: Settings, pool: Pool) -> AsyncIterator[SweepHarness]:
-    async with open_sweep_harness(
-        settings.model_copy(update={"worker_poll_timeout_s": POLL_TIMEOUT_S}), pool
-    ) as sweeps:
+    async with open_sweep_harness(settings, pool, SweepConfig(poll_s=POLL_TIMEOUT_S)) as sweeps:
         yield sweeps
 
 

@@ -75,7 +75,7 @@ async def test_subscribers_receive_lines_until_job_ends(full_deployment: WorkerH
 async def test_output_is_requested_only_once_it_can_be_received(settings: Settings, pool: Pool) -> None:
     job_id, job = uuid4(), TailedJob(status=JobStatus.IN_PROGRESS, attempt=1, worker_id=uuid4())
     async with await open_pool(settings.database_system_url, size=1) as listener_pool:
-        hub, only_connection = TailHub(pool, listener_pool, 1), await listener_pool.acquire()
+        hub, only_connection = TailHub(pool, listener_pool), await listener_pool.acquire()
         async with hub.subscribe(job_id, uuid4()):
             request = asyncio.create_task(hub.request_output(job_id, job, is_new=True))
             done_early, _ = await asyncio.wait([request], timeout=0.2)
@@ -108,10 +108,11 @@ async def test_tail_of_finished_job_ends_for_owner_and_is_404_for_other_tenants(
     ]
 
 
-async def test_tails_per_workspace_are_limited(settings: Settings, pool: Pool, tmp_path: Path) -> None:
-    async with open_worker_harness(
-        settings.model_copy(update={"max_tails_per_workspace": 1}), pool, tmp_path
-    ) as harness:
+async def test_tails_per_workspace_are_limited(
+    settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("api.streaming.tail_hub.MAX_PER_WORKSPACE", 1)
+    async with open_worker_harness(settings, pool, tmp_path) as harness:
         run_id = await harness.start_run(1)
         job_id = await harness.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
         seen: list[Event] = []

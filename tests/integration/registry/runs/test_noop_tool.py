@@ -1,4 +1,4 @@
-"""The fault-injecting tool `noop` runs only where the operator has enabled it."""
+"""The fault-injecting tool `noop` runs only where a test has enabled it."""
 
 from dataclasses import replace
 
@@ -17,11 +17,11 @@ HANGING = {"name": "hang", "jobs": {"a": {"run": "noop", "config": {"hang_first"
 IS_ENABLED = "SELECT enabled FROM tools WHERE id = 'noop'"
 
 
-async def test_only_the_setting_enables_noop(settings: Settings, pool: Pool) -> None:
+async def test_migration_disables_noop_unless_asked(settings: Settings, pool: Pool) -> None:
     await migrate_database(settings)
     assert not await pool.fetchval(IS_ENABLED)
 
-    await migrate_database(settings.model_copy(update={"enable_noop_tool": True}))
+    await migrate_database(settings, enable_noop=True)
     assert await pool.fetchval(IS_ENABLED)
 
 
@@ -42,7 +42,7 @@ async def test_disabled_noop_cannot_be_started_planned_or_rerun(
         await caller.http.post(f"/v1/jobs/{job_id}/rerun"),
     ):
         assert response.status_code == 422
-        assert "RUNLANE_ENABLE_NOOP_TOOL" in response.json()["detail"]
+        assert "only for tests" in response.json()["detail"]
 
 
 async def test_open_run_dispatches_no_disabled_noop_job(run_harness: RunHarness) -> None:

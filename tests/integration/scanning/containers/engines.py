@@ -1,21 +1,17 @@
 """Container engine discovery, and an isolated host for connectors to scan."""
 
-import ctypes
 import os
 import secrets
 import socket
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import docker
 
 from tests.integration.scanning.containers.container_jobs import LabHost
-
-ResultT = TypeVar("ResultT")
 
 DEFAULT_SOCKET: Final = Path("/var/run/docker.sock")
 START_S: Final = 20.0
@@ -70,20 +66,3 @@ def _await_ports(pid: int) -> None:
         if time.monotonic() > deadline:
             raise TimeoutError(f"The lab host is not listening on the ports {OPEN_PORTS}.")
         time.sleep(0.05)
-
-
-def in_engine_network(url: str, open_sockets: Callable[[], ResultT]) -> ResultT:
-    """Call a function in the engine's network namespace, so that the engine can reach its sockets."""
-    if os.geteuid() != 0 or not url.startswith("unix://"):
-        return open_sockets()
-    with socket.socket(socket.AF_UNIX) as peer:
-        peer.connect(url.removeprefix("unix://"))
-        pid = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED)
-
-    def call() -> ResultT:
-        with Path(f"/proc/{pid}/ns/net").open() as namespace:
-            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
-        return open_sockets()
-
-    with ThreadPoolExecutor(1) as thread:  # Only this thread changes its namespace.
-        return thread.submit(call).result()

@@ -19,9 +19,8 @@ from runlane.scanning.worker.containers import host as container_host
 from runlane.scanning.worker.containers.engine import ContainerEngine
 from runlane.scanning.worker.containers.host import prepare_engine, short_digest
 from runlane.settings import Settings
-from tests.integration.scanning.containers.container_jobs import BUSYBOX, DONE, make_host, run, script
+from tests.integration.scanning.containers.container_jobs import DONE, make_host, run, script
 from tests.integration.scanning.containers.engine_proxy import serve_engine_proxy
-from tests.integration.scanning.containers.registry import registry
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -33,48 +32,7 @@ async def test_missing_image_rejects_job(engine: ContainerEngine, client: docker
     results = await run(make_host(engine, client, ABSENT).batch(script(ABSENT, "exit 0")))
 
     assert results["j0"].outcome is Outcome.REJECTED
-    assert results["j0"].error == f"Image {short_digest(ABSENT)} is not on this host."
-
-
-async def test_image_is_pulled_in_background(
-    engine: ContainerEngine, client: docker.APIClient, busybox: str, engine_url: str
-) -> None:
-    with registry(BUSYBOX, engine_url, responsive=True) as remote:
-        host = make_host(engine, client, remote.digest, may_pull=True)
-        manifest = script(remote.digest, f"echo '{DONE}'").model_copy(update={"image": remote.image})
-        first = await run(host.batch(manifest))
-        reference = f"{remote.image}@{remote.digest}"
-        await until(lambda: engine.find_image(reference))
-        second = await run(host.batch(manifest))
-
-    await until(lambda: not host.containers_now())
-    client.remove_image(reference)
-    assert first["j0"].outcome is Outcome.REJECTED
-    assert (
-        first["j0"].error == f"Image {short_digest(remote.digest)} is not on this host. It is being pulled."
-    )
-    assert second["j0"].outcome is Outcome.COMPLETED
-
-
-async def test_hanging_pull_does_not_block_other_jobs(
-    engine: ContainerEngine, client: docker.APIClient, busybox: str, engine_url: str
-) -> None:
-    with registry(BUSYBOX, engine_url, responsive=False) as remote:
-        host = make_host(engine, client, remote.digest, busybox, may_pull=True)
-        await run(host.batch(script(remote.digest, "").model_copy(update={"image": remote.image})))
-        await asyncio.to_thread(remote.requested.wait)
-
-        other = host.batch(script(busybox, "sleep 600"), "j0", "j1")
-        running = asyncio.create_task(other.run())
-        await until(lambda: len(host.running_now()) == 2)
-        assert other.cancel("j0", 1)
-        await until(lambda: len(host.containers_now()) == 1, 10)
-        other.stop()
-        await running
-        again = await run(host.batch(script(remote.digest, "").model_copy(update={"image": remote.image})))
-
-    assert "It is being pulled" in str(again["j0"].error)
-    await host.containers.close()
+    assert results["j0"].error == f"Image {short_digest(ABSENT)} is not on this host. Pull or build it there."
 
 
 async def test_image_with_volumes_is_rejected(
@@ -221,22 +179,22 @@ async def test_host_network_is_rejected_at_startup(engine: ContainerEngine) -> N
 
 
 async def test_doctor_reports_missing_engine_and_images(
-    engine_url: str, busybox: str, tmp_path: Path
+    engine_url: str, busybox: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("DOCKER_HOST", engine_url)
     listed = tmp_path / "images"
     listed.write_text(f"{busybox}  # the test connector\n")
     settings = Settings.load().model_copy(
         update={
-            "container_engine_url": engine_url,
             "container_network": "none",
             "container_allowed_images": f"@{listed}",
         }
     )
 
-    good, absent, unreachable = [
-        await check_containers(settings.model_copy(update=changes))
-        for changes in ({}, {"container_allowed_images": ABSENT}, {"container_engine_url": "unix:///nowhere"})
-    ]
+    good = await check_containers(settings)
+    absent = await check_containers(settings.model_copy(update={"container_allowed_images": ABSENT}))
+    monkeypatch.setenv("DOCKER_HOST", "unix:///nowhere")
+    unreachable = await check_containers(settings)
 
     assert [check.level for check in good] == [CheckLevel.OK, CheckLevel.OK]
     assert engine_url in good[0].detail

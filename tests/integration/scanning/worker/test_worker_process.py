@@ -71,7 +71,7 @@ def test_replicas_take_the_first_free_folder(tmp_path: Path) -> None:
     with lock_state_folder(settings) as first, lock_state_folder(settings) as second:
         assert first == settings
         assert (second.name, second.state_dir) == ("local-2", tmp_path / "worker-2")
-        with pytest.raises(Conflict, match="RUNLANE_WORKER_MAX_REPLICAS"), lock_state_folder(settings):
+        with pytest.raises(Conflict, match="--max-replicas"), lock_state_folder(settings):
             pass
     with lock_state_folder(settings) as restarted:
         assert restarted == first

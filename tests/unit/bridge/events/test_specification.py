@@ -9,7 +9,6 @@ from runlane.bridge.bus import stream
 from runlane.bridge.bus.checkpoints import LANE_DEAD_AFTER
 from runlane.bridge.events import SUBSCRIPTIONS, Lane, find_leaf
 from runlane.maintenance.model import Retention
-from runlane.settings import Settings
 
 EXAMPLES = (
     "workspace.config.updated", "integration.settings.updated",
@@ -62,7 +61,7 @@ def test_subscriptions_match_the_specification() -> None:
 def test_limits_match_the_specification() -> None:
     assert base.MAX_ATTEMPTS == 5
     assert timedelta(seconds=30) == unordered.RETRY_DELAY
-    assert Settings.model_fields["stream_max_length"].default == 100_000
+    assert stream.MAX_LENGTH == 100_000
     assert timedelta(days=7) == stream.RETENTION
     assert Retention().audit_days == 90
     assert timedelta(minutes=10) == LANE_DEAD_AFTER

@@ -4,6 +4,7 @@ import inspect
 import re
 import subprocess
 from collections.abc import Iterator, Mapping
+from itertools import takewhile
 from pathlib import Path
 from typing import Annotated
 
@@ -80,14 +81,16 @@ def _runlane_services(compose: Compose) -> Iterator[tuple[str, Service]]:
 def test_every_service_command_exists_in_cli(compose: Compose) -> None:
     for name, service in _runlane_services(compose):
         commands = _subcommands(get_command(app))
-        for word in service.command:
+        for word in _command_words(service):
             assert word in commands, f"{name}: runlane {' '.join(service.command)}"
             commands = _subcommands(commands[word])
         assert not commands or name == "admin", f"{name} is a group of commands"
 
 
 def test_all_processes_start_by_default(compose: Compose) -> None:
-    started = {" ".join(entry.command) for _, entry in _runlane_services(compose) if not entry.profiles}
+    started = {
+        " ".join(_command_words(entry)) for _, entry in _runlane_services(compose) if not entry.profiles
+    }
 
     assert started == DEFAULT_COMMANDS
 
@@ -164,7 +167,7 @@ def test_every_setting_reaches_the_server_processes(compose: Compose) -> None:
 
 
 def test_every_process_gets_its_required_settings(compose: Compose) -> None:
-    services = {service.command[-1]: service for _, service in _runlane_services(compose) if service.command}
+    services = {_command_words(each)[-1]: each for _, each in _runlane_services(compose) if each.command}
     for process, required in processes.REQUIRED_SETTINGS.items():
         without_default = set(required) - {"database_direct_url", "state_dir"}
         assert set(map(variable, without_default)) <= _variables(services[process]), process
@@ -179,7 +182,7 @@ def test_scan_worker_gets_every_setting_that_it_reads(compose: Compose) -> None:
         read |= set(re.findall(r"self\.(\w+)", inspect.getsource(getattr(Settings, name).fget)))
     fields = read & Settings.model_fields.keys() - {"state_dir"}
 
-    assert {"worker_toolsets", "max_containers"} <= fields
+    assert {"worker_toolsets", "container_network", "drain_timeout_s"} <= fields
     assert set(map(variable, fields)) <= _variables(compose.services["worker-scan"])
 
 
@@ -328,6 +331,10 @@ def test_lock_files_have_hashes_and_no_urls(name: str) -> None:
     assert "://" not in text
     requirements = re.findall(r"^[^\s#]+", text, re.MULTILINE)
     assert requirements == re.findall(r"^(\S+==\S+) .*\\\n {4}--hash=sha256:", text, re.MULTILINE)
+
+
+def _command_words(service: Service) -> list[str]:
+    return list(takewhile(lambda word: not word.startswith("-"), service.command))
 
 
 def _subcommands(command: object) -> Mapping[str, object]:
