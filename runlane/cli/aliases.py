@@ -15,11 +15,14 @@ _SYNONYMS: Final = {
     "rm del remove delete": ("delete", "remove", "revoke"),
     "edit": ("update",),
     "stop": ("cancel", "down"),
-    "retry": ("rerun", "redrive"),
+    "retry": ("rerun",),
     "log": ("tail",),
     "port": ("service",),
     "asset inventory": ("host",),
     "vuln vulnerability vulnerabilities": ("finding",),
+    "alert": ("notification",),
+    "webhook": ("integration",),
+    "exclude": ("exclusion",),
     "task": ("work",),
     "user": ("member",),
     "rescan": ("host rescan",),
@@ -28,8 +31,8 @@ _SYNONYMS: Final = {
 """Words that are not a command of a group stand for the first of these that is."""
 
 _COMMA_OPTIONS: Final = frozenset(
-    {"--allow", "--cidr", "--disallow", "--host", "--permission", "--port", "--project", "--severity"}
-    | {"--status", "--tag", "--target", "--type", "--verdict"}
+    {"--allow", "--disallow", "--host", "--permission", "--port", "--project", "--severity", "--status"}
+    | {"--tag", "--target", "--type", "--verdict"}
 )
 """Repeatable options that accept a comma list. A project with a comma in its name goes by its ID."""
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 from uuid import UUID
 
-from runlane.cli.errors import Cause, CommandError, ExitCode, exit_code_of_status
+from runlane.cli.errors import Cause, CommandError, ExitCode, describe_invalid, exit_code_of_status
 from runlane.core.errors import Invalid
 from runlane.core.files import write_private
 from runlane.core.hosts import parse_range
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 __all__ = [
+    "NAMED_COLLECTIONS",
     "PROFILE_FILE",
     "ApiClient",
     "ClientProfile",
@@ -51,7 +52,11 @@ _SEARCH_LIMIT: Final = 1_000
 _TARGETS_PER_IMPORT: Final = 2_000
 """This many names of the maximum length fit the default size limit of a request."""
 
-_UNPAGED: Final = frozenset({"blackouts", "exclusions", "mutes"})
+NAMED_COLLECTIONS: Final = frozenset({"connectors", "events", "lanes", "secrets", "steps", "subjects"})
+"""The collections whose members are not identified by a UUID."""
+_UNPAGED: Final = frozenset(
+    {"blackouts", "exclusions", "members", "mutes", "pauses", "permission-groups", "rate-limits", "rules"}
+)
 _UNFILTERED: Final = {
     "hosts": {"gone": "true"},
     "services": {"gone": "true"},
@@ -60,40 +65,34 @@ _UNFILTERED: Final = {
 """The parameters that make a list include what it hides by default."""
 
 _RESOURCES: Final = {
-    "blackouts": ("Blackout window", "policy blackout list"),
-    "claims": ("Claim", "advisory claims"),
     "connectors": ("Connector", "config connector list"),
-    "dead-letters": ("Dead letter", "admin dead-letter list"),
     "definitions": ("Definition", "config definition list"),
-    "deliveries": ("Delivery", "alert integration deliveries INTEGRATION"),
-    "events": ("Event", "alert event list"),
     "exclusions": ("Exclusion", "policy exclusion list"),
-    "imports": ("Import", "run list --kind import"),
-    "integrations": ("Integration", "alert integration list"),
     "keys": ("Key", "admin key list"),
-    "lanes": ("Lane", "admin lane status"),
     "members": ("Member", "admin member list"),
-    "mutes": ("Mute", "alert notification mutes"),
     "networks": ("Network", "target network list"),
-    "notifications": ("Notification", "alert notification list"),
-    "operations": ("Operation", "job operation list"),
-    "pauses": ("Pause", "policy pause list"),
-    "permission-groups": ("Permission group", "admin permission-group list"),
-    "projects": ("Project", "host project list"),
-    "publications": ("Publication", "advisory publications"),
-    "rate-limits": ("Rate limit", "policy rate list"),
-    "rules": ("Notification rule", "alert notification rule list"),
-    "screenshots": ("Screenshot", "host screenshot list"),
+    "publications": ("Publication", "advisory list"),
     "secrets": ("Secret", "config secret list"),
-    "services": ("Service", "host service list"),
-    "sessions": ("Session", "admin session list"),
     "sources": ("Source", "target source list"),
     "steps": ("Step", "run show RUN"),
-    "subjects": ("Subject", "advisory search WORDS"),
     "work-items": ("Work item", "work list"),
-    "workspaces": ("Workspace", "admin workspace list"),
+    **{
+        f"{noun}s": (noun.capitalize(), f"{noun} list")
+        for noun in (
+            "finding",
+            "host",
+            "integration",
+            "job",
+            "notification",
+            "project",
+            "run",
+            "schedule",
+            "target",
+            "worker",
+        )
+    },
 }
-"""Display name and list command of the collections for which the path does not imply them."""
+"""The display name and list command of the collections that commands look things up in."""
 
 _HINTS: Final = {
     "definition.unknown": "runlane config definition list",
@@ -225,11 +224,9 @@ def _read_suffix(text: str) -> str:
 def _describe_field(path: str, problem: str) -> str:
     """Word the API's complaint about a request field in terms of the option that set it, if there is one."""
     name = re.sub(r"^(query|body)\.|\.\d+$", "", path)
-    flag = f"--{name.replace('_', '-')}"
+    flag = f"--{name.rpartition('.')[2].removesuffix('_s').replace('_', '-')}"
     values = [repr(value) for option, value in pairwise(sys.argv) if option == flag]
-    subject = f"{flag} {', '.join(values)}" if values else name
-    remedy = problem.removeprefix("Value error, ").replace("Input should be", "Use")
-    return f"Invalid {subject}: {remedy.rstrip('.')}."
+    return describe_invalid(f"{flag} {', '.join(values)}" if values else name, problem)
 
 
 def _command_error(error: ApiError) -> CommandError:
@@ -244,16 +241,15 @@ def _command_error(error: ApiError) -> CommandError:
     resource, _, reason = cause.code.partition(".")
     if reason == "not_found" and not cause.fields:
         for collection, value in pairwise(error.path.split("/")):
-            is_id = not value.isalpha() or collection in {"connectors", "secrets", "steps"}
-            if is_id and resource.replace("_", "-").removesuffix("y") in collection:
+            is_id = not value.isalpha() or collection in NAMED_COLLECTIONS
+            if is_id and collection in _RESOURCES and resource.replace("_", "-") in collection:
                 return _not_found(collection, value, cause)
     return CommandError(error.detail, exit_code, cause=cause, hint=_HINTS.get(cause.code, ""))
 
 
 def _not_found(path: str, value: str, cause: Cause) -> CommandError:
     collection = path.rpartition("/")[2]
-    singular = collection.removesuffix("s")
-    noun, command = _RESOURCES.get(collection, (singular.capitalize(), f"{singular} list"))
+    noun, command = _RESOURCES.get(collection, ("ID", f"api GET {path.removeprefix('/v1/')}"))
     return CommandError(
         f"{noun} {value!r} not found.", ExitCode.NOT_FOUND, cause=cause, hint=f"runlane {command}"
     )

@@ -7,6 +7,7 @@ from typer.core import TyperGroup
 from typer.main import get_group
 
 from runlane.cli import app
+from runlane.cli.choices import fill_in_choices
 from runlane.cli.help import complete_help
 
 
@@ -31,5 +32,6 @@ def _render_subcommands(group: TyperGroup, path: str, *, heading: str) -> Iterat
             yield command.help or ""
             yield from _render_subcommands(command, f"{path} {name}", heading="###")
         else:
+            fill_in_choices(command)
             context = Context(command, info_name=f"{path} {name}", terminal_width=80, help_option_names=[])
             yield f"```text\n{command.get_help(context)}\n```"

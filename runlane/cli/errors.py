@@ -1,8 +1,10 @@
 """CLI errors and exit codes."""
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import Final
 
 from runlane.core.errors import (
     Conflict,
@@ -13,6 +15,25 @@ from runlane.core.errors import (
     Unauthenticated,
     Unavailable,
 )
+
+_REMEDIES: Final = {
+    r"^Value error, ": "",
+    r"^Input should be a valid integer.*": "Use a whole number",
+    r"^Input should be a valid number.*": "Use a number",
+    r"^Input should be a valid UUID.*": "Use a full ID",
+    r"^Input should (be a valid datetime|have timezone).*": "Use a time such as 2030-01-31T18:00Z",
+    r"^Input should be a valid date.*": "Use a date such as 2030-01-31",
+    r"^Input should be in a valid time.*": "Use a time of day such as 22:00",
+    r"^Input should be greater than or equal to": "Use at least",
+    r"^Input should be less than or equal to": "Use at most",
+    r"^Input should be greater than": "Use more than",
+    r"^(Input should be( an instance of)?|\w+ should have)": "Use",
+    r"^String should match pattern": "Use text that matches",
+    r"^Field required": "It is required",
+    r"^Extra inputs are not permitted": "No such field exists",
+    r" after validation": "",
+}
+"""Replacements for the wording of pydantic, which validates both options and API requests."""
 
 
 class ExitCode(IntEnum):
@@ -80,3 +101,10 @@ def from_runlane_error(error: RunlaneError) -> CommandError:
         case _:
             exit_code = ExitCode.UNEXPECTED
     return CommandError(error.detail, exit_code, cause=Cause(error.code, fields=error.fields))
+
+
+def describe_invalid(subject: str, problem: str) -> str:
+    """Word a validator's `problem` with an option or field as a remedy."""
+    for pattern, remedy in _REMEDIES.items():
+        problem = re.sub(pattern, remedy, problem)
+    return f"Invalid {subject}: {problem.rstrip('.')}."

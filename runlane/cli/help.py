@@ -1,11 +1,14 @@
 """Sections of the top-level help, and the usage examples of all commands."""
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from typer._click.exceptions import BadParameter, UsageError
 from typer.core import TyperGroup
 
 from runlane.cli.aliases import normalize, suggest
+from runlane.cli.choices import fill_in_choices
 from runlane.cli.completion import add_completion
+from runlane.cli.errors import describe_invalid
 
 if TYPE_CHECKING:
     from typer._click import Command, Context, HelpFormatter
@@ -13,9 +16,10 @@ if TYPE_CHECKING:
 SECTIONS: Final = {
     "Getting started": ("scan", "demo", "up", "status", "sign-in", "connect", "down", "doctor"),
     "Runs": ("target", "run", "job", "schedule", "config", "policy"),
-    "Results": ("finding", "host", "report", "alert", "advisory"),
+    "Results": ("finding", "host", "project", "report", "advisory"),
+    "Alerts": ("notification", "integration"),
     "Background tasks": ("work",),
-    "Operation": ("worker", "admin"),
+    "Operation": ("worker", "admin", "api"),
 }
 
 EXAMPLES: Final = """\
@@ -24,44 +28,35 @@ demo
 up --allow 127.0.0.0/8
 target create 127.0.0.1
 run start --target 127.0.0.1 --watch
-finding list --target 127.0.0.1 --severity high
+finding list --severity high,critical
 admin key create dashboard --permission runs:read --days 90
 admin lane status
 admin member invite ana@example.test --group analysts
 admin migrate --check
 admin workspace create acme
 admin serve api
-admin dead-letter list --status open
-admin dead-letter redrive --lane integrations
 admin docs --check
 admin serve gateway
-admin lane pause integrations --reason Maintenance
 admin serve lanes
 admin member update ana@example.test --group admins
-admin session list
-admin permission-group save triage --permission inventory:read --permission inventory:write
 admin init --allow 10.0.0.0/8
 admin sweep list
 admin workspace update default --allow 192.168.1.0/24
-alert integration create webhook siem --set url=https://siem.example.test/hook
-alert notification list --unread
-alert event list --type job.failed
-alert event tail --min-severity high
-alert integration test siem
-alert integration replay siem --since 2026-12-01T00:00Z --state failed
-alert notification mute --target lab.test --minutes 30
-alert notification rule set urgent --min-severity high
+integration create webhook siem --set url=https://siem.example.test/hook
+notification list --unread
+integration create slack security --secrets slack.json --preset urgent-findings
+integration test siem
 host list --target lab.test
 host show dev.lab.test
 host rescan dev.lab.test
 host tag pci --host pay.lab.test
-host note pay.lab.test 'Owner: payments team'
-host project create shop --rule domain=shop.lab.test
-host screenshot download @last page.png
+project create shop --rule domain=shop.lab.test
 host service list --port 22 --product openssh
-host service show app.lab.test:443
-host summary lab.test
-host url list --target lab.test --json
+api GET runs/@last/progress
+api GET urls -f target=lab.test --paginate
+api POST workers/WORKER_ID/drain -f reason=Maintenance
+api POST related-domains/accept -F 'domains=["lab-brand.test"]'
+api GET jobs/@last/result
 config definition show domain_discovery
 config check list
 config check try redis-no-auth 127.0.0.1:6379
@@ -74,39 +69,25 @@ doctor --invariants
 down
 finding list --run @last --cve CVE-2021-44228
 finding show FINDING_ID
-finding add 'Weak password reset' https://shop.example.test/reset --severity high
-finding groups --severity high,critical
-finding count --since 7d
+finding triage accepted FINDING_ID --until 2030-01-31 --reason 'Replaced in January'
+finding retest FINDING_ID
 finding assign ana@example.com --all --host shop.example.test --due 2030-01-31
-finding due 2030-01-31 FINDING_ID
-finding severity low FINDING_ID --reason 'Internal only'
 finding comment 'Patch scheduled' FINDING_ID
 finding triage false_positive FINDING_ID --reason 'Test page'
-finding retest FINDING_ID
+finding list --kind exposure --exploited
 finding ticket FINDING_ID --link SEC-12
-finding exposure list --target lab.test --exploited
 job list --run @last --retried
 job show @last
-job explain @last
-job result @last --output result.ndjson
 job cancel --run @last --step ports --yes
-job operation show @last --wait
 advisory sync --from feeds/
 advisory feeds
 advisory add advisories/ https://vendor.example.test/security.html
 advisory search request smuggling
 advisory show CVE-2024-7347
-advisory pin CVE-2024-7347 severity low --reason 'The module is disabled'
-advisory bind product 'NGINX OSS' nginx
-advisory claims --status proposed
-advisory configure --pack products.yaml
 connect https://runlane.example.test
-policy exclusion create --host printer.lab.test --reason 'Fragile device'
-policy blackout once 2030-12-24T18:00Z 2030-12-27T06:00Z --target lab.test
-policy blackout weekly 1,2,3,4,5 09:00 17:00 --time-zone Europe/Berlin
+policy exclusion create printer.lab.test --reason 'Fragile device'
 policy pause create --toolset probe --reason Maintenance
 policy pause delete --toolset probe
-policy rate set 100 --target lab.test
 report --run @last --output report.html
 report --target lab.test --format csv
 run start --tag prod --set ports.ports=80,443
@@ -114,23 +95,20 @@ run list --status failed --since 24h
 run show @last
 run diff @last
 run cancel @last --reason 'Wrong target'
-run plan --tag production
+run rerun @last --failed
 run rerun @last --from ports
 run watch @last --timeout 600
 run import nmap.xml nuclei.jsonl
-run stats jobs.failed --days 90 --by week
 run step cancel @last ports
 scan shop.example.test --ports 80,443 --fail-on high --report scan.sarif
 schedule create nightly --target lab.test --cron '0 2 * * *'
-schedule history nightly
+schedule create weekly --tag prod --every 7d
 sign-in
 sign-in ana@example.com --workspace acme --group analysts
 status
 target create 10.1.2.0/24 --network office
 target import targets.csv
 target tag prod --target lab.test
-target related list
-target related accept lab-brand.test
 target network create office 10.1.0.0/16
 target source set dns --kind cloudflare --secret cloudflare --create-targets
 target source records dns --mark dangling
@@ -140,7 +118,6 @@ work release WORKER
 work retry @last
 worker scan
 worker list
-worker drain WORKER_ID
 worker verify
 worker verify nmap nuclei
 """.splitlines()
@@ -160,7 +137,27 @@ class RootGroup(TyperGroup):
         args = normalize(self, args)
         if not ctx.resilient_parsing and (message := suggest(self, args)):
             ctx.fail(message)
+        if "--help" in args:
+            fill_in_choices(_find_command(self, args))
         return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: "Context") -> Any:
+        """Run the subcommand, and add a remedy to its usage errors."""
+        try:
+            return super().invoke(ctx)
+        except UsageError as error:
+            if isinstance(error, BadParameter) and error.param and hasattr(error.__cause__, "errors"):
+                value = error.__cause__.errors()[0]["input"]  # type: ignore[union-attr]
+                message = describe_invalid(f"{error.param.opts[0]} {value!r}", error.message)
+                raise UsageError(message, error.ctx) from error
+            if error.message.startswith("No such command"):
+                message = f"{error.message} For less common tasks, see `runlane api --help`."
+                raise UsageError(message, error.ctx) from error
+            is_scoped = error.ctx and any("--host" in each.opts for each in error.ctx.command.params)
+            if is_scoped and "extra argument" in error.message:
+                message = f"{error.message}. Select hosts with --target, --host, --tag or --project."
+                raise UsageError(message, error.ctx) from error
+            raise
 
     def format_commands(self, ctx: "Context", formatter: "HelpFormatter") -> None:
         """List the commands under their section headings."""
@@ -170,6 +167,12 @@ class RootGroup(TyperGroup):
                 formatter.write_dl(
                     [(name.ljust(width), self.commands[name].get_short_help_str()) for name in names]
                 )
+
+
+def _find_command(command: "Command", args: list[str]) -> "Command":
+    for word in args:
+        command = getattr(command, "commands", {}).get(word, command)
+    return command
 
 
 def complete_help(command: "Command", prefix: str) -> None:

@@ -5,18 +5,51 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime, timedelta
 from functools import wraps
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
-from runlane.cli.client import Json, as_object, get_field, open_client
+from runlane.cli.choices import choices
+from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 
 DEFAULT_DEFINITION = "domain_discovery"
+PRIORITIES: Final = choices("runlane.registry.lifecycle.states:Priority")
+SEVERITIES: Final = choices("runlane.scanning.tools.records:RecordSeverity")
 
+_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+
+
+def parse_duration(text: str) -> int:
+    """Convert `90`, `30s`, `15m`, `24h` or `7d` to seconds, or raise ValueError."""
+    if not (found := re.fullmatch(r"(\d{1,9})([smhd]?)", text)):
+        raise ValueError("Use seconds, or a duration such as 15m, 24h or 7d")
+    return int(found[1]) * _UNITS_S[found[2] or "s"]
+
+
+def parse_time(text: str) -> str:
+    """Convert an age such as `24h` to a timestamp. Return other input unchanged."""
+    if not re.fullmatch(r"\d{1,5}[smhd]", text):
+        return text
+    return (datetime.now(UTC) - timedelta(seconds=parse_duration(text))).isoformat()
+
+
+def duration_option(summary: str) -> Any:
+    """Declare an option whose value the command receives in seconds."""
+    return typer.Option(parser=parse_duration, metavar="DURATION", help=f"{summary} Such as 90s, 12h or 7d.")
+
+
+Since = Annotated[
+    str | None, typer.Option(parser=parse_time, metavar="TIME", help="Start: ISO 8601 or an age such as 24h.")
+]
+Until = Annotated[
+    str | None, typer.Option(parser=parse_time, metavar="TIME", help="End, written as --since.")
+]
+Timeout = Annotated[float | None, typer.Option("--timeout", min=0, help="Maximum time to wait, in seconds.")]
 Reason = Annotated[str | None, typer.Option("--reason", help="Reason to record in the audit log.")]
 Apps = Annotated[
     list[str] | None, typer.Option("--app", metavar="MODULE", help="Module with your tasks. Repeatable.")
@@ -85,7 +118,7 @@ def with_scope(command: Callable[..., None]) -> Callable[..., None]:
         command(scope=scope, **options)
 
     added = {name: Annotated[list[str] | None, option] for name, option in _SCOPE_OPTIONS.items()}
-    return _replace_parameter(run, "scope", added)
+    return replace_parameter(run, "scope", added)
 
 
 def with_event_filter(command: Callable[..., None]) -> Callable[..., None]:
@@ -100,18 +133,19 @@ def with_event_filter(command: Callable[..., None]) -> Callable[..., None]:
         command(event_filter=given, **options)
 
     types = typer.Option("--type", help="An event type, or a pattern such as 'job.*'. Repeatable.")
-    severity = typer.Option("--min-severity", help="info, low, medium, high or critical.")
+    severity = typer.Option("--min-severity", help=f"{SEVERITIES}.")
     added = {
         "types": Annotated[list[str] | None, types],
         "min_severity": Annotated[str | None, severity],
         "scope": Json,
     }
-    return with_scope(_replace_parameter(run, "event_filter", added))
+    return with_scope(replace_parameter(run, "event_filter", added))
 
 
-def _replace_parameter(
+def replace_parameter(
     run: Callable[..., None], name: str, annotations: Mapping[str, object]
 ) -> Callable[..., None]:
+    """Give `run` the signature that Typer reads, with keyword parameters in place of the parameter `name`."""
     kind = inspect.Parameter.KEYWORD_ONLY
     added = [inspect.Parameter(key, kind, default=None, annotation=each) for key, each in annotations.items()]
     own = [each.replace(kind=kind) for each in inspect.signature(run).parameters.values()]
@@ -131,13 +165,6 @@ def expand_target(text: str) -> str:
 def scope_query(scope: Json) -> dict[str, list[str]]:
     """Convert the scope that `with_scope` passes to query parameters."""
     return {kind.removesuffix("s"): get_field(scope, kind, list[str]) for kind in scope}
-
-
-def filter_query(event_filter: Json) -> dict[str, Any]:
-    """Convert the filter that `with_event_filter` passes to query parameters."""
-    query = {"type": event_filter.get("types"), "min_severity": event_filter.get("min_severity")}
-    query |= scope_query(as_object(event_filter.get("scope", {})))
-    return {name: value for name, value in query.items() if value}
 
 
 def new_run(definition: str, options: list[str] | None) -> Json:
@@ -186,6 +213,23 @@ def parse_inputs(inputs: list[str]) -> Json:
     return found
 
 
+def split_pairs(flag: str, texts: list[str] | None) -> list[tuple[str, str]]:
+    """Split the `KEY=VALUE` values of a repeatable option, or raise `CommandError`."""
+    for text in texts or ():
+        if text.find("=") < 1:
+            raise CommandError(f"{flag} expects KEY=VALUE, but got {text!r}.", ExitCode.USAGE)
+    return [(key, value) for key, _, value in (text.partition("=") for text in texts or ())]
+
+
+def parse_pairs(flag: str, texts: list[str] | None) -> Iterator[tuple[str, object]]:
+    """Like `split_pairs`, but decode the values that are valid JSON."""
+    for key, text in split_pairs(flag, texts):
+        try:
+            yield key, json.loads(text)
+        except ValueError:
+            yield key, text
+
+
 def parse_options(options: list[str]) -> dict[str, dict[str, object]]:
     """Parse `step.option=value` pairs. Values that are not valid JSON are kept as strings.
 
@@ -193,15 +237,11 @@ def parse_options(options: list[str]) -> dict[str, dict[str, object]]:
         CommandError: A pair is malformed.
     """
     config: dict[str, dict[str, object]] = {}
-    for text in options:
-        path, equals, value = text.partition("=")
-        step, dot, option = path.partition(".")
-        if not (equals and dot and step and option):
-            raise CommandError(f"--set expects STEP.OPTION=VALUE, but got {text!r}.", ExitCode.USAGE)
-        try:
-            config.setdefault(step, {})[option] = json.loads(value)
-        except ValueError:
-            config.setdefault(step, {})[option] = value
+    for path, value in parse_pairs("--set", options):
+        step, _, option = path.partition(".")
+        if not (step and option):
+            raise CommandError(f"--set expects STEP.OPTION=VALUE, but got the key {path!r}.", ExitCode.USAGE)
+        config.setdefault(step, {})[option] = value
     return config
 
 

@@ -6,12 +6,11 @@ import sys
 import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from pathlib import Path
+from datetime import UTC, datetime
 from typing import Final
 
 from runlane.cli.client import Json, Query, get_field, open_client
-from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.errors import CommandError
 
 _TIME_SUFFIXES: Final = ("_at", "_seen")
 """Suffixes of keys whose values are timestamps."""
@@ -31,8 +30,6 @@ _HIDDEN: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 """Unicode categories of invisible characters, such as controls, bidi marks and surrogates."""
 
 _DAY_S: Final = 86_400
-_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": _DAY_S}
-_AGO: Final = re.compile(r"(\d{1,6})([smhd])")
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,19 +165,6 @@ def format_scope(scope: object) -> str:
     return str(Scope.model_validate(scope))
 
 
-def write_new_file(path: Path, body: bytes) -> None:
-    """Write a file without overwriting an existing one.
-
-    Raises:
-        CommandError: The file exists or cannot be written.
-    """
-    try:
-        with path.open("xb") as file:
-            file.write(body)
-    except OSError as error:
-        raise CommandError(f"Cannot write {path}: {error.strerror}.", ExitCode.USAGE) from error
-
-
 def escape_controls(value: object) -> str:
     """Make untrusted text safe to print by showing control characters as `⟦…⟧`. None becomes `-`."""
     if value is None:
@@ -214,14 +198,6 @@ def format_age(text: str, now: datetime) -> str:
     return f"{seconds} s ago"
 
 
-def parse_time(text: str | None) -> str | None:
-    """Convert an age (`30s`, `15m`, `24h`, `7d`) to a timestamp. Return other input unchanged."""
-    ago = _AGO.fullmatch(text) if text is not None else None
-    if ago is None:
-        return text
-    return (datetime.now(UTC) - timedelta(seconds=int(ago[1]) * _UNITS_S[ago[2]])).isoformat()
-
-
 def _escape(character: str) -> str:
     if character in _CONTROL_NAMES:
         return f"⟦{_CONTROL_NAMES[character]}⟧"
@@ -252,39 +228,20 @@ def print_list(listing: Listing, query: Query | None = None, *, extra_rows: Sequ
     with open_client() as client:
         rows: list[Mapping[str, object]] = list(client.items(listing.path, params, listing.limit + 1))
     rows += extra_rows
-    shown = rows[: listing.limit]
-    if listing.as_json:
-        print_json({"items": shown})
-    else:
-        print_rows(shown, listing.columns)
+    print_items(rows[: listing.limit], listing.columns, as_json=listing.as_json)
     if len(rows) > listing.limit:
         note(f"Showing the first {listing.limit} rows. Increase --limit to see more.")
 
 
-def print_all(path: str, columns: Sequence[Column], query: Query | None = None, *, as_json: bool) -> None:
+def print_all(path: str, columns: Sequence[Column], *, as_json: bool) -> None:
     """Fetch and print a list that the API returns in a single response."""
     with open_client() as client:
-        found = client.get(path, query)
+        print_items(get_field(client.get(path), "items", list[Json]), columns, as_json=as_json)
+
+
+def print_items(rows: Sequence[Mapping[str, object]], columns: Sequence[Column], *, as_json: bool) -> None:
+    """Print a table, or JSON of the form `{"items": […]}`."""
     if as_json:
-        print_json(found)
+        print_json({"items": rows})
     else:
-        print_rows(get_field(found, "items", list[Json]), columns)
-
-
-@dataclass(frozen=True, slots=True)
-class ScopedCollection:
-    """An API list that exists both per workspace and platform-wide.
-
-    For example, exclusions are at `/v1/exclusions` and `/v1/platform/exclusions`.
-    """
-
-    kind: str
-    columns: Sequence[Column]
-
-    def path(self, platform: bool) -> str:
-        """Return the list's API path, either the platform-wide one or the workspace's."""
-        return f"/v1/platform/{self.kind}" if platform else f"/v1/{self.kind}"
-
-    def print(self, platform: bool, *, as_json: bool) -> None:
-        """Fetch the list from the API and print it."""
-        print_all(self.path(platform), self.columns, as_json=as_json)
+        print_rows(rows, columns)

@@ -181,7 +181,7 @@ async def get_related_domains(
     statement = _select(workspace_id).where(matches).order_by(related_domains.c.value)
     found = await query.fetch_all(conn, statement, RelatedDomain)
     if missing := wanted - {key for row in found for key in (row.value, str(row.id))}:
-        detail = f"Related domain '{min(missing)}' not found. List them with `runlane target related list`."
+        detail = f"Related domain '{min(missing)}' not found. See `runlane api GET related-domains`."
         raise NotFound(detail, code="related_domain.not_found")
     return found
 

@@ -46,7 +46,7 @@ _NAMES: Final = {
 }
 _REMEDIES: Final = {
     "target": "List targets with `runlane target list`.",
-    "project": "List projects with `runlane host project list`.",
+    "project": "List projects with `runlane project list`.",
     "tag": "No target or host has it. Add it with `runlane target tag` or `runlane host tag`.",
     "host": "Scan the target that contains it, or add it with `runlane target create`.",
 }

@@ -147,7 +147,7 @@ class FeedSync(Payload):
 
 
 class SourceSync(Payload):
-    """The payload of a work item that syncs a source of hosts. `runlane target source sync` starts one."""
+    """The payload of a work item that syncs a source of hosts. `runlane target source set` starts one."""
 
     source: Ref
 

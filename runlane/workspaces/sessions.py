@@ -315,7 +315,7 @@ async def get_session(conn: Connection, workspace_id: UUID, session_id: UUID) ->
     """Return a session, or raise `session.not_found`."""
     statement = _ROWS.where(sessions.c.workspace_id == workspace_id, sessions.c.id == session_id)
     row = await query.fetch_optional(conn, statement, SessionRow)
-    return require_found(row, "session", session_id, "List open sessions with `runlane admin session list`.")
+    return require_found(row, "session", session_id, "See `runlane api GET sessions`.")
 
 
 async def end_session(

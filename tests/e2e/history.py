@@ -74,7 +74,7 @@ async def _add_teams(installation: Installation) -> None:
             "days_to_fix": DAYS_TO_FIX,
         }
         await asyncio.to_thread(post, "/v1/projects", project)
-        await installation.command("admin", "member", "limit", owner, "--project", name)
+        await installation.command("api", "PUT", "members/@last/projects", "-F", f'projects=["{name}"]')
 
 
 async def _add_ticket(installation: Installation, gitea: Gitea) -> None:

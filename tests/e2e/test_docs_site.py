@@ -26,7 +26,7 @@ ANSWERS = {
     "configure Okta": "RUNLANE_OIDC_ISSUER",
     "unit test a task": "runlane_queue",
     "monitor certificate expiry": "tls-expiring",
-    "take screenshots": "runlane host screenshot list",
+    "take screenshots": "runlane api GET screenshots",
     "How do I stop a scan from hitting a fragile production server too hard?": "--rate 20",
     "How do I give a colleague read-only access?": "viewers",
     "How do I make my pipeline fail when new vulnerabilities appear?": "--fail-on-new",

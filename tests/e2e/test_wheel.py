@@ -50,7 +50,7 @@ print(len(list(Client().events(done, limit=1))), "event")
 }
 # Notifications are written after the scan's own transaction, so the alert is awaited.
 SAVE_OUTCOME = """
-timeout 120 sh -c 'until runlane alert notification list | grep "Critical: Exposed .env"; do sleep 1; done'
+timeout 120 sh -c 'until runlane notification list | grep "Critical: Exposed .env"; do sleep 1; done'
 runlane finding show "$finding" > finding.txt
 runlane finding show "$finding" --json > finding.json
 """

@@ -737,7 +737,7 @@ async def test_cli_resets_a_filter_and_sdk_applies_one(site: Site, tmp_path: Pat
 
     async with served(site.api.app) as url:
         terminal = Terminal(url, site.caller.key, tmp_path, site.api.settings)
-        await terminal.run("alert", "integration", "update", "ours", "--reset-filter", "--type", "job.failed")
+        await terminal.run("integration", "update", "ours", "--reset-filter", "--type", "job.failed")
         with Client(url, site.caller.key) as client:
             listed = await asyncio.to_thread(lambda: list(client.events(wanted)))
             streamed = await asyncio.to_thread(lambda: next(client.stream_events(wanted, after=0)))

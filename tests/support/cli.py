@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shlex
 import sys
 import threading
 from collections import deque
@@ -56,7 +57,7 @@ class _ThreadCapture:
         return getattr(self._captured if threading.current_thread() is self._thread else self._original, name)
 
     def text(self) -> str:
-        return self._captured.buffer.getvalue().decode()
+        return self._captured.buffer.getvalue().decode(errors="surrogateescape")
 
 
 def run_cli(*arguments: str, cwd: Path, env: Mapping[str, str] | None = None) -> CommandResult:
@@ -95,3 +96,7 @@ class Terminal:
             "RUNLANE_KEY_PEPPER": self.settings.key_pepper.get_secret_value(),
         }
         return await asyncio.to_thread(run_cli, *arguments, cwd=self.cwd, env=env)
+
+    async def api(self, arguments: str) -> CommandResult:
+        """Run `runlane api` with arguments that are quoted as in a shell."""
+        return await self.run("api", *shlex.split(arguments))

@@ -194,7 +194,9 @@ async def get_delivery(conn: Connection, workspace_id: UUID, delivery_id: UUID) 
     """Return a delivery, or raise `delivery.not_found`."""
     statement = select(deliveries).filter_by(workspace_id=workspace_id, id=delivery_id)
     delivery = await query.fetch_optional(conn, statement, DeliveryWithBody)
-    return require_found(delivery, "delivery", delivery_id, "See `runlane alert integration deliveries`.")
+    return require_found(
+        delivery, "delivery", delivery_id, "See `runlane api GET integrations/ID/deliveries`."
+    )
 
 
 async def list_attempts(conn: Connection, workspace_id: UUID, delivery_id: UUID) -> list[DeliveryAttemptRow]:

@@ -36,7 +36,7 @@ QUOTA: Final = Quota("integration", integrations, 10)
 """Low, because an event costs the shared integrations lane one row per integration, even a disabled one."""
 
 ORDERS: Final[Orders] = {"created_at": (integrations.c.id,), "name": (integrations.c.name, integrations.c.id)}
-NOT_FOUND_HINT: Final = "List integrations with `runlane alert integration list`."
+NOT_FOUND_HINT: Final = "List integrations with `runlane integration list`."
 
 _IS_LIVE: Final = integrations.c.deleted_at.is_(None)
 

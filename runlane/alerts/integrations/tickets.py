@@ -178,7 +178,7 @@ async def request_ticket(
 
 def _choose_tracker(trackers: Sequence[IntegrationRow], wanted: str | None) -> IntegrationRow:
     if not trackers:
-        detail = "No issue tracker is active. Add one with `runlane alert integration create`."
+        detail = "No issue tracker is active. Add one with `runlane integration create`."
         raise Conflict(detail, code="ticket.no_tracker")
     hint = f"Choose one of these trackers: {', '.join(each.name for each in trackers)}."
     if wanted is None and len(trackers) > 1:

@@ -279,7 +279,7 @@ async def get_dead_letter(conn: Connection, workspace_id: UUID, letter_id: UUID)
     row = await query.fetch_optional(
         conn, _select(workspace_id, DeadLetterFilter([letter_id])), DeadLetterRow
     )
-    return require_found(row, "dead_letter", letter_id, "See `runlane admin dead-letter list`.")
+    return require_found(row, "dead_letter", letter_id, "See `runlane api GET dead-letters`.")
 
 
 async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableRow]:

@@ -6,12 +6,13 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final
 from urllib.parse import quote
 
 import typer
 from pydantic_core import to_jsonable_python
 
+from runlane.cli.choices import choices
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.interrupts import until_interrupted
@@ -21,19 +22,18 @@ from runlane.cli.output import (
     Listing,
     escape_controls,
     note,
+    print_items,
     print_json,
     print_list,
-    print_resource,
     print_result,
     print_rows,
 )
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES, PublisherRank
 
-app = typer.Typer(no_args_is_help=True, help="Ingest advisories, search them and correct their facts.")
+app = typer.Typer(no_args_is_help=True, help="Load CVE feeds and advisories, and search them.")
 
 PATH: Final = "/v1/advisories"
 PUBLICATIONS: Final = f"{PATH}/publications"
-CLAIMS: Final = f"{PATH}/claims"
 POLL_S: Final = 0.5
 PROGRESS_EVERY_S: Final = 10.0
 DEFAULT_TIMEOUT_S: Final = 1_800.0
@@ -50,11 +50,6 @@ FACT_COLUMNS: Final = (
     Column("PREDICATE", "predicate"), Column("PRODUCT", "product"), Column("VALUE", "accepted"),
     Column("DISSENT", "dissent"), Column("STATE", "state"),
 )  # fmt: skip
-CLAIM_COLUMNS: Final = (
-    Column("ID", "id"), Column("SUBJECT", "subject"), Column("PREDICATE", "predicate"),
-    Column("PRODUCT", "product"), Column("VALUE", "value"), Column("STATUS", "status"),
-    Column("PUBLISHER", "publisher"), Column("QUOTE", "quote"),
-)  # fmt: skip
 FEED_COLUMNS: Final = (
     Column("FEED", "name"), Column("STATUS", "status"), Column("RECORDS", "records"),
     Column("NEWEST", "published_at"), Column("SYNCED", "synced_at"), Column("SCHEDULED", "is_scheduled"),
@@ -62,14 +57,6 @@ FEED_COLUMNS: Final = (
 
 Subject = Annotated[str, typer.Argument(help="A CVE, GHSA or other ID.")]
 PublicationName = Annotated[str, typer.Argument(help="The publication's path, URL, ID or ID suffix.")]
-ClaimIds = Annotated[list[str], typer.Argument(help="Claim IDs or ID suffixes.")]
-Predicate = Annotated[
-    str, typer.Argument(help="The fact's name, such as severity, exploitation, affected or fixed_in.")
-]
-Product = Annotated[
-    str | None, typer.Option(help="The product that the fact is about. Required for affected and fixed_in.")
-]
-NameType = Annotated[Literal["subject", "product"], typer.Argument(metavar="subject|product")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the work has finished.")]
 
 
@@ -83,7 +70,7 @@ def sync(
         list[str] | None,
         typer.Option(
             metavar="NAME[=URL]",
-            help="Only this feed: nvd, cve, kev, epss, debian, ubuntu, recog, eol or osv.",
+            help=f"Only this feed: {choices('runlane.knowledge.feeds.model:FEEDS')}.",
         ),
     ] = None,
     replace: Annotated[bool, typer.Option("--replace", help="Discard the feeds' earlier records.")] = False,
@@ -104,11 +91,7 @@ def sync(
     feeds = asyncio.run(until_interrupted(run_sync(uris, replace=replace, stop=stop, wait=wait)))
     if feeds is None:
         raise CommandError("Stopped waiting. The load continues whenever Runlane runs.", ExitCode.INTERRUPTED)
-    rows = to_jsonable_python(feeds)
-    if as_json:
-        print_json({"items": rows})
-    else:
-        print_rows(rows, FEED_COLUMNS)
+    print_items(to_jsonable_python(feeds), FEED_COLUMNS, as_json=as_json)
     for each in feeds:
         if each.skipped and each.status == "loaded":
             note(f"warning: Malformed entries of {each.name} were skipped: {each.skipped}. {each.warning}")
@@ -121,11 +104,8 @@ def list_feeds(as_json: JsonFlag = False) -> None:
     """List the public feeds with their size and age."""
     with open_client() as client:
         feeds = get_field(client.get(PATH), "feeds", list[Json])
-    if as_json:
-        print_json({"items": feeds})
-    elif feeds:
-        print_rows(feeds, FEED_COLUMNS)
-    else:
+    print_items(feeds, FEED_COLUMNS, as_json=as_json)
+    if not feeds:
         note("No public feeds are loaded. Run `runlane advisory sync`.")
 
 
@@ -140,8 +120,11 @@ def add(
         typer.Option(help="The highest level of trust to give to statements in these documents."),
     ] = None,
     mode: Annotated[
-        Literal["metadata", "retrieval", "graph"] | None,
-        typer.Option(help="Store only the title, also index the text, or also extract claims (default)."),
+        str | None,
+        typer.Option(
+            help=f"{choices('runlane.knowledge.model:IngestMode', without='skip')}: "
+            "store only the title, also index the text, or also extract claims (default)."
+        ),
     ] = None,
     wait: Wait = True,
     timeout: Annotated[float, typer.Option(min=0, help="Seconds to wait.")] = DEFAULT_TIMEOUT_S,
@@ -165,7 +148,7 @@ def add(
     if exposures:
         note(
             f"Open exposures (services that run a vulnerable version): {exposures}. "
-            "See `runlane finding exposure list`."
+            "See `runlane finding list --kind exposure`."
         )
     if counts["failed"]:
         raise typer.Exit(ExitCode.CHECK_FAILED)
@@ -256,15 +239,15 @@ def _print_publication(name: str, publication: Json) -> None:
         print(escape_controls(f"{'':<12} warning: {warning}"), flush=True)
 
 
-def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
-    """Wait until the advisory store has no unfinished work items, and return its status from the API."""
+def _wait_until_idle(client: ApiClient, timeout_s: float) -> None:
+    """Wait until the advisory store has no unfinished work items."""
     started_at = reported_at = time.monotonic()
-    while queued := (status := client.get(PATH))["queued_items"]:
+    while queued := client.get(PATH)["queued_items"]:
         if time.monotonic() - started_at > timeout_s:
             message = (
                 f"{queued} work items are still queued after {timeout_s:g} s. Is a queue worker running?"
             )
-            raise CommandError(message, ExitCode.TIMED_OUT, hint="runlane advisory publications")
+            raise CommandError(message, ExitCode.TIMED_OUT, hint="runlane advisory list")
         if time.monotonic() - reported_at > PROGRESS_EVERY_S:
             note(
                 "Waiting for the queue worker to process the documents. "
@@ -272,30 +255,6 @@ def _wait_until_idle(client: ApiClient, timeout_s: float) -> Json:
             )
             reported_at = time.monotonic()
         time.sleep(POLL_S)
-    return status
-
-
-def _run(path: str, body: Json | None, done: str, *, wait: bool, as_json: bool) -> None:
-    """POST a request that starts background work in the advisory store, and print the result.
-
-    With `wait`, first wait for the work to finish, and raise `CommandError` if any of it failed.
-    """
-    with open_client() as client:
-        earlier = get_field(client.get(PATH), "recent_failures", list[Json]) if wait else []
-        result = client.post(path, body)
-        if wait:
-            result = _wait_until_idle(client, DEFAULT_TIMEOUT_S)
-            failed = [
-                each for each in get_field(result, "recent_failures", list[Json]) if each not in earlier
-            ]
-            if failed:
-                message = "\n".join(f"{each['kind']} failed: {each['reason']}" for each in failed)
-                raise CommandError(message, ExitCode.CHECK_FAILED, hint="runlane work list --status failed")
-    print_result(result, done if wait else "Queued.", as_json=as_json)
-
-
-def _patch(patches: list[Json], reason: str | None, done: str, as_json: bool) -> None:
-    _run(f"{PATH}/patches", {"patches": patches, "reason": reason}, done, wait=True, as_json=as_json)
 
 
 def _publication_path(name: str) -> str:
@@ -354,28 +313,6 @@ def show(
 
 
 @app.command("list")
-def list_subjects(
-    conflicts: Annotated[
-        bool, typer.Option("--conflicts", help="List only vulnerabilities whose publishers disagree.")
-    ] = False,
-    stale: Annotated[
-        bool,
-        typer.Option(
-            "--stale",
-            help="List only vulnerabilities with a fact that no publication has confirmed recently.",
-        ),
-    ] = False,
-    limit: Limit = 50,
-    as_json: JsonFlag = False,
-) -> None:
-    """List the subjects, such as CVEs, that the advisory store has facts about."""
-    print_list(
-        Listing(f"{PATH}/subjects", SUBJECT_COLUMNS, limit, None, as_json),
-        {"conflicts": conflicts, "stale": stale},
-    )
-
-
-@app.command("publications")
 def list_publications(
     status: Annotated[
         str | None, typer.Option(help="Filter by status, such as failed, skipped or processing.")
@@ -385,42 +322,6 @@ def list_publications(
 ) -> None:
     """List the files and URLs in the advisory store, and whether each was processed successfully."""
     print_list(Listing(PUBLICATIONS, PUBLICATION_COLUMNS, limit, None, as_json), without_none(status=status))
-
-
-@app.command("claims")
-def list_claims(
-    subject: Annotated[str | None, typer.Argument(help="Only claims about this subject.")] = None,
-    status: Annotated[
-        str | None,
-        typer.Option(help="Filter by status: active, proposed (by the language model) or retracted."),
-    ] = None,
-    limit: Limit = 50,
-    as_json: JsonFlag = False,
-) -> None:
-    """List the claims extracted from documents, such as "this CVE affects version 1.2"."""
-    print_list(
-        Listing(CLAIMS, CLAIM_COLUMNS, limit, None, as_json), without_none(subject=subject, status=status)
-    )
-
-
-@app.command("upgrade")
-def upgrade(
-    publication: PublicationName,
-    mode: Annotated[Literal["retrieval", "graph"], typer.Option(help="The new mode.")] = "graph",
-    wait: Wait = True,
-    as_json: JsonFlag = False,
-) -> None:
-    """Make a stored document searchable, or also extract facts from it.
-
-    Use `--mode retrieval` for search only, and `--mode graph` for both.
-    """
-    _run(
-        f"{_publication_path(publication)}/upgrade",
-        {"mode": mode},
-        f"Upgraded {publication}.",
-        wait=wait,
-        as_json=as_json,
-    )
 
 
 @app.command("delete")
@@ -433,135 +334,3 @@ def delete(
         if wait:
             _wait_until_idle(client, DEFAULT_TIMEOUT_S)
     print_result(deleted, f"Deleted {deleted['uri']}.", as_json=as_json)
-
-
-def _review(action: str, claims: list[str], reason: str | None, as_json: bool) -> None:
-    with open_client() as client:
-        patches: list[Json] = [
-            {"action": action, "claim_id": client.resolve(CLAIMS, each)} for each in claims
-        ]
-    _patch(patches, reason, f"{action.capitalize()}ed {', '.join(claims)}.", as_json)
-
-
-@app.command("accept")
-def accept(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Approve claims that are awaiting review or were retracted."""
-    _review("accept", claims, reason, as_json)
-
-
-@app.command("retract")
-def retract(claims: ClaimIds, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Mark claims as wrong, so that they are ignored.
-
-    A claim stays ignored even if a later version of its document repeats it.
-    """
-    _review("retract", claims, reason, as_json)
-
-
-@app.command("pin")
-def pin(
-    subject: Subject,
-    predicate: Predicate,
-    value: str,
-    product: Product = None,
-    reason: Reason = None,
-    as_json: JsonFlag = False,
-) -> None:
-    """Set a fact in the advisory store manually, overriding what the documents say."""
-    slot: Json = {"subject": subject, "predicate": predicate, "product": product}
-    _patch([{"action": "pin", **slot, "value": value}], reason, f"Pinned {predicate} of {subject}.", as_json)
-
-
-@app.command("unpin")
-def unpin(
-    subject: Subject,
-    predicate: Predicate,
-    product: Product = None,
-    reason: Reason = None,
-    as_json: JsonFlag = False,
-) -> None:
-    """Undo `runlane advisory pin`, so that the fact's value comes from the documents again."""
-    slot: Json = {"subject": subject, "predicate": predicate, "product": product}
-    _patch([{"action": "pin", **slot, "value": None}], reason, f"Unpinned {predicate} of {subject}.", as_json)
-
-
-@app.command("bind")
-def bind(kind: NameType, name: str, target: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Tell the advisory store that NAME is an alias of TARGET, such as another spelling of a product."""
-    patch: Json = {"action": "bind", "type": kind, "name": name, "target": target}
-    _patch([patch], reason, f"Bound {name} to {target}.", as_json)
-
-
-@app.command("unbind")
-def unbind(kind: NameType, name: str, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Remove an alias that was added with `runlane advisory bind`, and reprocess the documents."""
-    _patch(
-        [{"action": "bind", "type": kind, "name": name, "target": None}], reason, f"Unbound {name}.", as_json
-    )
-
-
-@app.command("refresh")
-def refresh(wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Run the advisory store's daily refresh now.
-
-    The refresh downloads each URL again if its copy is more than 12 hours old. It also marks a fact as stale
-    if no document has confirmed it for a long time.
-    """
-    _run(f"{PATH}/refresh", None, "Refreshed the advisory store.", wait=wait, as_json=as_json)
-
-
-@app.command("reprocess")
-def reprocess(wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Extract facts from all stored documents again, with the current settings and language model."""
-    _run(f"{PATH}/reprocess", None, "Reprocessed all documents.", wait=wait, as_json=as_json)
-
-
-@app.command("status")
-def show_status(as_json: JsonFlag = False) -> None:
-    """Show the advisory store's settings, language model token usage and queued work."""
-    with open_client() as client:
-        found = client.get(PATH)
-    counted = found | {"recent_failures": len(get_field(found, "recent_failures", list[Json]))}
-    fields = [(key.replace("_", " ").upper(), value) for key, value in counted.items()]
-    print_resource(found, fields, as_json=as_json)
-
-
-@app.command("pack")
-def show_pack() -> None:
-    """Print the pack: YAML that says which facts to look for in documents."""
-    with open_client() as client:
-        print("\n".join(map(escape_controls, str(client.get(f"{PATH}/pack")["yaml"]).splitlines())))
-
-
-@app.command("configure")
-def configure(
-    pack: Annotated[
-        str | None, typer.Option(metavar="FILE", help="A pack, or `security` for the default.")
-    ] = None,
-    trust_model: Annotated[
-        bool | None, typer.Option(help="Apply the language model's output without review.")
-    ] = None,
-    daily_tokens: Annotated[int | None, typer.Option(min=0, help="Token budget per UTC day.")] = None,
-    wiki: Annotated[bool | None, typer.Option(help="Keep the generated wiki articles up to date.")] = None,
-    reason: Reason = None,
-    wait: Wait = True,
-    as_json: JsonFlag = False,
-) -> None:
-    """Change the advisory store's settings.
-
-    If you change the pack, all documents are processed again.
-    """
-    given = {"trust_model": trust_model, "daily_tokens": daily_tokens, "wiki": wiki}
-    changes: Json = {name: value for name, value in given.items() if value is not None}
-    if pack is not None:
-        try:
-            changes["pack"] = None if pack == "security" else Path(pack).read_text(encoding="utf-8")
-        except (OSError, UnicodeError) as error:
-            raise CommandError(f"Cannot read the --pack file {pack}: {error}.", ExitCode.USAGE) from error
-    if not changes:
-        raise CommandError(
-            "Specify a setting to change: --pack, --trust-model, --daily-tokens or --wiki.", ExitCode.USAGE
-        )
-    _run(
-        f"{PATH}/settings", {**changes, "reason": reason}, "Updated the settings.", wait=wait, as_json=as_json
-    )

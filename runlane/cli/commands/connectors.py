@@ -8,22 +8,21 @@ import typer
 from runlane.cli.client import Json, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, PlatformFlag, Reason
-from runlane.cli.output import Column, ScopedCollection, note, print_fields, print_json, print_result
+from runlane.cli.output import Column, print_all, print_result
 
 app = typer.Typer(no_args_is_help=True, help="Manage your own scan tools: images and local commands.")
 
 MANIFEST: Final = "manifest.yaml"
-COLLECTION = ScopedCollection("connectors", (
+COLUMNS = (
     Column("NAME", "slug"), Column("VERSION", "version"), Column("CATEGORY", "category"),
     Column("INPUT", "fans_out"), Column("ENABLED", "enabled"), Column("WORKSPACE", "workspace_id"),
     Column("IMAGE", "image"), Column("DIGEST", "digest"),
-))  # fmt: skip
+)  # fmt: skip
 
 ManifestPath = Annotated[Path, typer.Argument(metavar="FILE", help="A manifest file or its directory.")]
 Digest = Annotated[
     str | None, typer.Option("--digest", help="Image digest (sha256:…); overrides the manifest.")
 ]
-Slug = Annotated[str, typer.Argument(metavar="NAME", help="Connector name, as used in steps.")]
 
 
 @app.command("validate")
@@ -55,60 +54,17 @@ def create(
 
     manifest = read_manifest(_read(file, digest)).as_json()
     with open_client() as client:
-        result = client.post(COLLECTION.path(platform), {"manifest": manifest, "reason": reason})
-    _print_change(result, "registered", as_json=as_json)
+        result = client.post(_path(platform), {"manifest": manifest, "reason": reason})
+    verb = "was" if result["is_changed"] else "was already"
+    source = result["digest"] or "a command that workers must have in RUNLANE_CONNECTOR_DIR"
+    message = f"Connector {result['slug']} {result['version']} {verb} registered ({source})."
+    print_result(result, message, as_json=as_json)
 
 
 @app.command("list")
 def list_connectors(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
     """List the available connectors."""
-    COLLECTION.print(platform, as_json=as_json)
-
-
-@app.command("show")
-def show(slug: Slug, as_json: JsonFlag = False) -> None:
-    """Show a connector and its manifest."""
-    import json
-
-    with open_client() as client:
-        found = client.get(f"{COLLECTION.path(platform=False)}/{slug}")
-    if as_json:
-        print_json(found)
-        return
-    keys = ("slug", "tool_id", "version", "category", "fans_out", "enabled", "image", "digest", "updated_at")
-    print_fields([(key.upper(), found[key]) for key in keys])
-    print(json.dumps(found["manifest"], indent=2))
-
-
-@app.command("disable")
-def disable(
-    slug: Slug, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
-) -> None:
-    """Disable a connector. Its running jobs finish, but no new ones start."""
-    _set_enabled(f"{COLLECTION.path(platform)}/{slug}/disable", reason, "disabled", as_json=as_json)
-
-
-@app.command("enable")
-def enable(
-    slug: Slug, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
-) -> None:
-    """Enable a connector, so that its pending jobs can start."""
-    _set_enabled(f"{COLLECTION.path(platform)}/{slug}/enable", reason, "enabled", as_json=as_json)
-
-
-def _set_enabled(path: str, reason: str | None, action: str, *, as_json: bool) -> None:
-    with open_client() as client:
-        result = client.post(path, {"reason": reason})
-    _print_change(result, action, as_json=as_json)
-
-
-def _print_change(result: Json, action: str, *, as_json: bool) -> None:
-    if as_json:
-        print_json(result)
-    else:
-        verb = "was" if result["is_changed"] else "was already"
-        source = result["digest"] or "a command that workers must have in RUNLANE_CONNECTOR_DIR"
-        note(f"Connector {result['slug']} {result['version']} {verb} {action} ({source}).")
+    print_all(_path(platform), COLUMNS, as_json=as_json)
 
 
 def _read(file: Path, digest: str | None) -> Json:
@@ -121,3 +77,7 @@ def _read(file: Path, digest: str | None) -> Json:
     except OSError as error:
         raise CommandError(f"Cannot read {path}: {error.strerror}.", ExitCode.USAGE) from error
     return {**document} if digest is None else {**document, "digest": digest}
+
+
+def _path(platform: bool) -> str:
+    return "/v1/platform/connectors" if platform else "/v1/connectors"

@@ -22,10 +22,6 @@ COLUMNS = (
     Column("ID", "id"), Column("NAME", "name"), Column("VERSION", "version"), Column("TRIGGERS", "body.on"),
     Column("CREATED", "created_at"), Column("BUILT-IN", "builtin"),
 )  # fmt: skip
-VERSION_COLUMNS = (
-    Column("VERSION", "version"), Column("SAVED", "saved_at"), Column("BY", "saved_by"),
-    Column("TRIGGERS", "body.on"),
-)  # fmt: skip
 
 DefinitionName = Annotated[str, typer.Argument(help="Definition name, ID or @last.")]
 
@@ -86,16 +82,6 @@ def show(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> Non
         return
     print(f"# Version {found['version']} of {found['id']}" if found["id"] else "# Built in")
     print(yaml.safe_dump(found["body"], sort_keys=False), end="")
-
-
-@app.command("versions")
-def versions(
-    definition: DefinitionName = "@last", limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
-) -> None:
-    """List the versions of a saved scan definition, newest first."""
-    with open_client() as client:
-        path = f"{PATH}/{client.resolve_name(PATH, definition)}/versions"
-    print_list(Listing(path, VERSION_COLUMNS, limit, sort, as_json))
 
 
 @app.command("delete")

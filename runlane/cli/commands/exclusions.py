@@ -5,27 +5,28 @@ from typing import Annotated
 import typer
 
 from runlane.cli.client import Json, open_client
-from runlane.cli.options import InNetwork, JsonFlag, PlatformFlag, Reason, with_scope
-from runlane.cli.output import Column, ScopedCollection, format_scope, print_result
+from runlane.cli.options import InNetwork, JsonFlag, PlatformFlag, Reason, scope_query, with_scope
+from runlane.cli.output import Column, format_scope, print_all, print_result
 
 app = typer.Typer(no_args_is_help=True, help="Exclude hosts and ports from runs.")
 
-COLLECTION = ScopedCollection("exclusions", (
+COLUMNS = (
     Column("ID", "id"), Column("WORKSPACE", "workspace_id"), Column("SCOPE", "scope"), Column("PORT", "port"),
     Column("NETWORK", "network_id"), Column("BY", "created_by"), Column("REASON", "reason"),
-))  # fmt: skip
+)  # fmt: skip
 
 
 @app.command("list")
 def list_exclusions(platform: PlatformFlag = False, as_json: JsonFlag = False) -> None:
     """List exclusions, including platform-wide ones."""
-    COLLECTION.print(platform, as_json=as_json)
+    print_all(_path(platform), COLUMNS, as_json=as_json)
 
 
 @app.command("create")
 @with_scope
 def create(
     scope: Json,
+    hosts: Annotated[list[str] | None, typer.Argument(metavar="[HOST]...", help="Same as --host.")] = None,
     port: Annotated[
         int | None, typer.Option("--port", min=1, max=65_535, help="Exclude only this port.")
     ] = None,
@@ -41,13 +42,15 @@ def create(
 
     Matching jobs are skipped if they are pending, and cancelled if they are running.
     """
+    if hosts:
+        scope["hosts"] = [*hosts, *scope_query(scope).get("host", ())]
     body: Json = {"scope": scope, "port": port, "reason": reason}
     if in_network is not None:
         body["network"] = in_network
     if allow_unknown_hosts and not platform:
         body["allow_unknown_hosts"] = True
     with open_client() as client:
-        result = client.post(COLLECTION.path(platform), body)
+        result = client.post(_path(platform), body)
     message = f"Created exclusion {result['id']} for {_describe(result)}. Jobs stopped: {result['jobs']}."
     print_result(result, message, as_json=as_json)
 
@@ -61,7 +64,7 @@ def delete(
 ) -> None:
     """Delete a scan exclusion. Jobs that were skipped or cancelled because of it are not restarted."""
     with open_client() as client:
-        path = COLLECTION.path(platform)
+        path = _path(platform)
         result = client.delete(f"{path}/{client.resolve(path, exclusion_id)}", reason)
     print_result(result, f"Deleted exclusion {result['id']} for {_describe(result)}.", as_json=as_json)
 
@@ -69,3 +72,7 @@ def delete(
 def _describe(exclusion: Json) -> str:
     hosts = format_scope(exclusion["scope"])
     return f"port {exclusion['port']} of {hosts}" if exclusion["port"] else hosts
+
+
+def _path(platform: bool) -> str:
+    return "/v1/platform/exclusions" if platform else "/v1/exclusions"

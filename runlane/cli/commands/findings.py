@@ -1,6 +1,5 @@
 """The `runlane finding` and `runlane report` commands, which take the same filters."""
 
-import inspect
 import sys
 from collections.abc import Callable
 from functools import wraps
@@ -9,8 +8,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from runlane.cli.choices import choices
 from runlane.cli.client import Json, Query, get_field, open_client
-from runlane.cli.commands.imports import add_finding
 from runlane.cli.commands.inventory import (
     FINDING_COLUMNS,
     Product,
@@ -22,22 +21,27 @@ from runlane.cli.commands.inventory import (
 )
 from runlane.cli.commands.rescans import retest_finding
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Sort, scope_query, with_scope, without_none
+from runlane.cli.options import (
+    JsonFlag,
+    Limit,
+    Sort,
+    replace_parameter,
+    scope_query,
+    with_scope,
+    without_none,
+)
 from runlane.cli.output import (
-    Column,
     Listing,
     escape_controls,
     note,
     print_json,
     print_list,
-    print_resource,
     print_result,
 )
 from runlane.cli.reports import download_report, infer_format, require_writable, write_report
 from runlane.reports.formats import ReportFormat
 
 app = typer.Typer(no_args_is_help=True, help="List and triage findings.")
-exposure_app = typer.Typer(no_args_is_help=True, help="List services that run vulnerable versions.")
 
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="IDs or ID suffixes.")]
 All = Annotated[bool, typer.Option("--all", help="Change all findings that match the filters.")]
@@ -64,32 +68,23 @@ _FILTERS: Final[dict[str, object]] = {
     "title": Title,
     "check": Annotated[str | None, typer.Option(help="Filter by check ID.")],
     "cve": Annotated[str | None, typer.Option(help="Filter by CVE ID.")],
-    "group": Annotated[str | None, typer.Option(help="Filter by a group from `finding groups`.")],
+    "group": Annotated[
+        str | None, typer.Option(help="Filter by a key from `runlane api GET findings/groups`.")
+    ],
     "search": Annotated[
         str | None,
         typer.Option(help="Filter by an address or range, or part of a host, URL, name or CVE ID."),
     ],
 }
-_GROUPS: Final = (
-    Column("SEVERITY", "severity"), Column("GROUP", "key"), Column("FINDINGS", "findings"),
-    Column("EXPLOITED", "exploited"), Column("OVERDUE", "overdue"), Column("EXAMPLE", "worst.location"),
-)  # fmt: skip
-_EXPOSURES: Final = (
-    Column("LOCATION", "location"), Column("PRODUCT", "product"), Column("VERSION", "version"),
-    Column("ADVISORY", "check_id"), Column("SEVERITY", "severity"), Column("EXPLOITED", "is_exploited"),
-    Column("VERDICT", "verdict"), Column("FIX", "fixed_in"), Column("ID", "id"),
-)  # fmt: skip
 _FINDING_SECTIONS: Final = ("evidence", "reproduction", "description", "remediation")
 _NOT_FINDING_DETAILS: Final = (
     *_FINDING_SECTIONS, "reference_urls", "advisories", "matches", "target_id", "run_id", "host_id",
     "service_id", "host", "port", "url", "triage", "citations", "group_key", "tickets",
 )  # fmt: skip
 
-_Days = Annotated[int, typer.Option("--days", min=1, max=400, help="Days of progress, ending today (UTC).")]
-
 
 def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options of a scope and `_FILTERS`, as a query in its first parameter."""
+    """Give a command the options of a scope and `_FILTERS`, as a query in its parameter `filters`."""
 
     @wraps(command)
     def run(scope: Json, **options: Any) -> None:
@@ -98,15 +93,9 @@ def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
         if "run" in filters:
             with open_client() as client:
                 filters["run"] = client.resolve("/v1/runs", filters["run"])
-        command(filters | scope_query(scope), **options)
+        command(filters=filters | scope_query(scope), **options)
 
-    _, *own = inspect.signature(command).parameters.values()
-    added = [
-        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
-        for name, annotation in {"scope": Json, **_FILTERS}.items()
-    ]
-    run.__signature__ = inspect.Signature([*own, *added])  # type: ignore[attr-defined]
-    return with_scope(run)
+    return with_scope(replace_parameter(run, "filters", {"scope": Json, **_FILTERS}))
 
 
 @app.command("list")
@@ -114,51 +103,6 @@ def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
 def list_findings(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
     """List open findings and exposures, the riskiest first."""
     print_list(Listing("/v1/findings", FINDING_COLUMNS, limit, sort, as_json), filters)
-
-
-@exposure_app.command("list")
-@_with_filters
-def list_exposures(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List the open findings that come from advisories. Load those with `runlane advisory sync`."""
-    print_list(Listing("/v1/findings", _EXPOSURES, limit, sort, as_json), {**filters, "kind": "exposure"})
-
-
-@app.command("groups")
-@_with_filters
-def list_groups(filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List open findings by check, and exposures by upgrade."""
-    print_list(Listing("/v1/findings/groups", _GROUPS, limit, sort, as_json), filters)
-
-
-@app.command("count")
-@_with_filters
-def count_findings(filters: Query, as_json: JsonFlag = False) -> None:
-    """Count open findings. Possible exposures are counted separately."""
-    with open_client() as client:
-        counts = client.get("/v1/findings/counts", filters)
-    print_resource(
-        counts,
-        [(name.upper(), counts[name]) for name in ("total", "exploited", "overdue", "possible")],
-        as_json=as_json,
-    )
-
-
-@app.command("progress")
-@_with_filters
-def show_progress(filters: Query, days: _Days = 30, as_json: JsonFlag = False) -> None:
-    """Show how the open findings have changed, their age, and the time to a verified fix."""
-    with open_client() as client:
-        progress = client.get("/v1/progress", {**filters, "days": days})
-    total = get_field(progress, "total", Json)
-    pairs = [
-        (name.replace("_", " "), round(value, 2) if isinstance(value, float) else value)
-        for name, value in (total | get_field(total, "ages", Json)).items()
-        if name != "ages"
-    ]
-    print_resource(progress, pairs, as_json=as_json)
-
-
-app.command("add")(add_finding)
 
 
 @app.command("show")
@@ -194,7 +138,8 @@ def set_status(
     value: Annotated[
         str,
         typer.Argument(
-            metavar="STATUS", help="One of: open, confirmed, resolved, closed, accepted or false_positive."
+            metavar="STATUS",
+            help=f"{choices('runlane.inventory.triage:FindingStatus', without='unreachable')}.",
         ),
     ],
     reason: RequiredReason,
@@ -228,34 +173,8 @@ def assign(
     as_json: JsonFlag = False,
 ) -> None:
     """Assign findings to a member."""
-    _update({"assignee": _or_null(member), **without_none(due_on=due)}, ids, filters, is_all, as_json)
-
-
-@app.command("due")
-@_with_filters
-def set_due_date(
-    filters: Query,
-    date: Annotated[str, typer.Argument(help="A day such as 2030-01-31, or none.")],
-    ids: Ids = None,
-    is_all: All = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Set the due date of findings."""
-    _update({"due_on": _or_null(date)}, ids, filters, is_all, as_json)
-
-
-@app.command("severity")
-@_with_filters
-def override_severity(
-    filters: Query,
-    level: Annotated[str, typer.Argument(help="From info to critical, or none for the reported one.")],
-    reason: RequiredReason,
-    ids: Ids = None,
-    is_all: All = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Override the severity of findings."""
-    _update({"severity_override": _or_null(level), "reason": reason}, ids, filters, is_all, as_json)
+    assignee = None if member == "none" else member
+    _update({"assignee": assignee, **without_none(due_on=due)}, ids, filters, is_all, as_json)
 
 
 @app.command("comment")
@@ -295,10 +214,6 @@ def _describe_ticket(ticket: Json) -> str:
     return f"{ticket['integration']}: {', '.join(details)}"
 
 
-def _or_null(text: str) -> str | None:
-    return None if text == "none" else text
-
-
 def _update(changes: Json, ids: list[str] | None, filters: Query, is_all: bool, as_json: bool) -> None:
     if bool(ids) == is_all or (ids and filters):
         raise CommandError("Give either finding IDs, or --all with any filters.", ExitCode.USAGE)
@@ -319,7 +234,7 @@ def report(
         ReportFormat | None,
         typer.Option("--format", case_sensitive=False, help="Defaults to the file's extension, or json."),
     ] = None,
-    days: _Days = 30,
+    days: Annotated[int, typer.Option(min=1, max=400, help="Days of progress, ending today (UTC).")] = 30,
 ) -> None:
     """Export a report of the workspace, or of what matches the filters."""
     if output is not None:

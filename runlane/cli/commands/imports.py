@@ -1,4 +1,4 @@
-"""The `runlane run import` and `runlane finding add` commands."""
+"""The `runlane run import` command."""
 
 import os
 import sys
@@ -6,10 +6,11 @@ import time
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final
 
 import typer
 
+from runlane.cli.choices import choices
 from runlane.cli.client import ApiClient, Json, Query, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag
@@ -23,8 +24,11 @@ _MAX_POLL_S: Final = 1.0
 def import_files(
     paths: Annotated[list[Path], typer.Argument(metavar="FILE...", help="Files, or - for standard input.")],
     scan_format: Annotated[
-        Literal["nmap", "nuclei", "httpx", "naabu", "subfinder", "csv"] | None,
-        typer.Option("--format", help="The program that wrote the files. Detected by default."),
+        str | None,
+        typer.Option(
+            "--format",
+            help=f"{choices('runlane.scanning.tools.scan_files:ScanFormat')}. Detected by default.",
+        ),
     ] = None,
     network: Annotated[
         str | None, typer.Option("--network", help="The internal network that was scanned, by name or ID.")
@@ -71,36 +75,6 @@ def import_files(
     raise typer.Exit(exit_code)
 
 
-def add_finding(
-    name: Annotated[str, typer.Argument(metavar="TITLE", help="What is wrong.")],
-    location: Annotated[str, typer.Argument(help="A URL, a host or host:port.")],
-    severity: Annotated[str, typer.Option(help="One of info, low, medium, high and critical.")],
-    description: Annotated[str | None, typer.Option(help="The weakness and its impact.")] = None,
-    evidence: Annotated[str | None, typer.Option(help="What shows it. Credentials are masked.")] = None,
-    remediation: Annotated[str | None, typer.Option(help="How to fix it.")] = None,
-    cve: Annotated[list[str] | None, typer.Option(help="A CVE ID. Repeatable.")] = None,
-    network: Annotated[str | None, typer.Option(help="The host's internal network, by name or ID.")] = None,
-    create_target: Annotated[
-        bool, typer.Option("--create-target", help="Create a target if none contains the host.")
-    ] = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Add a finding by hand. It stays open until someone closes it, because no scan can check it."""
-    texts = {"description": description, "evidence": evidence, "remediation": remediation}
-    body = {"name": name, "location": location, "severity": severity, "cve": cve or [], **texts}
-    with open_client() as client:
-        request = {**body, "network": network, "create_target": create_target}
-        started = client.request("POST", "/v1/findings", json=request)
-        summary = _wait_for_import(client, started["run_id"], "the finding")
-        found = list(client.items("/v1/findings", {"run": str(started["run_id"]), "status": "any"}))
-    if not found:
-        raise CommandError("The finding's host was deleted meanwhile. Try again.", ExitCode.RUN_FAILED)
-    if as_json:
-        print_json(found[0])
-    else:
-        print(f"{'Added' if summary['new'] else 'Updated'} finding {found[0]['id']}.")
-
-
 def _import_file(client: ApiClient, path: Path, options: Query) -> Json:
     try:
         with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
@@ -116,15 +90,15 @@ def _import_file(client: ApiClient, path: Path, options: Query) -> Json:
     started = client.request(
         "POST", names.IMPORTS_PATH, params=query, content=content, timeout=_UPLOAD_TIMEOUT_S
     )
-    return {"file": str(path), **started, **_wait_for_import(client, started["run_id"], str(path))}
+    return {"file": str(path), **started, **_wait_for_import(client, started["run_id"], path)}
 
 
-def _wait_for_import(client: ApiClient, run_id: object, subject: str) -> Json:
+def _wait_for_import(client: ApiClient, run_id: object, path: Path) -> Json:
     delay_s = 0.05
     while (summary := client.get(f"{names.IMPORTS_PATH}/{run_id}"))["status"] == "running":
         if delay_s < _MAX_POLL_S <= 1.5 * delay_s:
             note(
-                f"Waiting for run {run_id} to import {subject}. "
+                f"Waiting for run {run_id} to import {path}. "
                 "If you press Ctrl-C, the import continues in the background."
             )
         time.sleep(delay_s := min(1.5 * delay_s, _MAX_POLL_S))

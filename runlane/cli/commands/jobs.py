@@ -1,14 +1,12 @@
 """The `runlane job` commands."""
 
 import json
-import sys
-from pathlib import Path
+import time
 from typing import Annotated
 
 import typer
 
 from runlane.cli.client import Json, get_field, open_client, parse_sse
-from runlane.cli.commands.operations import print_operation, wait_for_operation
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import (
     JobId,
@@ -25,22 +23,20 @@ from runlane.cli.output import (
     Column,
     Listing,
     escape_controls,
-    escape_lines,
     format_scope,
     note,
-    print_all,
     print_created,
     print_fields,
     print_json,
     print_list,
     print_result,
     print_rows,
-    write_new_file,
 )
 
 app = typer.Typer(no_args_is_help=True, help="Inspect, cancel and rerun scan jobs.")
 
 PATH = "/v1/jobs"
+POLL_INTERVAL_S = 0.5
 COLUMNS = (
     Column("ID", "id"), Column("STEP", "step_id"), Column("TOOL", "tool_id"), Column("STATUS", "status"),
     Column("HOST", "host"), Column("PORT", "port"),
@@ -54,16 +50,6 @@ ATTEMPT_COLUMNS = (
 ERROR_COLUMNS = (
     Column("ATTEMPT", "attempt"), Column("OUTCOME", "outcome"), Column("COUNT", "occurrences"),
     Column("MESSAGE", "message"),
-)  # fmt: skip
-BACKLOG_COLUMNS = (
-    Column("TOOLSET", "toolset"), Column("PRIORITY", "priority"), Column("SINCE", "since"),
-    Column("SECONDS", "waited_s"), Column("JOB", "job_id"), Column("RUN", "run_id"),
-    Column("STEP", "step_id"),
-)  # fmt: skip
-ATTEMPT_DETAIL_COLUMNS = (
-    Column("ATTEMPT", "attempt"), Column("WORKER", "worker"), Column("CLAIMED", "claimed_at"),
-    Column("ENDED", "ended_at"), Column("OUTCOME", "outcome"), Column("CHARGED", "charged"),
-    Column("VERSION", "tool_version"), Column("COMMAND", "argv"),
 )  # fmt: skip
 
 
@@ -137,7 +123,7 @@ def cancel(
     run: Annotated[str | None, typer.Option("--run", help="Filter by run (ID, ID suffix or @last).")] = None,
     step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
     tool: Annotated[str | None, typer.Option("--tool", help="Filter by tool.")] = None,
-    status: Annotated[str | None, typer.Option("--status", help="One of: pending or in_progress.")] = None,
+    status: Annotated[str | None, typer.Option("--status", help="Filter by status.")] = None,
     reason: Reason = None,
     wait: Annotated[bool, typer.Option("--wait", help="Wait until all jobs are cancelled.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
@@ -163,11 +149,16 @@ def cancel(
         operation = client.post(
             f"{PATH}/cancel", {**filters, "scope": scope, "reason": reason}, idempotent=True
         )
-        if wait:
-            operation = wait_for_operation(client, str(operation["id"]))
-    print_operation(operation, as_json)
+        while wait and operation["finished_at"] is None:
+            note(f"Cancelled {operation['changed']} jobs so far.")
+            time.sleep(POLL_INTERVAL_S)
+            operation = client.get(f"/v1/operations/{operation['id']}")
+    message = f"Cancelled {operation['changed']} jobs."
     if operation["finished_at"] is None:
-        note("Cancellation is in progress. Follow it with `runlane job operation show @last --wait`.")
+        message = (
+            f"Cancellation is in progress. Follow it with `runlane api GET operations/{operation['id']}`."
+        )
+    print_result(operation, message, as_json=as_json)
 
 
 @app.command("rerun")
@@ -188,91 +179,6 @@ def rerun(
         path = f"{PATH}/{client.resolve(PATH, job)}/rerun"
         result = client.post(path, {"follow": follow, "reason": reason}, idempotent=True)
     print_created(result, result["job_id"], f"Queued in run {result['run_id']}.", as_json=as_json)
-
-
-@app.command("remerge")
-def remerge(job: JobId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Retry adding a job's stored result to the inventory, without scanning again."""
-    with open_client() as client:
-        result = client.post(
-            f"{PATH}/{client.resolve(PATH, job)}/remerge", {"reason": reason}, idempotent=True
-        )
-    print_created(result, result["job_id"], f"Queued in run {result['run_id']}.", as_json=as_json)
-
-
-@app.command("explain")
-def explain(job: JobId, as_json: JsonFlag = False) -> None:
-    """Explain why a job is pending."""
-    with open_client() as client:
-        found = client.get(f"{PATH}/{client.resolve(PATH, job)}/pending-reasons")
-    if as_json:
-        print_json(found)
-        return
-    print(f"Job {found['job_id']} ({escape_controls(found['step_id'])}) is {found['status']}.")
-    print(f"Reason: {escape_controls(found['text'])}")
-    if found["explanation"] is not None:
-        for check in get_field(get_field(found, "explanation", Json), "checks", list[Json]):
-            print(
-                "  ✗" if check["is_blocking"] else "  ✓",
-                f"{check['reason']:<18} {escape_controls(check['text'])}",
-            )
-
-
-@app.command("backlog")
-def backlog(as_json: JsonFlag = False) -> None:
-    """Show the oldest pending job for each toolset and priority."""
-    print_all("/v1/backlog", BACKLOG_COLUMNS, as_json=as_json)
-
-
-@app.command("attempts")
-def attempts(job: JobId, as_json: JsonFlag = False) -> None:
-    """List a job's attempts, newest first."""
-    with open_client() as client:
-        path = f"{PATH}/{client.resolve(PATH, job)}/attempts"
-    print_all(path, ATTEMPT_DETAIL_COLUMNS, as_json=as_json)
-
-
-@app.command("errors")
-def errors(job: JobId, as_json: JsonFlag = False) -> None:
-    """Show a job's errors and partial output, newest first."""
-    with open_client() as client:
-        found = client.get(f"{PATH}/{client.resolve(PATH, job)}/errors")
-    if as_json:
-        print_json(found)
-        return
-    for error in get_field(found, "items", list[Json]):
-        head = (
-            f"attempt {error['attempt']}: {error['outcome']}, "
-            f"{error['occurrences']} times, last {error['last_occurred_at']}"
-        )
-        print(f"{head}\n  {escape_lines(error['message'], indent=4)}")
-        if error["partial"]:
-            print(f"  Partial output: {escape_lines(error['partial'], indent=4)}")
-
-
-@app.command("result")
-def download_result(
-    job: JobId,
-    attempt: Annotated[
-        int | None, typer.Option("--attempt", min=1, help="Attempt number; defaults to the latest.")
-    ] = None,
-    output: Annotated[
-        Path | None, typer.Option("--output", "-o", help="Output file; must not exist.")
-    ] = None,
-) -> None:
-    """Download a job's raw result as NDJSON, if it is still retained."""
-    with open_client() as client:
-        path = f"{PATH}/{client.resolve(PATH, job)}/result"
-        with client.streamed(path, {"attempt": attempt} if attempt is not None else None) as response:
-            body = response.read()
-    if output is not None:
-        write_new_file(output, body)
-        note(f"Wrote {len(body)} bytes to {output}.")
-    elif sys.stdout.isatty():
-        for line in body.decode(errors="replace").splitlines():
-            print(escape_controls(line))
-    else:
-        sys.stdout.buffer.write(body)
 
 
 @app.command("tail")

@@ -16,9 +16,17 @@ from uuid import UUID
 import typer
 
 from runlane.cli.client import PROFILE_FILE, Json, match_id, read_profile, state_dir
-from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.errors import CommandError, ExitCode, describe_invalid
 from runlane.cli.options import Allow, JsonFlag, Reason
-from runlane.cli.output import Column, print_created, print_json, print_resource, print_result, print_rows
+from runlane.cli.output import (
+    Column,
+    print_created,
+    print_items,
+    print_json,
+    print_resource,
+    print_result,
+    print_rows,
+)
 
 if TYPE_CHECKING:
     from runlane.db.connection import Connection
@@ -112,7 +120,8 @@ def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
         request = NewWorkerInvitation.model_validate(body)
     except ValidationError as error:
         problem = error.errors()[0]
-        raise typer.BadParameter(f"{problem['input']!r}: {problem['msg']}.") from None
+        message = describe_invalid(f"{problem['loc'][0]} {problem['input']!r}", problem["msg"])
+        raise CommandError(message, ExitCode.USAGE) from None
     settings = _load_settings()
     pepper = check_pepper(settings.key_pepper.get_secret_value())
 
@@ -228,10 +237,7 @@ def list_workspaces(
     operation = partial(workspace_service.list_workspaces, deleted=deleted)
     rows = asyncio.run(in_transaction(_load_settings(), operation))
     found = [asdict(row) | {"id": str(row.id)} for row in rows]
-    if as_json:
-        print_json({"items": found})
-    else:
-        print_rows(found, _DELETED_COLUMNS if deleted else _WORKSPACE_COLUMNS)
+    print_items(found, _DELETED_COLUMNS if deleted else _WORKSPACE_COLUMNS, as_json=as_json)
 
 
 @workspace_app.command("delete")

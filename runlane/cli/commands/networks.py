@@ -4,14 +4,13 @@ from typing import Annotated, Final
 
 import typer
 
-from runlane.cli.client import Json, get_field, open_client
+from runlane.cli.client import open_client
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort
 from runlane.cli.output import (
     Column,
     Listing,
     print_created,
     print_list,
-    print_resource,
     print_result,
 )
 
@@ -47,38 +46,6 @@ def create(
 def list_networks(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
     """List networks."""
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
-
-
-@app.command("show")
-def show(network: NetworkName, as_json: JsonFlag = False) -> None:
-    """Show a network."""
-    with open_client() as client:
-        found = client.get(f"{PATH}/{client.resolve_name(PATH, network)}")
-    print_resource(
-        found, [(key.upper(), found[key]) for key in ("id", "name", "cidrs", "version")], as_json=as_json
-    )
-
-
-@app.command("update")
-def update(
-    network: NetworkName,
-    name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
-    cidr: Annotated[
-        list[str] | None, typer.Option("--cidr", help="Replacement address range. Repeatable.")
-    ] = None,
-    as_json: JsonFlag = False,
-) -> None:
-    """Rename a network or replace its CIDRs. The new CIDRs must cover all of the network's targets."""
-    changes: Json = {"name": name} if name else {}
-    if cidr:
-        changes["cidrs"] = cidr
-    with open_client() as client:
-        result = client.patch(f"{PATH}/{client.resolve_name(PATH, network)}", changes)
-    print_result(
-        result,
-        f"Updated network {result['name']}: {', '.join(get_field(result, 'cidrs', list[str]))}.",
-        as_json=as_json,
-    )
 
 
 @app.command("delete")

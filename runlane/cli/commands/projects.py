@@ -1,12 +1,13 @@
-"""The `runlane host project` commands."""
+"""The `runlane project` commands."""
 
 from typing import Annotated, Final
 
 import typer
 
+from runlane.cli.choices import choices
 from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Reason, Sort
+from runlane.cli.options import JsonFlag, Limit, Reason, Sort, split_pairs
 from runlane.cli.output import (
     Column,
     Listing,
@@ -25,9 +26,6 @@ COLUMNS = (
     Column("NAME", "name"), Column("OWNER", "owner"), Column("VERSION", "version"),
     Column("BY", "created_by"), Column("CREATED", "created_at"),
 )  # fmt: skip
-HOST_COLUMNS = (
-    Column("ID", "id"), Column("HOST", "value"), Column("TARGET", "target_id"), Column("SINCE", "since"),
-)  # fmt: skip
 
 ProjectName = Annotated[str, typer.Argument(metavar="PROJECT", help="Project name, ID or @last.")]
 Rules = Annotated[
@@ -35,7 +33,7 @@ Rules = Annotated[
     typer.Option(
         "--rule",
         metavar="KIND=VALUE",
-        help="Repeatable; KIND: domain, cidr, target, tag, port, technology, severity.",
+        help=f"Repeatable. KIND is {choices('runlane.inventory.projects.model:RuleKind')}.",
     ),
 ]
 Owner = Annotated[str | None, typer.Option("--owner", help="The member who gets its findings, or none.")]
@@ -93,14 +91,6 @@ def show(project: ProjectName, as_json: JsonFlag = False) -> None:
         print_fields(fields)
 
 
-@app.command("hosts")
-def hosts(project: ProjectName, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List a project's current hosts."""
-    with open_client() as client:
-        path = f"{PATH}/{client.resolve_name(PATH, project)}/hosts"
-    print_list(Listing(path, HOST_COLUMNS, limit, sort, as_json))
-
-
 @app.command("update")
 def update(
     project: ProjectName,
@@ -144,12 +134,7 @@ def _settings(owner: str | None, days: str | None, summary: bool | None) -> Json
 
 def _rules(arguments: list[str] | None) -> list[dict[str, str]]:
     rules = []
-    for text in arguments or []:
-        kind, separator, value = text.partition("=")
-        if not separator:
-            raise CommandError(f"--rule expects KIND=VALUE, but got {text!r}.", ExitCode.USAGE)
-        if kind == "target":
-            with open_client() as client:
-                value = client.resolve_target(value)
-        rules.append({"kind": kind, "value": value})
+    for kind, value in split_pairs("--rule", arguments):
+        with open_client() as client:
+            rules.append({"kind": kind, "value": client.resolve_target(value) if kind == "target" else value})
     return rules

@@ -6,11 +6,9 @@ import typer
 
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import ExitCode
-from runlane.cli.options import HostRef, JsonFlag
+from runlane.cli.options import HostRef, JsonFlag, Timeout
 from runlane.cli.output import escape_controls, note, print_json, print_rows
 from runlane.cli.reports import CHANGE_COLUMNS
-
-Timeout = Annotated[float | None, typer.Option("--timeout", min=0, help="Maximum time to wait, in seconds.")]
 
 _EXIT_CODES: Final = {
     "fixed": ExitCode.OK,

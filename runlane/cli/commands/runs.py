@@ -7,9 +7,9 @@ from uuid import UUID
 import typer
 
 from runlane.cli.client import Json, console_url, get_field, load_profile, open_client
-from runlane.cli.errors import ExitCode
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
+    PRIORITIES,
     Changed,
     Definition,
     Inputs,
@@ -19,7 +19,10 @@ from runlane.cli.options import (
     Options,
     Reason,
     RunId,
+    Since,
     Sort,
+    Timeout,
+    Until,
     by_change,
     expand_target,
     new_run,
@@ -34,7 +37,6 @@ from runlane.cli.output import (
     Listing,
     escape_controls,
     note,
-    parse_time,
     print_created,
     print_fields,
     print_json,
@@ -61,22 +63,11 @@ STEP_COLUMNS = (
     Column("CANCELLED", "jobs.cancelled"), Column("NEEDS", "needs"),
 )  # fmt: skip
 
-Timeout = Annotated[float | None, typer.Option("--timeout", min=0, help="Maximum time to watch, in seconds.")]
-PLAN_COLUMNS = (
-    Column("STEP", "step_id"), Column("TOOL", "tool_id"), Column("JOBS", "jobs"), Column("EXACT", "is_exact"),
-    Column("SKIPPED", "skipped"), Column("QUEUE", "task_queue"), Column("SLOTS", "slots"),
-    Column("MISSING", "missing"),
-)  # fmt: skip
 REASON_COLUMNS = (
     Column("STEP", "step_id"), Column("STATUS", "status"), Column("JOBS", "jobs"),
     Column("REASON", "reason"), Column("DETAIL", "text"),
 )  # fmt: skip
-PROGRESS_COLUMNS = (
-    Column("STEP", "step_id"), Column("STATUS", "status"), Column("ENDED", "ended"), Column("JOBS", "total"),
-    Column("FAILED", "jobs.failed"), Column("RUNNING", "jobs.in_progress"),
-    Column("PER MINUTE", "estimate.per_minute"), Column("REMAINING", "left"),
-)  # fmt: skip
-step_app = typer.Typer(no_args_is_help=True, help="Approve, refuse, cancel or reprioritize a step of a run.")
+step_app = typer.Typer(no_args_is_help=True, help="Approve, refuse or cancel a step of a run.")
 
 StepId = Annotated[str, typer.Argument(help="Step ID, as shown by `runlane run show`.")]
 
@@ -90,9 +81,7 @@ def start(
     ] = None,
     definition: Definition = DEFAULT_DEFINITION,
     name: Annotated[str | None, typer.Option("--name", help="Display name of the run.")] = None,
-    priority: Annotated[
-        str, typer.Option("--priority", help="One of: critical, high, normal, low, background.")
-    ] = "normal",
+    priority: Annotated[str, typer.Option("--priority", help=f"{PRIORITIES}.")] = "normal",
     options: Options = None,
     inputs: Inputs = None,
     changed: Changed = None,
@@ -212,21 +201,15 @@ def list_runs(
     kind: Annotated[str | None, typer.Option("--kind", help="Filter by kind.")] = None,
     name: Annotated[str | None, typer.Option("--name", help="Filter by part of the name.")] = None,
     started_by: Annotated[str | None, typer.Option("--by", help="Filter by creator name.")] = None,
-    since: Annotated[
-        str | None, typer.Option("--since", help="Start time: ISO 8601 or an age such as 24h.")
-    ] = None,
-    until: Annotated[
-        str | None, typer.Option("--until", help="End time, in the same format as --since.")
-    ] = None,
+    since: Since = None,
+    until: Until = None,
     limit: Limit = 50,
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
     """List runs, newest first."""
     query: dict[str, str | int | list[str]] = {"status": status or [], **scope_query(scope)}
-    query |= without_none(
-        kind=kind, name=name, started_by=started_by, since=parse_time(since), until=parse_time(until)
-    )
+    query |= without_none(kind=kind, name=name, started_by=started_by, since=since, until=until)
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
 
 
@@ -278,66 +261,6 @@ def rerun(
             path, {"from_step": from_step, "failed": failed, "reason": reason}, idempotent=True
         )
     print_created(result, result["run_id"], "Next: runlane run watch @last", as_json=as_json)
-
-
-@app.command("plan")
-@with_scope
-def plan(
-    scope: Json,
-    definition: Definition = DEFAULT_DEFINITION,
-    options: Options = None,
-    strict: Annotated[
-        bool, typer.Option("--strict", help="Exit with code 10 if a step has no available worker.")
-    ] = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Preview a run's jobs and worker capacity without starting it."""
-    with open_client() as client:
-        body = new_run(definition, options) | require_scope(scope)
-        found = client.post(f"{PATH}?plan=true", body)
-    if as_json:
-        print_json(found)
-    else:
-        rows: list[dict[str, object]] = []
-        for step in get_field(found, "steps", list[Json]):
-            routes = get_field(step, "routes", list[Json]) or [{"task_queue": None, "slots": None}]
-            skipped = [
-                f"{count} {reason}" for reason, count in get_field(step, "skipped", dict[str, int]).items()
-            ]
-            rows += [{**step, **route, "skipped": skipped or None} for route in routes]
-        print_rows(rows, PLAN_COLUMNS)
-        note(
-            "Job counts of steps that depend on earlier steps are estimates, based on the hosts and "
-            "services found so far."
-        )
-    if strict and found["missing"]:
-        raise typer.Exit(ExitCode.CHECK_FAILED)
-
-
-@app.command("progress")
-def progress(
-    run: RunId = "@last",
-    as_json: JsonFlag = False,
-) -> None:
-    """Show a run's progress and estimated remaining time."""
-    with open_client() as client:
-        found = client.get(f"{PATH}/{client.resolve(PATH, run)}/progress")
-    if as_json:
-        print_json(found)
-        return
-    print(f"Run {found['run_id']} is {found['status']}: {found['ended']} of {found['total']} jobs finished.")
-    print(f"Time remaining: {_time_remaining(found)}")
-    print_rows(
-        [step | {"left": _time_remaining(step)} for step in get_field(found, "steps", list[Json])],
-        PROGRESS_COLUMNS,
-    )
-
-
-def _time_remaining(progress: Json) -> str:
-    estimate = get_field(progress, "estimate", Json)
-    if estimate["left_s"] is None:
-        return f"unknown: {escape_controls(estimate['unknown'])}"
-    return f"about {float(str(estimate['left_s'])):.0f} s"
 
 
 @app.command("explain")

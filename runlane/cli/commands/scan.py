@@ -9,6 +9,7 @@ from runlane.cli.client import Json, state_dir
 from runlane.cli.commands.local import StateDir
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
+    SEVERITIES,
     Allow,
     Changed,
     Definition,
@@ -89,7 +90,7 @@ def scan(
         typer.Option(
             "--fail-on",
             metavar="SEVERITY",
-            help="Fail on findings at or above: info, low, medium, high, critical; or on exploited ones. "
+            help=f"Fail on findings at or above {SEVERITIES}, or on exploited ones. "
             "Combine them as in high,exploited.",
         ),
     ] = None,

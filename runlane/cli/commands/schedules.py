@@ -4,9 +4,11 @@ from typing import Annotated, Final
 
 import typer
 
+from runlane.cli.choices import choices
 from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
+    PRIORITIES,
     Changed,
     Definition,
     Inputs,
@@ -17,6 +19,7 @@ from runlane.cli.options import (
     Reason,
     Sort,
     by_change,
+    duration_option,
     new_run,
     parse_inputs,
     parse_options,
@@ -43,12 +46,19 @@ COLUMNS = (
     Column("INTERVAL (s)", "spec.every_s"), Column("ZONE", "spec.time_zone"), Column("NEXT", "next_firings"),
     Column("SCOPE", "run.scope"), Column("PAUSED", "paused_at"), Column("BY", "created_by"),
 )  # fmt: skip
-HISTORY_COLUMNS = (
-    Column("DUE", "due_at"), Column("OUTCOME", "outcome"), Column("RUN", "run_id"),
-    Column("BY", "requested_by"), Column("REASON", "reason"),
-)  # fmt: skip
 
 ScheduleId = Annotated[str, typer.Argument(help="Schedule name, ID or @last.")]
+Cron = Annotated[str | None, typer.Option(help="Five-field cron expression, or a shortcut such as @daily.")]
+Every = Annotated[int | None, duration_option("Interval, instead of --cron.")]
+TimeZone = Annotated[str | None, typer.Option(help="Time zone, such as Europe/Berlin.")]
+Overlap = Annotated[
+    str | None,
+    typer.Option(help=f"If the last run is still open: {choices('runlane.core.schedule_spec:Overlap')}."),
+]
+Jitter = Annotated[int | None, duration_option("Maximum random delay.")]
+CatchUp = Annotated[int | None, duration_option("Maximum delay for starting a missed run.")]
+EndsAt = Annotated[str | None, typer.Option(help="End of the schedule (ISO 8601).")]
+Priority = Annotated[str | None, typer.Option(help=f"Priority of its runs: {PRIORITIES}.")]
 
 
 @app.command("create")
@@ -57,20 +67,14 @@ def create(
     name: Annotated[str, typer.Argument(help="Schedule name, unique in the workspace.")],
     scope: Json,
     definition: Definition = DEFAULT_DEFINITION,
-    cron: Annotated[
-        str | None, typer.Option("--cron", help="Five-field cron expression, or a shortcut such as @daily.")
-    ] = None,
-    every: Annotated[int | None, typer.Option("--every", min=60, help="Interval in seconds.")] = None,
-    time_zone: Annotated[str, typer.Option("--time-zone", help="Time zone, such as Europe/Berlin.")] = "UTC",
-    overlap: Annotated[
-        str, typer.Option("--overlap", help="Overlap policy: skip, buffer_one, cancel_other or allow.")
-    ] = "skip",
-    jitter: Annotated[int | None, typer.Option("--jitter", help="Maximum random delay, in seconds.")] = None,
-    catch_up: Annotated[
-        int | None, typer.Option("--catch-up", help="Maximum delay for starting a missed run, in seconds.")
-    ] = None,
-    ends_at: Annotated[str | None, typer.Option("--ends-at", help="End of the schedule (ISO 8601).")] = None,
-    priority: Annotated[str, typer.Option("--priority", help="Priority of scheduled runs.")] = "normal",
+    cron: Cron = None,
+    every: Every = None,
+    time_zone: TimeZone = "UTC",
+    overlap: Overlap = "skip",
+    jitter: Jitter = None,
+    catch_up: CatchUp = None,
+    ends_at: EndsAt = None,
+    priority: Priority = "normal",
     changed: Changed = None,
     max_age: MaxAge = None,
     options: Options = None,
@@ -99,18 +103,14 @@ def update(
     definition: Annotated[
         str | None, typer.Option("--definition", "-d", help="Definition name or @file.")
     ] = None,
-    cron: Annotated[
-        str | None, typer.Option("--cron", help="Cron expression; replaces any interval.")
-    ] = None,
-    every: Annotated[
-        int | None, typer.Option("--every", min=60, help="Interval in seconds; replaces any cron expression.")
-    ] = None,
-    time_zone: Annotated[str | None, typer.Option("--time-zone")] = None,
-    overlap: Annotated[str | None, typer.Option("--overlap")] = None,
-    jitter: Annotated[int | None, typer.Option("--jitter")] = None,
-    catch_up: Annotated[int | None, typer.Option("--catch-up")] = None,
-    ends_at: Annotated[str | None, typer.Option("--ends-at")] = None,
-    priority: Annotated[str | None, typer.Option("--priority")] = None,
+    cron: Cron = None,
+    every: Every = None,
+    time_zone: TimeZone = None,
+    overlap: Overlap = None,
+    jitter: Jitter = None,
+    catch_up: CatchUp = None,
+    ends_at: EndsAt = None,
+    priority: Priority = None,
     changed: Changed = None,
     max_age: MaxAge = None,
     options: Options = None,
@@ -155,24 +155,6 @@ def run(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) 
 def list_schedules(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
     """List schedules and their next run times."""
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
-
-
-@app.command("show")
-def show(schedule: ScheduleId = "@last", as_json: JsonFlag = False) -> None:
-    """Show a schedule and its next run times."""
-    with open_client() as client:
-        found = client.get(f"{PATH}/{client.resolve_name(PATH, schedule)}")
-    _print(found, as_json)
-
-
-@app.command("history")
-def history(
-    schedule: ScheduleId = "@last", limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
-) -> None:
-    """List each time that a schedule was due and what happened then, newest first."""
-    with open_client() as client:
-        path = f"{PATH}/{client.resolve_name(PATH, schedule)}/firings"
-    print_list(Listing(path, HISTORY_COLUMNS, limit, sort, as_json))
 
 
 @app.command("pause")

@@ -52,16 +52,6 @@ def delete(name: Name, reason: Reason = None, as_json: JsonFlag = False) -> None
     print_result(result, f"Deleted secret {result['name']}.", as_json=as_json)
 
 
-@app.command("rotate")
-def rotate(as_json: JsonFlag = False) -> None:
-    """Re-encrypt all workspaces' secrets with the newest key. Requires a platform key."""
-    with open_client() as client:
-        result = client.post("/v1/platform/secrets/rotate", {})
-    print_result(
-        result, f"Re-encrypted {result['rotated']} secrets with key {result['key_id']}.", as_json=as_json
-    )
-
-
 def _read(name: str, file: Path | None) -> str:
     # Never accept a secret as an argument: it would appear in shell history and process lists.
     if file is None and sys.stdin.isatty():

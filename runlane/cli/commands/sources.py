@@ -1,14 +1,15 @@
 """The `runlane target source` commands."""
 
 import time
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final
 
 import typer
 
+from runlane.cli.choices import choices
 from runlane.cli.client import ApiClient, Json, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort
-from runlane.cli.output import Column, Listing, note, print_list, print_resource, print_result
+from runlane.cli.output import Column, Listing, note, print_list, print_result
 
 app = typer.Typer(
     no_args_is_help=True, help="Sync hosts from DNS providers, AWS, files and certificate logs."
@@ -17,7 +18,7 @@ app = typer.Typer(
 PATH: Final = "/v1/sources"
 COLUMNS: Final = (
     Column("NAME", "name"), Column("KIND", "kind"), Column("STATUS", "status"), Column("HOSTS", "hosts"),
-    Column("OUTSIDE", "outside"), Column("SYNCED", "synced_at"), Column("ERROR", "error"),
+    Column("OUTSIDE", "outside"), Column("SYNCED", "synced_at"), Column("ERROR", "error"), Column("ID", "id"),
 )  # fmt: skip
 RECORD_COLUMNS: Final = (
     Column("NAME", "name"), Column("TYPE", "type"), Column("VALUE", "value"), Column("OUTSIDE", "is_outside"),
@@ -32,22 +33,7 @@ Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the sync'
 @app.command("set")
 def set_source(
     name: str,
-    kind: Annotated[
-        Literal[
-            "zone_file",
-            "list",
-            "route53",
-            "cloudflare",
-            "powerdns",
-            "aws_addresses",
-            "certificate_transparency",
-        ],
-        typer.Option(
-            "--kind",
-            metavar="KIND",
-            help="zone_file, list, route53, cloudflare, powerdns, aws_addresses or certificate_transparency.",
-        ),
-    ],
+    kind: Annotated[str, typer.Option(help=f"{choices('runlane.inventory.sources.model:SourceKind')}.")],
     file: Annotated[
         typer.FileBinaryRead | None,
         typer.Option("--file", help="Zone file or list to upload, or - for standard input."),
@@ -90,14 +76,6 @@ def set_source(
         _print_sync(client, source, wait=wait, as_json=as_json)
 
 
-@app.command("sync")
-def sync(source: SourceName, wait: Wait = True, as_json: JsonFlag = False) -> None:
-    """Sync a source now."""
-    with open_client() as client:
-        started = client.request("POST", f"{PATH}/{client.resolve_name(PATH, source)}/sync")
-        _print_sync(client, started, wait=wait, as_json=as_json)
-
-
 def _print_sync(client: ApiClient, source: Json, *, wait: bool, as_json: bool) -> None:
     name, delay_s = source["name"], 0.05
     while wait and source["status"] == "syncing":
@@ -122,20 +100,15 @@ def list_sources(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
 
 
-@app.command("show")
-def show(source: SourceName, as_json: JsonFlag = False) -> None:
-    """Show a source."""
-    with open_client() as client:
-        found = client.get(f"{PATH}/{client.resolve_name(PATH, source)}")
-    print_resource(found, [(key.upper().replace("_", " "), found[key]) for key in found], as_json=as_json)
-
-
 @app.command("records")
 def list_records(
     source: SourceName,
     mark: Annotated[
-        Literal["outside", "dangling"] | None,
-        typer.Option("--mark", help="Only records that no target contains, or that point nowhere."),
+        str | None,
+        typer.Option(
+            help=f"{choices('runlane.inventory.sources.marks:RecordMark')}: "
+            "only records that no target contains, or that point nowhere."
+        ),
     ] = None,
     limit: Limit = 50,
     sort: Sort = "name",

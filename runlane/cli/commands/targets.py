@@ -6,7 +6,6 @@ from typing import Annotated
 import typer
 
 from runlane.cli.client import Json, get_field, open_client
-from runlane.cli.commands import ownership
 from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.cli.options import (
     JsonFlag,
@@ -25,14 +24,12 @@ from runlane.cli.output import (
     print_created,
     print_json,
     print_list,
-    print_resource,
     print_result,
 )
 
 app = typer.Typer(
     no_args_is_help=True, help="Manage the domains and addresses to scan, their tags and networks."
 )
-app.add_typer(ownership.related, name="related")
 
 COLUMNS = (
     Column("ID", "id"), Column("KIND", "kind"), Column("TARGET", "value"), Column("NETWORK", "network_id"),
@@ -121,14 +118,6 @@ def list_targets(
     if network:
         query["network"] = network
     print_list(Listing("/v1/targets", COLUMNS, limit, sort, as_json), query)
-
-
-@app.command("show")
-def show(target: TargetRef, as_json: JsonFlag = False) -> None:
-    """Show a target."""
-    with open_client() as client:
-        found = client.get(f"/v1/targets/{client.resolve_target(target)}")
-    print_resource(found, [(column.heading, found[column.key]) for column in COLUMNS], as_json=as_json)
 
 
 @app.command("delete")

@@ -10,9 +10,20 @@ from typing import Annotated, Final
 
 import typer
 
+from runlane.cli.choices import choices
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Reason, Sort, confirm_cancel, without_none
+from runlane.cli.options import (
+    JsonFlag,
+    Limit,
+    Reason,
+    Since,
+    Sort,
+    Timeout,
+    Until,
+    confirm_cancel,
+    without_none,
+)
 from runlane.cli.output import (
     Column,
     Listing,
@@ -61,21 +72,16 @@ SECTIONS = {
     "dependents": RELATED_COLUMNS,
 }  # fmt: skip
 ENQUEUED = (Column("ID", "id"), Column("STATUS", "status"), Column("NEW", "is_new"))
-COUNTS = (
-    Column("QUEUE", "queue"), Column("KIND", "kind"), Column("STATUS", "status"), Column("ITEMS", "items"),
-    Column("DUE", "due"),
-)  # fmt: skip
 KINDS = (
     Column("KIND", "name"), Column("QUEUE", "queue"), Column("PRIORITY", "priority"),
     Column("LEASE (s)", "lease_s"), Column("LIMIT (s)", "timeout_s"), Column("ATTEMPTS", "max_attempts"),
 )  # fmt: skip
-DEAD_LETTER_COLUMNS = (
-    Column("ITEM", "item_id"), Column("KIND", "kind"), Column("EPOCH", "epoch"), Column("REASON", "reason"),
-    Column("OPEN", "is_open"), Column("FAILED", "created_at"), Column("ERROR", "error", first_line_only=True),
-)  # fmt: skip
 
 ItemId = Annotated[str, typer.Argument(help="Item ID, ID suffix or @last.")]
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ITEM]...", help="IDs or ID suffixes.")]
+Status = Annotated[
+    str | None, typer.Option(help=f"Filter by status: {choices('runlane.work.states:WorkStatus')}.")
+]
 KindName = Annotated[str | None, typer.Option("--kind", help="Filter by kind.")]
 QueueName = Annotated[str | None, typer.Option("--queue", help="Filter by queue.")]
 Label = Annotated[str | None, typer.Option("--label", help="Filter by label.")]
@@ -84,16 +90,13 @@ POLL_INTERVAL_S: Final = 0.5
 
 @app.command("list")
 def list_items(
-    status: Annotated[
-        str | None,
-        typer.Option("--status", help="One of: pending, runnable, running, done, failed or cancelled."),
-    ] = None,
+    status: Status = None,
     kind: KindName = None,
     queue: QueueName = None,
     label: Label = None,
     key: Annotated[str | None, typer.Option("--key", help="Filter by deduplication key.")] = None,
-    since: Annotated[str | None, typer.Option("--since", help="Earliest enqueue time (ISO 8601).")] = None,
-    until: Annotated[str | None, typer.Option("--until", help="Latest enqueue time (exclusive).")] = None,
+    since: Since = None,
+    until: Until = None,
     limit: Limit = 50,
     sort: Sort = None,
     as_json: JsonFlag = False,
@@ -135,7 +138,7 @@ def show(item: ItemId, as_json: JsonFlag = False) -> None:
 @app.command("wait")
 def wait(
     item: ItemId,
-    timeout: Annotated[float | None, typer.Option("--timeout", min=0, help="Timeout in seconds.")] = None,
+    timeout: Timeout = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Wait until a work item finishes.
@@ -225,9 +228,7 @@ def cancel(
     kind: KindName = None,
     queue: QueueName = None,
     label: Label = None,
-    status: Annotated[
-        str | None, typer.Option("--status", help="One of: pending, runnable or running.")
-    ] = None,
+    status: Status = None,
     reason: Reason = None,
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
     as_json: JsonFlag = False,
@@ -268,36 +269,10 @@ def release(
     _print_changed(result, "Released", as_json)
 
 
-@app.command("counts")
-def counts(as_json: JsonFlag = False) -> None:
-    """Count work items by kind, status and queue.
-
-    The DUE column counts the items that can run now.
-    """
-    print_all(f"{PATH}/counts", COUNTS, as_json=as_json)
-
-
 @app.command("kinds")
 def kinds(as_json: JsonFlag = False) -> None:
     """List the kinds of work item. Use --json to include their payload schemas."""
     print_all(f"{PATH}/kinds", KINDS, as_json=as_json)
-
-
-@app.command("dead-letters")
-def dead_letters(
-    kind: KindName = None,
-    reason: Annotated[str | None, typer.Option("--reason", help="Filter by failure reason.")] = None,
-    is_open: Annotated[
-        bool | None,
-        typer.Option("--open/--closed", help="Filter by state; retrying an item closes its dead letter."),
-    ] = None,
-    limit: Limit = 50,
-    sort: Sort = None,
-    as_json: JsonFlag = False,
-) -> None:
-    """List the permanent failures of work items, newest first. To retry an item, use `runlane work retry`."""
-    query = without_none(kind=kind, reason=reason, open=None if is_open is None else str(is_open).lower())
-    print_list(Listing(f"{PATH}/dead-letters", DEAD_LETTER_COLUMNS, limit, sort, as_json), query)
 
 
 def _resolve(client: ApiClient, text: str) -> str:

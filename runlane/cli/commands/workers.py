@@ -14,11 +14,10 @@ from runlane.cli.output import (
     note,
     print_created,
     print_list,
-    print_resource,
     print_result,
 )
 
-app = typer.Typer(no_args_is_help=True, help="Run workers and manage the scan worker fleet.")
+app = typer.Typer(no_args_is_help=True, help="Run workers, and enroll or revoke scan workers.")
 app.command("queue")(processes.queue)
 app.command("scan")(processes.scan)
 
@@ -27,10 +26,6 @@ COLUMNS: Final = (
     Column("TOOLSETS", "toolsets"), Column("NOT POLLING", "not_polling"),
     Column("HEARTBEAT", "heartbeat_at"),
 )  # fmt: skip
-_DETAIL_FIELDS: Final = (
-    *("id", "name", "status", "network_id", "drained_at", "jobs", "slots", "tools", "version", "protocol"),
-    *("not_polling", "heartbeat_at", "key_id", "joined_at", "left_at", "deleted_at"),
-)
 
 WorkerRef = Annotated[str, typer.Argument(metavar="WORKER", help="Worker ID or ID suffix.")]
 Shared = Annotated[
@@ -72,71 +67,17 @@ def list_workers(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
     print_list(Listing("/v1/workers", COLUMNS, limit, sort, as_json))
 
 
-@app.command("show")
-def show(worker: WorkerRef, as_json: JsonFlag = False) -> None:
-    """Show a scan worker and its number of running jobs."""
-    with open_client() as client:
-        found = client.get(f"/v1/workers/{client.resolve('/v1/workers', worker)}")
-    print_resource(
-        found, [(key.upper().replace("_", " "), found[key]) for key in _DETAIL_FIELDS], as_json=as_json
-    )
-
-
-@app.command("drain")
-def drain(
-    worker: WorkerRef, shared: Shared = False, reason: Reason = None, as_json: JsonFlag = False
-) -> None:
-    """Stop assigning jobs to a scan worker. Running jobs finish."""
-    result = _perform(worker, "drain", shared, reason)
-    print_result(result, _status_message(result, "is draining", "was already drained"), as_json=as_json)
-
-
-@app.command("undrain")
-def undrain(
-    worker: WorkerRef, shared: Shared = False, reason: Reason = None, as_json: JsonFlag = False
-) -> None:
-    """Resume assigning jobs to a scan worker after `runlane worker drain`."""
-    result = _perform(worker, "undrain", shared, reason)
-    print_result(result, _status_message(result, "accepts jobs again", "was not drained"), as_json=as_json)
-
-
 @app.command("revoke")
 def revoke(
     worker: WorkerRef, shared: Shared = False, reason: Reason = None, as_json: JsonFlag = False
 ) -> None:
     """Permanently revoke a scan worker's credential and reassign its jobs."""
-    result = _perform(worker, "revoke", shared, reason)
-    print_result(result, _status_message(result, "is revoked", "was already revoked"), as_json=as_json)
-
-
-@app.command("delete")
-def delete(
-    worker: WorkerRef, shared: Shared = False, reason: Reason = None, as_json: JsonFlag = False
-) -> None:
-    """Delete a scan worker that is offline or revoked. Its job history is kept."""
-    result = _perform(worker, "delete", shared, reason)
-    print_result(result, _status_message(result, "is deleted", "was already deleted"), as_json=as_json)
-
-
-@app.command("rotate")
-def rotate(
-    worker: WorkerRef, shared: Shared = False, reason: Reason = None, as_json: JsonFlag = False
-) -> None:
-    """Rotate a scan worker's credential without interrupting its jobs."""
-    result = _perform(worker, "rotate", shared, reason)
-    print_result(result, f"Requested credential rotation for worker {result['worker_id']}.", as_json=as_json)
-
-
-def _perform(worker: str, verb: str, shared: bool, reason: str | None) -> Json:
     with open_client() as client:
-        if shared:
-            path = f"/v1/platform/workers/{worker}"
-        else:
-            path = f"/v1/workers/{client.resolve('/v1/workers', worker)}"
-        if verb == "delete":
-            return client.delete(path, reason)
-        return client.post(f"{path}/{verb}", {"reason": reason})
-
-
-def _status_message(result: Json, changed: str, unchanged: str) -> str:
-    return f"Worker {result['worker_id']} {changed if result['changed'] else unchanged}."
+        path = (
+            f"/v1/platform/workers/{worker}"
+            if shared
+            else f"/v1/workers/{client.resolve('/v1/workers', worker)}"
+        )
+        result = client.post(f"{path}/revoke", {"reason": reason})
+    state = "is revoked" if result["changed"] else "was already revoked"
+    print_result(result, f"Worker {result['worker_id']} {state}.", as_json=as_json)

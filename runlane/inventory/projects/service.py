@@ -313,7 +313,7 @@ async def _fetch_project(
     if lock:
         statement = statement.with_for_update(key_share=True, of=projects)
     project = await query.fetch_optional(conn, statement, ProjectRow)
-    return require_found(project, "project", project_id, "List projects with `runlane host project list`.")
+    return require_found(project, "project", project_id, "List projects with `runlane project list`.")
 
 
 async def _save_next_version(conn: Connection, project: ProjectRow, **values: object) -> ProjectRow:

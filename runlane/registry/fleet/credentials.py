@@ -91,7 +91,7 @@ async def issue_token(conn: Connection, worker: Worker, pepper: bytes) -> str:
         .values(next_digest=hash_secret(token, pepper))
     )
     if not await query.execute(conn, statement):
-        detail = "No token rotation is due. Request one with `runlane worker rotate`."
+        detail = "No token rotation is due. Request one with `runlane api POST workers/ID/rotate`."
         raise Conflict(detail, code=names.ROTATION_NOT_DUE_CODE)
     return token
 

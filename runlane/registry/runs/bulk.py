@@ -150,7 +150,7 @@ async def get_operation(conn: Connection, workspace_id: UUID, operation_id: UUID
     """Return a bulk operation on jobs, or raise `operation.not_found`."""
     statement = select(operations).filter_by(workspace_id=workspace_id, id=operation_id)
     row = await query.fetch_optional(conn, statement, OperationRow)
-    return require_found(row, "operation", operation_id, "See `runlane job operation list`.")
+    return require_found(row, "operation", operation_id, "See `runlane api GET operations`.")
 
 
 async def list_operations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[OperationRow]:

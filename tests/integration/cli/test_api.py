@@ -47,7 +47,7 @@ async def test_workflow_is_scheduled_without_a_target_and_shown_in_order(
 
     assert [each.err for each in (saved, created, updated, shown) if each.code] == []
     assert get_field(created.json, "run", Json)["input"] == {"n": 1}
-    assert "all hosts" not in (await terminal.run("schedule", "show", "s")).out
+    assert "all hosts" not in (await terminal.run("schedule", "update", "s", "--every", "7d")).out
     assert shown.json["input"] == {"n": "2"}
     assert [step["step_id"] for step in get_field(shown.json, "steps", list[Json])] == ["first", "b"]
 
@@ -67,7 +67,7 @@ async def test_run_step_and_job_control_commands(terminal: Terminal, caller: Cal
     nothing = await terminal.run("policy", "pause", "delete")
     resumed = await terminal.run("run", "resume", run, "--json")
     many = await terminal.run("job", "cancel", "--run", run, "--yes", "--wait", "--json")
-    operation = await terminal.run("job", "operation", "show", "@last", "--json")
+    operation = await terminal.api("GET operations/@last")
     again = await terminal.run("job", "rerun", job, "--json")
     early = await terminal.run("run", "rerun", run, "--from", "subdomains")
 
@@ -191,21 +191,12 @@ async def test_temporal_summary_names_the_definition_and_targets(
 
 
 TARGET_COMMANDS = (
-    "target show {}",
     "target tag prod --target {}",
-    "host summary {}",
     "run start --target {}",
     "schedule create nightly --cron @daily --target {}",
-    *(
-        f"{noun} list --target {{}}"
-        for noun in ("finding", "host", "host service", "host url", "host screenshot")
-    ),
+    *(f"{noun} list --target {{}}" for noun in ("finding", "host", "host service")),
     "policy exclusion create --port 22 --target {}",
-    "policy blackout weekly 1 09:00 10:00 --target {}",
-    "policy rate set 100 --target {}",
-    "alert notification mute --target {}",
-    "alert notification rule set mine --target {}",
-    "host project create shop --rule target={}",
+    "project create shop --rule target={}",
 )
 
 
@@ -227,23 +218,12 @@ async def test_targets_are_accepted_by_value(terminal: Terminal) -> None:
 
 async def test_not_found_errors_name_the_value_and_a_remedy(terminal: Terminal) -> None:
     unknown = "01a22b9e-c457-7bd8-b8fa-c14ea718b892"
-    shown = (
-        "run",
-        "job",
-        "target",
-        "target network",
-        "host project",
-        "schedule",
-        "config definition",
-        "alert integration",
-        "job operation",
-        "worker",
-        "work",
-        "admin dead-letter",
-    )
+    shown = ("run", "job", "project", "config definition", "work")
+    deleted = ("target", "target network", "target source", "schedule", "integration")
     cases = [(group, "show", value) for group in shown for value in (unknown, "missing")]
-    cases += [(group, "delete", unknown) for group in ("policy blackout", "policy exclusion", "policy rate")]
-    cases += [("config secret", "delete", "missing"), ("config connector", "show", "missing")]
+    cases += [(group, "delete", value) for group in deleted for value in (unknown, "missing")]
+    cases += [("policy exclusion", "delete", unknown)]
+    cases += [("config secret", "delete", "missing"), ("worker", "revoke", unknown)]
     for group, verb, value in cases:
         result = await terminal.run(*group.split(), verb, value)
 
@@ -258,7 +238,7 @@ async def test_refused_private_address_suggests_a_working_remedy(terminal: Termi
     await terminal.run("target", "create", "192.168.1.10")
 
     assert "runlane admin workspace update WORKSPACE --allow CIDR" in refused.err
-    assert (await terminal.run("host", "summary", "192.168.1.10")).code == 0
+    assert (await terminal.run("target", "list", "--target", "192.168.1.10")).code == 0
 
 
 async def test_jobs_and_runs_show_what_is_scanned(terminal: Terminal) -> None:

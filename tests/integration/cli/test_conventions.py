@@ -19,22 +19,21 @@ BY_ID = (
     "finding triage accepted {finding_id} --reason Known",
     "finding show {finding_id}",
     "host show {host_id}",
-    "host service show {service_id}",
-    "target show {target_id}",
+    "api GET services/{service_id}",
+    "api GET targets/{target_id}",
     "run show {run_id}",
     "job show {job_id}",
-    "schedule show {schedule_id}",
+    "schedule pause {schedule_id}",
     "work show {item_id}",
-    "worker show {worker_id}",
-    "admin dead-letter show {letter_id}",
-    "job operation show {operation_id}",
-    "alert integration delivery {delivery_id}",
+    "api GET workers/{worker_id}",
+    "api GET dead-letters/{letter_id}",
+    "api GET operations/{operation_id}",
     "config definition show {definition_id}",
-    "policy blackout rm {window_id}",
+    "api DELETE blackouts/{window_id}",
     "policy exclusion rm {exclusion_id}",
-    "alert notification unmute {mute_id}",
-    "alert notification rule rm {rule_id}",
-    "admin session end {session_id}",
+    "api DELETE notifications/mutes/{mute_id}",
+    "api DELETE notifications/rules/{rule_id}",
+    "api DELETE sessions/{session_id}",
     "admin member rm {member_id}",
     "admin key revoke {key_id}",
 )
@@ -58,6 +57,22 @@ async def test_invalid_value_is_reported_with_its_option(terminal: Terminal) -> 
     assert (await terminal.run("finding", "list", "--severity", "high,critical")).code == ExitCode.OK
     result = await terminal.run("finding", "list", "--severity", "severe")
     assert "error: Invalid --severity 'severe': Use 'info'," in result.err
+    for command, message in {
+        "run list --since yesterday": "Invalid --since 'yesterday': Use a time such as 2030-01-31T18:00Z.",
+        "work list --since 7d --status lost": "Invalid --status 'lost': Use 'pending',",
+        "run list --limit many": "Invalid --limit 'many': Use a whole number.",
+        "run list --limit 0": "Invalid --limit '0': Use at least 1.",
+        "schedule create s --every weekly": "Invalid --every 'weekly': Use seconds, or a duration such as",
+        "finding list shop.test": "Select hosts with --target, --host,",
+    }.items():
+        assert message in (await terminal.run(*command.split())).err, command
+
+
+async def test_exclusion_takes_hosts_as_arguments(terminal: Terminal) -> None:
+    await terminal.run("target", "add", "lab.test")
+    created = await terminal.run("policy", "exclusion", "create", "a.lab.test", "--host", "b.lab.test")
+    assert "a.lab.test" in created.err
+    assert "b.lab.test" in created.err
 
 
 async def test_definition_can_be_edited_and_saved_as_shown(

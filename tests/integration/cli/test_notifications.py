@@ -1,7 +1,6 @@
 """Notification and event stream commands against a real API."""
 
 import asyncio
-import json
 import signal
 import sys
 from pathlib import Path
@@ -19,29 +18,24 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 
-async def test_notification_rule_list_read_and_mute_commands(
+async def test_notifications_are_listed_and_read(
     api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        saved = await terminal.run(
-            "alert", "notification", "rule", "set", "mine", "--type", "job.*", "--to", "test"
+        saved = await terminal.api(
+            "PUT notifications/rules -f name=mine -F 'types=[\"job.*\"]' -F 'recipients=[\"test\"]'"
         )
         await notify(pool, [failed(caller.workspace_id), failed(caller.workspace_id)])
-        listed = await terminal.run("alert", "notification", "list", "--unread", "--json")
+        listed = await terminal.run("notification", "list", "--unread", "--json")
         rows = listed.json["items"]
         assert isinstance(rows, list)
-        read = await terminal.run("alert", "notification", "read", rows[0]["id"], "--json")
-        neither = await terminal.run("alert", "notification", "read")
-        muted = await terminal.run(
-            "alert", "notification", "mute", "--type", "job.*", "--minutes", "5", "--json"
-        )
-        removed = await terminal.run("alert", "notification", "rule", "delete", "mine")
+        read = await terminal.run("notification", "read", rows[0]["id"], "--json")
+        neither = await terminal.run("notification", "read")
 
-    assert (saved.code, saved.err) == (0, "Saved rule mine.\n")
+    assert saved.code == 0, saved.err
     assert (len(rows), read.json) == (2, {"changed": 1})
     assert neither.code == ExitCode.USAGE
-    assert (muted.json["types"], removed.code) == (["job.*"], 0)
 
 
 def _restore_sigint() -> None:
@@ -49,18 +43,17 @@ def _restore_sigint() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-async def test_event_tail_resumes_after_an_id_until_interrupted(
+async def test_api_command_follows_a_stream_until_interrupted(
     api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
 ) -> None:
     await sequence_events(pool)
     newest = await pool.fetchval("SELECT last_seq FROM bus_state")
     event = failed(caller.workspace_id)
     await sequence_events(pool, [event])
-    lines: list[dict[str, object]] = []
     async with served(api.app) as url:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "runlane.cli", "alert", "event", "tail", "--type", "job.*", "--json",
-            "--after", str(newest),
+            sys.executable, "-m", "runlane.cli", "api", "GET", "events/stream", "-f", "type=job.*",
+            "-f", f"last_event_id={newest}",
             cwd=tmp_path, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
             preexec_fn=_restore_sigint,
             env={
@@ -69,12 +62,9 @@ async def test_event_tail_resumes_after_an_id_until_interrupted(
             },
         )  # fmt: skip
         assert process.stdout is not None
-        lines.append(json.loads(await process.stdout.readline()))
+        await process.stdout.readuntil(str(event.id).encode())
         process.send_signal(signal.SIGINT)
         await process.communicate()
         await until(lambda: not api.app.state.resources.events._subscribers)
 
     assert process.returncode == ExitCode.INTERRUPTED
-    data = lines[0]["data"]
-    assert isinstance(data, dict)
-    assert (lines[0]["event"], data["id"]) == ("event", str(event.id))

@@ -22,16 +22,16 @@ async def test_accepted_domain_becomes_a_host_with_origins_tags_and_note(
     for domain in ("brand.test", "stranger.test"):
         await insert_related_domain(pool, await pool.fetchval("SELECT workspace_id FROM targets"), domain)
 
-    assert "The certificate of shop.acme.test names www.brand.test." in await run("target related list")
-    await run("target related accept brand.test")
-    await run("target related reject stranger.test")
-    assert "stranger.test" in await run("target related list --status rejected")
+    assert "The certificate of shop.acme.test names www.brand.test." in await run("api GET related-domains")
+    await run('api POST related-domains/accept -F domains=["brand.test"]')
+    await run('api POST related-domains/reject -F domains=["stranger.test"]')
+    assert "stranger.test" in await run("api GET related-domains -f status=rejected")
     async with pool.acquire() as conn:
         target = await conn.fetchrow("SELECT workspace_id, id FROM targets WHERE value = 'brand.test'")
         assert target is not None
         await ensure_primary_assets(conn, target["workspace_id"], [target["id"]])
     await run("host tag pci --host brand.test")
-    await run("host note brand.test Marketing")
+    await run("api POST hosts/@last/annotations -f note=Marketing")
 
     shown = await run("host show brand.test")
     for expected in ("pci", "Marketing", "Added as a target", "In the certificate of shop.acme.test"):

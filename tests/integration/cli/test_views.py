@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from runlane.cli.errors import ExitCode
 from runlane.db.connection import Pool
 from tests.support.api_harness import ApiHarness, served
 from tests.support.cli import Terminal
@@ -20,32 +19,31 @@ async def test_operator_watches_a_run_from_plan_to_raw_result(
     async with api.caller("ours") as caller, served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         await terminal.run("target", "create", "lab.test")
-        plan = await terminal.run("run", "plan", "--target", "lab.test", "--strict")
+        plan = await terminal.api(
+            """POST runs?plan=true -f definition=domain_discovery -F 'scope={"targets": ["lab.test"]}'"""
+        )
         run = await dispatched_run(pool, caller.workspace_id)
-        why = await terminal.run("job", "explain", "@last")
+        why = await terminal.api("GET jobs/@last/pending-reasons")
         host = await enroll(pool, caller.workspace_id)
         (job,) = (await host.claim(run.dispatches[0], "key", 1)).jobs
         await host.stage(await host.delivery(run.dispatches[0], [(job, FakeResult(records=[{"n": 1}]))]))
 
         run_why = await terminal.run("run", "explain", "@last", "--json")
-        attempts = await terminal.run("job", "attempts", str(job.job_id))
-        errors = await terminal.run("job", "errors", str(job.job_id), "--json")
-        raw = await terminal.run("job", "result", str(job.job_id), "-o", "result.ndjson")
-        again = await terminal.run("job", "result", str(job.job_id), "-o", "result.ndjson")
-        progress = await terminal.run("run", "progress", "@last")
+        attempts = await terminal.api("GET jobs/@last/attempts")
+        errors = await terminal.api("GET jobs/@last/errors")
+        raw = await terminal.api("GET jobs/@last/result")
+        progress = await terminal.api("GET runs/@last/progress")
         await pool.execute("UPDATE jobs SET status = 'cancelled', completed_at = clock_timestamp()")
         tail = await terminal.run("job", "tail", str(job.job_id), "--json")
         listed = await terminal.run("run", "list", "--name", "TEST", "--since", "1h", "--json")
 
-    assert (plan.code, why.code) == (ExitCode.CHECK_FAILED, 0)
+    assert (plan.code, why.code) == (0, 0)
     assert "no live worker for the toolset probe" in plan.out
-    assert "Reason: no live worker for the toolset probe" in why.out
+    assert "no live worker for the toolset probe" in why.out
     assert '"groups":[]' in run_why.out  # its one job is in progress
     assert "test host" in attempts.out
     assert errors.json == {"items": []}
-    assert (raw.code, again.code) == (0, ExitCode.USAGE)
-    written = (tmp_path / "result.ndjson").read_text()
-    assert written == f'{{"job":"{job.job_id}","attempt":1,"records":[{{"n":1}}]}}'
-    assert "Time remaining: unknown: only: no live worker for the toolset probe" in progress.out
+    assert raw.out == f'{{"job":"{job.job_id}","attempt":1,"records":[{{"n":1}}]}}'
+    assert "only: no live worker for the toolset probe" in progress.out
     assert tail.out.splitlines()[-1] == '{"event":"end","status":"cancelled"}'
     assert listed.out.count('"id":') == 1

@@ -101,7 +101,7 @@ async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: Que
     of_one = await terminal.run("work", "retry", f"work_item:{one}", "--reason", "fixed", "--json")
     again = await terminal.run("work", "retry", one)
     by_filter = await terminal.run("work", "retry", "--label", "doc/2")
-    letters = await terminal.run("work", "dead-letters", "--closed", "--json")
+    letters = await terminal.api("GET work-items/dead-letters -f open=false")
 
     found = json.loads(failed.out)["items"]
     assert [(entry["id"], entry["last_error"]) for entry in found] == [(other, "it broke"), (one, "it broke")]
@@ -116,7 +116,7 @@ async def test_only_show_prints_a_traceback(terminal: Terminal, queue: QueueHarn
     (added,) = await queue.add(item())
     await queue.fail(await queue.claim_one(), error="KeyError: 7\n  tasks.py:3 in bill")
 
-    for command in (["list"], ["dead-letters"], ["show", str(added)]):
+    for command in (["list"], ["show", str(added)]):
         printed = (await terminal.run("work", *command)).out
         assert ("KeyError: 7" in printed, "tasks.py" in printed) == (True, command[0] == "show")
 
@@ -136,18 +136,10 @@ async def test_only_bulk_cancel_requires_confirmation(terminal: Terminal, queue:
     assert await queue.status(one, two, three) == ["cancelled"] * 3
 
 
-async def test_counts_and_kinds_are_printed_as_tables(terminal: Terminal, queue: QueueHarness) -> None:
-    await queue.add(item(1), item(2, after=(0,)))
-
-    counts = await terminal.run("work", "counts")
+async def test_kinds_are_printed_as_a_table(terminal: Terminal) -> None:
     kinds = await terminal.run("work", "kinds")
     as_json = await terminal.run("work", "kinds", "--json")
 
-    assert [line.split("\t") for line in counts.out.splitlines()] == [
-        ["QUEUE", "KIND", "STATUS", "ITEMS", "DUE"],
-        ["general", "render_doc", "pending", "1", "0"],
-        ["general", "render_doc", "runnable", "1", "1"],
-    ]
     attempts = {line.split("\t")[0]: line.split("\t")[-1] for line in kinds.out.splitlines()}
     assert (attempts["seal_folder"], attempts["render_doc"]) == ("3", "3")
     payloads = {entry["name"]: entry["payload"] for entry in json.loads(as_json.out)["items"]}

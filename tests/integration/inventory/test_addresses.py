@@ -266,15 +266,14 @@ async def test_status_column_appears_only_for_exceptions(api: ApiHarness, caller
 
 
 @pytest.mark.usefixtures("target_id")
-async def test_commands_show_the_names_of_an_address_but_never_delete_them(
+async def test_commands_show_the_names_of_an_address_but_never_rescan_them(
     api: ApiHarness, caller: Caller, tmp_path: Path
 ) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         shown = json.loads((await terminal.run("host", "show", "2001:db8::14", "--json")).out)
         listed = await terminal.run("host", "service", "list", "--search", "127.5.1.0/24")
-        for address in ("127.5.0.1", "127.5.0.0/29", "2001:db8::14", "127.5.0.14"):
-            await terminal.run("host", "delete", address)
+        for address in ("127.5.0.1", "127.5.0.0/29", "2001:db8::14"):
+            assert (await terminal.run("host", "rescan", address, "--timeout", "0")).code == 3, address
     assert (shown["names"], [row["port"] for row in shown["services"]]) == (["a.db.corp.test"], [80])
     assert ("x.eu.corp.test" in listed.out, "db.corp.test" in listed.out) == (True, False)
-    assert await list_hosts(caller) == set(ADDRESSES) - {"127.5.0.14"}

@@ -1,13 +1,11 @@
 """Listing and downloading screenshots through the API and CLI."""
 
 import base64
-import json
 from pathlib import Path
 from uuid import UUID
 
 import pytest
 
-from runlane.cli.errors import ExitCode
 from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.db.connection import Pool
@@ -67,21 +65,16 @@ async def test_screenshots_are_visible_only_to_their_workspace(
     assert_problem(refused, 404, "screenshot.not_found")
 
 
-async def test_cli_download_does_not_overwrite_a_file(
+async def test_api_command_writes_an_image_unchanged(
     api: ApiHarness, pool: Pool, settings: Settings, tmp_path: Path
 ) -> None:
     inventory = await MergeHarness.create(pool)
     await take_screenshot(inventory, settings)
     async with api.caller_in(inventory.workspace_id) as owner, served(api.app) as url:
         terminal = Terminal(url, owner.key, tmp_path, settings)
-        listed = await terminal.run("host", "screenshot", "list", "--json")
-        (row,) = json.loads(listed.out)["items"]
+        saved = await terminal.api("GET screenshots/@last/image")
 
-        saved = await terminal.run("host", "screenshot", "download", row["id"], "page.png")
-        again = await terminal.run("host", "screenshot", "download", row["id"], "page.png")
-
-    assert (saved.code, again.code) == (0, ExitCode.USAGE), saved.err
-    assert (tmp_path / "page.png").read_bytes() == png()
+    assert saved.out.encode(errors="surrogateescape") == png()
 
 
 async def test_corrupt_screenshot_returns_409(api: ApiHarness, pool: Pool, settings: Settings) -> None:

@@ -159,9 +159,6 @@ async def test_command_imports_files_without_a_scan_worker(
             monkeypatch.setattr("runlane.cli.commands.imports.sys", SimpleNamespace(stdin=stdin))
             repeated = await terminal.run("run", "import", "-", "--format", "naabu", "--json")
         runs = await terminal.run("run", "list", "--kind", "import")
-        added = await terminal.run(
-            "finding", "add", "Weak reset", "10.1.0.1:80", "--severity", "low", "--json"
-        )
 
     assert (text.code, repeated.code) == (ExitCode.REFUSED, ExitCode.OK)
     assert "missing.xml: Cannot read the file" in text.err
@@ -174,4 +171,3 @@ async def test_command_imports_files_without_a_scan_worker(
     assert "empty (empty): 0 read" in text.out
     assert counts(json.loads(repeated.out)[0]) == [60, 60, 0, 0, 0]
     assert runs.out.count("completed") == 4
-    assert json.loads(added.out)["location"] == "10.1.0.1:80"

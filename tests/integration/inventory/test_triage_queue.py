@@ -327,12 +327,9 @@ async def test_cli_works_the_queue(queue: Queue, api: ApiHarness, tmp_path: Path
     short = (await queue.get("findings?check=hsts"))["items"][0]["id"][-8:]
     steps = {
         "finding list --severity high,critical": "unlikely",
-        "finding groups --exploited": f"{UPGRADE}\t1",
         f"finding assign {MEMBER} --all --project sales --due 2020-01-01": "updated: 2",
-        f"finding due none {short}": "updated: 1",
-        "finding count --overdue --json": '"total":1',
+        "finding list --overdue": "2020-01-01",
         f"finding triage accepted {short} --until 2999-01-01 --reason Later": "updated: 1",
-        f"finding severity info {short} --reason Internal": "updated: 1",
         f"finding comment Asked {short}": "updated: 1",
         f"finding show {short}": "Accepted until 2999-01-01.\n  Later",
         "finding comment Oops --severity high": "Give either",

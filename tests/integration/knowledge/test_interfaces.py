@@ -1,5 +1,6 @@
 """The advisory store through REST, MCP and the command line."""
 
+import json
 import shutil
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from tests.support.cli import Terminal
 from tests.support.factories import LOCATE_FINDINGS
 from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, osv
 from tests.support.knowledge.pipeline import Pipeline
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -43,6 +45,14 @@ async def test_commands_reach_every_kind(
         assert result.code == code, result
         return result.out + result.err
 
+    async def is_idle() -> bool:
+        return not json.loads(await run("api GET advisories"))["queued_items"]
+
+    async def change(path: str, body: object) -> None:
+        (tmp_path / "body.json").write_text(json.dumps(body))
+        await run(f"api POST advisories/{path} --input body.json")
+        await until(is_idle)
+
     assert "Is a queue worker running?" in await run(
         "advisory add later.json --mode metadata --timeout 0", 124
     )
@@ -54,30 +64,34 @@ async def test_commands_reach_every_kind(
         assert "failed     https://10.0.0.1/a.json: Address 10.0.0.1 is not allowed" in added
         assert "skipped    in/logo.png: Unsupported format" in added
         assert "4 ingested, 2 failed, 1 skipped." in added
-        row = "2.2.22\tCVE-2099-0001\thigh\tTrue\taffected\t2.2.34"
-        assert row in await run("finding exposure list --target legacy.test --exploited --severity high")
+        row = "high\tCVE-2099-0001\t"
+        assert row in await run(
+            "finding list --kind exposure --target legacy.test --exploited --severity high"
+        )
         assert "- Dissent: `critical` (LABDB [2])" in await run("advisory show labdb-2099-1")
         assert "CVE-2099-0002\tmedium" in await run("advisory search openssh timing")
         assert "escapes the document root" in await run("advisory search escaping")
-        assert (await run("advisory list --conflicts")).count("CVE-") == 1
-        assert (await run("advisory publications --status failed")).count(".json") == 1
+        assert len(json.loads(await run("api GET advisories/subjects -f conflicts=true"))["items"]) == 1
+        assert (await run("advisory list --status failed")).count(".json") == 1
 
-        await run("advisory upgrade later.json")
+        later = (await run("advisory list")).partition("later.json")[0].splitlines()[-1].split()[0]
+        await change(f"publications/{later}/upgrade", {"mode": "graph"})
         assert await pipeline.rows("id", "outbox", "data ->> 'action' = 'advisory.process'")
-        claim_id = (await run(f"advisory claims {CVE}")).splitlines()[1].split()[0]
-        await run(f"advisory retract {claim_id[-8:]}")
-        await run(f"advisory pin {CVE} severity low --reason unused")
-        await run(f"advisory bind subject VENDOR-7 {CVE}")
+        claim = json.loads(await run(f"api GET advisories/claims -f subject={CVE}"))["items"][0]
+        for patch in (
+            {"action": "retract", "claim_id": claim["id"]},
+            {"action": "pin", "subject": CVE, "predicate": "severity", "value": "low"},
+            {"action": "bind", "type": "subject", "name": "VENDOR-7", "target": CVE},
+        ):
+            await change("patches", {"patches": [patch], "reason": "unused"})
         assert "Pinned" in await run("advisory show vendor-7")
         assert "Pinned" not in await run("advisory show vendor-7 --revision 1")
-        (tmp_path / "pack.yaml").write_text(
-            (await run("advisory pack")).replace("name: security", "name: ours")
-        )
-        await run("advisory configure --pack pack.yaml")
-        assert "ours" in await run("advisory status")
-        await run("advisory refresh")
+        pack = json.loads(await run("api GET advisories/pack"))["yaml"]
+        await change("settings", {"pack": pack.replace("name: security", "name: ours")})
+        assert "ours" in await run("api GET advisories")
+        await change("refresh", {})
         await run("advisory delete in/exploited.json")
-        assert "CVE" not in await run("finding exposure list --exploited")
+        assert "CVE" not in await run("finding list --kind exposure --exploited")
 
     assert set(await pipeline.rows("kind", "work_items", "status = 'done'")) == {
         (kind.name,) for kind in DOCUMENT_KINDS

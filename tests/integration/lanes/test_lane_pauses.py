@@ -215,22 +215,20 @@ async def test_cli_pauses_lanes_and_purges_unroutable_entries(
         await until(lambda: pool.fetchval("SELECT 1 FROM dead_letters WHERE workspace_id IS NULL"))
         entry_id: UUID = await pool.fetchval("SELECT id FROM dead_letters")
         terminal = Terminal(url, key, tmp_path, api.settings)
-        none = await terminal.run("admin", "dead-letter", "purge", "--unroutable")
+        none = await terminal.api("POST platform/dead-letters/purge")
         by_tenant = await caller.http.post("/v1/dead-letters/purge", json={"ids": [str(entry_id)]})
-        purged = await terminal.run(
-            "admin", "dead-letter", "purge", "--unroutable", str(entry_id), "--reason", "a test", "--json"
-        )
-        listed = await terminal.run("admin", "dead-letter", "list", "--unroutable", "--json")
+        purged = await terminal.api(f"POST platform/dead-letters/purge -F 'ids=[\"{entry_id}\"]'")
+        listed = await terminal.api("GET platform/dead-letters")
         await until(lambda: _is_gone(pool, redis))
-        paused = await terminal.run("admin", "lane", "pause", "audit", "--reason", "a move")
+        paused = await terminal.api("POST platform/lanes/audit/pause -f reason='a move'")
         status = await terminal.run("admin", "lane", "status")
-        again = await terminal.run("admin", "lane", "pause", "audit")
-        resumed = await terminal.run("admin", "lane", "resume", "audit", "--json")
+        again = await terminal.api("POST platform/lanes/audit/pause")
+        resumed = await terminal.api("POST platform/lanes/audit/resume")
 
     assert none.code != 0
     assert by_tenant.json() == {"count": 0}
     assert (purged.json, listed.json) == ({"count": 1}, {"items": []})
-    assert ("audit was paused" in paused.err, "was already paused" in again.err) == (True, True)
+    assert (paused.json["changed"], again.json["changed"]) == (True, False)
     assert "a move" in status.out + status.err
     assert resumed.json == {"lane": "audit", "changed": True}
 

@@ -78,8 +78,7 @@ async def test_asset_is_deleted_with_its_results_and_images(
     await caller.http.post(f"/v1/runs/{ids['open_run_id']}/cancel")
     await run_lanes(api)
 
-    assert (await terminal.run("host", "delete", "127.9.0.2")).code == ExitCode.NOT_FOUND  # Its address.
-    result = await terminal.run("host", "delete", "SHOP.acme.test", "--reason", "Sold")
+    result = await terminal.api(f"DELETE {path} -f reason=Sold")
 
     assert result.code == 0, result.err
     kept = {row[0] for row in await api.pool.fetch("SELECT object_key FROM screenshots")}

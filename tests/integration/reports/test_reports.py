@@ -316,10 +316,11 @@ async def test_commands_show_details_and_write_reports(
 ) -> None:
     await scan(merge_harness, 1)
     run_id = await scan(merge_harness, 2, EXPOSED_GIT)
+    (web,) = (await owner.http.get("/v1/services?port=8080")).json()["items"]
     expected = {
         "finding show @last": ["CVE-2099-1234", "7.5", "Evidence\n  ref: main", "Remediation\n  Deny it."],
         f"finding list --run {run_id} --port 8080 --cve CVE-2099-1234": [GIT],
-        f"host service show {WEB}": ["x-minute: 2", f"302 {ORIGIN}", "ab" * 32],
+        f"api GET services/{web['id']}": ['"x-minute":"2"', ORIGIN, "ab" * 32],
         "host service list --product openssh": ["OpenSSH\t9.2"],
         f"run diff {run_id}": [f"new\tfinding\t{GIT}"],
         "report --target lab.test --format csv": ["high,Exposed .git"],

@@ -249,7 +249,7 @@ async def test_cli_reads_a_secret_from_a_file_and_never_prints_it(
             "config", "secret", "set", "site", "--file", str(tmp_path / "value"), "--json"
         )
         listed = await terminal.run("config", "secret", "list")
-        refused = await terminal.run("config", "secret", "rotate")
+        refused = await terminal.api("POST platform/secrets/rotate")
         removed = await terminal.run("config", "secret", "delete", "site")
 
     assert (done.code, listed.code, removed.code) == (0, 0, 0), done.err

@@ -55,6 +55,13 @@ def test_every_command_has_help(tmp_path: Path) -> None:
 
         assert result.code == 0, result.err
         assert f"{' '.join(path)} [OPTIONS]" in " ".join(result.out.split())
+        assert "<choices" not in result.out
+
+
+def test_commands_are_few_enough_to_learn() -> None:
+    paths = set(command_paths(CLI))
+
+    assert len(paths - {path[:-1] for path in paths}) <= 150, "Leave rare tasks to `runlane api`."
 
 
 @pytest.mark.parametrize(
@@ -216,7 +223,7 @@ def test_top_level_help_lists_every_command_in_one_section(tmp_path: Path) -> No
 
     assert isinstance(CLI, TyperGroup)
     assert sorted(name for names in SECTIONS.values() for name in names) == sorted(CLI.commands)
-    assert len(CLI.commands) <= 22, "Add the command to an existing group."
+    assert len(CLI.commands) <= 25, "Add the command to an existing group."
     assert all(f"{title}:\n  {names[0]} " in page for title, names in SECTIONS.items())
 
 

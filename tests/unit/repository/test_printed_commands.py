@@ -1,6 +1,7 @@
 """Every command of ours that the product prints or the documentation shows must exist."""
 
 import ast
+import json
 import re
 from collections.abc import Iterator
 from functools import cache
@@ -11,7 +12,6 @@ import pytest
 from typer.main import get_group
 
 from runlane.cli import app, client, help  # noqa: A004
-from runlane.cli.errors import Cause
 from runlane.local.doctor.processes import WORKER_QUEUES
 
 ROOT = Path(__file__).parents[3]
@@ -35,7 +35,6 @@ FOREIGN_MODULES = {"http.server", "pip", "pytest", "venv"}
 UNKNOWN = "PLACEHOLDER"
 COMPUTED = {
     "runlane/cli/client.py": [command for _, command in client._RESOURCES.values()],
-    "runlane/cli/commands/members.py": ["member", "permission-group"],
     "runlane/cli/help.py": help.EXAMPLES,
     "runlane/cli/scan.py": ["scan"],
     "runlane/local/doctor/processes.py": WORKER_QUEUES,
@@ -49,8 +48,21 @@ def get_root() -> Any:
     return get_group(app)
 
 
+@cache
+def get_routes() -> re.Pattern[str]:
+    paths = json.loads((ROOT / "docs/generated/openapi.json").read_text())["paths"]
+    routes = (f"{method.upper()} {path.removeprefix('/v1/')}" for path in paths for method in paths[path])
+    # An ID must be written as a placeholder, so that a misspelled route cannot pass for one.
+    with_ids = (re.sub(r"\{(?!step_)\w+_id}", "([A-Z_]+|@last)", route) for route in routes)
+    return re.compile("|".join(re.sub(r"\{\w+}", "[^/]+", route) for route in with_ids))
+
+
 def find_problem(line: str) -> str | None:
-    """Return the first word that is no command or option. Arguments may be placeholders or missing."""
+    """Return the first word that is no command, option or route. Arguments may be placeholders or missing."""
+    found = re.match(r"api ([A-Z]+) '?([^\s?]+)", line)
+    route = f"{found[1]} {found[2]}" if found else ""
+    if route not in ("", "METHOD PATH", f"GET {UNKNOWN}") and not get_routes().fullmatch(route):
+        return route
     command = get_root()
     words: Iterator[str] = iter(
         WORD.findall(re.split("</| > | <<|(?<=[a-z])[.,:](?: |$)", line.replace("\\\n", " "))[0])
@@ -134,7 +146,9 @@ def read_texts(path: Path) -> Iterator[str]:
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.JoinedStr):
             yield "".join(str(e.value) if isinstance(e, ast.Constant) else UNKNOWN for e in node.values)
-            node.values = []
+            for part in node.values:
+                if isinstance(part, ast.Constant):
+                    part.value = None  # The walk still visits it, but it is only half a command.
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
             yield node.value
 
@@ -173,16 +187,6 @@ def test_printed_and_documented_commands_exist() -> None:
     assert len(lines) > 500
 
 
-def test_every_collection_has_a_valid_hint_for_a_missing_id() -> None:
-    collections = set(
-        re.findall(r'"/v1/[^"]*?([a-z-]+)/\{', (ROOT / "docs/generated/openapi.json").read_text())
-    )
-
-    hints = {client._not_found(each, "1", Cause()).hint for each in collections}
-
-    assert [hint for hint in hints if find_problem(hint.removeprefix("runlane "))] == []
-
-
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
@@ -192,6 +196,10 @@ def test_every_collection_has_a_valid_hint_for_a_missing_id() -> None:
         ("finding list extra", "extra"),
         ("scan PLACEHOLDER --gone=1", "--gone"),
         ("admin serve results", None),
+        ("api POST workers/ID/drain -f reason=x", None),
+        ("api GET workers/ID/drain", "GET workers/ID/drain"),
+        ("api GET findings/group", "GET findings/group"),
+        ("api GET runs --gone", "--gone"),
     ],
 )
 def test_unknown_commands_and_options_are_noticed(line: str, problem: str | None) -> None:

@@ -344,7 +344,6 @@ async def test_event_is_delivered_end_to_end_and_listed_by_the_cli(
             receiver(ok) as target,
         ):
             added = await terminal.run(
-                "alert",
                 "integration",
                 "create",
                 "webhook",
@@ -358,9 +357,9 @@ async def test_event_is_delivered_end_to_end_and_listed_by_the_cli(
             for number in (1, 2):
                 await produce(pool, [cancelled(caller.workspace_id)])
                 await until(partial(_reached, target, number))
-            tested = await terminal.run("alert", "integration", "test", "siem")
-        listed = await terminal.run("alert", "integration", "deliveries", "siem", "--json")
-        removed = await terminal.run("alert", "integration", "delete", "siem")
+            tested = await terminal.run("integration", "test", "siem")
+        listed = await terminal.api("GET integrations/@last/deliveries")
+        removed = await terminal.run("integration", "delete", "siem")
 
     key = json.loads(added.out)["signing_key"]
     for request in target.received:

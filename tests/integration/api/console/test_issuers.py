@@ -214,11 +214,8 @@ async def test_sessions_are_listed_and_ended_from_the_cli(
 ) -> None:
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        rows = [
-            line.split("\t") for line in (await terminal.run("admin", "session", "list")).out.splitlines()
-        ]
-        ids = {row[1]: row[0] for row in rows}
-        codes = [(await terminal.run("admin", "session", "end", ids[EVE])).code for _ in range(2)]
+        ids = {row["member"]: row["id"] for row in (await caller.http.get("/v1/sessions")).json()["items"]}
+        codes = [(await terminal.api(f"DELETE sessions/{ids[EVE]}")).code for _ in range(2)]
     assert codes == [0, ExitCode.NOT_FOUND]
     assert_problem(await caller.http.delete(f"/v1/sessions/{ids[MEMBER]}"), 403, "permission.not_grantable")
     assert [await is_signed_in(eve), await is_signed_in(console)] == [False, True]
@@ -236,7 +233,7 @@ async def test_administrator_ends_all_sessions_of_a_member(
         listed = (await caller.http.get("/v1/sessions")).json()["items"]
         session_id = next(session["id"] for session in listed if session["member"] == EVE)
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        assert (await terminal.run("admin", "session", "end", session_id, "--everywhere")).code == 0
+        assert (await terminal.api(f"DELETE sessions/{session_id} -f everywhere=true")).code == 0
         assert [await is_signed_in(browser) for browser in (eve, second, ray)] == [False, False, True]
 
 

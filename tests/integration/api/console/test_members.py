@@ -1,6 +1,7 @@
 """Members, invitations and permission groups, and their effect on sessions and notifications."""
 
 import asyncio
+import json
 from pathlib import Path
 
 import httpx2
@@ -53,19 +54,19 @@ async def test_cli_changes_apply_to_an_open_session_and_are_published(
             assert result.code == code, result.err
             return result.out
 
-        await run("admin permission-group save team --permission runs:read")
+        team = json.loads(await run('api PUT permission-groups -f name=team -F permissions=["runs:read"]'))
         link = await run("admin member invite Bo@Acme.test --group team")
         assert "bo@acme.test\tteam\tinvited" in await run("admin member list")
         assert [await follow(browser, link) for _ in range(2)] == [200, 401]
         await run("admin member invite bo@acme.test", ExitCode.REFUSED)
         await browser.open("/runs")
-        await run("admin permission-group save team --permission jobs:read")
+        await run('api PUT permission-groups -f name=team -F permissions=["jobs:read"]')
         assert (await browser.http.get("/runs")).status_code == 403
-        await run("admin permission-group delete team", ExitCode.REFUSED)
+        await run(f"api DELETE permission-groups/{team['id']}", ExitCode.REFUSED)
         await run("admin member update BO@acme.test --group viewers")
         assert text_of(await browser.open("/runs"), "h1") == "Runs"
-        await run("admin permission-group delete team")
-        unused = await run("admin member link bo@acme.test")
+        await run(f"api DELETE permission-groups/{team['id']}")
+        unused = json.loads(await run("api POST members/@last/sign-in-link"))["url"]
         await run("admin member remove bo@acme.test")
         await run("admin member invite bo@acme.test")
         assert text_of(await browser.open("/runs"), "h1") == "Sign in"

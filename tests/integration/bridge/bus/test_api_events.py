@@ -230,10 +230,10 @@ async def test_cli_shows_events_and_dead_letters(
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         listed, shown, dlq, redriven, refused = await asyncio.gather(
-            terminal.run("alert", "event", "list", "--json"),
-            terminal.run("alert", "event", "show", str(newest), "--json"),
-            terminal.run("admin", "dead-letter", "list"),
-            terminal.run("admin", "dead-letter", "redrive", "--lane", "audit", "--json"),
+            terminal.api("GET events"),
+            terminal.api(f"GET events/{newest}"),
+            terminal.api("GET dead-letters"),
+            terminal.api("POST dead-letters/redrive -f lane=audit"),
             terminal.run("admin", "lane", "status"),
         )
 

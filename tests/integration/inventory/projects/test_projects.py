@@ -345,15 +345,15 @@ async def test_cli_manages_projects(api: ApiHarness, caller: Caller, tmp_path: P
 
 async def _run_cli_commands(terminal: Terminal) -> None:
     created = await terminal.run(
-        "host", "project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443",
+        "project", "create", "shop", "--rule", "domain=shop.test", "--rule", "port=443",
         "--days-to-fix", "critical=7,high=30", "--owner", "none", "--weekly-summary",
     )  # fmt: skip
-    listed = await terminal.run("host", "project", "list", "--json")
-    edited = await terminal.run("host", "project", "update", "shop", "--rule", "tag=shop", "--json")
-    shown = await terminal.run("host", "project", "show", "shop")
-    inside = await terminal.run("host", "project", "hosts", "shop", "--json")
-    wrong = await terminal.run("host", "project", "update", "shop", "--rule", "shop.test")
-    deleted = await terminal.run("host", "project", "delete", "shop")
+    listed = await terminal.run("project", "list", "--json")
+    edited = await terminal.run("project", "update", "shop", "--rule", "tag=shop", "--json")
+    shown = await terminal.run("project", "show", "shop")
+    inside = await terminal.api("GET projects/@last/hosts")
+    wrong = await terminal.run("project", "update", "shop", "--rule", "shop.test")
+    deleted = await terminal.run("project", "delete", "shop")
 
     assert [item.code for item in (created, listed, edited, shown, inside, deleted)] == [0] * 6, edited.err
     assert '"name":"shop"' in listed.out

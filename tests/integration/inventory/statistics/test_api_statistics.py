@@ -1,17 +1,14 @@
 """Statistics and summaries through the API and CLI."""
 
-from pathlib import Path
-
 import pytest
 
 from lanes.tasks import summaries
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
-from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.bus.inboxes import failed
 from tests.support.bus.projections import project_events
-from tests.support.cli import Terminal
 
 pytestmark = pytest.mark.integration
 
@@ -81,23 +78,3 @@ async def test_summary_rebuild_requires_a_platform_key(
 
     own = (await caller.http.get(f"/v1/targets/{target}/summary")).json()
     assert (own["stale_since"], own["refreshed_at"] is not None) == (None, True)
-
-
-async def test_cli_shows_statistics_and_summaries(
-    api: ApiHarness, caller: Caller, pool: Pool, tmp_path: Path
-) -> None:
-    target = await api.add_target(caller)
-    await project_events(pool, [failed(caller.workspace_id)])
-    async with served(api.app) as url:
-        terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        listed = await terminal.run("run", "stats", "jobs", "--days", "7", "--by", "month")
-        rows = await terminal.run("run", "stats", "--json")
-        workspace = await terminal.run("host", "summary")
-        one = await terminal.run("host", "summary", target, "--json")
-        wrong = await terminal.run("run", "stats", "nothing")
-
-    assert "jobs.failed" in listed.out
-    assert [row["metric"] for row in rows.json["items"]] == ["jobs.failed"]  # type: ignore[attr-defined]  # JSON
-    assert "jobs.failed" in workspace.out
-    assert one.json["value"] == "lab.test"
-    assert (wrong.code != 0, "statistic.unknown" in wrong.err) == (True, True)

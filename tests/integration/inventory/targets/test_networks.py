@@ -211,8 +211,8 @@ async def test_cli_manages_networks(api: ApiHarness, caller: Caller, tmp_path: P
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         created = await terminal.run("target", "network", "create", "site", SITE, "--json")
-        edited = await terminal.run("target", "network", "update", "site", "--cidr", "10.1.0.0/17")
-        shown = await terminal.run("target", "network", "show", "site")
+        edited = await terminal.api("PATCH networks/@last -F 'cidrs=[\"10.1.0.0/17\"]'")
+        shown = await terminal.run("target", "network", "list")
         added = await terminal.run("target", "create", "10.1.2.3", "--network", "site")
         listed = await terminal.run("target", "list", "--network", "site", "--json")
         key = await terminal.run(

@@ -135,22 +135,20 @@ async def test_cli_takes_a_scope(api: ApiHarness, caller: Caller, tmp_path: Path
                 "target tag eu ^prod --tag prod -t b.test",
                 "run start a.test --host b.test",
                 "schedule create nightly --target a.test --tag lab --cron @daily",
-                "schedule update nightly --every 7200 --name often",
+                "schedule update nightly --every 2h --name often",
                 "schedule run often",
-                "run plan --tag lab",
                 "run list --host c.test",
                 "job cancel --host c.test --yes",
             )
         ]
-        shown = await terminal.run("schedule", "show", "often")
+        shown = await terminal.run("schedule", "list")
         nothing = await terminal.run("run", "start")
 
     assert [item.code for item in done] == [0] * len(done), [item.err for item in done]
-    retagged, _, _, edited, firing, plan, runs, cancelled = (json.loads(item.out) for item in done)
+    retagged, _, _, edited, firing, runs, cancelled = (json.loads(item.out) for item in done)
     assert retagged["changed"] == 2
     assert (edited["name"], edited["spec"]["every_s"], edited["spec"]["cron"]) == ("often", 7200, None)
     assert (firing["outcome"], firing["requested_by"]) == ("ran", "test")
-    assert plan["steps"][0]["jobs"] == 2
     assert [run["id"] for run in runs["items"]] == [firing["run_id"]]
     assert cancelled["changed"] == 1
     assert "target a.test, tag lab" in shown.out

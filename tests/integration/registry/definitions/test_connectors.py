@@ -278,8 +278,8 @@ async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_pa
             "config", "connector", "create", ".", "--digest", digest, "--reason", "new", "--json"
         )
         listed = await terminal.run("config", "connector", "list", "--json")
-        shown = await terminal.run("config", "connector", "show", "echo")
-        off = await terminal.run("config", "connector", "disable", "echo", "--json")
+        shown = await terminal.api("GET connectors/echo")
+        off = await terminal.api("POST connectors/echo/disable")
         plan = await own.http.post(
             "/v1/runs?plan=true",
             json={
@@ -287,7 +287,7 @@ async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_pa
                 "scope": {"targets": [await api.add_target(own)]},
             },
         )
-        on = await terminal.run("config", "connector", "enable", "echo")
+        on = await terminal.api("POST connectors/echo/enable")
 
         cross_tenant = await other_tenant.http.post("/v1/connectors/echo/disable")
         hidden = await other_tenant.http.get("/v1/connectors")

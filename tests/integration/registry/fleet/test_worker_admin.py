@@ -151,12 +151,12 @@ async def test_workers_are_managed_from_the_command_line(
     shared = str((await enroll(pool, caller.workspace_id, is_shared=True)).worker_id)
     async with served(api.app) as url, api.caller_in(caller.workspace_id) as other:
         terminal = Terminal(url, other.key, tmp_path, api.settings)
-        drained = await terminal.run("worker", "drain", own[-8:], "--reason", "patches")
-        shown = await terminal.run("worker", "show", own, "--json")
-        undrained = await terminal.run("worker", "undrain", own, "--json")
+        drained = await terminal.api(f"POST workers/{own[-8:]}/drain -f reason=patches")
+        shown = await terminal.api(f"GET workers/{own}")
+        undrained = await terminal.api(f"POST workers/{own}/undrain")
         cross_tenant = await terminal.run("worker", "revoke", shared)
         revoked = await terminal.run("worker", "revoke", own)
-        deleted = await terminal.run("worker", "delete", own)
+        deleted = await terminal.api(f"DELETE workers/{own}")
 
     assert [done.code for done in (drained, shown, undrained, revoked, deleted)] == [0] * 5, drained.err
     assert (shown.json["status"], undrained.json["changed"]) == ("draining", True)

@@ -245,8 +245,8 @@ async def test_rate_limit_api_is_idempotent_audited_and_tenant_scoped(
         seen = (await other_tenant.http.get("/v1/rate-limits")).json()["items"]
     async with served(api.app) as url:
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
-        listed = await terminal.run("policy", "rate", "list", "--json")
-        removed = await terminal.run("policy", "rate", "delete", first.json()["id"], "--json")
+        listed = await terminal.api("GET rate-limits")
+        removed = await terminal.api(f"DELETE rate-limits/{first.json()['id']}")
 
     assert first.json() == again.json()
     assert_problem(no_network, 404, "network.not_found")
