@@ -31,7 +31,7 @@ RuleId = Annotated[UUID, Path(description="The notification rule's ID.")]
 MuteId = Annotated[UUID, Path(description="The mute's ID.")]
 
 
-@router.get("/notifications")
+@router.get("/notifications", responses=problems(NotFound))
 async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[Notification]:
     """List the caller's notifications, newest first.
 
@@ -39,7 +39,12 @@ async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[
     `-updated_at` to list the most recently updated first.
     """
     page = await service.list_inbox(
-        access.conn, access.workspace_id, access.principal.inbox, query.page, only_unread=query.unread
+        access.conn,
+        access.workspace_id,
+        access.principal.inbox,
+        query.scope,
+        query.page,
+        only_unread=query.unread,
     )
     return PageOf[Notification].model_validate(page)
 

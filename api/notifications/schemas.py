@@ -15,6 +15,7 @@ from api.schemas import (
     ReasonRequest,
     RequestModel,
     ResponseModel,
+    ScopeParams,
 )
 from runlane.alerts.messages.model import DigestEntry
 from runlane.bridge.events import Severity
@@ -44,7 +45,7 @@ class Notification(ResponseModel):
     read_at: datetime | None
 
 
-class InboxQuery(PageQuery):
+class InboxQuery(ScopeParams, PageQuery):
     """Filters for listing notifications."""
 
     unread: bool = Field(default=False, description="List only unread notifications.")

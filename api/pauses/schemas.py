@@ -5,12 +5,14 @@ from uuid import UUID
 
 from pydantic import Field
 
-from api.schemas import ReasonRequest, ResponseModel, ToolId
+from api.schemas import ReasonRequest, ResponseModel, ScopeField, ToolId
 from runlane.registry.lifecycle.pending_reason import PauseLevel
+from runlane_sdk.scope import Scope
 
 
 class PauseRequest(ReasonRequest):
-    toolset: ToolId | None = Field(default=None, description="Omit to pause the whole workspace.")
+    toolset: ToolId | None = Field(default=None, description="Omit to pause all tools.")
+    scope: ScopeField
 
 
 class Pause(ResponseModel):
@@ -20,6 +22,7 @@ class Pause(ResponseModel):
     level: PauseLevel
     run_id: UUID | None
     toolset: str | None
+    scope: Scope
     reason: str | None
     created_by: str | None
     created_at: datetime

@@ -23,19 +23,23 @@ from api.statistics.schemas import (
 from runlane.core.errors import NotFound
 from runlane.inventory.statistics import daily, progress, summaries
 from runlane.inventory.statistics.model import select_metrics
+from runlane.reports.statistics import count_series
 
 router = create_router("statistics")
 
 TargetId = Annotated[UUID, Path(description="The target's ID.")]
 
 
-@router.get("/statistics")
+@router.get("/statistics", responses=problems(NotFound))
 async def get_statistics(
     access: ReadInventory, query: Annotated[StatisticQuery, Query()]
 ) -> Items[StatisticPoint]:
     """List statistics per day, week or month, ordered by metric and then by time."""
     request = daily.SeriesQuery(select_metrics(query.metric), query.days, query.until, query.by)
-    points = await daily.read_series(access.conn, access.workspace_id, request)
+    if query.scope:
+        points = await count_series(access.conn, access.workspace_id, query.scope, request)
+    else:
+        points = await daily.read_series(access.conn, access.workspace_id, request)
     return Items[StatisticPoint].model_validate({"items": points})
 
 

@@ -3,19 +3,17 @@
 from datetime import date, datetime
 from uuid import UUID
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import Field
 
 from api.inventory.schemas import FindingFilters
-from api.schemas import Printable, ResponseModel
+from api.schemas import Printable, ResponseModel, ScopeParams
 from runlane.inventory.statistics.model import MAX_DAYS, Granularity, StatisticKind
 from runlane.inventory.statistics.progress import DEFAULT_DAYS
 from runlane.registry.lifecycle.states import RunStatus
 
 
-class StatisticQuery(BaseModel):
-    """The metrics and period to return."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
+class StatisticQuery(ScopeParams):
+    """The hosts, metrics and period to return."""
 
     metric: list[Printable] = Field(
         default_factory=list,

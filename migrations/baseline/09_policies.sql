@@ -6,6 +6,7 @@ CREATE TABLE pauses (
   workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
   run_id uuid,
   toolset text,
+  scope jsonb NOT NULL DEFAULT '{}',
   reason text,
   created_by text,
   created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
@@ -14,10 +15,10 @@ CREATE TABLE pauses (
   CHECK ((level = 'platform') = (workspace_id IS NULL)),
   CHECK ((level = 'run') = (run_id IS NOT NULL)),
   CHECK ((level = 'toolset') = (toolset IS NOT NULL)),
+  CHECK (level = 'workspace' OR scope = '{}'),
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
 );
-CREATE UNIQUE INDEX pauses_active ON pauses (workspace_id, run_id, toolset) NULLS NOT DISTINCT
-  WHERE resumed_at IS NULL;
+CREATE INDEX pauses_active ON pauses (workspace_id, run_id, toolset) WHERE resumed_at IS NULL;
 
 CREATE TABLE rates (
   id uuid PRIMARY KEY DEFAULT uuidv7(),

@@ -84,6 +84,7 @@ SELECT format('%s %s', name, id) FROM (
   SELECT 'exclusion' AS name, id, workspace_id, scope FROM exclusions
   UNION ALL SELECT 'blackout window', id, workspace_id, scope FROM blackout_windows
     WHERE ends_at IS NULL OR ends_at > statement_timestamp()
+  UNION ALL SELECT 'pause', id, workspace_id, scope FROM pauses WHERE resumed_at IS NULL
   UNION ALL SELECT 'rate limit', id, workspace_id, scope FROM rates) policy
 WHERE workspace_id = $1 AND scope -> $2::text ? $3 LIMIT 1
 """

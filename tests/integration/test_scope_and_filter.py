@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
+from datetime import date
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -169,6 +170,10 @@ async def blackout(site: Site, scope: Scope) -> set[str]:
     return HOSTS - {job.spec["host"] for job in claimed.jobs}
 
 
+async def pause(site: Site, scope: Scope) -> set[str]:
+    return HOSTS - {job.spec["host"] for job in (await claim_under(site, "POST", "/pauses", scope)).jobs}
+
+
 async def exclusion(site: Site, scope: Scope) -> set[str]:
     claimed = await claim_under(site, "POST", "/exclusions", scope)
     skipped = HOSTS - {job.spec["host"] for job in claimed.jobs}
@@ -268,6 +273,29 @@ async def report(site: Site, scope: Scope) -> set[str]:
     return {row["value"] for row in content["hosts"]}
 
 
+async def statistics(site: Site, scope: Scope) -> set[str]:
+    """Each host was discovered on a day of its own."""
+    hosts = {date(2020, 1, day): host for day, host in enumerate(sorted(HOSTS), 1)}
+    backdate = "UPDATE assets SET first_seen = $1::date + time '12:00' WHERE value = $2"
+    await site.pool.executemany(backdate, hosts.items())
+    found = await site.send("GET", "/statistics", metric="hosts", until="2020-01-30", **scope.as_query())
+    return {hosts[date.fromisoformat(point["since"])] for point in found["items"]}
+
+
+async def inbox(site: Site, scope: Scope) -> set[str]:
+    hosts = dict(map(tuple, await site.pool.fetch("SELECT id::text, value FROM assets")))
+    if not await site.pool.fetchval("SELECT count(*) FROM notifications"):
+        events = {key: detected(site.caller.workspace_id) for key in hosts}
+        details = {"severity": "critical", "run_id": None}
+        for key, event in events.items():
+            await notify(site.pool, [event._replace(data={**event.data, **details, "asset_id": key})])
+            await site.pool.execute("UPDATE notifications SET digest_key = ''")  # Prevents a digest.
+    pages = [await site.send("GET", "/notifications", limit=4, **scope.as_query())]
+    while after := pages[-1]["next"]:
+        pages.append(await site.send("GET", "/notifications", limit=4, after=after, **scope.as_query()))
+    return {hosts[row["data"]["asset_id"]] for page in pages for row in page["items"]}
+
+
 async def run_and_job_lists(site: Site, scope: Scope) -> set[str]:
     for host in HOSTS - site.ids.keys():
         site.ids[host] = await start(site, Scope(hosts=[host]), name=host)
@@ -298,6 +326,7 @@ Feature = Callable[[Site, Scope], Awaitable[set[str]]]
 FEATURES: Final[list[Feature]] = [
     sql_function,
     blackout,
+    pause,
     exclusion,
     port_exclusion,
     rate_limit,
@@ -308,6 +337,8 @@ FEATURES: Final[list[Feature]] = [
     trigger_on_runs,
     inventory_lists,
     report,
+    statistics,
+    inbox,
     run_and_job_lists,
     job_cancellation,
     mcp,
@@ -358,6 +389,16 @@ async def test_cli_console_and_sdk_take_every_form_of_scope(site: Site, tmp_path
             assert await list_scanned(site, page.url.path.rpartition("/")[2]) == expected, form
 
 
+async def test_cli_ends_a_pause_of_some_hosts_only_by_its_id(site: Site, tmp_path: Path) -> None:
+    async with served(site.api.app) as url:
+        run = partial(Terminal(url, site.caller.key, tmp_path, site.api.settings).run, "policy", "pause")
+        created = (await run("create", "--project", "data", "--json")).json
+        assert "project data" in (await run("list")).out
+        assert "Give the ID" in (await run("delete")).err
+        assert (await run("delete", str(created["id"])[-8:])).code == 0
+    assert (await site.send("GET", "/pauses"))["items"] == []
+
+
 async def test_target_list_has_the_targets_that_contain_the_hosts(site: Site) -> None:
     for query, expected in (
         ({"tag": ["retail", "unstable"]}, {"shop.test", "dev.lab.test"}),
@@ -366,6 +407,23 @@ async def test_target_list_has_the_targets_that_contain_the_hosts(site: Site) ->
         ({"project": ["data"]}, {"shop.test", "lab.test"}),
     ):
         assert {row["value"] for row in (await site.send("GET", "/targets", **query))["items"]} == expected
+
+
+async def test_statistics_of_a_scope_count_its_jobs_and_runs(site: Site) -> None:
+    await site.send("POST", f"/runs/{await start(site, Scope(targets=['shop.test']))}/cancel")
+    jobs = await site.pool.fetchval("SELECT count(*) FROM jobs")
+
+    async def count(**query: str) -> dict[str, int]:
+        found = await site.send("GET", "/statistics", **query)
+        return {point["metric"]: point["value"] for point in found["items"]}
+
+    inventory = {"hosts.discovered", "services.discovered", "urls.discovered"}
+    assert await count(target="dev.lab.test", by="month") == dict.fromkeys(inventory, len(DEV))
+    assert await count(tag="retail", metric="runs") == {"runs.cancelled": 1}
+    assert await count(tag="retail", metric="jobs") == {"jobs.created": jobs, "jobs.cancelled": jobs}
+    assert await count(tag="retail", until="2020-01-01") == {}
+    with pytest.raises(Refusal, match="only for the whole workspace"):
+        await count(tag="retail", metric="live")
 
 
 async def test_run_of_whole_targets_is_listed_for_each_of_their_hosts(site: Site) -> None:

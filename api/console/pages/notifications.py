@@ -10,7 +10,7 @@ from api.console.forms import IDS, Field, Form, get_selection
 from api.console.routing import Context, action, page
 from api.notifications import routes as rest
 from api.notifications.schemas import InboxQuery, MarkRequest, Notification
-from api.schemas import RequestModel
+from api.schemas import RequestModel, ScopeParams
 from runlane.alerts.messages.model import EventSummary, get_event_path, get_subject_path
 from runlane.alerts.notifications import rules
 from runlane.alerts.notifications.model import NOTIFYING_TYPES, Preferences
@@ -35,7 +35,8 @@ def _link(context: Context, row: Notification) -> Lines:
 
 @page("/notifications", Permission.NOTIFICATIONS_READ, "Notifications")
 async def list_notifications(context: Context) -> View:
-    found = await rest.list_notifications(context.access, context.query(InboxQuery))
+    query = context.query(InboxQuery)
+    found = await rest.list_notifications(context.access, query)
     columns = [
         Column("Severity", lambda row: Severity(row.severity), "xs"),
         Column("Notification", partial(_link, context)),
@@ -44,10 +45,11 @@ async def list_notifications(context: Context) -> View:
     ]
     empty = "No notifications yet. New findings and failures appear here as they happen."
     table = Table(found.items, columns, empty=empty, bulk=["/notifications/read"])
-    actions = [f"/notifications/read-all?up_to={max(row.id for row in found.items)}"] if found.items else []
+    newest = max((row.id for row in found.items), default=None)
+    actions = [f"/notifications/read-all?up_to={newest}"] if newest and not query.scope else []
     return View(
         "Notifications",
-        [Filters(InboxQuery, ["unread"]), table, Pager(found.next)],
+        [Filters(InboxQuery, ["unread", *ScopeParams.model_fields]), table, Pager(found.next)],
         actions=[*actions, "/notifications/preferences"],
     )
 

@@ -18,12 +18,13 @@ from api.console.components import (
     id_link,
 )
 from api.console.formatting import duration, humanize, plural
-from api.console.forms import REASON, Field, Form
+from api.console.forms import REASON, Field, Form, scope_fields
 from api.console.routing import Context, Reauthentication, action, page
 from api.dependencies import PageQuery
 from api.jobs.routes import get_backlog
 from api.pauses import routes as pauses
 from api.pauses.schemas import Pause, PauseRequest
+from api.schemas import ReasonRequest, ScopeParams, ToolId
 from api.workers import routes as rest
 from api.workers.schemas import Worker
 from runlane.db.crud import require_found
@@ -155,7 +156,9 @@ async def show_backlog(context: Context) -> View:
     pause_columns = [
         Column(
             "Applies to",
-            lambda pause: id_link("/runs", pause.run_id) or pause.toolset or humanize(pause.level),
+            lambda pause: (
+                id_link("/runs", pause.run_id) or pause.toolset or str(pause.scope or humanize(pause.level))
+            ),
         ),
         Column("Reason", "reason"),
         Column("Paused by", "created_by"),
@@ -178,20 +181,26 @@ def _pause_actions(pause: Pause) -> list[str]:
     return [] if pause.level == "platform" else [f"/backlog/pauses/{pause.id}/end"]
 
 
+class PauseForm(ScopeParams, ReasonRequest):
+    toolset: ToolId | None = None
+
+
 @action("/backlog/pause", Permission.POLICIES_WRITE, "Pause scanning")
 async def create_pause(context: Context) -> Form:
     return Form(
         "Running jobs will finish. No new ones start until you end the pause.",
-        partial(pauses.create_pause, context.access),
+        lambda body: pauses.create_pause(
+            context.access, PauseRequest(toolset=body.toolset, scope=body.scope, reason=body.reason)
+        ),
         "Scanning paused.",
-        model=PauseRequest,
-        fields=[Field("toolset"), REASON],
+        model=PauseForm,
+        fields=[*scope_fields(), Field("toolset", help="Instead of hosts, pause only this toolset."), REASON],
     )
 
 
 @action("/backlog/pauses/{pause_id:uuid}/end", Permission.POLICIES_WRITE, "End pause")
 async def end_pause(context: Context, pause_id: UUID) -> Form:
     active = {pause.id: pause for pause in (await pauses.list_pauses(context.access)).items}
-    pause = require_found(active.get(pause_id), "pause", pause_id)
-    text = f"End this {pause.level} pause? Jobs start again unless another pause applies."
+    require_found(active.get(pause_id), "pause", pause_id)
+    text = "End this pause? Jobs start again unless another pause applies."
     return Form(text, lambda body: pauses.delete_pause(context.access, pause_id, body.reason), "Pause ended.")

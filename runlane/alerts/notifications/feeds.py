@@ -14,8 +14,8 @@ from uuid import UUID
 import orjson
 
 from runlane.alerts.messages.model import add_count
+from runlane.alerts.notifications.service import to_facts
 from runlane.bridge.bus.outbox_rows import MAX_BATCH_EVENTS
-from runlane.bridge.events import Severity
 from runlane.bridge.events.digests import get_severity
 from runlane.bridge.events.filters import EventFacts
 from runlane.db.connection import Connection, Record
@@ -175,9 +175,6 @@ def _notification_item(row: Record) -> FeedItem:
     hidden = ("position", "workspace_id", "recipient", "title")
     fields = {name: value for name, value in row.items() if name not in hidden}
     fields["text"] = add_count(row["title"], row["events"])
-    # A digest has the payload of its first event only, but all of its events belong to one run.
-    data = {"run_id": row["run_id"]} if row["events"] > 1 and row["run_id"] else row["data"]
-    facts = EventFacts(row["workspace_id"], row["type"], Severity(row["severity"]), row["subject"], data)
     # `default` handles asyncpg's UUID subclass, which orjson does not recognize.
     body = orjson.dumps(fields, default=str)
-    return FeedItem(row["position"], row["recipient"], facts, body)
+    return FeedItem(row["position"], row["recipient"], to_facts(row), body)

@@ -47,14 +47,19 @@ from runlane.bridge.events.filters import EventFacts
 from runlane.bridge.events.payloads.delivery import NotificationPayload
 from runlane.core import names
 from runlane.db import query
-from runlane.db.connection import Connection, encode_json
+from runlane.db.connection import Connection, Record, encode_json
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.project_limits import whole_workspace
 from runlane.db.query import Condition
 from runlane.db.tables import notifications
-from runlane.inventory.event_filters import locate_events
+from runlane.inventory.event_filters import locate_events, select_events
+from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.workspaces.api_keys import MAX_RECIPIENTS
+from runlane_sdk.event_filter import EventFilter
 
 MAX_UNREAD_COUNT: Final = 10_000
+MAX_SEARCHED: Final = 5_000
+"""The newest notifications of an inbox that are compared with a scope."""
 MAX_ROWS_PER_BATCH: Final = MAX_RECIPIENTS
 
 ORDERS: Final[Orders] = {
@@ -183,14 +188,34 @@ WHERE n.id = u.id
 
 
 async def list_inbox(
-    conn: Connection, workspace_id: UUID, recipient: str, page: PageRequest, *, only_unread: bool
+    conn: Connection,
+    workspace_id: UUID,
+    recipient: str,
+    scope: Scope,
+    page: PageRequest,
+    *,
+    only_unread: bool,
 ) -> Page[NotificationRow]:
-    """List a recipient's notifications."""
+    """List a recipient's notifications about the hosts of a scope, or raise the errors of `resolve_scope`."""
+    wanted = EventFilter(scope=await resolve_scope(conn, workspace_id, scope, discovered=True))
     # Uses the indexes notifications_list and notifications_unread.
     statement = select(notifications).where(_in_inbox(workspace_id, recipient))
     if only_unread:
         statement = statement.where(_IS_UNREAD)
-    return await fetch_page(conn, statement, ORDERS, page, NotificationRow)
+    async with whole_workspace(conn):  # The inbox was filled within the member's limit.
+        if scope:
+            newest = statement.order_by(notifications.c.id.desc()).limit(MAX_SEARCHED)
+            ids = {to_facts(row): row["id"] for row in await query.fetch_records(conn, newest)}
+            found = [ids[each] for each in await select_events(conn, workspace_id, wanted, ids)]
+            statement = statement.where(query.any_of(notifications.c.id, found))
+        return await fetch_page(conn, statement, ORDERS, page, NotificationRow)
+
+
+def to_facts(row: Record) -> EventFacts:
+    """Return the properties of a stored notification that filters test."""
+    # A digest has the payload of its first event only, but all of its events belong to one run.
+    data = {"run_id": row["run_id"]} if row["events"] > 1 and row["run_id"] else row["data"]
+    return EventFacts(row["workspace_id"], row["type"], Severity(row["severity"]), row["subject"], data)
 
 
 async def count_unread(conn: Connection, workspace_id: UUID, recipient: str) -> int:

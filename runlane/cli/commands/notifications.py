@@ -6,7 +6,7 @@ import typer
 
 from runlane.cli.client import Json, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, Limit, Sort
+from runlane.cli.options import JsonFlag, Limit, Sort, scope_query, with_scope
 from runlane.cli.output import Column, Listing, print_list, print_result
 
 app = typer.Typer(no_args_is_help=True, help="Read your notifications.")
@@ -22,14 +22,18 @@ AllFlag = Annotated[bool, typer.Option("--all", help="Select all your notificati
 
 
 @app.command("list")
+@with_scope
 def list_notifications(
+    scope: Json,
     unread: Annotated[bool, typer.Option("--unread", help="Show only unread notifications.")] = False,
     limit: Limit = 50,
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
     """List your notifications, newest first. With --json, a digest lists its worst findings."""
-    print_list(Listing(PATH, COLUMNS, limit, sort, as_json), {"unread": str(unread).lower()})
+    print_list(
+        Listing(PATH, COLUMNS, limit, sort, as_json), {"unread": str(unread).lower(), **scope_query(scope)}
+    )
 
 
 @app.command("read")

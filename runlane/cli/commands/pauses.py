@@ -1,17 +1,20 @@
 """The `runlane policy pause` commands, which keep new scan jobs from starting."""
 
+from typing import Annotated
+
 import typer
 
 from runlane.cli.client import ApiClient, Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag, PlatformFlag, Reason, Toolset
-from runlane.cli.output import Column, print_all, print_result
+from runlane.cli.options import JsonFlag, PlatformFlag, Reason, Toolset, with_scope
+from runlane.cli.output import Column, format_scope, print_all, print_result
 
 app = typer.Typer(no_args_is_help=True, help="Pause and resume job dispatch.")
 
 COLUMNS = (
     Column("ID", "id"), Column("LEVEL", "level"), Column("RUN", "run_id"), Column("TOOLSET", "toolset"),
-    Column("BY", "created_by"), Column("SINCE", "created_at"), Column("REASON", "reason"),
+    Column("SCOPE", "scope"), Column("BY", "created_by"), Column("SINCE", "created_at"),
+    Column("REASON", "reason"),
 )  # fmt: skip
 
 
@@ -22,49 +25,64 @@ def list_pauses(platform: PlatformFlag = False, as_json: JsonFlag = False) -> No
 
 
 @app.command("create")
+@with_scope
 def create(
-    toolset: Toolset = None, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
+    scope: Json,
+    toolset: Toolset = None,
+    platform: PlatformFlag = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Stop new scan jobs from starting. Running jobs finish.
 
-    The pause can cover a workspace, one toolset or the whole platform.
+    The pause can cover some hosts, one toolset, a workspace or the whole platform.
     """
-    body: Json = {"reason": reason}
-    if toolset is not None:
-        body["toolset"] = toolset
+    body: Json = {"reason": reason} if platform else {"reason": reason, "toolset": toolset, "scope": scope}
     with open_client() as client:
-        result = client.post(_path(platform, toolset), body)
+        result = client.post(_path(platform, toolset is not None or scope), body)
     print_result(result, f"Paused {_describe(result)}.", as_json=as_json)
 
 
 @app.command("delete")
 def delete(
-    toolset: Toolset = None, platform: PlatformFlag = False, reason: Reason = None, as_json: JsonFlag = False
+    pause_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="The pause's ID.")] = None,
+    toolset: Toolset = None,
+    platform: PlatformFlag = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
 ) -> None:
-    """Delete a pause, so that jobs start again. Pass the same options as when you created it."""
+    """Delete a pause, so that jobs start again. Without an ID, that of the workspace or toolset."""
     path = _path(platform, toolset)
     with open_client() as client:
-        result = client.delete(f"{path}/{_find(client, path, toolset)}", reason)
+        found = client.resolve(path, pause_id) if pause_id else _find(client, path, toolset)
+        result = client.delete(f"{path}/{found}", reason)
     print_result(result, f"Resumed {_describe(result)}.", as_json=as_json)
 
 
-def _path(platform: bool, toolset: str | None = None) -> str:
-    if platform and toolset is not None:
-        raise CommandError("--platform cannot be combined with --toolset.", ExitCode.USAGE)
+def _path(platform: bool, part: object = None) -> str:
+    if platform and part:
+        raise CommandError("--platform cannot be combined with --toolset or a scope.", ExitCode.USAGE)
     return "/v1/platform/pauses" if platform else "/v1/pauses"
 
 
 def _find(client: ApiClient, path: str, toolset: str | None) -> object:
     level = "platform" if path.startswith("/v1/platform") else "workspace" if toolset is None else "toolset"
     for row in get_field(client.get(path), "items", list[Json]):
-        if row["level"] == level and row["toolset"] == toolset:
+        if row["level"] == level and row["toolset"] == toolset and not _has_scope(row):
             return row["id"]
     raise CommandError(
-        f"Scanning is not paused for {toolset or f'the {level}'}, so there is no pause to delete.",
+        f"Scanning is not paused for {toolset or f'the {level}'}, so there is no pause to delete."
+        " Give the ID of a pause of some hosts.",
         ExitCode.NOT_FOUND,
         hint="runlane policy pause list",
     )
 
 
+def _has_scope(pause: Json) -> bool:
+    return any(get_field(pause, "scope", Json).values())
+
+
 def _describe(pause: Json) -> str:
+    if _has_scope(pause):
+        return f"{format_scope(pause['scope'])} (pause {pause['id']})"
     return f"{pause['level']} {pause['toolset'] or ''}".strip()

@@ -25,19 +25,14 @@ pauses = table(
     workspace_id(optional=True),
     nullable("run_id", sa.Uuid),
     nullable("toolset", sa.Text),
+    required("scope", JSONB, default="'{}'"),
     nullable("reason", sa.Text),
     nullable("created_by", sa.Text),
     created_at(),
     nullable("resumed_at", Timestamp),
     nullable("resumed_by", sa.Text),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
-    index(
-        "pauses_active",
-        "workspace_id, run_id, toolset",
-        where="resumed_at IS NULL",
-        unique=True,
-        nulls_equal=True,
-    ),
+    index("pauses_active", "workspace_id, run_id, toolset", where="resumed_at IS NULL"),
 )
 
 # A per-second rate limit that the hosts of a scope share, or (no workspace) one for every target.

@@ -101,7 +101,7 @@ SELECT {locks.lock_sql("$claim_key")}, d.workspace_id, d.task_queue, t.toolset, 
        CASE WHEN w.tenancy = 'shared' OR w.network_id IS NOT NULL THEN '{{}}' ELSE ws.allowed_networks END
          AS allowed_networks, w.network_id, ws.authorities,
        {exclusions.exists_sql("d.workspace_id", "d.run_id")} AS has_exclusions,
-       EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = d.workspace_id) AS has_windows,
+       {blackouts.exists_sql("d.workspace_id")} AS has_windows,
        {rate_limits.applies_sql("d.workspace_id", "d.run_id", "s.tool_id")} AS has_rates,
        (SELECT h.is_exact FROM job_histories h WHERE h.id = d.run_id) AS is_exact
 FROM dispatches d

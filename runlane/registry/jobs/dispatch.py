@@ -34,8 +34,7 @@ from runlane.registry.lifecycle.step_graph import (
     batch_size,
     min_batch_size,
 )
-from runlane.registry.policies import exclusions, rate_limits
-from runlane.registry.policies.blackouts import defer_step_jobs
+from runlane.registry.policies import blackouts, exclusions, rate_limits
 from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.registry.policies.rate_limits import HEAD_JOBS, RateCapacity, wait_for_rates
@@ -564,7 +563,7 @@ SELECT s.tool_id, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch,
                  AND j.completed_at IS NULL AND j.workspace_workers_only) AS has_workspace_only,
        EXISTS (SELECT FROM jobs j WHERE j.workspace_id = s.workspace_id AND j.toolset = t.toolset
                  AND j.completed_at IS NULL AND j.{SUSPECT}) AS has_suspects,
-       EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = s.workspace_id) AS has_windows,
+       {blackouts.exists_sql("s.workspace_id")} AS has_windows,
        h.closed_at IS NOT NULL AS is_closed, s.closed_at IS NOT NULL AS is_step_closed,
        h.owner IS DISTINCT FROM $3 AS is_superseded,
        {is_paused_sql("s.workspace_id", "s.run_id", "t.toolset")} AS is_paused
@@ -639,7 +638,7 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
         else:
             reasons = []
             if step["has_windows"]:
-                reasons += await defer_step_jobs(conn, call.workspace_id, call.run_id, step_id)
+                reasons += await blackouts.defer_step_jobs(conn, call.workspace_id, call.run_id, step_id)
             selector = BatchSelector(conn, call, step_id, step)
             count = 0 if repeated else capacity
             selected = await selector.select(count)

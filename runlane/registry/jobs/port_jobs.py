@@ -34,6 +34,7 @@ WITH policies AS MATERIALIZED (
   SELECT * FROM (
     SELECT id, scope, network_id FROM exclusions WHERE workspace_id = $1 OR workspace_id IS NULL
     UNION ALL SELECT id, scope, network_id FROM rates WHERE workspace_id = $1
+    UNION ALL SELECT id, scope, NULL FROM pauses WHERE workspace_id = $1 AND resumed_at IS NULL
     UNION ALL SELECT id, scope, network_id FROM blackout_windows WHERE workspace_id = $1) p
   WHERE scope <> '{{}}'
 )

@@ -7,7 +7,7 @@ the job is postponed until the window ends. Jobs that are already running when a
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
-from datetime import datetime, time
+from datetime import datetime, time, timedelta
 from typing import Final
 from uuid import UUID
 
@@ -19,7 +19,7 @@ from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
-from runlane.db.tables import blackout_windows, job_histories
+from runlane.db.tables import blackout_windows, job_histories, pauses
 from runlane.inventory.scopes import Scope
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.policies import coverage
@@ -31,6 +31,9 @@ from runlane.registry.policies.blackout_windows import (
 )
 
 QUOTA: Final = Quota("blackout", blackout_windows, 100)
+
+PAUSE_WINDOW: Final = timedelta(hours=6)
+"""A pause with a scope acts as consecutive windows of this length. Each compares the jobs with it again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,24 +64,32 @@ class BlackoutRow(coverage.PolicyRow):
 
 @dataclass(frozen=True, slots=True)
 class OpenWindow:
-    """A blackout window that is in effect now."""
+    """A blackout window, or a pause with a scope, that is in effect now."""
 
     until: datetime
     coverage: tuple[object, UUID | None]
     """The stored scope and the network ID, as the parameters of `_COVERED`."""
-    reason: str | None
-
-    @property
-    def text(self) -> str:
-        """The message that tells users that their jobs are waiting for this blackout window to end."""
-        suffix = f": {self.reason}" if self.reason else ""
-        return f"blackout until {self.until:%Y-%m-%d %H:%M:%S} UTC{suffix}"
+    text: str
+    """The message that tells users what their jobs are waiting for."""
 
 
 _NOW: Final = select(func.statement_timestamp())
 _LIST: Final = select(blackout_windows).filter_by(workspace_id=bindparam("workspace")).order_by("id")
 # The lock makes a concurrent delete wait, so that it sees and releases the jobs deferred meanwhile.
 _LOCK: Final = _LIST.with_for_update(read=True, key_share=True)
+_PAUSES: Final = (
+    select(pauses)
+    .filter_by(workspace_id=bindparam("workspace"), resumed_at=None)
+    .where(pauses.c.scope != {})
+    .order_by("id")
+)
+_LOCK_PAUSES: Final = _PAUSES.with_for_update(read=True)
+
+
+def exists_sql(workspace: str) -> str:
+    """Build a SQL condition for whether `list_open_windows` may find anything in a workspace."""
+    return f"""(EXISTS (SELECT FROM blackout_windows b WHERE b.workspace_id = {workspace}) OR EXISTS (
+  SELECT FROM pauses p WHERE p.workspace_id = {workspace} AND p.resumed_at IS NULL AND p.scope <> '{{}}'))"""
 
 
 _OPEN: Final = f"jobs.{LIVE_JOB} AND jobs.status = {PENDING}"
@@ -155,6 +166,11 @@ async def delete_window(
     return await coverage.with_names(conn, query.to_row(row, BlackoutRow))
 
 
+async def release_paused_jobs(conn: Connection, workspace_id: UUID, paused_at: datetime) -> None:
+    """Let the jobs that a pause postponed start now. The caller has ended it in this transaction."""
+    await conn.execute(_RELEASE, _paused_until(paused_at, await query.fetch_value(conn, _NOW)), workspace_id)
+
+
 async def list_windows(conn: Connection, workspace_id: UUID) -> list[BlackoutRow]:
     rows = await query.fetch_all(conn, _LIST, BlackoutRow, workspace=workspace_id)
     return [await coverage.with_names(conn, row) for row in rows]
@@ -169,14 +185,19 @@ async def list_open_windows(
     `delete_window`, lock the windows before any run.
     """
     rows = await query.fetch_records(conn, _LOCK if lock else _LIST, workspace=workspace_id)
-    if not rows:
+    paused = await query.fetch_records(conn, _LOCK_PAUSES if lock else _PAUSES, workspace=workspace_id)
+    if not (rows or paused):
         return ()
     now = await query.fetch_value(conn, _NOW)
     windows = []
     for row in rows:
         if until := open_until(_to_period(row), now):
             covered = (row["scope"], row["network_id"])
-            windows.append(OpenWindow(until, covered, row["reason"]))
+            text = _add_reason(f"blackout until {until:%Y-%m-%d %H:%M:%S} UTC", row)
+            windows.append(OpenWindow(until, covered, text))
+    for row in paused:
+        until, text = _paused_until(row["created_at"], now), _add_reason("hosts paused", row)
+        windows.append(OpenWindow(until, (row["scope"], None), text))
     return sorted(windows, key=lambda window: window.until, reverse=True)
 
 
@@ -203,6 +224,14 @@ async def defer_dispatched_jobs(conn: Connection, workspace_id: UUID, dispatch_i
     # Uses the index jobs_dispatched.
     for window in await list_open_windows(conn, workspace_id, lock=True):
         await conn.execute(_DEFER_DISPATCHED, window.until, *window.coverage, dispatch_id)
+
+
+def _paused_until(paused_at: datetime, now: datetime) -> datetime:
+    return now + PAUSE_WINDOW - (now - paused_at) % PAUSE_WINDOW
+
+
+def _add_reason(text: str, row: Record) -> str:
+    return f"{text}: {row['reason']}" if row["reason"] else text
 
 
 def _to_period(row: Record) -> WeeklyPeriod | OneOffPeriod:

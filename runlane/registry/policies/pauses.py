@@ -4,9 +4,11 @@
 Running jobs finish, but no more are sent to workers. If a worker tries to claim a paused job that was sent
 earlier, the job is requeued without using up a retry. Creating or ending a pause nudges the workflows of the
 affected runs, so that it takes effect at once.
+
+A pause with a scope covers single jobs instead of whole steps, so `blackouts` applies it like a window.
 """
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -25,9 +27,15 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.db import commands, query
 from runlane.db.connection import Connection
-from runlane.db.crud import require_found
+from runlane.db.crud import Quota, require_found
 from runlane.db.tables import job_histories, pauses, tools
+from runlane.inventory.scopes import Scope
 from runlane.registry.lifecycle.pending_reason import PauseLevel
+from runlane.registry.policies import blackouts
+from runlane.registry.policies.coverage import resolve_coverage
+
+QUOTA: Final = Quota("pause", pauses, 100)
+"""Active pauses with a scope. Each is compared with every job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +45,7 @@ class NewPause:
     workspace_id: UUID | None
     run_id: UUID | None = None
     toolset: str | None = None
+    scope: Scope = field(default_factory=Scope)
 
     @property
     def level(self) -> PauseLevel:
@@ -56,6 +65,7 @@ class PauseRow:
     workspace_id: UUID | None
     run_id: UUID | None
     toolset: str | None
+    scope: Scope
     reason: str | None
     created_by: str | None
     created_at: datetime
@@ -72,12 +82,13 @@ class PauseResult:
 
 
 def covers_sql(workspace: str, run: str, toolset: str) -> str:
-    """Build a SQL condition for whether a pause of scanning applies to a workspace, run and toolset.
+    """Build a SQL condition for whether a pause of scanning applies to all jobs of a run and toolset.
 
     The query must alias the `pauses` table as `p`. The arguments are SQL expressions.
     """
     return (
         f"p.resumed_at IS NULL AND (p.workspace_id IS NULL OR p.workspace_id = {workspace})"
+        " AND p.scope = jsonb_build_object()"
         f" AND (p.run_id IS NULL OR p.run_id = {run}) AND (p.toolset IS NULL OR p.toolset = {toolset})"
     )
 
@@ -115,10 +126,15 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
     """Pause scanning, so that no new jobs start. If the same pause already exists, return it unchanged.
 
     Raises:
-        NotFound: `run.not_found`.
-        Conflict: `run.closed` if the run has ended; `pause.lifted`, if the existing pause ended concurrently.
-        Invalid: `toolset.unknown`.
+        NotFound: `run.not_found`, and the errors of `resolve_coverage`.
+        Conflict: `run.closed` if the run has ended; `pause.too_many`.
+        Invalid: `toolset.unknown`; `pause.scope` if a pause of a toolset has a scope.
     """
+    if request.scope and request.level is not PauseLevel.WORKSPACE:
+        detail = (
+            f"A pause of {request.scope} applies to all tools. Leave out the {request.level} or the scope."
+        )
+        raise Invalid(detail, code="pause.scope", fields={"toolset": detail})
     if (run_id := request.run_id) is not None:
         run = select(job_histories.c.closed_at.is_(None)).with_for_update(key_share=True)
         run = run.where(job_histories.c.workspace_id == request.workspace_id, job_histories.c.id == run_id)
@@ -129,22 +145,19 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
     ):
         detail = f"Unknown toolset '{request.toolset}'. Use the toolset of a built-in tool or a connector."
         raise Invalid(detail, code="toolset.unknown", fields={"toolset": detail})
-    key = asdict(request)
-    statement = (
-        insert(pauses)
-        .values(**key, level=request.level, reason=audit.clean_reason, created_by=audit.name)
-        .on_conflict_do_nothing(index_elements=list(key), index_where=_IS_ACTIVE)
-    )
-    if row := await query.fetch_optional(conn, statement.returning(pauses), PauseRow):
-        await _announce_change(conn, row, audit, AuditAction.PAUSE)
-        return PauseResult(row, is_changed=True)
+    scope, _ = await resolve_coverage(conn, request.workspace_id, request.scope, None)
+    key = asdict(request) | {"scope": scope.as_json()}
+    await QUOTA.lock(conn, request.workspace_id)
     if row := await query.fetch_optional(conn, _ACTIVE.filter_by(**key), PauseRow):
         return PauseResult(row, is_changed=False)
-    raise Conflict(
-        "Another request resumed scanning while this request was pausing it. Send the request again if you "
-        "still want to pause.",
-        code="pause.lifted",
+    if scope:
+        await QUOTA.reserve(conn, request.workspace_id, _IS_ACTIVE, pauses.c.scope != {})
+    statement = insert(pauses).values(
+        **key, level=request.level, reason=audit.clean_reason, created_by=audit.name
     )
+    row = await query.fetch_one(conn, statement.returning(pauses), PauseRow)
+    await _announce_change(conn, row, audit, AuditAction.PAUSE)
+    return PauseResult(row, is_changed=True)
 
 
 async def end_pause(
@@ -161,6 +174,8 @@ async def end_pause(
     )
     if row := await query.fetch_optional(conn, resume.where(is_pause, _IS_ACTIVE), PauseRow):
         await _announce_change(conn, row, audit, AuditAction.PAUSE_LIFT)
+        if row.scope and workspace_id:
+            await blackouts.release_paused_jobs(conn, workspace_id, row.created_at)
         return PauseResult(row, is_changed=True)
     row = await query.fetch_optional(conn, select(pauses).where(is_pause), PauseRow)
     return PauseResult(require_found(row, "pause", pause_id), is_changed=False)
@@ -184,7 +199,7 @@ async def _announce_change(conn: Connection, row: PauseRow, audit: AuditContext,
     if run_ids := await query.fetch_values(conn, _AFFECTED_RUNS, row.workspace_id, row.run_id, row.toolset):
         await commands.nudge_runs(conn, run_ids)
     subject = names.pause_subject(row.id)
-    value = f"{row.level} {row.toolset}" if row.toolset else str(row.level)
+    value = f"{row.level} {row.toolset}" if row.toolset else str(row.scope or row.level)[:200]
     entries = [
         AuditEntry(action, workspace_id, subject, ordinal=str(workspace_id), run_id=row.run_id, value=value)
         for workspace_id in await list_affected_workspaces(conn, row.workspace_id)

@@ -130,13 +130,18 @@ async def list_jobs(
         if JOBS.terminal.isdisjoint(filters.status):  # Lets the planner use the partial index `jobs_live`.
             conditions.append(jobs.c.completed_at.is_(None))
     if scope := await resolve_scope(conn, workspace_id, filters.scope, discovered=True):
-        hosts = select(assets.c.id).filter_by(workspace_id=workspace_id).where(hosts_in(workspace_id, scope))
-        by_name = is_in_scope(workspace_id, scope, jobs.c.network_id, jobs.c.spec["host"].as_string())
-        conditions.append(jobs.c.asset_id.in_(hosts) | jobs.c.asset_id.is_(None) & by_name)
+        conditions.append(jobs_in(workspace_id, scope))
     if filters.retried:
         conditions.append(jobs.c.attempt > 1)
     statement = select(*_JOB_COLUMNS).where(jobs.c.workspace_id == workspace_id, *conditions)
     return await fetch_page(conn, statement, JOB_ORDERS, page, JobSummary)
+
+
+def jobs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
+    """Build a condition on `jobs` for those that scan a host of a resolved scope."""
+    hosts = select(assets.c.id).filter_by(workspace_id=workspace_id).where(hosts_in(workspace_id, scope))
+    by_name = is_in_scope(workspace_id, scope, jobs.c.network_id, jobs.c.spec["host"].as_string())
+    return jobs.c.asset_id.in_(hosts) | jobs.c.asset_id.is_(None) & by_name
 
 
 async def get_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobDetails:
@@ -319,11 +324,12 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     if filters.until is not None:
         conditions.append(runs.created_at < filters.until)
     if filters.scope:
-        conditions.append(_has_selected(workspace_id, filters.scope))
+        conditions.append(runs_in(workspace_id, filters.scope))
     return _RUNS.where(*conditions)
 
 
-def _has_selected(workspace_id: UUID, scope: Scope) -> query.Condition:
+def runs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
+    """Build a condition on `job_histories` for the runs that selected a host of a resolved scope."""
     overlapping = select(targets.c.id).filter_by(workspace_id=workspace_id)
     overlapping = overlapping.where(targets_in(workspace_id, scope) | has_host_in(workspace_id, scope))
     whole = select(run_targets).filter_by(run_id=job_histories.c.id, is_partial=False)

@@ -222,6 +222,9 @@ async def test_member_works_on_their_own_findings(api: ApiHarness, caller: Calle
     inbox = text_of(await shop.open("/notifications"))
     assert "Environment file exposed on shop.acme.test" in inbox
     assert "Shared weakness on shop.acme.test" in inbox
+    assert "Environment file exposed" in text_of(await shop.open("/notifications?project=Shop"))
+    for query in ("project=Zebra", "host=ci.acme.test", "tag=zebra-tag"):
+        assert (await shop.http.get(f"/notifications?{query}")).status_code == 404
 
     assert "Retest started." in (await shop.submit(f"/findings/{finding}/retest")).text
     retest = await shop.submit(f"/findings/{teams.shared_id}/retest")

@@ -8,10 +8,13 @@ import pytest
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
+from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
+from runlane.inventory.scopes import find_protecting_policy
 from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next_batches
 from runlane.registry.policies.blackout_windows import OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window, defer_dispatched_jobs, delete_window
+from runlane.registry.policies.pauses import NewPause, create_pause, end_pause
 from runlane.registry.runs.explain import explain_job
 from runlane_sdk import Scope
 from tests.support.api_harness import ApiHarness, assert_problem
@@ -108,6 +111,33 @@ async def test_tag_window_defers_matching_jobs_until_deleted(pool: Pool, workspa
 
     assert [job.spec["host"] for job in response.jobs] == ["b.test"]
     assert held == OPEN.ends_at
+    assert sum(batch.size for batch in again.dispatches) == 1
+
+
+@pytest.mark.parametrize("age", [timedelta(0), timedelta(days=10, hours=1)])
+async def test_pause_defers_only_its_scope_until_it_ends(
+    pool: Pool, workspace_id: UUID, age: timedelta
+) -> None:
+    run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))
+    host = await enroll(pool, workspace_id)
+    await pool.execute("UPDATE targets SET tags = '{shop}' WHERE value = 'a.test'")
+    request, audit = NewPause(workspace_id, scope=Scope(tags=["shop"])), AuditContext(reason="outage")
+    async with pool.acquire() as conn, conn.transaction():
+        pause = (await create_pause(conn, request, audit)).row
+        assert (await create_pause(conn, request, audit)).row == pause
+        assert await find_protecting_policy(conn, workspace_id, "tag", "shop") == f"pause {pause.id}"
+        with pytest.raises(Invalid, match="Leave out the toolset"):
+            await create_pause(conn, NewPause(workspace_id, toolset="probe", scope=request.scope), audit)
+    await pool.execute("UPDATE pauses SET created_at = created_at - $1::interval", age)
+
+    response = await host.claim(run.dispatches[0], "key", 10)
+    held = await request_batches(pool, workspace_id, run, 1_000_001)
+    async with pool.acquire() as conn, conn.transaction():
+        await end_pause(conn, workspace_id, pause.id, audit)
+    again = await request_batches(pool, workspace_id, run, 1_000_002)
+
+    assert [job.spec["host"] for job in response.jobs] == ["b.test"]
+    assert (held.dispatches, held.blocked_reason) == ([], "hosts paused: outage")
     assert sum(batch.size for batch in again.dispatches) == 1
 
 
