@@ -16,7 +16,7 @@ DECLARE
     severity, severity_override, effective_severity, last_open_severity, severity_rank, risk,
     status, status_reason, triage, accepted_until, is_alerted,
     first_seen, last_seen, missed, stale_at, rechecked_at, unreachable_at, resolved_at, closed_at,
-    verdict, upgrade, product, version, fixed_in, sources,
+    verdict, upgrade, product, version, fixed_in, citations,
     assignee_id, assigned_by, due_on, dated_by, due_from, last_reminder}';
   -- These were recorded on one host. They are hidden if that host is in none of the member's projects.
   shown_for_own_host text[] := '{evidence, reproduction, matched_at, matches}';
