@@ -15,6 +15,7 @@ from runlane.maintenance import migrate
 from runlane.settings import Settings
 from tests.support.databases import Database
 from tests.support.paths import ROOT
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -32,6 +33,7 @@ v AS (INSERT INTO vulnerabilities (workspace_id, asset_id, check_id, name, sever
 INSERT INTO finding_locations (workspace_id, finding_id, asset_id, observed_id, key, first_seen, last_seen)
 SELECT workspace_id, id, asset_id, id, '', now(), now() FROM v
 """
+_IS_BLOCKING: Final = "SELECT bool_or(pg_backend_pid() = ANY (pg_blocking_pids(pid))) FROM pg_locks"
 
 
 async def upgrade(database: Database, folder: Path, *lines: str) -> None:
@@ -95,6 +97,20 @@ async def test_migration_changes_shown_columns_and_never_commits_without_the_vie
     )
 
     assert await read_as_member(database, pool, "pg_typeof(missed)::text") == ("bigint",)
+
+
+async def test_member_waits_for_a_migration_and_then_reads_the_new_view(
+    database: Database, pool: Pool
+) -> None:
+    await pool.execute(_FINDING)
+    async with open_connection(database.owner) as owner, owner.transaction():
+        await owner.execute("DROP VIEW runlane_member.vulnerabilities CASCADE")
+        await owner.execute("ALTER TABLE vulnerabilities ADD impact text")
+        await owner.execute(migrate.read_member_views())
+        reading = asyncio.create_task(read_as_member(database, pool, "name, impact"))
+        await until(lambda: owner.fetchval(_IS_BLOCKING))
+
+    assert await reading == ("Exposed", None)
 
 
 async def test_hidden_column_that_could_only_be_null_fails_its_migration(
