@@ -67,8 +67,9 @@ class OpenWindow:
     """A blackout window, or a pause with a scope, that is in effect now."""
 
     until: datetime
-    coverage: tuple[object, UUID | None]
-    """The stored scope and the network ID, as the parameters of `_COVERED`."""
+    scope: object
+    """As it is stored."""
+    network_id: UUID | None
     text: str
     """The message that tells users what their jobs are waiting for."""
 
@@ -93,26 +94,27 @@ def exists_sql(workspace: str) -> str:
 
 
 _OPEN: Final = f"jobs.{LIVE_JOB} AND jobs.status = {PENDING}"
-_COVERED: Final = coverage.covers_sql("jobs", "$2::jsonb", "$3::uuid")
+_COVERED: Final = coverage.covers_sql("jobs", "$scope::jsonb", "$network_id::uuid")
 
 
 def _defer_sql(condition: str) -> str:
     return f"""
-UPDATE jobs SET due_at = $1, dispatch_id = NULL
+UPDATE jobs SET due_at = $until, dispatch_id = NULL
 WHERE id = ANY(ARRAY(
-  SELECT id FROM jobs WHERE {condition} AND {_OPEN} AND due_at < $1 AND {_COVERED}
+  SELECT id FROM jobs WHERE {condition} AND {_OPEN} AND due_at < $until AND {_COVERED}
   FOR UPDATE SKIP LOCKED
 ))
 """
 
 
-_DEFER_STEP: Final = _defer_sql("run_id = $4 AND step_id = $5 AND dispatch_id IS NULL")
-_DEFER_DISPATCHED: Final = _defer_sql("dispatch_id = $4")
+_DEFER_STEP: Final = _defer_sql("run_id = $run_id AND step_id = $step_id AND dispatch_id IS NULL")
+_DEFER_DISPATCHED: Final = _defer_sql("dispatch_id = $dispatch_id")
 
 # Ordered to use `jobs_dispatchable`; otherwise the planner scans finished jobs.
 _IS_DEFERRED: Final = f"""
 SELECT (SELECT id FROM jobs
-        WHERE run_id = $4 AND step_id = $5 AND dispatch_id IS NULL AND {_OPEN} AND due_at = $1 AND {_COVERED}
+        WHERE run_id = $run_id AND step_id = $step_id AND dispatch_id IS NULL AND {_OPEN} AND due_at = $until
+          AND {_COVERED}
         ORDER BY priority, created_at, id LIMIT 1) IS NOT NULL
 """
 
@@ -192,12 +194,11 @@ async def list_open_windows(
     windows = []
     for row in rows:
         if until := open_until(_to_period(row), now):
-            covered = (row["scope"], row["network_id"])
             text = _add_reason(f"blackout until {until:%Y-%m-%d %H:%M:%S} UTC", row)
-            windows.append(OpenWindow(until, covered, text))
+            windows.append(OpenWindow(until, row["scope"], row["network_id"], text))
     for row in paused:
         until, text = _paused_until(row["created_at"], now), _add_reason("hosts paused", row)
-        windows.append(OpenWindow(until, (row["scope"], None), text))
+        windows.append(OpenWindow(until, row["scope"], None, text))
     return sorted(windows, key=lambda window: window.until, reverse=True)
 
 
@@ -209,9 +210,9 @@ async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, st
     # Uses the index jobs_live.
     reasons = []
     for window in await list_open_windows(conn, workspace_id, lock=True):
-        args = (window.until, *window.coverage, run_id, step_id)
-        await conn.execute(_DEFER_STEP, *args)
-        if await conn.fetchval(_IS_DEFERRED, *args):
+        params = asdict(window) | {"run_id": run_id, "step_id": step_id}
+        await query.execute(conn, _DEFER_STEP, **params)
+        if await query.fetch_value(conn, _IS_DEFERRED, **params):
             reasons.append(window.text)
     return reasons
 
@@ -223,7 +224,7 @@ async def defer_dispatched_jobs(conn: Connection, workspace_id: UUID, dispatch_i
     """
     # Uses the index jobs_dispatched.
     for window in await list_open_windows(conn, workspace_id, lock=True):
-        await conn.execute(_DEFER_DISPATCHED, window.until, *window.coverage, dispatch_id)
+        await query.execute(conn, _DEFER_DISPATCHED, **asdict(window), dispatch_id=dispatch_id)
 
 
 def _paused_until(paused_at: datetime, now: datetime) -> datetime:

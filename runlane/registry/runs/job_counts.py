@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.jobs.finalization import FinalizedAttempt
@@ -38,8 +39,8 @@ MAX_CAUSES: Final = 5
 _EXCEPTION_CLASS: Final = r"^(?:[\w.<>]+\.)?([A-Z][A-Za-z]{2,60})(?::|\n|$)"
 
 _CAUSE: Final = """(
-  SELECT substring(e.message FROM $4::text) FROM job_error_logs e
-  WHERE e.workspace_id = $1 AND e.job_id = j.id
+  SELECT substring(e.message FROM $pattern::text) FROM job_error_logs e
+  WHERE e.workspace_id = $workspace_id AND e.job_id = j.id
   ORDER BY e.last_occurred_at DESC LIMIT 1)"""
 
 # Only jobs that were retried need their attempts to be read. A cancelled job's reason is free text.
@@ -51,12 +52,13 @@ SELECT j.step_id, CASE WHEN j.status <> '{JobStatus.COMPLETED}' AND {is_rerun("j
        coalesce(CASE WHEN j.status = '{JobStatus.FAILED}' AND j.reason = '{TASK_FAILED}'
                      THEN {_CAUSE} END, '')
 FROM jobs j
-WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.step_id = ANY($3::text[]) AND j.completed_at IS NOT NULL
+WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.step_id = ANY($step_ids::text[])
+  AND j.completed_at IS NOT NULL
 GROUP BY 1, 2, 3, 5
 UNION ALL
 SELECT s.step_id, '{JobStatus.CANCELLED}', NULL, count(*), ''
 FROM run_steps s JOIN jobs j ON j.run_id = s.run_id AND j.step_id = s.step_id AND j.completed_at IS NULL
-WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.step_id = ANY($3::text[])
+WHERE s.workspace_id = $workspace_id AND s.run_id = $run_id AND s.step_id = ANY($step_ids::text[])
   AND s.status = '{StepStatus.CANCELLED}'
 GROUP BY 1
 UNION ALL
@@ -64,7 +66,7 @@ SELECT j.step_id, '{RETRIED}', a.outcome, count(*), ''
 FROM jobs j CROSS JOIN LATERAL (
   SELECT outcome FROM job_attempts
   WHERE job_id = j.id AND (attempt < j.attempt OR j.status = '{JobStatus.PENDING}') {AS_LOOKUP}) a
-WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.step_id = ANY($3::text[])
+WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.step_id = ANY($step_ids::text[])
   AND j.failures + j.free_attempts > 0
 GROUP BY 1, 2, 3
 """
@@ -117,7 +119,9 @@ async def count_jobs(
     conn: Connection, workspace_id: UUID, run_id: UUID, step_ids: Sequence[str]
 ) -> list[JobCount]:
     """Count the ended jobs and the retries of these steps. This reads all of their jobs."""
-    rows = await conn.fetch(_COUNT, workspace_id, run_id, step_ids, _EXCEPTION_CLASS)
+    rows = await query.fetch_records(
+        conn, _COUNT, workspace_id=workspace_id, run_id=run_id, step_ids=step_ids, pattern=_EXCEPTION_CLASS
+    )
     counts = [JobCount(*row) for row in rows]
     common = [item.cause for item in sorted(counts, key=lambda item: -item.count) if item.cause][:MAX_CAUSES]
     return sum_counts(item if item.cause in common else replace(item, cause="") for item in counts)

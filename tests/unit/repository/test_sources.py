@@ -28,8 +28,10 @@ def _lines(*folders: str) -> Iterator[tuple[str, str]]:
         r"shell=True|\bos\.system\(|create_subprocess_shell",
         # These return the transaction's start time, so a new lease could already be expired.
         r"(?<![\w.])now\(\)|CURRENT_TIMESTAMP|transaction_timestamp",
+        # A fragment must not depend on the order of its statement's arguments. Use `$name`.
+        r"_sql\([^)]*\$\d",
     ],
-    ids=["archives", "shells", "transaction_time"],
+    ids=["archives", "shells", "transaction_time", "numbered_fragments"],
 )
 def test_source_has_no_forbidden_pattern(pattern: str) -> None:
     assert [place for place, line in _lines(*PRODUCT) if re.search(pattern, line)] == []

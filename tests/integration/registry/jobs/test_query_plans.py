@@ -206,10 +206,10 @@ async def test_waiting_and_overdue_firings_are_found_by_index(pool: Pool, worksp
 
 
 async def test_blackout_statements_avoid_sequential_scans(pool: Pool, many_finished: UUID) -> None:
-    scope = ({"tags": ["shop"]}, None)
-    held = await plan(pool, blackouts._DEFER_STEP, datetime.now(UTC), *scope, many_finished, "a")
-    held += await plan(pool, blackouts._IS_DEFERRED, datetime.now(UTC), *scope, many_finished, "a")
-    batch = await plan(pool, blackouts._DEFER_DISPATCHED, datetime.now(UTC), *scope, uuid4())
+    window = {"until": datetime.now(UTC), "scope": {"tags": ["shop"]}, "network_id": None}
+    held = await plan(pool, blackouts._DEFER_STEP, **window, run_id=many_finished, step_id="a")
+    held += await plan(pool, blackouts._IS_DEFERRED, **window, run_id=many_finished, step_id="a")
+    batch = await plan(pool, blackouts._DEFER_DISPATCHED, **window, dispatch_id=uuid4())
 
     assert "jobs_dispatched" in batch
     assert "Seq Scan on jobs" not in held + batch
