@@ -81,16 +81,15 @@ class PauseResult:
     is_changed: bool
 
 
-def covers_sql(workspace: str, run: str, toolset: str) -> str:
+def covers_sql(pause: str, workspace: str, run: str, toolset: str) -> str:
     """Build a SQL condition for whether a pause of scanning applies to all jobs of a run and toolset.
 
-    The query must alias the `pauses` table as `p`. The arguments are SQL expressions.
+    `pause` is the alias of the table `pauses`. The other arguments are SQL expressions.
     """
-    return (
-        f"p.resumed_at IS NULL AND (p.workspace_id IS NULL OR p.workspace_id = {workspace})"
-        " AND p.scope = jsonb_build_object()"
-        f" AND (p.run_id IS NULL OR p.run_id = {run}) AND (p.toolset IS NULL OR p.toolset = {toolset})"
-    )
+    return f"""{pause}.resumed_at IS NULL
+  AND ({pause}.workspace_id IS NULL OR {pause}.workspace_id = {workspace})
+  AND {pause}.scope = jsonb_build_object() AND ({pause}.run_id IS NULL OR {pause}.run_id = {run})
+  AND ({pause}.toolset IS NULL OR {pause}.toolset = {toolset})"""
 
 
 def is_paused_sql(workspace: str, run: str, toolset: str) -> str:
@@ -98,7 +97,7 @@ def is_paused_sql(workspace: str, run: str, toolset: str) -> str:
 
     The arguments are SQL expressions.
     """
-    return f"EXISTS (SELECT FROM pauses p WHERE {covers_sql(workspace, run, toolset)})"
+    return f"EXISTS (SELECT FROM pauses p WHERE {covers_sql('p', workspace, run, toolset)})"
 
 
 def exists_sql(workspace: str) -> str:

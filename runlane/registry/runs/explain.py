@@ -123,7 +123,7 @@ SELECT s.step_id, s.status AS step_status, t.toolset, t.enabled, h.status AS run
        (SELECT jsonb_agg(jsonb_build_object('level', p.level, 'since', p.created_at, 'by', p.created_by,
                                             'reason', p.reason))
         FROM pauses p
-        WHERE {pauses.covers_sql("s.workspace_id", "s.run_id", "t.toolset")}) AS pauses,
+        WHERE {pauses.covers_sql("p", "s.workspace_id", "s.run_id", "t.toolset")}) AS pauses,
        (SELECT jsonb_agg(to_jsonb(f)) FROM (
           SELECT k.tenancy, k.network_id, k.status, count(*) AS workers,
                  sum(coalesce((k.slots ->> t.toolset)::int, 1)) AS slots,

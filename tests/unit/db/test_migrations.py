@@ -2,11 +2,13 @@
 
 import ast
 import hashlib
+import re
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from runlane.db.tables import vulnerabilities
 from tests.support.migration_rules import find_violations
 from tests.support.paths import ROOT
 
@@ -102,6 +104,14 @@ def test_sql_is_extracted_from_constants_but_not_docstrings() -> None:
     source = '"""DROP TABLE a"""\nSQL = "DROP TABLE b"\ndef upgrade():\n    """DROP TABLE c."""\n'
 
     assert len(find_violations(extract_sql(source))) == 1
+
+
+def test_member_views_list_only_columns_that_exist() -> None:
+    """The views ignore other names, so a typo or a renamed column would hide a field without an error."""
+    lists = re.findall(r"text\[\] := '\{(.*?)\}'", (MIGRATIONS / "member_views.sql").read_text(), re.DOTALL)
+
+    assert len(lists) == 2
+    assert set(re.findall(r"\w+", " ".join(lists))) - set(vulnerabilities.c.keys()) == set()
 
 
 def test_revision_chain_follows_file_order() -> None:
