@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -42,18 +43,20 @@ hypothesis_settings.load_profile("runlane")
 
 TEMPLATE = "runlane_template"
 TEST_REDIS_DB = 9
+FIRST_USER_OID = 16384
 E2E_GROUPS = {
     **dict.fromkeys(
         ("test_bus_chaos", "test_chaos", "test_managed_services", "test_rolling_upgrade"),
         "load",
     ),
-    **dict.fromkeys(("test_cli_local", "test_wheel"), "commands"),
+    **dict.fromkeys(("test_cli_local", "test_run_visibility", "test_wheel"), "commands"),
 }
 """The groups of end-to-end modules. The remaining modules mostly wait for timeouts and form a third group.
 
-The groups take about equally long. Tests that saturate the CPU are in one group, so that they never overlap.
+Tests that saturate the CPU are in one group, so that they never overlap.
 """
-FAST_E2E_FILE = "tests/e2e/test_run_visibility.py"
+LONGEST_GROUPS = ("e2e-waiting", "tests/integration/scanning/checks/test_real_servers.py")
+"""These keep a worker busy for most of the slow tier, so they start first."""
 CONTAINER_TESTS = "tests/integration/scanning/containers/"
 """These tests run in one worker, so that they share one container engine and its images."""
 
@@ -78,16 +81,18 @@ def pytest_configure() -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Run slow end-to-end tests late, because their processes would starve tests that use short timeouts.
+    """Run busy end-to-end tests late, because their processes would starve tests that use short timeouts.
 
     Synchronous unit tests have no such timeouts. They go last, to use the CPU time that those leave idle.
     """
     async_files = {item.path for item in items if pytest_asyncio.is_async_test(item)}
 
     def phase(item: pytest.Item) -> int:
-        if item.nodeid.startswith("tests/unit/") and item.path not in async_files:
-            return 2
-        return int(all(map(item.get_closest_marker, ("e2e", "slow"))))
+        if (group := _group_of(item.nodeid)) in LONGEST_GROUPS:
+            return 0
+        if group.startswith("tests/unit/") and item.path not in async_files:
+            return 3
+        return 2 if group.startswith("e2e-") else 1
 
     paths = sorted({item.path for item in items})
     if (seed := config.getoption("shuffle")) is not None:
@@ -96,14 +101,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: (phase(item), positions[item.path]))
 
 
+def _group_of(nodeid: str) -> str:
+    """Return a test's file, or a common name for the files that must run in one worker."""
+    path = nodeid.partition("::")[0]
+    if path.startswith("tests/e2e/"):
+        return f"e2e-{E2E_GROUPS.get(Path(path).stem, 'waiting')}"
+    return "containers" if path.startswith(CONTAINER_TESTS) else path
+
+
 class FileScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist has no type information.
     """Distributes whole files, and keeps files that would disturb each other in one worker."""
 
     def _split_scope(self, nodeid: str) -> str:
-        path = nodeid.partition("::")[0]
-        if path.startswith("tests/e2e/") and path != FAST_E2E_FILE:
-            return f"e2e-{E2E_GROUPS.get(Path(path).stem, 'waiting')}"
-        return "containers" if path.startswith(CONTAINER_TESTS) else path
+        return _group_of(nodeid)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> FileScheduling:
@@ -139,6 +149,26 @@ def _fixed_build_id() -> Iterator[None]:
     """Temporal's default build id is a hash of all loaded modules, which takes seconds to compute."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("temporalio.worker._worker._default_build_id", "test")
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _shared_type_descriptions() -> Iterator[None]:
+    """Describe PostgreSQL's built-in types once. asyncpg asks on each connection, at 8 ms per array type."""
+    introspect = vars(asyncpg.Connection)["_introspect_types"]
+    known: dict[frozenset[int], Any] = {}
+
+    async def introspect_once(conn: Any, oids: set[int], timeout: float | None) -> Any:  # noqa: ASYNC109
+        # Without a statement cache, as behind a pooler, the question has side effects that tests must see.
+        if not conn._stmt_cache_enabled or max(oids) >= FIRST_USER_OID:
+            return await introspect(conn, oids, timeout)
+        if (key := frozenset(oids)) not in known:
+            types, statement = await introspect(conn, oids, timeout)
+            known[key] = types, SimpleNamespace(name=statement.name)
+        return known[key]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncpg.Connection, "_introspect_types", introspect_once)
         yield
 
 

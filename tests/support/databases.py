@@ -5,7 +5,7 @@ test has changed its schema, privileges or planner statistics, or has stored a l
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from io import BytesIO
@@ -52,8 +52,11 @@ SELECT relname, reltuples >= 0 AS is_analyzed, pg_relation_size(oid) AS bytes
 FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind = 'r'
 """
 _LARGEST_RELATION: Final = """
-SELECT max(pg_relation_size(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace
+SELECT coalesce(max(pg_relation_size(oid)), 0)
+FROM (SELECT unnest($1::text[]::regclass[]) AS oid
+      UNION ALL SELECT indexrelid FROM pg_index WHERE indrelid = ANY($1::text[]::regclass[])) relations
 """
+_WITH_PAGES: Final = "SELECT name FROM unnest($1::text[]) name WHERE pg_relation_size(name) > 0"
 _LOCKED_RELATIONS: Final = """
 SELECT array_agg(relation::regclass::text) FROM pg_locks WHERE pid = pg_backend_pid() AND relation IS NOT NULL
 """
@@ -125,8 +128,8 @@ class Database:
 class DatabaseRecycler:
     """Lends a database in the template's state to one test at a time.
 
-    After a test, all tables are emptied and the template's rows are copied back. Without `can_reset`, for a
-    template with many rows, the database is reused only if it still has exactly those rows.
+    After a test, the changed tables are emptied and the template's rows are copied back. Without
+    `can_reset`, for a template with many rows, the database is reused only if no table has changed.
     """
 
     def __init__(self, stack: Stack, template: str, *, can_reset: bool = True) -> None:
@@ -141,7 +144,7 @@ class DatabaseRecycler:
         self._earlier_tasks: set[asyncio.Task[object]] = set()
         self._catalog_version: asyncpg.Record | None = None
         self._relations_version: asyncpg.Record | None = None
-        self._contents: list[asyncpg.Record] = []
+        self._contents: dict[str, object] = {}
         self._seed_rows: dict[str, bytes] = {}
         self._reset_sequences = ""
         self._invariant_inputs: dict[invariants.Invariant, set[str]] = {}
@@ -175,15 +178,17 @@ class DatabaseRecycler:
         ):
             return await invariants.check(conn, None, at_rest=False) if check_invariants else []
         tables = await conn.fetch(_TABLES)
-        if not self._can_reset and await self._read_contents(tables) == self._contents:
-            self._is_clean = True
-            await self._reset_counters()
-            return []
-        violations = await self._check_invariants(_names_with_pages(tables)) if check_invariants else []
-        if self._can_reset and await conn.fetchval(_LARGEST_RELATION) <= MAX_REUSED_RELATION_BYTES:
-            await self._reset(tables)
-            # VACUUM cannot truncate a table that autovacuum uses, and its size would affect query plans.
-            self._is_clean = _names_with_pages(await conn.fetch(_TABLES)) == self._seed_rows.keys()
+        contents = await self._read_contents(_names_with_pages(tables) & self._contents.keys())
+        changed = {
+            name
+            for name, is_analyzed, size in tables
+            if contents.get(name, size or None) != self._contents.get(name)
+            or (is_analyzed and self._can_reset)
+        }
+        violations = await self._check_invariants(changed) if check_invariants and changed else []
+        self._is_clean = not changed or (self._can_reset and await self._reset(sorted(changed)))
+        await conn.execute(f"{self._reset_sequences}; SELECT pg_stat_force_next_flush()")
+        await conn.execute("SELECT pg_stat_reset()")
         return violations
 
     async def aclose(self) -> None:
@@ -235,28 +240,25 @@ class DatabaseRecycler:
     async def _copy_template(self) -> None:
         self._name = await _copy_database(self._stack, self._template)
         conn = await self._connection()
-        tables = await conn.fetch(_TABLES)
         self._reset_sequences = await conn.fetchval(_RESET_SEQUENCES)
-        if not self._can_reset:
-            self._contents = await self._read_contents(tables)
-        elif not self._seed_rows:
-            for name in _names_with_pages(tables):
+        self._contents = await self._read_contents(_names_with_pages(await conn.fetch(_TABLES)))
+        if self._can_reset and not self._seed_rows:
+            for name in self._contents:
                 await conn.copy_from_table(name, output=(rows := BytesIO()))
                 self._seed_rows[name] = rows.getvalue()
         self._catalog_version = await conn.fetchrow(_CATALOG_VERSION)
         self._relations_version = await conn.fetchrow(_RELATIONS_VERSION)
 
-    async def _read_contents(self, tables: Sequence[asyncpg.Record]) -> list[asyncpg.Record]:
-        """Return the size and a checksum of the row versions of each table that is not empty."""
+    async def _read_contents(self, tables: Iterable[str]) -> dict[str, object]:
+        """Return the size and a checksum of the row versions of each table."""
         checksums = " UNION ALL ".join(
-            f"SELECT '{name}', {size}, count(*), sum(hashxid(xmin)) FROM {name}"  # noqa: S608
-            for name, _, size in tables
-            if size
+            f"SELECT '{name}', pg_relation_size('{name}'), count(*), sum(hashxid(xmin)) FROM {name}"  # noqa: S608
+            for name in sorted(tables)
         )
-        return await (await self._connection()).fetch(f"{checksums} ORDER BY 1")
+        return {name: rest for name, *rest in await (await self._connection()).fetch(checksums)}
 
-    async def _check_invariants(self, used: set[str]) -> list[invariants.Violation]:
-        """Check the invariants that read one of the `used` tables. The others read only empty tables."""
+    async def _check_invariants(self, changed: set[str]) -> list[invariants.Violation]:
+        """Check the invariants that read a `changed` table. The others see only the template's rows."""
         conn = await self._connection()
         violations = []
         for invariant in _INVARIANTS:
@@ -264,27 +266,29 @@ class DatabaseRecycler:
                 async with conn.transaction():
                     violations += await invariants._check_one(conn, invariant)
                     self._invariant_inputs[invariant] = set(await conn.fetchval(_LOCKED_RELATIONS))
-            elif self._invariant_inputs[invariant] & used:
+            elif self._invariant_inputs[invariant] & changed:
                 violations += await invariants._check_one(conn, invariant)
         return violations
 
-    async def _reset(self, tables: Sequence[asyncpg.Record]) -> None:
+    async def _reset(self, tables: Sequence[str]) -> bool:
+        """Return the tables to the template's state. Return whether that was possible."""
         conn = await self._connection()
+        if await conn.fetchval(_LARGEST_RELATION, tables) > MAX_REUSED_RELATION_BYTES:
+            return False
         # TRUNCATE would recreate hundreds of files.
-        await conn.execute(";".join(f"DELETE FROM {name}" for name, _, _ in tables))  # noqa: S608
-        used = [name for name, is_analyzed, size in tables if size or is_analyzed]
-        await conn.execute(f"VACUUM (SKIP_DATABASE_STATS, PROCESS_TOAST false) {', '.join(used)}")
+        await conn.execute(";".join(f"DELETE FROM {name}" for name in tables))  # noqa: S608
+        await conn.execute(f"VACUUM (SKIP_DATABASE_STATS, PROCESS_TOAST false) {', '.join(tables)}")
+        # VACUUM cannot truncate a table that autovacuum uses, and its size would affect query plans.
+        if await conn.fetch(_WITH_PAGES, tables):
+            return False
         # The planner treats a table that is known to be empty differently from a new one.
-        await conn.execute(_CLEAR_STATISTICS, used)
-        for name, rows in self._seed_rows.items():
-            await conn.copy_to_table(name, source=BytesIO(rows))
+        await conn.execute(_CLEAR_STATISTICS, tables)
+        if seeded := self._seed_rows.keys() & tables:
+            for name in seeded:
+                await conn.copy_to_table(name, source=BytesIO(self._seed_rows[name]))
+            self._contents |= await self._read_contents(seeded)
         self._relations_version = await conn.fetchrow(_RELATIONS_VERSION)
-        await self._reset_counters()
-
-    async def _reset_counters(self) -> None:
-        conn = await self._connection()
-        await conn.execute(f"{self._reset_sequences}; SELECT pg_stat_force_next_flush()")
-        await conn.execute("SELECT pg_stat_reset()")
+        return True
 
 
 def _names_with_pages(tables: Sequence[asyncpg.Record]) -> set[str]:

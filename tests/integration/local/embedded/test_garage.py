@@ -5,7 +5,7 @@ import hashlib
 import os
 import socket
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, ExitStack
+from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -131,12 +131,11 @@ async def test_presigned_url_accepts_only_the_signed_size(bucket: Storage) -> No
         yield BODY * 2
 
     url = await bucket.upload_url("result", len(BODY))
-    async with httpx2.AsyncClient(trust_env=False) as http:
+    # Garage may close a connection without an answer, before or after the whole body is sent.
+    async with httpx2.AsyncClient(trust_env=False, limits=httpx2.Limits(max_keepalive_connections=0)) as http:
         for content in (BODY[:-1], BODY + b"x", chunks()):
-            try:
+            with suppress(httpx2.NetworkError, httpx2.RemoteProtocolError):
                 assert (await http.put(url, content=content)).is_client_error
-            except httpx2.NetworkError:
-                continue  # Garage may close the connection before the whole body is sent.
         assert await bucket.get_size("result") is None
         (await http.put(url, content=BODY)).raise_for_status()
 

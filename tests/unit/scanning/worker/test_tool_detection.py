@@ -5,6 +5,7 @@ import os
 import shutil
 import sys
 import time
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -25,12 +26,17 @@ def isolated_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
 
 
-async def detect(folder: Path, scripts: dict[str, str]) -> DetectedTools:
+@pytest.fixture(scope="module")
+async def launcher() -> AsyncIterator[Launcher]:
+    async with Launcher() as launcher:
+        yield launcher
+
+
+async def detect(launcher: Launcher, folder: Path, scripts: dict[str, str]) -> DetectedTools:
     for name, script in scripts.items():
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")
         (folder / name).chmod(0o755)
-    async with Launcher() as launcher:
-        return await detect_tools({"probe": 1, "browser": 2}, launcher, folder / "work")
+    return await detect_tools({"probe": 1, "browser": 2}, launcher, folder / "work")
 
 
 @pytest.mark.parametrize(
@@ -43,34 +49,40 @@ async def detect(folder: Path, scripts: dict[str, str]) -> DetectedTools:
     ids=["no_sandbox", "snap_stub", "cannot_write_screenshot"],
 )
 async def test_broken_browser_is_disabled_with_reason_and_remedy(
-    tmp_path: Path, script: str, reason: str
+    launcher: Launcher, tmp_path: Path, script: str, reason: str
 ) -> None:
-    tools = await detect(tmp_path, {"chromium": script})
+    tools = await detect(launcher, tmp_path, {"chromium": script})
 
     assert (tools.slots, tools.paths, tools.versions) == ({"probe": 1}, {}, {})
     assert reason in tools.disabled["browser"]
     assert "chromium-sandbox" in tools.disabled["browser"]
 
 
-async def test_browser_needs_playwright(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_browser_needs_playwright(
+    launcher: Launcher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "playwright", None)
 
-    tools = await detect(tmp_path, {"chromium": VERSION + "echo x > page.png"})
+    tools = await detect(launcher, tmp_path, {"chromium": VERSION + "echo x > page.png"})
 
     assert tools.slots == {"probe": 1}
     assert "`pip install playwright`" in tools.disabled["browser"]
 
 
-async def test_slow_browser_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_browser_is_kept(
+    launcher: Launcher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tool_detection, "SELF_TEST_TIMEOUT_S", 1.0)
 
-    tools = await detect(tmp_path, {"chromium": VERSION + "exec /bin/sleep 600"})
+    tools = await detect(launcher, tmp_path, {"chromium": VERSION + "exec /bin/sleep 600"})
 
     assert tools.slots == {"probe": 1, "browser": 2}
 
 
-async def test_working_browser_is_preferred_to_broken_one(tmp_path: Path) -> None:
-    tools = await detect(tmp_path, {"chromium": NO_SANDBOX, "google-chrome": VERSION + "echo x > page.png"})
+async def test_working_browser_is_preferred_to_broken_one(launcher: Launcher, tmp_path: Path) -> None:
+    tools = await detect(
+        launcher, tmp_path, {"chromium": NO_SANDBOX, "google-chrome": VERSION + "echo x > page.png"}
+    )
 
     assert tools.slots == {"probe": 1, "browser": 2}
     assert tools.paths == {"chromium-headless-shell": str(tmp_path / "google-chrome")}
@@ -78,8 +90,8 @@ async def test_working_browser_is_preferred_to_broken_one(tmp_path: Path) -> Non
     assert list((tmp_path / "work").iterdir()) == []
 
 
-async def test_doctor_reports_same_reason_as_worker(tmp_path: Path) -> None:
-    tools = await detect(tmp_path, {"chromium": NO_SANDBOX})
+async def test_doctor_reports_same_reason_as_worker(launcher: Launcher, tmp_path: Path) -> None:
+    tools = await detect(launcher, tmp_path, {"chromium": NO_SANDBOX})
 
     details = {check.name: check.detail for check in await check_toolsets(Settings.load())}
 
@@ -91,13 +103,12 @@ async def test_doctor_reports_same_reason_as_worker(tmp_path: Path) -> None:
     [(False, False, False), (True, True, False), (True, False, True)],
 )
 async def test_nuclei_is_offered_only_with_templates(
-    tmp_path: Path, may_download: bool, is_offline: bool, is_offered: bool
+    launcher: Launcher, tmp_path: Path, may_download: bool, is_offline: bool, is_offered: bool
 ) -> None:
     install(tmp_path, is_offline=is_offline)
     shutil.rmtree(tmp_path / "templates")
 
-    async with Launcher() as launcher:
-        tools = await detect_tools({"nuclei": 1}, launcher, tmp_path / "work", may_download=may_download)
+    tools = await detect_tools({"nuclei": 1}, launcher, tmp_path / "work", may_download=may_download)
 
     assert ("nuclei" in tools.slots) is is_offered
     assert ("Run `nuclei -update-templates`" in tools.disabled.get("nuclei", "")) is not is_offered
@@ -105,13 +116,13 @@ async def test_nuclei_is_offered_only_with_templates(
 
 @pytest.mark.parametrize(("interval_hours", "age"), [(24, "0 days"), (0, "40 days")])
 async def test_templates_are_updated_and_show_their_age(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interval_hours: int, age: str
+    launcher: Launcher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interval_hours: int, age: str
 ) -> None:
     monkeypatch.setattr(tool_detection, "FIRST_UPDATE_S", 0)
     install(tmp_path)
     os.utime(tmp_path / "templates/http/exposures/any.yaml", (0, time.time() - 40.5 * 86_400))
 
-    async with Launcher() as launcher, asyncio.timeout(60):
+    async with asyncio.timeout(60):
         tools = await detect_tools({"nuclei": 1}, launcher, tmp_path / "work")
         assert tools.versions.pop("nuclei-templates") == "v10.0.0, 40 days old"
         updates = asyncio.create_task(keep_templates_current(tools, launcher, interval_hours))
