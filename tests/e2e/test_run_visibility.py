@@ -23,7 +23,7 @@ from tests.support.histories import replay
 from tests.support.monitoring import PROMTOOL_REQUIRED, load_queries, read_spans, run_promtool
 from tests.support.paths import ROOT
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SECRET = "planted-7c1f09d2b6e4"
 METRICS_HOST = f"127.191.{os.getpid() // 250 % 256}.{os.getpid() % 250 + 1}"

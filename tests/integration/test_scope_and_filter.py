@@ -46,7 +46,7 @@ from tests.support.console.client import signed_in, text_of
 from tests.support.factories import LOCATE_FINDINGS
 from tests.support.registry.policy_claims import claim_all_hosts
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 SHOP: Final = {"shop.test", "www.shop.test", "pay.shop.test"}
 DEV: Final = {"dev.lab.test", "ci.dev.lab.test"}
@@ -359,7 +359,6 @@ async def test_feature_takes_every_form_of_scope(site: Site, feature: Feature) -
     await check_feature(site, feature)
 
 
-@pytest.mark.slow
 async def test_cli_console_and_sdk_take_every_form_of_scope(site: Site, tmp_path: Path) -> None:
     async def cli(_site: Site, scope: Scope) -> set[str]:
         options = [f"--{name}={value}" for name, values in scope.as_query().items() for value in values]
@@ -600,7 +599,6 @@ async def server(site: Site) -> AsyncIterator[None]:
         yield
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("server")
 @pytest.mark.parametrize("name", RECEIVERS)
 async def test_feature_takes_every_form_of_event_filter(site: Site, name: str) -> None:
@@ -785,7 +783,6 @@ async def test_console_names_events_with_the_nouns_of_its_pages(site: Site) -> N
             assert not re.findall("(?i)asset|vulnerability|workflow|scan schedule", text)
 
 
-@pytest.mark.slow
 async def test_cli_resets_a_filter_and_sdk_applies_one(site: Site, tmp_path: Path) -> None:
     body = {"kind": "slack", "name": "ours", **INTEGRATIONS["slack"], "min_severity": "high"}
     created = await site.send("POST", "/integrations", body | {"scope": {"projects": ["data"]}})

@@ -22,7 +22,7 @@ from tests.support.costly_requests import ATTRIBUTE_BOMB, INVALID_ITEMS, costly_
 from tests.support.scanner.scan_samples import NMAP_XML
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 TEMPLATES = {"templates": ["id: a"]}
 SHARE = 5

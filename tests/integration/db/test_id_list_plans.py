@@ -19,7 +19,8 @@ from tests.support.databases import Database
 from tests.support.factories import LOCATE_FINDINGS, insert_workspace
 from tests.support.query_plans import count_discarded_rows, count_rows_read
 
-pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # Rows are inserted without events.
+# Rows are inserted without events.
+pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mark.slow]
 
 ROWS = 2_000
 """In a smaller table without statistics, every index on `workspace_id` looks equally selective."""

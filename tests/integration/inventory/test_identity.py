@@ -23,7 +23,7 @@ from tests.support.registry.merge_harness import MergeHarness, types
 from tests.support.scanner.scan_samples import json_lines, nuclei_result
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 NAMES = ("dev.lab.test", "a.dev.lab.test", "xdev.lab.test")
 ADDRESSES = ("127.3.0.1", "127.3.0.2")
@@ -111,7 +111,6 @@ STEPS = st.tuples(
 """An action, the targets to which it is applied concurrently, and the hosts to triage afterwards."""
 
 
-@pytest.mark.slow
 @settings(max_examples=15, deadline=None, suppress_health_check=list(HealthCheck))
 @given(steps=st.lists(STEPS, min_size=3, max_size=6))
 @example(

@@ -18,7 +18,7 @@ from tests.support.registry.importer import PATH, Importer
 from tests.support.scanner.scan_samples import NMAP_XML, json_lines, nuclei_result
 from tests.support.scanner.worker_harness import run_core_services
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 @pytest.fixture
@@ -142,7 +142,6 @@ async def test_refused_import_writes_nothing(importer: Importer, caller: Caller)
     assert await importer.rows("SELECT id FROM targets UNION SELECT id FROM job_histories") == set()
 
 
-@pytest.mark.slow
 @pytest.mark.api_with_temporal
 async def test_command_imports_files_without_a_scan_worker(
     api: ApiHarness, caller: Caller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -9,7 +9,7 @@ from runlane.inventory.queries import InventoryFilter, list_findings
 from tests.support.databases import Database
 from tests.support.registry.merge_harness import MergeHarness
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 PER_SEVERITY = 6_000
 MAX_BUFFERS = 75  # With the locations and planning. Reading past another severity would take hundreds.

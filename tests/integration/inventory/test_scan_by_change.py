@@ -12,7 +12,7 @@ from runlane.scanning.tools.outcomes import JobReason
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.estate import ENV, REDIS, Estate
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 A, B, C = "127.3.0.1", "127.3.0.2", "127.3.0.3"
 TIMES = {
@@ -131,7 +131,6 @@ async def test_open_finding_is_rechecked_alone_until_it_is_resolved(estate: Esta
     assert await rescan(estate) == []
 
 
-@pytest.mark.slow
 async def test_weakness_without_a_visible_change_is_found_within_the_age(estate: Estate) -> None:
     estate.servers[A] = {ENV}
 

@@ -13,7 +13,7 @@ from runlane.inventory.targets.overlaps import request_recount
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.estate import ENV, PORTS, REDIS, Estate
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 RANGE = "127.3.0.0/29"
 
@@ -341,7 +341,6 @@ async def test_name_reclaims_its_finding_from_a_range_that_could_not_resolve_it(
     assert (after["hosts"], after["addresses"]) == (["127.3.0.2", "db.lab.test"], ["127.3.0.2"])
 
 
-@pytest.mark.slow
 @settings(max_examples=10, deadline=None, suppress_health_check=list(HealthCheck))
 @example(["triage", "move", RANGE, "move out", "address", "move", RANGE])
 @given(

@@ -30,7 +30,7 @@ from tests.support.bus.receivers import receiver
 from tests.support.factories import insert_workspace
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 
 def emitted(workspace_id: UUID, number: int, text: str = "") -> Envelope:

@@ -19,7 +19,7 @@ from tests.support.console.client import MEMBER, ConsoleClient, anonymous, signe
 from tests.support.console.seed import run_lanes
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 EVE, RAY = "eve@acme.test", "ray@acme.test"
 JOIN = "/v1/worker/join"
 JOIN_BODY = worker_bodies("", "", str(uuid4()))[JOIN]

@@ -10,7 +10,7 @@ from runlane.registry.jobs.claims import ClaimedJobRow
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 COMPLETED = "SELECT count(*) = $1 FROM jobs WHERE status = 'completed'"
 

@@ -24,7 +24,7 @@ from tests.support.waiting import until
 from workflows.run import JOB_RETRIES, RUN_STATUS
 from workflows.starters import DEFINITION, TARGETS
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 HOST_TEXT = "words of a scanned host"
 
@@ -151,7 +151,6 @@ async def test_sweep_does_not_restart_an_ended_run(
     assert await sweeps.sweep(SweepPart.LOST_WORKFLOWS) == SweepCounts()
 
 
-@pytest.mark.slow
 async def test_large_cancellation_counts_all_jobs_and_shortens_its_reason(run_harness: RunHarness) -> None:
     run_id = await run_harness.start(graph(a=[]), count=1_010)
     await run_harness.until("SELECT admitted_at IS NOT NULL FROM run_steps")

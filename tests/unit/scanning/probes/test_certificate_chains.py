@@ -25,6 +25,8 @@ from tests.support.scanner.reproduction import find_unproven
 from tests.support.servers.daemons import require_program
 from tests.support.servers.nginx import run_nginx
 
+pytestmark = pytest.mark.slow
+
 CHECK_IDS = {check.id for check in builtin_checks().values() if check.detector == "tls"}
 CA, NAME = "basicConstraints=critical,CA:true", "subjectAltName=DNS:app.test"
 CERTIFICATES = {  # The issuer, the extensions and further options

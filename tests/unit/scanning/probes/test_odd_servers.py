@@ -17,6 +17,8 @@ from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http, server_context
 from tests.support.servers.nginx import Nginx, run_nginx, write_files
 
+pytestmark = pytest.mark.slow
+
 FILES = {"index.html": "<title>Home</title>", ".env": "KEY=secret\n", ".git/HEAD": "a1" * 20 + "\n"}
 PROBES = (webprobe.run_job, webcrawl.run_job, webcheck.run_job)
 OK = b"HTTP/1.1 200 OK\r\n"

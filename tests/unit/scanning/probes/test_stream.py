@@ -13,6 +13,8 @@ import pytest
 
 from runlane.scanning.catalog import PROBE_NAMES, TOOLS
 
+pytestmark = pytest.mark.slow
+
 FAULTY_PROBE = """
 import asyncio, sys
 from runlane.scanning.probes.job import ProbeResult, EgressDenied
