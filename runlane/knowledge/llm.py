@@ -114,7 +114,7 @@ async def ask(pool: Pool, workspace_id: UUID, model: ModelConfig, question: Ques
     if not await charge(estimate, limit >= TOKENS_USED_TODAY + estimate):
         raise PermanentError(
             "Today's token budget for the language model is spent. Process the document again tomorrow "
-            "(UTC), or raise the budget with `runlane api POST advisories/settings -F daily_tokens=N`.",
+            "(UTC), or raise the budget with `runlane advisory configure --daily-tokens N`.",
             code=BUDGET_EXCEEDED,
         )
     try:

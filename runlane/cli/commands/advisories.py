@@ -334,3 +334,15 @@ def delete(
         if wait:
             _wait_until_idle(client, DEFAULT_TIMEOUT_S)
     print_result(deleted, f"Deleted {deleted['uri']}.", as_json=as_json)
+
+
+@app.command("configure")
+def configure(
+    daily_tokens: Annotated[int, typer.Option(min=0, help="Token budget per UTC day.")],
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Set the daily token budget of the language model that reads advisories."""
+    with open_client() as client:
+        result = client.post(f"{PATH}/settings", {"daily_tokens": daily_tokens, "reason": reason})
+    print_result(result, f"Set the budget to {daily_tokens} tokens per day.", as_json=as_json)

@@ -89,6 +89,8 @@ async def test_commands_reach_every_kind(
         pack = json.loads(await run("api GET advisories/pack"))["yaml"]
         await change("settings", {"pack": pack.replace("name: security", "name: ours")})
         assert "ours" in await run("api GET advisories")
+        await run("advisory configure --daily-tokens 5")
+        assert await pipeline.rows("daily_tokens", "knowledge_settings", "daily_tokens = 5")
         await change("refresh", {})
         await run("advisory delete in/exploited.json")
         assert "CVE" not in await run("finding list --kind exposure --exploited")
