@@ -28,24 +28,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-__all__ = [
-    "NAMED_COLLECTIONS",
-    "PROFILE_FILE",
-    "ApiClient",
-    "ClientProfile",
-    "Json",
-    "Query",
-    "as_object",
-    "console_url",
-    "get_field",
-    "load_profile",
-    "match_id",
-    "open_client",
-    "parse_sse",
-    "read_profile",
-    "state_dir",
-    "write_profile",
-]
+__all__ = ["PROFILE_FILE", "ClientProfile", "Json", "Query", "parse_sse", "state_dir"]  # From the SDK.
 
 _MIN_SUFFIX_LENGTH: Final = 6
 _SEARCH_LIMIT: Final = 1_000

@@ -16,25 +16,3 @@ from runlane.bridge.events.leaf import Leaf
 from runlane.bridge.events.payloads.base import EVENT_SCHEMA_VERSION
 from runlane.bridge.events.policy import SUBSCRIPTIONS, EventPolicy, Lane, Severity, is_subscribed
 from runlane.bridge.events.wire import BusEvent
-
-__all__ = [
-    "EVENT_CATALOG",
-    "EVENT_POLICY",
-    "EVENT_SCHEMA_VERSION",
-    "LEAVES",
-    "SUBSCRIPTIONS",
-    "TEMPLATE_ID",
-    "Actor",
-    "BusEvent",
-    "Envelope",
-    "EventPolicy",
-    "EventTemplate",
-    "Lane",
-    "Leaf",
-    "Severity",
-    "TemplatedEvent",
-    "envelope",
-    "find_leaf",
-    "is_subscribed",
-    "require_publishable",
-]
