@@ -8,9 +8,9 @@ from typing import Final
 from uuid import UUID
 
 from api.console.components import Block, Link, Mono, Status
-from api.runs.schemas import Step
 from runlane.registry.lifecycle.states import JOBS, StepStatus
 from runlane.registry.lifecycle.step_graph import Condition, WorkflowTool
+from runlane.registry.runs.queries import Step
 
 NODE_WIDTH: Final = 184
 NODE_HEIGHT: Final = 80

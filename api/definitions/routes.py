@@ -6,7 +6,7 @@ from uuid import UUID
 
 from fastapi import Path
 
-from api.definitions.schemas import DefinitionVersion, NewDefinition, SavedDefinition
+from api.definitions.schemas import NewDefinition
 from api.dependencies import Access, Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.routers import create_router
@@ -14,11 +14,11 @@ from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound
 from runlane.inventory.scopes import Scope, name_scope
 from runlane.registry.definitions import service as definition_service
-from runlane.registry.definitions.service import DefinitionRow, DefinitionVersionRow
+from runlane.registry.definitions.service import DefinitionVersion, SavedDefinition
 
 router = create_router("definitions")
 
-RowT = TypeVar("RowT", DefinitionRow, DefinitionVersionRow)
+RowT = TypeVar("RowT", SavedDefinition, DefinitionVersion)
 DefinitionId = Annotated[UUID, Path(description="The saved definition's id.")]
 
 
@@ -28,7 +28,7 @@ async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefini
     conn, workspace_id = access.conn, access.workspace_id
     definition = await definition_service.read_definition(conn, workspace_id, body.definition)
     row = await definition_service.save_definition(conn, workspace_id, definition, access.audit_context(None))
-    return SavedDefinition.model_validate(await _name_scopes(access, row))
+    return await _name_scopes(access, row)
 
 
 @router.get("/definitions")
@@ -43,7 +43,7 @@ async def list_definitions(access: ReadRuns, query: Paging) -> PageOf[SavedDefin
 async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> SavedDefinition:
     """Get the latest version of a saved scan definition."""
     row = await definition_service.get_definition(access.conn, access.workspace_id, definition_id)
-    return SavedDefinition.model_validate(await _name_scopes(access, row))
+    return await _name_scopes(access, row)
 
 
 @router.get("/definitions/{definition_id}/versions", responses=problems(NotFound))
@@ -63,7 +63,7 @@ async def delete_definition(
     """Delete a saved scan definition. Runs that have already started from it continue."""
     audit = access.audit_context(reason)
     row = await definition_service.delete_definition(access.conn, access.workspace_id, definition_id, audit)
-    return SavedDefinition.model_validate(await _name_scopes(access, row))
+    return await _name_scopes(access, row)
 
 
 async def _name_scopes(access: Access, row: RowT) -> RowT:

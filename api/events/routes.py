@@ -7,27 +7,26 @@ from fastapi import Path, Query
 
 from api.dependencies import IdempotencyKey, PlatformAdmin, ReadEvents, WriteEvents, idempotent_request
 from api.events.schemas import (
-    BusStatus,
     DeadLetter,
     DeadLetterCount,
     DeadLetterSelection,
     DeadLettersQuery,
     DeadLetterSummary,
     EmittedEvent,
-    Event,
-    EventPage,
     EventsQuery,
     LaneChanged,
     LaneName,
     NewEvent,
     PlatformEventsQuery,
-    UnroutableEntry,
 )
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonRequest, get_reason
 from runlane.bridge.bus import checkpoints, dead_letters
 from runlane.bridge.bus import queries as bus_queries
+from runlane.bridge.bus.checkpoints import BusStatus
+from runlane.bridge.bus.dead_letters import UnroutableEntry
+from runlane.bridge.bus.queries import Event, EventPage
 from runlane.bridge.events.payloads.work import ApplicationEmitted
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
@@ -44,8 +43,7 @@ SequenceNumber = Annotated[int, Path(ge=1, lt=2**62, description="Sequence numbe
 @router.get("/events", responses=problems(NotFound))
 async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]) -> EventPage:
     """List events, newest first. Events are kept for 7 days, or longer if they belong to the audit log."""
-    page = await search_events(access.conn, access.workspace_id, query.filter, query.search, query.page)
-    return EventPage.model_validate(page)
+    return await search_events(access.conn, access.workspace_id, query.filter, query.search, query.page)
 
 
 @router.post("/events", status_code=202, responses=problems(Conflict))
@@ -73,7 +71,7 @@ async def emit_event(access: WriteEvents, body: NewEvent, key: IdempotencyKey = 
 @router.get("/events/{sequence}", responses=problems(NotFound))
 async def get_event(access: ReadEvents, sequence: SequenceNumber) -> Event:
     """Get an event by its sequence number."""
-    return Event.model_validate(await bus_queries.get_event(access.conn, access.workspace_id, sequence))
+    return await bus_queries.get_event(access.conn, access.workspace_id, sequence)
 
 
 @router.get("/platform/events", responses=problems(NotFound))
@@ -81,14 +79,13 @@ async def list_platform_events(
     access: PlatformAdmin, query: Annotated[PlatformEventsQuery, Query()]
 ) -> EventPage:
     """List events across workspaces. Requires a platform key."""
-    page = await search_events(access.conn, query.workspace, query.filter, query.search, query.page)
-    return EventPage.model_validate(page)
+    return await search_events(access.conn, query.workspace, query.filter, query.search, query.page)
 
 
 @router.get("/platform/lanes")
 async def list_lanes(access: PlatformAdmin) -> BusStatus:
     """Get the health and lag of each lane. Requires a platform key."""
-    return BusStatus.model_validate(await checkpoints.get_bus_status(access.conn))
+    return await checkpoints.get_bus_status(access.conn)
 
 
 @router.post("/platform/lanes/{lane}/pause", responses=problems(NotFound))
@@ -166,8 +163,7 @@ async def list_unroutable_entries(access: PlatformAdmin) -> Items[UnroutableEntr
     An entry is malformed if, for example, its workspace ID is missing or its event type is unknown. Requires
     a platform key.
     """
-    rows = await dead_letters.list_unroutable(access.conn, MAX_LIMIT)
-    return Items(items=[UnroutableEntry.model_validate(row) for row in rows])
+    return Items(items=await dead_letters.list_unroutable(access.conn, MAX_LIMIT))
 
 
 @router.post("/platform/dead-letters/purge")

@@ -8,7 +8,11 @@ from pydantic import Field, field_validator
 
 from api.dependencies import PageQuery
 from api.schemas import EventFilterParams, JsonObject, ReasonRequest, RequestModel, ResponseModel, Timestamp
-from runlane.bridge.bus.dead_letters import MAX_BATCH_SIZE, DeadLetterFilter, DeadLetterStatus
+from runlane.bridge.bus.dead_letters import (
+    MAX_BATCH_SIZE,
+    DeadLetterFilter,
+    DeadLetterStatus,
+)
 from runlane.bridge.bus.queries import EventSearch
 from runlane.db.connection import encode_json
 from runlane_sdk.effects import EVENT_NAME, MAX_EVENT_BYTES
@@ -108,18 +112,6 @@ class DeadLetter(DeadLetterSummary):
     fields: dict[str, str] = Field(description="All fields of the stream entry.")
 
 
-class UnroutableEntry(ResponseModel):
-    """A malformed event stream entry, such as one with a missing workspace ID or an unknown event type."""
-
-    id: UUID
-    lane: str = Field(description="The first lane that read the entry.")
-    entry_id: str
-    type: str | None
-    fields: dict[str, str]
-    error: str
-    created_at: datetime
-
-
 class EventsQuery(PageQuery, EventFilterParams):
     """Filters and pagination for events."""
 
@@ -138,78 +130,8 @@ class PlatformEventsQuery(EventsQuery):
     workspace: UUID | None = Field(None, description="Filter by workspace ID.")
 
 
-class Event(ResponseModel):
-    """A record of something that happened, such as a job completing."""
-
-    sequence: int = Field(description="Position in the global event order.")
-    event_id: UUID
-    workspace_id: UUID
-    type: str
-    subject: str
-    occurred_at: datetime
-    attributes: dict[str, object] = Field(description="CloudEvents extension attributes, such as the actor.")
-    data: dict[str, object]
-    stored_in: str = Field(description="`outbox`, or `audit` for an older event read from the audit log.")
-
-
-class EventPage(ResponseModel):
-    """One page of events."""
-
-    items: list[Event]
-    next: str | None = Field(
-        description="Pass as `after` to get the next page; null on the last page. With a scope or a minimum "
-        "severity, earlier pages can be short or empty."
-    )
-    complete_after: int = Field(
-        description=(
-            "All events after this sequence number can be listed and replayed. Earlier events are "
-            "available only if they were audited."
-        )
-    )
-
-
-class LaneStatus(ResponseModel):
-    """The health, lag and counters of a lane."""
-
-    lane: str
-    health: str = Field(description="`ok`, `failing`, `lagging`, `down` or `paused`.")
-    last_seq: int = Field(description="All events up to this sequence number have been handled.")
-    read_seq: int
-    lag_events: int
-    lag_s: float = Field(description="Age of the oldest unhandled event, in seconds.")
-    pending: int | None = Field(description="Entries delivered but not acknowledged; null if unknown.")
-    oldest_pending_s: float | None
-    dead_letters: int = Field(description="Number of open dead letters.")
-    acked: int
-    skipped: int
-    failed: int
-    dead: int
-    lost: int
-    unknown: int
-    lock_conflicts: int = Field(description="Times an instance found the lane locked by another.")
-    locks_lost: int = Field(description="Times an instance lost the lane's lock during a batch.")
-    last_error: str | None
-    last_error_at: datetime | None
-    heartbeat_at: datetime | None = Field(description="When the lane last reported that it is running.")
-    paused_at: datetime | None = Field(description="When the lane was paused; null if it is not paused.")
-    paused_by: str | None
-    pause_reason: str | None
-
-
 class LaneChanged(ResponseModel):
     """The result of pausing or resuming a lane."""
 
     lane: str
     changed: bool = Field(description="False if the lane was already in the requested state.")
-
-
-class BusStatus(ResponseModel):
-    """The status of the event outbox and of all lanes."""
-
-    last_seq: int
-    published_seq: int
-    epoch: int = Field(description="Increases each time the stream is recreated.")
-    unpublished: int
-    oldest_unpublished_s: float
-    commands_parked: int = Field(description="Commands awaiting a retry after an unexpected error.")
-    lanes: list[LaneStatus]

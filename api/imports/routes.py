@@ -14,12 +14,13 @@ from api.dependencies import (
     open_access,
     require_workspace,
 )
-from api.imports.schemas import ImportQuery, ImportStarted, ImportSummary, NewFinding
+from api.imports.schemas import ImportQuery, ImportStarted, NewFinding
 from api.problems import problems
 from api.routers import create_router
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, TooLarge
 from runlane.registry.runs import imports
+from runlane.registry.runs.imports import ImportSummary
 from runlane.scanning.tools.scan_index import open_finding_index, open_scan_index
 from runlane.workspaces.api_keys import Permission, Principal
 from workflows.starters import RunToStart
@@ -106,4 +107,4 @@ async def get_import(
     access: ReadRuns, import_id: Annotated[UUID, Path(description="The ID of the import's run.")]
 ) -> ImportSummary:
     """Get the status of an import, and how many of its records were added to the inventory or rejected."""
-    return ImportSummary.model_validate(await imports.get_import(access.conn, access.workspace_id, import_id))
+    return await imports.get_import(access.conn, access.workspace_id, import_id)

@@ -6,7 +6,6 @@ from uuid import UUID
 from pydantic import AwareDatetime, BaseModel, Field, StringConstraints
 
 from api.schemas import NetworkRef, Printable, RequestModel, ResponseModel
-from runlane.registry.lifecycle.states import RunStatus
 from runlane.scanning.tools.manual_findings import MAX_NAME_LENGTH
 from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH, RecordSeverity
 from runlane.scanning.tools.scan_files import ScanFormat
@@ -70,22 +69,3 @@ class ImportStarted(ResponseModel):
     run_id: UUID
     format: ScanFormat | None = Field(description="Null for an empty file.")
     targets_created: int
-
-
-class ImportSummary(ResponseModel):
-    """How many records of an imported scan file have been processed so far, by outcome.
-
-    `read` is the sum of `merged` (added to the inventory), `duplicate` and `rejected`.
-    """
-
-    run_id: UUID
-    status: RunStatus
-    read: int
-    merged: int
-    duplicate: int = Field(description="Records that repeat another record of the file.")
-    rejected: int
-    reasons: dict[str, int] = Field(description="The number of rejected records by reason.")
-    new: int = Field(description="Merged records that were not in the inventory before.")
-    unmerged_jobs: int = Field(
-        description="Waiting, failed or cancelled jobs. Their records are not counted."
-    )

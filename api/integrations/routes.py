@@ -12,13 +12,11 @@ from api.dependencies import Access, AppResources, Paging, ReadIntegrations, Wri
 from api.etags import IfMatch, parse_if_match, with_etag
 from api.integrations.schemas import (
     BackfillRequest,
-    Delivery,
     DeliveryDetail,
     Integration,
     IntegrationPatch,
     IntegrationWithKey,
     NewIntegration,
-    ReplayedDeliveries,
     ReplayRequest,
 )
 from api.problems import problems
@@ -26,6 +24,7 @@ from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.alerts.integrations import replay, service
 from runlane.alerts.integrations.model import IntegrationKind, list_presets
+from runlane.alerts.integrations.replay import Delivery, ReplayedDeliveries
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.transports.masking import mask_config
 from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
@@ -161,8 +160,7 @@ async def send_test_delivery(access: WriteIntegrations, integration_id: Integrat
 
     The response contains the message's ID. Poll the delivery with that ID to learn the outcome.
     """
-    row = await replay.enqueue_test_delivery(access.conn, _ref(access, integration_id))
-    return Delivery.model_validate(row)
+    return await replay.enqueue_test_delivery(access.conn, _ref(access, integration_id))
 
 
 @router.post("/integrations/{integration_id}/replay", status_code=202, responses=problems(NotFound, Conflict))
@@ -174,8 +172,7 @@ async def replay_deliveries(
     The messages are sent oldest first and keep their event IDs.
     """
     ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
-    result = await replay.replay_deliveries(access.conn, ref, body.since, body.state, audit)
-    return ReplayedDeliveries.model_validate(result)
+    return await replay.replay_deliveries(access.conn, ref, body.since, body.state, audit)
 
 
 @router.post(
@@ -190,7 +187,7 @@ async def backfill_integration(
     """
     filters = replay.BackfillFilter(body.since, body.until, body.filter)
     ref, audit = _ref(access, integration_id), access.audit_context(body.reason)
-    return ReplayedDeliveries.model_validate(await replay.backfill(access.conn, ref, filters, audit))
+    return await replay.backfill(access.conn, ref, filters, audit)
 
 
 @router.get("/integrations/{integration_id}/deliveries", responses=problems(NotFound))
@@ -212,7 +209,7 @@ async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> Del
     attempts = await replay.list_attempts(access.conn, access.workspace_id, delivery_id)
     if not access.principal.has(Permission.INTEGRATIONS_WRITE):
         attempts = [replace(attempt, excerpt=None) for attempt in attempts]
-    return DeliveryDetail.model_validate({**asdict(delivery), "attempt_history": attempts})
+    return DeliveryDetail(**asdict(delivery), attempt_history=attempts)
 
 
 @router.post("/deliveries/{delivery_id}/replay", status_code=202, responses=problems(NotFound, Conflict))
@@ -224,8 +221,7 @@ async def replay_delivery(
     If a resend of this message is already waiting, no second one is queued.
     """
     audit = access.audit_context(get_reason(body))
-    row = await replay.replay_delivery(access.conn, access.workspace_id, delivery_id, audit)
-    return Delivery.model_validate(row)
+    return await replay.replay_delivery(access.conn, access.workspace_id, delivery_id, audit)
 
 
 def _ref(access: Access, integration_id: UUID) -> IntegrationRef:

@@ -13,11 +13,11 @@ from api.schemas import (
     JsonObject,
     Printable,
     ReasonRequest,
-    ResponseModel,
     Timestamp,
 )
-from runlane.alerts.integrations.model import DeliveryOutcome, DeliveryState, IntegrationKind, Preset
-from runlane.bridge.events import Severity
+from runlane.alerts.integrations.model import DeliveryState, IntegrationKind, Preset
+from runlane.alerts.integrations.replay import Delivery, DeliveryAttemptLog
+from runlane.core.read_models import read_model
 
 MAX_SECRETS = 50
 MAX_SECRET = 8_192
@@ -122,49 +122,7 @@ class BackfillRequest(ReasonRequest, EventFilterRequest):
     until: Timestamp | None = Field(default=None, description="Defaults to the integration's creation time.")
 
 
-class ReplayedDeliveries(ResponseModel):
-    """The number of messages queued by a request to send past events to an integration."""
-
-    deliveries: int
-    has_more: bool = Field(description="True if more deliveries matched than one call can enqueue.")
-
-
-class Delivery(ResponseModel):
-    """A delivery and its status. It reports one event or summarizes several."""
-
-    id: UUID
-    integration_id: UUID
-    event_id: UUID
-    replay: int = Field(description="The replay number, or 0 for the original delivery.")
-    type: str
-    severity: Severity
-    subject: str
-    sequence: int
-    events: int = Field(description="The number of events covered. A digest can cover many.")
-    state: DeliveryState
-    attempts: int
-    losses: int = Field(description="Attempts whose sender stopped before recording an outcome.")
-    due_at: datetime = Field(description="While pending, the time of the next attempt or of lease expiry.")
-    status: int | None = Field(description="The HTTP status of the last attempt.")
-    error: str | None
-    ticket: str | None
-    duration_ms: int | None
-    created_at: datetime
-    ended_at: datetime | None
-
-
-class DeliveryAttemptLog(ResponseModel):
-    """One attempt to send a delivery."""
-
-    attempt: int
-    outcome: DeliveryOutcome
-    status: int | None
-    excerpt: str | None = Field(description="The start of the response. Requires `integrations:write`.")
-    error: str | None
-    duration_ms: int
-    ended_at: datetime
-
-
+@read_model
 class DeliveryDetail(Delivery):
     """A delivery, with its body and all attempts to send it."""
 

@@ -11,32 +11,29 @@ from api.inventory.schemas import (
     BulkTriageRequest,
     DeletedHost,
     EntryQuery,
-    Finding,
     FindingActivity,
     FindingDetail,
     FindingFilters,
     FindingGroup,
     FindingQuery,
-    FindingTicket,
-    Host,
     InventoryQuery,
-    Screenshot,
-    Service,
     ServiceDetail,
     ServiceQuery,
     TicketRequest,
     TriageRequest,
     TriageResponse,
-    Url,
 )
 from api.openapi import binary_response
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.alerts.integrations import tickets
+from runlane.alerts.integrations.tickets import FindingTicket
 from runlane.clients.storage import CorruptObject
 from runlane.core.errors import Conflict, NotFound, Unavailable
+from runlane.core.read_models import get_values
 from runlane.inventory import deletion, finding_groups, queries, triage
+from runlane.inventory.queries import Finding, Host, Screenshot, Service, Url
 from runlane.knowledge.coverage import describe_service
 from runlane.knowledge.queries import find_subjects
 from runlane.workspaces.api_keys import Permission
@@ -103,7 +100,7 @@ async def get_service(
     """Get a service with its certificate and its latest HTTP headers, redirects and favicon hash."""
     service = await queries.get_service(access.conn, access.workspace_id, service_id)
     coverage = await describe_service(access.conn, access.workspace_id, service_id)
-    return ServiceDetail.model_validate(service).model_copy(update={"advisory_coverage": coverage})
+    return ServiceDetail(**get_values(service), advisory_coverage=coverage)
 
 
 @router.get("/urls", responses=problems(NotFound))
@@ -152,10 +149,8 @@ async def get_finding(
     """Get a finding with its evidence, remediation advice and advisory information about its CVEs."""
     row = await queries.get_finding(access.conn, access.workspace_id, finding_id)
     advisories = await find_subjects(access.conn, access.workspace_id, row.cve)
-    found = map(
-        FindingTicket.model_validate, await tickets.list_tickets(access.conn, access.workspace_id, finding_id)
-    )
-    return FindingDetail(**dict(Finding.model_validate(row)), advisories=advisories, tickets=list(found))
+    found = await tickets.list_tickets(access.conn, access.workspace_id, finding_id)
+    return FindingDetail(**get_values(row), advisories=advisories, tickets=found)
 
 
 @router.post("/findings/{finding_id}/tickets", status_code=202, responses=problems(NotFound, Conflict))
@@ -168,10 +163,9 @@ async def request_ticket(
 
     The tracker is contacted after the response. Get the finding to see the ticket's URL or the error.
     """
-    ticket = await tickets.request_ticket(
+    return await tickets.request_ticket(
         access.conn, access.workspace_id, finding_id, access.audit_context(None), body.integration, body.link
     )
-    return FindingTicket.model_validate(ticket)
 
 
 @router.get("/findings/{finding_id}/timeline", responses=problems(NotFound))

@@ -3,7 +3,6 @@
 import re
 from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta
-from ipaddress import IPv4Address, IPv6Address
 from typing import Annotated, Literal, Self, cast
 from uuid import UUID
 
@@ -12,16 +11,21 @@ from pydantic import AfterValidator, BeforeValidator, Field, StringConstraints, 
 from api.dependencies import PageQuery
 from api.integrations.schemas import IntegrationName
 from api.schemas import Printable, RequestModel, ResponseModel, ScopeParams
-from runlane.alerts.integrations.tickets import TicketState
+from runlane.alerts.integrations.tickets import FindingTicket
 from runlane.core.errors import Invalid
-from runlane.inventory.queries import InventoryFilter
+from runlane.core.read_models import described, read_model
+from runlane.inventory.queries import (
+    Finding,
+    InventoryFilter,
+    Service,
+    Severity,
+    Verdict,
+)
 from runlane.inventory.sources.marks import HostMark
 from runlane.inventory.triage import MAX_FINDINGS, OPEN_STATUSES, FindingChanges, FindingStatus
 from runlane.knowledge.queries import SubjectRow
 from runlane.workspaces.api_keys import Principal
 
-Severity = Literal["info", "low", "medium", "high", "critical"]
-Verdict = Literal["confirmed", "affected", "possible", "disputed", "fixed"]
 StatusFilter = Literal[
     "open", "confirmed", "unreachable", "resolved", "closed", "accepted", "false_positive", "any"
 ]
@@ -67,54 +71,10 @@ def _resolve_assignee(name: str, caller: Principal) -> str:
     return (caller.name if name == "me" else name).lower()
 
 
-class TriageDecision(ResponseModel):
-    """The most recent manual status change of a finding."""
-
-    by: str | None = Field(description="The name of the member or API key that made the change.")
-    reason: str | None
-    at: datetime
-
-
 class TriageResponse(ResponseModel):
     """The result of triaging one or more findings."""
 
     changed: int = Field(description="The number of findings that changed or got a comment.")
-
-
-class _Entry(ResponseModel):
-    id: UUID
-    run_id: UUID | None = Field(
-        description="The run that first found the entry. Null if the run was deleted."
-    )
-    first_seen: datetime
-    last_seen: datetime
-    stale_at: datetime | None = Field(description="Set if no run has confirmed the entry for a long time.")
-
-
-class Host(_Entry):
-    """A domain name or IP address that belongs to a scan target, such as a discovered subdomain."""
-
-    target_id: UUID
-    value: str
-    network_id: UUID | None = Field(description="The internal network, if the host is in one.")
-    is_primary: bool
-    enabled: bool
-    marks: list[HostMark] = Field(
-        description="`unlisted`: it is live, but no provider lists it. `dangling`: a record points nowhere. "
-        "`released`: the address has left the AWS account and is no longer scanned."
-    )
-    records: dict[str, object]
-    addresses: list[IPv4Address | IPv6Address]
-    tags: list[str] = Field(description="The host's own tags. Those of its targets also select it.")
-    note: str
-    created_at: datetime
-    gone_at: datetime | None
-
-
-class _HostEntry(_Entry):
-    host_id: UUID
-    target_id: UUID
-    host: str
 
 
 class DeletedHost(ResponseModel):
@@ -123,34 +83,6 @@ class DeletedHost(ResponseModel):
     id: UUID
     target_id: UUID
     value: str
-
-
-class Service(_HostEntry):
-    """An open port on a host, and the service that listens on it."""
-
-    port: int
-    protocol: str
-    address: IPv4Address | IPv6Address | None
-    banner: str | None
-    service: str | None = Field(description="The application protocol, such as `ssh`.")
-    product: str | None
-    version: str | None
-    cpe: list[str]
-    is_tls: bool | None
-    scheme: str | None
-    url: str | None
-    status: int | None
-    title: str | None
-    server: str | None
-    tls: dict[str, object] | None = Field(description="The TLS session and certificate.")
-    technologies: list[str]
-    web_seen_at: datetime | None
-    checked_at: datetime | None = Field(description="When a run last completed its checks; null if none has.")
-    closed_at: datetime | None
-    other_hosts: list[str] = Field(
-        description="Up to 100 other hosts that reach it. HTTP and TLS have an entry per name instead."
-    )
-    has_more_hosts: bool = Field(description="Whether `other_hosts` is incomplete. `per_host` lists all.")
 
 
 class HttpRedirect(ResponseModel):
@@ -172,87 +104,12 @@ class HttpResponse(ResponseModel):
     favicon_sha256: str | None
 
 
+@read_model
 class ServiceDetail(Service):
     """A service with its latest HTTP response."""
 
     response: HttpResponse | None
-    advisory_coverage: list[str] = Field([], description="What its products were matched with, in words.")
-
-
-class Url(_HostEntry):
-    """A URL found by a crawl."""
-
-    service_id: UUID | None
-    url: str
-    status: int | None
-    content_type: str | None
-    found_in: str | None
-    gone_at: datetime | None
-
-
-class FindingMatch(ResponseModel):
-    """One location, such as a URL, at which a scanner detected a finding. A finding can have several."""
-
-    matched_at: str | None = None
-    evidence: str | None = None
-    transcript: str | None = None
-    reproduction: str | None = None
-
-
-class Finding(_HostEntry):
-    """A vulnerability or misconfiguration found on a host."""
-
-    service_id: UUID | None
-    tool_id: str | None
-    check_id: str
-    name: str
-    severity: Severity = Field(description="`severity_override` if it is set, or else `reported_severity`.")
-    reported_severity: Severity
-    severity_override: Severity | None
-    location: str = Field(description="The URL, `host:port` or host.")
-    hosts: list[str] = Field(description="The affected names and addresses that were scanned, up to 100.")
-    host_count: int
-    addresses: list[str] = Field(description="The addresses on which they are affected, up to 100.")
-    address_count: int
-    url: str | None
-    port: int | None
-    protocol: str | None
-    discriminator: str | None = Field(description="Distinguishes findings of one check at one location.")
-    matched_at: str | None = Field(description="The location exactly as the tool reported it.")
-    description: str | None
-    evidence: str | None
-    remediation: str | None
-    reference_urls: list[str]
-    reproduction: str | None
-    matches: list[FindingMatch]
-    cwe: list[str]
-    cve: list[str]
-    cvss_score: float | None
-    cvss_vector: str | None
-    epss_score: float | None
-    cpe: list[str]
-    tags: list[str]
-    status: FindingStatus
-    triage: TriageDecision | None = Field(
-        description="The manual triage decision. Null if a run set the status."
-    )
-    status_reason: str | None = Field(description="Why the latest run neither saw it nor proved a fix.")
-    rechecked_at: datetime | None = Field(description="When a run last looked for it without finding it.")
-    unreachable_at: datetime | None
-    resolved_at: datetime | None
-    closed_at: datetime | None
-    assignee: str | None
-    due_on: date | None
-    is_overdue: bool
-    accepted_until: date | None
-    is_exploited: bool = Field(description="Whether attackers are known to exploit the vulnerability.")
-    group_key: str
-    verdict: Verdict | None = Field(description="Set for an exposure, which was inferred from a version.")
-    upgrade: str | None
-    product: str | None
-    version: str | None
-    fixed_in: str | None
-    citations: list[dict[str, object]] = Field(description="The statements on which the verdict rests.")
+    advisory_coverage: list[str] = described("What its products were matched with, in words.")
 
 
 class FindingGroup(ResponseModel):
@@ -279,16 +136,6 @@ class FindingActivity(ResponseModel):
     created_at: datetime
 
 
-class FindingTicket(ResponseModel):
-    """A finding's ticket in one issue tracker."""
-
-    integration_id: UUID
-    integration: str = Field(description="The integration's name.")
-    state: TicketState
-    url: str | None
-    error: str | None = Field(description="Why the ticket may not be up to date, or was not created.")
-
-
 class TicketRequest(RequestModel):
     """The ticket to create or link."""
 
@@ -300,6 +147,7 @@ class TicketRequest(RequestModel):
     )
 
 
+@read_model
 class FindingDetail(Finding):
     """A finding with its tickets, and information about its CVEs from security advisories.
 
@@ -308,23 +156,6 @@ class FindingDetail(Finding):
 
     advisories: list[SubjectRow]
     tickets: list[FindingTicket]
-
-
-class Screenshot(ResponseModel):
-    """The metadata of a screenshot of a web service."""
-
-    id: UUID
-    run_id: UUID
-    service_id: UUID
-    job_id: UUID
-    host_id: UUID
-    target_id: UUID
-    host: str
-    url: str
-    width: int
-    height: int
-    size_bytes: int
-    observed_at: datetime
 
 
 class EntryFilters(ScopeParams):

@@ -18,14 +18,8 @@ from api.dependencies import (
     idempotent_request,
 )
 from api.jobs.schemas import (
-    AttemptDetail,
-    BacklogEntry,
     CancelJobs,
-    Job,
     JobCancelled,
-    JobDetail,
-    JobDiagnosis,
-    JobError,
     JobQuery,
     Operation,
     RerunJob,
@@ -49,6 +43,8 @@ from runlane.maintenance.workflow_health import explain_workflow
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs import bulk, cancel, queries, rerun
 from runlane.registry.runs.attempts import (
+    AttemptDetail,
+    JobError,
     StoredResult,
     get_stored_result,
     list_attempts,
@@ -56,7 +52,8 @@ from runlane.registry.runs.attempts import (
     result_gone,
 )
 from runlane.registry.runs.bulk import CancelFilter
-from runlane.registry.runs.explain import explain_job, explain_run, list_backlog
+from runlane.registry.runs.explain import BacklogEntry, JobDiagnosis, explain_job, explain_run, list_backlog
+from runlane.registry.runs.queries import Job, JobDetail
 from runlane.scanning.tools.staged import TooManyBytes, filter_lines
 
 router = create_router("jobs")
@@ -101,7 +98,7 @@ async def cancel_jobs(
 @router.get("/jobs/{job_id}", responses=problems(NotFound))
 async def get_job(access: ReadJobs, job_id: JobId) -> JobDetail:
     """Get a job with its input, attempts and errors."""
-    return JobDetail.model_validate(await queries.get_job(access.conn, access.workspace_id, job_id))
+    return await queries.get_job(access.conn, access.workspace_id, job_id)
 
 
 @router.post("/jobs/{job_id}/cancel", responses=problems(NotFound, Conflict))
@@ -225,8 +222,7 @@ async def _read_job_lines(reader: JobReader, result: StoredResult) -> bytes:
 async def get_job_pending_reasons(access: ReadJobs, resources: AppResources, job_id: JobId) -> JobDiagnosis:
     """Explain why a job has not started. Lists each condition for starting, and whether it is met."""
     async with resources.system_connection(access.workspace_id) as conn:
-        found = await explain_job(conn, access.workspace_id, job_id)
-    return JobDiagnosis.model_validate(found)
+        return await explain_job(conn, access.workspace_id, job_id)
 
 
 @router.get("/backlog")

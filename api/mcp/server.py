@@ -34,9 +34,9 @@ from api.dependencies import get_resources, open_access
 from api.mcp.tools import TOOLS, AgentAccess, AgentTool
 from api.middleware import MAX_BODY_BYTES, get_request_id
 from api.problems import to_problem
-from api.schemas import ResponseModel
 from runlane.core import names
 from runlane.core.errors import Forbidden
+from runlane.core.read_models import get_adapter, to_json
 from runlane.workspaces.api_keys import Permission
 
 _INSTRUCTIONS: Final = (
@@ -109,7 +109,7 @@ def _describe_tool(name: str) -> Tool:
         title=tool.title,
         description=f"{inspect.getdoc(tool.run)}\n\nPermission: {tool.permission}.",
         input_schema=tool.arguments_type.model_json_schema(),
-        output_schema=tool.result_type.model_json_schema(mode="serialization"),
+        output_schema=get_adapter(tool.result_type).json_schema(mode="serialization"),
         annotations=ToolAnnotations(
             read_only_hint=tool.is_read_only,
             destructive_hint=is_scan,
@@ -130,14 +130,14 @@ async def _call_tool(context: ServerRequestContext[Any], params: CallToolRequest
         )
     request = cast(Request, context.request)  # Always set by the HTTP transport.
     try:
-        content = (await _call(tool, request, params.arguments or {})).model_dump(mode="json")
+        content = to_json(await _call(tool, request, params.arguments or {}))
         return CallToolResult(content=[_text(content)], structured_content=content)
     except Exception as error:  # noqa: BLE001  # The SDK would send the raw exception text to the client.
         problem = to_problem(error, names.MCP_PATH).as_json(get_request_id(request.scope))
         return CallToolResult(content=[_text(problem)], is_error=True)
 
 
-async def _call(tool: AgentTool[Any], request: Request, arguments: Mapping[str, object]) -> ResponseModel:
+async def _call(tool: AgentTool[Any], request: Request, arguments: Mapping[str, object]) -> object:
     try:
         async with open_access(request, get_principal(request), tool.permission) as access:
             caller = (access.conn, access.workspace_id, access.principal, access.traceparent)

@@ -16,7 +16,6 @@ from api.members.schemas import (
     NewInvitation,
     NewPermissionGroup,
     PermissionGroup,
-    Session,
 )
 from api.problems import problems
 from api.resources import Resources
@@ -28,6 +27,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.workspaces import members, sessions
+from runlane.workspaces.sessions import OpenSession
 
 router = create_router("members")
 
@@ -125,23 +125,24 @@ async def remove_member(access: WorkspaceAdmin, member_id: MemberId, reason: Rea
 
 
 @router.get("/sessions")
-async def list_sessions(access: WorkspaceAdmin, resources: AppResources, query: Paging) -> PageOf[Session]:
+async def list_sessions(
+    access: WorkspaceAdmin, resources: AppResources, query: Paging
+) -> PageOf[OpenSession]:
     """List the members' open console sessions. Sort by `created_at`."""
     idle_timeout = timedelta(minutes=resources.settings.session_idle_minutes)
     page = await sessions.list_sessions(access.conn, access.workspace_id, idle_timeout, query.page)
-    return PageOf[Session].model_validate(page)
+    return PageOf[OpenSession].model_validate(page)
 
 
 @router.delete("/sessions/{session_id}", responses=problems(NotFound))
 async def end_session(
     access: WorkspaceAdmin, session_id: SessionId, reason: ReasonQuery = None, everywhere: Everywhere = False
-) -> Session:
+) -> OpenSession:
     """End a console session. The caller must have every permission that its member has."""
     audit = access.audit_context(reason)
-    row = await sessions.end_session(
+    return await sessions.end_session(
         access.conn, access.workspace_id, session_id, access.principal, audit, everywhere=everywhere
     )
-    return Session.model_validate(row)
 
 
 @router.get("/permission-groups")

@@ -36,18 +36,6 @@ class MemberLink(Member):
     url: str = Field(description="A one-time link that is shown only here, or the single sign-on page.")
 
 
-class Session(ResponseModel):
-    """A member's open session in the web console."""
-
-    id: UUID
-    member_id: UUID
-    member: str
-    issued_by: list[str] = Field(description="The link's creator, followed by those who issued their access.")
-    created_at: datetime
-    active_at: datetime = Field(description="The last request, accurate to a minute.")
-    expires_at: datetime
-
-
 class MemberGroup(ReasonRequest):
     """The permission group to put a member in."""
 

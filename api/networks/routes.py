@@ -7,12 +7,13 @@ from fastapi import Path, Response
 
 from api.dependencies import Paging, ReadTargets, WriteWorkers
 from api.etags import IfMatch, parse_if_match, with_etag
-from api.networks.schemas import Network, NetworkPatch, NewNetwork
+from api.networks.schemas import NetworkPatch, NewNetwork
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.inventory.targets import networks
+from runlane.inventory.targets.networks import Network
 
 router = create_router("networks")
 
@@ -31,14 +32,14 @@ async def create_network(access: WriteWorkers, body: NewNetwork, response: Respo
     """Create an internal network. Its CIDRs may overlap those of other networks, but not each other."""
     audit = access.audit_context(None)
     row = await networks.create_network(access.conn, access.workspace_id, body.name, body.cidrs, audit)
-    return with_etag(response, Network.model_validate(row))
+    return with_etag(response, row)
 
 
 @router.get("/networks/{network_id}", responses=problems(NotFound))
 async def get_network(access: ReadTargets, network_id: NetworkId, response: Response) -> Network:
     """Get an internal network."""
     row = await networks.get_network(access.conn, access.workspace_id, network_id)
-    return with_etag(response, Network.model_validate(row))
+    return with_etag(response, row)
 
 
 @router.patch("/networks/{network_id}", responses=problems(NotFound, Conflict, Stale, PreconditionRequired))
@@ -56,7 +57,7 @@ async def update_network(
     changes = networks.NetworkUpdate(parse_if_match(if_match), body.name, body.cidrs)
     audit = access.audit_context(None)
     row = await networks.update_network(access.conn, access.workspace_id, network_id, changes, audit)
-    return with_etag(response, Network.model_validate(row))
+    return with_etag(response, row)
 
 
 @router.delete("/networks/{network_id}", responses=problems(NotFound, Conflict))
@@ -65,7 +66,6 @@ async def delete_network(access: WriteWorkers, network_id: NetworkId, reason: Re
 
     This fails if a target, worker, active API key, rate limit, exclusion or blackout window refers to it.
     """
-    row = await networks.delete_network(
+    return await networks.delete_network(
         access.conn, access.workspace_id, network_id, access.audit_context(reason)
     )
-    return Network.model_validate(row)

@@ -1,12 +1,10 @@
 """Request and response models for internal networks."""
 
-from datetime import datetime
 from typing import Annotated
-from uuid import UUID
 
 from pydantic import Field, StringConstraints
 
-from api.schemas import Printable, RequestModel, ResponseModel
+from api.schemas import Printable, RequestModel
 from runlane.scanning.tools.targets import MAX_CIDRS
 
 NetworkName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
@@ -32,14 +30,3 @@ class NetworkPatch(RequestModel):
 
     name: NetworkName | None = None
     cidrs: Cidrs | None = None
-
-
-class Network(ResponseModel):
-    """An internal network: a named set of address ranges (CIDRs) with its own scan workers."""
-
-    id: UUID
-    name: str
-    cidrs: list[str]
-    version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
-    created_by: str | None
-    created_at: datetime

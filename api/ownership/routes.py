@@ -10,7 +10,6 @@ from api.ownership.schemas import (
     AnnotateHostRequest,
     DecidedDomains,
     DecideDomainsRequest,
-    HostAnnotations,
     Origins,
     RelatedDomain,
     RelatedDomainQuery,
@@ -21,6 +20,7 @@ from api.schemas import PageOf
 from api.targets.schemas import UpdateTagsRequest, UpdateTagsResult
 from runlane.core.errors import Conflict, NotFound
 from runlane.inventory import annotations, origins, related_domains
+from runlane.inventory.annotations import HostAnnotations
 from runlane.inventory.targets.service import TagUpdate
 
 router = create_router("inventory")
@@ -49,10 +49,8 @@ async def update_host_tags(access: WriteTargets, body: UpdateTagsRequest) -> Upd
 async def annotate_host(access: WriteTargets, host_id: HostId, body: AnnotateHostRequest) -> HostAnnotations:
     """Set a host's tags or note."""
     audit = access.audit_context(body.reason)
-    return HostAnnotations.model_validate(
-        await annotations.annotate_host(
-            access.conn, access.workspace_id, host_id, audit, tags=body.tags, note=body.note
-        )
+    return await annotations.annotate_host(
+        access.conn, access.workspace_id, host_id, audit, tags=body.tags, note=body.note
     )
 
 

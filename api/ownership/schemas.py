@@ -39,15 +39,6 @@ class AnnotateHostRequest(ReasonRequest):
     note: Note | None = Field(None, description="Empty text removes the note.")
 
 
-class HostAnnotations(ResponseModel):
-    """The tags and the note of a host."""
-
-    id: UUID
-    value: str
-    tags: list[str]
-    note: str
-
-
 class RelatedDomain(ResponseModel):
     """A registrable domain outside the targets that a certificate or redirect of a host names."""
 

@@ -14,14 +14,14 @@ from api.dependencies import (
     WritePolicies,
     WritePoliciesOrPlatform,
 )
-from api.pauses.schemas import Pause, PauseRequest, Pauses
+from api.pauses.schemas import PauseRequest, Pauses
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound
 from runlane.inventory.scopes import Scope, name_scope
 from runlane.registry.policies import pauses
-from runlane.registry.policies.pauses import NewPause, PauseRow
+from runlane.registry.policies.pauses import NewPause, Pause
 
 router = create_router("pauses")
 
@@ -65,7 +65,7 @@ async def create_platform_pause(access: PlatformAdmin, body: ReasonRequest | Non
     return await _to_response(access, result.row)
 
 
-async def _to_response(access: Access | PlatformAccess, row: PauseRow) -> Pause:
+async def _to_response(access: Access | PlatformAccess, row: Pause) -> Pause:
     if row.workspace_id:
         row = replace(row, scope=await name_scope(access.conn, row.workspace_id, row.scope))
-    return Pause.model_validate(row)
+    return row

@@ -12,8 +12,6 @@ from api.projects.schemas import (
     NewProject,
     Project,
     ProjectDetail,
-    ProjectHost,
-    ProjectLink,
     ProjectPatch,
     ProjectRule,
     ProjectSettings,
@@ -26,6 +24,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.inventory.projects import service
 from runlane.inventory.projects.model import MembershipRule
+from runlane.inventory.projects.service import ProjectHost
 from runlane.workspaces.api_keys import Permission
 
 router = create_router("projects")
@@ -107,9 +106,7 @@ async def list_project_hosts(
 async def _to_detail(access: Access, row: service.ProjectWithRules) -> ProjectDetail:
     project = ProjectDetail.model_validate(row)
     links = {
-        name: [
-            ProjectLink.model_validate(each) for each in await load(access.conn, access.workspace_id, row.id)
-        ]
+        name: await load(access.conn, access.workspace_id, row.id)
         for name, permission, load in (
             ("schedules", Permission.RUNS_READ, service.list_schedules),
             ("channels", Permission.INTEGRATIONS_READ, service.list_channels),

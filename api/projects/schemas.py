@@ -9,6 +9,7 @@ from pydantic import Field, StringConstraints
 from api.schemas import Printable, RequestModel, ResponseModel
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.inventory.projects.model import MAX_DAYS_TO_FIX, MAX_RULES, RuleKind
+from runlane.inventory.projects.service import ProjectLink
 
 ProjectName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 
@@ -73,13 +74,6 @@ class Project(ResponseModel):
     weekly_summary: bool
 
 
-class ProjectLink(ResponseModel):
-    """A schedule or integration whose scope names a project."""
-
-    id: UUID
-    name: str
-
-
 class ProjectDetail(Project):
     """A project with its rules and host count."""
 
@@ -87,12 +81,3 @@ class ProjectDetail(Project):
     hosts: int = Field(description="The current number of hosts. It lags briefly after a rule change.")
     schedules: list[ProjectLink] | None = Field(None, description="Null without `runs:read`.")
     channels: list[ProjectLink] | None = Field(None, description="Null without `integrations:read`.")
-
-
-class ProjectHost(ResponseModel):
-    """A host in a project, and the time it was added."""
-
-    id: UUID
-    target_id: UUID
-    value: str
-    since: datetime

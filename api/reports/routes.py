@@ -8,7 +8,7 @@ from fastapi import Query, Response
 from api.dependencies import ReadInventory
 from api.openapi import binary_response
 from api.problems import problems
-from api.reports.schemas import ReportQuery, RunDiff, RunTotals
+from api.reports.schemas import ReportQuery
 from api.routers import create_router
 from api.runs.routes import RunId
 from runlane.bridge.bus.audit import AuditAction, AuditEntry, record_audit
@@ -16,9 +16,10 @@ from runlane.core import names
 from runlane.core.errors import NotFound
 from runlane.core.offload import run_in_thread
 from runlane.inventory import history
+from runlane.inventory.history import RunDiff
 from runlane.reports.formats import MEDIA_TYPES, render
 from runlane.reports.model import build_report
-from runlane.reports.totals import count_run_results
+from runlane.reports.totals import RunTotals, count_run_results
 from runlane.workspaces.api_keys import Permission
 
 router = create_router("inventory")
@@ -54,7 +55,7 @@ async def download_report(access: ReadInventory, query: Annotated[ReportQuery, Q
 @router.get("/runs/{run_id}/totals", responses=problems(NotFound))
 async def get_run_totals(access: ReadInventory, run_id: RunId) -> RunTotals:
     """Count the services and findings that a run saw. Unlike a report, this has no size limit."""
-    return RunTotals.model_validate(await count_run_results(access.conn, access.workspace_id, run_id))
+    return await count_run_results(access.conn, access.workspace_id, run_id)
 
 
 @router.get("/runs/{run_id}/diff", responses=problems(NotFound))
@@ -67,4 +68,4 @@ async def diff_run(
 
     Set `base` to compare with a specific run instead.
     """
-    return RunDiff.model_validate(await history.diff_run(access.conn, access.workspace_id, run_id, base))
+    return await history.diff_run(access.conn, access.workspace_id, run_id, base)

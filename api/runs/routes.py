@@ -15,7 +15,6 @@ from api.dependencies import (
     WriteRuns,
     idempotent_request,
 )
-from api.pauses.schemas import Pause
 from api.problems import problems
 from api.resources import Resources
 from api.routers import create_router
@@ -24,11 +23,8 @@ from api.runs.schemas import (
     NewRun,
     Rerun,
     RerunRun,
-    Run,
     RunCancelled,
     RunDetail,
-    RunOutcome,
-    RunPlan,
     RunProgress,
     RunQuery,
     RunRef,
@@ -39,17 +35,18 @@ from api.runs.schemas import (
 from api.schemas import PageOf, ReasonRequest, get_reason
 from runlane.bridge.bus.audit import StepIdentity
 from runlane.core.errors import Conflict, NotFound
+from runlane.core.read_models import get_values, to_json
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.policies import pauses
-from runlane.registry.policies.pauses import NewPause
+from runlane.registry.policies.pauses import NewPause, Pause
 from runlane.registry.runs import approvals, cancel, rerun, start
 from runlane.registry.runs import queries as run_queries
 from runlane.registry.runs.outcome import get_run_outcome
-from runlane.registry.runs.plan import build_plan, draft_run
-from runlane.registry.runs.queries import get_progress
+from runlane.registry.runs.plan import RunPlan, build_plan, draft_run
+from runlane.registry.runs.queries import Run, get_progress
 from runlane.registry.runs.start import RunRequest
 from workflows.starters import RunToStart
 
@@ -91,7 +88,7 @@ async def start_run(
     request = build_request(access, body)
     if query.plan:
         plan = await _plan_run(access, resources, request)
-        return JSONResponse(plan.model_dump(mode="json"))
+        return JSONResponse(to_json(plan))
     is_replay = True
 
     async def create() -> StoredResponse:
@@ -128,11 +125,8 @@ def build_request(access: Access, body: NewRun) -> RunRequest:
 async def get_run(access: ReadRuns, resources: AppResources, run_id: RunId) -> RunDetail:
     """Get a run with its steps and job counts. A finished run also lists what it did not scan."""
     found = await run_queries.get_run(access.conn, access.workspace_id, run_id, resources.job_counts)
-    run = RunDetail.model_validate(found)
-    if run.closed_at is None:
-        return run
-    outcome = await get_run_outcome(access.conn, access.workspace_id, run_id)
-    return run.model_copy(update={"summary": RunOutcome.model_validate(outcome)})
+    outcome = await get_run_outcome(access.conn, access.workspace_id, run_id) if found.closed_at else None
+    return RunDetail(**get_values(found), summary=outcome)
 
 
 @router.post("/runs/{run_id}/cancel", responses=problems(NotFound, Conflict))
@@ -165,7 +159,7 @@ async def pause_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | None
     """Pause a run. Running jobs finish, and no new ones start until it is resumed."""
     request = NewPause(access.workspace_id, run_id=run_id)
     result = await pauses.create_pause(access.conn, request, access.audit_context(get_reason(body)))
-    return Pause.model_validate(result.row)
+    return result.row
 
 
 @router.post(
@@ -239,4 +233,4 @@ async def _plan_run(access: Access, resources: Resources, request: RunRequest) -
             await load_routes(conn, access.workspace_id, toolset, allow_shared=draft.allow_shared)
             for toolset in draft.toolsets
         ]
-    return RunPlan.model_validate(build_plan(draft, routes))
+    return build_plan(draft, routes)

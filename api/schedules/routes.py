@@ -10,12 +10,14 @@ from api.dependencies import Access, IdempotencyKey, Paging, ReadRuns, WriteRuns
 from api.etags import IfMatch, etag, parse_if_match
 from api.problems import problems
 from api.routers import create_router
-from api.schedules.schemas import NewSchedule, Schedule, ScheduleFiring, ScheduleUpdate
+from api.schedules.schemas import NewSchedule, Schedule, ScheduleUpdate
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
+from runlane.core.read_models import from_json, to_json
 from runlane.db.idempotency import StoredResponse, run_once
 from runlane.inventory.scopes import name_scope
 from runlane.registry.automation import firings, schedules
+from runlane.registry.automation.firings import ScheduleFiring
 
 router = create_router("schedules")
 
@@ -92,12 +94,12 @@ async def trigger_schedule(
         firing = await firings.fire_now(
             conn, access.workspace_id, schedule_id, access.audit_context(request.reason)
         )
-        return StoredResponse(200, ScheduleFiring.model_validate(firing).model_dump(mode="json"))
+        return StoredResponse(200, to_json(firing))
 
     stored = await run_once(
         conn, idempotent_request(access, f"{ROUTE}/{schedule_id}/run", key, request), trigger
     )
-    return ScheduleFiring.model_validate(stored.response)
+    return from_json(ScheduleFiring, stored.response)
 
 
 @router.get("/schedules/{schedule_id}/firings", responses=problems(NotFound))

@@ -26,7 +26,6 @@ from runlane.core.schedule_spec import (
     MAX_JITTER_S,
     MIN_CATCH_UP_S,
     MIN_EVERY_S,
-    FiringOutcome,
     Overlap,
 )
 from runlane.registry.lifecycle.states import Priority
@@ -177,14 +176,3 @@ class Schedule(ResponseModel):
     paused_at: datetime | None
     deleted_at: datetime | None
     next_firings: list[datetime] = Field(description="Upcoming times without jitter; empty while paused.")
-
-
-class ScheduleFiring(ResponseModel):
-    """One time at which a schedule was due, and whether it started a run."""
-
-    due_at: datetime = Field(description="The scheduled time, without jitter.")
-    outcome: FiringOutcome
-    reason: str | None
-    run_id: UUID | None
-    requested_by: str | None = Field(description="The user who triggered the firing manually, if any.")
-    recorded_at: datetime

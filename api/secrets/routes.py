@@ -8,11 +8,12 @@ from api.dependencies import AppResources, PlatformAdmin, ReadRuns, WriteSecrets
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, ReasonQuery
-from api.secrets.schemas import Secret, SecretsRotated, SecretValue
+from api.secrets.schemas import SecretsRotated, SecretValue
 from runlane.alerts.integrations import secrets as integration_secrets
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.secret_refs import MAX_SECRET_NAME
 from runlane.workspaces import second_factors, secrets
+from runlane.workspaces.secrets import Secret
 
 router = create_router("secrets")
 
@@ -38,15 +39,13 @@ async def set_secret(
     Runs refer to the secret by name.
     """
     secret = secrets.NewSecret(access.workspace_id, name, body.value.get_secret_value())
-    row = await secrets.set_secret(access.conn, secret, resources.keyring, access.audit_context(body.reason))
-    return Secret.model_validate(row)
+    return await secrets.set_secret(access.conn, secret, resources.keyring, access.audit_context(body.reason))
 
 
 @router.delete("/secrets/{name}", responses=problems(NotFound))
 async def delete_secret(access: WriteSecrets, name: SecretName, reason: ReasonQuery = None) -> Secret:
     """Delete a secret. Pending jobs that refer to it fail when a worker takes them."""
-    row = await secrets.delete_secret(access.conn, access.workspace_id, name, access.audit_context(reason))
-    return Secret.model_validate(row)
+    return await secrets.delete_secret(access.conn, access.workspace_id, name, access.audit_context(reason))
 
 
 @router.post("/platform/secrets/rotate")

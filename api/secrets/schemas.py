@@ -1,8 +1,6 @@
 """Request and response models for secrets."""
 
-from datetime import datetime
 from typing import Annotated
-from uuid import UUID
 
 from pydantic import AfterValidator, Field, SecretStr
 
@@ -28,16 +26,6 @@ class SecretValue(ReasonRequest):
         max_length=MAX_VALUE_LENGTH,
         description="Passed to tools; never returned.",
     )
-
-
-class Secret(ResponseModel):
-    """A secret without its value."""
-
-    id: UUID
-    name: str
-    key_id: str = Field(description="The ID of the encryption key.")
-    created_at: datetime
-    rotated_at: datetime | None = Field(description="The time the value was last replaced.")
 
 
 class SecretsRotated(ResponseModel):

@@ -9,11 +9,13 @@ from api.dependencies import Access, AppResources, Paging, ReadTargets, WriteTar
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
-from api.sources.schemas import NewSource, RecordQuery, Source, SourceRecord, SourceUpload
+from api.sources.schemas import NewSource, RecordQuery, SourceUpload
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.errors import Conflict, NotFound, TooLarge
 from runlane.inventory.sources import marks, service
+from runlane.inventory.sources.marks import SourceRecord
 from runlane.inventory.sources.model import SourceKind
+from runlane.inventory.sources.service import Source
 from runlane.workspaces.api_keys import Permission
 
 router = create_router("sources")
@@ -60,16 +62,15 @@ async def save(
     policy = EgressPolicy.from_settings(
         resources.settings.outbound_allowed_networks, resources.settings.platform_urls
     )
-    row = await service.save_source(
+    return await service.save_source(
         access.conn, access.workspace_id, source, policy, access.audit_context(None)
     )
-    return Source.model_validate(row)
 
 
 @router.get("/sources/{source_id}", responses=problems(NotFound))
 async def get_source(access: ReadTargets, source_id: SourceId) -> Source:
     """Get a source and the result of its last sync."""
-    return Source.model_validate(await service.get_source(access.conn, access.workspace_id, source_id))
+    return await service.get_source(access.conn, access.workspace_id, source_id)
 
 
 @router.get("/sources/{source_id}/records", responses=problems(NotFound))
@@ -85,14 +86,12 @@ async def list_source_records(
 @router.post("/sources/{source_id}/sync", status_code=202, responses=problems(NotFound))
 async def sync_source(access: WriteTargets, source_id: SourceId) -> Source:
     """Start a sync now, unless one is waiting or running."""
-    row = await service.request_sync(access.conn, access.workspace_id, source_id, access.audit_context(None))
-    return Source.model_validate(row)
+    return await service.request_sync(access.conn, access.workspace_id, source_id, access.audit_context(None))
 
 
 @router.delete("/sources/{source_id}", responses=problems(NotFound))
 async def delete_source(access: WriteTargets, source_id: SourceId, reason: ReasonQuery = None) -> Source:
     """Delete a source and its records. Hosts and targets are kept."""
-    row = await service.delete_source(
+    return await service.delete_source(
         access.conn, access.workspace_id, source_id, access.audit_context(reason)
     )
-    return Source.model_validate(row)

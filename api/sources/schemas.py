@@ -1,13 +1,11 @@
 """Request and response models for sources of hosts."""
 
-from datetime import datetime
 from typing import Annotated, Literal
-from uuid import UUID
 
 from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
-from api.schemas import NetworkRef, Printable, RequestModel, ResponseModel, ShortValue
+from api.schemas import NetworkRef, Printable, RequestModel, ShortValue
 from runlane.clients.egress_policy import MAX_URL_LENGTH
 from runlane.inventory.sources.marks import RecordMark
 from runlane.inventory.sources.model import SourceKind
@@ -52,41 +50,7 @@ class NewSource(_SourceSettings):
     )
 
 
-class Source(ResponseModel):
-    """A system that lists the workspace's hosts."""
-
-    id: UUID
-    name: str
-    kind: SourceKind
-    url: str | None
-    secret: str | None
-    zones: list[str]
-    regions: list[str]
-    network_id: UUID | None
-    create_targets: bool
-    interval_hours: int
-    created_at: datetime
-    status: Literal["syncing", "synced", "failed"]
-    error: str | None = Field(description="Why the last finished sync failed.")
-    warning: str | None
-    synced_at: datetime | None = Field(description="The end of the last complete sync.")
-    hosts: int = Field(description="The number of hosts that it listed.")
-    outside: int = Field(description="How many of these no target contained. They are not scanned.")
-
-
 class RecordQuery(PageQuery):
     mark: RecordMark | None = Field(
         default=None, description="Only records that no target contains, or that point nowhere."
     )
-
-
-class SourceRecord(ResponseModel):
-    """A zone, DNS record or host that a source lists."""
-
-    id: UUID
-    name: str
-    type: str = Field(description="A DNS record type, `HOST` for a bare host or `ADDRESS` for one at AWS.")
-    value: str
-    host_id: UUID | None
-    is_outside: bool = Field(description="Whether no target contained it in the last complete sync.")
-    dangling_reason: str | None = Field(description="The evidence that it points nowhere, if there is any.")

@@ -15,13 +15,13 @@ from api.statistics.schemas import (
     OpenFindings,
     ProgressQuery,
     RebuildResult,
-    StatisticPoint,
     StatisticQuery,
     TargetSummary,
     WorkspaceSummary,
 )
 from runlane.core.errors import NotFound
 from runlane.inventory.statistics import daily, progress, summaries
+from runlane.inventory.statistics.daily import StatisticPoint
 from runlane.inventory.statistics.model import select_metrics
 from runlane.reports.statistics import count_series
 

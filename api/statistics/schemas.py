@@ -7,7 +7,7 @@ from pydantic import Field
 
 from api.inventory.schemas import FindingFilters
 from api.schemas import Printable, ResponseModel, ScopeParams
-from runlane.inventory.statistics.model import MAX_DAYS, Granularity, StatisticKind
+from runlane.inventory.statistics.model import MAX_DAYS, Granularity
 from runlane.inventory.statistics.progress import DEFAULT_DAYS
 from runlane.registry.lifecycle.states import RunStatus
 
@@ -31,15 +31,6 @@ class ProgressQuery(FindingFilters):
     days: int = Field(
         DEFAULT_DAYS, ge=1, le=MAX_DAYS, description="The days of progress, ending today (UTC)."
     )
-
-
-class StatisticPoint(ResponseModel):
-    """A metric's value for one day, week or month. Periods without data are left out."""
-
-    metric: str
-    kind: StatisticKind = Field(description="A counter is summed; a gauge is the period's last snapshot.")
-    since: date = Field(description="The first day of the period, in UTC.")
-    value: int
 
 
 class OpenFindings(ResponseModel):

@@ -11,16 +11,14 @@ from api.routers import create_router
 from api.schemas import PageOf
 from api.targets.schemas import (
     NewTarget,
-    Target,
     TargetImport,
     TargetQuery,
-    TargetsImported,
     UpdateTagsRequest,
     UpdateTagsResult,
 )
 from runlane.core.errors import Conflict, NotFound
 from runlane.inventory.targets import service
-from runlane.inventory.targets.service import ImportRequest, TagUpdate
+from runlane.inventory.targets.service import ImportRequest, TagUpdate, Target, TargetsImported
 
 router = create_router("targets")
 
@@ -41,10 +39,9 @@ async def create_target(access: WriteTargets, body: NewTarget) -> Target:
     A non-public address must be in a range that the workspace allows. If `network` names an internal network,
     the target must be either a host name, or an address in that network's ranges.
     """
-    row = await service.create_target(
+    return await service.create_target(
         access.conn, access.workspace_id, body.value, body.network, access.actor
     )
-    return Target.model_validate(row)
 
 
 @router.post("/targets/import", responses=problems(NotFound))
@@ -54,8 +51,7 @@ async def import_targets(access: WriteTargets, body: TargetImport) -> TargetsImp
     If any line is invalid, nothing is imported and `errors` lists every invalid line.
     """
     request = ImportRequest(body.text, body.format, body.network)
-    result = await service.import_targets(access.conn, access.workspace_id, request, access.actor)
-    return TargetsImported.model_validate(result)
+    return await service.import_targets(access.conn, access.workspace_id, request, access.actor)
 
 
 @router.post("/targets/tags", responses=problems(NotFound))
@@ -71,7 +67,7 @@ async def update_target_tags(access: WriteTargets, body: UpdateTagsRequest) -> U
 @router.get("/targets/{target_id}", responses=problems(NotFound))
 async def get_target(access: ReadTargets, target_id: TargetId) -> Target:
     """Get a target."""
-    return Target.model_validate(await service.get_target(access.conn, access.workspace_id, target_id))
+    return await service.get_target(access.conn, access.workspace_id, target_id)
 
 
 @router.delete("/targets/{target_id}", responses=problems(NotFound, Conflict))
@@ -80,5 +76,4 @@ async def delete_target(access: WriteTargets, target_id: TargetId) -> Target:
 
     This fails while the target is being scanned.
     """
-    row = await service.delete_target(access.conn, access.workspace_id, target_id, access.actor)
-    return Target.model_validate(row)
+    return await service.delete_target(access.conn, access.workspace_id, target_id, access.actor)

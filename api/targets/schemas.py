@@ -1,8 +1,5 @@
 """Request and response models for targets."""
 
-from datetime import datetime
-from uuid import UUID
-
 from pydantic import Field
 
 from api.dependencies import PageQuery
@@ -37,35 +34,6 @@ class TargetImport(RequestModel):
         description="CSV rows of a target and its tags, or NDJSON with `value` and `tags`.",
         examples=['{"value": "example.com", "tags": ["shop"]}'],
     )
-
-
-class Target(ResponseModel):
-    """A domain, IP address or CIDR to scan."""
-
-    id: UUID
-    kind: str
-    value: str
-    network_id: UUID | None = Field(description="The internal network that the target is in, if any.")
-    tags: list[str]
-    created_at: datetime
-
-
-class ImportLineError(ResponseModel):
-    """An error in one line of an import. Line numbers start at 1."""
-
-    line: int
-    code: str
-    detail: str
-
-
-class TargetsImported(ResponseModel):
-    """The result of an import. If there are errors, nothing was imported."""
-
-    added: int = Field(description="The number of targets that were created.")
-    known: int = Field(description="The number of targets that already existed.")
-    tagged: int = Field(description="The number of existing targets that gained tags.")
-    errors: list[ImportLineError]
-    created: list[Target]
 
 
 class TargetQuery(ScopeParams, PageQuery):

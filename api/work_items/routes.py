@@ -26,11 +26,8 @@ from api.work_items.schemas import (
     ReleaseWorkItemsRequest,
     RetryWorkItemsRequest,
     WorkCounts,
-    WorkDeadLetter,
     WorkDeadLetterQuery,
-    WorkItem,
     WorkItemChanged,
-    WorkItemDetail,
     WorkItemsChanged,
     WorkKindInfo,
     WorkQuery,
@@ -40,8 +37,10 @@ from runlane.core.offload import run_in_thread
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.work import admin, dead_letters, enqueue, queries
+from runlane.work.dead_letters import WorkDeadLetter
 from runlane.work.kinds import AnyKind, AttemptLimits
 from runlane.work.model import NewItem, build_item
+from runlane.work.queries import WorkItem, WorkItemDetail
 from runlane.work.registry import build_payload_validator, load_kinds, require_kind
 from runlane.work.states import WorkStatus
 
@@ -143,8 +142,7 @@ async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDet
 
     Archived work items can also be fetched.
     """
-    found = await queries.get_item(access.conn, access.workspace_id, item_id)
-    return WorkItemDetail.model_validate(found)
+    return await queries.get_item(access.conn, access.workspace_id, item_id)
 
 
 @router.post("/work-items/{item_id}/retry", responses=problems(NotFound, Conflict))

@@ -1,7 +1,6 @@
 """Request and response models for work items."""
 
 from dataclasses import replace
-from datetime import datetime
 from typing import Annotated, Literal
 from uuid import UUID
 
@@ -12,8 +11,11 @@ from api.schemas import JsonObject, Printable, ReasonRequest, RequestModel, Resp
 from runlane.core import names
 from runlane.work.admin import CHUNK_SIZE
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
-from runlane.work.model import AttemptOutcome, ItemSelector
-from runlane.work.queries import ItemFilter
+from runlane.work.model import ItemSelector
+from runlane.work.queries import (
+    ItemFilter,
+    WorkCount,
+)
 from runlane.work.states import WorkStatus
 from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY, ReleaseKey
 from runlane_sdk.event_filter import EventFilter
@@ -177,117 +179,6 @@ class WorkItemsChanged(ResponseModel):
     """
 
     items: int
-
-
-class WorkItem(ResponseModel):
-    """A task in the background work queue."""
-
-    id: UUID
-    kind: str
-    queue: str
-    status: WorkStatus
-    priority: int
-    aged: int = Field(description="Priority levels gained by waiting, included in `priority`.")
-    key: str | None
-    predecessor_id: UUID | None = Field(description="The previous holder of `key`, which must end first.")
-    label: str | None
-    open_deps: int = Field(description="Number of dependencies that are not done.")
-    run_after: datetime
-    attempt: int = Field(description="Identifies the latest attempt in logs and events. Never reset.")
-    attempts: int = Field(description="Number of attempts since the item was enqueued or retried manually.")
-    failures: int = Field(description="Transient failures that count toward the attempt limit.")
-    epoch: int = Field(description="Number of manual retries so far.")
-    worker: str | None = Field(description="The worker that claimed the item last.")
-    lease_expires_at: datetime | None
-    reason: str | None = Field(description="Why the item failed or was cancelled.")
-    last_error: str | None
-    warning: str | None = Field(description="Why the item is not making progress, if a worker is missing.")
-    created_at: datetime
-    ended_at: datetime | None
-    archived_at: datetime | None
-
-
-class RelatedWorkItem(ResponseModel):
-    """A dependency or dependent of a work item."""
-
-    id: UUID
-    kind: str
-    status: WorkStatus
-    satisfied_at: datetime | None = Field(description="When the dependency was completed.")
-
-
-class WorkItemBlocker(ResponseModel):
-    """A work item that another item is waiting for.
-
-    If the blocking item has failed or was cancelled, the waiting item stays pending until an operator
-    intervenes.
-    """
-
-    id: UUID
-    kind: str
-    status: WorkStatus
-    reason: str | None
-
-
-class WorkAttempt(ResponseModel):
-    """One worker's attempt to run a work item."""
-
-    attempt: int
-    epoch: int
-    worker: str
-    claimed_at: datetime
-    lease_until: datetime
-    ended_at: datetime | None
-    outcome: AttemptOutcome | None
-    error: str | None
-    usage: object
-    log: str | None = Field(None, description="The end of what the handler logged and printed.")
-
-
-class WorkDeadLetterSummary(ResponseModel):
-    """The record of a work item's permanent failure, after which it is not retried automatically."""
-
-    epoch: int
-    attempt: int
-    kind: str
-    reason: str
-    error: str
-    created_at: datetime
-
-
-class WorkDeadLetter(WorkDeadLetterSummary):
-    """The record of a work item's permanent failure, together with that item."""
-
-    item_id: UUID
-    is_open: bool = Field(description="True until the item is retried.")
-
-
-class WorkItemDetail(WorkItem):
-    """A work item with its payload, history and related items."""
-
-    # These accept any JSON, as their columns do, so that an item with a damaged value can be inspected.
-    payload: object
-    result: object = Field(description="The value that the handler returned, once the item is done.")
-    provenance: object
-    usage: object = Field(description="Usage totals over all attempts, by counter name.")
-    progress: object
-    attempt_history: list[WorkAttempt] = Field(description="The latest 1,000 attempts, oldest first.")
-    dead_letters: list[WorkDeadLetterSummary]
-    dependencies: list[RelatedWorkItem] = Field(description="The first 1,000 items that this one depends on.")
-    dependents: list[RelatedWorkItem] = Field(description="The first 1,000 items that depend on this one.")
-    blocked_by: list[WorkItemBlocker] = Field(
-        description="Direct and indirect dependencies that block this item."
-    )
-
-
-class WorkCount(ResponseModel):
-    """The number of work items that have the same kind, status and queue."""
-
-    queue: str
-    kind: str
-    status: WorkStatus
-    items: int
-    due: int = Field(description="How many of these items can be claimed now.")
 
 
 class WorkCounts(ResponseModel):

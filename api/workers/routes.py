@@ -9,12 +9,14 @@ from api.dependencies import AppResources, Paging, ReadWorkers, WriteWorkers, Wr
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
-from api.workers.schemas import Worker, WorkerActionResult, WorkerDetail, WorkerInvitation, WorkerRotation
+from api.workers.schemas import WorkerActionResult, WorkerRotation
 from runlane.core.errors import Conflict, NotFound
 from runlane.registry.fleet import invitations
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.credentials import request_rotation
+from runlane.registry.fleet.invitations import WorkerInvitation
 from runlane.registry.runs import queries
+from runlane.registry.runs.queries import Worker, WorkerDetail
 
 router = create_router("workers")
 
@@ -35,16 +37,15 @@ async def invite_worker(
 ) -> WorkerInvitation:
     """Create the command that enrolls one scan worker. The worker is revoked together with the caller."""
     endpoints = resources.settings.public_endpoints
-    invitation = await invitations.invite_worker(
+    return await invitations.invite_worker(
         access.conn, access.workspace_id, body, endpoints, resources.pepper, access.principal
     )
-    return WorkerInvitation.model_validate(invitation)
 
 
 @router.get("/workers/{worker_id}", responses=problems(NotFound))
 async def get_worker(access: ReadWorkers, worker_id: WorkerId) -> WorkerDetail:
     """Get a scan worker, even a deleted one, with its number of running jobs."""
-    return WorkerDetail.model_validate(await queries.get_worker(access.conn, access.workspace_id, worker_id))
+    return await queries.get_worker(access.conn, access.workspace_id, worker_id)
 
 
 @router.post("/workers/{worker_id}/rotate", status_code=202, responses=_ERRORS)

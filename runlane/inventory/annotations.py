@@ -2,7 +2,6 @@
 """The tags and the note that people give a host."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
@@ -11,6 +10,7 @@ from sqlalchemy import select, update
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Invalid, NotFound
+from runlane.core.read_models import internal, read_model
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -40,22 +40,24 @@ SELECT count(*)::int AS changed, coalesce(max(tags), 0) AS max_tags FROM changed
 """
 
 
-@dataclass(frozen=True, slots=True)
-class Annotations:
+@read_model
+class HostAnnotations:
+    """The tags and the note of a host."""
+
     id: UUID
-    target_id: UUID
+    target_id: UUID = internal()
     value: str
     tags: list[str]
     note: str
 
 
-_HOSTS: Final = select(*query.columns(assets, Annotations)).where(assets.c.deleted_at.is_(None))
+_HOSTS: Final = select(*query.columns(assets, HostAnnotations)).where(assets.c.deleted_at.is_(None))
 
 
-async def get_annotations(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Annotations:
+async def get_annotations(conn: Connection, workspace_id: UUID, asset_id: UUID) -> HostAnnotations:
     """Return a host's own tags and its note, or raise `host.not_found`."""
     statement = _HOSTS.filter_by(workspace_id=workspace_id, id=asset_id)
-    found = await query.fetch_optional(conn, statement, Annotations)
+    found = await query.fetch_optional(conn, statement, HostAnnotations)
     return require_found(found, "host", asset_id, "List hosts with `runlane host list`.")
 
 
@@ -72,7 +74,7 @@ async def tag_hosts(conn: Connection, workspace_id: UUID, request: TagUpdate, au
         raise Invalid(detail, code="hosts.none", fields={"add": detail})
     scope = await resolve_scope(conn, workspace_id, request.scope, discovered=True)
     statement = _HOSTS.filter_by(workspace_id=workspace_id).where(hosts_in(workspace_id, scope))
-    hosts = await query.fetch_all(conn, statement, Annotations)
+    hosts = await query.fetch_all(conn, statement, HostAnnotations)
     # A policy may rely on the tag, so a host must not be passed over in silence.
     missing = {host for host in scope.hosts if not is_pattern(host)} - {host.value for host in hosts}
     if missing or not hosts:
@@ -91,7 +93,7 @@ async def annotate_host(
     *,
     tags: Sequence[str] | None = None,
     note: str | None = None,
-) -> Annotations:
+) -> HostAnnotations:
     """Replace a host's own tags, its note or both. None leaves a value as it is.
 
     Raises:
@@ -115,7 +117,7 @@ async def annotate_host(
 async def _update_tags(
     conn: Connection,
     workspace_id: UUID,
-    hosts: Collection[Annotations],
+    hosts: Collection[HostAnnotations],
     changes: tuple[Sequence[str], Sequence[str]],
     audit: AuditContext,
     subject: str,

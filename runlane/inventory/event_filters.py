@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.bus.queries import EventListing, EventSearch, list_events
+from runlane.bridge.bus.queries import EventPage, EventSearch, list_events
 from runlane.bridge.events import LEAVES
 from runlane.bridge.events.digests import get_severity
 from runlane.bridge.events.filters import EventFacts, check_filter, list_types, matches
@@ -172,7 +172,7 @@ async def search_events(
     event_filter: EventFilter,
     search: EventSearch,
     page: PageRequest,
-) -> EventListing:
+) -> EventPage:
     """Validate a filter, and list the matching events of one workspace, or of all (None), newest first.
 
     If few events match, a page can be short or empty although it has a `next` cursor.

@@ -18,7 +18,7 @@ from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.tables import assets, finding_counts, members, targets, vulnerabilities
 from runlane.inventory.queries import (
     UNASSIGNED,
-    FindingRow,
+    Finding,
     InventoryFilter,
     facet_conditions,
     resolve_filter,
@@ -70,7 +70,7 @@ class _GroupTotals:
 class GroupRow(_GroupTotals):
     """The matching findings of one check, or the exposures that one upgrade closes."""
 
-    worst: FindingRow
+    worst: Finding
 
     @property
     def severity(self) -> str:
@@ -186,7 +186,7 @@ async def list_groups(
     details = select_findings(workspace_id, InventoryFilter()).where(
         query.any_of(v.id, (each.worst_id for each in found.items))
     )
-    rows = {row.id: row for row in await query.fetch_all(conn, details, FindingRow)}
+    rows = {row.id: row for row in await query.fetch_all(conn, details, Finding)}
     # A finding may have been deleted between the two statements.
     items = [
         GroupRow(**asdict(each), worst=rows[each.worst_id]) for each in found.items if each.worst_id in rows

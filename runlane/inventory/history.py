@@ -8,7 +8,6 @@ a change. When a run is pruned, its rows for unchanged assets and services are d
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from typing import Final
@@ -17,6 +16,7 @@ from uuid import UUID
 from runlane.core.errors import Invalid
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import MANUAL_TOOL
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, run_assets_sql
@@ -56,24 +56,28 @@ class ChangeType(StrEnum):
     GONE = "gone"
 
 
-@dataclass(frozen=True, slots=True)
-class Change:
+@read_model
+class InventoryChange:
+    """A host, service or finding that appeared, changed or disappeared."""
+
     change: ChangeType
     kind: EntryKind
     id: UUID
     location: str
-    name: str | None
+    name: str | None = described("A finding's name or a service's product.")
     severity: str | None
-    detail: str | None
-    """A description of the change, for example `version: 9.2 → 9.6`."""
+    detail: str | None = described("The changed attributes, for example `version: 9.2 → 9.6`.")
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class RunDiff:
+    """The changes that a run detected in hosts, services and findings."""
+
     run_id: UUID
-    previous_run_id: UUID | None
-    """The base of the comparison, or else the latest earlier scan of any of the targets."""
-    changes: list[Change]
+    previous_run_id: UUID | None = described(
+        "The requested base, or the previous run on any of the targets. Null for a first run."
+    )
+    changes: list[InventoryChange]
 
 
 _RECORD_SEEN: Final = """
@@ -374,7 +378,7 @@ async def _observed_at(conn: Connection, workspace_id: UUID, run_id: UUID) -> da
     return require_found(moment, "run", run_id, "See `runlane run list`.")
 
 
-def _to_change(row: Record) -> Change:
+def _to_change(row: Record) -> InventoryChange:
     if not row["is_present"]:
         change = ChangeType.GONE
     elif row["was_present"] is None:
@@ -386,7 +390,7 @@ def _to_change(row: Record) -> Change:
     attributes = flatten(row["before"]) | flatten(row["after"])
     suffix = "/udp" if row["protocol"] == "udp" else ""
     name = f"{row['name']} ({row['discriminator']})" if row["discriminator"] else row["name"]
-    return Change(
+    return InventoryChange(
         change=change,
         kind=EntryKind(row["kind"]),
         id=row["entry_id"],

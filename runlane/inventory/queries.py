@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from datetime import date, datetime
-from typing import Any, Final
+from typing import Any, Final, Literal
 from uuid import UUID
 
 from sqlalchemy import ColumnElement, FromClause, and_, case, cast, func, literal_column, select, true, tuple_
@@ -13,6 +13,7 @@ from sqlalchemy.types import Boolean, Text
 
 from runlane.core.addresses import Address
 from runlane.core.hosts import MalformedHost, normalize_name
+from runlane.core.read_models import described, read_model
 from runlane.db import containment, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -40,6 +41,7 @@ from runlane.db.tables.inventory import OPEN_RISK
 from runlane.inventory.locations import MAX_LISTED, affected_sql
 from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve_list_scope
 from runlane.inventory.sources import marks
+from runlane.inventory.sources.marks import HostMark
 from runlane.inventory.targets.selection import hosts_in, in_ranges
 from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, UNCOUNTED_VERDICT, FindingStatus, is_overdue
 from runlane.scanning.tools.records import RecordSeverity
@@ -144,40 +146,56 @@ class InventoryFilter:
         return InventoryFilter(**{name: getattr(self, name) for name in self.names - set(names)})
 
 
-@dataclass(frozen=True, slots=True)
-class _EntryRow:
+Severity = Literal["info", "low", "medium", "high", "critical"]
+Verdict = Literal["confirmed", "affected", "possible", "disputed", "fixed"]
+
+
+@read_model
+class _Entry:
     id: UUID
-    target_id: UUID
-    run_id: UUID | None
+    run_id: UUID | None = described("The run that first found the entry. Null if the run was deleted.")
     first_seen: datetime
     last_seen: datetime
-    stale_at: datetime | None
+    stale_at: datetime | None = described("Set if no run has confirmed the entry for a long time.")
 
 
-@dataclass(frozen=True, slots=True)
-class AssetRow(_EntryRow):
+@read_model
+class _HostEntry(_Entry):
+    host_id: UUID
+    target_id: UUID
+    host: str
+
+
+@read_model
+class Host(_Entry):
+    """A domain name or IP address that belongs to a scan target, such as a discovered subdomain."""
+
+    target_id: UUID
     value: str
-    network_id: UUID | None
+    network_id: UUID | None = described("The internal network, if the host is in one.")
     is_primary: bool
     enabled: bool
-    marks: list[str]
+    marks: list[HostMark] = described(
+        "`unlisted`: it is live, but no provider lists it. `dangling`: a record points nowhere. "
+        "`released`: the address has left the AWS account and is no longer scanned."
+    )
     records: dict[str, list[str]]
     addresses: list[Address]
-    tags: list[str]
+    tags: list[str] = described("The host's own tags. Those of its targets also select it.")
     note: str
     created_at: datetime
     gone_at: datetime | None
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceRow(_EntryRow):
-    host_id: UUID
-    host: str
+@read_model
+class Service(_HostEntry):
+    """An open port on a host, and the service that listens on it."""
+
     port: int
     protocol: str
     address: Address | None
     banner: str | None
-    service: str | None
+    service: str | None = described("The application protocol, such as `ssh`.")
     product: str | None
     version: str | None
     cpe: list[str]
@@ -187,26 +205,27 @@ class ServiceRow(_EntryRow):
     status: int | None
     title: str | None
     server: str | None
-    tls: dict[str, object] | None
+    tls: dict[str, object] | None = described("The TLS session and certificate.")
     technologies: list[str]
     web_seen_at: datetime | None
-    checked_at: datetime | None
+    checked_at: datetime | None = described("When a run last completed its checks; null if none has.")
     closed_at: datetime | None
-    other_hosts: list[str]
-    """The first `locations.MAX_LISTED` other hosts that reach it, unless it speaks HTTP or TLS."""
-    has_more_hosts: bool
+    other_hosts: list[str] = described(
+        "Up to 100 other hosts that reach it. HTTP and TLS have an entry per name instead."
+    )
+    has_more_hosts: bool = described("Whether `other_hosts` is incomplete. `per_host` lists all.")
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceDetails(ServiceRow):
+class ServiceDetails(Service):
     response: dict[str, object] | None
     """The latest HTTP response, with the fields of `HttpRecord`."""
 
 
-@dataclass(frozen=True, slots=True)
-class UrlRow(_EntryRow):
-    host_id: UUID
-    host: str
+@read_model
+class Url(_HostEntry):
+    """A URL found by a crawl."""
+
     service_id: UUID | None
     url: str
     status: int | None
@@ -215,36 +234,52 @@ class UrlRow(_EntryRow):
     gone_at: datetime | None
 
 
-@dataclass(frozen=True, slots=True)
-class FindingRow(_EntryRow):
-    host_id: UUID
-    host: str
+@read_model
+class TriageDecision:
+    """The most recent manual status change of a finding."""
+
+    by: str | None = described("The name of the member or API key that made the change.")
+    reason: str | None
+    at: datetime
+
+
+@read_model
+class FindingMatch:
+    """One location, such as a URL, at which a scanner detected a finding. A finding can have several."""
+
+    matched_at: str | None = None
+    evidence: str | None = None
+    transcript: str | None = None
+    reproduction: str | None = None
+
+
+@read_model
+class Finding(_HostEntry):
+    """A vulnerability or misconfiguration found on a host."""
+
     service_id: UUID | None
     tool_id: str | None
     check_id: str
     name: str
-    severity: str
-    """`severity_override` if it is set, or else `reported_severity`."""
-    reported_severity: str
-    severity_override: str | None
-    location: str
-    """The URL, `host:port` or host."""
-    hosts: list[str]
-    """The first `locations.MAX_LISTED` of the affected hosts. `addresses` has the same limit."""
+    severity: Severity = described("`severity_override` if it is set, or else `reported_severity`.")
+    reported_severity: Severity
+    severity_override: Severity | None
+    location: str = described("The URL, `host:port` or host.")
+    hosts: list[str] = described("The affected names and addresses that were scanned, up to 100.")
     host_count: int
-    addresses: list[str]
+    addresses: list[str] = described("The addresses on which they are affected, up to 100.")
     address_count: int
     url: str | None
     port: int | None
     protocol: str | None
-    discriminator: str | None
-    matched_at: str | None
+    discriminator: str | None = described("Distinguishes findings of one check at one location.")
+    matched_at: str | None = described("The location exactly as the tool reported it.")
     description: str | None
     evidence: str | None
     remediation: str | None
     reference_urls: list[str]
     reproduction: str | None
-    matches: list[dict[str, str | None]]
+    matches: list[FindingMatch]
     cwe: list[str]
     cve: list[str]
     cvss_score: float | None
@@ -253,9 +288,9 @@ class FindingRow(_EntryRow):
     cpe: list[str]
     tags: list[str]
     status: FindingStatus
-    triage: dict[str, object] | None
-    status_reason: str | None
-    rechecked_at: datetime | None
+    triage: TriageDecision | None = described("The manual triage decision. Null if a run set the status.")
+    status_reason: str | None = described("Why the latest run neither saw it nor proved a fix.")
+    rechecked_at: datetime | None = described("When a run last looked for it without finding it.")
     unreachable_at: datetime | None
     resolved_at: datetime | None
     closed_at: datetime | None
@@ -263,22 +298,24 @@ class FindingRow(_EntryRow):
     due_on: date | None
     is_overdue: bool
     accepted_until: date | None
-    is_exploited: bool
+    is_exploited: bool = described("Whether attackers are known to exploit the vulnerability.")
     group_key: str
-    verdict: str | None
+    verdict: Verdict | None = described("Set for an exposure, which was inferred from a version.")
     upgrade: str | None
     product: str | None
     version: str | None
     fixed_in: str | None
-    citations: list[dict[str, object]]
+    citations: list[dict[str, object]] = described("The statements on which the verdict rests.")
 
     @property
     def is_counted(self) -> bool:
         return self.verdict != UNCOUNTED_VERDICT
 
 
-@dataclass(frozen=True, slots=True)
-class ScreenshotRow:
+@read_model
+class Screenshot:
+    """The metadata of a screenshot of a web service."""
+
     id: UUID
     run_id: UUID
     service_id: UUID
@@ -304,7 +341,7 @@ class StoredScreenshot:
 
 async def list_assets(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
-) -> Page[AssetRow]:
+) -> Page[Host]:
     """List hosts. The order `risk` is that of each host's riskiest open finding, and omits those without."""
     statement = select_assets(workspace_id, await resolve_filter(conn, workspace_id, filters))
     v, place = vulnerabilities.c, finding_locations.c
@@ -323,13 +360,13 @@ async def list_assets(
             ~riskier.suffix_with(AS_LOOKUP).exists()
         )
     orders = {**ASSET_ORDERS, "risk": tuple(worst.c[rank])}
-    return await fetch_page(conn, statement, orders, page, AssetRow, joined_key=worst.c.location_id)
+    return await fetch_page(conn, statement, orders, page, Host, joined_key=worst.c.location_id)
 
 
 def select_assets(workspace_id: UUID, filters: InventoryFilter) -> Statement:
-    """Select the columns of `AssetRow` of the hosts that match a resolved filter."""
+    """Select the columns of `Host` of the hosts that match a resolved filter."""
     statement = select(
-        *query.columns(assets, AssetRow, is_primary=containment.IS_PRIMARY, marks=marks.HOST_MARKS)
+        *query.columns(assets, Host, is_primary=containment.IS_PRIMARY, marks=marks.HOST_MARKS)
     ).where(*_conditions(assets, workspace_id, filters))
     return statement if filters.include_gone else statement.where(assets.c.gone_at.is_(None))
 
@@ -342,7 +379,7 @@ async def list_services(
     *,
     per_host: bool = False,
     all_hosts: bool = False,
-) -> Page[ServiceRow]:
+) -> Page[Service]:
     """List each site, and each other service under its first matching host, or else `per_host`."""
     statement = select_services(
         workspace_id,
@@ -352,7 +389,7 @@ async def list_services(
     )
     if (page.sort or "").endswith("certificate_expiry"):
         statement = statement.where(asset_services.c.tls_not_after.is_not(None))
-    return await fetch_page(conn, statement, SERVICE_ORDERS, page, ServiceRow)
+    return await fetch_page(conn, statement, SERVICE_ORDERS, page, Service)
 
 
 def select_services(
@@ -369,18 +406,18 @@ def select_services(
     )
     # A service can have many rows. If each named all the others, the result would grow quadratically.
     limit = case((earlier.exists(), MAX_LISTED), else_=_NO_LIMIT) if all_hosts else MAX_LISTED
-    statement = _select_services(ServiceRow, limit).where(*conditions)
+    statement = _select_services(Service, limit).where(*conditions)
     return statement if per_host else statement.where(~earlier.where(~_HAS_OTHER_ADDRESS).exists())
 
 
 async def list_urls(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
-) -> Page[UrlRow]:
+) -> Page[Url]:
     filters = await resolve_filter(conn, workspace_id, filters)
-    statement = _select_with_asset(urls, UrlRow).where(*_conditions(urls, workspace_id, filters))
+    statement = _select_with_asset(urls, Url).where(*_conditions(urls, workspace_id, filters))
     if not filters.include_gone:
         statement = statement.where(urls.c.gone_at.is_(None))
-    return await fetch_page(conn, statement, URL_ORDERS, page, UrlRow)
+    return await fetch_page(conn, statement, URL_ORDERS, page, Url)
 
 
 async def list_findings(
@@ -390,22 +427,22 @@ async def list_findings(
     page: PageRequest,
     *,
     all_hosts: bool = False,
-) -> Page[FindingRow]:
+) -> Page[Finding]:
     """List findings, including resolved ones unless `filters.status` excludes them."""
     filters = await resolve_filter(conn, workspace_id, filters)
     fixed = [vulnerabilities.c.severity_rank] if len(set(filters.severity)) == 1 else []
     statement = select_findings(workspace_id, filters, all_hosts=all_hosts)
-    return await fetch_page(conn, statement, FINDING_ORDERS, page, FindingRow, fixed_keys=fixed)
+    return await fetch_page(conn, statement, FINDING_ORDERS, page, Finding, fixed_keys=fixed)
 
 
 def select_findings(
     workspace_id: UUID, filters: InventoryFilter, *columns: ColumnElement[Any], all_hosts: bool = False
 ) -> Statement:
-    """Select `columns`, or else those of `FindingRow`, of the matching findings joined with their assets."""
+    """Select `columns`, or else those of `Finding`, of the matching findings joined with their assets."""
     v, affected = vulnerabilities.c, affected_sql("vulnerabilities", all_hosts=all_hosts)
     statement = _select_with_asset(
         vulnerabilities,
-        FindingRow,
+        Finding,
         location=_LOCATION,
         severity=v.effective_severity,
         reported_severity=v.severity,
@@ -477,10 +514,10 @@ def _select_member(workspace_id: UUID, subject: str) -> Statement:
     return select(members.c.id).filter_by(workspace_id=workspace_id, subject=subject)
 
 
-async def get_finding(conn: Connection, workspace_id: UUID, finding_id: UUID) -> FindingRow:
+async def get_finding(conn: Connection, workspace_id: UUID, finding_id: UUID) -> Finding:
     """Return a finding, or raise `finding.not_found`."""
     statement = select_findings(workspace_id, InventoryFilter()).where(vulnerabilities.c.id == finding_id)
-    row = await query.fetch_optional(conn, statement, FindingRow)
+    row = await query.fetch_optional(conn, statement, Finding)
     return require_found(row, "finding", finding_id, "See `runlane finding list`.")
 
 
@@ -505,10 +542,10 @@ async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) ->
 
 async def list_screenshots(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
-) -> Page[ScreenshotRow]:
+) -> Page[Screenshot]:
     filters = await resolve_filter(conn, workspace_id, filters)
     columns = query.columns(
-        screenshots, ScreenshotRow, host_id=assets.c.id, host=assets.c.value, target_id=assets.c.target_id
+        screenshots, Screenshot, host_id=assets.c.id, host=assets.c.value, target_id=assets.c.target_id
     )
     statement = (
         select(*columns)
@@ -516,7 +553,7 @@ async def list_screenshots(
         .join(assets, _references(asset_services, "asset_id", assets))
         .where(*_conditions(screenshots, workspace_id, filters))
     )
-    return await fetch_page(conn, statement, SCREENSHOT_ORDERS, page, ScreenshotRow)
+    return await fetch_page(conn, statement, SCREENSHOT_ORDERS, page, Screenshot)
 
 
 async def get_screenshot(conn: Connection, workspace_id: UUID, screenshot_id: UUID) -> StoredScreenshot:

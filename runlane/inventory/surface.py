@@ -18,7 +18,7 @@ from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_addresses, asset_services, assets, targets
 from runlane.inventory.counts import Counts
 from runlane.inventory.locations import finding_sql, of_host_sql
-from runlane.inventory.queries import AssetRow, InventoryFilter, resolve_filter, select_assets
+from runlane.inventory.queries import Host, InventoryFilter, resolve_filter, select_assets
 from runlane.inventory.triage import counted_sql
 
 
@@ -99,7 +99,7 @@ _IS_IN_USE: Final = ~func.pg_input_is_valid(assets.c.value, query.inline("inet")
 
 async def list_tree(
     conn: Connection, workspace_id: UUID, target_id: UUID, filters: InventoryFilter, page: PageRequest
-) -> Page[AssetRow]:
+) -> Page[Host]:
     """List a target's hosts, each name before its subdomains and addresses in numeric order.
 
     Addresses that never had a service are omitted. The only order is `tree`.
@@ -107,7 +107,7 @@ async def list_tree(
     statement = select_assets(workspace_id, await resolve_filter(conn, workspace_id, filters))
     statement = statement.where(await _in_target(conn, workspace_id, target_id), _IS_IN_USE)
     request = PageRequest(page.limit, page.after, page.sort or "tree", page.id_suffix)
-    return await fetch_page(conn, statement, {"tree": (assets.c.path,)}, request, AssetRow)
+    return await fetch_page(conn, statement, {"tree": (assets.c.path,)}, request, Host)
 
 
 async def _in_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> query.Condition:
@@ -121,14 +121,14 @@ async def _in_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> q
 async def get_addresses(
     conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID]
 ) -> dict[UUID, list[Address]]:
-    """Return the current addresses of each host. Unlike `AssetRow.addresses`, they include an alias's."""
+    """Return the current addresses of each host. Unlike `Host.addresses`, they include an alias's."""
     return {row[0]: row[1] for row in await conn.fetch(_ADDRESSES, workspace_id, host_ids)}
 
 
-async def list_new_hosts(conn: Connection, workspace_id: UUID, limit: int) -> list[AssetRow]:
+async def list_new_hosts(conn: Connection, workspace_id: UUID, limit: int) -> list[Host]:
     """List the hosts that were added last, except addresses that never had a service."""
     statement = select_assets(workspace_id, InventoryFilter()).where(_IS_IN_USE)
-    return await query.fetch_all(conn, statement.order_by(assets.c.id.desc()).limit(limit), AssetRow)
+    return await query.fetch_all(conn, statement.order_by(assets.c.id.desc()).limit(limit), Host)
 
 
 async def list_listeners(conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID]) -> list[Listener]:

@@ -11,7 +11,7 @@ from runlane.core.hosts import format_endpoint
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
-from runlane.inventory.queries import ServiceRow
+from runlane.inventory.queries import Service
 from runlane.inventory.service_checks import OPEN_PROXY_CHECK
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JobStatus
@@ -83,7 +83,7 @@ async def summarize_checks(
     conn: Connection,
     workspace_id: UUID,
     run_id: UUID | None,
-    services: Sequence[ServiceRow],
+    services: Sequence[Service],
     *,
     is_whole_run: bool,
 ) -> CheckSummary:

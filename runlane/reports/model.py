@@ -19,7 +19,7 @@ from runlane.db.project_limits import whole_workspace
 from runlane.db.tables import run_targets, targets
 from runlane.inventory import history, queries
 from runlane.inventory.history import RunDiff
-from runlane.inventory.queries import AssetRow, FindingRow, InventoryFilter, ServiceRow
+from runlane.inventory.queries import Finding, Host, InventoryFilter, Service
 from runlane.inventory.scopes import name_scope
 from runlane.inventory.statistics.progress import DEFAULT_DAYS
 from runlane.inventory.targets.selection import targets_in
@@ -28,7 +28,7 @@ from runlane.knowledge import coverage
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.optional_steps import ProgramStatus
 from runlane.registry.runs.outcome import RunOutcome, count_filtered_addresses, get_run_outcome
-from runlane.registry.runs.queries import RunSummary, get_run_summary
+from runlane.registry.runs.queries import Run, get_run_summary
 from runlane.reports.check_summary import CheckSummary, summarize_checks
 from runlane.reports.overview import SEVERITIES, Overview, build_overview, risk_order
 from runlane.scanning.tools.outcomes import JobReason
@@ -40,7 +40,7 @@ MAX_HOSTS: Final = 250_000
 
 FINDING_FIELDS: Final = tuple(
     each.name
-    for each in fields(FindingRow)
+    for each in fields(Finding)
     if each.name not in ("target_id", "run_id", "host_id", "service_id", "matches", "triage", "citations")
 )
 """The fields that CSV and SARIF export: all but references to other rows and nested values."""
@@ -48,7 +48,7 @@ FINDING_FIELDS: Final = tuple(
 _WHOLE_RUN: Final = frozenset({"run_id", "status", "include_gone"})
 _HOST_FILTERS: Final = _WHOLE_RUN | {"scope", "asset_id"}
 SUPPRESSED: Final = (FindingStatus.ACCEPTED, FindingStatus.FALSE_POSITIVE)
-_EntryT = TypeVar("_EntryT", AssetRow, ServiceRow, FindingRow)
+_EntryT = TypeVar("_EntryT", Host, Service, Finding)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,22 +70,22 @@ class Report:
     """Reasons not to take the absence of findings as a clean result."""
     severities: dict[str, int]
     """The number of `findings` of each severity, most severe first, without `possible` exposures."""
-    findings: list[FindingRow]
+    findings: list[Finding]
     """Including exposures, the riskiest first."""
-    suppressed: list[FindingRow]
+    suppressed: list[Finding]
     """Accepted risks and false positives."""
-    resolved: list[FindingRow]
+    resolved: list[Finding]
     """Empty unless the filters ask for this status."""
-    unreachable: list[FindingRow]
+    unreachable: list[Finding]
     """Findings whose service has gone without a verified fix, and closed ones if the filters ask for them."""
-    services: list[ServiceRow]
-    hosts: list[AssetRow]
+    services: list[Service]
+    hosts: list[Host]
     """All host names, and the addresses that have a service or a finding."""
     has_exploitation_data: bool = False
     """If false, a finding may be exploited without being marked so."""
     not_rechecked: dict[str, int] = field(default_factory=dict)
     """The number of open findings from earlier runs that the run did not recheck, by severity."""
-    run: RunSummary | None = None
+    run: Run | None = None
     summary: RunOutcome | None = None
     diff: RunDiff | None = None
 
@@ -215,7 +215,7 @@ async def _read_inventory(
     )
 
 
-async def _describe_advisories(conn: Connection, workspace_id: UUID, services: list[ServiceRow]) -> list[str]:
+async def _describe_advisories(conn: Connection, workspace_id: UUID, services: list[Service]) -> list[str]:
     """Return the age of the advisory data, and one line per product and version with where it runs."""
     phrases = await coverage.describe_services(conn, workspace_id, [row.id for row in services])
     places: dict[str, list[str]] = {}
@@ -229,8 +229,8 @@ async def _describe_advisories(conn: Connection, workspace_id: UUID, services: l
 
 
 async def _read_hosts(
-    conn: Connection, workspace_id: UUID, filters: InventoryFilter, findings: list[FindingRow]
-) -> tuple[list[ServiceRow], list[AssetRow]]:
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, findings: list[Finding]
+) -> tuple[list[Service], list[Host]]:
     """Read the services and hosts in scope. A filter on findings leaves only the hosts of its matches."""
     narrowing = filters.names - _HOST_FILTERS
     scope = filters.without(*narrowing)

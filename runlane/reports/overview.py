@@ -8,7 +8,7 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Connection
-from runlane.inventory.queries import FindingRow, InventoryFilter
+from runlane.inventory.queries import Finding, InventoryFilter
 from runlane.inventory.statistics.progress import Progress, read_progress
 from runlane.scanning.tools.records import RecordSeverity
 
@@ -31,7 +31,7 @@ class Overview:
     """None for a run, whose report lists its changes instead."""
 
 
-def risk_order(row: FindingRow) -> tuple[bool, bool, int, float]:
+def risk_order(row: Finding) -> tuple[bool, bool, int, float]:
     """Return a sort key that puts the riskiest finding first, whatever its status."""
     return (
         not row.is_counted,
@@ -42,7 +42,7 @@ def risk_order(row: FindingRow) -> tuple[bool, bool, int, float]:
 
 
 async def build_overview(
-    conn: Connection, workspace_id: UUID, filters: InventoryFilter, findings: Sequence[FindingRow], days: int
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, findings: Sequence[Finding], days: int
 ) -> Overview:
     now = datetime.now(UTC)
     certain = [row for row in findings if row.is_counted]

@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import quote
 
 from runlane.core.hosts import format_endpoint
-from runlane.inventory.queries import FindingRow
+from runlane.inventory.queries import Finding
 from runlane.reports.model import FINDING_FIELDS, Report
 
 _SCHEMA: Final = "https://docs.oasis-open.org/sarif/sarif/v2.1.0/errata01/os/schemas/sarif-schema-2.1.0.json"
@@ -34,7 +34,7 @@ def build_sarif(report: Report) -> dict[str, object]:
             rules[finding.check_id] = _rule(finding)
     results = [_result(finding) | {"suppressions": []} for finding in unfixed]
     for finding in report.suppressed:
-        reason = (finding.triage or {}).get("reason") or finding.status
+        reason = (finding.triage and finding.triage.reason) or finding.status
         suppression = {"kind": "external", "status": "accepted", "justification": reason}
         results.append(_result(finding) | {"suppressions": [suppression]})
     invocation = {
@@ -48,7 +48,7 @@ def build_sarif(report: Report) -> dict[str, object]:
     return {"$schema": _SCHEMA, "version": "2.1.0", "runs": [run]}
 
 
-def _rule(finding: FindingRow) -> dict[str, object]:
+def _rule(finding: Finding) -> dict[str, object]:
     tags = {"security", *finding.tags, *(f"external/cwe/{cwe.lower()}" for cwe in finding.cwe)}
     return {
         "id": finding.check_id,
@@ -60,7 +60,7 @@ def _rule(finding: FindingRow) -> dict[str, object]:
     }
 
 
-def _result(finding: FindingRow) -> dict[str, object]:
+def _result(finding: Finding) -> dict[str, object]:
     uri = _uri(finding)
     # Database IDs would change with every run on a fresh CI machine, and queries may hold random payloads.
     identity = "\n".join([finding.check_id, uri.partition("?")[0], finding.discriminator or ""])
@@ -78,7 +78,7 @@ def _result(finding: FindingRow) -> dict[str, object]:
     }
 
 
-def _uri(finding: FindingRow) -> str:
+def _uri(finding: Finding) -> str:
     if finding.url is not None:
         *origin, path = finding.url.split("/", 3)
         path = re.sub("%(?![0-9A-Fa-f]{2})", "%25", path)

@@ -14,7 +14,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import asset_services, assets, job_histories, jobs, ports, urls
 from runlane.inventory.scopes import Scope, resolve_scope
-from runlane.inventory.statistics.daily import SeriesPoint, SeriesQuery
+from runlane.inventory.statistics.daily import SeriesQuery, StatisticPoint
 from runlane.inventory.statistics.model import StatisticKind
 from runlane.inventory.targets.selection import hosts_in
 from runlane.registry.runs.queries import jobs_in, runs_in
@@ -42,7 +42,7 @@ _COUNTERS: Final[Mapping[str, tuple[Column[Any], *tuple[query.Condition, ...]]]]
 
 async def count_series(
     conn: Connection, workspace_id: UUID, scope: Scope, request: SeriesQuery
-) -> list[SeriesPoint]:
+) -> list[StatisticPoint]:
     """Like `read_series`, for a scope. Metrics that exist only for a whole workspace are left out.
 
     Raises:
@@ -79,5 +79,5 @@ async def count_series(
             .order_by("since")
         )
         rows = await query.fetch_records(conn, statement)
-        points += [SeriesPoint(metric, StatisticKind.COUNTER, *row) for row in rows]
+        points += [StatisticPoint(metric, StatisticKind.COUNTER, *row) for row in rows]
     return points

@@ -1,10 +1,10 @@
 """The counts that decide whether a run passes. Unlike a report, they exist for a run of any size."""
 
-from dataclasses import dataclass
 from uuid import UUID
 
 from sqlalchemy import func, select
 
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import run_observations, vulnerabilities
@@ -17,22 +17,27 @@ from runlane.reports.model import SUPPRESSED
 from runlane.reports.overview import SEVERITIES
 
 
-@dataclass(frozen=True, slots=True)
-class FindingCount:
+@read_model
+class RunFindingCount:
+    """The number of a run's findings that have these properties."""
+
     severity: str
     is_exploited: bool
-    is_possible: bool
-    is_counted: bool
+    is_possible: bool = described("Whether the findings are unconfirmed.")
+    is_counted: bool = described("False for `possible` exposures, which totals omit.")
     count: int
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class RunTotals:
+    """The numbers of services and findings that a run saw."""
+
     services: int
-    findings: list[FindingCount]
-    """Most severe first, without accepted risks and false positives."""
-    not_rechecked: dict[str, int]
-    has_exploitation_data: bool
+    findings: list[RunFindingCount] = described(
+        "Most severe first, without accepted risks and false positives."
+    )
+    not_rechecked: dict[str, int] = described("Open findings of earlier runs, by severity.")
+    has_exploitation_data: bool = described("If false, an exploited finding may not be marked so.")
 
 
 async def count_run_results(conn: Connection, workspace_id: UUID, run_id: UUID) -> RunTotals:
@@ -55,7 +60,7 @@ async def count_run_results(conn: Connection, workspace_id: UUID, run_id: UUID) 
     )
     rows = findings.where(v.status.not_in(SUPPRESSED)).subquery()
     groups = select(rows, func.count().label("count")).group_by(*rows.c)
-    counts = await query.fetch_all(conn, groups, FindingCount)
+    counts = await query.fetch_all(conn, groups, RunFindingCount)
     services = select_services(workspace_id, filters).with_only_columns(func.count())
     return RunTotals(
         await query.fetch_value(conn, services),

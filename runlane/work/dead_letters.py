@@ -7,7 +7,6 @@ dead letter, which is kept even if an operator retries the item.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -17,6 +16,7 @@ from sqlalchemy.sql import select
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import Envelope
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
@@ -128,21 +128,27 @@ _IS_OPEN: Final = exists().where(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class WorkDeadLetterRow:
-    """One permanent failure of a work item. `is_open` is true until an operator retries the item."""
+@read_model
+class WorkDeadLetterSummary:
+    """The record of a work item's permanent failure, after which it is not retried automatically."""
 
-    item_id: UUID
     epoch: int
     attempt: int
     kind: str
     reason: str
     error: str
     created_at: datetime
-    is_open: bool
 
 
-_SELECT: Final = select(*query.columns(work_dead_letters, WorkDeadLetterRow, is_open=_IS_OPEN))
+@read_model
+class WorkDeadLetter(WorkDeadLetterSummary):
+    """The record of a work item's permanent failure, together with that item."""
+
+    item_id: UUID
+    is_open: bool = described("True until the item is retried.")
+
+
+_SELECT: Final = select(*query.columns(work_dead_letters, WorkDeadLetter, is_open=_IS_OPEN))
 
 
 async def list_dead_letters(
@@ -153,7 +159,7 @@ async def list_dead_letters(
     kind: str | None = None,
     reason: str | None = None,
     is_open: bool | None = None,
-) -> Page[WorkDeadLetterRow]:
+) -> Page[WorkDeadLetter]:
     """Return a page of the workspace's permanent work item failures."""
     # Uses the index work_dead_letters_list.
     statement = _SELECT.where(_COLUMNS.workspace_id == workspace_id)
@@ -162,13 +168,13 @@ async def list_dead_letters(
             statement = statement.where(column == value)
     if is_open is not None:
         statement = statement.where(_IS_OPEN if is_open else ~_IS_OPEN)
-    return await fetch_page(conn, statement, _ORDERS, request, WorkDeadLetterRow)
+    return await fetch_page(conn, statement, _ORDERS, request, WorkDeadLetter)
 
 
 async def list_item_dead_letters(
     conn: Connection, workspace_id: UUID, item_id: UUID, limit: int
-) -> list[WorkDeadLetterRow]:
+) -> list[WorkDeadLetter]:
     """Return the latest `limit` permanent failures of a work item, oldest first."""
     statement = _SELECT.where(_COLUMNS.workspace_id == workspace_id, _COLUMNS.item_id == item_id)
     latest = statement.order_by(_COLUMNS.epoch.desc(), _COLUMNS.attempt.desc()).limit(limit)
-    return (await query.fetch_all(conn, latest, WorkDeadLetterRow))[::-1]
+    return (await query.fetch_all(conn, latest, WorkDeadLetter))[::-1]

@@ -1,6 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Read-only queries for work items: lists, counts, and one item with its history and dependencies."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -9,6 +10,7 @@ from uuid import UUID
 from sqlalchemy import ColumnElement, FromClause, ScalarSelect, Table, Text, any_, case, exists, func, select
 from sqlalchemy.dialects.postgresql import array
 
+from runlane.core.read_models import described, get_values, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -20,8 +22,8 @@ from runlane.db.tables import (
     work_items,
     work_kinds,
 )
-from runlane.work.dead_letters import WorkDeadLetterRow, list_item_dead_letters
-from runlane.work.model import ItemSelector
+from runlane.work.dead_letters import WorkDeadLetterSummary, list_item_dead_letters
+from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.registry import BUILT_IN, IS_LIVE
 from runlane.work.states import ENDED, WorkStatus, runnable_sql, running_sql
 from runlane_sdk.effects import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
@@ -56,73 +58,101 @@ class ItemFilter:
     until: datetime | None = None
 
 
-@dataclass(frozen=True)
-class WorkItemRow:
-    """A work item as shown to users. It omits the lease token, which only the item's worker may know."""
+@read_model
+class WorkItem:
+    """A task in the background work queue. It omits the lease token, which only its worker may know."""
 
     id: UUID
     kind: str
     queue: str
     status: WorkStatus
     priority: int
-    aged: int
+    aged: int = described("Priority levels gained by waiting, included in `priority`.")
     key: str | None
-    predecessor_id: UUID | None
+    predecessor_id: UUID | None = described("The previous holder of `key`, which must end first.")
     label: str | None
-    open_deps: int
+    open_deps: int = described("Number of dependencies that are not done.")
     run_after: datetime
-    attempt: int
-    attempts: int
-    failures: int
-    epoch: int
-    worker: str | None
+    attempt: int = described("Identifies the latest attempt in logs and events. Never reset.")
+    attempts: int = described("Number of attempts since the item was enqueued or retried manually.")
+    failures: int = described("Transient failures that count toward the attempt limit.")
+    epoch: int = described("Number of manual retries so far.")
+    worker: str | None = described("The worker that claimed the item last.")
     lease_expires_at: datetime | None
-    reason: str | None
+    reason: str | None = described("Why the item failed or was cancelled.")
     last_error: str | None
-    warning: str | None
+    warning: str | None = described("Why the item is not making progress, if a worker is missing.")
     created_at: datetime
     ended_at: datetime | None
     archived_at: datetime | None
 
 
-@dataclass(frozen=True, slots=True)
-class RelatedItemRow:
+@read_model
+class RelatedWorkItem:
+    """A dependency or dependent of a work item."""
+
     id: UUID
     kind: str
     status: WorkStatus
-    satisfied_at: datetime | None
+    satisfied_at: datetime | None = described("When the dependency was completed.")
 
 
-@dataclass(frozen=True, slots=True)
-class BlockerRow:
+@read_model
+class WorkItemBlocker:
+    """A work item that another item is waiting for.
+
+    If the blocking item has failed or was cancelled, the waiting item stays pending until an operator
+    intervenes.
+    """
+
     id: UUID
     kind: str
     status: WorkStatus
     reason: str | None
 
 
-@dataclass(frozen=True)
-class WorkItemDetailRow(WorkItemRow):
-    # The columns accept any JSON, and an item with a damaged value must remain inspectable.
-    payload: Any
-    result: Any
-    provenance: Any
-    usage: Any
-    progress: Any
-    attempt_history: list[dict[str, object]]  # Rows of `work_attempts` in the archive's JSON form.
-    dead_letters: list[WorkDeadLetterRow]
-    dependencies: list[RelatedItemRow]
-    dependents: list[RelatedItemRow]
-    blocked_by: list[BlockerRow]
+@read_model
+class WorkAttempt:
+    """One worker's attempt to run a work item."""
+
+    attempt: int
+    epoch: int
+    worker: str
+    claimed_at: datetime
+    lease_until: datetime
+    ended_at: datetime | None
+    outcome: AttemptOutcome | None
+    error: str | None
+    usage: object
+    log: str | None = described("The end of what the handler logged and printed.", default=None)
 
 
-@dataclass(frozen=True, slots=True)
-class WorkCountRow:
+@read_model
+class WorkItemDetail(WorkItem):
+    """A work item with its payload, history and related items."""
+
+    # These accept any JSON, as their columns do, so that an item with a damaged value can be inspected.
+    payload: object
+    result: object = described("The value that the handler returned, once the item is done.")
+    provenance: object
+    usage: object = described("Usage totals over all attempts, by counter name.")
+    progress: object
+    attempt_history: list[WorkAttempt] = described("The latest 1,000 attempts, oldest first.")
+    dead_letters: Sequence[WorkDeadLetterSummary]
+    dependencies: list[RelatedWorkItem] = described("The first 1,000 items that this one depends on.")
+    dependents: list[RelatedWorkItem] = described("The first 1,000 items that depend on this one.")
+    blocked_by: list[WorkItemBlocker] = described("Direct and indirect dependencies that block this item.")
+
+
+@read_model
+class WorkCount:
+    """The number of work items that have the same kind, status and queue."""
+
     queue: str
     kind: str
     status: WorkStatus
     items: int
-    due: int
+    due: int = described("How many of these items can be claimed now.")
 
 
 # Follows pending dependencies to the ends of their chains. Failed and cancelled items sort first, so that the
@@ -216,7 +246,7 @@ ITEM_WARNING: Final = case(
 _SELECT: Final = select(
     *query.columns(
         work_items,
-        WorkItemRow,
+        WorkItem,
         queue=work_items.c.lane,
         attempts=_ATTEMPTS,
         last_error=_LAST_ERROR,
@@ -240,17 +270,17 @@ ORDER BY queue, kind, status
 """
 
 
-async def count_items(conn: Connection, workspace_id: UUID) -> list[WorkCountRow]:
+async def count_items(conn: Connection, workspace_id: UUID) -> list[WorkCount]:
     """Count a workspace's work items, grouped by kind, status and queue.
 
     The counts are exact, so the query gets slower as finished items accumulate.
     """
-    return await query.fetch_all(conn, _COUNTS, WorkCountRow, workspace_id)
+    return await query.fetch_all(conn, _COUNTS, WorkCount, workspace_id)
 
 
 async def list_items(
     conn: Connection, workspace_id: UUID, filters: ItemFilter, request: PageRequest
-) -> Page[WorkItemRow]:
+) -> Page[WorkItem]:
     """Return a page of the workspace's work items that match `filters`."""
     # Uses the primary key or the index work_items_list, work_items_label or work_items_key.
     item, selector = work_items.c, filters.selector
@@ -266,25 +296,27 @@ async def list_items(
         conditions += [item.created_at < until, item.id < _min_uuid7(until + timedelta(seconds=1))]
     statement = _SELECT.where(item.workspace_id == workspace_id, *conditions)
     if selector.status is None:
-        return await fetch_page(conn, statement, _ORDERS, request, WorkItemRow)
-    return await fetch_page(conn, statement, _STATUS_ORDERS, request, WorkItemRow, fixed_keys=[item.status])
+        return await fetch_page(conn, statement, _ORDERS, request, WorkItem)
+    return await fetch_page(conn, statement, _STATUS_ORDERS, request, WorkItem, fixed_keys=[item.status])
 
 
-async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkItemDetailRow:
+async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkItemDetail:
     """Return an item with its payload, history and related items, even if it is archived.
 
     Raises:
         NotFound: `work_item.not_found`.
     """
     statement = _SELECT.where(work_items.c.workspace_id == workspace_id, work_items.c.id == item_id)
-    row = require_found(await query.fetch_optional(conn, statement, WorkItemRow), "work_item", item_id)
-    return WorkItemDetailRow(
-        **vars(row),
+    row = require_found(await query.fetch_optional(conn, statement, WorkItem), "work_item", item_id)
+    return WorkItemDetail(
+        **get_values(row),
         **await _fetch_details(conn, workspace_id, item_id),
         dead_letters=await list_item_dead_letters(conn, workspace_id, item_id, MAX_LIST_LENGTH),
         dependencies=await _follow_edges(conn, workspace_id, item_id, "item_id", "dep_id"),
         dependents=await _follow_edges(conn, workspace_id, item_id, "dep_id", "item_id"),
-        blocked_by=await query.fetch_all(conn, _BLOCKERS, BlockerRow, workspace_id, item_id, MAX_LIST_LENGTH),
+        blocked_by=await query.fetch_all(
+            conn, _BLOCKERS, WorkItemBlocker, workspace_id, item_id, MAX_LIST_LENGTH
+        ),
     )
 
 
@@ -315,7 +347,7 @@ async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) ->
 
 async def _follow_edges(
     conn: Connection, workspace_id: UUID, item_id: UUID, from_column: str, to_column: str
-) -> list[RelatedItemRow]:
+) -> list[RelatedWorkItem]:
     """Return the work items that `item_id` directly depends on, or those that directly depend on it.
 
     Pass the columns `"item_id", "dep_id"` for its dependencies, and `"dep_id", "item_id"` for its dependents.
@@ -328,7 +360,7 @@ async def _follow_edges(
         .where(item.workspace_id == edge.workspace_id, item.id == edge[to_column])
     )
     return await query.fetch_all(
-        conn, statement.order_by(edge[to_column]).limit(MAX_LIST_LENGTH), RelatedItemRow
+        conn, statement.order_by(edge[to_column]).limit(MAX_LIST_LENGTH), RelatedWorkItem
     )
 
 

@@ -16,6 +16,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.crypto import EncryptedValue, Keyring
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
@@ -32,15 +33,15 @@ class NewSecret:
     value: str = field(repr=False)
 
 
-@dataclass(frozen=True, slots=True)
-class SecretRow:
-    """A secret's metadata, without its value."""
+@read_model
+class Secret:
+    """A secret without its value."""
 
     id: UUID
     name: str
-    key_id: str
+    key_id: str = described("The ID of the encryption key.")
     created_at: datetime
-    rotated_at: datetime | None
+    rotated_at: datetime | None = described("The time the value was last replaced.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,14 +52,14 @@ class DecryptedSecrets:
     missing: Collection[str]
 
 
-_COLUMNS: Final = query.columns(secrets, SecretRow)
+_COLUMNS: Final = query.columns(secrets, Secret)
 
 _ENCRYPTED_VALUES: Final = """
 SELECT name, key_id, nonce, ciphertext FROM secrets WHERE workspace_id = $1 AND name = ANY($2::text[])
 """
 
 
-async def set_secret(conn: Connection, secret: NewSecret, keyring: Keyring, audit: AuditContext) -> SecretRow:
+async def set_secret(conn: Connection, secret: NewSecret, keyring: Keyring, audit: AuditContext) -> Secret:
     """Create a secret or replace its value.
 
     Raises:
@@ -75,23 +76,23 @@ async def set_secret(conn: Connection, secret: NewSecret, keyring: Keyring, audi
             index_elements=["workspace_id", "name"], set_={**encrypted, "rotated_at": query.clock_timestamp()}
         )
     )
-    row = await query.fetch_one(conn, statement.returning(*_COLUMNS), SecretRow)
+    row = await query.fetch_one(conn, statement.returning(*_COLUMNS), Secret)
     await record_audit(conn, audit, _audit_entry(AuditAction.SECRET, secret.workspace_id, row))
     return row
 
 
-async def delete_secret(conn: Connection, workspace_id: UUID, name: str, audit: AuditContext) -> SecretRow:
+async def delete_secret(conn: Connection, workspace_id: UUID, name: str, audit: AuditContext) -> Secret:
     """Delete a secret, or raise `secret.not_found`. Queued scan jobs that need the secret will fail."""
     statement = delete(secrets).where(secrets.c.workspace_id == workspace_id, secrets.c.name == name)
-    deleted = await query.fetch_optional(conn, statement.returning(*_COLUMNS), SecretRow)
+    deleted = await query.fetch_optional(conn, statement.returning(*_COLUMNS), Secret)
     row = require_found(deleted, "secret", name, "List secrets with `runlane config secret list`.")
     await record_audit(conn, audit, _audit_entry(AuditAction.SECRET_REMOVE, workspace_id, row))
     return row
 
 
-async def list_secrets(conn: Connection, workspace_id: UUID) -> list[SecretRow]:
+async def list_secrets(conn: Connection, workspace_id: UUID) -> list[Secret]:
     statement = select(*_COLUMNS).where(secrets.c.workspace_id == workspace_id).order_by(secrets.c.name)
-    return await query.fetch_all(conn, statement, SecretRow)
+    return await query.fetch_all(conn, statement, Secret)
 
 
 async def decrypt_secrets(
@@ -148,6 +149,6 @@ def _encryption_context(workspace_id: UUID, name: str) -> str:
     return f"{workspace_id}/{name}"
 
 
-def _audit_entry(action: AuditAction, workspace_id: UUID, secret: SecretRow) -> AuditEntry:
+def _audit_entry(action: AuditAction, workspace_id: UUID, secret: Secret) -> AuditEntry:
     subject = names.secret_subject(secret.id)
     return AuditEntry(action, workspace_id, subject, ordinal=None, value=f"named {secret.name}")

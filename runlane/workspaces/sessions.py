@@ -25,6 +25,7 @@ from sqlalchemy import (
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Unauthenticated
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -98,16 +99,16 @@ class Session:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class SessionRow:
-    """An open session. `issued_by` names the creator of its sign-in link, followed by their own issuers."""
+@read_model
+class OpenSession:
+    """A member's open session in the web console."""
 
     id: UUID
     member_id: UUID
     member: str
-    issued_by: list[str]
+    issued_by: list[str] = described("The link's creator, followed by those who issued their access.")
     created_at: datetime
-    active_at: datetime
+    active_at: datetime = described("The last request, accurate to a minute.")
     expires_at: datetime
 
 
@@ -182,7 +183,7 @@ _FIND: Final = _OPEN.with_only_columns(
 _ROWS: Final = _OPEN.with_only_columns(
     *query.columns(
         sessions,
-        SessionRow,
+        OpenSession,
         member=members.c.subject,
         issued_by=select_names(sessions.c.workspace_id, sessions.c.issuers),
     )
@@ -301,20 +302,20 @@ async def list_sessions(
     idle_timeout: timedelta,
     page: PageRequest,
     member_id: UUID | None = None,
-) -> Page[SessionRow]:
+) -> Page[OpenSession]:
     """List the open sessions of a workspace, or of one of its members, newest first."""
     statement = _ROWS.where(
         sessions.c.workspace_id == workspace_id, sessions.c.active_at > _NOW - idle_timeout
     )
     if member_id is not None:
         statement = statement.where(sessions.c.member_id == member_id)
-    return await fetch_page(conn, statement, {"created_at": (sessions.c.id,)}, page, SessionRow)
+    return await fetch_page(conn, statement, {"created_at": (sessions.c.id,)}, page, OpenSession)
 
 
-async def get_session(conn: Connection, workspace_id: UUID, session_id: UUID) -> SessionRow:
+async def get_session(conn: Connection, workspace_id: UUID, session_id: UUID) -> OpenSession:
     """Return a session, or raise `session.not_found`."""
     statement = _ROWS.where(sessions.c.workspace_id == workspace_id, sessions.c.id == session_id)
-    row = await query.fetch_optional(conn, statement, SessionRow)
+    row = await query.fetch_optional(conn, statement, OpenSession)
     return require_found(row, "session", session_id, "See `runlane api GET sessions`.")
 
 
@@ -326,7 +327,7 @@ async def end_session(
     audit: AuditContext,
     *,
     everywhere: bool = False,
-) -> SessionRow:
+) -> OpenSession:
     """End a member's session and return it. `everywhere` also ends their other sessions and links.
 
     Raises `session.not_found` or `permission.not_grantable`.

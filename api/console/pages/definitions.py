@@ -14,11 +14,12 @@ from api.console.forms import Done, Field, Form, blame, invalid_fields
 from api.console.pages.scan_form import INPUT, SCAN_TYPES, build_start_form, describe_missing_programs
 from api.console.routing import Context, action, page
 from api.definitions import routes as rest
-from api.definitions.schemas import NewDefinition, SavedDefinition
+from api.definitions.schemas import NewDefinition
 from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, RequestModel
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
+from runlane.registry.definitions.service import SavedDefinition
 from runlane.registry.lifecycle.step_graph import TASK_PREFIX, WORKFLOW_TOOLS
 from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Permission

@@ -42,22 +42,16 @@ from api.console.pages.targets import link_targets
 from api.console.project_facts import describe_projects
 from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
-from api.inventory.schemas import (
-    EntryQuery,
-    FindingQuery,
-    Host,
-    InventoryQuery,
-    Screenshot,
-    Service,
-    ServiceQuery,
-)
+from api.inventory.schemas import EntryQuery, FindingQuery, InventoryQuery, ServiceQuery
 from api.schemas import ReasonRequest, ScopeParams
 from runlane.core.errors import NotFound
 from runlane.core.hosts import format_endpoint, parse_range
+from runlane.core.read_models import get_values
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory import counts, queries, surface
 from runlane.inventory.projects.service import list_host_projects
+from runlane.inventory.queries import Host, Screenshot, Service
 from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.registry.runs.exclusions import find_excluded_assets
@@ -388,7 +382,7 @@ async def show_address(context: Context, address: str) -> View:
         known = [
             each for each in services if each.id in listeners and listeners[each.id].is_identified_on(address)
         ]
-        unknown = services[0].model_copy(update={**dict.fromkeys(_IDENTIFICATION), "technologies": []})
+        unknown = Service(**get_values(services[0]) | dict.fromkeys(_IDENTIFICATION) | {"technologies": []})
         return min(known, key=lambda each: len(listeners[each.id].addresses), default=unknown)
 
     shown = list(map(choose, by_port.values()))

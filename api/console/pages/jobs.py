@@ -40,25 +40,20 @@ from api.console.routing import Context, Deferred, action, page
 from api.console.step_graph import link_step
 from api.dependencies import JobReader
 from api.jobs import routes as rest
-from api.jobs.schemas import (
-    AttemptDetail,
-    CancelJobs,
-    Job,
-    JobDetail,
-    JobDiagnosis,
-    JobQuery,
-    RerunJob,
-    ResultQuery,
-)
+from api.jobs.schemas import CancelJobs, JobQuery, RerunJob, ResultQuery
 from api.runs.reruns import RerunResponder
 from api.schemas import ReasonRequest, ScopeParams
 from api.work_items.routes import get_work_item
 from runlane.core.errors import NotFound
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import TASKS_KIND
+from runlane.core.read_models import get_values
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, JobStatus, Priority
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS
 from runlane.registry.runs import queries, rerun
+from runlane.registry.runs.attempts import AttemptDetail
+from runlane.registry.runs.explain import JobDiagnosis
+from runlane.registry.runs.queries import Job, JobDetail
 from runlane.workspaces.api_keys import Permission
 
 _MAX_RETRIED: Final = 1_000
@@ -210,9 +205,8 @@ def _summarize_checks(diagnosis: JobDiagnosis) -> Table:
 
 
 def _describe_result(attempt: AttemptDetail) -> object:
-    return attempt.staged_error or [
-        f"{name}: {as_text(value)}" for name, value in attempt.summary or () if value
-    ]
+    counts = get_values(attempt.summary) if attempt.summary else {}
+    return attempt.staged_error or [f"{name}: {as_text(value)}" for name, value in counts.items() if value]
 
 
 @page("/jobs/{job_id:uuid}/result", Permission.JOBS_READ, "Download result")

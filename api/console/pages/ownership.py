@@ -7,10 +7,10 @@ from api.console.components import Block, Chips, Column, Facts, Filters, Lines, 
 from api.console.formatting import plural, with_query
 from api.console.forms import IDS, REASON, Done, Field, Form, Selection, get_selection, validate
 from api.console.routing import Context, action, page
-from api.inventory.schemas import Host
 from api.ownership import routes as rest
 from api.ownership.schemas import AnnotateHostRequest, DecideDomainsRequest, RelatedDomainQuery
 from runlane.inventory.annotations import get_annotations
+from runlane.inventory.queries import Host
 from runlane.inventory.related_domains import RelatedStatus, get_related_domains
 from runlane.workspaces.api_keys import Permission
 

@@ -36,7 +36,7 @@ from api.jobs.routes import get_job, get_run_pending_reasons, list_jobs
 from api.jobs.schemas import JobQuery, StepQuery
 from api.pauses.routes import list_pauses
 from api.runs import routes as rest
-from api.runs.schemas import RerunRun, Run, RunDetail, RunQuery
+from api.runs.schemas import RerunRun, RunDetail, RunQuery
 from api.schemas import ScopeParams
 from runlane.core import names
 from runlane.inventory import counts, history
@@ -46,6 +46,7 @@ from runlane.registry.lifecycle.step_graph import Condition
 from runlane.registry.runs import queries
 from runlane.registry.runs.imports import get_import
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize_error
+from runlane.registry.runs.queries import Run
 from runlane.workspaces.api_keys import Permission
 
 

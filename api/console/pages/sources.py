@@ -23,9 +23,11 @@ from api.console.routing import Context, action, page
 from api.dependencies import PageQuery, open_access
 from api.schemas import Name, ReasonRequest, RequestModel
 from api.sources import routes as rest
-from api.sources.schemas import NewSource, RecordQuery, Source, SourceRecord, SourceUpload
+from api.sources.schemas import NewSource, RecordQuery, SourceUpload
 from runlane.inventory.sources import service
+from runlane.inventory.sources.marks import SourceRecord
 from runlane.inventory.sources.model import FILE_KINDS, KINDS, MAX_FILE_BYTES, SourceKind
+from runlane.inventory.sources.service import Source
 from runlane.workspaces.api_keys import Permission
 
 _KINDS: Final[dict[str, str]] = {

@@ -12,15 +12,16 @@ from api.console.routing import Context, action, page
 from api.console.step_graph import describe_modifiers, get_step_status, link_step
 from api.dependencies import Access
 from api.jobs.routes import get_job, list_jobs
-from api.jobs.schemas import Job, JobDetail, JobQuery
+from api.jobs.schemas import JobQuery
 from api.runs import routes as rest
-from api.runs.schemas import RunDetail, Step
+from api.runs.schemas import RunDetail
 from api.schemas import ReasonRequest
 from runlane.db.crud import require_found
 from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WorkflowTool
 from runlane.registry.runs import approvals
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS, summarize_error
+from runlane.registry.runs.queries import Job, JobDetail, Step
 from runlane.workspaces.api_keys import Permission
 
 MAX_APPROVALS: Final = 20

@@ -29,11 +29,11 @@ from api.console.components import (
 from api.console.routing import Context, page
 from api.inventory.schemas import InventoryQuery
 from api.targets.routes import get_target
-from api.targets.schemas import Target
 from runlane.core.hosts import format_endpoint
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory import counts, surface
-from runlane.inventory.queries import AssetRow, InventoryFilter
+from runlane.inventory.queries import Host, InventoryFilter
+from runlane.inventory.targets.service import Target
 from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.workspaces.api_keys import Permission
 
@@ -49,7 +49,7 @@ class TreeQuery(InventoryQuery):
 class _Node:
     id: UUID | str
     depth: int
-    host: AssetRow | None
+    host: Host | None
     """None for a parent domain that is not on this page. `id` is then its name."""
 
 
@@ -113,7 +113,7 @@ async def list_records(context: Context, target_id: UUID) -> View:
     return View("DNS records", blocks, badges=[Link(target.value, f"/targets/{target_id}")])
 
 
-def _list_records(hosts: Sequence[AssetRow]) -> list[_Record]:
+def _list_records(hosts: Sequence[Host]) -> list[_Record]:
     records = []
     for host in hosts:
         name = Link(host.value, f"/inventory/hosts/{host.id}")
@@ -123,7 +123,7 @@ def _list_records(hosts: Sequence[AssetRow]) -> list[_Record]:
     return records
 
 
-def _build_nodes(hosts: Sequence[AssetRow], domain: str | None) -> Iterator[_Node]:
+def _build_nodes(hosts: Sequence[Host], domain: str | None) -> Iterator[_Node]:
     """Yield hosts that are in tree order, each after any parents below `domain` that are not among them."""
     shown = set()
     for host in hosts:
@@ -137,7 +137,7 @@ def _build_nodes(hosts: Sequence[AssetRow], domain: str | None) -> Iterator[_Nod
         yield _Node(host.id, depth, host)
 
 
-async def _load_tree_columns(context: Context, hosts: Sequence[AssetRow]) -> list[Column]:
+async def _load_tree_columns(context: Context, hosts: Sequence[Host]) -> list[Column]:
     args = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
     findings, excluded = await counts.count_open(*args), await find_excluded_assets(*args)
     addresses = await surface.get_addresses(*args)
@@ -158,7 +158,7 @@ async def _load_tree_columns(context: Context, hosts: Sequence[AssetRow]) -> lis
         notes += [f"Alias of {name.rstrip('.')}" for name in host.records.get("CNAME", [])[:1]]
         return Branch(Lines(Link(host.value, f"/inventory/hosts/{host.id}"), notes), node.depth)
 
-    def describe_addresses(host: AssetRow) -> Pairs:
+    def describe_addresses(host: Host) -> Pairs:
         pairs: list[tuple[object, object]] = [
             (link, Chips(services[host.id, str(link.text)])) for link in link_addresses(addresses[host.id])
         ]

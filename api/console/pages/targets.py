@@ -30,12 +30,12 @@ from api.console.routing import Context, action, page
 from api.statistics.routes import get_target_summary
 from api.statistics.schemas import TargetSummary, WorkspaceSummary
 from api.targets import routes as rest
-from api.targets.schemas import Target, TargetImport, TargetQuery, UpdateTagsRequest
+from api.targets.schemas import TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
 from runlane.inventory import scopes
 from runlane.inventory.statistics.summaries import get_target_summaries
 from runlane.inventory.targets import service
-from runlane.inventory.targets.service import count_assets, get_target_values
+from runlane.inventory.targets.service import Target, count_assets, get_target_values
 from runlane.scanning.tools.targets import FileFormat
 from runlane.workspaces.api_keys import Permission
 

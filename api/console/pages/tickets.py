@@ -8,8 +8,8 @@ from api.console.components import ExternalLink, Lines, Notice
 from api.console.forms import Done, Field, Form
 from api.console.routing import Context, action
 from api.inventory import routes as rest
-from api.inventory.schemas import FindingTicket, TicketRequest
-from runlane.alerts.integrations.tickets import TicketState, list_offered_trackers
+from api.inventory.schemas import TicketRequest
+from runlane.alerts.integrations.tickets import FindingTicket, TicketState, list_offered_trackers
 from runlane.inventory.queries import get_finding
 from runlane.workspaces.api_keys import Permission
 

@@ -12,9 +12,10 @@ from api.console.forms import IDS, REASON, Done, Field, Form, get_selection, par
 from api.console.pages.findings import FINDING_COLUMNS
 from api.console.routing import Context, action
 from api.inventory import routes as rest
-from api.inventory.schemas import BulkTriageRequest, Finding, FindingFilters, FindingQuery
+from api.inventory.schemas import BulkTriageRequest, FindingFilters, FindingQuery
 from api.schemas import RequestModel
 from runlane.core.errors import Conflict
+from runlane.inventory.queries import Finding
 from runlane.inventory.triage import FindingStatus
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import list_member_names

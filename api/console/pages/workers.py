@@ -23,14 +23,15 @@ from api.console.routing import Context, Reauthentication, action, page
 from api.dependencies import PageQuery
 from api.jobs.routes import get_backlog
 from api.pauses import routes as pauses
-from api.pauses.schemas import Pause, PauseRequest
+from api.pauses.schemas import PauseRequest
 from api.schemas import ReasonRequest, ScopeParams, ToolId
 from api.workers import routes as rest
-from api.workers.schemas import Worker
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.targets.networks import list_networks
 from runlane.registry.fleet.invitations import NewWorkerInvitation
+from runlane.registry.policies.pauses import Pause
+from runlane.registry.runs.queries import Worker
 from runlane.workspaces.api_keys import Permission
 
 

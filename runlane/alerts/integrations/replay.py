@@ -43,6 +43,7 @@ from runlane.bridge.events import BusEvent, Envelope, Severity
 from runlane.bridge.events.filters import list_types
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
@@ -57,22 +58,24 @@ ORDERS: Final[Orders] = {"created_at": (deliveries.c.id,)}
 _ID_MARGIN_MS: Final = 1_000
 
 
-@dataclass(frozen=True, slots=True)
-class DeliveryRow:
+@read_model
+class Delivery:
+    """A delivery and its status. It reports one event or summarizes several."""
+
     id: UUID
     integration_id: UUID
     event_id: UUID
-    replay: int
+    replay: int = described("The replay number, or 0 for the original delivery.")
     type: str
     severity: Severity
     subject: str
     sequence: int
-    events: int
+    events: int = described("The number of events covered. A digest can cover many.")
     state: DeliveryState
     attempts: int
-    losses: int
-    due_at: datetime
-    status: int | None
+    losses: int = described("Attempts whose sender stopped before recording an outcome.")
+    due_at: datetime = described("While pending, the time of the next attempt or of lease expiry.")
+    status: int | None = described("The HTTP status of the last attempt.")
     error: str | None
     ticket: str | None
     duration_ms: int | None
@@ -81,16 +84,18 @@ class DeliveryRow:
 
 
 @dataclass(frozen=True, slots=True)
-class DeliveryWithBody(DeliveryRow):
+class DeliveryWithBody(Delivery):
     body: dict[str, object]
 
 
-@dataclass(frozen=True, slots=True)
-class DeliveryAttemptRow:
+@read_model
+class DeliveryAttemptLog:
+    """One attempt to send a delivery."""
+
     attempt: int
     outcome: DeliveryOutcome
     status: int | None
-    excerpt: str | None
+    excerpt: str | None = described("The start of the response. Requires `integrations:write`.")
     error: str | None
     duration_ms: int
     ended_at: datetime
@@ -110,15 +115,15 @@ class BackfillFilter:
     limit: int = MAX_REPLAY_SIZE
 
 
-@dataclass(frozen=True, slots=True)
-class ReplayResult:
-    """The result of a request to resend events: how many deliveries were queued, and whether more remain."""
+@read_model
+class ReplayedDeliveries:
+    """The number of messages queued by a request to send past events to an integration."""
 
     deliveries: int
-    has_more: bool
+    has_more: bool = described("True if more deliveries matched than one call can enqueue.")
 
 
-_DELIVERY_COLUMNS: Final = query.columns(deliveries, DeliveryRow)
+_DELIVERY_COLUMNS: Final = query.columns(deliveries, Delivery)
 _COLUMN_NAMES: Final = ", ".join(column.name for column in _DELIVERY_COLUMNS)
 
 # The lock on the integration's row keeps replay numbers unique.
@@ -181,13 +186,13 @@ ON CONFLICT (integration_id, event_id, replay) DO NOTHING
 """
 
 
-async def list_deliveries(conn: Connection, ref: IntegrationRef, page: PageRequest) -> Page[DeliveryRow]:
+async def list_deliveries(conn: Connection, ref: IntegrationRef, page: PageRequest) -> Page[Delivery]:
     """List the deliveries of an integration, even if the integration was deleted."""
     # Uses the index deliveries_list.
     if not await query.exists(conn, integrations, is_integration(ref)):
         raise not_found("integration", ref.integration_id, NOT_FOUND_HINT)
     statement = select(*_DELIVERY_COLUMNS).filter_by(**asdict(ref))
-    return await fetch_page(conn, statement, ORDERS, page, DeliveryRow)
+    return await fetch_page(conn, statement, ORDERS, page, Delivery)
 
 
 async def get_delivery(conn: Connection, workspace_id: UUID, delivery_id: UUID) -> DeliveryWithBody:
@@ -199,14 +204,14 @@ async def get_delivery(conn: Connection, workspace_id: UUID, delivery_id: UUID) 
     )
 
 
-async def list_attempts(conn: Connection, workspace_id: UUID, delivery_id: UUID) -> list[DeliveryAttemptRow]:
+async def list_attempts(conn: Connection, workspace_id: UUID, delivery_id: UUID) -> list[DeliveryAttemptLog]:
     statement = select(delivery_attempts).filter_by(workspace_id=workspace_id, delivery_id=delivery_id)
-    return await query.fetch_all(conn, statement.order_by(delivery_attempts.c.attempt), DeliveryAttemptRow)
+    return await query.fetch_all(conn, statement.order_by(delivery_attempts.c.attempt), DeliveryAttemptLog)
 
 
 async def replay_delivery(
     conn: Connection, workspace_id: UUID, delivery_id: UUID, audit: AuditContext
-) -> DeliveryRow:
+) -> Delivery:
     """Queue a delivery's event to be sent to the same integration again, and return the new delivery.
 
     If the event is already waiting to be sent there, that pending delivery is returned instead.
@@ -217,16 +222,16 @@ async def replay_delivery(
     statement = select(*_DELIVERY_COLUMNS).filter_by(
         integration_id=ref.integration_id, event_id=original.event_id, state=DeliveryState.PENDING
     )
-    if pending := await query.fetch_optional(conn, statement.limit(1), DeliveryRow):
+    if pending := await query.fetch_optional(conn, statement.limit(1), Delivery):
         return pending
-    copy = await query.fetch_one(conn, _COPY_FOR_REPLAY, DeliveryRow, [delivery_id])
+    copy = await query.fetch_one(conn, _COPY_FOR_REPLAY, Delivery, [delivery_id])
     await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERY_REPLAY, str(delivery_id))
     return copy
 
 
 async def replay_deliveries(
     conn: Connection, ref: IntegrationRef, since: datetime, state: DeliveryState | None, audit: AuditContext
-) -> ReplayResult:
+) -> ReplayedDeliveries:
     """Queue an integration's past deliveries to be sent again, oldest first, starting at the time `since`.
 
     If `state` is given, only deliveries in that state are queued. Events that are already waiting to be sent
@@ -242,12 +247,12 @@ async def replay_deliveries(
         await conn.execute(_COPY_FOR_REPLAY, ids)
         summary = f"{len(ids)} since {since.isoformat()}"
         await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERIES_REPLAY, summary)
-    return ReplayResult(len(ids), len(rows) > MAX_REPLAY_SIZE)
+    return ReplayedDeliveries(len(ids), len(rows) > MAX_REPLAY_SIZE)
 
 
 async def backfill(
     conn: Connection, ref: IntegrationRef, filters: BackfillFilter, audit: AuditContext
-) -> ReplayResult:
+) -> ReplayedDeliveries:
     """Queue deliveries of events that occurred before the integration was created.
 
     The oldest events are queued first, each as a separate message. One call queues at most `filters.limit`
@@ -290,10 +295,10 @@ async def backfill(
         await conn.execute(_INSERT_PAST_EVENTS, ref.workspace_id, ref.integration_id, *columns)
         summary = f"{len(values)} backfilled since {filters.since.isoformat()}"
         await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERIES_REPLAY, summary)
-    return ReplayResult(len(values), len(found) > filters.limit)
+    return ReplayedDeliveries(len(values), len(found) > filters.limit)
 
 
-async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> DeliveryRow:
+async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> Delivery:
     """Queue a test message for an integration.
 
     The message is sent even if other deliveries are paused because of failures or a `Retry-After` header. No
@@ -316,7 +321,7 @@ async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> Delive
     statement = insert(deliveries).values(
         **asdict(ref), event_id=uuid4(), type=TEST_EVENT, subject=subject, sequence=0, body=body
     )
-    delivery = await query.fetch_one(conn, statement.returning(*_DELIVERY_COLUMNS), DeliveryRow)
+    delivery = await query.fetch_one(conn, statement.returning(*_DELIVERY_COLUMNS), Delivery)
     unpause = update(integrations).where(is_integration(ref)).values(paused_until=None, wakeup_at=None)
     await query.execute(conn, unpause)
     await schedule_senders(conn, [ref.integration_id])

@@ -7,7 +7,7 @@ A transaction that locks both an integration and its tickets locks the integrati
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from enum import StrEnum
 from typing import Final
 from uuid import UUID, uuid4
@@ -26,13 +26,14 @@ from runlane.bridge.events.filters import EventFacts
 from runlane.bridge.events.outbound import outbound_body
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import deliveries, integrations, tickets
 from runlane.inventory.event_filters import locate_events
-from runlane.inventory.queries import FindingRow, get_finding
+from runlane.inventory.queries import Finding, get_finding
 from runlane.inventory.triage import IS_UNSETTLED, UNSETTLED_STATUSES
 from runlane.work import kinds, payloads
 from runlane.work.enqueue import enqueue
@@ -56,13 +57,15 @@ class TicketState(StrEnum):
     MISSING = "missing"
 
 
-@dataclass(frozen=True, slots=True)
-class TicketRow:
+@read_model
+class FindingTicket:
+    """A finding's ticket in one issue tracker."""
+
     integration_id: UUID
-    integration: str
+    integration: str = described("The integration's name.")
     state: TicketState
     url: str | None
-    error: str | None
+    error: str | None = described("Why the ticket may not be up to date, or was not created.")
 
 
 _LIST: Final = """
@@ -122,11 +125,11 @@ async def list_offered_trackers(
     return [each for each in trackers if not each.filter.scope or each.filter.scope in host.scopes]
 
 
-async def list_tickets(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[TicketRow]:
+async def list_tickets(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[FindingTicket]:
     """Return a finding's tickets, at most one per tracker."""
     async with whole_workspace(conn):
         return await query.fetch_all(
-            conn, _LIST, TicketRow, workspace_id, names.vulnerability_subject(finding_id)
+            conn, _LIST, FindingTicket, workspace_id, names.vulnerability_subject(finding_id)
         )
 
 
@@ -137,7 +140,7 @@ async def request_ticket(
     audit: AuditContext,
     tracker: str | None = None,
     link: str | None = None,
-) -> TicketRow:
+) -> FindingTicket:
     """Queue the creation of a finding's ticket, unless it has one, or its replacement by the ticket `link`.
 
     `tracker` is an integration's name or ID, and `link` a ticket's URL, number or key.
@@ -206,7 +209,7 @@ def _parse_link(integration: IntegrationRow, link: str) -> str:
 
 
 async def queue_message(
-    conn: Connection, ref: IntegrationRef, kind: str, finding: FindingRow, details: Mapping[str, object]
+    conn: Connection, ref: IntegrationRef, kind: str, finding: Finding, details: Mapping[str, object]
 ) -> None:
     """Queue a delivery about a finding for one tracker, after its pending ones. Lock the tracker first."""
     subject, now = names.vulnerability_subject(finding.id), await conn.fetchval("SELECT clock_timestamp()")

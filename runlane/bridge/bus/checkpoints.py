@@ -19,6 +19,7 @@ from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, reco
 from runlane.bridge.bus.dead_letters import DeadLetterStatus
 from runlane.bridge.bus.outbox import OLDEST_UNPUBLISHED_AT, UNSEQUENCED_EVENTS
 from runlane.core import names
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
@@ -145,42 +146,46 @@ class LaneReport:
     last_error: str | None
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class LaneStatus:
+    """The health, lag and counters of a lane."""
+
     lane: str
-    last_seq: int
+    last_seq: int = described("All events up to this sequence number have been handled.")
     read_seq: int
     lost: int
-    heartbeat_at: datetime | None
+    heartbeat_at: datetime | None = described("When the lane last reported that it is running.")
     lag_events: int
-    lag_s: float
-    pending: int | None
+    lag_s: float = described("Age of the oldest unhandled event, in seconds.")
+    pending: int | None = described("Entries delivered but not acknowledged; null if unknown.")
     oldest_pending_s: float | None
     acked: int
     skipped: int
     failed: int
     dead: int
     unknown: int
-    lock_conflicts: int
-    locks_lost: int
+    lock_conflicts: int = described("Times an instance found the lane locked by another.")
+    locks_lost: int = described("Times an instance lost the lane's lock during a batch.")
     last_error: str | None
     last_error_at: datetime | None
-    dead_letters: int
-    paused_at: datetime | None
+    dead_letters: int = described("Number of open dead letters.")
+    paused_at: datetime | None = described("When the lane was paused; null if it is not paused.")
     paused_by: str | None
     pause_reason: str | None
-    health: str
+    health: str = described("`ok`, `failing`, `lagging`, `down` or `paused`.")
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class BusStatus:
+    """The status of the event outbox and of all lanes."""
+
     lanes: list[LaneStatus]
     last_seq: int
     published_seq: int
-    epoch: int
+    epoch: int = described("Increases each time the stream is recreated.")
     unpublished: int
     oldest_unpublished_s: float
-    commands_parked: int
+    commands_parked: int = described("Commands awaiting a retry after an unexpected error.")
 
 
 async def write_report(conn: Connection, lane_report: LaneReport) -> None:

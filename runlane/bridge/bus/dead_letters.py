@@ -23,6 +23,7 @@ from runlane.bridge.events import EVENT_CATALOG, Actor, envelope
 from runlane.bridge.events.payloads.delivery import DeadLetterCreated, DeadLetterRedriven
 from runlane.core import names
 from runlane.core.errors import Invalid
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -91,10 +92,12 @@ class DeadLetterRow(FailedEvent):
     redrive_error: str | None
 
 
-@dataclass(frozen=True, slots=True)
-class UnroutableRow:
+@read_model
+class UnroutableEntry:
+    """A malformed event stream entry, such as one with a missing workspace ID or an unknown event type."""
+
     id: UUID
-    lane: str
+    lane: str = described("The first lane that read the entry.")
     entry_id: str
     type: str | None
     fields: dict[str, str]
@@ -282,12 +285,12 @@ async def get_dead_letter(conn: Connection, workspace_id: UUID, letter_id: UUID)
     return require_found(row, "dead_letter", letter_id, "See `runlane api GET dead-letters`.")
 
 
-async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableRow]:
+async def list_unroutable(conn: Connection, limit: int) -> list[UnroutableEntry]:
     """List the newest malformed stream entries, such as those without a workspace or a known event type."""
     newest = _select(None, DeadLetterFilter()).order_by(
         dead_letters.c.created_at.desc(), dead_letters.c.id.desc()
     )
-    return await query.fetch_all(conn, newest.limit(limit), UnroutableRow)
+    return await query.fetch_all(conn, newest.limit(limit), UnroutableEntry)
 
 
 async def redrive(

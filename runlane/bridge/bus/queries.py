@@ -15,6 +15,7 @@ from sqlalchemy import select
 from runlane.bridge.bus.outbox import UNSEQUENCED_EVENTS
 from runlane.bridge.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.core.errors import Invalid
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
@@ -81,35 +82,39 @@ class EventSearch:
     until: datetime | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class EventRow:
-    sequence: int
+@read_model
+class Event:
+    """A record of something that happened, such as a job completing."""
+
+    sequence: int = described("Position in the global event order.")
     event_id: UUID
     workspace_id: UUID
     type: str
     subject: str
     occurred_at: datetime
-    attributes: dict[str, object]
+    attributes: dict[str, object] = described("CloudEvents extension attributes, such as the actor.")
     data: dict[str, object]
-    stored_in: str
+    stored_in: str = described("`outbox`, or `audit` for an older event read from the audit log.")
 
 
-@dataclass(frozen=True, slots=True)
-class EventListing:
-    """One page of a list of events.
+@read_model
+class EventPage:
+    """One page of events."""
 
-    Events with sequence numbers up to `complete_after` have expired. They are listed only if they are in the
-    audit log.
-    """
-
-    items: list[EventRow]
-    next: str | None
-    complete_after: int
+    items: list[Event]
+    next: str | None = described(
+        "Pass as `after` to get the next page; null on the last page. With a scope or a minimum "
+        "severity, earlier pages can be short or empty."
+    )
+    complete_after: int = described(
+        "All events after this sequence number can be listed and replayed. Earlier events are "
+        "available only if they were audited."
+    )
 
 
 async def list_events(
     conn: Connection, workspace_id: UUID | None, filters: EventSearch, page: PageRequest
-) -> EventListing:
+) -> EventPage:
     """List the events of one workspace, or of all workspaces (None), newest first.
 
     Raises:
@@ -121,16 +126,16 @@ async def list_events(
     page.reject_id_suffix()
     params = {"workspace_id": workspace_id, "before": _parse_cursor(page.after), "limit": page.limit + 1}
     statement = LIST_ALL_EVENTS if workspace_id is None else LIST_EVENTS
-    rows = await query.fetch_all(conn, statement, EventRow, **asdict(filters), **params)
+    rows = await query.fetch_all(conn, statement, Event, **asdict(filters), **params)
     items = rows[: page.limit]
     cursor = str(items[-1].sequence) if len(rows) > page.limit else None
-    return EventListing(items, cursor, await query.fetch_value(conn, select(bus_state.c.pruned_seq)))
+    return EventPage(items, cursor, await query.fetch_value(conn, select(bus_state.c.pruned_seq)))
 
 
-async def get_event(conn: Connection, workspace_id: UUID, sequence: int) -> EventRow:
+async def get_event(conn: Connection, workspace_id: UUID, sequence: int) -> Event:
     """Return the workspace's event with this sequence number, or raise `event.not_found`."""
     params = {"workspace_id": workspace_id, "before": sequence + 1, "limit": 1}
-    row = await query.fetch_optional(conn, LIST_EVENTS, EventRow, **asdict(EventSearch()), **params)
+    row = await query.fetch_optional(conn, LIST_EVENTS, Event, **asdict(EventSearch()), **params)
     if row is None or row.sequence != sequence:
         raise not_found(
             "event", sequence, "Events are deleted after 7 days unless they belong to the audit log."

@@ -112,7 +112,7 @@ def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
     from pydantic import ValidationError
     from pydantic_core import to_jsonable_python
 
-    from runlane.registry.fleet.invitations import Invitation, NewWorkerInvitation, invite_worker
+    from runlane.registry.fleet.invitations import NewWorkerInvitation, WorkerInvitation, invite_worker
     from runlane.workspaces.api_keys import check_pepper
     from runlane.workspaces.service import find_workspace
 
@@ -125,7 +125,7 @@ def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
     settings = _load_settings()
     pepper = check_pepper(settings.key_pepper.get_secret_value())
 
-    async def operation(conn: "Connection") -> Invitation:
+    async def operation(conn: "Connection") -> WorkerInvitation:
         workspace_id = await find_workspace(conn, workspace)
         return await invite_worker(conn, workspace_id, request, settings.public_endpoints, pepper)
 

@@ -23,6 +23,7 @@ from runlane.bridge.events.payloads.automation import ProjectPayload
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.names import validate_resource_name
+from runlane.core.read_models import read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
@@ -104,14 +105,18 @@ class ProjectWithRules(ProjectRow):
     hosts: int
 
 
-@dataclass(frozen=True, slots=True)
-class LinkedRow:
+@read_model
+class ProjectLink:
+    """A schedule or integration whose scope names a project."""
+
     id: UUID
     name: str
 
 
-@dataclass(frozen=True, slots=True)
-class ProjectAssetRow:
+@read_model
+class ProjectHost:
+    """A host in a project, and the time it was added."""
+
     id: UUID
     target_id: UUID
     value: str
@@ -217,35 +222,35 @@ async def list_finding_projects(conn: Connection, workspace_id: UUID, finding_id
     return await query.fetch_all(conn, statement.order_by(projects.c.id), ProjectRow)
 
 
-async def list_schedules(conn: Connection, workspace_id: UUID, project_id: UUID) -> list[LinkedRow]:
+async def list_schedules(conn: Connection, workspace_id: UUID, project_id: UUID) -> list[ProjectLink]:
     """List the schedules whose scope names a project."""
     return await _list_naming(conn, workspace_id, project_id, schedules.c.run)
 
 
-async def list_channels(conn: Connection, workspace_id: UUID, project_id: UUID) -> list[LinkedRow]:
+async def list_channels(conn: Connection, workspace_id: UUID, project_id: UUID) -> list[ProjectLink]:
     """List the integrations whose scope names a project."""
     return await _list_naming(conn, workspace_id, project_id, integrations.c.filter)
 
 
 async def _list_naming(
     conn: Connection, workspace_id: UUID, project_id: UUID, document: Column[Any]
-) -> list[LinkedRow]:
-    statement = select(*query.columns(document.table, LinkedRow)).filter_by(
+) -> list[ProjectLink]:
+    statement = select(*query.columns(document.table, ProjectLink)).filter_by(
         workspace_id=workspace_id, deleted_at=None
     )
     statement = statement.where(document.contains({"scope": {"projects": [str(project_id)]}}))
-    return await query.fetch_all(conn, statement.order_by("name"), LinkedRow)
+    return await query.fetch_all(conn, statement.order_by("name"), ProjectLink)
 
 
 async def list_project_assets(
     conn: Connection, workspace_id: UUID, project_id: UUID, page: PageRequest
-) -> Page[ProjectAssetRow]:
+) -> Page[ProjectHost]:
     statement = (
         select(assets.c.id, assets.c.target_id, assets.c.value, project_assets.c.since)
         .join(project_assets, project_assets.c.asset_id == assets.c.id)
         .where(project_assets.c.workspace_id == workspace_id, project_assets.c.project_id == project_id)
     )
-    return await fetch_page(conn, statement, ASSET_ORDERS, page, ProjectAssetRow)
+    return await fetch_page(conn, statement, ASSET_ORDERS, page, ProjectHost)
 
 
 async def _to_columns(

@@ -6,13 +6,13 @@ the projects lane those of each host that changed.
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import ColumnElement, func, literal_column, select
 
+from runlane.core.read_models import described, read_model
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
@@ -37,15 +37,17 @@ class RecordMark(StrEnum):
     DANGLING = "dangling"
 
 
-@dataclass(frozen=True, slots=True)
-class RecordRow:
+@read_model
+class SourceRecord:
+    """A zone, DNS record or host that a source lists."""
+
     id: UUID
     name: str
-    type: str
+    type: str = described("A DNS record type, `HOST` for a bare host or `ADDRESS` for one at AWS.")
     value: str
     host_id: UUID | None
-    is_outside: bool
-    dangling_reason: str | None
+    is_outside: bool = described("Whether no target contained it in the last complete sync.")
+    dangling_reason: str | None = described("The evidence that it points nowhere, if there is any.")
 
 
 # Why the record `r` points nowhere. It is NULL without evidence.
@@ -179,14 +181,14 @@ async def refresh_hosts(conn: Connection, workspace_id: UUID, asset_ids: Collect
 
 async def list_records(
     conn: Connection, workspace_id: UUID, source_id: UUID, mark: RecordMark | None, page: PageRequest
-) -> Page[RecordRow]:
+) -> Page[SourceRecord]:
     """List the records of a source's last sync, or only those with a mark."""
     record = source_records.c
-    statement = select(*query.columns(source_records, RecordRow, host_id=_HOST_ID)).where(
+    statement = select(*query.columns(source_records, SourceRecord, host_id=_HOST_ID)).where(
         record.workspace_id == workspace_id, record.source_id == source_id, ~record.is_released
     )
     if mark:
         statement = statement.where(
             record.is_outside if mark is RecordMark.OUTSIDE else record.dangling_reason.is_not(None)
         )
-    return await fetch_page(conn, statement, ORDERS, page, RecordRow)
+    return await fetch_page(conn, statement, ORDERS, page, SourceRecord)

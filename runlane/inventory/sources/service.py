@@ -19,6 +19,7 @@ from runlane.clients.egress_policy import EgressPolicy, ForbiddenEndpoint
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.hosts import MalformedHost, normalize_name
+from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
@@ -54,12 +55,12 @@ class NewSource:
     file: bytes | None = field(default=None, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
-class SourceRow:
-    """A source. The counts and `warning` include a partial sync, and `synced_at` does not."""
+@read_model
+class Source:
+    """A system that lists the workspace's hosts. The counts and `warning` include a partial sync."""
 
     id: UUID
-    workspace_id: UUID
+    workspace_id: UUID = internal()
     name: str
     kind: SourceKind
     url: str | None
@@ -70,13 +71,13 @@ class SourceRow:
     create_targets: bool
     interval_hours: int
     created_at: datetime
-    item_id: UUID | None
+    item_id: UUID | None = internal()
     status: Literal["syncing", "synced", "failed"]
-    error: str | None
+    error: str | None = described("Why the last finished sync failed.")
     warning: str | None
-    synced_at: datetime | None
-    hosts: int
-    outside: int
+    synced_at: datetime | None = described("The end of the last complete sync.")
+    hosts: int = described("The number of hosts that it listed.")
+    outside: int = described("How many of these no target contained. They are not scanned.")
 
 
 _IS_ITEM: Final = (work_items.c.workspace_id == sources.c.workspace_id) & (
@@ -98,7 +99,7 @@ _ERROR: Final = case(
     else_=func.coalesce(_FAILURE, "The sync was cancelled."),
 )
 _STATUS: Final = case((_IS_SYNCING, "syncing"), (_ERROR.is_(None), "synced"), else_="failed")
-SOURCES: Final = select(*query.columns(sources, SourceRow, status=_STATUS, error=_ERROR))
+SOURCES: Final = select(*query.columns(sources, Source, status=_STATUS, error=_ERROR))
 _IS_DUE: Final = ~_IS_SYNCING & (
     sources.c.requested_at + func.make_interval(0, 0, 0, 0, sources.c.interval_hours) <= func.now()
 )
@@ -106,7 +107,7 @@ _IS_DUE: Final = ~_IS_SYNCING & (
 
 async def save_source(
     conn: Connection, workspace_id: UUID, source: NewSource, policy: EgressPolicy, audit: AuditContext
-) -> SourceRow:
+) -> Source:
     """Create a source or replace the settings of the one with this name, and queue a sync.
 
     A source that has a file keeps it unless `source` has a file or a URL.
@@ -119,7 +120,7 @@ async def save_source(
     network_id = (await get_address_space(conn, workspace_id, source.network)).network_id
     await QUOTA.reserve(conn, workspace_id, sources.c.name != source.name)
     same_name = SOURCES.where(sources.c.workspace_id == workspace_id, sources.c.name == source.name)
-    current = await query.fetch_optional(conn, same_name, SourceRow)
+    current = await query.fetch_optional(conn, same_name, Source)
     if current and (current.kind, current.network_id) != (source.kind, network_id):
         detail = f"Source '{source.name}' exists with another kind or network. Choose another name."
         raise Conflict(detail, code="source.duplicate", fields={"name": detail})
@@ -177,26 +178,20 @@ async def _validate(
     return {"zones": sorted(zones), "regions": sorted(set(source.regions))}
 
 
-async def get_source(
-    conn: Connection, workspace_id: UUID, source_id: UUID, *, lock: bool = False
-) -> SourceRow:
+async def get_source(conn: Connection, workspace_id: UUID, source_id: UUID, *, lock: bool = False) -> Source:
     """Return a source, or raise `source.not_found`."""
     key = (sources.c.workspace_id == workspace_id, sources.c.id == source_id)
     if lock:  # A separate statement, so that the status is read after any wait for the lock.
         await query.execute(conn, select(sources.c.id).where(*key).with_for_update())
-    row = await query.fetch_optional(conn, SOURCES.where(*key), SourceRow)
+    row = await query.fetch_optional(conn, SOURCES.where(*key), Source)
     return require_found(row, "source", source_id, "List sources with `runlane target source list`.")
 
 
-async def list_sources(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[SourceRow]:
-    return await fetch_page(
-        conn, SOURCES.where(sources.c.workspace_id == workspace_id), ORDERS, page, SourceRow
-    )
+async def list_sources(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[Source]:
+    return await fetch_page(conn, SOURCES.where(sources.c.workspace_id == workspace_id), ORDERS, page, Source)
 
 
-async def delete_source(
-    conn: Connection, workspace_id: UUID, source_id: UUID, audit: AuditContext
-) -> SourceRow:
+async def delete_source(conn: Connection, workspace_id: UUID, source_id: UUID, audit: AuditContext) -> Source:
     """Delete a source and its records, or raise `source.not_found`. Its hosts and targets are kept."""
     source = await get_source(conn, workspace_id, source_id, lock=True)
     await record_listing(conn, workspace_id, Listing(source.id, source.name, {}, True, source.network_id))
@@ -206,9 +201,7 @@ async def delete_source(
     return source
 
 
-async def request_sync(
-    conn: Connection, workspace_id: UUID, source_id: UUID, audit: AuditContext
-) -> SourceRow:
+async def request_sync(conn: Connection, workspace_id: UUID, source_id: UUID, audit: AuditContext) -> Source:
     """Queue a sync unless one is waiting or running, or raise `source.not_found`."""
     source = await get_source(conn, workspace_id, source_id, lock=True)
     await _audit(conn, source, AuditAction.SOURCE_SYNC, audit)
@@ -227,12 +220,12 @@ async def advance(conn: Connection, source_ids: Sequence[UUID]) -> list[UUID]:
     chosen = select(sources.c.id).where(query.any_of(sources.c.id, source_ids))
     locked = await query.fetch_values(conn, chosen.with_for_update(skip_locked=True))
     due = await query.fetch_values(conn, chosen.where(_IS_DUE))
-    for source in await query.fetch_all(conn, SOURCES.where(query.any_of(sources.c.id, locked)), SourceRow):
+    for source in await query.fetch_all(conn, SOURCES.where(query.any_of(sources.c.id, locked)), Source):
         await (_enqueue if source.id in due else _report_failure)(conn, source)
     return locked
 
 
-async def end_sync(conn: Connection, source: SourceRow, leaf: Leaf[Any], **values: object) -> None:
+async def end_sync(conn: Connection, source: Source, leaf: Leaf[Any], **values: object) -> None:
     """Store the outcome of a locked source's sync, and emit the event `leaf`."""
     await _update(conn, source, item_id=None, **values)
     payload = leaf.payload(
@@ -250,12 +243,12 @@ async def end_sync(conn: Connection, source: SourceRow, leaf: Leaf[Any], **value
     await outbox.insert(conn, [event])
 
 
-async def _report_failure(conn: Connection, source: SourceRow) -> None:
+async def _report_failure(conn: Connection, source: Source) -> None:
     if source.item_id and source.status == "failed":
         await end_sync(conn, source, EVENT_CATALOG.integration.sync.failed, error=source.error)
 
 
-async def _enqueue(conn: Connection, source: SourceRow) -> SourceRow:
+async def _enqueue(conn: Connection, source: Source) -> Source:
     await _report_failure(conn, source)
     item = new_item(kinds.SYNC_SOURCE, payloads.SourceSync(source=source.name))
     (queued,) = await enqueue(conn, source.workspace_id, [item])
@@ -263,13 +256,13 @@ async def _enqueue(conn: Connection, source: SourceRow) -> SourceRow:
     return await get_source(conn, source.workspace_id, source.id)
 
 
-async def _update(conn: Connection, source: SourceRow, **values: object) -> None:
+async def _update(conn: Connection, source: Source, **values: object) -> None:
     await query.execute(
         conn, update(sources).filter_by(workspace_id=source.workspace_id, id=source.id).values(values)
     )
 
 
-async def _audit(conn: Connection, source: SourceRow, action: AuditAction, audit: AuditContext) -> None:
+async def _audit(conn: Connection, source: Source, action: AuditAction, audit: AuditContext) -> None:
     subject = names.source_subject(source.id)
     await record_audit(
         conn, audit, AuditEntry(action, source.workspace_id, subject, ordinal=None, value=source.name)

@@ -39,7 +39,7 @@ from runlane.inventory.sources.model import (
     check_size,
     fail,
 )
-from runlane.inventory.sources.service import SourceRow
+from runlane.inventory.sources.service import Source
 from runlane.inventory.targets.host_targets import find_host_targets, outermost_hosts
 from runlane.inventory.targets.networks import get_address_space
 from runlane.inventory.targets.overlaps import lock_for_addition
@@ -114,18 +114,18 @@ class SourceSyncer:
         is_current = (sources.c.workspace_id == call.workspace_id, sources.c.item_id == call.item_id)
         current = service.SOURCES.where(*is_current)
         async with call.pool.acquire() as conn:
-            if not (source := await query.fetch_optional(conn, current, SourceRow)):
+            if not (source := await query.fetch_optional(conn, current, Source)):
                 return
             file = await query.fetch_value(conn, select(sources.c.file).where(*is_current))
             secret = await self._get_secret(conn, source)
         records = await self._read(source, secret, file)
         inventory = await run_in_thread(source.workspace_id, lambda: build_inventory(records))
         async with call.pool.acquire() as conn, conn.transaction():
-            source = await query.fetch_optional(conn, current.with_for_update(of=sources), SourceRow)
+            source = await query.fetch_optional(conn, current.with_for_update(of=sources), Source)
             if source and source.status == "syncing":
                 await _store(conn, source, inventory)
 
-    async def _get_secret(self, conn: Connection, source: SourceRow) -> str:
+    async def _get_secret(self, conn: Connection, source: Source) -> str:
         if not source.secret:
             return ""
         found = await decrypt_secrets(conn, self.keyring, source.workspace_id, [source.secret])
@@ -136,7 +136,7 @@ class SourceSyncer:
             raise fail(f"Secret '{source.secret}' must be one line of ASCII text. Set it again.")
         return secret
 
-    async def _read(self, source: SourceRow, secret: str, file: bytes | None) -> list[Record]:
+    async def _read(self, source: Source, secret: str, file: bytes | None) -> list[Record]:
         records = []
         try:
             async with asyncio.timeout(READ_TIMEOUT_S), open_client(self.policy, self.ca_file) as client:
@@ -162,7 +162,7 @@ class SourceSyncer:
         return records
 
 
-async def _store(conn: Connection, source: SourceRow, inventory: Inventory) -> None:
+async def _store(conn: Connection, source: Source, inventory: Inventory) -> None:
     await conn.execute(f"SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT_S}s'")
     is_complete = not inventory.unreadable
     hosts: dict[str, dict[str, list[str]]] = {}
@@ -192,9 +192,7 @@ async def _store(conn: Connection, source: SourceRow, inventory: Inventory) -> N
     await marks.refresh_all(conn, source.workspace_id, STATEMENT_TIMEOUT_S)  # Reads `synced_at`.
 
 
-async def _store_records(
-    conn: Connection, source: SourceRow, inventory: Inventory, outside: set[str]
-) -> None:
+async def _store_records(conn: Connection, source: Source, inventory: Inventory, outside: set[str]) -> None:
     key, is_complete = (source.workspace_id, source.id), not inventory.unreadable
     records = [each for each in inventory.records if is_complete or each.type != ZONE]
     columns = [[record[index] for record in records] for index in range(len(Record._fields))]
@@ -218,7 +216,7 @@ def _describe_partial_sync(unreadable: list[str]) -> str:
     )
 
 
-async def _create_targets(conn: Connection, source: SourceRow, inventory: Inventory) -> None:
+async def _create_targets(conn: Connection, source: Source, inventory: Inventory) -> None:
     """Create a target for each listed zone, or host outside one, that no target contains.
 
     A target that a user deleted stays deleted, and an address that may not be scanned is left out.

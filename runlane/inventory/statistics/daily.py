@@ -19,6 +19,7 @@ from runlane.bridge.events import EVENT_CATALOG, envelope
 from runlane.bridge.events.payloads.automation import StatisticSnapshotCreated
 from runlane.bridge.events.wire import format_time
 from runlane.core import names
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS
@@ -37,13 +38,13 @@ class SeriesQuery:
     by: Granularity
 
 
-@dataclass(frozen=True, slots=True)
-class SeriesPoint:
-    """A metric's value for one day, week or month. `since` is the first day of that period."""
+@read_model
+class StatisticPoint:
+    """A metric's value for one day, week or month. Periods without data are left out."""
 
     metric: str
-    kind: StatisticKind
-    since: date
+    kind: StatisticKind = described("A counter is summed; a gauge is the period's last snapshot.")
+    since: date = described("The first day of the period, in UTC.")
     value: int
 
 
@@ -106,7 +107,7 @@ async def increment_counters(conn: Connection, counts: Counter[CounterKey]) -> N
         await conn.execute(_INCREMENT, *zip(*rows, strict=True))
 
 
-async def read_series(conn: Connection, workspace_id: UUID, request: SeriesQuery) -> list[SeriesPoint]:
+async def read_series(conn: Connection, workspace_id: UUID, request: SeriesQuery) -> list[StatisticPoint]:
     """Return one point per metric and period that has data, sorted by metric and then time."""
     rows = await conn.fetch(
         _READ_SERIES, workspace_id, request.metrics, request.until, request.days, request.by.value
@@ -114,7 +115,7 @@ async def read_series(conn: Connection, workspace_id: UUID, request: SeriesQuery
     points = []
     for metric, since, total, newest in rows:
         kind = METRICS[metric]
-        points.append(SeriesPoint(metric, kind, since, total if kind is StatisticKind.COUNTER else newest))
+        points.append(StatisticPoint(metric, kind, since, total if kind is StatisticKind.COUNTER else newest))
     return points
 
 

@@ -8,7 +8,7 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import targets
-from runlane.inventory.targets.service import TargetRow, select_targets
+from runlane.inventory.targets.service import Target, select_targets
 from runlane.scanning.tools.targets import containing_values
 
 _HOSTS_PER_QUERY: Final = 250
@@ -30,7 +30,7 @@ async def find_host_targets(
             targets.c.network_id == network_id,
             query.any_of(targets.c.value, {value for values in candidates.values() for value in values}),
         )
-        ids = {row.value: row.id for row in await query.fetch_all(conn, statement, TargetRow)}
+        ids = {row.value: row.id for row in await query.fetch_all(conn, statement, Target)}
         found |= {
             host: ids[value] for host, values in candidates.items() for value in values[::-1] if value in ids
         }

@@ -18,6 +18,7 @@ from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, reco
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.core.names import validate_resource_name
+from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
@@ -45,13 +46,15 @@ class NetworkUpdate:
     cidrs: Sequence[str] | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class NetworkRow:
+@read_model
+class Network:
+    """An internal network: a named set of address ranges (CIDRs) with its own scan workers."""
+
     id: UUID
-    workspace_id: UUID
+    workspace_id: UUID = internal()
     name: str
     cidrs: list[str]
-    version: int
+    version: int = described("Increases with every change. Also returned as the `ETag`.")
     created_by: str | None
     created_at: datetime
 
@@ -73,7 +76,7 @@ class AddressSpace:
         return self.network_id is not None
 
 
-_COLUMNS: Final = query.columns(networks, NetworkRow, cidrs=cast(networks.c.cidrs, ARRAY(Text)))
+_COLUMNS: Final = query.columns(networks, Network, cidrs=cast(networks.c.cidrs, ARRAY(Text)))
 _NOT_FOUND_HINT: Final = "List networks with `runlane target network list`."
 
 _TARGETS_OUTSIDE: Final = """
@@ -107,7 +110,7 @@ UNION ALL
 
 async def create_network(
     conn: Connection, workspace_id: UUID, name: str, cidrs: Sequence[str], audit: AuditContext
-) -> NetworkRow:
+) -> Network:
     """Create a network.
 
     Raises:
@@ -122,14 +125,14 @@ async def create_network(
     statement = insert(networks).values(
         workspace_id=workspace_id, name=name, cidrs=cidrs, created_by=audit.name
     )
-    network = await query.fetch_one(conn, statement.returning(*_COLUMNS), NetworkRow)
+    network = await query.fetch_one(conn, statement.returning(*_COLUMNS), Network)
     await record_audit(conn, audit, _audit_entry(AuditAction.NETWORK_CREATE, network))
     return network
 
 
 async def update_network(
     conn: Connection, workspace_id: UUID, network_id: UUID, changes: NetworkUpdate, audit: AuditContext
-) -> NetworkRow:
+) -> Network:
     """Rename an internal network or replace its CIDRs. New CIDRs do not affect jobs that are already running.
 
     Raises:
@@ -151,14 +154,14 @@ async def update_network(
         .where(_is_network(workspace_id, network_id))
         .values(name=name, cidrs=cidrs, version=networks.c.version + 1)
     )
-    network = await query.fetch_one(conn, statement.returning(*_COLUMNS), NetworkRow)
+    network = await query.fetch_one(conn, statement.returning(*_COLUMNS), Network)
     await record_audit(conn, audit, _audit_entry(AuditAction.NETWORK, network))
     return network
 
 
 async def delete_network(
     conn: Connection, workspace_id: UUID, network_id: UUID, audit: AuditContext
-) -> NetworkRow:
+) -> Network:
     """Delete an internal network. The hosts and services that were found in it stay in the inventory.
 
     Raises:
@@ -184,15 +187,15 @@ async def delete_network(
 
 async def get_network(
     conn: Connection, workspace_id: UUID, network_id: UUID, *, lock: bool = False
-) -> NetworkRow:
+) -> Network:
     statement = select(*_COLUMNS).where(_is_network(workspace_id, network_id))
-    network = await query.fetch_optional(conn, statement.with_for_update() if lock else statement, NetworkRow)
+    network = await query.fetch_optional(conn, statement.with_for_update() if lock else statement, Network)
     return require_found(network, "network", network_id, _NOT_FOUND_HINT)
 
 
-async def list_networks(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[NetworkRow]:
+async def list_networks(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[Network]:
     statement = select(*_COLUMNS).where(networks.c.workspace_id == workspace_id)
-    return await fetch_page(conn, statement, ORDERS, page, NetworkRow)
+    return await fetch_page(conn, statement, ORDERS, page, Network)
 
 
 async def pin_network(conn: Connection, workspace_id: UUID, network: str) -> UUID:
@@ -222,13 +225,13 @@ def _is_network(workspace_id: UUID, network_id: UUID) -> Condition:
     return and_(networks.c.workspace_id == workspace_id, networks.c.id == network_id)
 
 
-async def _fetch_pinned(conn: Connection, workspace_id: UUID | None, name_or_id: str) -> NetworkRow:
+async def _fetch_pinned(conn: Connection, workspace_id: UUID | None, name_or_id: str) -> Network:
     matches = or_(networks.c.name == name_or_id, cast(networks.c.id, Text) == name_or_id.lower())
     statement = select(*_COLUMNS).where(networks.c.workspace_id == workspace_id, matches)
-    row = await query.fetch_optional(conn, statement.with_for_update(read=True, key_share=True), NetworkRow)
+    row = await query.fetch_optional(conn, statement.with_for_update(read=True, key_share=True), Network)
     return require_found(row, "network", name_or_id, _NOT_FOUND_HINT)
 
 
-def _audit_entry(action: AuditAction, network: NetworkRow) -> AuditEntry:
+def _audit_entry(action: AuditAction, network: Network) -> AuditEntry:
     subject = names.network_subject(network.id)
     return AuditEntry(action, network.workspace_id, subject, ordinal=str(network.version), value=network.name)

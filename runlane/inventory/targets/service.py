@@ -20,6 +20,7 @@ from runlane.core.addresses import parse_address
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.hosts import parse_range
 from runlane.core.offload import run_in_thread
+from runlane.core.read_models import described, read_model
 from runlane.db import containment, locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, containing_sql
@@ -45,12 +46,14 @@ from runlane.scanning.tools.targets import (
 ORDERS: Final[Orders] = {"created_at": (targets.c.id,), "value": (targets.c.value, targets.c.id)}
 
 
-@dataclass(frozen=True, slots=True)
-class TargetRow:
+@read_model
+class Target:
+    """A domain, IP address or CIDR to scan."""
+
     id: UUID
     kind: str
     value: str
-    network_id: UUID | None
+    network_id: UUID | None = described("The internal network that the target is in, if any.")
     tags: list[str]
     created_at: datetime
 
@@ -83,34 +86,30 @@ class ImportRequest:
     network: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class ImportResult:
-    """The outcome of importing a file of targets.
+@read_model
+class TargetsImported:
+    """The result of an import. If there are errors, nothing was imported."""
 
-    `added` counts the new targets, `known` the targets that already existed, and `tagged` the targets that
-    gained tags.
-    """
-
-    added: int
-    known: int
-    tagged: int
+    added: int = described("The number of targets that were created.")
+    known: int = described("The number of targets that already existed.")
+    tagged: int = described("The number of existing targets that gained tags.")
     errors: Sequence[LineError]
-    created: Sequence[TargetRow] = ()
+    created: Sequence[Target] = ()
 
 
-_COLUMNS: Final = query.columns(targets, TargetRow)
+_COLUMNS: Final = query.columns(targets, Target)
 _IS_LIVE: Final = targets.c.deleted_at.is_(None)
 _NOT_FOUND_HINT: Final = "List targets with `runlane target list`."
 
 
 def select_targets(workspace_id: UUID) -> Statement:
-    """Build a query for a workspace's undeleted targets, with the columns of `TargetRow`."""
+    """Build a query for a workspace's undeleted targets, with the columns of `Target`."""
     return select(*_COLUMNS).where(targets.c.workspace_id == workspace_id, _IS_LIVE)
 
 
 async def create_target(
     conn: Connection, workspace_id: UUID, value: str, network: str | None = None, actor: Actor | None = None
-) -> TargetRow:
+) -> Target:
     """Create a scan target from a domain, IP address or CIDR range, after normalizing the value.
 
     The same address may be a target in several internal networks.
@@ -136,12 +135,12 @@ async def create_target(
         detail = f"Target '{parsed.value}' already exists."
         raise Conflict(detail, code="target.duplicate", fields={"value": detail})
     await _emit_created(conn, workspace_id, space.network_id, rows, actor)
-    return query.to_row(rows[0], TargetRow)
+    return query.to_row(rows[0], Target)
 
 
 async def find_target(
     conn: Connection, workspace_id: UUID, value: str, network: str | None = None
-) -> TargetRow | None:
+) -> Target | None:
     """Return the target with this domain or address, or None.
 
     `value` is validated and normalized as in `create_target`.
@@ -149,13 +148,13 @@ async def find_target(
     space = await get_address_space(conn, workspace_id, network)
     parsed = parse_target(value, space.cidrs, is_bound=space.is_bound)
     matches = (targets.c.value == parsed.value, targets.c.network_id == space.network_id)
-    return await query.fetch_optional(conn, select_targets(workspace_id).where(*matches), TargetRow)
+    return await query.fetch_optional(conn, select_targets(workspace_id).where(*matches), Target)
 
 
-async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> TargetRow:
+async def get_target(conn: Connection, workspace_id: UUID, target_id: UUID) -> Target:
     """Return a target, or raise `target.not_found`."""
     statement = select_targets(workspace_id).where(targets.c.id == target_id)
-    target = await query.fetch_optional(conn, statement, TargetRow)
+    target = await query.fetch_optional(conn, statement, Target)
     return require_found(target, "target", target_id, _NOT_FOUND_HINT)
 
 
@@ -172,12 +171,12 @@ async def get_target_values(conn: Connection, workspace_id: UUID, ids: Collectio
     Deleted and unknown targets are omitted.
     """
     statement = select_targets(workspace_id).where(query.any_of(targets.c.id, ids)).order_by(targets.c.value)
-    return {target.id: target.value for target in await query.fetch_all(conn, statement, TargetRow)}
+    return {target.id: target.value for target in await query.fetch_all(conn, statement, Target)}
 
 
 async def list_targets(
     conn: Connection, workspace_id: UUID, filters: TargetFilter, page: PageRequest
-) -> Page[TargetRow]:
+) -> Page[Target]:
     """List targets. Filtering by an unknown name raises `NotFound`."""
     statement = select_targets(workspace_id)
     if filters.values:
@@ -193,7 +192,7 @@ async def list_targets(
     if filters.network is not None:
         network_id = await pin_network(conn, workspace_id, filters.network)
         statement = statement.where(targets.c.network_id == network_id)
-    return await fetch_page(conn, statement, ORDERS, page, TargetRow)
+    return await fetch_page(conn, statement, ORDERS, page, Target)
 
 
 # Rows are inserted in a fixed order, so that overlapping imports cannot deadlock.
@@ -211,7 +210,7 @@ RETURNING id, kind, value, network_id, tags, created_at, old.id IS NULL AS is_ne
 
 async def import_targets(
     conn: Connection, workspace_id: UUID, request: ImportRequest, actor: Actor | None = None
-) -> ImportResult:
+) -> TargetsImported:
     """Import the targets listed in a file. If a line is invalid, nothing is imported. Idempotent.
 
     Raises:
@@ -224,7 +223,7 @@ async def import_targets(
         workspace_id, lambda: read_targets(request.text, request.format, space.cidrs, is_bound=space.is_bound)
     )
     if file.errors:
-        return ImportResult(0, 0, 0, file.errors)
+        return TargetsImported(0, 0, 0, file.errors)
     await overlaps.lock_for_addition(conn, workspace_id)
     rows = await conn.fetch(
         _UPSERT,
@@ -236,8 +235,8 @@ async def import_targets(
     )
     added = [row for row in rows if row["is_new"]]
     await _emit_created(conn, workspace_id, space.network_id, added, actor)
-    created = [query.to_row(row, TargetRow) for row in added]
-    return ImportResult(len(added), len(file.targets) - len(added), len(rows) - len(added), (), created)
+    created = [query.to_row(row, Target) for row in added]
+    return TargetsImported(len(added), len(file.targets) - len(added), len(rows) - len(added), (), created)
 
 
 async def create_imported_targets(
@@ -320,7 +319,7 @@ FROM targets t WHERE t.id = $1
 
 async def delete_target(
     conn: Connection, workspace_id: UUID, target_id: UUID, actor: Actor | None = None
-) -> TargetRow:
+) -> Target:
     """Mark a target as deleted, which hides its inventory and removes it from future runs.
 
     Assets that another target contains stay visible, with their findings.

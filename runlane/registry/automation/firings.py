@@ -22,6 +22,7 @@ from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, reco
 from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.core import names
 from runlane.core.errors import Refused
+from runlane.core.read_models import described, read_model
 from runlane.core.schedule_spec import MISSED_GRACE_S, FiringOutcome, Overlap, decide_firing
 from runlane.db import query
 from runlane.db.commands import CommandKind, enqueue_firing
@@ -80,15 +81,15 @@ class FiringResult:
     reason: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class FiringRow:
+@read_model
+class ScheduleFiring:
     """One time at which a schedule was due, and whether it started a run."""
 
-    due_at: datetime
+    due_at: datetime = described("The scheduled time, without jitter.")
     outcome: FiringOutcome
     reason: str | None
     run_id: UUID | None
-    requested_by: str | None
+    requested_by: str | None = described("The user who triggered the firing manually, if any.")
     recorded_at: datetime
 
 
@@ -152,7 +153,9 @@ async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
         return FiringResult(None)
     firing = replace(firing, due_at=schedule.timing.normalize(firing.due_at))
     key["due_at"] = firing.due_at
-    if previous := await query.fetch_optional(conn, select(schedule_firings).filter_by(**key), FiringRow):
+    if previous := await query.fetch_optional(
+        conn, select(schedule_firings).filter_by(**key), ScheduleFiring
+    ):
         if previous.outcome in {FiringOutcome.RAN, FiringOutcome.SKIPPED}:
             return FiringResult(previous.outcome, previous.run_id, previous.reason)
         firing = replace(firing, requested_by=previous.requested_by)
@@ -164,7 +167,9 @@ async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
     return result
 
 
-async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext) -> FiringRow:
+async def fire_now(
+    conn: Connection, workspace_id: UUID, schedule_id: UUID, audit: AuditContext
+) -> ScheduleFiring:
     """Trigger a schedule manually, even if it is paused, or raise `schedule.not_found`.
 
     If an earlier run of the schedule is unfinished, the schedule's overlap policy decides what happens, as it
@@ -189,14 +194,14 @@ async def fire_now(conn: Connection, workspace_id: UUID, schedule_id: UUID, audi
 
 async def list_firings(
     conn: Connection, workspace_id: UUID, schedule_id: UUID, page: PageRequest
-) -> Page[FiringRow]:
+) -> Page[ScheduleFiring]:
     """Return one page of the times at which a schedule was due, with their outcomes, newest first.
 
     Raises `schedule.not_found` for an unknown schedule.
     """
     await get_schedule(conn, workspace_id, schedule_id)
     statement = select(schedule_firings).filter_by(workspace_id=workspace_id, schedule_id=schedule_id)
-    return await fetch_page(conn, statement, ORDERS, page, FiringRow)
+    return await fetch_page(conn, statement, ORDERS, page, ScheduleFiring)
 
 
 async def find_overdue(conn: Connection, after: UUID, limit: int) -> list[UUID]:
@@ -296,7 +301,7 @@ async def request_resync(conn: Connection, schedule_ids: Sequence[UUID]) -> None
 
 async def _fire(
     conn: Connection, schedule: ScheduleRow, due_at: datetime, requested_by: str | None = None
-) -> FiringRow:
+) -> ScheduleFiring:
     """Start a schedule's scan for the time `due_at` without a trigger from Temporal.
 
     If the schedule's previous run must end first, a workflow is queued to start the scan afterwards. Returns
@@ -372,14 +377,14 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
 
 async def _record(
     conn: Connection, schedule: ScheduleRow, firing: DueFiring, result: FiringResult
-) -> FiringRow:
+) -> ScheduleFiring:
     changes = {**asdict(result), "workflow_id": firing.workflow_id, "recorded_at": query.clock_timestamp()}
     statement = (
         insert(schedule_firings)
         .values(workspace_id=schedule.workspace_id, **asdict(firing), **asdict(result))
         .on_conflict_do_update(index_elements=["schedule_id", "due_at"], set_=changes)
     )
-    row = await query.fetch_one(conn, statement.returning(schedule_firings), FiringRow)
+    row = await query.fetch_one(conn, statement.returning(schedule_firings), ScheduleFiring)
     leaves = EVENT_CATALOG.scan.schedule
     time = firing.due_at.isoformat()
     if row.outcome is FiringOutcome.RAN:

@@ -30,7 +30,7 @@ from runlane.inventory.targets.selection import (
 )
 from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, event_types_sql
 from runlane.registry.definitions.model import Definition
-from runlane.registry.definitions.service import LIVE_DEFINITIONS, DefinitionRow, read_definition
+from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefinition, read_definition
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
 from runlane_sdk.scope import Scope
 
@@ -208,8 +208,8 @@ def _parse_key(payload: Mapping[str, Any]) -> _TriggerKey:
     return _TriggerKey(UUID(payload["definition"]), int(payload["hops"]), UUID(project) if project else None)
 
 
-async def _find_definition(conn: Connection, key: _TriggerKey) -> DefinitionRow | None:
-    return await query.fetch_optional(conn, LIVE_DEFINITIONS.filter_by(id=key.definition_id), DefinitionRow)
+async def _find_definition(conn: Connection, key: _TriggerKey) -> SavedDefinition | None:
+    return await query.fetch_optional(conn, LIVE_DEFINITIONS.filter_by(id=key.definition_id), SavedDefinition)
 
 
 async def _discard(conn: Connection, key: _TriggerKey, reason: str | None) -> None:

@@ -14,6 +14,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid
 from runlane.core.names import validate_resource_name
 from runlane.core.offload import run_in_thread
+from runlane.core.read_models import internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
@@ -52,20 +53,22 @@ class ResolvedDefinition:
     version: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class DefinitionRow:
-    """The latest version of a saved definition."""
+@read_model
+class SavedDefinition:
+    """The latest version of a saved scan definition."""
 
     id: UUID
-    workspace_id: UUID
+    workspace_id: UUID = internal()
     name: str
     version: int
     body: dict[str, object]
     created_at: datetime
 
 
-@dataclass(frozen=True, slots=True)
-class DefinitionVersionRow:
+@read_model
+class DefinitionVersion:
+    """One version of a saved scan definition."""
+
     version: int
     body: dict[str, object]
     saved_by: str | None
@@ -98,7 +101,7 @@ async def find_definition(
     if source in BUILTIN:
         return ResolvedDefinition(BUILTIN[source])
     statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, name=source)
-    row = await query.fetch_optional(conn, statement, DefinitionRow) if "\0" not in source else None
+    row = await query.fetch_optional(conn, statement, SavedDefinition) if "\0" not in source else None
     if row is None:
         detail = f"Unknown definition {source[:100]!r}. Save it, or use a built-in one: {', '.join(BUILTIN)}."
         raise Invalid(detail, code="definition.unknown", fields={"definition": detail})
@@ -130,7 +133,7 @@ async def configure_definition(
 
 async def save_definition(
     conn: Connection, workspace_id: UUID, definition: Definition, audit: AuditContext
-) -> DefinitionRow:
+) -> SavedDefinition:
     """Save a new version of a scan definition, even if it is unchanged. Existing runs are not affected.
 
     Raises:
@@ -161,7 +164,7 @@ async def save_definition(
         .values(workspace_id=workspace_id, name=name, body=body)
         .on_conflict_do_update(index_elements=["workspace_id", "name"], index_where=_IS_LIVE, set_=changes)
     )
-    row = await query.fetch_one(conn, upsert.returning(workflow_definitions), DefinitionRow)
+    row = await query.fetch_one(conn, upsert.returning(workflow_definitions), SavedDefinition)
     key = {"workspace_id": workspace_id, "definition_id": row.id}
     version = insert(definition_versions).values(**key, version=row.version, body=body, saved_by=audit.name)
     await query.execute(conn, version)
@@ -191,7 +194,7 @@ async def _check_no_intrusive_schedule(conn: Connection, workspace_id: UUID, nam
 
 async def delete_definition(
     conn: Connection, workspace_id: UUID, definition_id: UUID, audit: AuditContext
-) -> DefinitionRow:
+) -> SavedDefinition:
     """Delete a saved scan definition, or raise `definition.not_found`.
 
     Events no longer trigger it, but its existing runs continue.
@@ -201,32 +204,32 @@ async def delete_definition(
         .filter_by(workspace_id=workspace_id, id=definition_id, deleted_at=None)
         .values(deleted_at=query.clock_timestamp())
     )
-    row = await query.fetch_optional(conn, statement.returning(workflow_definitions), DefinitionRow)
+    row = await query.fetch_optional(conn, statement.returning(workflow_definitions), SavedDefinition)
     deleted = require_found(row, "definition", definition_id, _HINT)
     await record_audit(conn, audit, _audit_entry(AuditAction.DEFINITION_DELETE, deleted, deleted.name))
     return deleted
 
 
-async def list_definitions(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[DefinitionRow]:
+async def list_definitions(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[SavedDefinition]:
     statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id)
-    return await fetch_page(conn, statement, ORDERS, page, DefinitionRow)
+    return await fetch_page(conn, statement, ORDERS, page, SavedDefinition)
 
 
-async def get_definition(conn: Connection, workspace_id: UUID, definition_id: UUID) -> DefinitionRow:
+async def get_definition(conn: Connection, workspace_id: UUID, definition_id: UUID) -> SavedDefinition:
     """Return a saved definition, or raise `definition.not_found`."""
     statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, id=definition_id)
-    row = await query.fetch_optional(conn, statement, DefinitionRow)
+    row = await query.fetch_optional(conn, statement, SavedDefinition)
     return require_found(row, "definition", definition_id, _HINT)
 
 
 async def list_versions(
     conn: Connection, workspace_id: UUID, definition_id: UUID, page: PageRequest
-) -> Page[DefinitionVersionRow]:
+) -> Page[DefinitionVersion]:
     """Return one page of a definition's versions, newest first, or raise `definition.not_found`."""
     await get_definition(conn, workspace_id, definition_id)
     statement = select(definition_versions).filter_by(workspace_id=workspace_id, definition_id=definition_id)
-    return await fetch_page(conn, statement, VERSION_ORDERS, page, DefinitionVersionRow)
+    return await fetch_page(conn, statement, VERSION_ORDERS, page, DefinitionVersion)
 
 
-def _audit_entry(action: AuditAction, row: DefinitionRow, value: str) -> AuditEntry:
+def _audit_entry(action: AuditAction, row: SavedDefinition, value: str) -> AuditEntry:
     return AuditEntry(action, row.workspace_id, names.definition_subject(row.id), ordinal=value, value=value)

@@ -1,7 +1,6 @@
 """Invitations for scan workers. Each is an expiring, single-use enrollment key with the server's address."""
 
 import re
-from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
@@ -14,6 +13,7 @@ from runlane.core.config import PublicEndpoints
 from runlane.core.errors import Conflict
 from runlane.core.invitation_tokens import MAX_CA_LENGTH, InvitationToken
 from runlane.core.local_requests import is_loopback
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.inventory.targets.networks import pin_network
@@ -39,15 +39,15 @@ class NewWorkerInvitation(BaseModel):
     hours: int = Field(24, ge=1, le=720, description="Hours until an unused invitation expires.")
 
 
-@dataclass(frozen=True, slots=True)
-class Invitation:
-    """A new invitation. Its token is never stored."""
+@read_model
+class WorkerInvitation:
+    """An invitation for one scan worker. Its token is never stored, so it cannot be shown again."""
 
-    key_id: UUID
-    token: str
-    command: str
+    key_id: UUID = described("The invitation's API key. Revoke it to withdraw the invitation.")
+    token: str = described("Holds the API's address, the authority to trust and the key.")
+    command: str = described("The line to run on the worker's machine.")
     expires_at: datetime
-    warnings: list[str]
+    warnings: list[str] = described("Server settings that do not suit a worker on another host.")
 
 
 async def invite_worker(
@@ -57,7 +57,7 @@ async def invite_worker(
     endpoints: PublicEndpoints,
     pepper: bytes,
     caller: Principal | None = None,
-) -> Invitation:
+) -> WorkerInvitation:
     """Create an invitation that is issued by `caller`, or else by the operator. Not idempotent.
 
     Raises:
@@ -77,7 +77,7 @@ async def invite_worker(
     key = await create_key(conn, new, pepper, actor)
     token = InvitationToken(url=endpoints.api, key=key.plaintext, ca=ca, name=request.name or "").encode()
     command = f"runlane worker scan --invitation {token}"
-    return Invitation(key.key_id, token, command, expires_at, _list_warnings(endpoints))
+    return WorkerInvitation(key.key_id, token, command, expires_at, _list_warnings(endpoints))
 
 
 def _read_certificates(path: str) -> str:

@@ -11,6 +11,7 @@ from enum import StrEnum
 from typing import Final
 
 from runlane.core import names
+from runlane.core.read_models import read_model
 from runlane.registry.lifecycle.states import MAX_FAILURES, StepStatus
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
 from runlane.scanning.catalog import required_programs
@@ -137,18 +138,22 @@ class PendingState:
     """Due jobs ahead in the same step, counted up to `MAX_COUNTED_AHEAD + 1`."""
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class PendingCheck:
-    """The result of checking one possible reason why a job has not started."""
+    """One condition that can keep a job from starting, and whether it currently does."""
 
     reason: PendingReason
     is_blocking: bool
     text: str
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class PendingExplanation:
-    """The main reason why a job has not started, and the result of checking each possible reason."""
+    """The reason why a job has not started.
+
+    `checks` lists the conditions for starting the job and whether each is met. `reason` names the first unmet
+    condition.
+    """
 
     reason: PendingReason
     text: str

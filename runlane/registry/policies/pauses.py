@@ -25,6 +25,7 @@ from runlane.bridge.bus.audit import (
 )
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
+from runlane.core.read_models import internal, read_model
 from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
@@ -56,13 +57,13 @@ class NewPause:
         return PauseLevel.WORKSPACE if self.toolset is None else PauseLevel.TOOLSET
 
 
-@dataclass(frozen=True, slots=True)
-class PauseRow:
-    """A stored pause of scanning, which is active until `resumed_at` is set."""
+@read_model
+class Pause:
+    """A pause that keeps new jobs from starting. It is active until `resumed_at` is set."""
 
     id: UUID
     level: PauseLevel
-    workspace_id: UUID | None
+    workspace_id: UUID | None = internal()
     run_id: UUID | None
     toolset: str | None
     scope: Scope
@@ -77,7 +78,7 @@ class PauseRow:
 class PauseResult:
     """The result of a request to create or end a pause. `is_changed` is false if it had no effect."""
 
-    row: PauseRow
+    row: Pause
     is_changed: bool
 
 
@@ -147,14 +148,14 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
     scope, _ = await resolve_coverage(conn, request.workspace_id, request.scope, None)
     key = asdict(request) | {"scope": scope.as_json()}
     await QUOTA.lock(conn, request.workspace_id)
-    if row := await query.fetch_optional(conn, _ACTIVE.filter_by(**key), PauseRow):
+    if row := await query.fetch_optional(conn, _ACTIVE.filter_by(**key), Pause):
         return PauseResult(row, is_changed=False)
     if scope:
         await QUOTA.reserve(conn, request.workspace_id, _IS_ACTIVE, pauses.c.scope != {})
     statement = insert(pauses).values(
         **key, level=request.level, reason=audit.clean_reason, created_by=audit.name
     )
-    row = await query.fetch_one(conn, statement.returning(pauses), PauseRow)
+    row = await query.fetch_one(conn, statement.returning(pauses), Pause)
     await _announce_change(conn, row, audit, AuditAction.PAUSE)
     return PauseResult(row, is_changed=True)
 
@@ -171,29 +172,29 @@ async def end_pause(
     resume = (
         update(pauses).values(resumed_at=query.clock_timestamp(), resumed_by=audit.name).returning(pauses)
     )
-    if row := await query.fetch_optional(conn, resume.where(is_pause, _IS_ACTIVE), PauseRow):
+    if row := await query.fetch_optional(conn, resume.where(is_pause, _IS_ACTIVE), Pause):
         await _announce_change(conn, row, audit, AuditAction.PAUSE_LIFT)
         if row.scope and workspace_id:
             await blackouts.release_paused_jobs(conn, workspace_id, row.created_at)
         return PauseResult(row, is_changed=True)
-    row = await query.fetch_optional(conn, select(pauses).where(is_pause), PauseRow)
+    row = await query.fetch_optional(conn, select(pauses).where(is_pause), Pause)
     return PauseResult(require_found(row, "pause", pause_id), is_changed=False)
 
 
 async def end_run_pause(conn: Connection, workspace_id: UUID, run_id: UUID, audit: AuditContext) -> bool:
     """End a run's pause. Return False if it was not paused."""
     statement = _ACTIVE.filter_by(workspace_id=workspace_id, run_id=run_id, toolset=None)
-    row = await query.fetch_optional(conn, statement, PauseRow)
+    row = await query.fetch_optional(conn, statement, Pause)
     return row is not None and (await end_pause(conn, workspace_id, row.id, audit)).is_changed
 
 
-async def list_active_pauses(conn: Connection, workspace_id: UUID | None) -> list[PauseRow]:
+async def list_active_pauses(conn: Connection, workspace_id: UUID | None) -> list[Pause]:
     """Return the active pauses of the workspace and of the platform."""
     statement = _ACTIVE.where((pauses.c.workspace_id == workspace_id) | pauses.c.workspace_id.is_(None))
-    return await query.fetch_all(conn, statement.order_by(pauses.c.id), PauseRow)
+    return await query.fetch_all(conn, statement.order_by(pauses.c.id), Pause)
 
 
-async def _announce_change(conn: Connection, row: PauseRow, audit: AuditContext, action: AuditAction) -> None:
+async def _announce_change(conn: Connection, row: Pause, audit: AuditContext, action: AuditAction) -> None:
     """Audit a change to a pause, and nudge the affected runs."""
     if run_ids := await query.fetch_values(conn, _AFFECTED_RUNS, row.workspace_id, row.run_id, row.toolset):
         await commands.nudge_runs(conn, run_ids)

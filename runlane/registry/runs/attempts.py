@@ -8,6 +8,7 @@ from uuid import UUID
 from sqlalchemy import and_, func, select
 
 from runlane.core.errors import NotFound
+from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_attempts, job_error_logs, job_results, workers
@@ -15,39 +16,61 @@ from runlane.registry.runs.lookups import read_job
 from runlane.scanning.tools.outcomes import Outcome
 
 
-@dataclass(frozen=True, slots=True)
-class AttemptRow:
-    """One attempt of a job. `worker` is None for a shared worker, whose name is hidden from workspaces."""
+@read_model
+class RecordCounts:
+    """Counts of the scan records that one attempt of a job produced.
+
+    `read` is the total. It is the sum of `merged` (added to the inventory), `duplicate` and `rejected`.
+    """
+
+    read: int = 0
+    merged: int = 0
+    duplicate: int = described("Records that repeat another record of the same attempt.", default=0)
+    rejected: int = 0
+    reasons: dict[str, int] = described("Rejected records by reason.", default_factory=dict)
+    new: int = described("Merged records that added an inventory entry.", default=0)
+    note: str | None = described("The tool's explanation of an inconclusive result.", default=None)
+
+
+@read_model
+class Attempt:
+    """One worker's attempt to run a job, and its outcome."""
 
     attempt: int
     worker_id: UUID
-    worker: str | None
-    incarnation: UUID
-    dispatch_id: UUID
     claimed_at: datetime
     staged_at: datetime | None
     ended_at: datetime | None
     outcome: Outcome | None
-    charged: bool
-    staged_outcome: Outcome | None
+    charged: bool = described("Whether the attempt counts against the retry limit.")
+    summary: RecordCounts | None
+    argv: list[str] | None = described("The command line, with credentials removed.")
+    tool_version: str | None
+
+
+@read_model
+class AttemptDetail(Attempt):
+    """A job attempt, with its worker and the result that the worker submitted."""
+
+    worker: str | None = described("The worker's name; null for a shared worker.")
+    incarnation: UUID = described("Identifies the worker process that claimed the job.")
+    dispatch_id: UUID
+    staged_outcome: Outcome | None = described("The outcome that the worker reported.")
     staged_error: str | None
     is_complete: bool | None
     coverage: dict[str, object] | None
-    summary: dict[str, object] | None
-    argv: list[str] | None
-    tool_version: str | None
-    result_bytes: int | None
+    result_bytes: int | None = described("The size of the stored upload that contains the result.")
 
 
-@dataclass(frozen=True, slots=True)
-class JobErrorRow:
-    """One distinct error of a job, with the tool's partial output."""
+@read_model
+class JobError:
+    """One distinct error of a job. `occurrences` counts how often it has happened."""
 
-    id: UUID
+    id: UUID = internal()
     attempt: int
     outcome: str
     message: str
-    partial: str | None
+    partial: str | None = described("The tool's output before the error, truncated.")
     occurrences: int
     created_at: datetime
     last_occurred_at: datetime
@@ -79,11 +102,11 @@ _RESULT_JOIN: Final = and_(
 )
 
 
-async def list_attempts(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[AttemptRow]:
+async def list_attempts(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[AttemptDetail]:
     """Return a job's attempts, newest first, or raise `job.not_found`."""
     await read_job(conn, workspace_id, job_id)
     columns = query.columns(
-        job_attempts, AttemptRow, worker=workers.c.name, result_bytes=job_results.c.size_bytes
+        job_attempts, AttemptDetail, worker=workers.c.name, result_bytes=job_results.c.size_bytes
     )
     own_worker = and_(workers.c.id == job_attempts.c.worker_id, workers.c.workspace_id == workspace_id)
     statement = (
@@ -92,10 +115,10 @@ async def list_attempts(conn: Connection, workspace_id: UUID, job_id: UUID) -> l
         .where(job_attempts.c.workspace_id == workspace_id, job_attempts.c.job_id == job_id)
         .order_by(job_attempts.c.attempt.desc())
     )
-    return await query.fetch_all(conn, statement, AttemptRow)
+    return await query.fetch_all(conn, statement, AttemptDetail)
 
 
-async def list_errors(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[JobErrorRow]:
+async def list_errors(conn: Connection, workspace_id: UUID, job_id: UUID) -> list[JobError]:
     """Return a job's distinct errors, most recent first, or raise `job.not_found`."""
     await read_job(conn, workspace_id, job_id)
     statement = (
@@ -103,7 +126,7 @@ async def list_errors(conn: Connection, workspace_id: UUID, job_id: UUID) -> lis
         .where(job_error_logs.c.workspace_id == workspace_id, job_error_logs.c.job_id == job_id)
         .order_by(job_error_logs.c.last_occurred_at.desc(), job_error_logs.c.id.desc())
     )
-    return await query.fetch_all(conn, statement, JobErrorRow)
+    return await query.fetch_all(conn, statement, JobError)
 
 
 async def get_stored_result(

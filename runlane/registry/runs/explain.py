@@ -17,6 +17,7 @@ from uuid import UUID
 
 from sqlalchemy import and_, select
 
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
@@ -65,17 +66,16 @@ FROM heads ORDER BY toolset, priority, created_at, id
 """
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class BacklogEntry:
-    """The oldest of the pending jobs that have the same priority and toolset."""
+    """The oldest pending job for one combination of priority and toolset."""
 
     toolset: str
     priority: Priority
     job_id: UUID
     run_id: UUID
     step_id: str
-    since: datetime
-    """The job's creation time, so `waited_s` includes its back-off."""
+    since: datetime = described("The job's creation time, so `waited_s` includes its back-off.")
     waited_s: float
 
 
@@ -165,33 +165,30 @@ WHERE o.task_queue = d.task_queue AND o.closed_at IS NULL
 """
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class JobDiagnosis:
-    """A readable description of a job's status. For a pending job, `explanation` says why it is waiting."""
+    """A one-line description of a job's status and, for a pending job, the reason why it has not started."""
 
     job_id: UUID
     run_id: UUID
     step_id: str
     status: JobStatus
     as_of: datetime | None
-    text: str
-    explanation: PendingExplanation | None
+    text: str = described("A one-line summary, provided for every status.")
+    explanation: PendingExplanation | None = described("Null unless the job is pending.")
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class PendingGroup:
-    """A count of the jobs in one step of a run that are waiting for the same reason.
+    """A group of jobs that are waiting to start for the same reason."""
 
-    `jobs` is 0 if the step has not started yet.
-    """
-
-    jobs: int
+    jobs: int = described("0 if the step has not started yet.")
     explanation: PendingExplanation
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class StepDiagnosis:
-    """The pending jobs of an unfinished step, grouped by why they are waiting, largest group first."""
+    """The pending jobs of an unfinished step, grouped by why they are waiting. The largest group is first."""
 
     step_id: str
     status: StepStatus

@@ -27,6 +27,7 @@ from runlane.core import names
 from runlane.core.addresses import is_allowed, parse_address
 from runlane.core.errors import Invalid, TooLarge
 from runlane.core.offload import run_in_thread
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
@@ -96,23 +97,22 @@ class StartedImport:
     targets_created: int
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class ImportSummary:
-    """The status of a scan file import, and the counts of the records processed so far.
+    """How many records of an imported scan file have been processed so far, by outcome.
 
-    `read` counts all processed records. Each of them is also counted in one of `merged`, `duplicate` and
-    `rejected`.
+    `read` is the sum of `merged` (added to the inventory), `duplicate` and `rejected`.
     """
 
     run_id: UUID
     status: RunStatus
-    unmerged_jobs: int
-    reasons: Mapping[str, int]
+    unmerged_jobs: int = described("Waiting, failed or cancelled jobs. Their records are not counted.")
+    reasons: Mapping[str, int] = described("The number of rejected records by reason.")
     read: int
     merged: int
-    duplicate: int
+    duplicate: int = described("Records that repeat another record of the file.")
     rejected: int
-    new: int
+    new: int = described("Merged records that were not in the inventory before.")
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,13 +1,13 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Optional steps, which a run leaves out if no worker has their tool, and the programs that a run used."""
 
-from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from typing import Final
 from uuid import UUID
 
 from runlane.core.names import IMPORT_KIND
+from runlane.core.read_models import described, read_model
 from runlane.db.connection import Connection
 from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_optional_sql, is_rerun
@@ -73,13 +73,14 @@ class ProgramStatus(StrEnum):
     UNUSED = "unused"  # it had nothing to scan, or its jobs were skipped or cancelled
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class ProgramUsage:
+    """What became of an external program, such as nmap, that the run's definition uses."""
+
     name: str
     status: ProgramStatus
     version: str | None
-    remedy: str | None
-    """How to install a missing program."""
+    remedy: str | None = described("The command that installs a missing program.")
 
 
 async def list_program_usage(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[ProgramUsage]:

@@ -5,7 +5,7 @@ The run's status alone does not reveal such gaps: a run can be `completed` witho
 """
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
@@ -13,6 +13,7 @@ from pydantic import TypeAdapter
 
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import IMPORT_KIND, TASKS_KIND
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql
@@ -78,52 +79,51 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class GapSubject:
-    """A host or service that a run did not fully scan.
+    """A host or service that was not fully scanned."""
 
-    `detail` is the scan tool's message, or the reason why the job was cancelled.
-    """
-
-    job_id: UUID | None
-    """None if the host was found too late to get a job, or if the run has been compacted."""
+    job_id: UUID | None = described(
+        "Null if the host was found too late to get a job, or the run was compacted."
+    )
     subject: str
-    detail: str | None
+    detail: str | None = described("The tool's message, or the reason given for a cancellation.")
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class CoverageGap:
-    """A group of jobs in one step of a run that did not complete their scans, all for the same reason.
+    """Jobs of one scan step that all produced no result for the same reason, such as an unreachable host.
 
-    `jobs` is the number of such jobs. It is 0 if the step never started.
+    `status` says whether the jobs failed, were cancelled, were skipped or were inconclusive.
     """
 
     step_id: str
-    status: str
-    reason: str
+    status: JobStatus
+    reason: str = described("For example `unreachable`, `unresolved` or `out_of_scope`.")
     description: str
-    jobs: int
-    subjects: list[GapSubject]
+    jobs: int = described("The number of jobs; 0 if the step never started.")
+    subjects: list[GapSubject] = described("The first 20 jobs. The run's report lists the others.")
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class Cause:
-    """Why a run failed, was cancelled or reached no host, in the words of a tool, a task or a person."""
+    """Why a run failed, was cancelled or reached no host."""
 
     step_id: str
-    job_id: UUID | None
+    job_id: UUID | None = described("A job that shows it.")
     text: str
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class RunOutcome:
-    causes: list[Cause]
-    """One for each failed step, earliest first. Without such a step, at most one that explains `warning`."""
-    warning: str | None
-    """Why the results as a whole are unreliable. None if the run completed and reached a host."""
+    """Why a finished run failed, and the hosts and services that it did not scan, with the reasons."""
+
+    causes: list[Cause] = described("One for each failed step, earliest first.")
+    """Without such a step, at most one that explains `warning`."""
+    warning: str | None = described("Null if the run completed and reached at least one host.")
     programs: list[ProgramUsage]
     gaps: list[CoverageGap]
-    rejected_records: int
+    rejected_records: int = described("Tool records that were malformed or out of scope.")
 
 
 _OUTCOME: Final = TypeAdapter(RunOutcome)
@@ -281,7 +281,7 @@ async def get_run_outcome(
             gaps[key].subjects.append(GapSubject(row["job_id"], _format_subject(row), row["detail"]))
     for statement in (_LATE_NAMES, _DEFERRED_SITES, _UNCHANGED_SERVICES):
         for step_id, reason, jobs, names in await conn.fetch(statement, workspace_id, run_id, max_subjects):
-            key = (step_id, JobStatus.SKIPPED.value, reason)
+            key = (step_id, JobStatus.SKIPPED, reason)
             subjects = [GapSubject(None, name, None) for name in names]
             gaps[key] = CoverageGap(*key, REASON_DESCRIPTIONS[reason], jobs, subjects)
     programs = await list_program_usage(conn, workspace_id, run_id)

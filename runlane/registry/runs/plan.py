@@ -5,12 +5,13 @@ A dry run starts a real run and then rolls it back, so the same validation and s
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
 from sqlalchemy import select
 
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import run_steps, tools, workspaces
@@ -29,18 +30,17 @@ MAX_CHUNKS: Final = 10
 """Maximum job creation chunks per step. The first chunks of a large selection create only assets."""
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class RoutePlan:
-    """The number of jobs that one step would send to one task queue, as predicted by a dry run."""
+    """The number of jobs that a step would send to one Temporal task queue, as predicted by a dry run."""
 
     task_queue: str
-    network: str | None
+    network: str | None = described("The internal network of the targets.")
     jobs: int
-    slots: int
-    """Total slots of the online workers that poll the queue."""
+    slots: int = described("Total slots of the online workers that poll the queue.")
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class StepPlan:
     """A dry run's forecast of one step's jobs, based on the current inventory."""
 
@@ -49,19 +49,17 @@ class StepPlan:
     tool_id: str
     toolset: str
     needs: Sequence[str]
-    config: Mapping[str, object]
-    """The definition's options, with the run's applied."""
+    config: Mapping[str, object] = described("The definition's options, with the run's applied.")
     jobs: int
-    is_exact: bool
-    """False if upstream steps may discover more, or if counting stopped at `MAX_ADMITTED`."""
-    skipped: dict[str, int] = field(default_factory=dict)
-    """Jobs that would be skipped immediately, by reason."""
+    is_exact: bool = described("False if upstream steps may discover more, or if counting stopped early.")
+    skipped: dict[str, int] = described(
+        "Jobs that would be skipped immediately, by reason.", default_factory=dict
+    )
     routes: Sequence[RoutePlan] = ()
-    missing: Sequence[str] = ()
-    """Descriptions of missing workers and disabled tools."""
+    missing: Sequence[str] = described("Descriptions of missing workers and disabled tools.", default=())
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class RunPlan:
     """The jobs that a run would create, as predicted by a dry run that starts nothing."""
 

@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from runlane.core.read_models import described, read_model
 from runlane.db.connection import Connection
 from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.registry.lifecycle.states import JOBS, STEPS, JobStatus, StepStatus
@@ -47,20 +48,16 @@ class StepSnapshot:
         return sum(count for status, count in self.jobs.items() if status in JOBS.terminal)
 
 
-@dataclass(frozen=True, slots=True)
-class TimeEstimate:
-    """The estimated time until a step or run finishes.
+@read_model
+class Estimate:
+    """An estimate of the time until a run or step finishes, or the reason why there is no estimate."""
 
-    `left_s` is in seconds. If there is no estimate, `unknown` holds the reason.
-    """
-
-    left_s: float | None = None
-    per_minute: float | None = None
-    """Jobs finished per minute."""
-    unknown: str | None = None
+    left_s: float | None = described("The estimated number of seconds until completion.", default=None)
+    per_minute: float | None = described("Jobs finished per minute.", default=None)
+    unknown: str | None = described("Why there is no estimate, or null if there is one.", default=None)
 
 
-def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> TimeEstimate:
+def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = None) -> Estimate:
     """Estimate a step's remaining time from the rate at which its jobs have finished recently.
 
     If too few jobs have finished recently, the step's average rate since its start is used instead. Pass a
@@ -68,37 +65,37 @@ def estimate_step(step: StepSnapshot, as_of: datetime, blocked_by: str | None = 
     estimate.
     """
     if step.status in STEPS.terminal:
-        return TimeEstimate(left_s=0.0)
+        return Estimate(left_s=0.0)
     if step.status is StepStatus.WAITING or step.opened_at is None:
-        return TimeEstimate(unknown="the step has not started")
+        return Estimate(unknown="the step has not started")
     if not step.is_admitted:
-        return TimeEstimate(unknown="jobs are still being created")
+        return Estimate(unknown="jobs are still being created")
     left = step.total - step.ended
     if left == 0:
-        return TimeEstimate(left_s=0.0)
+        return Estimate(left_s=0.0)
     open_s = max((as_of - step.opened_at).total_seconds(), 1.0)
     if step.recent >= MIN_SAMPLE_SIZE:
         return _extrapolate(step.recent / min(open_s, RECENT_S), left)
     if blocked_by is not None:
-        return TimeEstimate(unknown=blocked_by)
+        return Estimate(unknown=blocked_by)
     if step.ended < MIN_SAMPLE_SIZE:
-        return TimeEstimate(unknown="too few jobs have finished")
+        return Estimate(unknown="too few jobs have finished")
     return _extrapolate(step.ended / open_s, left)
 
 
-def estimate_run(steps: Sequence[tuple[StepSnapshot, TimeEstimate]]) -> TimeEstimate:
+def estimate_run(steps: Sequence[tuple[StepSnapshot, Estimate]]) -> Estimate:
     """Estimate a run's remaining time, which is known only if every step has an estimate."""
     waiting = sum(step.status is StepStatus.WAITING for step, _ in steps)
     if waiting:
-        return TimeEstimate(unknown=f"steps not yet started: {waiting}")
+        return Estimate(unknown=f"steps not yet started: {waiting}")
     for step, estimate in steps:
         if estimate.unknown is not None:
-            return TimeEstimate(unknown=f"{step.step_id}: {estimate.unknown}")
-    return TimeEstimate(left_s=max((estimate.left_s or 0.0 for _, estimate in steps), default=0.0))
+            return Estimate(unknown=f"{step.step_id}: {estimate.unknown}")
+    return Estimate(left_s=max((estimate.left_s or 0.0 for _, estimate in steps), default=0.0))
 
 
-def _extrapolate(per_second: float, left: int) -> TimeEstimate:
-    return TimeEstimate(left_s=round(left / per_second, 1), per_minute=round(per_second * 60, 1))
+def _extrapolate(per_second: float, left: int) -> Estimate:
+    return Estimate(left_s=round(left / per_second, 1), per_minute=round(per_second * 60, 1))
 
 
 _StepAndStatus: TypeAlias = tuple[str, JobStatus]

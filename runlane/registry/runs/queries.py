@@ -9,6 +9,7 @@ from uuid import UUID
 
 from sqlalchemy import case, func, select
 
+from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found, require_found
@@ -28,14 +29,14 @@ from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.targets.selection import has_host_in, hosts_in, is_in_scope, targets_in
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import WorkflowTool
-from runlane.registry.runs.attempts import AttemptRow, JobErrorRow, list_attempts, list_errors
+from runlane.registry.lifecycle.step_graph import TASK_PREFIX, Condition, WorkflowTool
+from runlane.registry.runs.attempts import Attempt, JobError, list_attempts, list_errors
 from runlane.registry.runs.lookups import JOB_HINT, RUN_HINT, STEP_NEEDS
 from runlane.registry.runs.progress import (
+    Estimate,
     JobCountCache,
     JobCounts,
     StepSnapshot,
-    TimeEstimate,
     estimate_run,
     estimate_step,
 )
@@ -73,8 +74,10 @@ class JobFilter:
     scope: Scope = field(default_factory=Scope)
 
 
-@dataclass(frozen=True, slots=True)
-class JobSummary:
+@read_model
+class Job:
+    """One execution of a scan tool against one target, host or service."""
+
     id: UUID
     run_id: UUID
     step_id: str
@@ -85,11 +88,11 @@ class JobSummary:
     target_id: UUID | None
     host_id: UUID | None
     service_id: UUID | None
-    host: str | None
-    port: int | None
+    host: str | None = described("Host name, address or network that the job scans.")
+    port: int | None = described("Port, if the job scans a single service.")
     attempt: int
-    failures: int
-    free_attempts: int
+    failures: int = described("Failed attempts that count against the retry limit.")
+    free_attempts: int = described("Attempts exempt from the retry limit, as after a worker crash.")
     reason: str | None
     retry_of: UUID | None
     worker_id: UUID | None
@@ -97,29 +100,29 @@ class JobSummary:
     due_at: datetime
     picked_at: datetime | None
     completed_at: datetime | None
-    work_item_id: UUID | None
+    work_item_id: UUID | None = described("For a task, the work item with its attempts and log.")
 
 
-@dataclass(frozen=True, slots=True)
-class JobDetails(JobSummary):
+@read_model
+class JobDetail(Job):
+    """A job with its input, attempts and errors."""
+
     spec: dict[str, object]
-    result: object
-    attempts: list[AttemptRow]
-    errors: list[JobErrorRow]
+    result: object = described("The return value of a task, or an approval's decision.")
+    attempts: Sequence[Attempt]
+    errors: list[JobError]
 
 
 _JOB_COLUMNS: Final = query.columns(
     jobs,
-    JobSummary,
+    Job,
     host_id=jobs.c.asset_id,
     host=jobs.c.spec["host"].as_string(),
     port=jobs.c.spec["port"].as_integer(),
 )
 
 
-async def list_jobs(
-    conn: Connection, workspace_id: UUID, filters: JobFilter, page: PageRequest
-) -> Page[JobSummary]:
+async def list_jobs(conn: Connection, workspace_id: UUID, filters: JobFilter, page: PageRequest) -> Page[Job]:
     """Return one page of a workspace's jobs that match `filters`."""
     # Uses the primary key, or the index on (run_id, step_id, ...) when filtering by run.
     ids = {"run_id": filters.run_id, "step_id": filters.step_id, "tool_id": filters.tool_id}
@@ -134,7 +137,7 @@ async def list_jobs(
     if filters.retried:
         conditions.append(jobs.c.attempt > 1)
     statement = select(*_JOB_COLUMNS).where(jobs.c.workspace_id == workspace_id, *conditions)
-    return await fetch_page(conn, statement, JOB_ORDERS, page, JobSummary)
+    return await fetch_page(conn, statement, JOB_ORDERS, page, Job)
 
 
 def jobs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
@@ -144,50 +147,54 @@ def jobs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
     return jobs.c.asset_id.in_(hosts) | jobs.c.asset_id.is_(None) & by_name
 
 
-async def get_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobDetails:
+async def get_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobDetail:
     """Return a job with its attempts and errors, or raise `job.not_found`. Both lists are oldest first."""
     statement = select(*_JOB_COLUMNS, jobs.c.spec, jobs.c.result).filter_by(
         workspace_id=workspace_id, id=job_id
     )
     record = require_found(await conn.fetchrow(*query.to_sql(statement)), "job", job_id, JOB_HINT)
-    job = query.to_row(record, JobSummary)
+    job = query.to_row(record, Job)
     attempts = await list_attempts(conn, workspace_id, job_id)
     errors = sorted(await list_errors(conn, workspace_id, job_id), key=lambda error: error.id)
-    return JobDetails(
+    return JobDetail(
         **asdict(job), spec=record["spec"], result=record["result"], attempts=attempts[::-1], errors=errors
     )
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerSummary:
+@read_model
+class Worker:
+    """A scan worker."""
+
     id: UUID
     name: str
     status: str
-    network_id: UUID | None
-    key_id: UUID | None
-    drained_at: datetime | None
+    network_id: UUID | None = described("The internal network that the worker is bound to.")
+    key_id: UUID | None = described("The enrollment key. Revoking it also revokes the worker.")
+    drained_at: datetime | None = described("When an operator drained the worker.")
     toolsets: list[str]
     slots: dict[str, int]
-    tools: dict[str, str]
+    tools: dict[str, str] = described("Versions of the third-party tools on the host.")
     version: str | None
-    protocol: int | None
-    token_issued_at: datetime
-    rotation_requested_at: datetime | None
+    protocol: int | None = described("The worker protocol version.")
+    token_issued_at: datetime = described("When the worker's current token was issued.")
+    rotation_requested_at: datetime | None = described("When a pending rotation was requested.")
     heartbeat_at: datetime | None
     stream_seen_at: datetime | None
     joined_at: datetime
     left_at: datetime | None
-    not_polling: list[str]
+    not_polling: list[str] = described("Toolsets with waiting jobs that the worker is not polling.")
     not_polling_since: datetime | None
-    deleted_at: datetime | None
 
 
-@dataclass(frozen=True, slots=True)
-class WorkerDetails(WorkerSummary):
-    jobs: int
+@read_model
+class WorkerDetail(Worker):
+    """A scan worker and its current load."""
+
+    jobs: int = described("The number of jobs in progress.")
+    deleted_at: datetime | None = described("When the worker was deleted.")
 
 
-_WORKERS: Final = select(*query.columns(workers, WorkerSummary))
+_WORKERS: Final = select(*query.columns(workers, Worker))
 
 # The seemingly redundant conditions select the partial index `jobs_dispatched`.
 _COUNT_WORKER_JOBS: Final = f"""
@@ -197,22 +204,22 @@ WHERE workspace_id = $1 AND worker_id = $2 AND completed_at IS NULL AND dispatch
 """
 
 
-async def get_worker(conn: Connection, workspace_id: UUID, worker_id: UUID) -> WorkerDetails:
+async def get_worker(conn: Connection, workspace_id: UUID, worker_id: UUID) -> WorkerDetail:
     """Return a scan worker and its number of running jobs, or raise `worker.not_found`.
 
     Deleted workers are returned too.
     """
-    statement = _WORKERS.filter_by(workspace_id=workspace_id, id=worker_id)
-    row = await query.fetch_optional(conn, statement, WorkerSummary)
+    statement = _WORKERS.add_columns(workers.c.deleted_at).filter_by(workspace_id=workspace_id, id=worker_id)
+    row = await query.fetch_record(conn, statement)
     worker = require_found(row, "worker", worker_id, "See `runlane worker list`.")
     in_progress = await conn.fetchval(_COUNT_WORKER_JOBS, workspace_id, worker_id)
-    return WorkerDetails(**asdict(worker), jobs=in_progress)
+    return WorkerDetail(**worker, jobs=in_progress)
 
 
-async def list_workers(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[WorkerSummary]:
+async def list_workers(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[Worker]:
     """Return one page of a workspace's scan workers, including offline ones."""
     statement = _WORKERS.filter_by(workspace_id=workspace_id, deleted_at=None)
-    return await fetch_page(conn, statement, WORKER_ORDERS, page, WorkerSummary)
+    return await fetch_page(conn, statement, WORKER_ORDERS, page, Worker)
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,8 +236,10 @@ class RunFilter:
     """Matches the runs that selected any of its hosts."""
 
 
-@dataclass(frozen=True, slots=True)
-class RunSummary:
+@read_model
+class Run:
+    """One execution of a scan definition on a set of targets."""
+
     id: UUID
     name: str
     kind: str
@@ -238,47 +247,56 @@ class RunSummary:
     trigger: str
     priority: int
     rerun_of: UUID | None
-    definition_id: UUID | None
+    definition_id: UUID | None = described("The saved definition that the run was started from.")
     definition_version: int | None
-    project_id: UUID | None
+    project_id: UUID | None = described("The project that the run belongs to.")
     created_by: str | None
-    blocked_reason: str | None
+    blocked_reason: str | None = described("A problem that blocks the run until an operator acts.")
     created_at: datetime
     started_at: datetime | None
     closed_at: datetime | None
 
 
-@dataclass(frozen=True, slots=True)
-class StepDetails:
+@read_model
+class Step:
+    """One stage of a run, such as a port scan."""
+
     step_id: str
     name: str
     tool_id: str
-    status: str
+    status: StepStatus
+    needs: list[str]
+    condition: Condition = described("The step's `if`.")
+    task: str | None = described("The task's name, if `tool_id` is `task`.")
+    for_each: str | None
+    message: str | None = described("The question of an approval.")
+    result: object = described("The return value of a task that ran once, or an approval's decision.")
+    jobs: dict[JobStatus, int]
     opened_at: datetime | None
     closed_at: datetime | None
-    needs: list[str]
-    condition: str
-    task: str | None
-    for_each: str | None
-    message: str | None
-    result: object
-    jobs: dict[JobStatus, int]
+
+    @property
+    def run(self) -> str:
+        """The tool, or `task:NAME`."""
+        return f"{TASK_PREFIX}{self.task}" if self.task else self.tool_id
 
 
-@dataclass(frozen=True, slots=True)
-class RunDetails(RunSummary):
-    jobs: dict[JobStatus, int]
-    compacted_jobs: int
-    steps: list[StepDetails]
-    targets: list[UUID]
-    target_values: list[str]
+@read_model
+class RunDetails(Run):
+    """A run with its steps and its job counts by status."""
+
+    targets: list[UUID] = described("The ids of the first 1,000 targets.")
+    target_values: list[str] = described("Domains, addresses or networks of the first 10 targets.")
     targets_total: int
     input: dict[str, object]
+    jobs: dict[JobStatus, int]
+    compacted_jobs: int = described("Completed jobs that found nothing new and are no longer listed.")
+    steps: list[Step]
 
 
 @dataclass(frozen=True, slots=True)
 class StepProgress(StepSnapshot):
-    estimate: TimeEstimate = field(kw_only=True)
+    estimate: Estimate = field(kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,19 +307,17 @@ class RunProgress:
     total: int
     ended: int
     steps: Sequence[StepProgress]
-    estimate: TimeEstimate
+    estimate: Estimate
 
 
-_RUNS: Final = select(*query.columns(job_histories, RunSummary))
+_RUNS: Final = select(*query.columns(job_histories, Run))
 
 
-async def list_runs(
-    conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest
-) -> Page[RunSummary]:
+async def list_runs(conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest) -> Page[Run]:
     """Return one page of a workspace's runs, except old runs whose jobs have been deleted."""
     filters = replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
     # Uses the index job_histories_list.
-    return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page, RunSummary)
+    return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page, Run)
 
 
 def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
@@ -344,9 +360,9 @@ def runs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
     )
 
 
-async def get_run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> RunSummary:
+async def get_run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> Run:
     """Return a run without its steps, or raise `run.not_found`."""
-    row = await query.fetch_optional(conn, _RUNS.filter_by(workspace_id=workspace_id, id=run_id), RunSummary)
+    row = await query.fetch_optional(conn, _RUNS.filter_by(workspace_id=workspace_id, id=run_id), Run)
     return require_found(row, "run", run_id, RUN_HINT)
 
 
@@ -410,9 +426,7 @@ async def get_progress(
     )
 
 
-async def _list_steps(
-    conn: Connection, workspace_id: UUID, run_id: UUID, counts: JobCounts
-) -> list[StepDetails]:
+async def _list_steps(conn: Connection, workspace_id: UUID, run_id: UUID, counts: JobCounts) -> list[Step]:
     step = run_steps.c
     only_job = select(jobs.c.result).filter_by(run_id=run_id, step_id=step.step_id, subject_id=run_id)
     statement = select(
@@ -424,7 +438,7 @@ async def _list_steps(
         only_job.order_by(jobs.c.generation.desc()).limit(1).scalar_subquery().label("result"),
     ).where(step.workspace_id == workspace_id, step.run_id == run_id)
     rows = await query.fetch_records(conn, statement.order_by(run_steps.c.position))
-    left = {row["step_id"]: StepDetails(**row, jobs=counts.for_step(row["step_id"])) for row in rows}
+    left = {row["step_id"]: Step(**row, jobs=counts.for_step(row["step_id"])) for row in rows}
     steps = []
     while left:  # `jsonb` does not keep the order of a saved definition's steps.
         steps.append(left.pop(next(key for key, each in left.items() if left.keys().isdisjoint(each.needs))))

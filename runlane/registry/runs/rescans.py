@@ -16,12 +16,13 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.names import IMPORT_KIND, MANUAL_TOOL
+from runlane.core.read_models import described, read_model
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.project_limits import whole_workspace
 from runlane.inventory import history
-from runlane.inventory.queries import FindingRow, get_finding
+from runlane.inventory.queries import Finding, get_finding
 from runlane.inventory.targets.selection import selection_from_hosts
 from runlane.inventory.triage import UNSETTLED_STATUSES
 from runlane.registry.definitions.builtin import BUILTIN
@@ -61,22 +62,25 @@ class _LatestRun:
     closed_at: datetime | None
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class Rescan:
+    """The outcome of scanning one host again."""
+
     run_id: UUID
     status: RunStatus
     created_at: datetime
-    changes: list[history.Change]
-    problems: list[str]
-    """Sentences about what the finished run could not check."""
+    changes: list[history.InventoryChange]
+    problems: list[str] = described("What the finished run could not check.")
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class Retest:
+    """The outcome of repeating one finding's check."""
+
     run_id: UUID
     created_at: datetime
     result: RetestResult
-    detail: str
+    detail: str = described("The reason for the result.")
 
 
 _ASSET: Final = """
@@ -164,7 +168,7 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
         return await _plan_retest(conn, workspace_id, finding)
 
 
-async def _plan_retest(conn: Connection, workspace_id: UUID, finding: FindingRow) -> StartRun:
+async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -> StartRun:
     finding_id, asset = finding.id, await _get_asset(conn, workspace_id, finding.host_id)
     tool_id = _choose_retest_tool(finding.tool_id)
     earlier = await conn.fetchrow(_EARLIER_SCAN, workspace_id, finding_id, tool_id) or await conn.fetchrow(
@@ -244,7 +248,7 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
         return await _get_retest(conn, workspace_id, finding)
 
 
-async def _get_retest(conn: Connection, workspace_id: UUID, finding: FindingRow) -> Retest | None:
+async def _get_retest(conn: Connection, workspace_id: UUID, finding: Finding) -> Retest | None:
     finding_id = finding.id
     run = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, workspace_id, finding_id)
     if run is None:

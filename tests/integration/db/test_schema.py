@@ -5,11 +5,11 @@ from typing import Any, get_args
 
 import pytest
 
-from api.inventory import schemas as inventory_schemas
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.core.state_machine import StateMachine
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Pool
+from runlane.inventory import queries as inventory_queries
 from runlane.inventory.triage import FindingStatus
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.lifecycle.guards import LIVE_JOB
@@ -88,7 +88,7 @@ async def test_severities_are_the_same_wherever_they_are_listed(pool: Pool) -> N
     severities = [str(severity) for severity in RecordSeverity]
 
     assert set(severities) in found
-    assert severities == list(get_args(FindingSeverity)) == list(get_args(inventory_schemas.Severity))
+    assert severities == list(get_args(FindingSeverity)) == list(get_args(inventory_queries.Severity))
 
 
 async def test_finding_statuses_match(pool: Pool) -> None:

@@ -5,13 +5,13 @@ import os
 import subprocess
 import sys
 from asyncio import to_thread
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from datetime import date, timedelta
 
 import pytest
 
-from api.inventory import schemas
 from runlane.db.connection import Pool
+from runlane.inventory import queries as inventory
 from runlane.work.applications import register_kinds
 from runlane_sdk import ApiError, Client, Scope, WorkFailed, task
 from runlane_sdk.models import Finding
@@ -86,7 +86,7 @@ async def test_run_is_started_listed_and_cancelled(client: Client) -> None:
     assert (await to_thread(client.wait_for_run, run.id, 60)).status == "cancelled"
     assert await to_thread(lambda: [each.name for each in client.runs(since=run.created_at)]) == ["ours"]
     assert await to_thread(lambda: list(client.findings(run=run.id, severity="high"))) == []
-    assert Finding.model_fields.keys() <= schemas.Finding.model_fields.keys()
+    assert Finding.model_fields.keys() <= {field.name for field in fields(inventory.Finding)}
 
 
 FORKING_PRODUCER = """

@@ -20,7 +20,7 @@ from pydantic import TypeAdapter
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.db.pagination import PageRequest
-from runlane.inventory.queries import FindingRow, InventoryFilter, list_findings
+from runlane.inventory.queries import Finding, InventoryFilter, list_findings
 from runlane.knowledge import exposures, handlers, patches, queries, service, worker
 from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.knowledge.model import ModelConfig
@@ -213,7 +213,7 @@ class Pipeline:
         )
         return target_id
 
-    async def exposed(self) -> list[FindingRow]:
+    async def exposed(self) -> list[Finding]:
         async with self.pool.acquire() as conn:
             page = await list_findings(conn, self.workspace_id, InventoryFilter(), PageRequest(200))
         return [each for each in page.items if each.verdict and each.status == "open"]

@@ -8,7 +8,8 @@ import pytest
 from api.console.formatting import mark_code
 from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from api.console.step_graph import lay_out
-from api.runs.schemas import Step
+from runlane.core.read_models import from_json
+from runlane.registry.runs.queries import Step
 from runlane.scanning.tools.products import merge_labels, omit_binary
 
 
@@ -28,7 +29,7 @@ def test_steps_follow_their_dependencies_without_overlapping() -> None:
         "closed_at": None,
     }
     steps = [
-        Step.model_validate({**common, "step_id": str(n), "needs": [str(n // 2), str(n // 5)] if n else []})
+        from_json(Step, {**common, "step_id": str(n), "needs": [str(n // 2), str(n // 5)] if n else []})
         for n in reversed(range(60))
     ]
     graph = lay_out(steps, uuid4())
