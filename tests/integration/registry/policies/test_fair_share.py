@@ -105,7 +105,7 @@ async def test_temporal_gets_a_batchs_priority_only_on_the_workspaces_own_queue(
     await pool.execute("UPDATE workspaces SET allow_shared = true")
     host = await enroll(pool, run_harness.workspace_id, is_shared=is_shared)
     run_id = await run_harness.begin(graph(a=[]))
-    for table in ("job_histories", "run_steps", "jobs"):
+    for table in ("job_histories", "jobs"):
         await pool.execute(f"UPDATE {table} SET priority = $1", Priority.CRITICAL.rank)  # noqa: S608
     await run_harness.relay()
     queue = (

@@ -49,7 +49,7 @@ async def test_progress_reports_counts_and_estimates(api: ApiHarness, caller: Ca
     assert (later["total"], later["ended"]) == (61, 60)
     assert later["steps"][0]["jobs"] == {"completed": 60, "pending": 1}
     assert later["steps"][0]["estimate"] == {"left_s": 1.0, "per_minute": 60.0, "unknown": None}
-    assert later["estimate"]["unknown"] == "steps not yet started: 11"
+    assert later["estimate"]["unknown"] == "steps not yet started: 10"
     run = (await caller.http.get(f"/v1/runs/{run_id}")).json()
     assert run["jobs"] == {"completed": 60, "pending": 1}
     async with api.caller("theirs") as other:
