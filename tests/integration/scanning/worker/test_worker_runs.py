@@ -16,7 +16,7 @@ from runlane.settings import Settings
 from tests.support.scanner.worker_harness import WorkerHarness, is_false, is_true, run_core_services
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = pytest.mark.integration
 
 
 async def worker_id(full_deployment: WorkerHarness, name: str = "one") -> str:
@@ -49,6 +49,7 @@ async def test_run_completes_through_the_worker(full_deployment: WorkerHarness) 
     ]
 
 
+@pytest.mark.slow
 async def test_jobs_of_a_killed_probe_process_are_repeated_singly_and_uncharged(
     deployment: WorkerHarness,
 ) -> None:
@@ -68,6 +69,7 @@ async def test_jobs_of_a_killed_probe_process_are_repeated_singly_and_uncharged(
     assert [tuple(row) for row in await deployment.pool.fetch(summary, run_id)] == [(0, 3)]
 
 
+@pytest.mark.slow
 async def test_urgent_run_passes_a_run_that_holds_every_slot(full_deployment: WorkerHarness) -> None:
     async with full_deployment.scan_worker(slots=1):
         large = await full_deployment.start_run(3, {"sleep_ms": 600_000})
@@ -78,6 +80,7 @@ async def test_urgent_run_passes_a_run_that_holds_every_slot(full_deployment: Wo
         assert await full_deployment.wait_for_run(urgent) == "completed"
 
 
+@pytest.mark.slow
 async def test_running_batch_sends_heartbeats(full_deployment: WorkerHarness, settings: Settings) -> None:
     client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
 
@@ -107,6 +110,7 @@ async def test_cancelled_run_kills_its_tools_at_once(full_deployment: WorkerHarn
         assert await full_deployment.statuses(run_id) == {"cancelled": 3}
 
 
+@pytest.mark.slow
 async def test_cancelling_job_does_not_restart_its_siblings(
     full_deployment: WorkerHarness,
 ) -> None:
@@ -125,6 +129,7 @@ async def test_cancelling_job_does_not_restart_its_siblings(
     assert await full_deployment.attempts(run_id) == {"cancelled": 1, "completed": 7}
 
 
+@pytest.mark.slow
 async def test_drained_worker_releases_unfinished_jobs(full_deployment: WorkerHarness) -> None:
     async with full_deployment.scan_worker() as stop:
         run_id = await full_deployment.start_run(3, {"hang_first": 1})
@@ -138,6 +143,7 @@ async def test_drained_worker_releases_unfinished_jobs(full_deployment: WorkerHa
     assert await full_deployment.pool.fetchval("SELECT status FROM workers WHERE name = 'one'") == "offline"
 
 
+@pytest.mark.slow
 async def test_stopped_worker_releases_jobs_without_charging_attempts(
     full_deployment: WorkerHarness,
 ) -> None:
@@ -163,6 +169,7 @@ async def test_stopped_worker_releases_jobs_without_charging_attempts(
                 await cancel_run(conn, full_deployment.workspace_id, run_id)
 
 
+@pytest.mark.slow
 async def test_killed_workers_tools_exit_and_jobs_are_reassigned(
     full_deployment: WorkerHarness,
 ) -> None:
@@ -183,6 +190,7 @@ async def test_killed_workers_tools_exit_and_jobs_are_reassigned(
     assert set(outcomes) <= {"lost", "released"}
 
 
+@pytest.mark.slow
 async def test_killed_worker_resumes_after_restart(full_deployment: WorkerHarness) -> None:
     process = await full_deployment.spawn_scan_worker()
     run_id = await full_deployment.start_run(3, {"hang_first": 1})
@@ -200,6 +208,7 @@ async def test_killed_worker_resumes_after_restart(full_deployment: WorkerHarnes
 
 
 @pytest.mark.breaks_invariants  # The test increments the attempt without a claim.
+@pytest.mark.slow
 async def test_heartbeat_cancels_stale_attempts(
     full_deployment: WorkerHarness,
 ) -> None:

@@ -21,8 +21,6 @@ from tests.support.scanner.reproduction import find_unproven
 from tests.support.servers.daemons import run_nsd
 from tests.support.servers.nginx import Nginx, run_nginx, write_files
 
-pytestmark = pytest.mark.slow
-
 DUMP, STYLE = "CREATE TABLE staff (name text);", "<link rel=stylesheet href=/static/site.css>"
 FILES = {
     "www/index.html": f"<title>Acme</title>{STYLE}<a href=/about/><a href=/billing/><a href=/tools/wiki/>",
