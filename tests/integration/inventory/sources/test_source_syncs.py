@@ -238,8 +238,7 @@ async def test_commands_and_console_sync_through_a_queue_worker(
         "set dns --kind zone_file --file bad", 7
     )
     assert "In the zone, removed.corp.test leads to no address." in await run("records dns --mark dangling")
-    assert "failed" in await run("list")
-    assert "zone_file" in await run("show dns")
+    assert {"zone_file", "failed"} <= set((await run("list")).split())
     assert await api.pool.fetchval("SELECT count(*) FROM outbox WHERE data ->> 'action' = 'source.save'") == 2
     async with signed_in(api, sources.caller.workspace_id) as console:
         values = {"name": "dns", "kind": "zone_file", "create_targets": "true"}

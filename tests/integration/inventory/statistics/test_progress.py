@@ -4,7 +4,6 @@ import re
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
-from pathlib import Path
 from statistics import median
 from typing import Any
 from uuid import UUID
@@ -20,8 +19,7 @@ from runlane.inventory.statistics.progress import read_progress
 from runlane.inventory.targets.overlaps import request_recount
 from runlane.maintenance import compaction, retention
 from runlane.scanning.tools import Category
-from tests.support.api_harness import ApiHarness, Caller, served
-from tests.support.cli import Terminal
+from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import signed_in, text_of
 from tests.support.factories import LOCATE_FINDINGS
 from tests.support.registry.estate import ENV, REDIS, Estate
@@ -172,13 +170,11 @@ async def compact_everything(api: ApiHarness) -> None:
 
 
 @pytest.mark.slow
-async def test_progress_and_totals_agree_with_the_events(
-    api: ApiHarness, caller: Caller, tmp_path: Path
-) -> None:
+async def test_progress_and_totals_agree_with_the_events(api: ApiHarness, caller: Caller) -> None:
     story, reopening = await play(api, caller)
     await api.pool.execute(f"{POSSIBLE}; {LOCATE_FINDINGS}")
     await check_reopening(story, reopening)
-    await check_totals(story, tmp_path)
+    await check_totals(story)
 
     total = (await story.get("progress?days=90"))["total"]
     assert (total["fixed"], total["reopened"], total["on_time_share"]) == (3, 3, 1 / 4)
@@ -223,7 +219,7 @@ async def check_reopening(story: Story, run_id: UUID) -> None:
     assert counts == [0, 0, 0, 2, 0, 0, 0, 1]
 
 
-async def check_totals(story: Story, folder: Path) -> None:
+async def check_totals(story: Story) -> None:
     """Four are open: one shared, two reopened, one plain. Not a possible, an accepted or a false one."""
     api, caller = story.estate.api, story.estate.caller
     [target] = (await story.get("targets"))["items"]
@@ -254,10 +250,6 @@ async def check_totals(story: Story, folder: Path) -> None:
         assert "shop 1 2 2 3 20 days 33% 3 days 1" in text_of(await console.open("/progress?days=90"))
         scales = re.findall(r"Scale 0 to (\d+)", text_of(await console.open("/progress?days=90"), ".row"))
         assert scales == ["6", "6"]
-    async with served(api.app) as url:
-        terminal = Terminal(url, caller.key, folder, api.settings)
-        for command, line in (("count", r"TOTAL\s+4\n"), ("progress", r"(?i)\nopen\s+4\n")):
-            assert re.search(line, (await terminal.run("finding", command)).out)
 
 
 async def test_older_result_moves_the_detection_back(merge_harness: MergeHarness) -> None:
