@@ -27,6 +27,12 @@ def _is_autocommit(connection: Connection) -> bool:
     return connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT"
 
 
+def _admit_all_rows(connection: Connection) -> None:
+    """Let data changes reach every workspace. A pooler may give each transaction another session."""
+    scope = "SESSION" if _is_autocommit(connection) else "LOCAL"
+    connection.exec_driver_sql(f"SET {scope} runlane.migrating = 'on'")
+
+
 def _drop_member_views(connection: Connection) -> None:
     """Let the transaction alter or drop columns that the views use."""
     if not _is_autocommit(connection):
@@ -51,6 +57,7 @@ def _run(connection: Connection) -> None:
         autogenerate_plugins=["alembic.autogenerate.*", "~alembic.autogenerate.comments"],
     )
     if "destination_rev" in context.get_context().opts:  # Commands such as `alembic check` only read.
+        event.listen(connection, "begin", _admit_all_rows)
         event.listen(connection, "begin", _drop_member_views)
         event.listen(connection, "commit", _create_member_views)
     with context.begin_transaction():

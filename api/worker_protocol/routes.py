@@ -48,7 +48,6 @@ from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import DispatchContext, Worker
 from runlane.registry.jobs import claims, logs, staging
 from runlane.registry.jobs.claims import attach_secrets
-from runlane.scanning.protocol import ProtocolSkew, compare_protocols
 from runlane.workspaces.api_keys import Permission, Principal, expire_if_single_use, lock_caller
 
 HEARTBEAT_S: Final = 5.0
@@ -91,11 +90,11 @@ async def join(request: Request) -> Response:
 
 
 async def _require_protocol(request: Request, caller: Caller, head: JoinPreamble) -> None:
-    """Raise `Conflict` if the worker's protocol version is not supported."""
-    skew = compare_protocols(head.protocol, names.WORKER_PROTOCOL)
-    if skew in {ProtocolSkew.NONE, ProtocolSkew.BEHIND}:
+    """Raise `Conflict` unless the worker uses this protocol or, during a rolling upgrade, the last one."""
+    behind = names.WORKER_PROTOCOL - head.protocol
+    if behind in (0, 1):
         return
-    advice = "Upgrade the worker." if skew is ProtocolSkew.TOO_OLD else "Upgrade the API first."
+    advice = "Upgrade the worker." if behind > 0 else "Upgrade the API first."
     detail = f"The API uses protocol {names.WORKER_PROTOCOL}, but the worker uses {head.protocol}. {advice}"
     if isinstance(caller, Worker):
         async with get_resources(request).system_connection(caller.workspace_id) as conn:

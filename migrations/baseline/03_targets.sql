@@ -80,7 +80,7 @@ COMMENT ON COLUMN projects.days_to_fix IS 'Days by severity. A severity that is 
 CREATE UNIQUE INDEX projects_name ON projects (workspace_id, name) WHERE deleted_at IS NULL;
 CREATE INDEX projects_due ON projects (due_at) WHERE deleted_at IS NULL;
 
-CREATE TABLE project_scopes (
+CREATE TABLE project_rules (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
   workspace_id uuid NOT NULL,
   project_id uuid NOT NULL,
@@ -91,7 +91,7 @@ CREATE TABLE project_scopes (
   UNIQUE (project_id, kind, value),
   FOREIGN KEY (workspace_id, project_id) REFERENCES projects (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE project_scopes IS 'A project rule. An asset that matches any rule belongs to the project.';
+COMMENT ON TABLE project_rules IS 'A project rule. An asset that matches any rule belongs to the project.';
 
 CREATE TABLE sources (
   id uuid PRIMARY KEY DEFAULT uuidv7(),

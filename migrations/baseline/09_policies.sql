@@ -125,7 +125,7 @@ BEGIN
     UNION ALL SELECT jsonb_build_object('projects', ARRAY[m.project_id]) FROM hosts a,
       LATERAL (SELECT project_id FROM project_assets WHERE workspace_id = workspace AND asset_id = a.id OFFSET 0) m
     -- A new host becomes a member only after a delay, in which it could already be scanned.
-    UNION ALL SELECT jsonb_build_object('projects', ARRAY[r.project_id]) FROM project_scopes r
+    UNION ALL SELECT jsonb_build_object('projects', ARRAY[r.project_id]) FROM project_rules r
     WHERE r.workspace_id = workspace AND CASE r.kind
       WHEN 'domain' THEN right('.' || host, length(r.value) + 1) = '.' || r.value
       WHEN 'cidr' THEN runlane_is_in_network(address, r.value)

@@ -35,6 +35,16 @@ REVOKE ALL ON FUNCTION runlane_ensure_outbox_partitions, runlane_drop_outbox_par
 GRANT EXECUTE ON FUNCTION runlane_ensure_outbox_partitions, runlane_drop_outbox_partition,
   runlane_drop_archived_audit, runlane_probe_disk TO runlane_system;
 
+-- The owner sees all rows only in a migration: `migrations/env.py` sets `runlane.migrating`. The policy does not apply to
+-- other roles, whatever they set, even inside a function that runs as the owner.
+CREATE PROCEDURE runlane_enable_row_security(name text) LANGUAGE plpgsql AS $$
+BEGIN
+  EXECUTE format('ALTER TABLE %I ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY', name);
+  EXECUTE format($sql$CREATE POLICY migrations ON %I TO CURRENT_USER
+                      USING (current_setting('runlane.migrating', true) = 'on' AND session_user = current_user)$sql$, name);
+END $$;
+REVOKE ALL ON PROCEDURE runlane_enable_row_security FROM PUBLIC;
+
 -- The API role.
 DO $$
 DECLARE
@@ -42,7 +52,7 @@ DECLARE
   tenant text[] := '{
     workspaces, permission_groups, members, sessions, sign_in_links, passwords, second_factors, internal_networks,
     api_keys, secrets, idempotency_keys, workers,
-    targets, projects, project_scopes, sources, source_records,
+    targets, projects, project_rules, sources, source_records,
     definition_versions, schedules, schedule_firings, pending_triggers,
     job_histories, run_targets, run_hosts, run_steps, step_hosts, run_needs, run_shards, dispatches, commands,
     assets, asset_addresses, asset_origins, host_marks, related_domains,
@@ -68,7 +78,7 @@ BEGIN
   FOREACH name IN ARRAY tenant || shared || read_only LOOP
     own := CASE name WHEN 'workspaces' THEN 'id' ELSE 'workspace_id' END
       || $sql$ = nullif(current_setting('runlane.workspace', true), '')::uuid$sql$;
-    EXECUTE format('ALTER TABLE %I ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY', name);
+    CALL runlane_enable_row_security(name);
     EXECUTE format('GRANT SELECT ON %I TO runlane_api', name);
     EXECUTE format('CREATE POLICY tenant_read ON %I FOR SELECT TO runlane_api USING (%s)', name,
                    CASE WHEN name = ANY (shared) THEN 'workspace_id IS NULL OR ' || own ELSE own END);
@@ -98,7 +108,7 @@ CREATE POLICY tenant_write ON target_summaries TO runlane_api
   USING (workspace_id = nullif(current_setting('runlane.workspace', true), '')::uuid);
 
 GRANT SELECT, UPDATE ON dead_letters TO runlane_api;
-ALTER TABLE dead_letters ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+CALL runlane_enable_row_security('dead_letters');
 CREATE POLICY tenant ON dead_letters TO runlane_api
   USING (workspace_id = nullif(current_setting('runlane.workspace', true), '')::uuid)
   WITH CHECK (workspace_id = nullif(current_setting('runlane.workspace', true), '')::uuid);

@@ -101,6 +101,13 @@ def arrays(rows: Iterable[Iterable[object]], *names: str) -> dict[str, Sequence[
     return dict(zip(names, list(zip(*rows, strict=True)) or [()] * len(names), strict=True))
 
 
+def unnest_sql(alias: str, definition: str) -> str:
+    """Build a FROM item with columns such as `id uuid, port int`, from array parameters of the same names."""
+    types = dict(column.split() for column in definition.split(","))
+    parameters = ", ".join(f"${name}::{sql_type}[]" for name, sql_type in types.items())
+    return f"unnest({parameters}) AS {alias} ({', '.join(types)})"
+
+
 def to_fragment(expression: ColumnElement[Any]) -> str:
     """Write a Core expression as text, so that raw SQL can use the same rule. It may hold only constants."""
     return str(expression.compile(dialect=_DIALECT, compile_kwargs={"literal_binds": True}))

@@ -141,14 +141,14 @@ RETURNING workspace_id, run_id, id, target_id, value
 """
 
 # A name is seen when it resolves, and an address when it answers.
-_ADDRESS_SEEN: Final = "CASE WHEN pg_input_is_valid(a.value, 'inet') THEN {} END"
+_IS_ADDRESS: Final = "pg_input_is_valid(a.value, 'inet')"
 _CONFIRM: Final = f"""
 UPDATE assets a SET stale_at = NULL, gone_at = NULL, missed = 0,
-  last_seen = greatest(a.last_seen, {_ADDRESS_SEEN.format("job.at")})
+  last_seen = greatest(a.last_seen, CASE WHEN {_IS_ADDRESS} THEN job.at END)
 FROM (SELECT DISTINCT ON (asset_id) * FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[])
         AS job (workspace_id, asset_id, run_id, at) ORDER BY asset_id, at DESC) job
 WHERE a.workspace_id = job.workspace_id AND a.id = job.asset_id
-  AND coalesce(a.gone_at, a.stale_at, {_ADDRESS_SEEN.format("a.last_seen")}) < job.at
+  AND coalesce(a.gone_at, a.stale_at, CASE WHEN {_IS_ADDRESS} THEN a.last_seen END) < job.at
   AND (a.gone_at IS NULL OR {_IS_PRIMARY})
   AND EXISTS (SELECT FROM asset_services s
               WHERE s.workspace_id = a.workspace_id AND s.asset_id = a.id AND s.last_seen >= job.at)

@@ -30,10 +30,10 @@ MAX_SEARCH_CHUNKS: Final = 10
 """Chunks of events that are searched for one page. The cursor continues from there."""
 
 
-def _referenced_sql(table: str, field: str) -> str:
-    """Join the references in one payload field (`r`) with their rows (`x`)."""
+def _referenced_sql(table: str, alias: str, field: str) -> str:
+    """Build a join operand with the row of `table` that the reference `r` names in a payload field."""
     row = lookup_sql(table, f"id = r.id AND r.field = '{field}'")
-    return f"refs r JOIN {row} x ON x.workspace_id = $workspace_id"
+    return f"JOIN {row} {alias} ON {alias}.workspace_id = $workspace_id"
 
 
 # A reference stands for hosts or, with `is_tree`, also for all below them.
@@ -41,40 +41,44 @@ def _referenced_sql(table: str, field: str) -> str:
 # already have removed one that has gone.
 _REFERENCES_IN_SCOPE: Final = f"""
 WITH refs AS (SELECT * FROM unnest($fields::text[], $ids::uuid[]) AS r (field, id)
-), runs AS (SELECT x.id, x.project_id FROM {_referenced_sql("job_histories", "run_id")}
-), scheduled AS (SELECT x.id, x.run -> 'scope' AS scope FROM {_referenced_sql("schedules", "schedule_id")}
-), places (ref, network_id, value, is_tree, addresses) AS (
-  SELECT r.id, x.network_id, x.value, false, x.addresses FROM {_referenced_sql("assets", "asset_id")}
-  UNION ALL
+), runs AS (SELECT x.id, x.project_id FROM refs r {_referenced_sql("job_histories", "x", "run_id")}
+), scheduled AS (
+  SELECT x.id, x.run -> 'scope' AS scope FROM refs r {_referenced_sql("schedules", "x", "schedule_id")}
+), places (ref, network_id, value, is_tree, addresses) AS (  -- A host.
+  SELECT r.id, x.network_id, x.value, false, x.addresses
+  FROM refs r {_referenced_sql("assets", "x", "asset_id")}
+  UNION ALL  -- The hosts of a finding.
   SELECT r.id, a.network_id, a.value, false, a.addresses
-  FROM {_referenced_sql("vulnerabilities", "vulnerability_id")},
+  FROM refs r {_referenced_sql("vulnerabilities", "x", "vulnerability_id")},
     LATERAL (SELECT x.asset_id UNION SELECT asset_id FROM finding_locations WHERE finding_id = x.id) l,
     {lookup_sql("assets", "id = l.asset_id")} a
-  UNION ALL
+  UNION ALL  -- The host of a service.
   SELECT r.id, a.network_id, a.value, false, a.addresses
-  FROM {_referenced_sql("asset_services", "service_id")}, {lookup_sql("assets", "id = x.asset_id")} a
-  UNION ALL
+  FROM refs r {_referenced_sql("asset_services", "x", "service_id")},
+    {lookup_sql("assets", "id = x.asset_id")} a
+  UNION ALL  -- The host of a job, or its whole target.
   SELECT r.id, x.network_id, x.spec ->> 'host', x.asset_id IS NULL, NULL
-  FROM {_referenced_sql("jobs", "job_id")}
-  UNION ALL
-  SELECT r.id, x.network_id, x.value, true, NULL FROM {_referenced_sql("targets", "target_id")}
-  UNION ALL
+  FROM refs r {_referenced_sql("jobs", "x", "job_id")}
+  UNION ALL  -- A target.
+  SELECT r.id, x.network_id, x.value, true, NULL
+  FROM refs r {_referenced_sql("targets", "x", "target_id")}
+  UNION ALL  -- The targets of a run, or the hosts that it selected in them.
   SELECT h.id, t.network_id, coalesce(x.host, t.value), NOT r.is_partial, NULL
   FROM runs h CROSS JOIN {lookup_sql("run_targets", "run_id = h.id")} r
   CROSS JOIN {lookup_sql("targets", "id = r.target_id")} t
   LEFT JOIN {lookup_sql("run_hosts", "run_id = h.id AND target_id = t.id AND r.is_partial")} x ON true
-  UNION ALL
+  UNION ALL  -- The targets that a schedule selects by ID or tag.
   SELECT s.id, t.network_id, t.value, true, NULL
   FROM scheduled s JOIN targets t ON t.workspace_id = $workspace_id
   WHERE t.deleted_at IS NULL AND (s.scope -> 'targets' ? t.id::text OR s.scope -> 'tags' ?| t.tags)
-  UNION ALL
+  UNION ALL  -- The hosts that a schedule selects by tag.
   SELECT s.id, a.network_id, a.value, false, NULL
   FROM scheduled s JOIN assets a ON a.workspace_id = $workspace_id
   WHERE a.tags <> '{{}}' AND a.deleted_at IS NULL AND s.scope -> 'tags' ?| a.tags
-  UNION ALL
+  UNION ALL  -- The hosts, wildcards and ranges that a schedule lists.
   SELECT s.id, NULL, ltrim(entry, '*.'), entry ~ '[*/]', NULL
   FROM scheduled s, jsonb_array_elements_text(s.scope -> 'hosts') entry
-  UNION ALL
+  UNION ALL  -- The hosts of a schedule's projects.
   SELECT s.id, a.network_id, a.value, false, NULL
   FROM scheduled s, jsonb_array_elements_text(s.scope -> 'projects') entry,
     {lookup_sql("project_assets", "project_id = entry::uuid")} m, {lookup_sql("assets", "id = m.asset_id")} a
@@ -102,7 +106,8 @@ OR is_tree AND (
       {lookup_sql("project_assets", "project_id = ANY($project_ids) AND asset_id = a.id")} m))
 UNION SELECT id FROM runs WHERE project_id = ANY($project_ids)
 UNION SELECT id FROM scheduled WHERE scope -> 'projects' ?| $project_ids::text[]
-UNION SELECT r.id FROM {_referenced_sql("targets", "target_id")} WHERE $scope -> 'tags' ?| x.tags
+UNION SELECT r.id FROM refs r {_referenced_sql("targets", "x", "target_id")}
+  WHERE $scope -> 'tags' ?| x.tags
 """
 
 

@@ -22,7 +22,6 @@ from runlane.inventory.observations import (
     PortCoverage,
     can_prove_absence,
     chunks,
-    columns,
     deduplicate,
     port_coverage,
     read_ahead,
@@ -53,6 +52,11 @@ MAX_COPIED_RECORDS: Final = 250_000
 
 _NAMES_PROTOCOL: Final = "excluded.last_seen >= p.last_seen AND excluded.service IS NOT NULL"
 
+_PORT_COLUMNS: Final = """workspace_id uuid, asset_id uuid, run_id uuid, address text, port int,
+  protocol text, first_seen timestamptz, last_seen timestamptz, service text, is_tls boolean"""
+_SERVICE_COLUMNS: Final = f"""{_PORT_COLUMNS},
+  banner text, product text, version text, cpe text, tls text, tool_id text"""
+
 # A port that moves with its name to another address, as on a CDN, is no news.
 _UPSERT_PORTS: Final = f"""
 WITH merged AS (
@@ -60,9 +64,7 @@ WITH merged AS (
                           service, is_tls)
   SELECT r.workspace_id, r.asset_id, r.run_id, r.address::inet, r.port, r.protocol, r.first_seen, r.last_seen,
          r.service, r.is_tls
-  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::int[], $6::text[],
-              $7::timestamptz[], $8::timestamptz[], $9::text[], $10::boolean[])
-    AS r (workspace_id, asset_id, run_id, address, port, protocol, first_seen, last_seen, service, is_tls)
+  FROM {query.unnest_sql("r", _PORT_COLUMNS)}
   ORDER BY r.workspace_id, r.asset_id, r.address::inet, r.port, r.protocol
   ON CONFLICT (workspace_id, asset_id, address, port, protocol) DO UPDATE SET
     run_id = CASE WHEN excluded.first_seen < p.first_seen THEN excluded.run_id ELSE p.run_id END,
@@ -104,11 +106,7 @@ INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol,
 SELECT r.workspace_id, r.asset_id, r.run_id, r.port, r.protocol, r.address::inet, r.banner, r.is_tls,
        r.first_seen, r.last_seen, r.service, r.product, r.version,
        ARRAY(SELECT jsonb_array_elements_text(r.cpe::jsonb)), r.tls::jsonb, r.tool_id
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[], $7::text[],
-            $8::boolean[], $9::timestamptz[], $10::timestamptz[], $11::text[], $12::text[], $13::text[],
-            $14::text[], $15::text[], $16::text[])
-  AS r (workspace_id, asset_id, run_id, port, protocol, address, banner, is_tls, first_seen, last_seen,
-        service, product, version, cpe, tls, tool_id)
+FROM {query.unnest_sql("r", _SERVICE_COLUMNS)}
 ORDER BY r.workspace_id, r.asset_id, r.port, r.protocol
 ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
   {assign_sql("s", ("address",))},
@@ -281,8 +279,9 @@ async def _load_hosts(conn: Connection, jobs: Sequence[MergeJob]) -> dict[_ScanK
 async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeTracker) -> None:
     keyed = (((host.asset_id, port.address, port.port, port.protocol), job, port) for host, job, port in seen)
     unique: dict[_Port, Observation[PortRecord]] = deduplicate(keyed, _rank)
-    values = [_port_row(asset_id, observed) for (asset_id, *_), observed in unique.items()]
-    rows = await conn.fetch(_UPSERT_PORTS, *columns(values))
+    rows = await query.fetch_records(
+        conn, _UPSERT_PORTS, **_port_arrays(unique), address=[each.record.address for each in unique.values()]
+    )
 
     def build_events() -> None:
         for row in rows:
@@ -322,8 +321,19 @@ async def _upsert_services(
 ) -> None:
     keyed = [((host.asset_id, port.port, port.protocol), job, port) for host, job, port in seen]
     unique: dict[_Service, Observation[PortRecord]] = deduplicate(keyed, _rank)
-    values = [_service_row(hosts[_scan_key(observed.newest)], observed) for observed in unique.values()]
-    rows = await conn.fetch(_UPSERT_SERVICES, *columns(values))
+    found = unique.values()
+    rows = await query.fetch_records(
+        conn,
+        _UPSERT_SERVICES,
+        **_port_arrays(unique),
+        address=[_own_address(hosts[_scan_key(each.newest)], each.record) for each in found],
+        banner=[each.record.banner for each in found],
+        product=[each.record.product for each in found],
+        version=[each.record.version for each in found],
+        cpe=[to_json(each.record.cpe) for each in found],
+        tls=[certificate_json(each.record.certificate, each.newest.observed_at) for each in found],
+        tool_id=[each.newest.tool_id for each in found],
+    )
 
     def build_events() -> None:
         for row in rows:
@@ -387,20 +397,23 @@ def _rank(record: PortRecord) -> tuple[object, ...]:
     return (*details, record.address, record.banner or "", record.tls is True)
 
 
-def _port_row(asset_id: UUID, observed: Observation[PortRecord]) -> tuple[object, ...]:
-    record, job = observed.record, observed.newest
-    ids = (job.workspace_id, asset_id, observed.oldest.run_id)
-    seen = (observed.oldest.observed_at, job.observed_at)
-    return (*ids, record.address, record.port, record.protocol, *seen, record.service, record.tls)
+def _port_arrays(
+    unique: Mapping[_Port, Observation[PortRecord]] | Mapping[_Service, Observation[PortRecord]],
+) -> dict[str, Sequence[object]]:
+    found = unique.values()
+    return {
+        "workspace_id": [each.newest.workspace_id for each in found],
+        "asset_id": [key[0] for key in unique],
+        "run_id": [each.oldest.run_id for each in found],
+        "port": [each.record.port for each in found],
+        "protocol": [each.record.protocol for each in found],
+        "first_seen": [each.oldest.observed_at for each in found],
+        "last_seen": [each.newest.observed_at for each in found],
+        "service": [each.record.service for each in found],
+        "is_tls": [each.record.tls for each in found],
+    }
 
 
-def _service_row(host: _ScannedHost, observed: Observation[PortRecord]) -> tuple[object, ...]:
-    record, job = observed.record, observed.newest
-    ids = (job.workspace_id, host.asset_id, observed.oldest.run_id)
+def _own_address(host: _ScannedHost, record: PortRecord) -> str | None:
     is_own = record.address in host.addresses or (host.is_alias and not host.is_imported)
-    address = record.address if is_own else None
-    seen = (observed.oldest.observed_at, job.observed_at)
-    software = (record.service, record.product, record.version, to_json(record.cpe))
-    tls = certificate_json(record.certificate, job.observed_at)
-    endpoint = (record.port, record.protocol, address)
-    return (*ids, *endpoint, record.banner, record.tls, *seen, *software, tls, job.tool_id)
+    return record.address if is_own else None

@@ -24,8 +24,8 @@ from runlane.db.containment import containing_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import related_domains, targets
-from runlane.inventory.mentions import Doubt, OriginKind
-from runlane.inventory.observations import MergeTracker, columns
+from runlane.inventory.mentions import Doubt, Lead, OriginKind
+from runlane.inventory.observations import MergeTracker
 from runlane.inventory.targets.overlaps import lock_for_addition
 from runlane.inventory.targets.service import create_target, find_target
 
@@ -81,14 +81,14 @@ def _is_covered_sql(network: str) -> str:
     return f"EXISTS (SELECT FROM {place} place, {containing_sql('place')} o)"
 
 
+_LEAD_COLUMNS: Final = """job_id uuid, workspace_id uuid, target_id uuid, asset_id uuid, at timestamptz,
+  domain text, name text, kind text, doubt text, domain_count int"""
+
 # Merges of other targets see the same domains. They skip a locked row, because waiting could deadlock.
-# New domains are inserted only if $11 is true.
 _SUGGEST: Final = f"""
 WITH leads AS (
-  SELECT l.*, t.network_id, coalesce(a.value, t.value) AS host
-  FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::timestamptz[], $6::text[], $7::text[],
-              $8::text[], $9::text[], $10::int[])
-    AS l (job_id, workspace_id, target_id, asset_id, at, value, name, kind, doubt, domain_count)
+  SELECT l.*, l.domain AS value, t.network_id, coalesce(a.value, t.value) AS host
+  FROM {query.unnest_sql("l", _LEAD_COLUMNS)}
   CROSS JOIN {lookup_sql("targets", "id = l.target_id")} t
   LEFT JOIN {lookup_sql("assets", "id = l.asset_id", "value")} a ON true
   WHERE NOT {_is_covered_sql("t.network_id")} AND (t.network_id IS NULL OR NOT {_is_covered_sql("NULL")})
@@ -116,7 +116,7 @@ WITH leads AS (
   INSERT INTO related_domains (workspace_id, network_id, value, kind, host, name, doubt, domain_count,
                                first_seen, last_seen)
   SELECT workspace_id, network_id, value, kind, host, name, doubt, domain_count, at, at
-  FROM fresh WHERE fits AND $11
+  FROM fresh WHERE fits AND $may_add
   ORDER BY workspace_id, value
   ON CONFLICT (workspace_id, value) DO NOTHING
 )
@@ -148,17 +148,16 @@ async def suggest_domains(conn: Connection, tracker: MergeTracker) -> None:
 
     A decided domain keeps its status. Jobs whose host has too many pending domains are noted in `tracker`.
     """
-    rows = [
-        (job.job_id, job.workspace_id, job.target_id, job.asset_id, job.observed_at, *lead)
-        for job, mentions in tracker.mentions.values()
-        for lead in mentions.leads
-    ]
-    fresh = await conn.fetch(_SUGGEST, *columns(rows), False) if rows else []
+    found = [(job, lead) for job, mentions in tracker.mentions.values() for lead in mentions.leads]
+    arrays = query.arrays((lead for _, lead in found), *Lead._fields)
+    jobs = ((job.job_id, job.workspace_id, job.target_id, job.asset_id, job.observed_at) for job, _ in found)
+    arrays |= query.arrays(jobs, "job_id", "workspace_id", "target_id", "asset_id", "at")
+    fresh = await query.fetch_records(conn, _SUGGEST, **arrays, may_add=False) if found else []
     # A transaction merges several times, so two could deadlock even if each insert is sorted. A lock other
     # than the findings' would not help, because a merge takes that one before or after this.
     if growing := [row["workspace_id"] for row in fresh if row["fits"]]:
         await locks.lock_findings(conn, growing)
-        fresh = await conn.fetch(_SUGGEST, *columns(rows), True)
+        fresh = await query.fetch_records(conn, _SUGGEST, **arrays, may_add=True)
     tracker.with_omitted_domains.update(row["job_id"] for row in fresh if not row["fits"])
 
 

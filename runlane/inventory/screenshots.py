@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Merging of screenshot metadata. The images are written to object storage beforehand."""
 
 from collections.abc import Sequence
@@ -6,20 +7,21 @@ from uuid import UUID
 
 from runlane.bridge.events.payloads.inventory import AssetScreenshotCaptured
 from runlane.core import names
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.inventory.events import screenshot_captured
-from runlane.inventory.observations import MergeJob, MergeTracker, chunks, columns
+from runlane.inventory.observations import MergeJob, MergeTracker, chunks
 from runlane.inventory.subjects import filter_own_records, find_services, pin_assets
 from runlane.scanning.tools.records import ScreenshotRecord
 
-_OBSERVE: Final = """
+_COLUMNS: Final = """workspace_id uuid, run_id uuid, service_id uuid, job_id uuid, url text, object_key text,
+  size_bytes int, sha256 bytea, width int, height int, observed_at timestamptz"""
+_OBSERVE: Final = f"""
 INSERT INTO screenshots AS o (workspace_id, run_id, service_id, job_id, url, object_key, size_bytes, sha256,
                               width, height, observed_at)
-SELECT r.*
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::text[], $6::text[], $7::int[], $8::bytea[],
-            $9::int[], $10::int[], $11::timestamptz[])
-  AS r (workspace_id, run_id, service_id, job_id, url, object_key, size_bytes, sha256, width, height,
-        observed_at)
+SELECT workspace_id, run_id, service_id, job_id, url, object_key, size_bytes, sha256, width, height,
+       observed_at
+FROM {query.unnest_sql("r", _COLUMNS)}
 ORDER BY r.run_id, r.service_id, r.job_id
 ON CONFLICT (run_id, service_id, job_id) DO UPDATE SET
   url = excluded.url, object_key = excluded.object_key, size_bytes = excluded.size_bytes,
@@ -37,7 +39,7 @@ async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker:
     """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
-    accepted: dict[UUID, tuple[MergeJob, AssetScreenshotCaptured, tuple[object, ...]]] = {}
+    accepted: dict[UUID, tuple[MergeJob, AssetScreenshotCaptured, ScreenshotRecord]] = {}
     for chunk in chunks(jobs, ScreenshotRecord):
         for asset_id, job, record in filter_own_records(chunk, assets, tracker):
             service_id = services.get((asset_id, record.port))
@@ -45,18 +47,26 @@ async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker:
                 tracker.count_outside(job)
             else:
                 payload = AssetScreenshotCaptured(service_id=service_id, asset_id=asset_id, run_id=job.run_id)
-                accepted[job.job_id] = (job, payload, _row(job, service_id, record))
+                accepted[job.job_id] = (job, payload, record)
     if not accepted:
         return
-    for row in await conn.fetch(_OBSERVE, *columns([values for _, _, values in accepted.values()])):
+    owners, payloads, records = zip(*accepted.values(), strict=True)
+    for row in await query.fetch_records(
+        conn,
+        _OBSERVE,
+        workspace_id=[job.workspace_id for job in owners],
+        run_id=[job.run_id for job in owners],
+        service_id=[payload.service_id for payload in payloads],
+        job_id=list(accepted),
+        url=[record.url for record in records],
+        object_key=[names.screenshot_key(j.workspace_id, j.run_id, j.job_id, j.attempt) for j in owners],
+        size_bytes=[len(record.png) for record in records],
+        sha256=[record.sha256 for record in records],
+        width=[record.width for record in records],
+        height=[record.height for record in records],
+        observed_at=[job.observed_at for job in owners],
+    ):
         if row["is_new"]:
             job, payload, _ = accepted[row["job_id"]]
             tracker.count_new(job)
             tracker.events.append(screenshot_captured(job, payload))
-
-
-def _row(job: MergeJob, service_id: UUID, record: ScreenshotRecord) -> tuple[object, ...]:
-    key = names.screenshot_key(job.workspace_id, job.run_id, job.job_id, job.attempt)
-    ids = (job.workspace_id, job.run_id, service_id, job.job_id)
-    size = (len(record.png), record.sha256, record.width, record.height)
-    return (*ids, record.url, key, *size, job.observed_at)

@@ -57,7 +57,8 @@ class SurfaceChange:
     protocol: str | None
 
 
-_LISTENER: Final = f"""
+def _listeners_sql(key: str) -> str:
+    return f"""
 SELECT s.id, s.asset_id AS host_id, s.port, s.protocol, s.service, s.scheme, s.address,
   s.closed_at IS NULL AS is_open,
   ARRAY(SELECT address FROM asset_addresses d
@@ -69,9 +70,10 @@ SELECT s.id, s.asset_id AS host_id, s.port, s.protocol, s.service, s.scheme, s.a
   (SELECT id FROM screenshots WHERE workspace_id = $1 AND service_id = s.id
    ORDER BY observed_at DESC LIMIT 1) AS screenshot_id
 FROM unnest($2::uuid[]) AS wanted (id),
-  LATERAL (SELECT * FROM asset_services WHERE workspace_id = $1 AND {{}} = wanted.id {AS_LOOKUP}) s
+  LATERAL (SELECT * FROM asset_services WHERE workspace_id = $1 AND {key} = wanted.id {AS_LOOKUP}) s
 ORDER BY s.port, s.protocol
 """
+
 
 _ADDRESSES: Final = """
 SELECT id, ARRAY(SELECT address FROM asset_addresses WHERE workspace_id = $1 AND asset_id = a.id ORDER BY 1)
@@ -133,7 +135,7 @@ async def list_new_hosts(conn: Connection, workspace_id: UUID, limit: int) -> li
 
 async def list_listeners(conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID]) -> list[Listener]:
     """List the open services of hosts by port."""
-    found = await query.fetch_all(conn, _LISTENER.format("asset_id"), Listener, workspace_id, host_ids)
+    found = await query.fetch_all(conn, _listeners_sql("asset_id"), Listener, workspace_id, host_ids)
     return [each for each in found if each.is_open]
 
 
@@ -159,7 +161,7 @@ async def get_listeners(
     conn: Connection, workspace_id: UUID, service_ids: Sequence[UUID]
 ) -> dict[UUID, Listener]:
     """Return open or closed services by ID. Unknown IDs are omitted."""
-    found = await query.fetch_all(conn, _LISTENER.format("id"), Listener, workspace_id, service_ids)
+    found = await query.fetch_all(conn, _listeners_sql("id"), Listener, workspace_id, service_ids)
     return {each.id: each for each in found}
 
 

@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.events import url_discovered
@@ -39,15 +40,15 @@ _IS_PREFERRED: Final = (
     "(excluded.last_seen, excluded.status IS NOT NULL) >= (u.last_seen, u.status IS NOT NULL)"
 )
 
+_COLUMNS: Final = """workspace_id uuid, asset_id uuid, service_id uuid, run_id uuid, url text,
+  url_sha256 bytea, status int, content_type text, found_in text, first_seen timestamptz,
+  last_seen timestamptz"""
 _UPSERT: Final = f"""
 INSERT INTO urls AS u (workspace_id, asset_id, service_id, run_id, url, url_sha256, status, content_type,
                        found_in, first_seen, last_seen)
 SELECT r.workspace_id, r.asset_id, r.service_id, r.run_id, r.url, r.url_sha256, r.status, r.content_type,
        r.found_in, r.first_seen, r.last_seen
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::uuid[], $5::text[], $6::bytea[], $7::int[], $8::text[],
-            $9::text[], $10::timestamptz[], $11::timestamptz[])
-  AS r (workspace_id, asset_id, service_id, run_id, url, url_sha256, status, content_type, found_in,
-        first_seen, last_seen)
+FROM {query.unnest_sql("r", _COLUMNS)}
 ORDER BY r.workspace_id, r.asset_id, r.url_sha256
 ON CONFLICT (workspace_id, asset_id, url_sha256) DO UPDATE SET
   service_id = coalesce(excluded.service_id, u.service_id),
@@ -124,8 +125,22 @@ async def _upsert(
     services: ServiceIds,
     tracker: MergeTracker,
 ) -> dict[_Url, UUID]:
-    values = [_row(asset_id, observed, services) for (asset_id, _), observed in unique.items()]
-    rows = await conn.fetch(_UPSERT, *columns(values))
+    found = unique.values()
+    rows = await query.fetch_records(
+        conn,
+        _UPSERT,
+        workspace_id=[each.newest.workspace_id for each in found],
+        asset_id=[asset_id for asset_id, _ in unique],
+        service_id=[services.get((asset_id, each.record.port)) for (asset_id, _), each in unique.items()],
+        run_id=[each.oldest.run_id for each in found],
+        url=[each.record.url for each in found],
+        url_sha256=[each.record.key for each in found],
+        status=[each.record.status for each in found],
+        content_type=[each.record.content_type for each in found],
+        found_in=[each.record.found_in for each in found],
+        first_seen=[each.oldest.observed_at for each in found],
+        last_seen=[each.newest.observed_at for each in found],
+    )
 
     def build_events() -> None:
         for row in rows:
@@ -167,10 +182,3 @@ async def _close(conn: Connection, jobs: Sequence[MergeJob]) -> None:
 def _rank(record: UrlRecord) -> tuple[object, ...]:
     # Prefer a requested URL over a bare link, then the smallest depth.
     return (record.status is not None, -record.depth, record.found_in, record.status or 0)
-
-
-def _row(asset_id: UUID, observed: Observation[UrlRecord], services: ServiceIds) -> tuple[object, ...]:
-    record, job = observed.record, observed.newest
-    ids = (job.workspace_id, asset_id, services.get((asset_id, record.port)), observed.oldest.run_id)
-    details = (record.status, record.content_type, record.found_in)
-    return (*ids, record.url, record.key, *details, observed.oldest.observed_at, job.observed_at)

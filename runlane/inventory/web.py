@@ -8,6 +8,7 @@ from dataclasses import fields
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.query import to_row
@@ -50,6 +51,9 @@ _IS_LATEST: Final = "(s.web_seen_at IS NULL OR s.web_seen_at <= excluded.web_see
 _WAS_OTHER_PROTOCOL: Final = f"""(excluded.last_seen >= s.last_seen AND s.banner IS NULL
   AND s.service = ANY ('{array_literal(sorted(NON_WEB_SERVICES))}'))"""
 
+_COLUMNS: Final = """workspace_id uuid, asset_id uuid, run_id uuid, port int, scheme text, url text,
+  status int, title text, server text, tls text, first_seen timestamptz, last_seen timestamptz,
+  keeps_title boolean"""
 _UPSERT: Final = f"""
 INSERT INTO asset_services AS s (workspace_id, asset_id, run_id, port, protocol, scheme, url, status, title,
                                  server, tls, web_seen_at, first_seen, last_seen, service)
@@ -58,10 +62,7 @@ SELECT r.workspace_id, r.asset_id, r.run_id, r.port, 'tcp', r.scheme, r.url, r.s
                  WHERE r.keeps_title AND (k.workspace_id, k.asset_id, k.port, k.protocol, k.status)
                                        = (r.workspace_id, r.asset_id, r.port, 'tcp', r.status)), r.title),
        r.server, r.tls::jsonb, r.last_seen, r.first_seen, r.last_seen, 'http'
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::int[], $5::text[], $6::text[], $7::int[], $8::text[],
-            $9::text[], $10::text[], $11::timestamptz[], $12::timestamptz[], $13::boolean[])
-  AS r (workspace_id, asset_id, run_id, port, scheme, url, status, title, server, tls, first_seen, last_seen,
-        keeps_title)
+FROM {query.unnest_sql("r", _COLUMNS)}
 ORDER BY r.workspace_id, r.asset_id, r.port
 ON CONFLICT (workspace_id, asset_id, port, protocol) DO UPDATE SET
   {assign_sql("s", ("scheme", "url", "status", "title", "server"), _IS_LATEST)},
@@ -204,7 +205,25 @@ async def _upsert(
     assets: Mapping[UUID, PinnedAsset],
     tracker: MergeTracker,
 ) -> dict[_Service, UUID]:
-    rows = await conn.fetch(_UPSERT, *columns([_row(key[0], observed) for key, observed in unique.items()]))
+    found, records = unique.values(), [each.record for each in unique.values()]
+    rows = await query.fetch_records(
+        conn,
+        _UPSERT,
+        workspace_id=[each.newest.workspace_id for each in found],
+        asset_id=[asset_id for asset_id, _ in unique],
+        run_id=[each.oldest.run_id for each in found],
+        port=[record.port for record in records],
+        scheme=[record.scheme for record in records],
+        url=[record.url for record in records],
+        status=[record.status for record in records],
+        title=[record.title for record in records],
+        server=[record.server for record in records],
+        tls=[certificate_json(each.record.tls, each.newest.observed_at) for each in found],
+        first_seen=[each.oldest.observed_at for each in found],
+        last_seen=[each.newest.observed_at for each in found],
+        # A page without a title may be a refresh to another one.
+        keeps_title=[each.is_unfollowed_redirect or not (each.final_url or each.title) for each in records],
+    )
 
     def build_events() -> None:
         for row in rows:
@@ -271,27 +290,6 @@ def _rank(record: HttpRecord) -> tuple[object, ...]:
 
 def _rank_technology(technology: Technology) -> tuple[object, ...]:
     return (technology.version is not None, technology.version or "")
-
-
-def _row(asset_id: UUID, observed: Observation[HttpRecord]) -> tuple[object, ...]:
-    record, job = observed.record, observed.newest
-    tls = certificate_json(record.tls, job.observed_at)
-    return (
-        job.workspace_id,
-        asset_id,
-        observed.oldest.run_id,
-        record.port,
-        record.scheme,
-        record.url,
-        record.status,
-        record.title,
-        record.server,
-        tls,
-        observed.oldest.observed_at,
-        job.observed_at,
-        # A page without a title may be a refresh to another one.
-        record.is_unfollowed_redirect or not (record.final_url or record.title),
-    )
 
 
 def _response(record: HttpRecord) -> str:

@@ -61,10 +61,12 @@ RETURNING slot_id
 _UPSERT: Final = """
 INSERT INTO knowledge_claims AS c (workspace_id, publication_id, doc_id, lineage, stated_at, slot_id,
   fingerprint, publisher, rank, method, value, title, node_id, locator, quote, status)
-VALUES ($1, $2, $3, $4, coalesce($5::timestamptz, $6), $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)
+VALUES ($workspace_id, $publication_id, $doc_id, $lineage, $stated_at, $slot_id,
+  $fingerprint, $publisher, $rank, $method, $value, $title, $node_id, $locator, $quote, $status)
 ON CONFLICT (workspace_id, slot_id, fingerprint) DO UPDATE SET
-  publication_id = $2, doc_id = $3, rank = $10, title = $13, node_id = $14, locator = $15, quote = $16,
-  stated_at = CASE WHEN c.doc_id = $3 THEN c.stated_at ELSE excluded.stated_at END, superseded_at = NULL
+  publication_id = $publication_id, doc_id = $doc_id, rank = $rank, title = $title, node_id = $node_id,
+  locator = $locator, quote = $quote, superseded_at = NULL,
+  stated_at = CASE WHEN c.doc_id = $doc_id THEN c.stated_at ELSE excluded.stated_at END
 """
 
 # If both slots have the same claim, the superseded copy is deleted.
@@ -213,20 +215,23 @@ async def _write_claims(
     products = await resolve_names(session, "product", (each.product for each in found))
     keys = [(subjects[each.subject], each.predicate, products[each.product]) for each in found]
     slot_ids = await ensure_slots(session, keys)
-    origin = (session.workspace_id, publication.id, doc.id, doc.lineage, doc.modified_at, doc.confirmed_at)
     unnamed = (
         urlsplit(publication.uri).hostname if publication.is_fetched else PurePosixPath(publication.uri).name
     )
-    rows: dict[tuple[UUID, str], tuple[object, ...]] = {}
+    rows: dict[tuple[UUID, str], list[object]] = {}
     for key, node_id, each in zip(keys, node_ids, found, strict=True):
         publisher = each.publisher or publication.publisher or unnamed
         rank = min(each.rank, publication.rank, key=lambda rank: rank.authority)
         status = ClaimStatus.PROPOSED if each.method is ExtractionMethod.MODEL else ClaimStatus.ACTIVE
-        rows.setdefault(
-            (slot_ids[key], digest(doc.lineage, publisher, each.method, each.value)),
-            (publisher, rank, each.method, each.value, each.title, node_id, each.locator, each.quote, status),
-        )
-    await session.conn.executemany(_UPSERT, [(*origin, *identity, *row) for identity, row in rows.items()])
+        fingerprint = digest(doc.lineage, publisher, each.method, each.value)
+        sql, *arguments = query.to_sql(
+            _UPSERT, workspace_id=session.workspace_id, publication_id=publication.id, doc_id=doc.id,
+            lineage=doc.lineage, stated_at=doc.modified_at or doc.confirmed_at, slot_id=slot_ids[key],
+            fingerprint=fingerprint, publisher=publisher, rank=rank, method=each.method, value=each.value,
+            title=each.title, node_id=node_id, locator=each.locator, quote=each.quote, status=status,
+        )  # fmt: skip
+        rows.setdefault((slot_ids[key], fingerprint), arguments)
+    await session.conn.executemany(sql, list(rows.values()))
     return [slot_id for slot_id, _ in rows]
 
 

@@ -1,12 +1,7 @@
-"""Messages between scan workers and the API, and protocol version compatibility.
-
-Servers are upgraded before workers, so the API accepts its own protocol version and the previous one. It
-rejects workers with a newer version.
-"""
+"""Messages between scan workers and the API."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
 from typing import Annotated, Any, Final, TypeVar
 
 from pydantic import (
@@ -52,27 +47,6 @@ class BatchResult:
     outcome: str = "ended"
     """How the batch ended: `ended`, `released` (the worker shut down) or `cancelled`."""
     staged: int = 0
-
-
-class ProtocolSkew(StrEnum):
-    """Whether a scan worker's protocol version is the same as the API's, older or newer."""
-
-    NONE = "none"
-    BEHIND = "behind"  # Supported, but must be upgraded before the next API upgrade.
-    TOO_OLD = "too old"
-    TOO_NEW = "too new"
-
-
-def compare_protocols(worker: int, api: int) -> ProtocolSkew:
-    match api - worker:
-        case 0:
-            return ProtocolSkew.NONE
-        case 1:
-            return ProtocolSkew.BEHIND
-        case behind if behind > 0:
-            return ProtocolSkew.TOO_OLD
-        case _:
-            return ProtocolSkew.TOO_NEW
 
 
 ResponseT = TypeVar("ResponseT")
@@ -121,9 +95,8 @@ class JoinResponse:
     temporal_namespace: Annotated[str, Field(validation_alias=AliasPath("temporal", "namespace"))]
     inline_bytes: StrictInt
     """Results up to this size are sent inline; larger ones are uploaded to the bucket."""
-    api_protocol: Annotated[StrictInt, Field(validation_alias="protocol")] = 0
-    """The API's protocol version, or 0 if it reports none."""
-    fingerprints_revision: StrictInt = 0
+    api_protocol: Annotated[StrictInt, Field(validation_alias="protocol")]
+    fingerprints_revision: StrictInt
     """Changes with each load of the feed `recog`, and is 0 before the first."""
 
 
@@ -154,9 +127,9 @@ class HeartbeatResponse:
 
     cancels: Annotated[tuple[JobAttempt, ...], Field(validation_alias="cancel")]
     """Attempts that the worker no longer owns and must stop."""
-    must_rotate: Annotated[StrictBool, Field(validation_alias="rotate")] = False
+    must_rotate: Annotated[StrictBool, Field(validation_alias="rotate")]
     """Whether the worker must request a new token."""
-    fingerprints_revision: StrictInt = 0
+    fingerprints_revision: StrictInt
 
 
 @dataclass(frozen=True, slots=True)

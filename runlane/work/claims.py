@@ -117,42 +117,43 @@ lost AS MATERIALIZED (
 )
 """
 
-_IS_ELIGIBLE: Final = f"""
-w.run_after <= statement_timestamp() AND w.kind = ANY($kinds::text[])
-  AND ($worker = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {has_no_predecessor_sql("w")}
-"""
-_IS_DUE: Final = (
-    f"{runnable_sql('w')} AND {_IS_ELIGIBLE} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
-)
+
+def _is_eligible_sql(has_limits: bool) -> str:
+    return f"""w.kind = ANY($kinds::text[]) AND ($worker = ANY(w.refused_by)) IS NOT TRUE
+  AND {limits.HAS_CAPACITY if has_limits else "true"} AND {has_no_predecessor_sql("w")}"""
+
 
 # The first due item of the next workspace in queue `q.lane`. A skip scan passes over delayed items.
 # Index: work_items_runnable.
-_NEXT_HEAD: Final = f"""
+def _next_head_sql(condition: str) -> str:
+    return f"""
 SELECT w.lane, w.workspace_id, w.priority, w.run_after, w.id FROM work_items w
-WHERE w.lane = q.lane AND {{after}} AND {_IS_DUE}
+WHERE w.lane = q.lane AND {condition}
 ORDER BY w.workspace_id, w.priority DESC, w.run_after, w.id LIMIT 1
 """
 
-# A worker runs at most one item that is suspected of crashing workers. Items that were lost together would
-# otherwise be claimed together again, and all be quarantined because of one. Index: work_items_lost.
-_SUSPECT: Final = f"""
-suspects AS MATERIALIZED (
-  SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
-), suspect AS (
-  SELECT w.id FROM suspects w WHERE {runnable_sql("w")} AND {_IS_ELIGIBLE} AND w.lane = ANY($queues::text[])
-    AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $worker)
-  ORDER BY w.id LIMIT 1
-)
-"""
 
 # The statement cannot see the items it recovers, which may be first in line. So if it recovers any, it claims
 # nothing and the caller runs it again.
-_CLAIM_TEMPLATE: Final = f"""
-WITH RECURSIVE {{limit_parts}} {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
-  SELECT n.* FROM unnest($queues::text[]) AS q (lane), LATERAL ({_NEXT_HEAD.replace("{after}", "true")}) AS n
+def _claim_sql(*, has_limits: bool) -> str:
+    is_ready = f"""{runnable_sql("w")} AND w.run_after <= statement_timestamp()
+  AND {_is_eligible_sql(has_limits)}"""
+    is_due = f"{is_ready} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
+    # A worker runs at most one item that is suspected of crashing workers. Items that were lost together
+    # would otherwise be claimed together again, and all be quarantined because of one.
+    # Index: work_items_lost.
+    return f"""
+WITH RECURSIVE {f"{limits.USAGE}, {limits.RECORD_STARTS}," if has_limits else ""} {_RECOVER_EXPIRED},
+suspects AS MATERIALIZED (
+  SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
+), suspect AS (
+  SELECT w.id FROM suspects w WHERE {is_ready} AND w.lane = ANY($queues::text[])
+    AND NOT EXISTS (SELECT FROM suspects WHERE status = '{WorkStatus.RUNNING}' AND worker = $worker)
+  ORDER BY w.id LIMIT 1
+), queues AS (
+  SELECT n.* FROM unnest($queues::text[]) AS q (lane), LATERAL ({_next_head_sql(is_due)}) AS n
   UNION ALL
-  SELECT n.* FROM queues q,
-    LATERAL ({_NEXT_HEAD.replace("{after}", "w.workspace_id > q.workspace_id")}) AS n
+  SELECT n.* FROM queues q, LATERAL ({_next_head_sql(f"w.workspace_id > q.workspace_id AND {is_due}")}) AS n
 ), heads AS (
   SELECT DISTINCT ON (workspace_id) * FROM queues ORDER BY workspace_id, priority DESC, run_after, id
 ), busy AS MATERIALIZED (
@@ -167,12 +168,12 @@ WITH RECURSIVE {{limit_parts}} {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
       PARTITION BY c.workspace_id ORDER BY i.priority DESC, i.run_after, i.id) AS place
   FROM chosen c, unnest($queues::text[]) AS q (lane), LATERAL (
     SELECT w.id, w.priority, w.run_after, w.kind, w.limit_key FROM work_items w
-    WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {_IS_DUE}
+    WHERE w.lane = q.lane AND w.workspace_id = c.workspace_id AND {is_due}
     ORDER BY w.priority DESC, w.run_after, w.id LIMIT $candidates::bigint
   ) AS i
   ORDER BY place, c.recency, i.run_after, i.id LIMIT $candidates::bigint
 ), taken AS MATERIALIZED (
-  SELECT w.workspace_id, w.id, r.place, r.recency FROM {{admitted}} r
+  SELECT w.workspace_id, w.id, r.place, r.recency FROM {limits.ADMITTED if has_limits else "ranked"} r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE {row_allows_sql(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
     AND NOT EXISTS (SELECT FROM lost)
@@ -181,7 +182,8 @@ WITH RECURSIVE {{limit_parts}} {_RECOVER_EXPIRED}, {_SUSPECT}, queues AS (
 ), claimed AS (
   UPDATE work_items w
   SET status = '{WorkStatus.RUNNING}', attempt = w.attempt + 1, lease_token = gen_random_uuid(),
-      worker = $worker, lease_expires_at = clock_timestamp() + l.lease, held_limits = {{held_limits}}
+      worker = $worker, lease_expires_at = clock_timestamp() + l.lease,
+      held_limits = {limits.HELD_LIMITS if has_limits else "NULL"}
   FROM taken t, unnest($kinds::text[], $leases::interval[]) AS l (kind, lease)
   WHERE w.workspace_id = t.workspace_id AND w.id = t.id AND l.kind = w.kind
   RETURNING w.*, t.place, t.recency
@@ -196,15 +198,10 @@ FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL, NULL FROM recovered) AS c
 JOIN work_item_details d ON d.workspace_id = c.workspace_id AND d.item_id = c.id
 ORDER BY c.place, c.recency, c.run_after, c.id
 """
-_CLAIM: Final = _CLAIM_TEMPLATE.format(
-    limit_parts="", has_capacity="true", admitted="ranked", held_limits="NULL"
-)
-_CLAIM_WITH_LIMITS: Final = _CLAIM_TEMPLATE.format(
-    limit_parts=f"{limits.USAGE.format(rules='$rules')}, {limits.RECORD_STARTS},",
-    has_capacity=limits.HAS_CAPACITY,
-    admitted=limits.ADMITTED,
-    held_limits=limits.HELD_LIMITS,
-)
+
+
+_CLAIM: Final = _claim_sql(has_limits=False)
+_CLAIM_WITH_LIMITS: Final = _claim_sql(has_limits=True)
 
 
 async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
@@ -252,31 +249,29 @@ def _recovery_event(row: Record) -> Envelope:
     return events.item_released(row, AttemptOutcome.EXPIRED)
 
 
-_IS_WAITING: Final = f"""
-{runnable_sql("w")} AND w.lane = ANY($queues::text[]) AND w.kind = ANY($kinds::text[])
-AND ($worker = ANY(w.refused_by)) IS NOT TRUE AND {{has_capacity}} AND {has_no_predecessor_sql("w")} AND NOT (
-  {_IS_SUSPECT} AND EXISTS (
-    SELECT FROM work_items w WHERE {running_sql("w")} AND {_IS_SUSPECT} AND w.worker = $worker))
-"""
-
 # Leases of all queues count, because every claim recovers them all. The limits on `run_after` let a skip scan
 # of work_items_runnable pass over each queue's delayed items.
-_NEXT_DUE_TEMPLATE: Final = f"""
+def _next_due_sql(*, has_limits: bool) -> str:
+    is_waiting = f"""
+{runnable_sql("w")} AND w.lane = ANY($queues::text[]) AND {_is_eligible_sql(has_limits)} AND NOT (
+  {_IS_SUSPECT} AND EXISTS (
+    SELECT FROM work_items w WHERE {running_sql("w")} AND {_IS_SUSPECT} AND w.worker = $worker))"""
+    return f"""{f"WITH {limits.USAGE}" if has_limits else ""}
 SELECT CASE
-  WHEN EXISTS (SELECT 1 FROM work_items w WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp())
+  WHEN EXISTS (SELECT 1 FROM work_items w WHERE {is_waiting} AND w.run_after <= statement_timestamp())
   THEN interval '0'
   ELSE least(
-    {{next_check}},
+    {limits.NEXT_CHECK if has_limits else "NULL"},
     (SELECT min(w.run_after) FROM work_items w
-     WHERE {_IS_WAITING} AND w.run_after <= statement_timestamp() + $horizon::interval),
+     WHERE {is_waiting} AND w.run_after <= statement_timestamp() + $horizon::interval),
     (SELECT min(w.lease_expires_at) FROM work_items w WHERE {running_sql("w")}) + $grace::interval
   ) - statement_timestamp()
 END
 """
-_NEXT_DUE: Final = _NEXT_DUE_TEMPLATE.format(has_capacity="true", next_check="NULL")
-_NEXT_DUE_WITH_LIMITS: Final = f"WITH {limits.USAGE.format(rules='$rules')}" + _NEXT_DUE_TEMPLATE.format(
-    has_capacity=limits.HAS_CAPACITY, next_check=limits.NEXT_CHECK
-)
+
+
+_NEXT_DUE: Final = _next_due_sql(has_limits=False)
+_NEXT_DUE_WITH_LIMITS: Final = _next_due_sql(has_limits=True)
 
 
 async def time_until_due(

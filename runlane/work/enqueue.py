@@ -205,9 +205,11 @@ _LOCK_DEPENDENCIES: Final = """
 SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[]) ORDER BY id FOR SHARE
 """
 
+
 # All items share one timestamp, so they are claimed in batch order. They are inserted in key order, so two
 # batches with the same keys cannot deadlock. The statement returns the number of items inserted.
-_INSERT_TEMPLATE: Final = f"""
+def _insert_sql(on_conflict: str = "") -> str:
+    return f"""
 WITH inserted AS (
   INSERT INTO work_items
     (workspace_id, id, kind, lane, status, priority, key, body_hash, label, open_deps, run_after, limit_key,
@@ -224,7 +226,7 @@ WITH inserted AS (
           predecessor_id),
     (SELECT clock_timestamp() AS at) AS clock
   ORDER BY i.key, i.id
-  {{on_conflict}}
+  {on_conflict}
   RETURNING open_deps
 ), details AS (
   INSERT INTO work_item_details (workspace_id, item_id, payload, provenance)
@@ -235,11 +237,10 @@ WITH inserted AS (
 SELECT count(*), CASE WHEN min(open_deps) = 0 THEN pg_notify('{names.WORK_CHANNEL}', '') END FROM inserted
 """
 
+
 # The clause costs a lock and a WAL record per row, so batches without keys do not use it.
-_INSERT_ITEMS: Final = _INSERT_TEMPLATE.format(on_conflict="")
-_INSERT_KEYED_ITEMS: Final = _INSERT_TEMPLATE.format(
-    on_conflict="ON CONFLICT (workspace_id, key) WHERE key IS NOT NULL DO NOTHING"
-)
+_INSERT_ITEMS: Final = _insert_sql()
+_INSERT_KEYED_ITEMS: Final = _insert_sql("ON CONFLICT (workspace_id, key) WHERE key IS NOT NULL DO NOTHING")
 
 _INSERT_EDGES: Final = """
 INSERT INTO work_item_edges (workspace_id, item_id, dep_id, ordinal, satisfied_at)

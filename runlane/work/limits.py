@@ -22,7 +22,7 @@ from runlane_sdk.kinds import Limit
 # it has not loaded by their `held_limits`. Indexes: work_items_leases, work_starts_expiry.
 USAGE: Final = f"""
 rules AS MATERIALIZED (
-  SELECT * FROM jsonb_to_recordset({{rules}}::jsonb)
+  SELECT * FROM jsonb_to_recordset($rules::jsonb)
     AS r (name text, kinds text[], concurrency int, rate int, period interval, is_keyed bool, is_ordered bool)
 ), members AS MATERIALIZED (
   SELECT r.*, kind FROM rules r, unnest(r.kinds) AS kind

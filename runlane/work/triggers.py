@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 # SQL interpolates only constants; values are bound parameters.
 """Enqueuing of the tasks that run on a schedule (`cron=`) or for events (`on=`).
 
@@ -41,14 +42,18 @@ _LOOK_BACK: Final = (timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
 
 _EMITTED: Final = EVENT_CATALOG.application.emitted.name
 
+
 # One row per version, in the order of `runlane.work.registry.CURRENT_FIRST`.
-_TRIGGERS: Final = """
+def _triggers_sql(condition: str) -> str:
+    return f"""
 SELECT k.spec::text, min(k.triggered_since) AS since FROM work_kinds k WHERE {condition} GROUP BY k.spec
 ORDER BY max(least(k.live_until, statement_timestamp())) DESC, max(k.registered_at) DESC
 """
-_SUBSCRIPTIONS: Final = _TRIGGERS.format(condition="k.spec -> 'on' <> '[]'")
-_SCHEDULES: Final = _TRIGGERS.format(
-    condition=f"""k.spec ->> 'cron' IS NOT NULL AND NOT EXISTS (
+
+
+_SUBSCRIPTIONS: Final = _triggers_sql("k.spec -> 'on' <> '[]'")
+_SCHEDULES: Final = _triggers_sql(
+    f"""k.spec ->> 'cron' IS NOT NULL AND NOT EXISTS (
       SELECT FROM work_kinds own
       WHERE least(own.live_until, statement_timestamp()) > k.live_until AND {replaces_sql("own", "k")})"""
 )

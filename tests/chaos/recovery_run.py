@@ -244,7 +244,7 @@ class _Scenario:
                 await asyncio.gather(*map(self._stack.stop_process, (*workers, "waiting")))
             await self._expect_doctor(check_pollers, "core worker", "results worker")
         finally:
-            await asyncio.gather(*map(self._stack.resume_process, workers))
+            await asyncio.gather(*map(self._stack.restart, workers))
         assert "stopped_during_startup" in self._stack.log_path("waiting").read_text(), "it had to be killed"
         await self._round_trip()
 

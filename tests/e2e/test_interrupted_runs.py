@@ -136,7 +136,7 @@ async def test_locked_job_is_claimed_after_the_lock_is_released(
 
     async with long_scans.pool.acquire() as conn, conn.transaction():
         await conn.execute("SELECT 1 FROM jobs WHERE run_id = $1 FOR UPDATE", run_id)
-        await stack.resume_process("core")
+        await stack.restart("core")
         await until(lambda: long_scans.has_requested_batches(run_id), 60)
 
     await until(lambda: long_scans.is_claimed(run_id), 60)

@@ -376,7 +376,8 @@ async def skip_pending_deliveries(
 
 # When each active integration can next send. An ordered integration waits for its first delivery. Test
 # deliveries (sequence 0) ignore `held_until`. Indexes: `deliveries_pending`, `deliveries_ordered`.
-_NEXT_DUE: Final = """
+def _next_due_sql(lock: str = "") -> str:
+    return f"""
 held AS (
   SELECT id, workspace_id, is_ordered, paused_until, held_until, wakeup_at,
     (SELECT t.due_at FROM deliveries t
@@ -400,13 +401,14 @@ held AS (
 )
 """
 
+
 _FIND_IDLE: Final = f"""
-WITH {_NEXT_DUE.format(lock="")}
+WITH {_next_due_sql()}
 SELECT id FROM held EXCEPT SELECT id FROM waiting WHERE due_at <= clock_timestamp()
 """
 
 _SCHEDULE_SENDERS: Final = f"""
-WITH {_NEXT_DUE.format(lock="FOR NO KEY UPDATE")}, called AS (
+WITH {_next_due_sql("FOR NO KEY UPDATE")}, called AS (
   UPDATE integrations i SET wakeup_at = w.due_at FROM waiting w
   WHERE i.id = w.id AND (w.wakeup_at IS NULL OR w.wakeup_at > w.due_at)
   RETURNING i.workspace_id, i.id, w.due_at

@@ -150,15 +150,19 @@ WHERE latest.state <> 'pending' AND ($3::text IS NULL OR latest.state = $3)
 ORDER BY latest.sequence, latest.id LIMIT $4
 """
 
+_IS_NEW: Final = """o.type = ANY($types) AND o.bus_seq > $after::bigint
+  AND NOT EXISTS (SELECT FROM deliveries d
+    WHERE d.integration_id = $integration_id AND d.event_id = o.event_id)"""
+
 # The events of $types after the sequence number $after. They come from the outbox or, once pruned there,
 # from the audit log. Indexes: `outbox_by_workspace`, `audit_events_bus`, and the unique one of `deliveries`.
-_PAST_EVENTS: Final = """
+_PAST_EVENTS: Final = f"""
 SELECT * FROM (
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data, o.attributes, o.occurred_at
    FROM outbox o
    WHERE o.workspace_id = $workspace_id
      AND o.batch_last_seq > greatest($after, (SELECT pruned_seq FROM bus_state))
-     AND o.created_at >= $since AND o.created_at < $until AND o.batch_types && $types::text[] AND {is_new}
+     AND o.created_at >= $since AND o.created_at < $until AND o.batch_types && $types::text[] AND {_IS_NEW}
    ORDER BY o.batch_last_seq, o.bus_seq LIMIT $limit)
   UNION ALL
   (SELECT o.bus_seq, o.event_id, o.workspace_id, o.type, o.subject, o.data,
@@ -167,15 +171,11 @@ SELECT * FROM (
      o.occurred_at
    FROM audit_events o
    WHERE o.workspace_id = $workspace_id AND o.bus_seq <= (SELECT pruned_seq FROM bus_state)
-     AND o.occurred_at >= $since AND o.occurred_at < $until AND {is_new}
+     AND o.occurred_at >= $since AND o.occurred_at < $until AND {_IS_NEW}
    ORDER BY o.bus_seq LIMIT $limit)
 ) AS event
 ORDER BY bus_seq LIMIT $limit
-""".format(
-    is_new="""o.type = ANY($types) AND o.bus_seq > $after::bigint
-     AND NOT EXISTS (SELECT FROM deliveries d
-       WHERE d.integration_id = $integration_id AND d.event_id = o.event_id)"""
-)
+"""
 
 _INSERT_PAST_EVENTS: Final = """
 INSERT INTO deliveries (workspace_id, integration_id, event_id, type, severity, subject, sequence, body)

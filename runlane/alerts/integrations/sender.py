@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Bookkeeping before and after a delivery is sent to an integration.
 
 Before sending, a process reserves the delivery. The reservation expires, so if the process crashes, another
@@ -168,7 +169,9 @@ RETURNING workspace_id, kind, config, is_ordered, failures, clock_timestamp() AS
   coalesce(held_until > clock_timestamp(), false) AS is_held, filter
 """
 
-_CLAIM: Final = """
+
+def _claim_sql(chosen: str) -> str:
+    return f"""
 UPDATE deliveries d
 SET attempts = attempts + 1, due_at = clock_timestamp() + $lease::interval,
     losses = losses + (claimed_at IS NOT NULL)::int, claimed_at = clock_timestamp()
@@ -178,29 +181,24 @@ RETURNING d.id, d.event_id, d.type, d.subject, d.sequence, d.body, d.events, d.a
   d.losses, d.ticket IS NOT NULL AS has_ticket, d.entries
 """
 
-_CLAIM_UNORDERED: Final = _CLAIM.format(
-    chosen="""
+
+_CLAIM_UNORDERED: Final = _claim_sql("""
   SELECT id FROM deliveries
   WHERE integration_id = $integration_id AND state = 'pending' AND due_at <= clock_timestamp()
-  ORDER BY due_at LIMIT $limit FOR NO KEY UPDATE"""
-)
+  ORDER BY due_at LIMIT $limit FOR NO KEY UPDATE""")
 
-_CLAIM_ORDERED: Final = _CLAIM.format(
-    chosen="""
+_CLAIM_ORDERED: Final = _claim_sql("""
   SELECT id FROM (
     SELECT id, due_at FROM deliveries WHERE integration_id = $integration_id AND state = 'pending'
     ORDER BY sequence, id LIMIT $limit) AS first
-  WHERE first.due_at <= clock_timestamp()"""
-)
+  WHERE first.due_at <= clock_timestamp()""")
 
 # Only test deliveries have sequence 0. Index: `deliveries_ordered`.
-_CLAIM_TESTS: Final = _CLAIM.format(
-    chosen="""
+_CLAIM_TESTS: Final = _claim_sql("""
   SELECT id FROM deliveries
   WHERE integration_id = $integration_id AND state = 'pending' AND sequence = 0
     AND due_at <= clock_timestamp()
-  ORDER BY id LIMIT $limit FOR NO KEY UPDATE"""
-)
+  ORDER BY id LIMIT $limit FOR NO KEY UPDATE""")
 
 _FINALIZE: Final = """
 UPDATE deliveries d

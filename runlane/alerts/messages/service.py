@@ -50,11 +50,15 @@ _LOOKUPS: Final = {
 }
 """The fields that each kind of id stands for. `r` is the row with that id."""
 
+
 # LIMIT keeps this one index lookup per id.
-_BY_IDS: Final = """
+def _by_ids_sql(select: str) -> str:
+    return f"""
 SELECT u.workspace_id, u.id, found.* FROM unnest($1::uuid[], $2::uuid[]) AS u (workspace_id, id)
-CROSS JOIN LATERAL ({} WHERE r.workspace_id = u.workspace_id AND r.id = u.id LIMIT 1) AS found
+CROSS JOIN LATERAL ({select} WHERE r.workspace_id = u.workspace_id AND r.id = u.id LIMIT 1) AS found
 """
+
+
 _SHARING_HOSTS: Final = f"""
 SELECT DISTINCT ON (a.value) a.id, a.value, l.url, a.id = v.asset_id AS has_evidence
 FROM vulnerabilities v, LATERAL (
@@ -82,7 +86,7 @@ async def describe_events(
     for kind, select in _LOOKUPS.items():
         keys = [(event.workspace_id, _get_id(event, kind)) for event in events]
         if wanted := {key for key in keys if key[1]}:
-            rows = await conn.fetch(_BY_IDS.format(select), *zip(*wanted, strict=True))
+            rows = await conn.fetch(_by_ids_sql(select), *zip(*wanted, strict=True))
             by_key = {(row["workspace_id"], row["id"]): dict(row) for row in rows}
             for key, found in zip(keys, details, strict=True):
                 found.update(by_key.get(key, {}))

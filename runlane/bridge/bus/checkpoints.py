@@ -7,7 +7,7 @@ paused.
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from typing import Final
 from uuid import UUID
@@ -82,8 +82,9 @@ async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused
 _UPSERT_REPORT: Final = f"""
 INSERT INTO lane_reports AS r
   (lane, pending, oldest_pending_s, last_error, last_error_at, {", ".join(_COUNTS)})
-VALUES ($1, $2, $3, $4, CASE WHEN $4::text IS NOT NULL THEN clock_timestamp() END,
-        {", ".join(f"${place}" for place in range(5, 5 + len(_COUNTS)))})
+VALUES ($lane, $pending, $oldest_pending_s, $last_error,
+        CASE WHEN $last_error::text IS NOT NULL THEN clock_timestamp() END,
+        {", ".join(f"${name}" for name in _COUNTS)})
 ON CONFLICT (lane) DO UPDATE SET
   pending = excluded.pending, oldest_pending_s = excluded.oldest_pending_s,
   {", ".join(f"{name} = r.{name} + excluded.{name}" for name in _COUNTS)},
@@ -190,15 +191,8 @@ class BusStatus:
 
 async def write_report(conn: Connection, lane_report: LaneReport) -> None:
     """Add the event counts in a lane's report to that lane's totals in the database."""
-    counts = (lane_report.counts.get(name, 0) for name in _COUNTS)
-    await conn.execute(
-        _UPSERT_REPORT,
-        lane_report.lane,
-        lane_report.pending,
-        lane_report.oldest_pending_s,
-        lane_report.last_error,
-        *counts,
-    )
+    counts = {name: lane_report.counts.get(name, 0) for name in _COUNTS}
+    await query.execute(conn, _UPSERT_REPORT, **asdict(lane_report), **counts)
 
 
 async def get_bus_status(conn: Connection) -> BusStatus:

@@ -7,7 +7,7 @@ Malformed stream entries, such as those without a workspace or a known event typ
 are called unroutable.
 """
 
-from dataclasses import astuple, dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
@@ -145,8 +145,9 @@ _DELETE_PURGED: Final = (
 _INSERT: Final = """
 INSERT INTO dead_letters
   (workspace_id, lane, event_id, bus_seq, type, subject, entry_id, fields, attempts, error, first_failed_at)
-SELECT w.id, $2, $3, $4, $5, $6, $7, $8, $9, $10, coalesce($11, clock_timestamp())
-FROM workspaces w WHERE w.id = $1
+SELECT w.id, $lane, $event_id, $bus_seq, $type, $subject, $entry_id, $fields, $attempts, $error,
+  coalesce($first_at, clock_timestamp())
+FROM workspaces w WHERE w.id = $workspace_id
 ON CONFLICT (lane, event_id) WHERE workspace_id IS NOT NULL DO NOTHING
 RETURNING id
 """
@@ -169,8 +170,7 @@ async def create(conn: Connection, event: FailedEvent, failure: HandlerFailure) 
 
     Returns False if the dead letter already exists or its workspace was deleted, and otherwise True.
     """
-    identity = (event.workspace_id, event.lane, event.event_id, event.bus_seq, event.type, event.subject)
-    letter_id = await conn.fetchval(_INSERT, *identity, event.entry_id, event.fields, *astuple(failure))
+    letter_id = await query.fetch_value(conn, _INSERT, **asdict(event), **asdict(failure))
     if letter_id is None:
         return False
     if not event.type.startswith("dead_letter."):  # Otherwise a failing lane would emit events forever.

@@ -24,9 +24,12 @@ from runlane.db.tables import bus_state
 
 _NO_CURSOR: Final = 2**63 - 1
 
-_RANGE: Final = """($since::timestamptz IS NULL OR {column} >= $since)
-  AND ($until::timestamptz IS NULL OR {column} < $until)"""
 _SUBJECT: Final = "($subject::text IS NULL OR subject = $subject)"
+
+
+def _in_range_sql(column: str) -> str:
+    return f"""($since::timestamptz IS NULL OR {column} >= $since)
+  AND ($until::timestamptz IS NULL OR {column} < $until)"""
 
 
 def _build_list_query(workspace: str) -> str:
@@ -41,7 +44,7 @@ SELECT * FROM (
   (SELECT bus_seq AS sequence, event_id, workspace_id, type, subject, occurred_at, attributes, data,
      'outbox' AS stored_in
    FROM outbox
-   WHERE {workspace} AND bus_seq < $before::bigint AND {_SUBJECT} AND {_RANGE.format(column="created_at")}
+   WHERE {workspace} AND bus_seq < $before::bigint AND {_SUBJECT} AND {_in_range_sql("created_at")}
      AND batch_last_seq < least($before, {2**62}) + {MAX_BATCH_EVENTS}
      AND bus_seq > (SELECT pruned_seq FROM bus_state)
      AND ($types::text[] IS NULL OR $types && batch_types
@@ -54,7 +57,7 @@ SELECT * FROM (
      data, 'audit'
    FROM audit_events
    WHERE {workspace} AND bus_seq < $before AND bus_seq <= (SELECT pruned_seq FROM bus_state) AND {_SUBJECT}
-     AND ($types IS NULL OR type = ANY ($types)) AND {_RANGE.format(column="occurred_at")}
+     AND ($types IS NULL OR type = ANY ($types)) AND {_in_range_sql("occurred_at")}
    ORDER BY bus_seq DESC LIMIT $limit)
 ) AS event
 ORDER BY sequence DESC LIMIT $limit

@@ -115,7 +115,7 @@ from runlane.db.tables.runs import (
 from runlane.db.tables.scope import (
     internal_networks,
     project_assets,
-    project_scopes,
+    project_rules,
     projects,
     source_records,
     sources,

@@ -84,8 +84,8 @@ projects = table(
 )
 
 # A project rule. An asset that matches any rule belongs to the project.
-project_scopes = table(
-    "project_scopes",
+project_rules = table(
+    "project_rules",
     uuid_pk(),
     required("workspace_id", sa.Uuid),
     required("project_id", sa.Uuid),

@@ -83,7 +83,7 @@ def match_rules_sql(hosts: str, condition: str) -> str:
   SELECT a.workspace_id, a.id, t.id AS target_id, a.value, a.addresses, t.tags || a.tags AS tags
   FROM {hosts} CROSS JOIN {containing_sql("a")} t WHERE {condition}
 ), rules AS MATERIALIZED (
-  SELECT s.project_id, s.kind, s.value FROM project_scopes s WHERE s.project_id = ANY($project_ids::uuid[])
+  SELECT s.project_id, s.kind, s.value FROM project_rules s WHERE s.project_id = ANY($project_ids::uuid[])
 ), facts AS MATERIALIZED (
   SELECT l.id, 'domain' AS kind, array_to_string(x.labels[n:], '.') AS value
   FROM looked l CROSS JOIN LATERAL (SELECT string_to_array(l.value, '.') AS labels) x
@@ -194,7 +194,7 @@ UPDATE projects p SET due_at = least(due_at, clock_timestamp()),
   needs_reevaluation = evaluation_cursor IS NOT NULL
 WHERE p.workspace_id = $1 AND p.deleted_at IS NULL
   AND (p.id = ANY($2::uuid[])
-       OR EXISTS (SELECT FROM project_scopes s WHERE s.project_id = p.id AND s.kind = ANY($3::text[])))
+       OR EXISTS (SELECT FROM project_rules s WHERE s.project_id = p.id AND s.kind = ANY($3::text[])))
 """
 
 

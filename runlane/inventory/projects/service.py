@@ -35,7 +35,7 @@ from runlane.db.tables import (
     members,
     pending_triggers,
     project_assets,
-    project_scopes,
+    project_rules,
     projects,
     schedules,
     vulnerabilities,
@@ -168,7 +168,7 @@ async def update_project(
     await QUOTA.reserve_name(conn, workspace_id, name, _IS_LIVE, projects.c.id != project_id)
     restart: dict[str, object] = {}
     if rules is not None:
-        await query.execute(conn, delete(project_scopes).where(_in_project(project_scopes, project)))
+        await query.execute(conn, delete(project_rules).where(_in_project(project_rules, project)))
         await _insert_rules(conn, project, rules)
         now = query.clock_timestamp()
         restart = {"updated_at": now, "due_at": now, "evaluation_cursor": None, "needs_reevaluation": False}
@@ -191,7 +191,7 @@ async def delete_project(
     await require_unprotected(conn, workspace_id, "project", project_id)
     project = await _save_next_version(conn, project, deleted_at=query.clock_timestamp())
     deleted = await _load_details(conn, project)
-    for table in (project_scopes, project_assets, pending_triggers):
+    for table in (project_rules, project_assets, pending_triggers):
         await query.execute(conn, delete(table).where(_in_project(table, project)))
     await _emit(conn, EVENT_CATALOG.project.deleted, project, audit)
     return deleted
@@ -300,7 +300,7 @@ async def _resolve_rules(
 
 async def _insert_rules(conn: Connection, project: ProjectRow, rules: Sequence[MembershipRule]) -> None:
     owner = {"workspace_id": project.workspace_id, "project_id": project.id}
-    await query.execute(conn, insert(project_scopes).values([owner | asdict(rule) for rule in rules]))
+    await query.execute(conn, insert(project_rules).values([owner | asdict(rule) for rule in rules]))
 
 
 def _is_project(workspace_id: UUID, project_id: UUID) -> Condition:
@@ -327,7 +327,7 @@ async def _save_next_version(conn: Connection, project: ProjectRow, **values: ob
 
 
 async def _load_details(conn: Connection, project: ProjectRow) -> ProjectWithRules:
-    statement = select(project_scopes).where(_in_project(project_scopes, project)).order_by("kind", "value")
+    statement = select(project_rules).where(_in_project(project_rules, project)).order_by("kind", "value")
     rules = await query.fetch_all(conn, statement, MembershipRule)
     asset_count = await query.count(conn, project_assets, _in_project(project_assets, project))
     return ProjectWithRules(**asdict(project), rules=rules, hosts=asset_count)

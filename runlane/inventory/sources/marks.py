@@ -112,19 +112,24 @@ _MARKS: Final = ", ".join(
     f"CASE WHEN {condition} THEN '{mark}' END" for mark, condition in _HOST_MARKS.items()
 )
 
+
 # A locked record belongs to a sync, which may be waiting for our lock and will then refresh it.
-_REFRESH_RECORDS: Final = f"""
-WITH current AS MATERIALIZED (SELECT r.id, r.dangling_reason, {_DANGLING_REASON} AS reason FROM %s r)
+def _refresh_records_sql(records: str) -> str:
+    return f"""
+WITH current AS MATERIALIZED (SELECT r.id, r.dangling_reason, {_DANGLING_REASON} AS reason FROM {records} r)
 UPDATE source_records r SET dangling_reason = c.reason
 FROM (SELECT * FROM current WHERE dangling_reason IS DISTINCT FROM reason {AS_LOOKUP}) c,
   LATERAL (SELECT id FROM source_records WHERE id = c.id FOR UPDATE SKIP LOCKED) held
 WHERE r.id = held.id
 """
-_REFRESH_HOSTS: Final = f"""
+
+
+def _refresh_hosts_sql(hosts: str) -> str:
+    return f"""
 WITH current AS MATERIALIZED (
   SELECT id, array_remove(ARRAY[{_MARKS}], NULL) AS marks,
     ARRAY(SELECT mark FROM host_marks WHERE asset_id = assets.id) AS stored
-  FROM %s assets
+  FROM {hosts} assets
 ), removed AS (
   DELETE FROM host_marks m USING current c
   WHERE NOT c.stored <@ c.marks AND m.asset_id = c.id AND m.mark <> ALL (c.marks)
@@ -135,7 +140,8 @@ FROM (SELECT * FROM current WHERE NOT marks <@ stored {AS_LOOKUP}) c, unnest(c.m
   LATERAL (SELECT FROM assets WHERE id = c.id FOR KEY SHARE SKIP LOCKED) kept
 WHERE mark <> ALL (c.stored)
 """
-_ALL: Final = "(SELECT * FROM {} WHERE workspace_id = $workspace_id)"
+
+
 _CHOSEN_HOSTS: Final = f"""(
   SELECT a.* FROM unnest($ids::uuid[]) AS wanted, {lookup_sql("assets", "id = wanted")} a
   WHERE a.workspace_id = $workspace_id)"""
@@ -165,8 +171,8 @@ async def refresh_all(conn: Connection, workspace_id: UUID, timeout_s: float | N
     """Recompute a workspace's marks. Call this after the transaction has taken its other locks."""
     await locks.lock(conn, f"marks/{workspace_id}")
     for statement in (
-        _REFRESH_RECORDS % _ALL.format("source_records"),
-        _REFRESH_HOSTS % _ALL.format("assets"),
+        _refresh_records_sql("(SELECT * FROM source_records WHERE workspace_id = $workspace_id)"),
+        _refresh_hosts_sql("(SELECT * FROM assets WHERE workspace_id = $workspace_id)"),
     ):
         await conn.execute(*query.to_sql(statement, workspace_id=workspace_id), timeout=timeout_s)
 
@@ -175,7 +181,7 @@ async def refresh_hosts(conn: Connection, workspace_id: UUID, asset_ids: Collect
     """Like `refresh_all`, for the distinct hosts `asset_ids` and their records."""
     if asset_ids and await query.exists(conn, sources, sources.c.workspace_id == workspace_id):
         await locks.lock(conn, f"marks/{workspace_id}")
-        for statement in (_REFRESH_RECORDS % _CHOSEN_RECORDS, _REFRESH_HOSTS % _CHOSEN_HOSTS):
+        for statement in (_refresh_records_sql(_CHOSEN_RECORDS), _refresh_hosts_sql(_CHOSEN_HOSTS)):
             await query.execute(conn, statement, workspace_id=workspace_id, ids=list(asset_ids))
 
 

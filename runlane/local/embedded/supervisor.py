@@ -197,14 +197,8 @@ class Stack:
     async def stop_process(self, name: str) -> None:
         await self._get_monitor(name).stop()
 
-    async def resume_process(self, name: str) -> int:
-        """Start a stopped process and return its PID once it is ready."""
-        monitor = self._get_monitor(name)
-        await monitor.start()
-        return monitor.pid
-
     async def restart(self, name: str) -> int:
-        """Restart a process gracefully and return its new PID once it is ready."""
+        """Stop a process gracefully if it runs, start it, and return its new PID once it is ready."""
         monitor = self._get_monitor(name)
         await monitor.restart()
         return monitor.pid

@@ -190,6 +190,8 @@ FOR UPDATE OF j, a
 # An outage loses every running job. If that counted, they would all become suspects and run one at a time.
 _IS_NEAR_OUTAGE = f"SELECT {is_near_outage_sql('statement_timestamp()')}"
 
+_DECISION_COLUMNS = """id uuid, attempt int, status text, delay interval, charged bool, free bool, lost bool,
+  retryable bool, reason text, result_ref uuid"""
 _WRITE_JOBS = f"""
 UPDATE jobs
 SET status = v.status,
@@ -200,15 +202,13 @@ SET status = v.status,
     due_at = CASE WHEN v.status = {PENDING} THEN clock_timestamp() + v.delay ELSE jobs.due_at END,
     failures = jobs.failures + v.charged::int,
     free_attempts = jobs.free_attempts + v.free::int,
-    losses = jobs.losses + (v.lost AND NOT $11::bool)::int,
+    losses = jobs.losses + (v.lost AND NOT $is_outage::bool)::int,
     isolated = jobs.isolated OR v.lost,
     quarantined = v.reason = '{QUARANTINED}',
     retryable = v.retryable,
     reason = nullif(v.reason, ''),
     result_ref = v.result_ref
-FROM unnest($1::uuid[], $2::int[], $3::text[], $4::interval[], $5::bool[], $6::bool[], $7::bool[], $8::bool[],
-            $9::text[], $10::uuid[])
-  AS v (id, attempt, status, delay, charged, free, lost, retryable, reason, result_ref)
+FROM {query.unnest_sql("v", _DECISION_COLUMNS)}
 WHERE jobs.id = v.id AND jobs.attempt = v.attempt AND coalesce({job_allows_sql(JobVerb.COMPLETE)}, false)
 """
 
@@ -350,19 +350,21 @@ async def write_decisions(conn: Connection, decisions: Sequence[FinalizedAttempt
     if all(d.outcome is Outcome.COMPLETED and not d.transition.reason for d in decisions):
         await conn.execute(_COMPLETE_JOBS, ids, numbers)
     else:
-        await conn.execute(
+        lost = [d.outcome is Outcome.LOST for d in decisions]
+        await query.execute(
+            conn,
             _WRITE_JOBS,
-            ids,
-            numbers,
-            [JOBS.advance(JobStatus.IN_PROGRESS, d.transition.verb) for d in decisions],
-            [d.transition.delay for d in decisions],
-            [d.transition.charged for d in decisions],
-            [d.outcome in FREE_OUTCOMES for d in decisions],
-            [d.outcome is Outcome.LOST for d in decisions],
-            [d.transition.retryable for d in decisions],
-            [d.transition.reason for d in decisions],
-            kept,
-            any(d.outcome is Outcome.LOST for d in decisions) and await conn.fetchval(_IS_NEAR_OUTAGE),
+            id=ids,
+            attempt=numbers,
+            status=[JOBS.advance(JobStatus.IN_PROGRESS, d.transition.verb) for d in decisions],
+            delay=[d.transition.delay for d in decisions],
+            charged=[d.transition.charged for d in decisions],
+            free=[d.outcome in FREE_OUTCOMES for d in decisions],
+            lost=lost,
+            retryable=[d.transition.retryable for d in decisions],
+            reason=[d.transition.reason for d in decisions],
+            result_ref=kept,
+            is_outage=any(lost) and await conn.fetchval(_IS_NEAR_OUTAGE),
         )
     await conn.execute(
         _WRITE_ATTEMPTS,

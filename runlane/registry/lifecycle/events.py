@@ -12,7 +12,7 @@ from runlane.db.connection import Record
 # Values of the `cause` attribute on per-job events that result from one action on many jobs.
 CAUSE_RUN: Final = "run"
 CAUSE_STEP: Final = "step"
-CAUSE_SCOPE: Final = "scope"  # a new exclusion
+CAUSE_EXCLUSION: Final = "exclusion"
 
 
 def job_created_event(

@@ -82,7 +82,7 @@ WITH own AS (
   FROM own, jsonb_each(scope) e WHERE port IS NULL
 ), rules AS (
   SELECT r.* FROM listed l
-  JOIN project_scopes r ON l.kind = 'project' AND r.workspace_id = $1 AND r.project_id::text = l.value
+  JOIN project_rules r ON l.kind = 'project' AND r.workspace_id = $1 AND r.project_id::text = l.value
 ), selectors AS (
   SELECT kind, value FROM listed UNION SELECT kind, value FROM rules
 ), chosen AS (

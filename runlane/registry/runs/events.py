@@ -23,7 +23,7 @@ from runlane.core import names
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_histories, pending_scan_events, projects
-from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_SCOPE
+from runlane.registry.lifecycle.events import CAUSE_EXCLUSION, CAUSE_RUN
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_rerun
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb, RunVerb
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
@@ -63,7 +63,7 @@ SELECT j.target_id, count(*)::int AS jobs,
        count(*) FILTER (WHERE j.status = {_SKIPPED}
                               AND j.reason IS DISTINCT FROM '{OUT_OF_SCOPE}')::int AS skipped,
        count(*) FILTER (WHERE j.status = {_CANCELLED}
-                              AND j.cause IS DISTINCT FROM '{CAUSE_SCOPE}')::int AS cancelled
+                              AND j.cause IS DISTINCT FROM '{CAUSE_EXCLUSION}')::int AS cancelled
 FROM jobs j
 WHERE j.run_id = $1 AND j.completed_at IS NOT NULL AND j.target_id BETWEEN $2 AND $3
   AND j.toolset <> '{WORKFLOW_TOOLSET}'

@@ -32,7 +32,7 @@ from runlane.db.lookups import AS_LOOKUP
 from runlane.db.project_limits import whole_workspace
 from runlane.db.tables import exclusions
 from runlane.inventory.scopes import Scope, normalize_hosts
-from runlane.registry.lifecycle.events import CAUSE_SCOPE
+from runlane.registry.lifecycle.events import CAUSE_EXCLUSION
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE
 from runlane.registry.policies import exclusions as exclusion_policy
@@ -175,7 +175,7 @@ async def _end_covered_jobs(conn: Connection, exclusion_id: UUID, audit: AuditCo
     await exclusion_policy.skip_jobs(conn, [row["id"] for row in rows if row["is_pending"]])
     audit = replace(audit, reason=OUT_OF_SCOPE)
     for workspace_id, jobs in groupby(rows, key=lambda row: row["workspace_id"]):
-        await cancel.cancel_jobs(conn, workspace_id, [job["id"] for job in jobs], audit, CAUSE_SCOPE)
+        await cancel.cancel_jobs(conn, workspace_id, [job["id"] for job in jobs], audit, CAUSE_EXCLUSION)
     return Counter(row["workspace_id"] for row in rows)
 
 

@@ -104,10 +104,10 @@ FROM jobs j
 LEFT JOIN dispatches d ON d.id = j.dispatch_id
 WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.{LIVE_JOB} AND j.status = {PENDING}"""
 
-_GROUP: Final = "GROUP BY 1, 2, 3, 4, 5, is_suspect, j.workspace_workers_only, exhausted_keys"
 
-_STATE_TEMPLATE: Final = f"""
-WITH waiting AS ({{waiting}} {{group}})
+def _state_sql(waiting: str) -> str:
+    return f"""
+WITH waiting AS ({waiting} GROUP BY 1, 2, 3, 4, 5, is_suspect, j.workspace_workers_only, exhausted_keys)
 SELECT s.step_id, s.status AS step_status, t.toolset, t.enabled, h.status AS run_status,
        statement_timestamp() AS as_of, w.allow_shared, n.name AS network,
        coalesce(g.jobs, 0) AS jobs, g.network_id, g.has_target, g.is_queued, g.due_at, g.failures,
@@ -142,8 +142,9 @@ WHERE s.workspace_id = $workspace_id AND s.run_id = $run_id AND (s.closed_at IS 
 ORDER BY s.position, g.is_queued, g.due_at
 """
 
-_RUN_STATE: Final = _STATE_TEMPLATE.format(waiting=_PENDING_GROUPS, group=_GROUP)
-_JOB_STATE: Final = _STATE_TEMPLATE.format(waiting=f"{_PENDING_GROUPS} AND j.id = $job_id", group=_GROUP)
+
+_RUN_STATE: Final = _state_sql(_PENDING_GROUPS)
+_JOB_STATE: Final = _state_sql(f"{_PENDING_GROUPS} AND j.id = $job_id")
 
 _JOBS_AHEAD: Final = f"""
 SELECT count(*) FROM (

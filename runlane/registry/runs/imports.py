@@ -134,18 +134,20 @@ _INSERT_JOBS: Final = f"""
 WITH job AS (
   INSERT INTO jobs (workspace_id, run_id, step_id, tool_id, toolset, dispatch_id, worker_id, status, attempt,
                     picked_at, category, target_id, network_id, asset_id, subject_id, ordinal, spec)
-  SELECT $1, $2, '{_STEP_ID}', $3, $4, $5, $6, {IN_PROGRESS}, 1, clock_timestamp(), u.category, t.id,
-         t.network_id, a.id, coalesce(a.id, t.id, $2), u.number,
+  SELECT $workspace_id, $run_id, '{_STEP_ID}', $tool_id, $toolset, $dispatch_id, $worker_id, {IN_PROGRESS}, 1,
+         clock_timestamp(), u.category, t.id, t.network_id, a.id, coalesce(a.id, t.id, $run_id), u.number,
          jsonb_build_object('host', coalesce(a.value, t.value, u.host), 'kind', 'host', 'imported', true)
-  FROM unnest($7::uuid[], $8::text[], $9::text[]) WITH ORDINALITY AS u (target_id, host, category, number)
-  LEFT JOIN targets t ON t.workspace_id = $1 AND t.id = u.target_id
+  FROM unnest($target_ids::uuid[], $hosts::text[], $categories::text[])
+    WITH ORDINALITY AS u (target_id, host, category, number)
+  LEFT JOIN targets t ON t.workspace_id = $workspace_id AND t.id = u.target_id
   CROSS JOIN runlane_path(t.network_id, u.host) AS host_path
-  LEFT JOIN assets a ON a.workspace_id = $1 AND a.path = host_path AND t.id IS NOT NULL
+  LEFT JOIN assets a ON a.workspace_id = $workspace_id AND a.path = host_path AND t.id IS NOT NULL
   RETURNING id, workspace_id, step_id, tool_id, category, target_id, asset_id, ordinal
 ), attempt AS (
   INSERT INTO job_attempts (job_id, attempt, workspace_id, dispatch_id, worker_id, incarnation, claim_key,
                             observed_at)
-  SELECT id, 1, $1, $5, $6, $6, '{names.IMPORT_KIND}', least(($10::timestamptz[])[ordinal], clock_timestamp())
+  SELECT id, 1, $workspace_id, $dispatch_id, $worker_id, $worker_id, '{names.IMPORT_KIND}',
+         least(($times::timestamptz[])[ordinal], clock_timestamp())
   FROM job
 )
 SELECT * FROM job ORDER BY ordinal
@@ -356,18 +358,12 @@ async def _stage_batch(
         size=len(batch),
     )
     dispatch_id: UUID = await query.fetch_value(conn, dispatch.returning(dispatches.c.id))
-    rows = await conn.fetch(
-        _INSERT_JOBS,
-        *(
-            request.workspace_id,
-            run_id,
-            request.reporter_id,
-            TOOLS[request.tool_id].toolset,
-            dispatch_id,
-            worker_id,
-        ),
-        *zip(*((job.target_id, job.host, job.category, job.observed_at) for job in batch), strict=True),
-    )
+    values = ((job.target_id, job.host, job.category, job.observed_at) for job in batch)
+    rows = await query.fetch_records(
+        conn, _INSERT_JOBS, workspace_id=request.workspace_id, run_id=run_id, tool_id=request.reporter_id,
+        toolset=TOOLS[request.tool_id].toolset, dispatch_id=dispatch_id, worker_id=worker_id,
+        **query.arrays(values, "target_ids", "hosts", "categories", "times"),
+    )  # fmt: skip
     outcomes, body = [], BytesIO()
     for row, job in zip(rows, batch, strict=True):
         outcome = JobOutcome(

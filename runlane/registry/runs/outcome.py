@@ -129,7 +129,7 @@ class RunOutcome:
 _OUTCOME: Final = TypeAdapter(RunOutcome)
 """The format of `run_outcomes.outcome`. New fields need defaults, because saved outcomes lack them."""
 
-_SAVED: Final = "SELECT {} FROM run_outcomes WHERE workspace_id = $1 AND run_id = $2"
+_SAVED: Final = "FROM run_outcomes WHERE workspace_id = $1 AND run_id = $2"
 _SAVE: Final = """
 INSERT INTO run_outcomes (workspace_id, run_id, outcome, filtered_addresses) VALUES ($1, $2, $3, $4)
 ON CONFLICT DO NOTHING
@@ -261,7 +261,7 @@ async def get_run_outcome(
     Raises:
         NotFound: `run.not_found`.
     """
-    if saved := await conn.fetchval(_SAVED.format("outcome"), workspace_id, run_id):
+    if saved := await conn.fetchval(f"SELECT outcome {_SAVED}", workspace_id, run_id):
         outcome = _OUTCOME.validate_python(saved)
         return replace(
             outcome, gaps=[replace(gap, subjects=gap.subjects[:max_subjects]) for gap in outcome.gaps]
@@ -335,7 +335,7 @@ def summarize_error(error: str) -> str:
 
 async def count_filtered_addresses(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
     """Count the addresses that responded to a run's port scan, but not on every port."""
-    saved = await conn.fetchval(_SAVED.format("filtered_addresses"), workspace_id, run_id)
+    saved = await conn.fetchval(f"SELECT filtered_addresses {_SAVED}", workspace_id, run_id)
     if saved is not None:
         return int(saved)
     return int(await query.fetch_value(conn, _FILTERED, workspace_id=workspace_id, run_id=run_id))

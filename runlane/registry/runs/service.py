@@ -22,7 +22,7 @@ from runlane.inventory import trigger_queue
 from runlane.registry.jobs import admission, host_flow
 from runlane.registry.jobs.finalization import list_slow_batches
 from runlane.registry.lifecycle import wakeups
-from runlane.registry.lifecycle.events import CAUSE_SCOPE, job_skipped_event
+from runlane.registry.lifecycle.events import CAUSE_EXCLUSION, job_skipped_event
 from runlane.registry.lifecycle.guards import FAILED, IN_PROGRESS, is_rerun, status_allows
 from runlane.registry.lifecycle.metrics import RUN_DURATION, record_run_end
 from runlane.registry.lifecycle.states import (
@@ -125,7 +125,8 @@ _COUNTS = f"""
 SELECT count(*) FILTER (WHERE generation = 0) AS total, count(*) FILTER (WHERE completed_at IS NULL) AS live,
        count(*) FILTER (WHERE status = {FAILED} AND NOT {is_rerun("j")}) AS failed,
        count(*) FILTER (WHERE status = '{JOBS.target_status(JobVerb.CANCEL)}'
-                              AND cause IS DISTINCT FROM '{CAUSE_SCOPE}' AND NOT {is_rerun("j")}) AS cancelled
+                              AND cause IS DISTINCT FROM '{CAUSE_EXCLUSION}'
+                              AND NOT {is_rerun("j")}) AS cancelled
 FROM jobs j WHERE run_id = $1 AND step_id = $2
 """
 

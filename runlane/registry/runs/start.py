@@ -141,8 +141,10 @@ class StartedRun:
 # The extra row reveals that the limit was exceeded. A target that already is an asset needs no preparation.
 # Returns the number of rows, the number of addresses in whole CIDR targets, and the explicit ids that were
 # not selected.
-_INSERT_TARGETS = f"""
-WITH {{cte}}selected AS MATERIALIZED (SELECT * FROM ({{query}}) selection LIMIT {{limit}} + 1),
+def _insert_targets_sql(selection: TargetSelection) -> str:
+    return f"""
+WITH {f"dequeued AS ({selection.cte})," if selection.cte else ""}
+selected AS MATERIALIZED (SELECT * FROM ({selection.query}) selection LIMIT {MAX_TARGETS} + 1),
 chosen AS MATERIALIZED (
   SELECT s.*, t.kind, t.value, t.path
   FROM (SELECT target_id, bool_and(host IS NOT NULL) AS is_partial FROM selected GROUP BY 1 ORDER BY 1) s
@@ -157,16 +159,18 @@ chosen AS MATERIALIZED (
   SELECT $workspace_id, $run_id, target_id, host FROM selected WHERE host IS NOT NULL
 )
 SELECT (SELECT count(*) FROM selected),
-  coalesce(sum({{cidr_size}}) FILTER (WHERE kind = 'cidr' AND NOT is_partial), 0),
+  coalesce(sum({CIDR_SIZE}) FILTER (WHERE kind = 'cidr' AND NOT is_partial), 0),
   ARRAY(SELECT unnest($explicit_ids::uuid[]) EXCEPT SELECT target_id FROM chosen ORDER BY 1)
 FROM chosen
 """
 
+
 _INSERT_STEPS = """
 INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id, config, tolerance, condition,
                        task, for_each)
-SELECT $1, $2, u.* FROM unnest($3::text[], $4::int[], $5::text[], $6::text[], $7::jsonb[], $8::text[],
-                               $9::text[], $10::text[], $11::text[]) u
+SELECT $workspace_id, $run_id, u.*
+FROM unnest($step_id::text[], $position::int[], $name::text[], $tool_id::text[], $config::jsonb[],
+            $tolerance::text[], $condition::text[], $task::text[], $for_each::text[]) u
 """
 
 _INSERT_NEEDS = """
@@ -373,11 +377,9 @@ async def _check_test_tool_enabled(conn: Connection, definition: Definition) -> 
 
 async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> None:
     selection = request.selection or selection_from_ids(request.target_ids)
-    cte = f"dequeued AS ({selection.cte}), " if selection.cte else ""
-    statement = _INSERT_TARGETS.format(cte=cte, query=selection.query, limit=MAX_TARGETS, cidr_size=CIDR_SIZE)
     params = {"workspace_id": request.workspace_id, "run_id": run_id, "explicit_ids": request.target_ids}
     ((count, addresses, unselected),) = await query.fetch_records(
-        conn, statement, **params, **selection.params
+        conn, _insert_targets_sql(selection), **params, **selection.params
     )
     # An existing target is also unselected if the limit cut it off.
     if missing := await find_missing_targets(conn, request.workspace_id, unselected):
@@ -402,19 +404,20 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
 
 async def _write_steps(conn: Connection, run_id: UUID, request: StartRun) -> None:
     steps = request.definition.steps
-    await conn.execute(
+    await query.execute(
+        conn,
         _INSERT_STEPS,
-        request.workspace_id,
-        run_id,
-        [step.step_id for step in steps],
-        list(range(len(steps))),
-        [step.name for step in steps],
-        [step.tool_id for step in steps],
-        [dict(step.config) for step in steps],
-        ["100%" if step.is_optional else step.tolerance for step in steps],
-        [step.condition for step in steps],
-        [step.task for step in steps],
-        [step.for_each for step in steps],
+        workspace_id=request.workspace_id,
+        run_id=run_id,
+        step_id=[step.step_id for step in steps],
+        position=list(range(len(steps))),
+        name=[step.name for step in steps],
+        tool_id=[step.tool_id for step in steps],
+        config=[dict(step.config) for step in steps],
+        tolerance=["100%" if step.is_optional else step.tolerance for step in steps],
+        condition=[step.condition for step in steps],
+        task=[step.task for step in steps],
+        for_each=[step.for_each for step in steps],
     )
     if edges := [(step.step_id, need) for step in steps for need in step.needs]:
         step_ids, needs = zip(*edges, strict=True)

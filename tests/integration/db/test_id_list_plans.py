@@ -54,7 +54,7 @@ WITH run AS (
 ), project AS (
   INSERT INTO projects (workspace_id, name) VALUES ($1, 'all'), ($1, 'none') RETURNING id, name
 ), rule AS (
-  INSERT INTO project_scopes (workspace_id, project_id, kind, value)
+  INSERT INTO project_rules (workspace_id, project_id, kind, value)
   SELECT $1, id, kind, value
   FROM project, (VALUES ('port', '443'), ('technology', 'nginx'), ('severity', 'info')) r (kind, value)
   WHERE name = 'all'

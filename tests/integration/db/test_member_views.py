@@ -82,6 +82,31 @@ async def test_new_columns_are_hidden_until_they_are_listed(
     assert await read_as_member(database, pool, "impact, cost, twice") == ("outage", 7, None)
 
 
+async def test_migration_changes_the_rows_of_all_workspaces(
+    database: Database, pool: Pool, tmp_path: Path
+) -> None:
+    await pool.execute(_FINDING + ";" + _FINDING.replace("'acme'", "'other'"))
+    await upgrade(
+        database,
+        tmp_path,
+        "execute('ALTER TABLE vulnerabilities ADD impact text')",
+        "execute(\"UPDATE vulnerabilities SET impact = 'a', severity = 'low'\")",
+        "with op.get_context().autocommit_block():",
+        "    execute(\"UPDATE vulnerabilities SET impact = impact || 'b'\")",
+        "op.execute(\"UPDATE vulnerabilities SET impact = impact || 'c'\")",
+    )
+
+    assert [row[0] for row in await pool.fetch("SELECT impact FROM vulnerabilities")] == ["abc", "abc"]
+    async with open_connection(database.owner) as conn:
+        assert await conn.fetchval("SELECT count(*) FROM vulnerabilities") == 0
+    async with open_connection(database.api) as conn:
+        await conn.execute("SET runlane.migrating = 'on'")
+        assert await conn.fetchval("SELECT count(*) FROM vulnerabilities") == 0
+        workspace_id = await pool.fetchval("SELECT id::text FROM workspaces WHERE name = 'acme'")
+        await conn.execute("SELECT set_config('runlane.workspace', $1, false)", workspace_id)
+        assert await conn.execute("UPDATE vulnerabilities SET impact = NULL") == "UPDATE 1"
+
+
 async def test_migration_changes_shown_columns_and_never_commits_without_the_views(
     database: Database, pool: Pool, tmp_path: Path
 ) -> None:

@@ -5,6 +5,7 @@ from typing import Any, get_args
 
 import pytest
 
+from runlane.bridge.events import Severity
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.core.state_machine import StateMachine
 from runlane.db.commands import CommandKind
@@ -84,10 +85,18 @@ async def test_all_command_kinds_are_allowed(pool: Pool) -> None:
 
 
 async def test_severities_are_the_same_wherever_they_are_listed(pool: Pool) -> None:
-    found = [literals(check) for check in await checks(pool, "vulnerabilities")]
     severities = [str(severity) for severity in RecordSeverity]
+    rows = await pool.fetch("""
+        SELECT conname, pg_get_constraintdef(oid) FROM pg_constraint
+        WHERE contype = 'c' AND conname ~ 'severity' AND pg_get_constraintdef(oid) ~ 'ARRAY'""")
+    ranking = await pool.fetchval("""
+        SELECT generation_expression FROM information_schema.columns
+        WHERE (table_schema, table_name, column_name) = ('public', 'vulnerabilities', 'severity_rank')""")
 
-    assert set(severities) in found
+    assert len(rows) >= 4
+    assert {name: literals(check) for name, check in rows} == {name: set(severities) for name, _ in rows}
+    assert "{" + ",".join(severities) + "}" in ranking
+    assert list(Severity) == [Severity.NONE, *severities]
     assert severities == list(get_args(FindingSeverity)) == list(get_args(inventory_queries.Severity))
 
 

@@ -111,6 +111,14 @@ async def test_row_level_security_also_applies_to_the_owner(pool: Pool) -> None:
     )
 
 
+async def test_migrations_can_change_every_table_with_row_level_security(pool: Pool) -> None:
+    closed = await pool.fetch("""
+        SELECT relname FROM pg_class WHERE relrowsecurity
+          AND oid NOT IN (SELECT polrelid FROM pg_policy WHERE polname = 'migrations')""")
+
+    assert closed == [], "Use `CALL runlane_enable_row_security(...)` for these tables."
+
+
 async def list_tables(database: Database) -> list[str]:
     async with open_connection(database.owner) as conn:
         return [

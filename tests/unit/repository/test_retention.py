@@ -40,7 +40,7 @@ DELETED_WITH = {
 KEPT_BECAUSE = {
     "People create and delete these rows.": """
         workspaces members permission_groups passwords second_factors api_keys secrets internal_networks
-        targets projects project_scopes sources tools connectors workflow_definitions definition_versions
+        targets projects project_rules sources tools connectors workflow_definitions definition_versions
         schedules rates exclusions blackout_windows notification_rules integrations integration_secrets feeds
         knowledge_settings knowledge_publications""",
     "They have one row for each worker, lane or installation.": """

@@ -322,7 +322,7 @@ async def test_evaluating_a_chunk_does_not_scan_all_assets(pool: Pool, workspace
            SELECT $1, 'idle' || n, now() + interval '1 day' FROM generate_series(1, 2000) n""",
         workspace_id,
     )
-    await pool.execute("ANALYZE assets, project_assets, project_scopes, projects, pending_triggers")
+    await pool.execute("ANALYZE assets, project_assets, project_rules, projects, pending_triggers")
 
     chunk = await plan(pool, membership.NEXT_ASSETS, workspace_id, None, START, 1_000)
     sync = await plan(

@@ -174,7 +174,7 @@ async def test_restart_removes_partly_written_blocks(garage: Stack, bucket: Stor
     partial = block.with_suffix(".tmp9c7083de")
     partial.write_bytes(BODY[:100])
 
-    await garage.resume_process("s3")
+    await garage.restart("s3")
 
     assert not partial.exists()
     assert await _load(bucket, "kept") == BODY
@@ -183,9 +183,9 @@ async def test_restart_removes_partly_written_blocks(garage: Stack, bucket: Stor
 async def test_start_fails_at_once_if_a_port_is_in_use(garage: Stack) -> None:
     await garage.stop_process("s3")
     with socket.create_server((LOOPBACK, garage.port("s3"))), pytest.raises(StackError, match="is in use"):
-        await garage.resume_process("s3")
+        await garage.restart("s3")
 
-    assert await garage.resume_process("s3")
+    assert await garage.restart("s3")
 
 
 async def test_objects_survive_a_move_and_new_ports(tmp_path: Path) -> None:

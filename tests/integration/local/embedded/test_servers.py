@@ -286,7 +286,7 @@ async def test_processes_get_the_addresses_and_are_restarted(stack: Stack) -> No
     assert set(stack.log_path("printer").read_text().split()) <= {stack.urls.redis, "mine"}
     with pytest.raises(StackError, match="already part"):
         await stack.start_process(spec)
-    assert await stack.resume_process("printer")
+    assert await stack.restart("printer")
 
 
 async def test_detached_stack_runs_until_down(folder: Path, clean_env: dict[str, str]) -> None:

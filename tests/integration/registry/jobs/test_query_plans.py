@@ -26,6 +26,12 @@ from tests.support.query_plans import plan
 pytestmark = [pytest.mark.breaks_invariants, pytest.mark.slow]  # Rows are inserted without events.
 
 
+def write_jobs(ids: list[UUID]) -> tuple[str, *tuple[object, ...]]:
+    others = ("status", "delay", "charged", "free", "lost", "retryable", "reason", "result_ref")
+    arrays = dict.fromkeys(others, [None] * len(ids))
+    return to_sql(finalization._WRITE_JOBS, id=ids, attempt=[1] * len(ids), is_outage=False, **arrays)
+
+
 async def populate(pool: Pool) -> None:
     workspace_id = await insert_workspace(pool, "test", ["127.0.0.0/8"])
     definition = parse_definition({"name": "n", "jobs": {"a": {"run": "noop"}}}).as_json()
@@ -151,7 +157,7 @@ async def test_updates_by_id_use_primary_key_despite_stale_statistics(
     pool: Pool, many_finished: UUID
 ) -> None:
     """With no running jobs at the last ANALYZE, the planner favors partial indexes of live rows."""
-    decisions = await plan(pool, finalization._WRITE_JOBS, *([] for _ in range(10)), False)
+    decisions = await plan(pool, *write_jobs([]))
     completions = await plan(pool, finalization._COMPLETE_JOBS, [], [])
     owner, body = [uuid4()] * 3, [None] * 4
     stage = await plan(pool, staging._STAGE, *owner, None, {}, *body)
@@ -261,9 +267,8 @@ async def test_large_group_of_results_is_not_compared_with_every_running_job(
     async with pool.acquire() as conn, conn.transaction():
         # In a smaller table, the planner prefers a sequential scan by itself.
         await conn.execute("SET LOCAL enable_indexscan = off; SET LOCAL enable_bitmapscan = off")
-        rows = await conn.fetch(
-            f"EXPLAIN {finalization._WRITE_JOBS}", ids, attempts, *[[None] * len(ids)] * 8, False
-        )
+        sql, *arguments = write_jobs(ids)
+        rows = await conn.fetch(f"EXPLAIN {sql}", *arguments)
         rows += await conn.fetch(f"EXPLAIN {finalization._COMPLETE_JOBS}", ids, attempts)
 
     assert "Nested Loop" not in "\n".join(row[0] for row in rows)

@@ -75,7 +75,7 @@ async def test_each_scanned_target_gets_one_event_based_on_its_jobs(pool: Pool) 
             "well.test": [done, done],
             "failed.test": [done, failed, ("skipped", None)],
             "stopped.test": [done, ("cancelled", "person")],
-            "excluded.test": [done, ("cancelled", "scope")],
+            "excluded.test": [done, ("cancelled", "exclusion")],
             "skipped.test": [("skipped", None)],
             "nothing.test": [],
         },

@@ -240,10 +240,11 @@ class TestResponse:
 
 
 def test_response_may_contain_fields_of_a_newer_protocol() -> None:
-    raw = {"cancel": [{"job_id": "j", "attempt": 1, "new": 1}], "new": 1}
+    raw: dict[str, object] = {"cancel": [{"job_id": "j", "attempt": 1, "new": 1}], "new": 1}
+    raw |= {"rotate": False, "fingerprints_revision": 0}
 
     assert protocol.parse_response(protocol.HeartbeatResponse, raw) == protocol.HeartbeatResponse(
-        (protocol.JobAttempt("j", 1),)
+        (protocol.JobAttempt("j", 1),), must_rotate=False, fingerprints_revision=0
     )
 
 
