@@ -23,6 +23,7 @@ from api.middleware import API_HEADERS, get_request_id
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, RateLimited, Refused, RunlaneError, Unavailable
 from runlane.core.redaction.scrub import scrub_excerpt
+from runlane.core.validation import describe_problem
 from runlane.db.errors import DRIVER_ERRORS, is_missing_reference, is_unavailable
 from runlane.db.idempotency import RequestInFlight
 
@@ -161,9 +162,9 @@ def _convert_validation_error(error: RequestValidationError) -> Refused:
     if any(item["type"] == "json_invalid" for item in errors):
         return Refused(_HTTP_DETAILS[400], code="request.malformed")
     # Do not echo the value: it may be a misplaced secret or very large.
-    fields = {_path(item["loc"]): str(item["msg"])[:300] for item in errors[:MAX_FIELDS]}
+    fields = {_path(item["loc"]): describe_problem(item)[:300] for item in errors[:MAX_FIELDS]}
     return Invalid("The request has invalid fields.", code="request.invalid", fields=fields)
 
 
 def _path(location: tuple[str | int, ...]) -> str:
-    return ".".join(str(part)[:64] for part in location[1:]) or str(location[0])
+    return ".".join(str(part)[:64] for part in location[1:] if part != "[key]") or str(location[0])

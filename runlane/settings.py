@@ -49,6 +49,7 @@ from runlane.core.setting_types import (
     ToolsetList,
     checked,
 )
+from runlane.core.validation import describe_problem
 from runlane.db.urls import parse_url
 from runlane.knowledge.model import ModelConfig
 from runlane.maintenance.model import Retention, SweepConfig
@@ -536,11 +537,11 @@ def invalid_settings(problems: Iterable[str]) -> Invalid:
 
 
 def _describe_error(error: ErrorDetails) -> str:
-    message = error["msg"].removeprefix("Value error, ").rstrip(".") + "."
+    message = describe_problem(error).rstrip(".") + "."
     if not error["loc"]:
         return message
     name = next(name for name in Settings.model_fields if error["loc"][0] in (name, variable(name)))
-    if error["type"] != "value_error":  # pydantic's own messages give no remedy.
+    if error["type"] != "value_error":  # A general remedy does not explain the setting.
         description = str(Settings.model_fields[name].description)
         message = description if error["type"] == "string_pattern_mismatch" else f"{message} {description}"
     # URLs can contain passwords, and a key may have been given in place of its path.

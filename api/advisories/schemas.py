@@ -7,7 +7,7 @@ from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
 from api.schemas import Name, Printable, ReasonRequest, RequestModel, ResponseModel
-from runlane.knowledge.model import ClaimStatus, IngestMode, PublicationStatus, PublisherRank
+from runlane.knowledge.model import ClaimStatus, IngestMode, PublicationStatus, PublisherRank, RequestedMode
 from runlane.knowledge.pack import MAX_PACK_BYTES
 from runlane.knowledge.patches import Patch
 from runlane.knowledge.service import MAX_URI_BYTES, NewPublication
@@ -21,7 +21,7 @@ class PublicationRequest(RequestModel):
     uri: Uri = Field(description="The URL to download, or the name of an uploaded file.")
     publisher: Name | None = Field(None, description="Who is cited if the document names no publisher.")
     rank: PublisherRank | None = Field(None, description="The highest rank that its claims may have.")
-    mode: Literal["metadata", "retrieval", "graph"] | None = Field(None, description="Overrides the pack.")
+    mode: RequestedMode | None = Field(None, description="Overrides the pack.")
 
     def to_publication(self, content: bytes | None) -> NewPublication:
         return NewPublication(

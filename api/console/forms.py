@@ -16,6 +16,7 @@ from api.console.formatting import humanize, plural
 from api.etags import etag
 from api.schemas import ReasonRequest, RequestModel
 from runlane.core.errors import Invalid
+from runlane.core.validation import describe_problem
 from runlane.db.pagination import MAX_LIMIT
 from runlane_sdk.scope import Scope
 
@@ -205,14 +206,7 @@ def validate(model: type[ModelT], data: Mapping[str, object]) -> ModelT:
     try:
         return model.model_validate(data)
     except ValidationError as error:
-        messages = {
-            str(item["loc"][0]) if item["loc"] else "": (
-                "This is required."
-                if item["type"] == "missing"
-                else item["msg"].removeprefix("Value error, ")
-            )
-            for item in error.errors()
-        }
+        messages = {str((*item["loc"], "")[0]): describe_problem(item) for item in error.errors()}
         raise invalid_fields(messages) from error
 
 

@@ -22,7 +22,7 @@ from runlane.inventory.queries import (
     Verdict,
 )
 from runlane.inventory.sources.marks import HostMark
-from runlane.inventory.triage import MAX_FINDINGS, OPEN_STATUSES, FindingChanges, FindingStatus
+from runlane.inventory.triage import MAX_FINDINGS, OPEN_STATUSES, FindingChanges, FindingStatus, ManualStatus
 from runlane.knowledge.queries import SubjectRow
 from runlane.workspaces.api_keys import Principal
 
@@ -270,7 +270,7 @@ class FindingQuery(FindingFilters, PageQuery):
 class TriageRequest(RequestModel):
     """Changes to a finding. An omitted field is kept, and null clears it. Dates are in UTC."""
 
-    status: FindingStatus | None = None
+    status: ManualStatus | None = None
     accepted_until: Annotated[date, AfterValidator(_validate_last_day)] | None = Field(
         None, description="With the status `accepted`: the finding reopens after this day."
     )
@@ -295,8 +295,6 @@ class TriageRequest(RequestModel):
             raise ValueError("Nothing to change. Give a status, severity, assignee, due date or comment.")
         if "status" in given and self.status is None:
             raise ValueError("The status cannot be null. Omit it to keep it.")
-        if self.status is FindingStatus.UNREACHABLE:
-            raise ValueError("Only a run can set the status unreachable. Use closed.")
         if "accepted_until" in given and self.status is not FindingStatus.ACCEPTED:
             raise ValueError("Only an accepted risk can expire. Set the status to accepted.")
         if (self.status or self.severity_override) and not self.reason:

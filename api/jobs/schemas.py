@@ -1,14 +1,13 @@
 """Request and response models for jobs, their results, their reasons for waiting, and bulk operations."""
 
 from datetime import datetime
-from typing import Literal
 from uuid import UUID
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, ResponseModel, ScopeField, ScopeParams, StepName, ToolId
-from runlane.registry.lifecycle.states import JobStatus, RunStatus
+from runlane.registry.lifecycle.states import JobStatus, RunStatus, UnfinishedJobStatus
 from runlane.registry.runs.explain import StepDiagnosis
 from runlane.registry.runs.queries import JobFilter
 from runlane.scanning.tools import Category
@@ -32,7 +31,7 @@ class CancelJobs(ReasonRequest):
     step: StepName | None = Field(default=None, description="Only jobs of this step.")
     tool: ToolId | None = Field(default=None, description="Only jobs of this tool.")
     scope: ScopeField
-    status: Literal[JobStatus.PENDING, JobStatus.IN_PROGRESS] | None = None
+    status: UnfinishedJobStatus | None = None
 
 
 class RerunJob(ReasonRequest):

@@ -20,6 +20,7 @@ from api.schemas import (
     StepOptions,
     Timestamp,
 )
+from runlane.core.names import RunKind
 from runlane.core.rate import MAX_RATE
 from runlane.core.read_models import described, read_model
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS, MAX_AGE_DAYS
@@ -152,7 +153,7 @@ class RunQuery(ScopeParams, PageQuery):
     status: list[RunStatus] = Field(
         default_factory=list, max_length=5, description="Repeat to match several."
     )
-    kind: str | None = Field(None, max_length=64, pattern=r"^[a-z0-9_-]+$", description="The kind of run.")
+    kind: RunKind | None = Field(None, description="The kind of run.")
     name: Printable | None = Field(None, max_length=200, description="A case-insensitive part of the name.")
     started_by: Printable | None = Field(None, max_length=200, description="The name of the run's creator.")
     since: Timestamp | None = Field(None, description="Only runs created at or after this time.")

@@ -1,7 +1,7 @@
 """Request and response models for work items."""
 
 from dataclasses import replace
-from typing import Annotated, Literal
+from typing import Annotated
 from uuid import UUID
 
 from pydantic import BeforeValidator, Field, StringConstraints
@@ -16,7 +16,7 @@ from runlane.work.queries import (
     ItemFilter,
     WorkCount,
 )
-from runlane.work.states import WorkStatus
+from runlane.work.states import UnfinishedWorkStatus, WorkStatus
 from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, MAX_START_DELAY, ReleaseKey
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.kinds import KIND_NAME, MAX_FUNCTION_LENGTH, MAX_NAME_LENGTH, PRIORITIES, QUEUE_NAME
@@ -80,7 +80,7 @@ class RetryWorkItemsRequest(ReasonRequest):
 class CancelWorkItemsRequest(RetryWorkItemsRequest):
     """A filter for the unfinished items to cancel. At least one condition is required."""
 
-    status: Literal[WorkStatus.PENDING, WorkStatus.RUNNABLE, WorkStatus.RUNNING] | None = None
+    status: UnfinishedWorkStatus | None = None
 
     @property
     def selector(self) -> ItemSelector:

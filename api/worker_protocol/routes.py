@@ -447,7 +447,7 @@ async def _read_body(request: Request, model: type[BodyT]) -> BodyT:
     except ValidationError as error:
         if (count := error.error_count()) > MAX_LISTABLE_ERRORS:
             raise Invalid(f"The request has {count} invalid fields.", code="request.invalid") from None
-        errors = error.errors(include_url=False, include_context=False, include_input=False)
+        errors = error.errors(include_url=False, include_input=False)
         raise RequestValidationError([{**item, "loc": ("body", *item["loc"])} for item in errors]) from error
 
 

@@ -1,6 +1,8 @@
 """Other spellings that the CLI accepts: synonyms of commands, plurals, and comma lists."""
 
+import re
 from collections.abc import Collection, Iterator
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Final
 
 from typer.core import TyperGroup
@@ -55,25 +57,34 @@ def normalize(root: "Command", args: list[str]) -> list[str]:
 
 
 def suggest(root: "Command", args: list[str]) -> str | None:
-    """Return an error message if `args` name an unknown command that exists deeper in the tree."""
+    """Return an error message if `args` name an unknown command.
+
+    It suggests deeper commands of that name, or else similar names, or else commands whose help has the word.
+    """
     command, path = root, "runlane"
     for word in args:
-        if not isinstance(command, TyperGroup):
+        if not isinstance(command, TyperGroup) or word.startswith("-"):
             break
         if word not in command.commands:
-            matches = sorted(_search(command, path, word), key=lambda match: match.count(" "))
+            tree = sorted(_walk(command, path), key=lambda each: each[0].count(" "))
+            groups = [(at, each.commands) for at, each in tree if isinstance(each, TyperGroup)]
+            phrase = re.compile(rf"\b{'[ -]?'.join(map(re.escape, word))}\b", re.IGNORECASE)
+            matches = (
+                [" ".join([at, *words]) for at, names in groups if (words := _find(word, names))]
+                or [f"{path} {name}" for name in get_close_matches(word, command.commands)]
+                or [at for at, each in tree[1:] if phrase.search(each.help or "")]
+            )
             choices = " or ".join(f"`{match}`" for match in matches[:_MAX_SUGGESTIONS])
-            return f"No such command {word!r}. Did you mean {choices}?" if matches else None
+            remedy = f"Did you mean {choices}?" if matches else "For rare tasks, see `runlane api --help`."
+            return f"No such command {word!r}. {remedy}"
         command, path = command.commands[word], f"{path} {word}"
     return None
 
 
-def _search(command: "Command", path: str, word: str) -> Iterator[str]:
-    if isinstance(command, TyperGroup):
-        if words := _find(word, command.commands):
-            yield " ".join([path, *words])
-        for name, subcommand in command.commands.items():
-            yield from _search(subcommand, f"{path} {name}", word)
+def _walk(command: "Command", path: str) -> Iterator[tuple[str, "Command"]]:
+    yield path, command
+    for name, subcommand in getattr(command, "commands", {}).items():
+        yield from _walk(subcommand, f"{path} {name}")
 
 
 def _find(word: str, commands: Collection[str]) -> list[str]:

@@ -6,19 +6,19 @@ The API validates the values.
 
 import re
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, get_args
 
 from typer.core import TyperArgument, TyperOption
 
 if TYPE_CHECKING:
     from typer._click import Command
 
-_PLACEHOLDER: Final = re.compile(r"<choices (\S+) (\w*)>")
+_PLACEHOLDER: Final = re.compile(r"<choices (\S+)>")
 
 
-def choices(enum: str, *, without: str = "") -> str:
-    """Return a placeholder for "a, b or c", the values of the enum at `MODULE:NAME`."""
-    return f"<choices {enum} {without}>"
+def choices(enum: str) -> str:
+    """Return a placeholder for "a, b or c", the values of the enum or `Literal` at `MODULE:NAME`."""
+    return f"<choices {enum}>"
 
 
 def fill_in_choices(command: "Command") -> None:
@@ -29,5 +29,6 @@ def fill_in_choices(command: "Command") -> None:
 
 
 def _list_values(placeholder: re.Match[str]) -> str:
-    *first, last = (each for each in resolve_name(placeholder[1]) if each != placeholder[2])
+    values = resolve_name(placeholder[1])
+    *first, last = get_args(values) or values
     return f"{', '.join(first)} or {last}"

@@ -204,20 +204,12 @@ def _read_suffix(text: str) -> str:
     return text.lower().removeprefix("…")  # As the console shows it.
 
 
-def _describe_field(path: str, problem: str) -> str:
-    """Word the API's complaint about a request field in terms of the option that set it, if there is one."""
-    name = re.sub(r"^(query|body)\.|\.\d+$", "", path)
-    flag = f"--{name.rpartition('.')[2].removesuffix('_s').replace('_', '-')}"
-    values = [repr(value) for option, value in pairwise(sys.argv) if option == flag]
-    return describe_invalid(f"{flag} {', '.join(values)}" if values else name, problem)
-
-
 def _command_error(error: ApiError) -> CommandError:
     if error.status is None:
         return CommandError(error.detail, ExitCode.UNREACHABLE, hint="runlane doctor")
     exit_code = exit_code_of_status(error.status)
-    if error.code == "request.invalid" and error.fields:
-        lines = dict.fromkeys(_describe_field(*each) for each in error.fields.items())
+    if error.code in ("request.invalid", "integration.config") and error.fields:
+        lines = dict.fromkeys(describe_invalid(*each) for each in error.fields.items())
         return CommandError("\n".join(lines), exit_code, cause=Cause(error.code, error.request_id))
     cause = Cause(error.code, error.request_id, error.fields)
     # "run.not_found" for /v1/runs/ID/cancel refers to the path segment after "runs".

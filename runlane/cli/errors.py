@@ -4,7 +4,8 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Final
+
+from typer._click.globals import get_current_context
 
 from runlane.core.errors import (
     Conflict,
@@ -15,25 +16,6 @@ from runlane.core.errors import (
     Unauthenticated,
     Unavailable,
 )
-
-_REMEDIES: Final = {
-    r"^Value error, ": "",
-    r"^Input should be a valid integer.*": "Use a whole number",
-    r"^Input should be a valid number.*": "Use a number",
-    r"^Input should be a valid UUID.*": "Use a full ID",
-    r"^Input should (be a valid datetime|have timezone).*": "Use a time such as 2030-01-31T18:00Z",
-    r"^Input should be a valid date.*": "Use a date such as 2030-01-31",
-    r"^Input should be in a valid time.*": "Use a time of day such as 22:00",
-    r"^Input should be greater than or equal to": "Use at least",
-    r"^Input should be less than or equal to": "Use at most",
-    r"^Input should be greater than": "Use more than",
-    r"^(Input should be( an instance of)?|\w+ should have)": "Use",
-    r"^String should match pattern": "Use text that matches",
-    r"^Field required": "It is required",
-    r"^Extra inputs are not permitted": "No such field exists",
-    r" after validation": "",
-}
-"""Replacements for the wording of pydantic, which validates both options and API requests."""
 
 
 class ExitCode(IntEnum):
@@ -103,8 +85,33 @@ def from_runlane_error(error: RunlaneError) -> CommandError:
     return CommandError(error.detail, exit_code, cause=Cause(error.code, fields=error.fields))
 
 
-def describe_invalid(subject: str, problem: str) -> str:
-    """Word a validator's `problem` with an option or field as a remedy."""
-    for pattern, remedy in _REMEDIES.items():
-        problem = re.sub(pattern, remedy, problem)
-    return f"Invalid {subject}: {problem.rstrip('.')}."
+def describe_invalid(path: str, problem: str) -> str:
+    """Word a problem with a request field, such as `rules.0.kind`, in terms of the option that set it."""
+    fields = [part for part in path.split(".") if not part.isdecimal() and part not in ("query", "body")]
+    return f"Invalid {_find_parameter(fields) or '.'.join(fields) or 'request'}: {problem.rstrip('.')}."
+
+
+def _find_parameter(fields: list[str]) -> str | None:
+    if not fields or (context := get_current_context(silent=True)) is None:
+        return None
+    given: dict[str, list[str]] = {}
+    for param in context.command.params:
+        value = context.params.get(param.name or "")
+        label = param.opts[0] if param.opts[0].startswith("-") else (param.metavar or param.opts[0]).upper()
+        values = value if isinstance(value, list | tuple) else [value]
+        given[label] = [str(each) for each in values if each is not None and not isinstance(each, bool)]
+    # The same name, as in `rules` and --rule, comes before a part of it, as in `accepted_until` and --until.
+    for is_exact in (True, False):
+        for depth, name in enumerate(fields, 1):
+            for label, texts in sorted(given.items(), key=lambda each: not each[1]):
+                if _words(label) == _words(name) if is_exact else texts and _words(label) < _words(name):
+                    inner = f"({'.'.join(fields[depth:])})" if fields[depth:] else ""
+                    return " ".join(filter(None, [label, ", ".join(map(repr, texts)), inner]))
+        for label, texts in given.items():
+            if any(text.startswith(f"{fields[-1]}=") for text in texts):
+                return f"{label} {fields[-1]}"  # The value may be a misplaced secret.
+    return None
+
+
+def _words(name: str) -> set[str]:
+    return {word.removesuffix("s") for word in re.findall("[a-z]{2,}", name.lower())} or {name}

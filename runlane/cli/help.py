@@ -8,7 +8,6 @@ from typer.core import TyperGroup
 from runlane.cli.aliases import normalize, suggest
 from runlane.cli.choices import fill_in_choices
 from runlane.cli.completion import add_completion
-from runlane.cli.errors import describe_invalid
 
 if TYPE_CHECKING:
     from typer._click import Command, Context, HelpFormatter
@@ -147,14 +146,15 @@ class RootGroup(TyperGroup):
             return super().invoke(ctx)
         except UsageError as error:
             if isinstance(error, BadParameter) and error.param and hasattr(error.__cause__, "errors"):
-                value = error.__cause__.errors()[0]["input"]  # type: ignore[union-attr]
-                message = describe_invalid(f"{error.param.opts[0]} {value!r}", error.message)
-                raise UsageError(message, error.ctx) from error
-            if error.message.startswith("No such command"):
-                message = f"{error.message} For less common tasks, see `runlane api --help`."
+                from runlane.core.validation import describe_problem
+
+                item = error.__cause__.errors()[0]  # type: ignore[union-attr]
+                message = (
+                    f"Invalid {error.param.opts[0]} {item['input']!r}: {describe_problem(item).rstrip('.')}."
+                )
                 raise UsageError(message, error.ctx) from error
             is_scoped = error.ctx and any("--host" in each.opts for each in error.ctx.command.params)
-            if is_scoped and "extra argument" in error.message:
+            if is_scoped and type(error) is UsageError:  # All errors but extra arguments have a subclass.
                 message = f"{error.message}. Select hosts with --target, --host, --tag or --project."
                 raise UsageError(message, error.ctx) from error
             raise

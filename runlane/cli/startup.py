@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 from runlane.cli.errors import Cause, CommandError, ExitCode
-from runlane.core.errors import Unavailable
+from runlane.core.errors import Unavailable, find_cause
 from runlane.core.proxies import find_proxy
 from runlane.settings import DIRECT_URL_REQUIRED, Settings, invalid_settings, variable
 
@@ -259,5 +259,5 @@ async def _check_api(settings: Settings) -> str | None:
 
 
 def _describe_certificate_error(error: Exception) -> str | None:
-    is_untrusted = "CERTIFICATE_VERIFY_FAILED" in str(error)
+    is_untrusted = find_cause(error, ssl.SSLCertVerificationError)
     return f"The server's certificate is not trusted. {_CA_REMEDY}" if is_untrusted else None

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import islice
+from ssl import SSLCertVerificationError
 from typing import Final, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 from uuid import UUID
@@ -35,7 +36,7 @@ from urllib3.exceptions import HTTPError
 
 from runlane.core import names
 from runlane.core.config import StorageConfig
-from runlane.core.errors import Unavailable
+from runlane.core.errors import Unavailable, find_cause
 from runlane_sdk.tls import ssl_context
 
 _ALGORITHM: Final = "AWS4-HMAC-SHA256"
@@ -335,7 +336,7 @@ async def _call(request: Callable[[], ResultT], ignore: Sequence[str] = ()) -> R
             raise StorageRejected(f"{detail} {remedy}") from error
         raise Unavailable(detail) from error
     except (HTTPError, MinioException) as error:
-        if "CERTIFICATE_VERIFY_FAILED" in str(error):
+        if find_cause(error, SSLCertVerificationError):
             raise StorageRejected(
                 "The object storage's certificate is not trusted. Check the host name and RUNLANE_CA_FILE."
             ) from error

@@ -5,7 +5,17 @@
 functions report it in their return value.
 """
 
-from typing import ClassVar
+from typing import ClassVar, TypeVar
+
+ErrorT = TypeVar("ErrorT", bound=BaseException)
+
+
+def find_cause(error: BaseException, kind: type[ErrorT]) -> ErrorT | None:
+    """Return the first exception of this type in the chain that led to `error`."""
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, kind):
+        cause = cause.__cause__ or cause.__context__
+    return cause
 
 
 class RunlaneError(Exception):

@@ -6,7 +6,7 @@ Each is defined only here, so that its producers and consumers are easy to find.
 import re
 from collections.abc import Callable
 from hashlib import sha1
-from typing import Final
+from typing import Final, Literal
 from urllib.parse import quote
 from uuid import UUID
 
@@ -87,6 +87,7 @@ GATEWAY_INCARNATION_KEY: Final = "runlane-incarnation"
 """The gRPC metadata equivalent of `WORKER_INCARNATION_HEADER`."""
 REQUEST_ID_HEADER: Final = "X-Request-Id"
 
+RunKind = Literal["workflow", "tasks", "import"]
 TASKS_KIND: Final = "tasks"
 """The kind of a run that has no scan step."""
 IMPORT_KIND: Final = "import"

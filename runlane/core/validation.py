@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
@@ -14,8 +14,43 @@ MAX_ERRORS: Final = 50
 MAX_PATH_LENGTH: Final = 200
 _MAX_MESSAGE_LENGTH: Final = 300
 
+_UNKNOWN_FIELD: Final = ("extra_forbidden", "unexpected_keyword_argument")
 _QUOTABLE: Final = re.compile(r"(?!.*[A-Za-z0-9]{16})[A-Za-z0-9_.,:/%{}+-]{0,30}")
 """Matches short, plain values. Anything else may be a misplaced token, header or URL with a password."""
+
+_REMEDIES: Final = {
+    "value_error": "{error}",
+    "missing missing_argument": "This is required",
+    "extra_forbidden unexpected_keyword_argument": "No such field; remove it",
+    "enum literal_error": "Use {expected}",
+    "union_tag_invalid": "Set {discriminator} to one of {expected_tags}",
+    "bool_type bool_parsing": "Use true or false",
+    "int_type int_parsing int_from_float": "Use a whole number",
+    "float_type float_parsing finite_number": "Use a number",
+    "greater_than": "Use more than {gt}",
+    "greater_than_equal": "Use at least {ge}",
+    "less_than": "Use less than {lt}",
+    "less_than_equal": "Use at most {le}",
+    "string_type": "Use text",
+    "string_too_short": "Use at least {min_length} characters",
+    "string_too_long": "Use at most {max_length} characters",
+    "string_pattern_mismatch": "Use text that matches the pattern {pattern}",
+    "list_type tuple_type set_type frozen_set_type": "Use a list",
+    "too_short": "Use at least {min_length} items",
+    "too_long": "Use at most {max_length} items",
+    "dict_type model_type model_attributes_type dataclass_type": "Use an object",
+    "uuid_type uuid_parsing": "Use a full ID",
+    "date_type date_parsing date_from_datetime_parsing date_from_datetime_inexact": (
+        "Use a date such as 2030-01-31"
+    ),
+    "datetime_type datetime_parsing datetime_from_date_parsing timezone_aware": (
+        "Use a time such as 2030-01-31T18:00Z"
+    ),
+    "time_type time_parsing": "Use a time of day such as 22:00",
+}
+"""Messages by the `type` of a pydantic error, to be filled in from its `ctx`."""
+_REMEDY_BY_TYPE: Final = {name: remedy for names, remedy in _REMEDIES.items() for name in names.split()}
+_ENUM_MEMBER: Final = re.compile(r"<\w+\.\w+: ('[^']*')>")
 
 
 class StrictModel(BaseModel):
@@ -31,6 +66,16 @@ class StrictModel(BaseModel):
     )
 
 
+def describe_problem(item: Mapping[str, Any]) -> str:
+    """Word one entry of `ValidationError.errors()` as a remedy, without the input, which may be secret."""
+    context = item.get("ctx", {})
+    if context.get("min_length") == 1:
+        return "This must not be empty"
+    remedy = _REMEDY_BY_TYPE.get(item["type"])
+    # A `Literal` of enum members lists them by their `repr`.
+    return _ENUM_MEMBER.sub(r"\1", remedy.format_map(context)) if remedy else str(item["msg"])
+
+
 def field_errors(error: ValidationError, prefix: str = "", *, show_values: bool = True) -> dict[str, str]:
     """Convert a pydantic error to a dict that maps field paths, such as `config.url`, to messages.
 
@@ -38,12 +83,10 @@ def field_errors(error: ValidationError, prefix: str = "", *, show_values: bool 
     unless the field is unknown. Pass `show_values=False` if the input may contain secrets.
     """
     fields: dict[str, str] = {}
-    for item in error.errors(include_url=False, include_context=False)[:MAX_ERRORS]:
+    for item in error.errors(include_url=False)[:MAX_ERRORS]:
         path = ".".join(str(part)[:64] for part in (prefix, *item["loc"]) if part not in {"", "[key]"})
-        message = item["msg"].removeprefix("Value error, ")
-        if item["type"] == "model_type":  # pydantic's message names the Python class
-            message = "Input should be an object"
-        if show_values and item["type"] != "extra_forbidden" and _is_quotable(item["input"]):
+        message = describe_problem(item)
+        if show_values and item["type"] not in _UNKNOWN_FIELD and _is_quotable(item["input"]):
             message += f" (got {item['input']!r})"
         fields.setdefault(path[:MAX_PATH_LENGTH], message[:_MAX_MESSAGE_LENGTH])
     return fields

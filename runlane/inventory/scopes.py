@@ -264,8 +264,8 @@ async def _not_found(conn: Connection, workspace_id: UUID, kind: str, name: str)
     candidates = (
         await query.fetch_values(conn, statement, workspace_id=workspace_id, name=name) if statement else []
     )
-    suggestion = "".join(
-        f"Did you mean '{each}'? " for each in get_close_matches(name.lower(), candidates, 1)
-    )
+    # A similar address is another machine, not another spelling.
+    names = [] if parse_range(name) else [each for each in candidates if not parse_range(each)]
+    suggestion = "".join(f"Did you mean '{each}'? " for each in get_close_matches(name.lower(), names, 1))
     detail = f"{kind.capitalize()} '{name}' not found. {suggestion}{_REMEDIES[kind]}"
     return NotFound(detail, code=f"{kind}.not_found", fields={f"scope.{kind}s": detail})

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from enum import StrEnum
-from typing import Any, Final, TypedDict
+from typing import Any, Final, Literal, TypedDict
 from uuid import UUID
 
 from sqlalchemy import Date, FromClause, case, cast, func, select, update
@@ -64,6 +64,12 @@ class FindingStatus(StrEnum):
     """No longer tracked, without a verified fix."""
     ACCEPTED = "accepted"
     FALSE_POSITIVE = "false_positive"
+
+
+ManualStatus = Literal[
+    FindingStatus.OPEN, FindingStatus.CONFIRMED, FindingStatus.RESOLVED, FindingStatus.CLOSED,
+    FindingStatus.ACCEPTED, FindingStatus.FALSE_POSITIVE,
+]  # fmt: skip
 
 
 OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)

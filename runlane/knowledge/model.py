@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
 from hashlib import sha256
-from typing import Final
+from typing import Final, Literal
 
 import orjson
 
@@ -67,6 +67,9 @@ class IngestMode(StrEnum):
     @property
     def depth(self) -> int:
         return list(IngestMode).index(self)
+
+
+RequestedMode = Literal["metadata", "retrieval", "graph"]
 
 
 class PublisherRank(StrEnum):

@@ -13,6 +13,8 @@ from jsonschema.protocols import Validator
 from pydantic_core import SchemaValidator, core_schema
 from referencing import Registry
 
+from runlane.core.validation import describe_problem
+
 _FORMATS: Final = {
     "date": SchemaValidator(core_schema.date_schema()),
     "date-time": SchemaValidator(core_schema.datetime_schema()),
@@ -71,10 +73,10 @@ def _find_errors(validator: Validator, text: str) -> Iterator[tuple[str, str]]:
         if error.validator == "required":
             for name in error.validator_value:
                 if name not in error.instance:
-                    yield ".".join([*path, name]), "Field required"
+                    yield ".".join([*path, name]), describe_problem({"type": "missing"})
         elif error.validator == "additionalProperties":
             for name in error.instance:
                 if name not in error.schema.get("properties", ()):
-                    yield ".".join([*path, name]), "Extra inputs are not permitted"
+                    yield ".".join([*path, name]), describe_problem({"type": "extra_forbidden"})
         else:
             yield ".".join(path), f"Input should match {error.validator}: {error.validator_value!s:.200}"

@@ -6,7 +6,7 @@ Source: work queue specification, "Work Item Lifecycle".
 
 from datetime import timedelta
 from enum import StrEnum
-from typing import Final
+from typing import Final, Literal
 
 from runlane.core.state_machine import StateMachine
 
@@ -20,6 +20,9 @@ class WorkStatus(StrEnum):
     DONE = "done"
     FAILED = "failed"  # A permanent error, a timeout or no attempts left. Needs a manual retry.
     CANCELLED = "cancelled"
+
+
+UnfinishedWorkStatus = Literal[WorkStatus.PENDING, WorkStatus.RUNNABLE, WorkStatus.RUNNING]
 
 
 class WorkVerb(StrEnum):

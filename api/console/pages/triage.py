@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from datetime import date
-from typing import Final
+from typing import Final, get_args
 from urllib.parse import parse_qs
 from uuid import UUID
 
@@ -16,14 +16,14 @@ from api.inventory.schemas import BulkTriageRequest, FindingFilters, FindingQuer
 from api.schemas import RequestModel
 from runlane.core.errors import Conflict
 from runlane.inventory.queries import Finding
-from runlane.inventory.triage import FindingStatus
+from runlane.inventory.triage import FindingStatus, ManualStatus
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import list_member_names
 
 _MAX_PREVIEWED: Final = 3
 _CLEAR: Final = "none"
 _DECISION: Final = (
-    Field("status", choices={each: humanize(each) for each in FindingStatus if each != "unreachable"}),
+    Field("status", choices={each: humanize(each) for each in get_args(ManualStatus)}),
     Field("accepted_until", "Accept until", "An accepted risk reopens after this day.", kind="date"),
     Field(
         "severity_override",
@@ -40,7 +40,7 @@ class TriageForm(RequestModel):
     matching: str = ""
     """The list's query string."""
     shown: int | None = None
-    status: FindingStatus | None = None
+    status: ManualStatus | None = None
     accepted_until: date | None = None
     severity_override: str | None = None
     reason: str | None = None

@@ -122,7 +122,7 @@ def add(
     mode: Annotated[
         str | None,
         typer.Option(
-            help=f"{choices('runlane.knowledge.model:IngestMode', without='skip')}: "
+            help=f"{choices('runlane.knowledge.model:RequestedMode')}: "
             "store only the title, also index the text, or also extract claims (default)."
         ),
     ] = None,

@@ -25,9 +25,9 @@ from runlane.core.names import CONSOLE_PATH
 
 
 def connect(url: Annotated[str, typer.Argument(help="The address of the installation.")]) -> None:
-    """Connect the CLI to an installation.
+    """Connect the CLI to an installation: log in with an API key.
 
-    The API key is read from a prompt or standard input. To open the console, use `runlane sign-in`.
+    The key is read from a prompt or standard input. To open the console, use `runlane sign-in`.
     """
     if not url.startswith(("https://", "http://")):
         raise CommandError(f"{url!r} is not a URL. Start it with https://.", ExitCode.USAGE)

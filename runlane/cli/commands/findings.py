@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal, get_args
 
 import typer
 
@@ -46,11 +46,13 @@ app = typer.Typer(no_args_is_help=True, help="List and triage findings.")
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="IDs or ID suffixes.")]
 All = Annotated[bool, typer.Option("--all", help="Change all findings that match the filters.")]
 RequiredReason = Annotated[str, typer.Option("--reason", help="Reason for the timeline and the audit log.")]
+_Severity = Literal["info", "low", "medium", "high", "critical"]
 
 _FILTERS: Final[dict[str, object]] = {
     "severity": Annotated[
         list[str] | None, typer.Option(help="Filter by severities, such as high,critical.")
     ],
+    "min_severity": Annotated[_Severity | None, typer.Option(metavar="LEVEL", help="This or higher.")],
     "status": Annotated[
         list[str] | None, typer.Option(help="Filter by statuses, or any. Lists show open ones.")
     ],
@@ -90,6 +92,10 @@ def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
     def run(scope: Json, **options: Any) -> None:
         # An empty value, as from an unset shell variable, is kept so that the API rejects it.
         filters = {name: value for name in _FILTERS if (value := options.pop(name)) not in (None, False, [])}
+        if lowest := filters.pop("min_severity", None):
+            if "severity" in filters:
+                raise CommandError("Give either --severity or --min-severity.", ExitCode.USAGE)
+            filters["severity"] = list(get_args(_Severity)[get_args(_Severity).index(lowest) :])
         if "run" in filters:
             with open_client() as client:
                 filters["run"] = client.resolve("/v1/runs", filters["run"])
@@ -136,11 +142,7 @@ def show_finding(
 def set_status(
     filters: Query,
     value: Annotated[
-        str,
-        typer.Argument(
-            metavar="STATUS",
-            help=f"{choices('runlane.inventory.triage:FindingStatus', without='unreachable')}.",
-        ),
+        str, typer.Argument(metavar="STATUS", help=f"{choices('runlane.inventory.triage:ManualStatus')}.")
     ],
     reason: RequiredReason,
     ids: Ids = None,

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from runlane.cli.choices import choices
 from runlane.cli.client import Json, get_field, open_client, parse_sse
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import (
@@ -123,7 +124,10 @@ def cancel(
     run: Annotated[str | None, typer.Option("--run", help="Filter by run (ID, ID suffix or @last).")] = None,
     step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
     tool: Annotated[str | None, typer.Option("--tool", help="Filter by tool.")] = None,
-    status: Annotated[str | None, typer.Option("--status", help="Filter by status.")] = None,
+    status: Annotated[
+        str | None,
+        typer.Option(help=f"Only {choices('runlane.registry.lifecycle.states:UnfinishedJobStatus')} jobs."),
+    ] = None,
     reason: Reason = None,
     wait: Annotated[bool, typer.Option("--wait", help="Wait until all jobs are cancelled.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,

@@ -17,7 +17,7 @@ import typer
 
 from runlane.cli.client import PROFILE_FILE, Json, match_id, read_profile, state_dir
 from runlane.cli.errors import CommandError, ExitCode, describe_invalid
-from runlane.cli.options import Allow, JsonFlag, Reason
+from runlane.cli.options import GROUPS, Allow, JsonFlag, Reason
 from runlane.cli.output import (
     Column,
     print_created,
@@ -82,7 +82,7 @@ def create_key(
     from runlane.workspaces import api_keys
     from runlane.workspaces import service as workspace_service
 
-    settings = _load_settings()
+    settings = load_settings()
     pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
     expires_at = datetime.now(UTC) + timedelta(days=days) if days else None
 
@@ -112,6 +112,7 @@ def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
     from pydantic import ValidationError
     from pydantic_core import to_jsonable_python
 
+    from runlane.core.validation import field_errors
     from runlane.registry.fleet.invitations import NewWorkerInvitation, WorkerInvitation, invite_worker
     from runlane.workspaces.api_keys import check_pepper
     from runlane.workspaces.service import find_workspace
@@ -119,10 +120,9 @@ def create_worker_invitation(workspace: str, body: Json) -> dict[str, Any]:
     try:
         request = NewWorkerInvitation.model_validate(body)
     except ValidationError as error:
-        problem = error.errors()[0]
-        message = describe_invalid(f"{problem['loc'][0]} {problem['input']!r}", problem["msg"])
-        raise CommandError(message, ExitCode.USAGE) from None
-    settings = _load_settings()
+        fields = field_errors(error, show_values=False)
+        raise CommandError(describe_invalid(*fields.popitem()), ExitCode.USAGE) from None
+    settings = load_settings()
     pepper = check_pepper(settings.key_pepper.get_secret_value())
 
     async def operation(conn: "Connection") -> WorkerInvitation:
@@ -141,7 +141,7 @@ def create_workspace(
     """Create a workspace."""
     from runlane.workspaces import service as workspace_service
 
-    settings = _load_settings()
+    settings = load_settings()
 
     async def operation(conn: "Connection") -> str:
         return str(await workspace_service.create_workspace(conn, name, allow or ()))
@@ -216,7 +216,7 @@ def update_workspace(
             await second_factors.set_required(conn, workspace_id, require_second_factor, None, AuditContext())
         return await workspace_service.list_workspaces(conn, workspace_id)
 
-    (row,) = asyncio.run(in_transaction(_load_settings(), change))
+    (row,) = asyncio.run(in_transaction(load_settings(), change))
     workspace = asdict(row) | {"id": str(row.id)}
     del workspace["deleted_at"], workspace["purged_at"]
     fields = workspace | {"allowed_networks": ", ".join(row.allowed_networks) or None}
@@ -235,7 +235,7 @@ def list_workspaces(
     from runlane.workspaces import service as workspace_service
 
     operation = partial(workspace_service.list_workspaces, deleted=deleted)
-    rows = asyncio.run(in_transaction(_load_settings(), operation))
+    rows = asyncio.run(in_transaction(load_settings(), operation))
     found = [asdict(row) | {"id": str(row.id)} for row in rows]
     print_items(found, _DELETED_COLUMNS if deleted else _WORKSPACE_COLUMNS, as_json=as_json)
 
@@ -260,7 +260,7 @@ def delete_workspace(
         workspace_id = await workspace_service.find_workspace(conn, name)
         return await workspace_service.delete_workspace(conn, workspace_id, AuditContext(reason=reason))
 
-    row = asyncio.run(in_transaction(_load_settings(), operation))
+    row = asyncio.run(in_transaction(load_settings(), operation))
     message = (
         f"Deleted workspace {row.name}. `runlane admin workspace list --deleted` shows when its data is gone."
     )
@@ -272,7 +272,7 @@ def sign_in(
     workspace: Annotated[str, typer.Option("--workspace", "-w", help="Name or ID.")] = "default",
     group: Annotated[
         str | None,
-        typer.Option("--group", help="Put the member in this group: viewers, analysts, admins or operators."),
+        typer.Option("--group", help=f"Put the member in this group, such as {GROUPS}."),
     ] = None,
     reset_second_factor: Annotated[
         bool, typer.Option("--reset-2fa", help="First remove the member's second factor and sign them out.")
@@ -281,9 +281,9 @@ def sign_in(
 ) -> None:
     """Print a one-time link that signs a member in to the web console.
 
-    The link also lets them set a new password. A member who has a second factor must enter a code.
+    They log in by opening it, and can set a new password. A member who has a second factor must enter a code.
     """
-    settings = _load_settings()
+    settings = load_settings()
     if not settings.api_url and (profile := read_profile(state_dir() / PROFILE_FILE)):
         settings = settings.model_copy(update={"api_url": profile.api_url})
     url = asyncio.run(
@@ -321,7 +321,7 @@ async def create_sign_in_link(
     return await in_transaction(settings, operation)
 
 
-def _load_settings() -> "Settings":
+def load_settings() -> "Settings":
     """Load settings from the environment and from the running local installation, if there is one."""
     from runlane.core.redaction.scrub import use_redaction
     from runlane.local.embedded.urls import adopt_running_stack
@@ -363,7 +363,7 @@ def list_keys(as_json: JsonFlag = False) -> None:
     """List active API keys without their secret values."""
     from runlane.workspaces import api_keys
 
-    found = [asdict(key) for key in asyncio.run(in_transaction(_load_settings(), api_keys.list_keys))]
+    found = [asdict(key) for key in asyncio.run(in_transaction(load_settings(), api_keys.list_keys))]
     if as_json:
         from pydantic_core import to_jsonable_python
 
@@ -383,7 +383,7 @@ def rotate(
     """Replace an API key with a new one that has the same permissions and keeps its scan workers."""
     from runlane.workspaces import api_keys
 
-    settings, key_id = _load_settings(), _resolve_key(key)
+    settings, key_id = load_settings(), _resolve_key(key)
     pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
 
     async def operation(conn: "Connection") -> api_keys.CreatedKey:
@@ -409,7 +409,7 @@ def revoke(key: Key, as_json: JsonFlag = False) -> None:
     async def operation(conn: "Connection") -> bool:
         return await api_keys.revoke_key(conn, key_id)
 
-    is_new = asyncio.run(in_transaction(_load_settings(), operation))
+    is_new = asyncio.run(in_transaction(load_settings(), operation))
     print_result(
         {"id": str(key_id), "revoked": is_new},
         f"Revoked key {key}." if is_new else f"Key {key} was already invalid.",
@@ -420,5 +420,5 @@ def revoke(key: Key, as_json: JsonFlag = False) -> None:
 def _resolve_key(text: str) -> UUID:
     from runlane.workspaces import api_keys
 
-    found = asyncio.run(in_transaction(_load_settings(), api_keys.list_keys))
+    found = asyncio.run(in_transaction(load_settings(), api_keys.list_keys))
     return UUID(match_id("keys", text, (each.id for each in found)))

@@ -44,17 +44,19 @@ def create(
 
 
 @app.command("delete")
+@with_scope
 def delete(
+    scope: Json,
     pause_id: Annotated[str | None, typer.Argument(metavar="[ID]", help="The pause's ID.")] = None,
     toolset: Toolset = None,
     platform: PlatformFlag = False,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Delete a pause, so that jobs start again. Without an ID, that of the workspace or toolset."""
-    path = _path(platform, toolset)
+    """Delete a pause, so that jobs start again. Without an ID, the one that the same options created."""
+    path = _path(platform, toolset or scope)
     with open_client() as client:
-        found = client.resolve(path, pause_id) if pause_id else _find(client, path, toolset)
+        found = client.resolve(path, pause_id) if pause_id else _find(client, path, toolset, scope)
         result = client.delete(f"{path}/{found}", reason)
     print_result(result, f"Resumed {_describe(result)}.", as_json=as_json)
 
@@ -65,24 +67,25 @@ def _path(platform: bool, part: object = None) -> str:
     return "/v1/platform/pauses" if platform else "/v1/pauses"
 
 
-def _find(client: ApiClient, path: str, toolset: str | None) -> object:
+def _find(client: ApiClient, path: str, toolset: str | None, scope: Json) -> object:
     level = "platform" if path.startswith("/v1/platform") else "workspace" if toolset is None else "toolset"
     for row in get_field(client.get(path), "items", list[Json]):
-        if row["level"] == level and row["toolset"] == toolset and not _has_scope(row):
+        if row["level"] == level and row["toolset"] == toolset and _entries(row["scope"]) == _entries(scope):
             return row["id"]
     raise CommandError(
-        f"Scanning is not paused for {toolset or f'the {level}'}, so there is no pause to delete."
-        " Give the ID of a pause of some hosts.",
+        f"Scanning is not paused for {format_scope(scope) if scope else toolset or f'the {level}'},"
+        " so there is no pause to delete. Give the ID of any other pause.",
         ExitCode.NOT_FOUND,
         hint="runlane policy pause list",
     )
 
 
-def _has_scope(pause: Json) -> bool:
-    return any(get_field(pause, "scope", Json).values())
+def _entries(scope: object) -> set[str]:
+    entries = get_field({"scope": scope}, "scope", dict[str, list[str]])
+    return {f"{kind} {each.lower()}" for kind in entries for each in entries[kind]}
 
 
 def _describe(pause: Json) -> str:
-    if _has_scope(pause):
+    if _entries(pause["scope"]):
         return f"{format_scope(pause['scope'])} (pause {pause['id']})"
     return f"{pause['level']} {pause['toolset'] or ''}".strip()

@@ -87,13 +87,10 @@ def queue(
     reload: Reload = False,
 ) -> None:
     """Run the worker that executes background tasks, both Runlane's and your application's."""
-    from runlane.local.embedded.urls import adopt_running_stack
     from runlane.processes.queue_worker import run_queue_worker
-    from runlane.settings import Settings
 
     export_app_options(apps, app_dir)
-    if not Settings.load().database_system_url:
-        adopt_running_stack(state_dir())
+    _default_to_local_installation()
     _run("queue", partial(run_queue_worker, python=python or "", queues=queues or (), reload=reload))
 
 
@@ -128,6 +125,7 @@ def migrate(
     """Apply pending database migrations."""
     from runlane.maintenance.migrate import head
 
+    _default_to_local_installation()
     settings = _load()
     if check:
         asyncio.run(_check_schema(settings))
@@ -146,6 +144,7 @@ def init(
     """
     from runlane.cli.seed import create_default_workspace, seed_workspace
 
+    _default_to_local_installation()
     settings, networks = _load(() if no_keys else ("api_url", "key_pepper")), tuple(allow or ())
     path = os.environ.get("RUNLANE_PROFILE")
     known = read_profile(Path(path)) if path else None
@@ -272,6 +271,15 @@ async def _open_engine(containers: "ContainerSettings") -> "ContainerEngine | No
     except Unavailable as error:
         note(f"warning: Connectors are disabled on this host: {error.detail}")
         return None
+
+
+def _default_to_local_installation() -> None:
+    from runlane.local.embedded.urls import adopt_running_stack
+    from runlane.settings import Settings
+
+    settings = Settings.load()
+    if not (settings.database_url or settings.database_system_url):
+        adopt_running_stack(state_dir())
 
 
 def _load(required: Collection[str] = ()) -> "Settings":

@@ -6,6 +6,7 @@ from uuid import UUID
 
 import typer
 
+from runlane.cli.choices import choices
 from runlane.cli.client import Json, console_url, get_field, load_profile, open_client
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
@@ -198,7 +199,7 @@ def list_runs(
     status: Annotated[
         list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")
     ] = None,
-    kind: Annotated[str | None, typer.Option("--kind", help="Filter by kind.")] = None,
+    kind: Annotated[str | None, typer.Option(help=f"{choices('runlane.core.names:RunKind')}.")] = None,
     name: Annotated[str | None, typer.Option("--name", help="Filter by part of the name.")] = None,
     started_by: Annotated[str | None, typer.Option("--by", help="Filter by creator name.")] = None,
     since: Since = None,

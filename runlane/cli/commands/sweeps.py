@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from runlane.cli.client import state_dir
+from runlane.cli.commands.keys import load_settings
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag
 from runlane.cli.output import Column, note, print_json, print_rows
@@ -139,11 +139,8 @@ async def _temporal() -> "AsyncIterator[Client]":
     from temporalio.service import RPCError
 
     from runlane.clients import temporal
-    from runlane.local.embedded.urls import adopt_running_stack
-    from runlane.settings import Settings
 
-    adopt_running_stack(state_dir())
-    settings = Settings.load()
+    settings = load_settings()
     if not settings.temporal_address:
         message = (
             "Temporal is not configured. Set RUNLANE_TEMPORAL_ADDRESS or start Runlane with `runlane up`."

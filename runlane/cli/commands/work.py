@@ -79,9 +79,6 @@ KINDS = (
 
 ItemId = Annotated[str, typer.Argument(help="Item ID, ID suffix or @last.")]
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ITEM]...", help="IDs or ID suffixes.")]
-Status = Annotated[
-    str | None, typer.Option(help=f"Filter by status: {choices('runlane.work.states:WorkStatus')}.")
-]
 KindName = Annotated[str | None, typer.Option("--kind", help="Filter by kind.")]
 QueueName = Annotated[str | None, typer.Option("--queue", help="Filter by queue.")]
 Label = Annotated[str | None, typer.Option("--label", help="Filter by label.")]
@@ -90,7 +87,7 @@ POLL_INTERVAL_S: Final = 0.5
 
 @app.command("list")
 def list_items(
-    status: Status = None,
+    status: Annotated[str | None, typer.Option(help=f"{choices('runlane.work.states:WorkStatus')}.")] = None,
     kind: KindName = None,
     queue: QueueName = None,
     label: Label = None,
@@ -228,7 +225,9 @@ def cancel(
     kind: KindName = None,
     queue: QueueName = None,
     label: Label = None,
-    status: Status = None,
+    status: Annotated[
+        str | None, typer.Option(help=f"Only {choices('runlane.work.states:UnfinishedWorkStatus')} items.")
+    ] = None,
     reason: Reason = None,
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
     as_json: JsonFlag = False,

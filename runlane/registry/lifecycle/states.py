@@ -6,7 +6,7 @@ Source: job registry specification, "The states".
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
-from typing import Final
+from typing import Final, Literal
 
 from runlane.core.errors import ImpossibleTransition
 from runlane.core.state_machine import StateMachine
@@ -23,6 +23,9 @@ class JobStatus(StrEnum):
     FAILED = "failed"  # the retry budget is spent, or a retry cannot help
     CANCELLED = "cancelled"  # any result is discarded
     SKIPPED = "skipped"  # an upstream step failed, or the host is out of scope
+
+
+UnfinishedJobStatus = Literal[JobStatus.PENDING, JobStatus.IN_PROGRESS]
 
 
 class JobVerb(StrEnum):

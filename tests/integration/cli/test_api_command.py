@@ -74,7 +74,7 @@ async def test_routes_are_listed_and_suggested(terminal: Terminal) -> None:
 async def test_failures_are_explained(terminal: Terminal) -> None:
     for arguments, code, message in (
         ("GET platform/lanes", ExitCode.REFUSED, "code: key."),
-        ("POST networks -f name=a", ExitCode.REFUSED, "Invalid cidrs: It is required."),
+        ("POST networks -f name=a", ExitCode.REFUSED, "Invalid cidrs: This is required."),
         ("GET operations/12345678", ExitCode.NOT_FOUND, "try: runlane api GET operations"),
         ("POST networks -f cidrs=a -f cidrs=b", ExitCode.USAGE, "Send a list as -F"),
         ("POST networks -f name", ExitCode.USAGE, "-f expects KEY=VALUE"),

@@ -55,6 +55,7 @@ async def test_short_ids_are_accepted(api: ApiHarness, caller: Caller, terminal:
 
 async def test_invalid_value_is_reported_with_its_option(terminal: Terminal) -> None:
     assert (await terminal.run("finding", "list", "--severity", "high,critical")).code == ExitCode.OK
+    assert (await terminal.run("finding", "list", "--min-severity", "high")).code == ExitCode.OK
     result = await terminal.run("finding", "list", "--severity", "severe")
     assert "error: Invalid --severity 'severe': Use 'info'," in result.err
     for command, message in {
@@ -64,8 +65,30 @@ async def test_invalid_value_is_reported_with_its_option(terminal: Terminal) -> 
         "run list --limit 0": "Invalid --limit '0': Use at least 1.",
         "schedule create s --every weekly": "Invalid --every 'weekly': Use seconds, or a duration such as",
         "finding list shop.test": "Select hosts with --target, --host,",
+        "job cancel --status completed --yes": "Invalid --status 'completed': Use 'pending' or 'in_",
+        "run list --kind foo": "Invalid --kind 'foo': Use 'workflow', 'tasks' or 'import'.",
+        "project create p --days-to-fix urgent=3": "Invalid --days-to-fix 'urgent=3' (urgent): Use '",
+        "project create p --rule host=a.test": "Invalid --rule 'host=a.test' (kind): Use '",
+        "finding triage accepted --all --reason r --until tomorrow": "Invalid --until 'tomorrow': Use a date",
+        "finding triage fixed --all --reason r": "Invalid STATUS 'fixed': Use 'open', 'confirmed', 'res",
+        "finding list --min-severity severe": "Invalid --min-severity 'severe': ",
+        "integration create slack s --set url=https://a.test/x": "Invalid --set url: This is a secret.",
     }.items():
         assert message in (await terminal.run(*command.split())).err, command
+
+
+async def test_pause_is_deleted_by_the_options_that_created_it(terminal: Terminal) -> None:
+    await terminal.run("project", "create", "Team", "--rule", "domain=lab.test")
+    await terminal.run("policy", "pause", "create", "--project", "Team")
+    for options, code in (([], ExitCode.NOT_FOUND), (["--project", "Team"], ExitCode.OK)):
+        assert (await terminal.run("policy", "pause", "delete", *options)).code == code
+
+
+async def test_similar_address_is_not_suggested(terminal: Terminal) -> None:
+    assert (await terminal.run("target", "add", "127.0.0.77")).code == ExitCode.OK
+    refused = await terminal.run("policy", "exclusion", "create", "127.0.0.78")
+    assert "--allow-unknown-hosts" in refused.err
+    assert "127.0.0.77" not in refused.err
 
 
 async def test_exclusion_takes_hosts_as_arguments(terminal: Terminal) -> None:

@@ -27,12 +27,12 @@ def refusal(command: str, env: dict[str, str], folder: Path) -> str:
 @pytest.mark.parametrize(
     ("name", "value", "remedy"),
     [
-        ("API_PORT", "http", "('http'). Input should be a valid integer"),
+        ("API_PORT", "http", "('http'). Use a whole number"),
         ("API_TRUSTED_PROXIES", "proxy.test", "Use IP addresses"),
         ("API_URL", "api.test:8300", "Use a URL such as"),
         ("CA_FILE", "/missing.pem", "('/missing.pem'). Use the path of a readable file"),
         ("CA_FILE", __file__, "PEM certificates"),
-        ("DATABASE_POOL_SIZE", "0", "greater than or equal to 3"),
+        ("DATABASE_POOL_SIZE", "0", "Use at least 3"),
         ("DATABASE_API_URL", "", "is not set"),
         ("DATABASE_DIRECT_URL", f"postgres://a:{SECRET}@db/x?sslmode=yes", "Use one of: disable"),
         ("DATABASE_SYSTEM_URL", f"mysql://a:{SECRET}@db/x", "Use the form postgresql://"),

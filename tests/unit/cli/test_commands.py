@@ -68,12 +68,14 @@ def test_commands_are_few_enough_to_learn() -> None:
     ("typed", "meant"),
     [
         ("exclusion list", "`runlane policy exclusion`"),
+        ("login", "`runlane connect` or `runlane sign-in`"),
+        ("run lst", "`runlane run list`"),
         ("ports", "`runlane host service`"),
         ("admin api", "`runlane admin serve api`"),
         ("import nmap.xml", "`runlane target import` or `runlane run import`"),
     ],
 )
-def test_command_in_a_deeper_group_is_suggested(typed: str, meant: str, tmp_path: Path) -> None:
+def test_unknown_command_gets_a_suggestion(typed: str, meant: str, tmp_path: Path) -> None:
     result = run_cli(*typed.split(), cwd=tmp_path)
 
     assert result.code == ExitCode.USAGE

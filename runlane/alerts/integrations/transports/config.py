@@ -64,6 +64,8 @@ class BaseTransport(Generic[ConfigT, SecretsT]):
                     model.model_validate(dict(values), context=self._policy)
             except ValidationError as error:
                 errors |= field_errors(error, path, show_values=False)
+        for name in config.keys() & self.secrets_model.model_fields:
+            errors[f"config.{name}"] = "This is a secret. Give it with the secrets (--secrets FILE)"
         if errors:
             detail = f"The integration has invalid settings: {', '.join(sorted(errors))}."
             raise Invalid(detail, code="integration.config", fields=errors)

@@ -26,6 +26,7 @@ from runlane.alerts.integrations.transports.transport import (
 )
 from runlane.clients.egress_policy import DeliveryRejected
 from runlane.clients.ssrf_guard import ATTEMPT_TIMEOUT_S
+from runlane.core.errors import find_cause
 from runlane.core.redaction.scrub import scrub_text
 
 MAX_RETRY_AFTER_S: Final = 86_400.0
@@ -208,9 +209,6 @@ async def _read_body(response: httpx2.Response, limit: int, *, is_optional: bool
 
 
 def describe_error(error: Exception) -> str:
-    cause: BaseException | None = error
-    while cause is not None:
-        if isinstance(cause, SSLCertVerificationError):
-            return f"The endpoint's certificate is not trusted: {cause.verify_message}"
-        cause = cause.__cause__ or cause.__context__
+    if cause := find_cause(error, SSLCertVerificationError):
+        return f"The endpoint's certificate is not trusted: {cause.verify_message}"
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__

@@ -37,7 +37,6 @@ def validate_check(document: object) -> Check:
         check = _CHECK.validate_json(json.dumps(document))
     except ValidationError as error:
         path, message = next(iter(field_errors(error).items()))
-        message = "No such field; remove it" if message.startswith("Unexpected keyword") else message
         raise ValueError(f"{path or 'check'}: {message}") from error
     for problem in _find_problems(check):
         raise ValueError(problem)

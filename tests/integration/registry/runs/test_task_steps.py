@@ -48,7 +48,7 @@ async def runs(idle: Runs) -> AsyncIterator[Runs]:
         ({"run": "task:steps.missing"}, "run", "steps.missing"),
         ({"run": "task:render_doc"}, "run", "Runlane's own"),
         ({"run": "task"}, "run", "task:NAME"),
-        (echo(valu=1), "config.valu", "not permitted"),
+        (echo(valu=1), "config.valu", "No such field"),
         (echo(value={"secret_ref": "key"}), "config.value", "environment"),
         ({"run": "task:steps.read"}, "config.log", "required"),
         ({"run": "task:steps.echo", "for_each": "host"}, "for_each", "`host: runlane_sdk.Host`"),

@@ -336,5 +336,5 @@ def test_scan_adds_check_files_and_their_ports(tmp_path: Path) -> None:
 def test_scan_names_the_invalid_check_file(tmp_path: Path) -> None:
     (tmp_path / "draft.yml").write_text("id: draft")
 
-    with pytest.raises(CommandError, match=r"draft\.yml: name: Field required"):
+    with pytest.raises(CommandError, match=r"draft\.yml: name: This is required"):
         parse_request(["a.test"], checks=[tmp_path])
