@@ -92,6 +92,8 @@ def to_sql(statement: Query, /, *args: object, **params: object) -> tuple[str, *
 
 @lru_cache(CACHE_SIZE)
 def _number_parameters(sql: str) -> tuple[str, list[str]]:
+    if numbered := re.search(r"\$\d+", sql):
+        raise Defect(f"The SQL takes keywords, so {numbered[0]} would get one of their values. Name it too.")
     names = list(dict.fromkeys(_PARAMETER.findall(sql)))
     return _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}", sql), names
 
@@ -103,7 +105,7 @@ def arrays(rows: Iterable[Iterable[object]], *names: str) -> dict[str, Sequence[
 
 def unnest_sql(alias: str, definition: str) -> str:
     """Build a FROM item with columns such as `id uuid, port int`, from array parameters of the same names."""
-    types = dict(column.split() for column in definition.split(","))
+    types = dict(column.split(maxsplit=1) for column in re.split(r",(?![^(]*\))", definition))
     parameters = ", ".join(f"${name}::{sql_type}[]" for name, sql_type in types.items())
     return f"unnest({parameters}) AS {alias} ({', '.join(types)})"
 

@@ -41,8 +41,8 @@ LOCK_TIMEOUT: Final = "5s"
 
 _MIN_RETRY_DELAY: Final = timedelta(milliseconds=200)
 _MAX_RETRY_DELAY: Final = timedelta(seconds=2)
-_REVISION: Final = re.compile(r'^revision = "(\w+)"', re.MULTILINE)
-_DOWN_REVISION: Final = re.compile(r'^down_revision = "(\w+)"', re.MULTILINE)
+_REVISION: Final = re.compile(r"""^revision\b[^=]*=\s*["'](\w+)""", re.MULTILINE)
+_DOWN_REVISION: Final = re.compile(r"""^down_revision\b[^=]*=\s*["'](\w+)""", re.MULTILINE)
 _ALEMBIC_LOCK: Final = threading.Lock()
 """Alembic keeps the current connection in module globals, so concurrent upgrades would mix up databases."""
 

@@ -79,4 +79,9 @@ def _find_errors(validator: Validator, text: str) -> Iterator[tuple[str, str]]:
                 if name not in error.schema.get("properties", ()):
                     yield ".".join([*path, name]), describe_problem({"type": "extra_forbidden"})
         else:
-            yield ".".join(path), f"Input should match {error.validator}: {error.validator_value!s:.200}"
+            yield ".".join(path), f"Input should match {_describe_rule(error):.200}"
+
+
+def _describe_rule(error: ValidationError) -> str:
+    """Name the broken rule, or that of each alternative, such as `type: integer or type: null`."""
+    return " or ".join(map(_describe_rule, error.context)) or f"{error.validator}: {error.validator_value}"

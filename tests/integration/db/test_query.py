@@ -218,3 +218,14 @@ async def test_status_guard_uses_a_partial_index(conn: Connection) -> None:
 
 def test_insert_has_no_implicit_returning_clause() -> None:
     assert "RETURNING" not in query.to_sql(insert(samples).values(status="a"))[0]
+
+
+def test_numbered_and_named_parameters_cannot_be_mixed() -> None:
+    with pytest.raises(Defect, match=r"\$1 would get"):
+        query.to_sql("SELECT $1, $b", b=2)
+
+
+async def test_unnest_takes_types_with_spaces_and_commas(conn: Connection) -> None:
+    rows = query.unnest_sql("r", "score double precision, price numeric(3, 1)")
+
+    assert await query.fetch_value(conn, f"SELECT score + price FROM {rows}", score=[1], price=[2]) == 3  # noqa: S608

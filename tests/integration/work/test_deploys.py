@@ -159,8 +159,8 @@ async def test_second_application_cannot_take_a_name_in_use(
 async def test_worker_stops_if_its_name_is_taken_while_it_starts(
     settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def register_both(settings: Settings) -> Program:
-        program = await register_application(settings)
+    async def register_both(settings: Settings, python: str) -> Program:
+        program = await register_application(settings, python)
         async with pool.acquire() as conn:
             await register_kinds(conn, [WorkKind(name="shop.welcome", payload=Payload)], "rival")
         return program

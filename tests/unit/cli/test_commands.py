@@ -5,6 +5,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import get_args
 
 import pytest
 from typer.core import TyperGroup
@@ -21,11 +22,13 @@ from runlane.cli.client import (
     read_profile,
     write_profile,
 )
+from runlane.cli.commands import findings
 from runlane.cli.errors import CommandError, ExitCode, exit_code_of_status, from_runlane_error
 from runlane.cli.help import EXAMPLES, SECTIONS
 from runlane.cli.options import parse_options
 from runlane.cli.output import Column, print_rows
 from runlane.core.errors import Conflict, Defect, Forbidden, Invalid, NotFound, Unauthenticated, Unavailable
+from runlane.scanning.tools.records import RecordSeverity
 from tests.support.cli import run_cli
 from tests.support.paths import ROOT
 
@@ -289,3 +292,7 @@ def test_ids_are_short_only_on_a_terminal(
     print_rows([{"id": full}], [Column("ID", "id")])
 
     assert capsys.readouterr().out.split()[-1] == ("a718b892" if is_terminal else full)
+
+
+def test_minimum_severity_offers_every_severity_in_order() -> None:
+    assert get_args(findings._Severity) == tuple(RecordSeverity)
