@@ -46,10 +46,16 @@ TEST_REDIS_DB = 9
 FIRST_USER_OID = 16384
 E2E_GROUPS = {
     **dict.fromkeys(
-        ("test_bus_chaos", "test_chaos", "test_managed_services", "test_rolling_upgrade"),
+        (
+            "test_bus_chaos",
+            "test_chaos",
+            "test_managed_services",
+            "test_rolling_upgrade",
+            "test_run_visibility",
+        ),
         "load",
     ),
-    **dict.fromkeys(("test_cli_local", "test_run_visibility", "test_wheel"), "commands"),
+    **dict.fromkeys(("test_cli_local", "test_wheel"), "commands"),
 }
 """The groups of end-to-end modules. The remaining modules mostly wait for timeouts and form a third group.
 
