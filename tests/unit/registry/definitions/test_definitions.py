@@ -121,8 +121,8 @@ def test_every_tool_rejects_unknown_options(tool: str) -> None:
         ("ports", "ports", 70_000, "70000"),
         ("ports", "concurrency", 0, "1"),
         ("subdomains", "wordlist", ["a b"], "a b"),
-        ("findings", "max_pages", "many", "integer"),
-        ("findings", "default_logins", "yes", "boolean"),
+        ("findings", "max_pages", "many", "whole number"),
+        ("findings", "default_logins", "yes", "true or false"),
     ],
 )
 def test_invalid_probe_option_is_rejected(step: str, option: str, value: object, hint: str) -> None:
