@@ -15,6 +15,7 @@ CREATE TABLE job_histories (
   trigger text NOT NULL DEFAULT 'request'
     CHECK (trigger IN ('request', 'schedule', 'event', 'rerun', 'sweep')),
   rerun_of uuid,
+  successor_id uuid,
   hops integer NOT NULL DEFAULT 0 CHECK (hops BETWEEN 0 AND 3),
   priority smallint NOT NULL DEFAULT 2 CHECK (priority BETWEEN 0 AND 4),
   created_by text,
@@ -48,6 +49,7 @@ CREATE TABLE job_histories (
 );
 COMMENT ON COLUMN job_histories.definition IS 'Snapshot taken when the run started.';
 COMMENT ON COLUMN job_histories.definition_version IS 'Version of the saved definition it started from.';
+COMMENT ON COLUMN job_histories.successor_id IS 'The only rerun of a failed or cancelled run.';
 COMMENT ON COLUMN job_histories.nudged_at IS 'Set by a nudge; cleared when the workflow reads the run.';
 COMMENT ON COLUMN job_histories.owner IS 'Temporal run ID of the current workflow; fences older ones.';
 COMMENT ON COLUMN job_histories.jobs_pruned_at IS 'Pruned runs are not listed but stay readable by ID.';
@@ -93,7 +95,7 @@ CREATE TABLE run_steps (
     CHECK (status IN ('waiting', 'running', 'completed', 'failed', 'skipped', 'cancelled')),
   config jsonb NOT NULL DEFAULT '{}',
   tolerance text,
-  condition text NOT NULL DEFAULT 'success' CHECK (condition IN ('success', 'failure', 'always')),
+  condition text NOT NULL DEFAULT 'success' CHECK (condition IN ('success', 'failure', 'always', 'undo')),
   task text,
   for_each text CHECK (for_each IN ('host', 'service', 'finding')),
   warning text,
@@ -108,6 +110,8 @@ CREATE TABLE run_steps (
   jobs_total integer NOT NULL DEFAULT 0,
   jobs_unchanged integer NOT NULL DEFAULT 0,
   jobs_failed integer,
+  copied_from uuid,
+  is_cancelling boolean NOT NULL DEFAULT false,
   PRIMARY KEY (run_id, step_id),
   UNIQUE (workspace_id, run_id, step_id),
   CHECK ((status IN ('completed', 'failed', 'skipped', 'cancelled')) = (closed_at IS NOT NULL)),
@@ -121,6 +125,8 @@ COMMENT ON COLUMN run_steps.is_flowing IS 'Earlier steps are still passing hosts
 COMMENT ON COLUMN run_steps.late_round IS 'How often it has been given the names that the run found late.';
 COMMENT ON COLUMN run_steps.late_since IS 'The latest such round scans the names found after this time.';
 COMMENT ON COLUMN run_steps.warning IS 'Why the oldest work item of a task step cannot progress.';
+COMMENT ON COLUMN run_steps.copied_from IS 'The earlier run that has the jobs of a step that was not repeated.';
+COMMENT ON COLUMN run_steps.is_cancelling IS 'It ends as cancelled once its started jobs have finished.';
 CREATE INDEX run_steps_tasks ON run_steps (run_id) WHERE task IS NOT NULL AND status = 'running';
 
 CREATE TABLE step_hosts (

@@ -33,6 +33,7 @@ job_histories = table(
     nullable("schedule_id", sa.Uuid),
     required("trigger", sa.Text, default="'request'"),
     nullable("rerun_of", sa.Uuid),
+    nullable("successor_id", sa.Uuid),  # The only rerun of a failed or cancelled run.
     required("hops", sa.Integer, default="0"),
     required("exclusions", JSONB, default="'[]'"),  # Objects with a kind and a value, for this run only.
     nullable("rate_per_s", sa.Integer),  # A rate limit for this run only.
@@ -116,6 +117,8 @@ run_steps = table(
     required("jobs_total", sa.Integer, default="0"),  # Jobs admitted so far.
     required("jobs_unchanged", sa.Integer, default="0"),  # Left out or narrowed by a scan by change.
     nullable("jobs_failed", sa.Integer),
+    nullable("copied_from", sa.Uuid),  # The earlier run that has the jobs of a step that was not repeated.
+    required("is_cancelling", sa.Boolean, default="false"),  # Its started jobs may finish first.
     sa.PrimaryKeyConstraint("run_id", "step_id"),
     unique("workspace_id", "run_id", "step_id"),
     index("run_steps_tasks", "run_id", where="task IS NOT NULL AND status = 'running'"),
