@@ -13,6 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
+from zlib import crc32
 
 import asyncpg
 import httpx2
@@ -90,6 +91,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Run busy end-to-end tests late, because their processes would starve tests that use short timeouts.
 
     Synchronous unit tests have no such timeouts. They go last, to use the CPU time that those leave idle.
+    The fast tier mixes its files in a fixed order, because neighbors would all wait at the same time.
     """
     async_files = {item.path for item in items if pytest_asyncio.is_async_test(item)}
 
@@ -101,6 +103,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return 2 if group.startswith("e2e-") else 1
 
     paths = sorted({item.path for item in items})
+    if config.getoption("markexpr") == "not slow":
+        paths.sort(key=lambda path: crc32(path.name.encode()))
     if (seed := config.getoption("shuffle")) is not None:
         random.Random(seed).shuffle(paths)
     positions = {path: position for position, path in enumerate(paths)}

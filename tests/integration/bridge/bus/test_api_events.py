@@ -178,6 +178,7 @@ def max_rows_read(plan: dict[str, object]) -> int:
     return max([own, *(max_rows_read(child) for child in children)])
 
 
+@pytest.mark.slow
 async def test_lane_health_is_exposed_in_status_and_metrics(
     api: ApiHarness, caller: Caller, pool: Pool, redis: Redis, settings: Settings, tmp_path: Path
 ) -> None:

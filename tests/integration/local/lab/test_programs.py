@@ -78,6 +78,7 @@ def parse_ports(member: AttemptResult) -> dict[int, PortRecord]:
     return {record.port: record for record in parsed.records if isinstance(record, PortRecord)}
 
 
+@pytest.mark.slow
 async def test_nmap_finds_exactly_the_open_ports_and_their_banners(nmap: ProgramHost, lab: Lab) -> None:
     names = ("app.lab.test", "files.lab.test", "mail.lab.test", *ipv6_names(lab))
     targets = {name: {"host": name} for name in names}

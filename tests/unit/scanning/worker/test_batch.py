@@ -231,6 +231,7 @@ async def test_stalled_worker_does_not_time_out_its_child(launcher: Launcher) ->
     assert outcomes(batch.take_finished()) == {"j0": Outcome.COMPLETED}
 
 
+@pytest.mark.slow
 async def test_slow_job_does_not_hit_idle_timeout(launcher: Launcher) -> None:
     results = await run(launcher, spec(1, {"sleep_ms": 6_000}, kind=tool(heartbeat_s=8.0)))
 

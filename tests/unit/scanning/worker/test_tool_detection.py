@@ -90,6 +90,7 @@ async def test_working_browser_is_preferred_to_broken_one(launcher: Launcher, tm
     assert list((tmp_path / "work").iterdir()) == []
 
 
+@pytest.mark.slow
 async def test_doctor_reports_same_reason_as_worker(launcher: Launcher, tmp_path: Path) -> None:
     tools = await detect(launcher, tmp_path, {"chromium": NO_SANDBOX})
 
@@ -115,6 +116,7 @@ async def test_nuclei_is_offered_only_with_templates(
 
 
 @pytest.mark.parametrize(("interval_hours", "age"), [(24, "0 days"), (0, "40 days")])
+@pytest.mark.slow
 async def test_templates_are_updated_and_show_their_age(
     launcher: Launcher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interval_hours: int, age: str
 ) -> None:
