@@ -6,8 +6,8 @@ All are safe to retry: updates first check the current state, and `next_batches`
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -19,14 +19,15 @@ from temporalio.service import RPCError
 from activities.failures import RUN_FAILED, translate_errors
 from activities.heartbeats import send_heartbeats
 from runlane.bridge.bus.audit import AuditContext
+from runlane.core import names
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db.connection import Connection, Pool
 from runlane.knowledge import exposures
 from runlane.registry.jobs import admission, dispatch, finalization
 from runlane.registry.jobs.admission import AdmissionResult
-from runlane.registry.lifecycle.states import Priority, RunVerb
+from runlane.registry.lifecycle.states import STEPS, Priority, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import Step, start_to_close
-from runlane.registry.runs import cancel, job_counts, shards
+from runlane.registry.runs import advance, cancel, job_counts, shards
 from runlane.registry.runs import service as run_service
 from runlane.registry.runs.job_counts import JobCount
 
@@ -52,37 +53,51 @@ class RunRef:
 
 
 @dataclass
-class AdoptInput:
-    """The input of `load_run`: a scan run, and the Temporal workflow execution that will now manage it."""
-
-    run_id: str
-    workflow_run_id: str
-    started_at: datetime
+class AdvanceInput:
+    request: advance.AdvanceRequest
+    known: dict[str, StepStatus] = field(default_factory=dict)
+    """The status of each step as of the previous call."""
+    rows: list[str] = field(default_factory=list)
+    """The steps whose `run_step` activity is open."""
+    is_nudged: bool = False
+    started_at: datetime | None = None
+    """The start of the workflow execution, if it is to become the run's owner first."""
 
 
 @dataclass
-class RunView:
-    """The state of a scan run, as loaded from the database for its workflow.
+class BatchesView:
+    """The batches that need a workflow's attention.
 
     `orphans` lists the ids of the batches that the workflow must recover, for example because their scan
     worker is gone. `slow` lists the ids of the batches that have been running for a long time.
     """
 
-    run_id: str
-    workspace_id: str
-    name: str
-    status: str
-    is_closed: bool
-    steps: list[Step] = field(default_factory=list)
     orphans: list[str] = field(default_factory=list)
     slow: list[str] = field(default_factory=list)
+    is_closed: bool = False
+
+
+@dataclass
+class RunView:
+    """The state of a run after `advance_run`. See `advance.AdvanceResult` for the other fields."""
+
+    status: RunStatus
+    steps: list[Step] = field(default_factory=list)
+    """The steps that are running or whose status has changed."""
     counts: list[JobCount] = field(default_factory=list)
-    """Set only by `load_run`."""
+    """For those of them that have ended, or for all steps after a change of owner."""
+    batches: BatchesView = field(default_factory=BatchesView)
+    is_superseded: bool = False
+    deadline: advance.Deadline | None = None
+    blocked_reasons: list[str] = field(default_factory=list)
+    cancel_reason: str = ""
+    ended_rows: list[str] = field(default_factory=list)
+    """The steps whose `run_step` activity now shows their outcome."""
 
 
 @dataclass
 class FlowView:
-    """A run's steps after `pass_hosts_on`. See `host_flow.FlowResult` and `RunView` for the other fields."""
+    """A run's steps after `pass_hosts_on`. See `host_flow.FlowResult` and `BatchesView` for the rest."""
 
     steps: list[Step]
     has_changed: bool
@@ -93,44 +108,15 @@ class FlowView:
 
 
 @dataclass
-class CountJobsInput:
-    run_id: str
-    workspace_id: str
-    step_ids: list[str]
-
-
-@dataclass
-class CancelReasonInput:
-    run_id: str
-    workspace_id: str
-
-
-@dataclass
 class ReportInput:
     text: str
     is_failure: bool = False
-    ends: str | None = None
-    """The id of a `run_step` activity that ends in the same way."""
 
 
 @dataclass
 class StepRef:
     run_id: str
     step_id: str
-
-
-@dataclass
-class SkipStepsInput:
-    run_id: str
-    step_ids: list[str]
-
-
-@dataclass
-class CloseRunInput:
-    """A request to mark a run as finished. `verb` is the action to take, such as `complete` or `fail`."""
-
-    run_id: str
-    verb: str
 
 
 @dataclass
@@ -185,21 +171,14 @@ class RunActivities:
     def all(self) -> Sequence[Callable[..., object]]:
         """Return the activities to register with the Temporal worker."""
         return [
-            self.load_run,
+            self.advance_run,
             self.resync_run,
-            self.open_step,
-            self.admit_chunk,
             self.admit_rest,
             self.pass_hosts_on,
-            self.close_step,
-            self.skip_steps,
-            self.close_run,
             self.cancel_run,
             self.cancel_workflow,
-            self.get_cancel_reason,
             self.report,
             self.run_step,
-            self.count_jobs,
             self.next_batches,
             self.announce_batch,
             self.open_shards,
@@ -212,42 +191,65 @@ class RunActivities:
             yield conn
 
     @activity.defn
-    async def load_run(self, request: AdoptInput) -> RunView:
-        """Return a scan run's state to its workflow, and mark the run as started if it is new.
+    async def advance_run(self, call: AdvanceInput) -> RunView:
+        """End, skip and start a run's steps as far as possible, and end the timeline rows of ended steps.
 
-        The calling workflow execution becomes the run's owner. Earlier executions can then no longer start
-        the run's jobs.
+        With `started_at`, earlier workflow executions can no longer change the run or start its jobs.
         """
-        owner = run_service.RunOwner(request.workflow_run_id, request.started_at)
+        request, run_id, batches = call.request, call.request.run_id, BatchesView()
+        workflow_id = names.run_workflow_id(run_id)
+        if call.started_at:
+            async with self._transaction() as conn:
+                owner = run_service.RunOwner(request.owner, call.started_at)
+                batches = _to_batches_view((await run_service.adopt_run(conn, run_id, owner)).orphans)
         async with self._transaction() as conn:
-            run = await run_service.adopt_run(conn, UUID(request.run_id), owner)
-            view, step_ids = _run_view(run), [step.step_id for step in run.steps]
-            view.counts = await job_counts.count_jobs(conn, run.workspace_id, run.run_id, step_ids)
+            run = await advance.advance_run(conn, request)
+            if run.is_superseded:
+                return RunView(run.status, is_superseded=True)
+            if call.is_nudged and not call.started_at:
+                await run_service.clear_nudge(conn, run_id, workflow_id)
+                if any(step.is_scan for step in run.steps):
+                    batches = _to_batches_view(
+                        *await run_service.find_late_batches(conn, run_id, workflow_id)
+                    )
+        if run.needs_exposures:
+            async with self._transaction() as conn:
+                await exposures.refresh_run(conn, run_id)
+            async with self._transaction() as conn:
+                run = await advance.advance_run(conn, request, has_exposures=True)
+        view = await self._to_run_view(call, run, batches)
+        ended = [step for step in view.steps if step.status in STEPS.terminal and step.step_id in call.rows]
+        view.ended_rows = [step.step_id for step in ended if await _end_row(step, view.counts)]
+        return view
+
+    async def _to_run_view(
+        self, call: AdvanceInput, run: advance.AdvanceResult, batches: BatchesView
+    ) -> RunView:
+        steps = [
+            s for s in run.steps if s.status is StepStatus.RUNNING or s.status != call.known.get(s.step_id)
+        ]
+        view = RunView(run.status, steps, batches=batches, is_superseded=run.is_superseded)
+        view.deadline = min(run.deadlines, key=lambda deadline: deadline.seconds, default=None)
+        view.blocked_reasons = [_to_plain_text(reason) for reason in run.blocked_reasons]
+        counted = run.steps if call.started_at else [s for s in steps if s.status in STEPS.terminal]
+        ids = run.workspace_id, call.request.run_id
+        async with translate_errors(), self._pool.acquire() as conn:
+            if step_ids := [step.step_id for step in counted if step.status is not StepStatus.WAITING]:
+                view.counts = await job_counts.count_jobs(conn, *ids, step_ids)
+            if run.status is RunStatus.CANCELLED:
+                reason = await run_service.find_cancel_reason(conn, *ids)
+                view.cancel_reason = _to_plain_text(reason or "no reason was recorded")
         return view
 
     @activity.defn
-    async def resync_run(self, ref: RunRef) -> RunView:
-        """Reload a scan run's state from the database, after its workflow was signaled that the run changed.
+    async def resync_run(self, ref: RunRef) -> BatchesView:
+        """Reload the state of a shard's batches, after it was signaled that the run changed.
 
-        This also acknowledges the signal. Later changes to the run send no new signal until it is
-        acknowledged.
+        This also acknowledges the signal. Later changes send no new signal until it is acknowledged.
         """
         async with self._transaction() as conn:
-            return _run_view(await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id))
-
-    @activity.defn
-    async def open_step(self, ref: StepRef) -> None:
-        async with self._transaction() as conn:  # A task must see the exposures of the steps before it.
-            if await run_service.is_task_step(conn, UUID(ref.run_id), ref.step_id):
-                await exposures.refresh_run(conn, UUID(ref.run_id))
-        async with self._transaction() as conn:
-            await admission.open_step(conn, UUID(ref.run_id), ref.step_id)
-
-    @activity.defn
-    async def admit_chunk(self, ref: StepRef) -> AdmissionResult:
-        """Create up to 1,000 more jobs for a step, continuing where the previous call stopped."""
-        async with self._transaction() as conn:
-            return await admission.admit_chunk(conn, UUID(ref.run_id), ref.step_id)
+            run = await run_service.resync_run(conn, UUID(ref.run_id), ref.workflow_id)
+        return replace(_to_batches_view(run.orphans, run.slow), is_closed=run.is_closed)
 
     @activity.defn
     async def admit_rest(self, ref: StepRef) -> AdmissionResult:
@@ -260,8 +262,8 @@ class RunActivities:
         jobs, is_done = 0, False
         async with send_heartbeats():
             while not is_done and (not jobs or clock() < until):
-                async with self._admitting:
-                    chunk = await self.admit_chunk(ref)
+                async with self._admitting, self._transaction() as conn:
+                    chunk = await admission.admit_chunk(conn, UUID(ref.run_id), ref.step_id)
                 jobs, is_done = jobs + chunk.jobs, chunk.is_done
         return AdmissionResult(jobs, is_done)
 
@@ -286,26 +288,6 @@ class RunActivities:
                     )
 
     @activity.defn
-    async def close_step(self, ref: StepRef) -> str:
-        """Mark a scan step as finished after its last job has ended, and return the step's final status."""
-        async with self._transaction() as conn:
-            return await run_service.close_step(conn, UUID(ref.run_id), ref.step_id)
-
-    @activity.defn
-    async def skip_steps(self, request: SkipStepsInput) -> None:
-        """Mark steps of a run as skipped, because they can never start."""
-        async with self._transaction() as conn:
-            await run_service.skip_steps(conn, UUID(request.run_id), request.step_ids)
-
-    @activity.defn
-    async def close_run(self, request: CloseRunInput) -> str:
-        """Mark a scan run as finished after its last job has ended, and return the run's final status."""
-        async with self._transaction() as conn:  # First, so that a closed run's report is complete.
-            await exposures.refresh_run(conn, UUID(request.run_id))
-        async with self._transaction() as conn:
-            return await run_service.close_run(conn, UUID(request.run_id), RunVerb(request.verb))
-
-    @activity.defn
     async def cancel_run(self, ref: RunRef) -> None:
         """Cancel a run whose workflow was cancelled in Temporal, unless the run has already finished."""
         async with self._transaction() as conn:
@@ -317,32 +299,16 @@ class RunActivities:
     @activity.defn
     async def report(self, request: ReportInput) -> None:
         """Add a green or red row to the timeline, which does not show the summaries of local activities."""
-        error = ApplicationError(request.text, type=RUN_FAILED, category=ApplicationErrorCategory.BENIGN)
-        if request.ends:
-            info = activity.info()
-            handle = activity.client().get_async_activity_handle(
-                workflow_id=str(info.workflow_id), run_id=info.workflow_run_id, activity_id=request.ends
-            )
-            with suppress(RPCError):  # It has timed out, or no worker has started it yet.
-                await (handle.fail(error) if request.is_failure else handle.complete(request.text))
         if request.is_failure:
-            raise error
+            raise _to_failure(request.text)
 
     @activity.defn
     async def run_step(self, ref: StepRef) -> str:
         """Stand for a task, wait or approval step in the timeline, without using a worker's slot.
 
-        `report` ends this activity with the step's outcome.
+        `advance_run` ends this activity with the step's outcome.
         """
         activity.raise_complete_async()
-
-    @activity.defn
-    async def get_cancel_reason(self, request: CancelReasonInput) -> str:
-        async with self._transaction() as conn:
-            given = await run_service.find_cancel_reason(
-                conn, UUID(request.workspace_id), UUID(request.run_id)
-            )
-        return _to_plain_text(given or "no reason was recorded")
 
     @activity.defn
     async def cancel_workflow(self, reason: str) -> None:
@@ -353,14 +319,6 @@ class RunActivities:
         info = activity.info()
         handle = activity.client().get_workflow_handle(str(info.workflow_id), run_id=info.workflow_run_id)
         await handle.cancel(reason=reason)
-
-    @activity.defn
-    async def count_jobs(self, request: CountJobsInput) -> list[JobCount]:
-        """Count the ended jobs and the retries of steps, by outcome and reason."""
-        async with self._transaction() as conn:
-            return await job_counts.count_jobs(
-                conn, UUID(request.workspace_id), UUID(request.run_id), request.step_ids
-            )
 
     @activity.defn
     async def next_batches(self, request: dispatch.DispatchRequest) -> NextBatchesResult:
@@ -423,14 +381,28 @@ def _to_plain_text(text: str) -> str:
     return re.sub(r"[`<>\[\]\s]+", " ", scrub_text(text))[:MAX_REASON_CHARS]
 
 
-def _run_view(run: run_service.RunState) -> RunView:
-    return RunView(
-        run_id=str(run.run_id),
-        workspace_id=str(run.workspace_id),
-        name=scrub_text(run.name),  # This is stored in the workflow's history.
-        status=run.status,
-        is_closed=run.is_closed,
-        steps=run.steps,
-        orphans=[str(dispatch_id) for dispatch_id in run.orphans],
-        slow=[str(dispatch_id) for dispatch_id in run.slow],
+def _to_batches_view(orphans: Sequence[UUID], slow: Sequence[UUID] = ()) -> BatchesView:
+    return BatchesView(list(map(str, orphans)), list(map(str, slow)))
+
+
+def _to_failure(text: str) -> ApplicationError:
+    return ApplicationError(text, type=RUN_FAILED, category=ApplicationErrorCategory.BENIGN)
+
+
+def get_row_id(step_id: str) -> str:
+    """Return the id of a step's `run_step` activity."""
+    return f"step/{step_id}"
+
+
+async def _end_row(step: Step, counts: Sequence[JobCount]) -> bool:
+    """End a step's `run_step` activity. Return False if that fails, as it can before the activity starts."""
+    info, text = activity.info(), job_counts.describe_step(step, counts)
+    handle = activity.client().get_async_activity_handle(
+        workflow_id=str(info.workflow_id), run_id=info.workflow_run_id, activity_id=get_row_id(step.step_id)
     )
+    is_red = step.status in (StepStatus.FAILED, StepStatus.CANCELLED)
+    try:
+        await (handle.fail(_to_failure(text)) if is_red else handle.complete(text))
+    except RPCError:
+        return False
+    return True

@@ -128,7 +128,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         stack.push_async_callback(listeners.close)
         schema = MigrationCheck(pool)
         temporal = await connect_temporal(settings.temporal, lazy=True)
-        starter = RunStarter(temporal, pool, settings.dispatch_limits)
+        starter = RunStarter(temporal, pool, settings.dispatch_limits, settings.browser_url)
         stack.push_async_callback(starter.close)
         control = ControlHub(pool, listeners)
         stack.push_async_callback(control.close)

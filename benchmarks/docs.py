@@ -7,7 +7,7 @@ from typing import Final
 
 from benchmarks import publishing, scaling
 from benchmarks.estate import rendering as estate_rendering
-from benchmarks.peers import rendering
+from benchmarks.peers import chain, rendering
 from benchmarks.publishing import README, Document, Section, describe_origin
 from benchmarks.report import Bound, bounds_table
 from benchmarks.scan import rendering as scan_rendering
@@ -53,6 +53,7 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(README, "estate"): ("estate", estate_rendering.tables),
     Section(SIZING_GUIDE, "estate"): ("estate", estate_rendering.projection),
     Section(README, "peers"): ("peers", rendering.tables),
+    Section(README, "chain"): ("chain", chain.section),
     Section(README, "idle"): ("bench", _idle),
     Section(README, "growth"): ("bench", _growth),
     Section(README, "lists"): ("bench", _lists),

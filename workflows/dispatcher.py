@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from temporalio import workflow
@@ -28,6 +28,7 @@ with workflow.unsafe.imports_passed_through():
     from runlane.registry.jobs.dispatch import LOCKED_RECHECK_S, DispatchRequest, StepBacklog
     from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle import states
+    from runlane.registry.runs.job_counts import describe_jobs
     from runlane.scanning.protocol import BatchInput, BatchResult
 
 # Not passed through, so that the sandbox also checks this module for determinism.
@@ -43,6 +44,8 @@ REFILL_DIVISOR: Final = 4
 
 MAX_ANNOUNCED: Final = 20
 """A workflow announces its urgent batches to the workers only while it has started this few."""
+
+MIN_TIMER_S: Final = 0.05
 
 _DRAINED: Final = frozenset({"WorkerShutdown", "WorkerDraining"})
 
@@ -126,11 +129,11 @@ class Dispatcher:
         if self._task_error is not None:
             raise self._task_error
 
-    async def dispatch(self, step_ids: Sequence[str]) -> NextBatchesResult:
+    async def dispatch(self, step_ids: Sequence[str], other_reasons: Sequence[str] = ()) -> NextBatchesResult:
         """Select due jobs of the given scan steps, and start an activity for each batch of them.
 
         The workflow's limits cap the number of batches. Returns the new batches and, for each step, whether
-        more jobs are waiting and when the next one is due.
+        more jobs are waiting and when the next one is due. See `DispatchRequest` for `other_reasons`.
         """
         self.changed = False
         self._ended_since_dispatch = 0
@@ -147,6 +150,7 @@ class Dispatcher:
             max_batches=self._capacity_by_step(step_ids),
             min_batch_size=self._limits.min_batch_size,
             max_batch_size=self._limits.max_batch_size,
+            other_reasons=list(other_reasons),
         )
         result: NextBatchesResult = await workflow.execute_local_activity_method(
             RunActivities.next_batches,
@@ -210,7 +214,7 @@ class Dispatcher:
                 schedule_to_close_timeout=policies.REPORT_TIMEOUT,
                 retry_policy=policies.REPORT_RETRY,
                 summary="Ask workers for an extra slot",
-            ).add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+            ).add_done_callback(discard_error)
 
     def _on_batch_done(self, dispatch_id: str) -> None:
         running = self._running.pop(dispatch_id, None)
@@ -339,9 +343,9 @@ class Dispatcher:
         delays = [delay for delay in (at_most_s, *(item.next_due_s for item in work)) if delay is not None]
         if self.is_idle and self.budget_left > 0 and any(item.has_more for item in work):
             delays.append(LOCKED_RECHECK_S)
-        timeout = max(0.05, min(delays)) if delays else None
+        timeout = max(MIN_TIMER_S, min(delays)) if delays else None
         waiting = [item.step_id for item in work if item.next_due_s is not None]
-        states = [f"{s} has {jobs}" for s in waiting if (jobs := self.progress.describe_jobs(s))]
+        states = [f"{s} has {jobs}" for s in waiting if (jobs := describe_jobs(s, self.progress.counts))]
         summary = "Wait for jobs to become due" if waiting or at_most_s is None else "Wait for results"
         summary += f": {'; '.join(states)}" if states else ""
         try:
@@ -367,10 +371,16 @@ class Dispatcher:
             workflow.logger.warning("batches_still_stopping")
 
 
+def discard_error(ended: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging an activity's error as never retrieved."""
+    if not ended.cancelled():
+        ended.exception()
+
+
 def _cancel_and_detach(running: RunningBatch) -> None:
     """Cancel a job batch's activity, and keep asyncio from logging its exception as never retrieved."""
     running.handle.cancel()
-    running.handle.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    running.handle.add_done_callback(discard_error)
 
 
 def _classify_ending(handle: workflow.ActivityHandle[RawValue]) -> BatchEnding:

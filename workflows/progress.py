@@ -9,7 +9,7 @@ from temporalio import workflow
 with workflow.unsafe.imports_passed_through():
     from runlane.registry.lifecycle.states import StepStatus
     from runlane.registry.lifecycle.step_graph import Step
-    from runlane.registry.runs.job_counts import RETRIED, JobCount, sum_counts
+    from runlane.registry.runs.job_counts import RETRIED, JobCount, describe_step, sum_counts
 
 MAX_SUMMARY_CHARS: Final = 200
 
@@ -45,15 +45,8 @@ class Progress:
 
     def set_final(self, step_ids: Collection[str], counts: Iterable[JobCount]) -> None:
         self._final.update(step_ids)
-        self.counts = sum_counts([*(c for c in self.counts if c.step_id not in step_ids), *counts])
-
-    def describe_jobs(self, step_id: str) -> str:
-        """Return a text such as "3 completed, 1 retry (the tool failed)", or "" if there are no counts."""
-        return ", ".join(item.describe() for item in self.counts if item.step_id == step_id)
-
-    def describe_step(self, step: Step) -> str:
-        jobs = self.describe_jobs(step.step_id)
-        return f"Step {step.step_id} ({step.run}) {step.status}." + (f" Jobs: {jobs}." if jobs else "")
+        others = (c for c in self.counts if c.step_id not in step_ids)
+        self.counts = sum_counts([*others, *(c for c in counts if c.step_id in step_ids)])
 
     def describe_steps(self, steps: Collection[Step]) -> list[str]:
         """Return a line for each step, failed steps first, and a single line for all that were skipped."""
@@ -62,7 +55,9 @@ class Progress:
             ended = sum(c.count for c in self.counts if c.step_id == step.step_id and c.outcome != RETRIED)
             left = step.jobs_total - ended if step.status is StepStatus.RUNNING else 0
             if step.status is not StepStatus.SKIPPED:
-                lines.append(self.describe_step(step) + (f" Jobs left: {left:,}." if left > 0 else ""))
+                lines.append(
+                    describe_step(step, self.counts) + (f" Jobs left: {left:,}." if left > 0 else "")
+                )
         skipped = [step.step_id for step in steps if step.status is StepStatus.SKIPPED]
         return [*lines, describe_skipped(skipped)] if skipped else lines
 

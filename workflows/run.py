@@ -1,14 +1,15 @@
-"""The Temporal workflow that carries out a scan run.
+"""The Temporal workflow that carries out a run.
 
-It starts each step of the scan once its dependencies are complete or pass hosts on, and sends its jobs to
-workers. The `nudge` signal makes it reload the run from the database, for example after a cancellation. The
-workflow can resume from any stored state, so the same code starts, restarts and recovers a run.
+It calls `advance_run` whenever a step may end or start, and sends the jobs of scan steps to workers. The
+`nudge` signal says that the run has changed in the database, for example after a task's end or a
+cancellation. The workflow can resume from any stored state, so the same code starts, restarts and recovers a
+run.
 """
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NoReturn
 from uuid import UUID
@@ -20,10 +21,7 @@ from temporalio.exceptions import ActivityError, ApplicationError, ChildWorkflow
 with workflow.unsafe.imports_passed_through():
     from activities.failures import RUN_FAILED
     from activities.runs import (
-        AdoptInput,
-        CancelReasonInput,
-        CloseRunInput,
-        CountJobsInput,
+        AdvanceInput,
         FlowView,
         NextBatchesResult,
         OpenShardsInput,
@@ -32,32 +30,33 @@ with workflow.unsafe.imports_passed_through():
         RunRef,
         RunView,
         ShardRef,
-        SkipStepsInput,
         StepRef,
+        get_row_id,
     )
     from runlane.core import names
     from runlane.registry.jobs.admission import AdmissionResult
+    from runlane.registry.jobs.dispatch import join_reasons
     from runlane.registry.jobs.finalization import BatchEnding
-    from runlane.registry.lifecycle.states import RUNS, RunStatus, RunVerb, StepStatus
-    from runlane.registry.lifecycle.step_graph import (
-        WORKFLOW_TOOLS,
-        Step,
-        decide_run_end,
-        ready_steps,
-        unreachable_steps,
-    )
+    from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
+    from runlane.registry.lifecycle.states import RUNS, STEPS, RunStatus, StepStatus
+    from runlane.registry.lifecycle.step_graph import Step
+    from runlane.registry.runs.advance import AdvanceRequest, Deadline
+    from runlane.registry.runs.job_counts import describe_step
     from workflows.shard import ShardInput, ShardResult, StepShard
 
 # Not passed through, so that the sandbox also checks these modules for determinism.
 with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNotificationPolicy.SILENT):
     from runlane.core.config import DispatchLimits
     from workflows import policies
-    from workflows.dispatcher import Dispatcher, RunIdentity
+    from workflows.dispatcher import MIN_TIMER_S, Dispatcher, RunIdentity, discard_error
     from workflows.progress import describe_skipped, to_summary
 
 RUN_STATUS = SearchAttributeKey.for_keyword(names.SA_RUN_STATUS)
 TOOLS = SearchAttributeKey.for_keyword_list(names.SA_TOOLS)
 JOB_RETRIES = SearchAttributeKey.for_int(names.SA_JOB_RETRIES)
+
+LIMITS_MEMO = "limits"
+"""The memo that holds the `DispatchLimits`, so that the input shows only which run this is."""
 
 MAX_REPORTED_BLOCKED_REASONS = 10
 """Limits the growth of the history. The details always have the current reason."""
@@ -76,8 +75,7 @@ FLOWING_SHARDS = 2
 class RunInput:
     run_id: str
     workspace_id: str
-    limits: DispatchLimits = field(default_factory=DispatchLimits)
-    scan: str = ""
+    name: str = ""
     """The definition and its first targets, for readers of Temporal's UI."""
 
 
@@ -92,14 +90,19 @@ class RunOutcome:
 
 @workflow.defn(name=names.RUN_WORKFLOW)
 class RunWorkflow:
-    """The Temporal workflow that carries out one scan run."""
+    """The Temporal workflow that carries out one run."""
 
     @workflow.init
     def __init__(self, request: RunInput) -> None:
         self._request = request
         self._identity = RunIdentity(request.run_id, request.workspace_id, workflow.info().run_id)
-        self._dispatcher = Dispatcher(self._identity, request.limits)
+        self._limits = workflow.memo_value(LIMITS_MEMO, DispatchLimits(), type_hint=DispatchLimits)
+        self._dispatcher = Dispatcher(self._identity, self._limits)
         self._progress = self._dispatcher.progress
+        self._view = RunView(RunStatus.ACCEPTED)
+        """The result of the latest `advance_run`."""
+        self._known: dict[str, StepStatus] = {}
+        """The statuses that `advance_run` has returned. A pass of hosts can show a newer one in `_steps`."""
         self._steps: dict[str, Step] = {}
         self._shards: set[str] = set()
         self._admitting: set[str] = set()
@@ -108,12 +111,14 @@ class RunWorkflow:
         self._held: list[str] = []
         self._passed_at = 0.0
         self._passed_state: object = None
-        self._step_activities: dict[str, str] = {}
-        self._status = ""
-        self._shown = ("", 0)
+        self._timer: tuple[str, asyncio.Task[None]] | None = None
+        self._rows: dict[str, workflow.ActivityHandle[str]] = {}
         self._reports: list[workflow.ActivityHandle[None]] = []
         self._reported_reasons: set[str] = set()
-        self._is_closed = False
+        self._shown = ("", 0)
+        self._is_owner = False
+        self._was_idle = False
+        """Whether the latest `advance_run` was allowed to end the run."""
         self._nudged = False
 
     @workflow.run
@@ -128,27 +133,26 @@ class RunWorkflow:
         self._dispatcher.start_task(self._dispatcher.finalize_forever())
         while not self._is_closed:  # A cancelled run continues with its clean-up steps.
             try:
-                await self._load()
-                while not self._is_closed:
-                    await self._iterate()
+                await self._iterate()
             except (asyncio.CancelledError, ActivityError, ChildWorkflowError) as error:
                 if not is_cancelled_exception(error):
                     raise
                 await self._cancel_run()
-                await self._resync()
-        self._sync_step_activities()
+                self.nudge()
+                await self._advance()
+                self._is_owner = False  # The interrupted call may have created batches that nothing started.
         await self._stop()
-        if self._status == RunStatus.CANCELLED:
+        if self._view.status is RunStatus.CANCELLED:
             await self._end_as_cancelled()
         self._show_progress()
         await self._wait_for_reports()
         steps = self._progress.describe_steps(self._steps.values())
-        if self._status == RunStatus.FAILED:
+        if self._view.status is RunStatus.FAILED:
             failed = [step for step in self._steps.values() if step.status is StepStatus.FAILED]
-            message = " ".join(map(self._progress.describe_step, failed))
+            message = " ".join(describe_step(step, self._progress.counts) for step in failed)
             steps.append(f"For the full error message, see: runlane run show {request.run_id}")
             raise ApplicationError(message, steps, type=RUN_FAILED, non_retryable=True)
-        return RunOutcome(request.run_id, self._status, steps)
+        return RunOutcome(request.run_id, self._view.status, steps)
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
@@ -156,56 +160,86 @@ class RunWorkflow:
         self._nudged = True
         self._dispatcher.changed = True
 
+    @property
+    def _is_closed(self) -> bool:
+        return self._view.status in RUNS.terminal
+
+    @property
+    def _is_idle(self) -> bool:
+        return self._dispatcher.is_idle and not self._shards
+
     async def _iterate(self) -> None:
-        if self._nudged:
-            await self._resync()
-            if self._is_closed:
-                return
-        self._sync_step_activities()
-        await self._admit()
-        work = await self._dispatcher.dispatch([s for s in self._running() if s not in self._drained])
+        if self._needs_advance():
+            await self._advance()
+        if self._is_closed or not self._is_owner:
+            return
+        work = await self._dispatch()
         if work.is_superseded:
-            # The workflow was reset to an earlier point, so it adopts the run again in its current state.
-            self._dispatcher.reset()
-            self._shards.clear()
-            await self._load()
-            return
-        if work.is_closed:
-            self._nudged = True
-            return
-        if await self._pass_hosts_on(work) or await self._close_finished(work):
-            return
-        await self._open_shards(work)
-        self._report_blocked_reason(self._progress.blocked_reason)
-        self._show_progress()
-        await self._dispatcher.wait(work.steps, self._get_pass_delay_s())
+            self._give_up_ownership()
+        elif work.is_closed:
+            self.nudge()
+        elif await self._pass_hosts_on(work):
+            pass
+        elif finished := self._find_finished(work):
+            await self._advance(finished)
+        elif not self._needs_advance():
+            await self._open_shards(work)
+            self._report_blocked_reason(self._progress.blocked_reason)
+            self._show_progress()
+            await self._dispatcher.wait(work.steps, self._get_pass_delay_s())
 
-    async def _load(self) -> None:
-        info = workflow.info()
-        adopt = AdoptInput(self._request.run_id, info.run_id, info.workflow_start_time)
-        view: RunView = await workflow.execute_local_activity_method(
-            RunActivities.load_run, adopt, summary="Load run state", **policies.TRANSACTION
+    def _needs_advance(self) -> bool:
+        may_end = not self._running() and self._is_idle and not self._was_idle
+        return self._nudged or not self._is_owner or may_end or bool(self._find_unadmitted())
+
+    async def _advance(self, finished: Sequence[str] = ()) -> None:
+        """End, skip and start steps in the database. `finished` are the scan steps that may end."""
+        is_adopting, is_nudged, self._nudged = not self._is_owner, self._nudged, False
+        self._was_idle = self._is_idle and not is_adopting  # The previous owner may have left batches.
+        run_id, owner = UUID(self._request.run_id), self._identity.owner
+        call = AdvanceInput(
+            AdvanceRequest(run_id, owner, list(finished), sorted(self._admitting), self._was_idle),
+            known=self._known,
+            rows=[step_id for step_id, row in self._rows.items() if not row.done()],
+            is_nudged=is_nudged,
+            started_at=workflow.info().workflow_start_time if is_adopting else None,
         )
-        self._apply_state(view)
-        self._dispatcher.abandon(view.orphans, BatchEnding.RELEASED)
-        self._progress.counts = view.counts
-        self._show_progress()
-
-    async def _resync(self) -> None:
-        self._nudged = False
         view: RunView = await workflow.execute_local_activity_method(
-            RunActivities.resync_run, self._ref(), summary="Reload run state", **policies.TRANSACTION
+            RunActivities.advance_run, call, summary="Advance run", **policies.TRANSACTION
         )
-        self._apply_state(view)
-        self._dispatcher.abandon(view.orphans, BatchEnding.LOST)
-        self._dispatcher.finalize_partial(view.slow)
+        if view.is_superseded:
+            self._give_up_ownership()
+            return
+        self._view, self._is_owner = view, True
+        self._steps |= {step.step_id: step for step in view.steps}
+        self._known = self._known | {step.step_id: step.status for step in view.steps}
+        self._drained.difference_update(finished)
+        if is_nudged or is_adopting:
+            self._drained.clear()
+            self._passed_state = None
+        if is_adopting:
+            self._progress.counts = view.counts
+        ending = BatchEnding.RELEASED if is_adopting else BatchEnding.LOST
+        self._dispatcher.abandon(view.batches.orphans, ending)
+        self._dispatcher.finalize_partial(view.batches.slow)
+        for step_id in self._find_unadmitted():
+            self._admit_rest(step_id)
+        self._set_timer(view.deadline)
+        self._show_steps(view)
 
-    def _apply_state(self, view: RunView) -> None:
-        self._steps = {step.step_id: step for step in view.steps}
-        self._status = view.status
-        self._is_closed = view.is_closed
-        self._drained.clear()
-        self._passed_state = None
+    def _give_up_ownership(self) -> None:
+        """The workflow was reset to an earlier point, so it adopts the run again in its current state."""
+        self._is_owner = False
+        self._dispatcher.reset()
+        self._shards.clear()
+
+    async def _dispatch(self) -> NextBatchesResult:
+        reasons = self._view.blocked_reasons
+        if scans := [step_id for step_id in self._running() if self._steps[step_id].is_scan]:
+            return await self._dispatcher.dispatch([s for s in scans if s not in self._drained], reasons)
+        self._dispatcher.changed = False
+        self._progress.blocked_reason = join_reasons(reasons) or ""
+        return NextBatchesResult(is_closed=False)
 
     def _ref(self) -> RunRef:
         return RunRef(self._request.run_id, workflow.info().workflow_id)
@@ -213,47 +247,32 @@ class RunWorkflow:
     def _running(self) -> list[str]:
         return [s.step_id for s in self._steps.values() if s.status is StepStatus.RUNNING]
 
-    def _sync_step_activities(self) -> None:
-        """Keep one activity open for as long as each task, wait or approval step is running."""
-        for step_id, step in self._steps.items():
-            activity_id = self._step_activities.get(step_id)
-            if step.status is not StepStatus.RUNNING and activity_id:
-                is_failure = step.status is not StepStatus.COMPLETED
-                self._report(self._progress.describe_step(step), is_failure=is_failure, ends=activity_id)
-                del self._step_activities[step_id]
-            elif step.status is StepStatus.RUNNING and step.tool_id in WORKFLOW_TOOLS and not activity_id:
-                self._step_activities[step_id] = f"step/{step_id}"
-                handle = workflow.start_activity_method(
-                    RunActivities.run_step,
-                    StepRef(self._request.run_id, step_id),
-                    activity_id=self._step_activities[step_id],
-                    start_to_close_timeout=policies.STEP_START_TO_CLOSE,
-                    retry_policy=policies.REPORT_RETRY,
-                    summary=to_summary(f"{step_id}: {step.run}"),
-                )
-                handle.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    def _find_finished(self, work: NextBatchesResult) -> list[str]:
+        """Return the scan steps whose jobs have all ended, and which expect no more hosts."""
+        drained = self._drained.union(item.step_id for item in work.steps if not item.is_live)
+        drained.difference_update(self._held)
+        return [s for s in self._running() if self._steps[s].is_admitted and s in drained]
 
-    async def _admit(self) -> None:
-        """Create the jobs of each running scan step, unless they already exist.
+    def _find_unadmitted(self) -> list[str]:
+        """Return the running steps that lack jobs which nothing is creating."""
+        steps = (self._steps[step_id] for step_id in self._running() if step_id not in self._admitting)
+        return [step.step_id for step in steps if not step.is_admitted and not step.is_flowing]
 
-        This waits only for each step's first chunk of jobs. A background activity creates the rest.
-        """
-        for step_id in self._running():
-            step = self._steps[step_id]
-            if step.is_admitted or step.is_flowing or step_id in self._admitting:
-                continue
-            admitted = await workflow.execute_local_activity_method(
-                RunActivities.admit_chunk,
-                StepRef(self._request.run_id, step_id),
-                summary=f"Create jobs for step {step_id}",
-                **policies.TRANSACTION,
-            )
-            self._record_admission(step_id, admitted)
-            if not admitted.is_done:
-                self._admit_rest(step_id)
+    def _set_timer(self, deadline: Deadline | None) -> None:
+        """Keep one timer for the earliest deadline. Restarting it after each step would grow the history."""
+        if self._timer and (deadline is None or deadline.label != self._timer[0]):
+            self._timer[1].cancel()
+            self._timer = None
+        if deadline and not self._timer:
+            self._timer = deadline.label, asyncio.create_task(self._nudge_at(deadline))
+
+    async def _nudge_at(self, deadline: Deadline) -> None:
+        await workflow.sleep(max(MIN_TIMER_S, deadline.seconds), summary=to_summary(deadline.label))
+        self._timer = None
+        self.nudge()
 
     def _admit_rest(self, step_id: str) -> None:
-        """Start a background activity that creates the remaining jobs of a large scan step."""
+        """Start a background activity that creates the remaining jobs of a large step."""
         self._admitting.add(step_id)
         handle = workflow.start_activity_method(
             RunActivities.admit_rest,
@@ -267,15 +286,8 @@ class RunWorkflow:
 
     def _on_admitted(self, step_id: str, ended: asyncio.Task[AdmissionResult]) -> None:
         self._admitting.discard(step_id)
-        if not ended.cancelled() and ended.exception() is None:
-            self._record_admission(step_id, ended.result())
+        discard_error(ended)  # The next `advance_run` continues, and raises an error that lasts.
         self._dispatcher.changed = True
-
-    def _record_admission(self, step_id: str, admitted: AdmissionResult) -> None:
-        step = self._steps[step_id]
-        if not step.is_admitted:
-            total = step.jobs_total + admitted.jobs
-            self._steps[step_id] = replace(step, is_admitted=admitted.is_done, jobs_total=total)
 
     @property
     def _has_flow(self) -> bool:
@@ -326,67 +338,6 @@ class RunWorkflow:
             self._drained.discard(step.step_id)
         return bool(changed) or view.has_changed
 
-    async def _close_finished(self, work: NextBatchesResult) -> bool:
-        """Close steps whose jobs have all ended, and start or skip the steps that depend on them.
-
-        Returns whether anything changed.
-        """
-        drained = self._drained.union(item.step_id for item in work.steps if not item.is_live)
-        finished = [
-            s for s in self._running() if self._steps[s].is_admitted and s in drained.difference(self._held)
-        ]
-        for step_id in finished:
-            self._drained.discard(step_id)
-            await self._count_jobs([step_id])
-            status = await workflow.execute_local_activity_method(
-                RunActivities.close_step,
-                StepRef(self._request.run_id, step_id),
-                summary=f"Finish step {step_id}",
-                **policies.TRANSACTION,
-            )
-            self._set_status(step_id, StepStatus(status))
-        moved = await self._advance_graph()
-        return bool(finished) or moved
-
-    async def _advance_graph(self) -> bool:
-        steps = list(self._steps.values())
-        unreachable = unreachable_steps(steps)
-        if unreachable:
-            await self._skip([step.step_id for step in unreachable])
-        ready = ready_steps(list(self._steps.values()))
-        for step in ready:
-            await workflow.execute_local_activity_method(
-                RunActivities.open_step,
-                StepRef(self._request.run_id, step.step_id),
-                summary=f"Start step {step.step_id}",
-                **policies.TRANSACTION,
-            )
-            self._set_status(step.step_id, StepStatus.RUNNING)
-        verb = decide_run_end(list(self._steps.values()))
-        if verb is not None and self._dispatcher.is_idle and not self._shards:
-            await self._close(verb)
-        return bool(unreachable or ready or self._is_closed)
-
-    async def _skip(self, step_ids: list[str]) -> None:
-        await workflow.execute_local_activity_method(
-            RunActivities.skip_steps,
-            SkipStepsInput(self._request.run_id, step_ids),
-            summary=to_summary(f"Skip steps: {', '.join(step_ids)}"),
-            **policies.TRANSACTION,
-        )
-        self._steps |= {each: replace(self._steps[each], status=StepStatus.SKIPPED) for each in step_ids}
-        self._report(describe_skipped(step_ids))
-
-    async def _close(self, verb: RunVerb) -> None:
-        self._status = await workflow.execute_local_activity_method(
-            RunActivities.close_run,
-            CloseRunInput(self._request.run_id, verb),
-            summary="Finish run",
-            **policies.TRANSACTION,
-        )
-        # The run stays open while a cancelled step has live jobs. The bulk operation nudges it afterwards.
-        self._is_closed = RunStatus(self._status) in RUNS.terminal
-
     async def _open_shards(self, work: NextBatchesResult) -> None:
         """Start shards to send the remaining jobs of large steps to workers.
 
@@ -398,7 +349,7 @@ class RunWorkflow:
         if self._dispatcher.budget_left > 0:
             return
         for item in work.steps:
-            step, count = self._steps[item.step_id], self._request.limits.open_shards
+            step, count = self._steps[item.step_id], self._limits.open_shards
             if item.has_more and (step.is_admitted or step.is_flowing):
                 count = min(count, FLOWING_SHARDS) if step.is_flowing else count
                 numbers = await workflow.execute_local_activity_method(
@@ -411,14 +362,13 @@ class RunWorkflow:
                     await self._start_shard(item.step_id, number)
 
     async def _start_shard(self, step_id: str, number: int) -> None:
-        request = self._request
-        workflow_id = names.shard_workflow_id(UUID(request.run_id), step_id, number)
+        workflow_id = names.shard_workflow_id(UUID(self._request.run_id), step_id, number)
         if workflow_id in self._shards:
             return
         self._shards.add(workflow_id)
         handle = await workflow.start_child_workflow(
             StepShard.run,
-            ShardInput(self._identity, step_id, number, request.limits),
+            ShardInput(self._identity, step_id, number, self._limits),
             id=workflow_id,
             parent_close_policy=workflow.ParentClosePolicy.TERMINATE,
             static_summary=f"Shard {number} of step {step_id}",
@@ -440,17 +390,8 @@ class RunWorkflow:
         )
 
     async def _end_as_cancelled(self) -> NoReturn:
-        await self._count_jobs(list(self._steps))
+        reason = self._view.cancel_reason
         self._show_progress()
-        reason = await workflow.execute_local_activity_method(
-            RunActivities.get_cancel_reason,
-            CancelReasonInput(self._request.run_id, self._request.workspace_id),
-            summary="Read the reason for the cancellation",
-            **policies.TRANSACTION,
-        )
-        for step in self._steps.values():
-            if step.status is StepStatus.CANCELLED and step.jobs_total:
-                self._report(self._progress.describe_step(step))
         self._report(f"Run cancelled: {reason}")
         await self._wait_for_reports()
         if workflow.cancellation_reason() is None:
@@ -472,53 +413,72 @@ class RunWorkflow:
         except TimeoutError:
             workflow.logger.warning("shards_still_stopping")
 
-    def _set_status(self, step_id: str, status: StepStatus) -> None:
-        self._steps[step_id] = replace(self._steps[step_id], status=status)
-        if step_id in self._step_activities:
-            self._sync_step_activities()
-        elif status in (StepStatus.COMPLETED, StepStatus.FAILED):
-            text = self._progress.describe_step(self._steps[step_id])
-            self._report(text, is_failure=status is StepStatus.FAILED)
+    def _show_steps(self, view: RunView) -> None:
+        """Give each step one row: an open `run_step` unless it scans, or else a report once it has ended."""
+        ended = [step for step in view.steps if step.status in STEPS.terminal]
+        self._progress.set_final([step.step_id for step in ended], view.counts)
+        unshown = [step for step in ended if step.step_id not in view.ended_rows]
+        for step in unshown:
+            if row := self._rows.get(step.step_id):
+                row.cancel()
+            if (
+                step.jobs_total
+                if step.status is StepStatus.CANCELLED
+                else step.status is not StepStatus.SKIPPED
+            ):
+                text = describe_step(step, self._progress.counts)
+                self._report(text, is_failure=step.status is StepStatus.FAILED)
+        if skipped := [step.step_id for step in unshown if step.status is StepStatus.SKIPPED]:
+            self._report(describe_skipped(skipped))
+        for step in view.steps:
+            if step.status is StepStatus.RUNNING and not step.is_scan and step.step_id not in self._rows:
+                self._open_row(step)
 
-    async def _count_jobs(self, step_ids: list[str]) -> None:
-        counts = await workflow.execute_local_activity_method(
-            RunActivities.count_jobs,
-            CountJobsInput(self._request.run_id, self._request.workspace_id, step_ids),
-            summary=to_summary(f"Count the jobs of {', '.join(step_ids)}"),
-            **policies.TRANSACTION,
+    def _open_row(self, step: Step) -> None:
+        self._rows[step.step_id] = row = workflow.start_activity_method(
+            RunActivities.run_step,
+            StepRef(self._request.run_id, step.step_id),
+            activity_id=get_row_id(step.step_id),
+            start_to_close_timeout=policies.STEP_START_TO_CLOSE,
+            retry_policy=policies.REPORT_RETRY,
+            summary=to_summary(f"{step.step_id}: {step.run}"),
         )
-        self._progress.set_final(step_ids, counts)
+        row.add_done_callback(discard_error)
 
-    def _report(self, text: str, *, is_failure: bool = False, ends: str | None = None) -> None:
-        """Add a row to the timeline, without delaying the run. `ends` is the id of a step's activity."""
+    def _report(self, text: str, *, is_failure: bool = False) -> None:
+        """Add a row to the timeline, without delaying the run."""
         handle = workflow.start_activity_method(
             RunActivities.report,
-            ReportInput(text, is_failure, ends),
+            ReportInput(text, is_failure),
             schedule_to_close_timeout=policies.REPORT_TIMEOUT,
             retry_policy=policies.REPORT_RETRY,
             summary=to_summary(text),
         )
-        handle.add_done_callback(lambda ended: ended.cancelled() or ended.exception())  # Or asyncio logs it.
+        handle.add_done_callback(discard_error)
         self._reports.append(handle)
 
     def _report_blocked_reason(self, reason: str) -> None:
+        # An approval's own row already shows that it is waiting.
+        reason = "; ".join(part for part in reason.split("; ") if not part.endswith(AWAITS_APPROVAL))
         reported = self._reported_reasons
         if reason and reason not in reported and len(reported) < MAX_REPORTED_BLOCKED_REASONS:
             reported.add(reason)
             self._report(f"Blocked: {reason}")
 
     async def _wait_for_reports(self) -> None:
-        await workflow.wait_condition(lambda: all(report.done() for report in self._reports))
+        await workflow.wait_condition(
+            lambda: all(row.done() for row in (*self._reports, *self._rows.values()))
+        )
 
     def _show_progress(self) -> None:
         """Update the details and, if they have changed, the search attributes that Temporal's UI shows."""
         if self._is_closed:
             self._progress.blocked_reason = ""
         workflow.set_current_details(self._progress.format_details(self._steps.values()))
-        retries = self._progress.retries
-        if self._shown != (self._status, retries):
-            self._shown = (self._status, retries)
+        status, retries = self._view.status, self._progress.retries
+        if self._shown != (status, retries):
+            self._shown = (status, retries)
             tools = sorted({step.run for step in self._steps.values()})
             workflow.upsert_search_attributes(
-                [TOOLS.value_set(tools), RUN_STATUS.value_set(self._status), JOB_RETRIES.value_set(retries)]
+                [TOOLS.value_set(tools), RUN_STATUS.value_set(status), JOB_RETRIES.value_set(retries)]
             )

@@ -3,6 +3,7 @@
 They are safe to repeat, and raise `RPCError` if Temporal is unavailable or rejects the request.
 """
 
+import re
 from dataclasses import dataclass, field
 from uuid import UUID
 
@@ -20,7 +21,7 @@ from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.commands import RunLabel
 from workflows.delivery import DeliverInput, DeliverWorkflow
-from workflows.run import RUN_STATUS, RunInput, RunWorkflow
+from workflows.run import LIMITS_MEMO, RUN_STATUS, RunInput, RunWorkflow
 
 WORKSPACE = SearchAttributeKey.for_keyword(names.SA_WORKSPACE)
 RUN_KIND = SearchAttributeKey.for_keyword(names.SA_RUN_KIND)
@@ -38,14 +39,19 @@ class RunToStart:
     label: RunLabel = field(default_factory=RunLabel)
 
 
-async def start_run_workflow(client: Client, run: RunToStart, limits: DispatchLimits) -> None:
+async def start_run_workflow(
+    client: Client, run: RunToStart, limits: DispatchLimits, console_url: str = ""
+) -> None:
     """Start the workflow of a scan run, unless that workflow is already running.
 
-    If the scan run has already finished, the new workflow ends immediately.
+    If the scan run has already finished, the new workflow ends immediately. With `console_url`, the
+    workflow's summary links to the run's page.
     """
+    summary = re.sub(r"[\\`*\[\]<>]", r"\\\g<0>", run.label.summary)  # Temporal's UI renders Markdown.
+    link = f"[Open in Runlane]({console_url}{names.CONSOLE_PATH}/runs/{run.run_id})" if console_url else ""
     await client.start_workflow(
         RunWorkflow.run,
-        RunInput(str(run.run_id), str(run.workspace_id), limits, run.label.summary),
+        RunInput(str(run.run_id), str(run.workspace_id), run.label.summary),
         id=names.run_workflow_id(run.run_id),
         task_queue=names.CORE_QUEUE,
         id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
@@ -59,7 +65,8 @@ async def start_run_workflow(client: Client, run: RunToStart, limits: DispatchLi
                 SearchAttributePair(RUN_STATUS, "accepted"),
             ]
         ),
-        static_summary=run.label.summary,
+        memo={LIMITS_MEMO: limits},
+        static_summary=" · ".join(filter(None, (summary, link))),
     )
 
 

@@ -27,10 +27,11 @@ log = structlog.get_logger(__name__)
 class RunStarter:
     """Starts the Temporal workflows of new runs in background tasks."""
 
-    def __init__(self, client: Client, pool: Pool, limits: DispatchLimits) -> None:
+    def __init__(self, client: Client, pool: Pool, limits: DispatchLimits, console_url: str) -> None:
         self._client = client
         self._pool = pool
         self._limits = limits
+        self._console_url = console_url
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start_soon(self, run: RunToStart) -> None:
@@ -54,7 +55,9 @@ class RunStarter:
             async with asyncio.timeout(START_TIMEOUT.total_seconds()):
                 async with self._pool.acquire() as conn:
                     label = await commands.get_run_label(conn, run.workspace_id, run.run_id)
-                await start_run_workflow(self._client, replace(run, label=label), self._limits)
+                await start_run_workflow(
+                    self._client, replace(run, label=label), self._limits, self._console_url
+                )
                 async with self._pool.acquire() as conn:
                     await commands.mark_started(conn, run.run_id)
         # A Temporal client that has never connected raises RuntimeError.

@@ -16,8 +16,9 @@ from temporalio.client import Client
 from benchmarks import docs, latency, publishing, registry, work_kinds
 from benchmarks.cost import Cost
 from benchmarks.installation import announce, describe_servers, open_installation
+from benchmarks.peers import chain
 from benchmarks.peers import work_kinds as recovery_kinds
-from benchmarks.peers.contenders import Contender, Registry, WorkQueue, open_peer
+from benchmarks.peers.contenders import Contender, Peer, Registry, WorkQueue, open_peer
 from benchmarks.peers.model import HELD_JOBS, RECOVERY_LIMIT_S, Comparison, System, Workload
 from benchmarks.waiting import wait_until
 from runlane.db.connection import open_pool
@@ -44,7 +45,7 @@ The registry and pgqueuer have several, because they differ by less than a share
 WARM_UP: Final = 0.1
 """The size of the unmeasured load that begins the turn of each system, relative to a measured one."""
 LATENCY_JOBS: Final = 50
-PARTS: Final = ("throughput", "latency", "recovery")
+PARTS: Final = ("throughput", "latency", "chain", "recovery")
 
 Contenders = Mapping[System, Contender]
 
@@ -52,7 +53,8 @@ Contenders = Mapping[System, Contender]
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="bench-peers",
-        description="Compare Runlane with other queues. A run without options also updates the docs.",
+        description="Compare Runlane with other queues. A run without options, or with just `--only chain`, "
+        "also updates the docs.",
     )
     systems, workloads = list(map(str, JOBS)), list(map(str, Workload))
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to run")
@@ -84,7 +86,8 @@ async def _open_contenders(
     contenders: dict[System, Contender] = {}
     for system in map(System, options.systems):
         if system is System.REGISTRY:
-            targets = await registry.make_targets(pool, platform.workspace_id, _jobs(system, options.scale))
+            count = 1 if options.only == ["chain"] else _jobs(system, options.scale)
+            targets = await registry.make_targets(pool, platform.workspace_id, count)
             client = await Client.connect(platform.settings.temporal_address)
             contenders[system] = Registry(platform, pool, http, client, targets)
         elif system is System.WORK:
@@ -121,6 +124,19 @@ async def _measure_latency(contenders: Contenders, options: argparse.Namespace, 
         p50, p99 = latency.percentiles(waits)
         results.latency_ms[system] = [round(p50, 1), round(p99, 1)]
         announce(f"Latency, {system}: p50 {p50:.1f} ms, p99 {p99:.1f} ms")
+
+
+async def _measure_chains(contenders: Contenders, options: argparse.Namespace, results: Comparison) -> None:
+    for system in filter(contenders.__contains__, chain.LABELS):
+        contender = contenders[system]
+        assert isinstance(contender, Registry | Peer)
+        async with contender.running(workers=1):
+            await contender.run_chains(1)
+            for number in range(1, options.rounds + 1):
+                cost = await contender.run_chains(max(1, round(chain.CHAINS * options.scale)))
+                results.chains.setdefault(system, []).append(cost)
+                announce(f"Round {number} of {options.rounds}, {chain.LABELS[system]}: {cost.line()}")
+    print(chain.table(asdict(results)))
 
 
 @asynccontextmanager
@@ -178,6 +194,8 @@ async def _compare(options: argparse.Namespace, results: Comparison) -> None:
             await _measure_throughput(contenders, options, results)
         if "latency" in options.only:
             await _measure_latency(contenders, options, results)
+        if "chain" in options.only:
+            await _measure_chains(contenders, options, results)
         if "recovery" in options.only:
             await _measure_recovery(contenders, results)
         announce("Stopping")
@@ -187,6 +205,7 @@ def main() -> None:
     parser = _parser()
     options = parser.parse_args()
     has_defaults = options == parser.parse_args([])
+    has_chains = has_defaults or options == parser.parse_args(["--only", "chain"])
     if options.smoke:
         options.rounds, options.scale = 1, 0.1
     results, is_complete = Comparison(_versions()), False
@@ -195,7 +214,9 @@ def main() -> None:
         is_complete = has_defaults
     finally:  # An interrupted comparison keeps the results that it has.
         publishing.save("peers", asdict(results), is_complete=is_complete)
-    if is_complete:
+    if has_chains:
+        chains = {name: asdict(results)[name] for name in ("versions", "servers", "chains")}
+        publishing.save("chain", chains, is_complete=True)
         docs.regenerate()
 
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 from urllib.parse import urlsplit, urlunsplit
 from uuid import UUID
@@ -14,6 +15,7 @@ import asyncpg
 import httpx2
 import orjson
 from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
 
 from benchmarks import cpu, latency, registry
 from benchmarks.cost import Cost, measure_cost, vacuum, wait_for_summaries, wait_until_drained
@@ -23,6 +25,7 @@ from benchmarks.peers.work_kinds import HOLD
 from benchmarks.waiting import wait_until
 from benchmarks.work_kinds import NOOP
 from runlane.cli.platform import Platform
+from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.work.enqueue import MAX_ITEMS_PER_REQUEST
 from runlane.work.states import runnable_sql, running_sql
@@ -92,6 +95,34 @@ class Registry(_Runlane):
         await wait_for_summaries(self.pool)
         await self._vacuum()
         return cost
+
+    async def run_chains(self, count: int) -> Cost:
+        steps = {
+            f"s{n}": {"run": "task:bench.step", "needs": [f"s{n - 1}"] if n else []}
+            for n in range(application.CHAIN_STEPS)
+        }
+
+        async def load() -> None:
+            for _ in range(count):
+                response = await self.http.post(
+                    "/v1/runs", json={"definition": {"name": "chain", "jobs": steps}}
+                )
+                await wait_until(partial(self._wait_for_run, response.raise_for_status().json()["run_id"]))
+            await wait_until_drained(self.pool)
+
+        await wait_until(lambda: self.pool.fetchval("SELECT true FROM work_kinds WHERE name = 'bench.step'"))
+        await wait_until_drained(self.pool)
+        return await measure_cost(self.pool, lambda: cpu.spent(self.platform.stack), count * len(steps), load)
+
+    async def _wait_for_run(self, run_id: str) -> bool:
+        """Wait for a run's workflow, which must complete. Return False at once if it has not started."""
+        try:
+            await self.client.get_workflow_handle(names.run_workflow_id(UUID(run_id))).result()
+        except RPCError as error:
+            if error.status is not RPCStatusCode.NOT_FOUND:
+                raise
+            return False
+        return True
 
     async def latencies_ms(self, jobs: int) -> list[float]:
         return [(await latency.time_run(self.http, self.pool, self.targets[0]))[0] for _ in range(jobs)]
@@ -216,6 +247,13 @@ class Peer:
             raise RuntimeError(f"{self._system} wrote {tuple(written)} rows instead of {expected}.")
         await vacuum(self._url)
         return cost
+
+    async def run_chains(self, count: int) -> Cost:
+        async def load() -> None:
+            for number in range(count):
+                await self._request("chain", number, number + 1)
+
+        return await measure_cost(self._pool, self._cpu, count * application.CHAIN_STEPS, load)
 
     async def latencies_ms(self, jobs: int) -> list[float]:
         await self._pool.execute("TRUNCATE starts")

@@ -60,6 +60,8 @@ class Comparison:
     recovery_s: dict[System, float | None] = field(default_factory=dict)
     """None if it took more than `RECOVERY_LIMIT_S`."""
     servers: list[str] = field(default_factory=list)
+    chains: dict[System, list[Cost]] = field(default_factory=dict)
+    """By round. These are recorded separately, so that they can be measured alone."""
 
     @classmethod
     def from_document(cls, document: Document) -> Self:

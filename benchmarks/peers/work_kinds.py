@@ -1,9 +1,9 @@
-"""The work kind of the recovery comparison, imported by handler processes."""
+"""The work kind of the recovery comparison and the task of the chain, imported by handler processes."""
 
 import asyncio
 from typing import Final
 
-from runlane_sdk import HandlerContext, Payload, WorkKind, handler
+from runlane_sdk import HandlerContext, Payload, WorkKind, handler, task
 
 HOLD: Final = WorkKind(name="hold", payload=Payload)
 
@@ -11,3 +11,8 @@ HOLD: Final = WorkKind(name="hold", payload=Payload)
 @handler(HOLD)
 async def hold(_context: HandlerContext[Payload]) -> None:
     await asyncio.sleep(600)
+
+
+@task(name="bench.step")
+async def step() -> None:
+    pass

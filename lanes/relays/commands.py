@@ -69,7 +69,7 @@ async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
         settings.session_database_url, size=3, name="runlane-commands", planner=STALL_SETTINGS
     )
     try:
-        await _relay(pool, client, settings.dispatch_limits, stop)
+        await _relay(pool, client, settings, stop)
     finally:
         await pool.close()
 
@@ -81,23 +81,25 @@ async def _connect(settings: Settings) -> Client:
         raise ConnectionError(f"Cannot connect to Temporal: {str(error)[:200]}") from error
 
 
-async def _relay(pool: Pool, client: Client, limits: DispatchLimits, stop: asyncio.Event) -> None:
+async def _relay(pool: Pool, client: Client, settings: Settings, stop: asyncio.Event) -> None:
     async def step() -> bool:
-        result = await relay_once(pool, client, limits)
+        result = await relay_once(pool, client, settings.dispatch_limits, settings.browser_url)
         health.report_progress("commands")
         return result.done > 0
 
     await run_on_notify(pool, names.COMMANDS_CHANNEL, step, POLL_INTERVAL, stop)
 
 
-async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> RelayResult:
+async def relay_once(
+    pool: Pool, client: Client, limits: DispatchLimits, console_url: str = ""
+) -> RelayResult:
     """Send one batch of commands to Temporal. Failed ones are retried later."""
     async with pool.acquire() as conn, conn.transaction():
         due = await commands.claim_due(conn, BATCH_SIZE, RELAYED_KINDS)
         plans = await schedules.lock_desired_schedules(
             conn, [item.schedule_id for item in due if item.schedule_id]
         )
-        context = _SendContext(client, limits, plans)
+        context = _SendContext(client, limits, console_url, plans)
         errors = await asyncio.gather(*(_send(context, command) for command in due))
         failed = {item.command_id: error for item, error in zip(due, errors, strict=True) if error}
         await commands.mark_done(conn, [item.command_id for item in due if item.command_id not in failed])
@@ -112,6 +114,7 @@ async def relay_once(pool: Pool, client: Client, limits: DispatchLimits) -> Rela
 class _SendContext:
     client: Client
     limits: DispatchLimits
+    console_url: str
     plans: Mapping[UUID, schedules.DesiredSchedule]
 
 
@@ -155,7 +158,7 @@ async def _call_temporal(context: _SendContext, command: TemporalCommand) -> Non
                 await terminate_if_stuck(client, run.run_id)
                 to_start = RunToStart(run.run_id, run.workspace_id, run.kind, run.label)
                 with tracing.resume_trace(str(command.payload.get("traceparent", ""))):
-                    await start_run_workflow(client, to_start, context.limits)
+                    await start_run_workflow(client, to_start, context.limits, context.console_url)
         case CommandKind.NUDGE:
             await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)
         case CommandKind.SCHEDULE:

@@ -14,7 +14,6 @@ import structlog
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
-from runlane.core.backoff import pause
 from runlane.db.connection import Pool
 from runlane.db.listener import run_on_notify
 from runlane.inventory.projects import membership
@@ -29,8 +28,11 @@ _ITEM_CANCELLED: Final = AuditContext(reason="Its work item was cancelled.")
 SCAN_EVENTS_POLL_INTERVAL: Final = timedelta(seconds=1)
 OPERATION_POLL_INTERVAL: Final = timedelta(seconds=10)
 """Polling picks up bulk operations that a crashed process left unfinished."""
-TASK_POLL_INTERVALS: Final = (timedelta(milliseconds=20), timedelta(seconds=1))
-"""While a task step is running: the interval after a change, and the longest that it grows to."""
+TASK_POLL_INTERVALS: Final = (timedelta(milliseconds=100), timedelta(seconds=1))
+"""While a task step is running: the interval after a change, and the longest that it grows to.
+
+New jobs and the ends of their items are announced. Polling finds the rest, such as a start or a lost worker.
+"""
 
 
 async def run_operations(pool: Pool, stop: asyncio.Event) -> None:
@@ -60,7 +62,7 @@ async def run_task_steps(pool: Pool, stop: asyncio.Event) -> None:
     shortest, longest = TASK_POLL_INTERVALS
     interval = shortest
 
-    async def step() -> bool:
+    async def step() -> bool | timedelta:
         nonlocal interval
         async with pool.acquire() as conn:
             if (steps := await task_jobs.find_steps(conn)) is None:
@@ -71,9 +73,8 @@ async def run_task_steps(pool: Pool, stop: asyncio.Event) -> None:
                         await task_jobs.advance_step(conn, run_id, step_id)
                     ).items():
                         await cancel.cancel_jobs(conn, workspace_id, job_ids, _ITEM_CANCELLED)
-        interval = shortest if steps else min(interval * 1.25, longest)
-        await pause(interval, stop)
-        return True
+        interval = shortest if steps else min(interval * 2, longest)
+        return interval
 
     await run_on_notify(pool, names.TASK_STEPS_CHANNEL, step, OPERATION_POLL_INTERVAL, stop)
 

@@ -119,12 +119,16 @@ async def _listen_until_lost(
 
 
 async def run_on_notify(
-    pool: Pool, channel: str, step: Callable[[], Awaitable[bool]], poll: timedelta, stop: asyncio.Event
+    pool: Pool,
+    channel: str,
+    step: Callable[[], Awaitable[bool | timedelta]],
+    poll: timedelta,
+    stop: asyncio.Event,
 ) -> None:
     """Call `step` after each PostgreSQL notification on `channel`, until `stop` is set.
 
     `step` is also called whenever the interval `poll` passes without a notification. If `step` returns True,
-    it is called again immediately.
+    it is called again immediately. If it returns an interval, that replaces `poll` once.
 
     Raises:
         ConnectionResetError: The listening connection was lost. The caller's supervisor restarts the task.
@@ -144,8 +148,8 @@ async def run_on_notify(
                 await _probe(conn, channel)
                 probed_at = clock()
             wake.clear()
-            has_more = await step()
+            result = await step()
             if lost.is_set():
                 raise ConnectionResetError(f"The connection listening on channel '{channel}' was lost.")
-            if not has_more:
-                await pause(poll, wake, stop)
+            if result is not True:
+                await pause(result or poll, wake, stop)

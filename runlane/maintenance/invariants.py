@@ -166,10 +166,11 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I4.failure_count",
-        f"A job's failure count equals its charged attempts and is at most {MAX_FAILURES}.",
+        f"A scan job's failure count equals its charged attempts and is at most {MAX_FAILURES}.",
         f"""
         SELECT j.id AS offender FROM jobs j
         LEFT JOIN job_attempts a ON a.job_id = j.id AND a.charged
+        WHERE j.work_item_id IS NULL
         GROUP BY j.id, j.failures
         HAVING j.failures > {MAX_FAILURES} OR j.failures <> count(a.job_id)
         """,

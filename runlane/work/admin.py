@@ -17,6 +17,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import work_attempts, work_item_details, work_items
 from runlane.work import events
+from runlane.work.completion import notify_runs
 from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.leases import expire_leases
 from runlane.work.model import AttemptOutcome, ItemSelector
@@ -43,7 +44,7 @@ WITH chosen AS MATERIALIZED (
   SET status = '{WorkStatus.CANCELLED}', ended_at = clock_timestamp(), lease_expires_at = NULL,
       reason = $reason
   FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
-  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, old.status AS before
+  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, w.label, old.status AS before
 )
 SELECT * FROM moved ORDER BY id
 """
@@ -95,6 +96,7 @@ async def cancel_items(
         )
         await query.execute(conn, select(func.pg_notify(names.WORK_STOPS_CHANNEL, "")))
     await conn.execute(NOTIFY_WORKERS)  # An item may have taken the key of one of these.
+    await notify_runs(conn, rows)
     cause = CAUSE_BULK if len(rows) > 1 else None
     item_events = [events.item_cancelled(row, audit, cause) for row in rows]
     await outbox.insert(conn, [*item_events, events.operator_acted(rows, AuditAction.WORK_CANCEL, audit)])

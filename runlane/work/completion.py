@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Final
 
 from runlane.bridge.bus import outbox
+from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.work import events
@@ -62,7 +63,7 @@ WITH moved AS (
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::jsonb[]) AS f (workspace_id, id, token, usage)
   WHERE w.workspace_id = f.workspace_id AND w.id = f.id AND w.lease_token = f.token
     AND {row_allows_sql(WorkVerb.COMPLETE)}
-  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, w.lease_token, f.usage,
+  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.epoch, w.lease_token, w.label, f.usage,
     old.status <> '{WorkStatus.RUNNING}' AS is_late
 ), noted AS (
   UPDATE work_attempts a
@@ -114,6 +115,7 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
     rows = await conn.fetch(_COMPLETE, workspaces, ids, tokens, usage)
     await sum_usage(conn, rows)
     await _release_dependents(conn, rows)
+    await notify_runs(conn, rows)
     await outbox.insert(conn, [events.item_done(row, is_late=row["is_late"]) for row in rows])
     is_late = {ClaimRef(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
     accepted = {report.ref: report for report in reports if report.ref in is_late}
@@ -128,6 +130,12 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
         return ReportResult(ref.id, outcome, enqueued=enqueued.get(ref, ()), is_repeat=ref not in accepted)
 
     return [result(ref) for ref in refs]
+
+
+async def notify_runs(conn: Connection, items: Sequence[Record]) -> None:
+    """Wake the task that copies items' outcomes to their jobs, if one of these items belongs to a run."""
+    if any((item["label"] or "").startswith(names.RUN_PREFIX) for item in items):
+        await conn.execute("SELECT pg_notify($1, '')", names.TASK_STEPS_CHANNEL)
 
 
 async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:

@@ -22,7 +22,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import work_dead_letters, work_items
 from runlane.work import events
-from runlane.work.completion import explain_rejections
+from runlane.work.completion import explain_rejections, notify_runs
 from runlane.work.leases import claim_arrays
 from runlane.work.model import (
     AttemptFailure,
@@ -61,7 +61,7 @@ WITH held AS MATERIALIZED (
       reason = CASE WHEN NOT h.is_repeated THEN h.reason END,
       ended_at = CASE WHEN NOT h.is_repeated THEN clock_timestamp() END
   FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
-  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.failures, w.epoch, w.run_after, w.reason,
+  RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.failures, w.epoch, w.run_after, w.reason, w.label,
     h.token, h.error, h.usage, h.is_repeated
 ), noted AS (
   UPDATE work_attempts a
@@ -99,6 +99,7 @@ async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) ->
         [clean_usage(report.usage) for report in failures],
     )
     await sum_usage(conn, rows)
+    await notify_runs(conn, rows)
     by_token = {report.ref.token: report for report in failures}
     await outbox.insert(conn, [_failure_event(row, by_token[row["token"]]) for row in rows])
     results = {}

@@ -132,7 +132,9 @@ async def show_job(context: Context, job_id: UUID) -> View:
         "Step": link_step(job.run_id, job.step_id),
         "Work item": id_link("/work-items", job.work_item_id),
         "Priority": humanize(list(Priority)[job.priority]),
-        "Retryable failures": f"{job.failures} of {MAX_FAILURES} allowed" if is_scan else None,
+        "Retryable failures": f"{job.failures} of {MAX_FAILURES} allowed"
+        if is_scan
+        else job.failures or None,
         "Created": job.created_at,
         "Finished": job.completed_at,
         "Rerun of": id_link("/jobs", job.retry_of),

@@ -25,6 +25,7 @@ EVENTS_PER_JOB: Final = 4
 """A job of the Runlane registry records five."""
 POOL_SIZE: Final = 10
 HOLD_S: Final = 600
+CHAIN_STEPS: Final = 20
 
 SCHEMA: Final = """
 CREATE TABLE results (job bigint PRIMARY KEY, body jsonb NOT NULL);
@@ -58,7 +59,10 @@ INSERT INTO starts VALUES ($1, $2, $3) RETURNING NOT EXISTS (SELECT FROM starts 
 
 
 class Job(TypedDict):
-    """`action` is `empty`, `write`, `record` (the start time) or `hold` (record it, and hang once)."""
+    """`action` is `empty`, `write`, `record` (the start time) or `hold` (record it, and hang once).
+
+    DBOS and Temporal also have `chain`, a workflow of `CHAIN_STEPS` empty steps.
+    """
 
     action: str
     number: int
@@ -115,6 +119,6 @@ async def _produce(producer: Producer) -> None:
         request, began = orjson.loads(line), time.perf_counter()
         action, now = request["action"], time.time()
         await producer.enqueue([Job(action=action, number=n, sent_at=now) for n in range(*request["range"])])
-        if action in ("empty", "write"):
+        if action in ("empty", "write", "chain"):
             await wait_until(producer.is_idle, began)
         report_ready()

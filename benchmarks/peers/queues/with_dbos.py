@@ -57,8 +57,13 @@ def _launch(name: str) -> None:
         re.sub(r"\$(\d)", r"%(\1)s", statement) for statement in (application.WRITE, application.RECORD_START)
     )
 
+    step = DBOS.step(name="step")(lambda: None)
+
     def handle(job: Job) -> None:
-        if job["action"] == "write":
+        if job["action"] == "chain":
+            for _ in range(application.CHAIN_STEPS):
+                step()
+        elif job["action"] == "write":
             with pool.connection() as conn:
                 conn.execute(write, {"1": job["number"]})
         elif job["action"] != "empty":

@@ -13,7 +13,14 @@ from temporalio import activity, workflow
 from temporalio.client import Client
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from benchmarks.peers.queues.application import TEMPORAL_VARIABLE, Job, main, open_handler, report_ready
+from benchmarks.peers.queues.application import (
+    CHAIN_STEPS,
+    TEMPORAL_VARIABLE,
+    Job,
+    main,
+    open_handler,
+    report_ready,
+)
 
 TASK_QUEUE: Final = "bench-peer"
 JOBS_PER_WORKFLOW: Final = 50
@@ -26,6 +33,10 @@ class Jobs:
     @workflow.run
     async def run(self, jobs: list[Job]) -> None:
         timeout = timedelta(hours=1)
+        if jobs[0]["action"] == "chain":
+            for _ in range(CHAIN_STEPS):
+                await workflow.execute_activity("step", start_to_close_timeout=timeout)
+            return
         await asyncio.gather(
             *(
                 workflow.execute_activity(
@@ -64,11 +75,15 @@ async def work(_name: str) -> None:
     async def run_job(job: Job) -> None:
         await handle(job)
 
+    @activity.defn(name="step")
+    async def run_step() -> None:
+        pass
+
     worker = Worker(
         await Client.connect(os.environ[TEMPORAL_VARIABLE]),
         task_queue=TASK_QUEUE,
         workflows=[Jobs],
-        activities=[run_job],
+        activities=[run_job, run_step],
         workflow_runner=UnsandboxedWorkflowRunner(),
     )
     report_ready()

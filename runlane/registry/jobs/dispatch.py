@@ -21,16 +21,13 @@ from runlane.db.connection import Connection, Record
 from runlane.registry.fleet import routing
 from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.fleet.routing import WORKSPACE_ONLY, ZONE_SQL, Routes, describe_unserved_zones
-from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, advance_control_job
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING, is_optional_sql
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.states import NO_WORKER
 from runlane.registry.lifecycle.step_graph import (
     BATCHES_PER_SLOT,
     LARGE_STEP,
-    WORKFLOW_TOOLSET,
     BatchLimits,
-    WorkflowTool,
     batch_size,
     min_batch_size,
 )
@@ -199,6 +196,8 @@ class DispatchRequest:
     """Maximum number of batches by step id. With 0, only the step's backlog is reported."""
     min_batch_size: int = 1
     max_batch_size: int = 100
+    other_reasons: list[str] = field(default_factory=list)
+    """Why the run's tasks, waits and approvals are blocked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -548,7 +547,6 @@ ORDER BY d.id
 # While the jobs of a step are still being created, the number of targets tells whether it will be large.
 _STEP = f"""
 SELECT s.tool_id, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch, t.large_max_batch,
-       s.task, s.warning,
        CASE WHEN s.admitted_at IS NOT NULL OR s.jobs_total > {LARGE_STEP} THEN s.jobs_total
             ELSE (SELECT greatest(count(*), s.jobs_total)
                   FROM (SELECT FROM run_targets WHERE run_id = $1 LIMIT {LARGE_STEP + 1}) r)
@@ -617,8 +615,8 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
     dispatches = [Dispatch(*row) for row in repeated]
     steps: list[StepBacklog] = []
     slots: dict[str, int] = {}
-    blocked: set[str] = set()
-    stored_reason: str | None = None
+    blocked = set(call.other_reasons)
+    stored_reason: str | None = ""
     for step_id, capacity in call.max_batches.items():
         step = await conn.fetchrow(_STEP, call.run_id, step_id, call.owner, call.workflow_id)
         if step is None or step["is_closed"]:
@@ -633,8 +631,6 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
             is_live = await has_live_jobs(conn, call.run_id, step_id)
             backlog = StepBacklog(step_id, is_live=is_live, next_due_s=PAUSED_RECHECK_S if is_live else None)
             reasons = ["paused" if step["is_paused"] else describe_disabled_tool(step["tool_id"])]
-        elif step["toolset"] == WORKFLOW_TOOLSET:
-            backlog, reasons = await _check_workflow_step(conn, call.run_id, step_id, step)
         else:
             reasons = []
             if step["has_windows"]:
@@ -650,28 +646,21 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
                 reasons += selector.wait_reasons
         steps.append(backlog)
         blocked.update(reasons if backlog.is_live else ())
-    reason = "; ".join(sorted(blocked)) or None
+    reason = join_reasons(blocked)
     if reason != stored_reason:
-        await conn.execute(_SET_BLOCKED_REASON, call.run_id, reason)
+        await set_blocked_reason(conn, call.run_id, reason)
     return DispatchResult(
         is_closed=False, dispatches=dispatches, steps=steps, worker_slots=slots, blocked_reason=reason
     )
 
 
-async def _check_workflow_step(
-    conn: Connection, run_id: UUID, step_id: str, step: Record
-) -> tuple[StepBacklog, list[str]]:
-    """Return the backlog of a task, wait or approval step, and what it needs from a person."""
-    if step["task"]:
-        is_live = await has_live_jobs(conn, run_id, step_id)
-        reasons = [f"task {step['task']}: {step['warning']}"] if step["warning"] else []
-        return StepBacklog(step_id, is_live), reasons
-    # Waiting could deadlock with a cancellation, because this call may have locked other steps' jobs.
-    job = await advance_control_job(conn, run_id, step_id, skip_locked=True)
-    is_live = job is not None or await has_live_jobs(conn, run_id, step_id)
-    reasons = [f"step {step_id} {AWAITS_APPROVAL}"] if step["tool_id"] == WorkflowTool.APPROVAL else []
-    left_s = job[1] if job else LOCKED_RECHECK_S
-    return StepBacklog(step_id, is_live, next_due_s=left_s if is_live else None), reasons
+def join_reasons(reasons: Iterable[str]) -> str | None:
+    """Return a run's `blocked_reason`."""
+    return "; ".join(sorted(set(reasons))) or None
+
+
+async def set_blocked_reason(conn: Connection, run_id: UUID, reason: str | None) -> None:
+    await conn.execute(_SET_BLOCKED_REASON, run_id, reason)
 
 
 async def _create_dispatches(

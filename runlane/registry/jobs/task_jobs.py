@@ -21,7 +21,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import jobs, run_steps, work_items
 from runlane.registry.definitions.model import Definition
-from runlane.registry.jobs.workflow_jobs import TASK_FAILED, JobEnding, end_jobs, start_jobs
+from runlane.registry.jobs.workflow_jobs import TASK_FAILED, JobEnding, copy_attempts, end_jobs, start_jobs
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.registry.policies.pauses import is_paused_sql
@@ -44,7 +44,7 @@ _IN_STEP: Final = f"j.run_id = s.run_id AND j.step_id = s.step_id AND j.{LIVE_JO
 _CHANGED: Final = f"""
 FROM jobs j, {lookup_sql("work_items", "workspace_id = j.workspace_id AND id = j.work_item_id")} w
 WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL
-  AND (w.ended_at IS NOT NULL OR j.status = {PENDING} AND w.attempt > 0)"""
+  AND (w.ended_at IS NOT NULL OR w.attempt > j.attempt OR w.failures > j.failures)"""
 
 _FREE: Final = f"""CASE WHEN {is_paused_sql("s.workspace_id", "s.run_id", "'workflow'")} OR EXISTS (
     SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.status = '{JobStatus.CANCELLED}'
@@ -76,7 +76,8 @@ _LOCK_CHANGED: Final = f"""
 SELECT c.*, coalesce(d.result, a.details -> 'result')::text AS result,
   coalesce(d.last_error, a.details ->> 'last_error', c.reason) AS error
 FROM run_steps s CROSS JOIN LATERAL (
-  SELECT j.id, j.work_item_id, w.status, w.attempt, w.reason {_CHANGED} FOR UPDATE OF j SKIP LOCKED) c
+  SELECT j.id, j.work_item_id, j.attempt > 0 AS is_started, w.status, w.attempt, w.failures, w.reason
+  {_CHANGED} FOR UPDATE OF j SKIP LOCKED) c
 LEFT JOIN
   {lookup_sql("work_item_details", "(workspace_id, item_id) = (s.workspace_id, c.work_item_id)")} d ON true
 LEFT JOIN
@@ -170,7 +171,8 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUI
     if not (step := await conn.fetchrow(_LOCK_STEP, run_id, step_id)):
         return {}
     changed = await conn.fetch(_LOCK_CHANGED, run_id, step_id)
-    await start_jobs(conn, [row["id"] for row in changed if row["attempt"]])
+    await start_jobs(conn, [row["id"] for row in changed if row["attempt"] and not row["is_started"]])
+    await copy_attempts(conn, [row["id"] for row in changed if row["attempt"] > 1 or row["failures"]])
     endings = [
         JobEnding(row["id"], None, "", row["result"], row["attempt"])
         if row["status"] == WorkStatus.DONE

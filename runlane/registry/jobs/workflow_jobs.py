@@ -23,6 +23,7 @@ from runlane.registry.lifecycle.guards import LIVE_JOB, job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, JobStatus, JobVerb
 from runlane.registry.lifecycle.step_graph import WorkflowTool
 from runlane.scanning.tools.outcomes import Outcome
+from runlane.work.model import AttemptOutcome
 
 TASK_FAILED: Final = "task_failed"
 REFUSED: Final = "refused"
@@ -45,7 +46,7 @@ class JobEnding:
     attempt: int = 1
 
 
-_RETURNING: Final = "RETURNING jobs.id, workspace_id, run_id, step_id, tool_id, jobs.attempt"
+_RETURNING: Final = "RETURNING jobs.id, workspace_id, run_id, step_id, tool_id, jobs.attempt, jobs.failures"
 
 _START: Final = f"""
 UPDATE jobs SET status = '{JOBS.target_status(JobVerb.CLAIM)}', attempt = 1, picked_at = clock_timestamp(),
@@ -64,6 +65,22 @@ WHERE jobs.id = e.id AND jobs.id = ANY ($1) AND {job_allows_sql(JobVerb.COMPLETE
 {_RETURNING}
 """
 
+# Returns the attempts that have been retried since the previous copy.
+_COPY_ATTEMPTS: Final = f"""
+WITH copied AS (
+  UPDATE jobs j SET (attempt, failures, due_at) = (
+    SELECT attempt, greatest(failures, j.failures), run_after FROM work_items
+    WHERE workspace_id = j.workspace_id AND id = j.work_item_id)
+  WHERE id = ANY ($1::uuid[])
+  RETURNING id, workspace_id, run_id, step_id, tool_id, work_item_id, due_at, old.failures AS known,
+    new.failures AS current
+)
+SELECT c.*, a.attempt, a.failures FROM copied c, LATERAL (
+  SELECT attempt, row_number() OVER (ORDER BY attempt) AS failures FROM work_attempts
+  WHERE workspace_id = c.workspace_id AND item_id = c.work_item_id AND outcome = '{AttemptOutcome.RETRIED}') a
+WHERE a.failures > c.known AND a.failures <= c.current ORDER BY c.id, a.attempt
+"""
+
 _LOG_ERROR: Final = f"""
 INSERT INTO job_error_logs (workspace_id, job_id, attempt, outcome, message, digest)
 VALUES ($1, $2, $3, '{Outcome.FATAL}', $4, $5)
@@ -80,39 +97,50 @@ _SECONDS_LEFT: Final = "SELECT extract(epoch FROM due_at - clock_timestamp())::f
 
 async def start_jobs(conn: Connection, job_ids: Sequence[UUID], duration: timedelta = timedelta(0)) -> None:
     """Mark the pending jobs among locked ones as in progress, and as due after `duration`."""
-    rows = await conn.fetch(_START, job_ids, duration)
+    rows = await conn.fetch(_START, job_ids, duration) if job_ids else []
     await outbox.insert(conn, [_build_event(EVENT_CATALOG.job.started, row, worker_id=None) for row in rows])
+
+
+async def copy_attempts(conn: Connection, job_ids: Sequence[UUID]) -> None:
+    """Copy the attempts and failures of work items to their locked jobs, and emit `job.retried` per retry."""
+    rows = await conn.fetch(_COPY_ATTEMPTS, job_ids) if job_ids else []
+    details = {"error_code": Outcome.TOOL_FAILED.value, "retry_job_id": None}
+    leaf = EVENT_CATALOG.job.retried
+    events = [
+        _build_event(leaf, row, failures=row["failures"], due_at=row["due_at"].isoformat(), **details)
+        for row in rows
+    ]
+    await outbox.insert(conn, events)
 
 
 async def end_jobs(conn: Connection, endings: Sequence[JobEnding]) -> None:
     """Complete or fail locked jobs. One that has already ended is left as it is."""
+    if not endings:
+        return
     by_id = {each.job_id: each for each in endings}
     await start_jobs(conn, list(by_id))
     columns = ([getattr(each, name) for each in endings] for name in ("reason", "result", "attempt"))
     events, errors = [], []
     for row in await conn.fetch(_END, list(by_id), *columns):
         if reason := (ending := by_id[row["id"]]).reason:
-            details = {"reason": reason, "error_code": Outcome.FATAL.value, "failures": 0}
+            details = {"reason": reason, "error_code": Outcome.FATAL.value, "failures": row["failures"]}
             events.append(_build_event(EVENT_CATALOG.job.failed, row, **details))
             digest = hashlib.sha256(ending.error.encode()).digest()
             errors.append((row["workspace_id"], row["id"], row["attempt"], ending.error, digest))
         else:
             events.append(_build_event(EVENT_CATALOG.job.completed, row, records=0, quarantined=0, new=0))
-    await conn.executemany(_LOG_ERROR, errors)
+    if errors:
+        await conn.executemany(_LOG_ERROR, errors)
     await outbox.insert(conn, events)
 
 
-async def advance_control_job(
-    conn: Connection, run_id: UUID, step_id: str, *, skip_locked: bool = False
-) -> tuple[UUID, float] | None:
+async def advance_control_job(conn: Connection, run_id: UUID, step_id: str) -> tuple[UUID, float] | None:
     """Lock the job of a wait or an approval, start its clock, and end it if its time has come. Idempotent.
 
     Returns:
-        The job's id and the seconds that it has left, or None if the step has no unfinished job. With
-        `skip_locked`, also None if another transaction has locked it.
+        The job's id and the seconds that it has left, or None if the step has no unfinished job.
     """
-    statement = _LOCK_CONTROL_JOB + ("SKIP LOCKED" if skip_locked else "")
-    if not (job := await conn.fetchrow(statement, run_id, step_id)):
+    if not (job := await conn.fetchrow(_LOCK_CONTROL_JOB, run_id, step_id)):
         return None
     if job["tool_id"] == WorkflowTool.WAIT:
         duration, ending = WaitOptions.model_validate(job["config"]).duration, JobEnding(job["id"])

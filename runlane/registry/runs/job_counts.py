@@ -18,6 +18,7 @@ from runlane.registry.jobs.finalization import FinalizedAttempt
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import Step
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS
 from runlane.scanning.tools.outcomes import Outcome
 
@@ -69,6 +70,11 @@ FROM jobs j CROSS JOIN LATERAL (
 WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.step_id = ANY($step_ids::text[])
   AND j.failures + j.free_attempts > 0
 GROUP BY 1, 2, 3
+UNION ALL
+SELECT j.step_id, '{RETRIED}', NULL, sum(j.attempt - 1), '' FROM jobs j
+WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.step_id = ANY($step_ids::text[])
+  AND j.work_item_id IS NOT NULL AND j.attempt > 1
+GROUP BY 1
 """
 
 
@@ -91,6 +97,16 @@ class JobCount:
         text = f"{self.count:,} {retries if self.outcome == RETRIED else self.outcome}"
         reason = f"the task raised {self.cause}" if self.cause else _REASONS.get(self.reason)
         return f"{text} ({reason[0].lower()}{reason[1:]})" if reason else text
+
+
+def describe_jobs(step_id: str, counts: Iterable[JobCount]) -> str:
+    """Return a text such as "3 completed, 1 retry (the tool failed)", or "" if the step has no counts."""
+    return ", ".join(item.describe() for item in counts if item.step_id == step_id)
+
+
+def describe_step(step: Step, counts: Iterable[JobCount]) -> str:
+    jobs = describe_jobs(step.step_id, counts)
+    return f"Step {step.step_id} ({step.run}) {step.status}." + (f" Jobs: {jobs}." if jobs else "")
 
 
 def sum_counts(counts: Iterable[JobCount]) -> list[JobCount]:

@@ -49,7 +49,6 @@ class RunState:
 
     run_id: UUID
     workspace_id: UUID
-    name: str
     status: RunStatus
     is_closed: bool
     steps: list[Step] = field(default_factory=list)
@@ -177,7 +176,7 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
         if run.kind != names.TASKS_KIND:
             await run_events.queue_scan_events(conn, run.workspace_id, run_id, is_start=True)
         return await _read_state(conn, run_id, orphans=[], slow=[])
-    await conn.execute(_CLEAR_NUDGE, names.run_workflow_id(run_id), run_id)
+    await clear_nudge(conn, run_id, names.run_workflow_id(run_id))
     is_live = _is_live_job(run_id)
     unclaimed = (is_live, status_in(jobs, JobStatus.PENDING), jobs.c.dispatch_id.is_not(None))
     await query.execute(conn, update(jobs).where(*unclaimed).values(dispatch_id=None))
@@ -213,24 +212,35 @@ async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunSta
     The result's `orphans` field lists the batches that the workflow should stop waiting for. Each of them has
     lost its worker or has no unfinished jobs left.
     """
+    await clear_nudge(conn, run_id, workflow_id)
+    return await _read_state(conn, run_id, *await find_late_batches(conn, run_id, workflow_id))
+
+
+async def clear_nudge(conn: Connection, run_id: UUID, workflow_id: str) -> None:
+    """Let the next change send a nudge again. The caller then reads the state in the same transaction."""
     await conn.execute(_CLEAR_NUDGE, workflow_id, run_id)
+
+
+async def find_late_batches(
+    conn: Connection, run_id: UUID, workflow_id: str
+) -> tuple[list[UUID], list[UUID]]:
+    """Return the `orphans` and the `slow` batches of a workflow. See `RunState`."""
     orphans = await query.fetch_values(conn, _ABANDONED_DISPATCHES, run_id, workflow_id)
     orphans += await query.fetch_values(conn, _EMPTY_DISPATCHES, run_id, workflow_id)
     slow = await list_slow_batches(conn, run_id, workflow_id)
-    return await _read_state(conn, run_id, orphans, [batch for batch in slow if batch not in orphans])
+    return orphans, [batch for batch in slow if batch not in orphans]
 
 
 async def pass_hosts_on(conn: Connection, run_id: UUID) -> tuple[host_flow.FlowResult, list[Step]]:
     """Admit the hosts that are ready for their next steps. Also return the run's steps afterwards."""
     await admission.lock_admission(conn, run_id)
     await query.execute(conn, _SELECT_RUN.with_for_update(read=True), run_id=run_id)
-    steps = await query.fetch_all(conn, _SELECT_STEPS, Step, run_id=run_id)
-    result = await host_flow.pass_hosts_on(conn, run_id, steps)
-    return result, await query.fetch_all(conn, _SELECT_STEPS, Step, run_id=run_id)
+    result = await host_flow.pass_hosts_on(conn, run_id, await read_steps(conn, run_id))
+    return result, await read_steps(conn, run_id)
 
 
-async def is_task_step(conn: Connection, run_id: UUID, step_id: str) -> bool:
-    return await query.exists(conn, run_steps, is_step(run_id, step_id), run_steps.c.task.is_not(None))
+async def read_steps(conn: Connection, run_id: UUID) -> list[Step]:
+    return await query.fetch_all(conn, _SELECT_STEPS, Step, run_id=run_id)
 
 
 async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus:
@@ -332,9 +342,9 @@ async def _get_run(conn: Connection, run_id: UUID) -> _RunRow:
 
 async def _read_state(conn: Connection, run_id: UUID, orphans: list[UUID], slow: list[UUID]) -> RunState:
     run = await _get_run(conn, run_id)
-    steps = await query.fetch_all(conn, _SELECT_STEPS, Step, run_id=run_id)
+    steps = await read_steps(conn, run_id)
     is_closed = run.status in RUNS.terminal
-    return RunState(run_id, run.workspace_id, run.name, run.status, is_closed, steps, orphans, slow)
+    return RunState(run_id, run.workspace_id, run.status, is_closed, steps, orphans, slow)
 
 
 def _run_event(leaf: Leaf[RunPayload], run: _RunRow) -> Envelope:

@@ -5,19 +5,19 @@ import re
 import struct
 import zlib
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
-from itertools import count
+from dataclasses import dataclass, replace
+from itertools import count, takewhile
 from typing import Any, Final
 from uuid import UUID
 
-from activities.runs import CloseRunInput, RunActivities, StepRef
+from activities.runs import AdvanceInput, RunActivities
 from runlane.bridge.bus import audit_log, checkpoints, outbox
 from runlane.bridge.events import EVENT_POLICY
 from runlane.core import names
 from runlane.inventory.statistics.model import PROJECTED_EVENTS
 from runlane.registry.jobs.dispatch import DispatchRequest
 from runlane.registry.jobs.finalization import BatchEnding
-from runlane.registry.runs.service import adopt_run
+from runlane.registry.runs.advance import AdvanceRequest
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.workspaces import members
 from tests.support.api_harness import ApiHarness, Caller
@@ -190,16 +190,12 @@ class FakeScanner:
     async def run(self, run_id: str, steps: Collection[str]) -> None:
         """Finish `steps`. Then open the next step, or complete the run if there is none."""
         activities = RunActivities(self.api.pool, heartbeat_s=30)
-        async with self.api.pool.acquire() as conn, conn.transaction():
-            await adopt_run(conn, UUID(run_id), OWNER)
-        for step in STEPS:
-            await activities.open_step(StepRef(run_id, step))
-            await activities.admit_chunk(StepRef(run_id, step))
-            if step not in steps:
-                return
+        request = AdvanceRequest(UUID(run_id), OWNER.workflow_run_id)
+        await activities.advance_run(AdvanceInput(request, started_at=OWNER.started_at))
+        for step in takewhile(steps.__contains__, STEPS):
             await self.run_jobs(activities, UUID(run_id), step)
-            assert await activities.close_step(StepRef(run_id, step)) == "completed", step
-        await activities.close_run(CloseRunInput(run_id, "complete"))
+            view = await activities.advance_run(AdvanceInput(replace(request, drained=[step])))
+            assert {each.step_id: each.status for each in view.steps}[step] == "completed", step
 
     async def run_jobs(self, activities: RunActivities, run_id: UUID, step: str) -> None:
         worker = self.worker

@@ -16,7 +16,7 @@ from runlane.work.applications import mark_stopped, register_kinds
 from runlane_sdk import Client
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.registry.run_harness import RunHarness
-from tests.support.registry.task_steps import KINDS, Runs, define, echo, fake_queue_worker, lanes
+from tests.support.registry.task_steps import KINDS, Runs, echo, fake_queue_worker, lanes
 from tests.support.waiting import WAIT_S, until
 from tests.support.work import step_tasks
 from tests.support.work.work_runner_harness import queue_worker
@@ -171,7 +171,7 @@ async def test_refusal_runs_only_the_clean_up_and_no_rerun_gets_past_it(runs: Ru
     assert await runs.harness.value(audited) == ["step.refuse", "step.approve"]
     history = await runs.harness.handle(UUID(first)).fetch_history()
     scheduled = (e for e in history.events if e.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED)
-    assert {"step/build", "step/gate"} <= {
+    assert {"step/gate", "step/unlock"} <= {
         e.activity_task_scheduled_event_attributes.activity_id for e in scheduled
     }
 
@@ -192,18 +192,6 @@ async def test_run_says_that_its_task_has_no_worker_and_survives_its_workflow(ru
     waited = "SELECT completed_at - picked_at >= '1 s' FROM jobs WHERE step_id = 'pause'"
     assert await runs.harness.value(waited)
     assert await runs.harness.value("SELECT count(*) FROM work_items") == 1
-
-
-@pytest.mark.slow
-async def test_dispatch_does_not_wait_for_a_locked_job_and_comes_back_to_it(runs: Runs) -> None:
-    run_id = await runs.harness.begin(define(pause={"run": "wait", "config": {"duration": "1s"}}))
-
-    async with runs.api.pool.acquire() as conn, conn.transaction():
-        await conn.execute("SELECT FROM jobs FOR UPDATE")
-        await runs.harness.relay()
-        await runs.harness.until_timer(run_id)
-
-    assert await runs.finish(str(run_id)) == ("completed", {"pause": "completed"})
 
 
 @pytest.mark.slow

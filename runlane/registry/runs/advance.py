@@ -1,0 +1,187 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The transaction that moves a run forward: it ends, skips and starts steps, and ends the run.
+
+`step_graph` makes each decision from the stored state while the run is locked. A run's workflow only chooses
+when to call. Lock order: admission, run, steps, jobs.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection, Record
+from runlane.db.crud import require_found
+from runlane.registry.jobs import admission, dispatch
+from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, advance_control_job
+from runlane.registry.lifecycle.states import RUNS, RunStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import (
+    WORKFLOW_TOOLSET,
+    Step,
+    WorkflowTool,
+    decide_run_end,
+    ready_steps,
+    unreachable_steps,
+)
+from runlane.registry.policies.pauses import is_paused_sql
+from runlane.registry.runs import service
+
+_LOCK_RUN: Final = f"""
+SELECT h.id, h.workspace_id, h.status, h.owner, h.blocked_reason,
+  {is_paused_sql("h.workspace_id", "h.id", f"'{WORKFLOW_TOOLSET}'")} AS is_paused
+FROM job_histories h WHERE h.id = $1 FOR NO KEY UPDATE
+"""
+
+_WARNING: Final = "SELECT warning FROM run_steps WHERE run_id = $1 AND step_id = $2"
+
+
+@dataclass(frozen=True, slots=True)
+class AdvanceRequest:
+    run_id: UUID
+    owner: str
+    """Temporal's id of the calling workflow execution."""
+    drained: list[str] = field(default_factory=list)
+    """The scan steps that may end. The others could still get hosts, although they have no work now."""
+    admitting: list[str] = field(default_factory=list)
+    """The steps whose jobs another activity is creating."""
+    is_idle: bool = True
+    """Whether the workflow has no batches or shards left, so that the run may end."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deadline:
+    """A time at which the run must be advanced again. Its label stays the same until it has passed."""
+
+    label: str
+    seconds: float
+
+
+@dataclass(slots=True)
+class AdvanceResult:
+    workspace_id: UUID
+    status: RunStatus
+    steps: list[Step]
+    is_superseded: bool = False
+    """Another workflow execution controls the run, so nothing was changed."""
+    needs_exposures: bool = False
+    """The next change is waiting for a call with `has_exposures`."""
+    deadlines: list[Deadline] = field(default_factory=list)
+    blocked_reasons: list[str] = field(default_factory=list)
+    """Why task, wait and approval steps are waiting. `dispatch` finds the reasons of scan steps."""
+
+
+async def advance_run(
+    conn: Connection, request: AdvanceRequest, *, has_exposures: bool = False
+) -> AdvanceResult:
+    """Make every change to a run's steps that is possible now, and return the new state. Idempotent.
+
+    A step that starts gets its first chunk of jobs. If `is_admitted` stays False, the caller adds the rest.
+
+    Tasks and the report of an ended run must see the exposures of the scans before them. So in a run that
+    scans, no task starts and the run does not end unless the caller has just refreshed the exposures and
+    passes `has_exposures`.
+
+    Raises:
+        NotFound: `run.not_found`.
+    """
+    await admission.lock_admission(conn, request.run_id)
+    run = require_found(await conn.fetchrow(_LOCK_RUN, request.run_id), "run", request.run_id)
+    steps = await service.read_steps(conn, request.run_id)
+    result = AdvanceResult(
+        run["workspace_id"], RunStatus(run["status"]), steps, run["owner"] != request.owner
+    )
+    if not result.is_superseded and result.status not in RUNS.terminal:
+        await _Advance(conn, request, run, result, has_exposures=has_exposures).run()
+    return result
+
+
+class _Advance:
+    def __init__(
+        self,
+        conn: Connection,
+        request: AdvanceRequest,
+        run: Record,
+        result: AdvanceResult,
+        *,
+        has_exposures: bool,
+    ) -> None:
+        self._conn = conn
+        self._request = request
+        self._run_id = request.run_id
+        self._run = run
+        self._result = result
+        self._lacks_exposures = not has_exposures and any(step.is_scan for step in result.steps)
+        self._checked: set[str] = set()
+        self._jobs_left = admission.CHUNK_SIZE
+        """How many more jobs may be created while the run is locked."""
+
+    async def run(self) -> None:
+        result = self._result
+        while await self._skip_or_start() or await self._admit(self._running) or await self._end_steps():
+            result.steps = await service.read_steps(self._conn, self._run_id)
+        if (verb := decide_run_end(result.steps)) and self._request.is_idle:
+            if self._lacks_exposures:
+                result.needs_exposures = True
+            else:  # It stays open while a cancelled step has live jobs. The bulk operation then nudges it.
+                result.status = await service.close_run(self._conn, self._run_id, verb)
+        reason = dispatch.join_reasons(result.blocked_reasons)
+        if reason != self._run["blocked_reason"] and not any(step.is_scan for step in self._running):
+            await dispatch.set_blocked_reason(self._conn, self._run_id, reason)
+
+    @property
+    def _running(self) -> Sequence[Step]:
+        return [step for step in self._result.steps if step.status is StepStatus.RUNNING]
+
+    async def _skip_or_start(self) -> bool:
+        if unreachable := unreachable_steps(self._result.steps):
+            await service.skip_steps(self._conn, self._run_id, [step.step_id for step in unreachable])
+            return True
+        ready = ready_steps(self._result.steps)
+        if self._lacks_exposures and any(step.task for step in ready):
+            self._result.needs_exposures = True
+            return False
+        for step in ready:
+            await admission.open_step(self._conn, self._run_id, step.step_id)
+        await self._admit(ready)
+        return bool(ready)
+
+    async def _admit(self, steps: Sequence[Step]) -> bool:
+        has_changed = False
+        for step in steps:
+            is_taken = step.is_admitted or step.is_flowing or step.step_id in self._request.admitting
+            if not is_taken and self._jobs_left > 0:
+                chunk = await admission.admit_chunk(self._conn, self._run_id, step.step_id)
+                self._jobs_left = self._jobs_left - max(1, chunk.jobs) if chunk.is_done else 0
+                has_changed = True
+        return has_changed
+
+    async def _end_steps(self) -> bool:
+        """End the running steps whose jobs have all ended. Each is checked once."""
+        has_changed = False
+        for step in self._running:
+            if step.is_admitted and step.step_id not in self._checked:
+                self._checked.add(step.step_id)
+                if step.step_id in self._request.drained if step.is_scan else await self._is_over(step):
+                    await service.close_step(self._conn, self._run_id, step.step_id)
+                    has_changed = True
+        return has_changed
+
+    async def _is_over(self, step: Step) -> bool:
+        """Return whether a task, wait or approval has ended. If not, note what it is waiting for."""
+        conn, step_id, result = self._conn, step.step_id, self._result
+        if not await dispatch.has_live_jobs(conn, self._run_id, step_id):
+            return True
+        if self._run["is_paused"]:
+            result.blocked_reasons.append("paused")
+            result.deadlines.append(Deadline("Wait until the pause ends", dispatch.PAUSED_RECHECK_S))
+        elif step.task:
+            if warning := await conn.fetchval(_WARNING, self._run_id, step_id):
+                result.blocked_reasons.append(f"task {step.task}: {warning}")
+        elif not (job := await advance_control_job(conn, self._run_id, step_id)):
+            return True
+        elif step.tool_id == WorkflowTool.APPROVAL:
+            result.blocked_reasons.append(f"step {step_id} {AWAITS_APPROVAL}")
+            result.deadlines.append(Deadline(f"Timeout of step {step_id}", job[1]))
+        else:
+            result.deadlines.append(Deadline(f"End of step {step_id}", job[1]))
+        return False

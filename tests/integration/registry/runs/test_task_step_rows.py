@@ -1,0 +1,206 @@
+"""How task steps appear in Temporal's UI, and how they hear of their work items."""
+
+import json
+from collections import Counter
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+import pytest
+from temporalio.api.history.v1 import HistoryEvent
+
+from activities import runs as run_activities
+from lanes.relays.commands import relay_once
+from lanes.tasks import backlogs
+from runlane.work.applications import register_kinds
+from runlane.work.claims import claim_items
+from runlane.work.model import ClaimRef, WorkClaimRequest
+from tests.support.bus.event_bus import running
+from tests.support.registry.run_harness import RunHarness
+from tests.support.registry.task_steps import KINDS, define, echo, fake_queue_worker, lanes
+from tests.support.work.work_queue_harness import QueueHarness
+from workflows.run import JOB_RETRIES
+
+pytestmark = pytest.mark.integration
+
+STEPS = 20
+MAX_EVENTS_PER_STEP = 12
+MAX_OTHER_ROWS_PER_STEP = 3
+PAYLOAD = "a customer's address"
+_ROW_KINDS = ("activity_task_scheduled", "marker_recorded", "timer_started", "workflow_execution_signaled")
+
+
+def build_chain(count: int) -> dict[str, Any]:
+    return {f"s{n}": echo(*([f"s{n - 1}"] if n else []), value=PAYLOAD) for n in range(count)}
+
+
+def get_kind(event: HistoryEvent) -> str:
+    return str(event.WhichOneof("attributes")).removesuffix("_event_attributes")
+
+
+def read_rows(events: list[HistoryEvent]) -> list[tuple[str, str, str]]:
+    """Return the label, the kind of ending and the result or error of each activity, in order."""
+    rows = {}
+    for event in events:
+        kind, details = get_kind(event), getattr(event, str(event.WhichOneof("attributes")))
+        if kind == "activity_task_scheduled":
+            rows[event.event_id] = (json.loads(event.user_metadata.summary.data), "open", "")
+        elif kind in ("activity_task_completed", "activity_task_failed", "activity_task_canceled"):
+            label, ending = rows[details.scheduled_event_id][0], kind.removeprefix("activity_task_")
+            text = details.failure.message if ending == "failed" else ""
+            if ending == "completed":
+                text = json.loads(details.result.payloads[0].data or "null") or ""
+            rows[details.scheduled_event_id] = (label, ending, text)
+    return list(rows.values())
+
+
+async def read_events(harness: RunHarness, run_id: UUID) -> list[HistoryEvent]:
+    return list((await harness.handle(run_id).fetch_history()).events)
+
+
+async def register_tasks(harness: RunHarness) -> None:
+    async with harness.pool.acquire() as conn, conn.transaction():
+        await register_kinds(conn, KINDS, "test")
+
+
+async def claim(harness: RunHarness) -> ClaimRef:
+    await harness.until("SELECT true FROM work_items WHERE status = 'runnable'")
+    request = WorkClaimRequest("test", {"general": 1}, {each.name: timedelta(minutes=5) for each in KINDS})
+    async with harness.pool.acquire() as conn, conn.transaction():
+        return (await claim_items(conn, request))[0].ref
+
+
+@pytest.mark.slow
+async def test_step_of_a_chain_is_one_row_and_few_events(run_harness: RunHarness) -> None:
+    chain = build_chain(STEPS)
+    async with fake_queue_worker(run_harness):
+        run_id = await run_harness.start(define(**chain))
+        await run_harness.until("SELECT status = 'running' FROM job_histories")
+        async with lanes(run_harness):
+            await run_harness.wait_for_result(run_id)
+
+    events = await read_events(run_harness, run_id)
+    kinds = Counter(map(get_kind, events))
+    assert read_rows(events) == [
+        (
+            f"{step}: task:steps.echo",
+            "completed",
+            f"Step {step} (task:steps.echo) completed. Jobs: 1 completed.",
+        )
+        for step in chain
+    ]
+    assert len(events) <= MAX_EVENTS_PER_STEP * STEPS
+    assert sum(kinds[kind] for kind in _ROW_KINDS) - STEPS <= MAX_OTHER_ROWS_PER_STEP * STEPS
+    assert "customer" not in str(events)
+
+
+@pytest.mark.slow
+async def test_approval_keeps_one_row_and_one_timer_while_other_steps_pass(run_harness: RunHarness) -> None:
+    async with fake_queue_worker(run_harness), lanes(run_harness):
+        run_id = await run_harness.start(define(gate={"run": "approval"}, **build_chain(3)))
+        await run_harness.until("SELECT status = 'completed' FROM run_steps WHERE step_id = 's2'")
+        await run_harness.cancel(run_id)
+        await run_harness.wait_for_result(run_id)
+
+    events = await read_events(run_harness, run_id)
+    assert Counter(map(get_kind, events))["timer_started"] == 1
+    assert [row for row in read_rows(events) if "gate" in row[0]] == [
+        ("gate: approval", "failed", "Step gate (approval) cancelled. Jobs: 1 cancelled.")
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("failures", "status"), [(2, "completed"), (3, "failed")])
+async def test_attempts_of_a_task_count_for_its_job_and_run(
+    run_harness: RunHarness, failures: int, status: str
+) -> None:
+    queue = QueueHarness(run_harness.pool, run_harness.workspace_id)
+    await register_tasks(run_harness)
+    async with lanes(run_harness):
+        run_id = await run_harness.start(define(a=echo()))
+        await run_harness.until("SELECT status = 'running' FROM job_histories")
+        await queue.fail(await claim(run_harness), transient=True)
+        await run_harness.until("SELECT (status, attempt, failures) = ('in_progress', 1, 1) FROM jobs")
+        for _ in range(failures - 1):
+            await queue.fail(await claim(run_harness), transient=True)
+        if status == "completed":
+            await queue.complete(await claim(run_harness))
+        assert await run_harness.wait_for_result(run_id) == status
+
+    assert await run_harness.row("SELECT attempt, failures FROM jobs") == (3, failures)
+    retried = "SELECT array_agg(data ->> 'attempt' ORDER BY id) FROM outbox WHERE type = 'job.retried'"
+    assert await run_harness.value(retried) == ["1", "2"]
+    assert (await run_harness.handle(run_id).describe()).typed_search_attributes[JOB_RETRIES] == 2
+    _, ending, text = read_rows(await read_events(run_harness, run_id))[-1]
+    assert (ending, text.endswith(", 2 retries.")) == (status, True)
+
+
+@pytest.mark.slow
+async def test_outcome_gets_its_own_row_if_the_open_one_cannot_be_ended(
+    run_harness: RunHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run_activities, "get_row_id", lambda _: "unknown")
+    async with fake_queue_worker(run_harness), lanes(run_harness):
+        run_id = await run_harness.start(define(a=echo(), b=echo("a", fails=True)))
+        assert await run_harness.wait_for_result(run_id) == "failed"
+
+    label, ending, _ = read_rows(await read_events(run_harness, run_id))[-1]
+    assert (label.startswith("Step b (task:steps.echo) failed."), ending) == (True, "failed")
+
+
+@pytest.mark.slow
+async def test_reset_repeats_no_step(run_harness: RunHarness) -> None:
+    async with fake_queue_worker(run_harness), lanes(run_harness):
+        run_id = await run_harness.start(define(a=echo(), b=echo("a", holds=True), c=echo("b")))
+        await run_harness.until("SELECT true FROM jobs WHERE step_id = 'b' AND status = 'in_progress'")
+        owner = await run_harness.value("SELECT owner FROM job_histories")
+        await run_harness.reset(run_id)
+        await run_harness.until("SELECT owner <> $1 FROM job_histories", owner)
+        held = "SELECT workspace_id, id, lease_token FROM work_items WHERE status = 'running'"
+        ref = ClaimRef(*(await run_harness.pool.fetch(held))[0])
+        await QueueHarness(run_harness.pool, run_harness.workspace_id).complete(ref)
+        assert await run_harness.wait_for_result(run_id) == "completed"
+
+    assert await run_harness.row("SELECT count(*), max(attempt) FROM work_items") == (3, 1)
+
+
+async def test_summary_links_to_the_console_and_the_input_only_names_the_run(
+    idle_harness: RunHarness,
+) -> None:
+    definition = replace(define(a={"run": "approval"}), name="[a](b)")
+    run_id = await idle_harness.begin(definition)
+
+    await relay_once(idle_harness.pool, idle_harness.temporal, idle_harness.limits, "https://runlane.test")
+
+    started, *_ = await read_events(idle_harness, run_id)
+    assert json.loads(started.user_metadata.summary.data) == (
+        rf"\[a\](b): h1.lab.test · [Open in Runlane](https://runlane.test/console/runs/{run_id})"
+    )
+    (given,) = started.workflow_execution_started_event_attributes.input.payloads
+    assert list(json.loads(given.data)) == ["name", "run_id", "workspace_id"]
+
+
+@pytest.mark.parametrize("status", ["completed", "failed", "cancelled"])
+async def test_job_gets_its_item_and_its_outcome_without_a_poll(
+    idle_harness: RunHarness, monkeypatch: pytest.MonkeyPatch, status: str
+) -> None:
+    never = timedelta(hours=1)
+    monkeypatch.setattr(backlogs, "TASK_POLL_INTERVALS", (never, never))
+    monkeypatch.setattr(backlogs, "OPERATION_POLL_INTERVAL", never)
+    queue = QueueHarness(idle_harness.pool, idle_harness.workspace_id)
+    await register_tasks(idle_harness)
+    async with running(partial(backlogs.run_task_steps, idle_harness.pool)):
+        await idle_harness.begin(define(long=echo()))
+        await claim(idle_harness)
+        targets = await idle_harness.pool.fetchval("SELECT array_agg(id) FROM targets")
+        await idle_harness.begin_over(define(a=echo()), targets)
+        ref = await claim(idle_harness)
+
+        if status == "cancelled":
+            await queue.cancel(ref.id)
+        else:
+            await (queue.complete if status == "completed" else queue.fail)(ref)
+
+        await idle_harness.until("SELECT status = $1 FROM jobs WHERE step_id = 'a'", status)
