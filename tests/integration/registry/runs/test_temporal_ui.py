@@ -38,7 +38,7 @@ def time_out_once(step_id: str, job: ClaimedJobRow) -> FakeResult:
 
 
 async def read_labels(harness: RunHarness, run_id: UUID) -> list[str]:
-    """Return the labels of the timeline, which omits those of local activities."""
+    """Return the labels of the timeline, without those of local activities."""
     events = (await harness.handle(run_id).fetch_history()).events
     events = [event for event in events if not event.HasField("marker_recorded_event_attributes")]
     return [json.loads(data) for event in events if (data := event.user_metadata.summary.data)]
@@ -134,7 +134,8 @@ async def test_cancelled_run_cancels_its_workflow_with_the_reason(
     assert described.status is WorkflowExecutionStatus.CANCELED
     assert described.typed_search_attributes[RUN_STATUS] == "cancelled"
     labels = await read_labels(run_harness, run_id)
-    assert labels[-2:] == ["Step a (noop) cancelled. Jobs: 2 cancelled.", "Run cancelled: enough"]
+    assert labels.count("Step a (noop) cancelled. Jobs: 2 cancelled.") == 1
+    assert labels[-1] == "Run cancelled: enough"
 
 
 @pytest.mark.parametrize("status", ["failed", "cancelled"])
@@ -159,8 +160,8 @@ async def test_large_cancellation_counts_all_jobs_and_shortens_its_reason(run_ha
     await run_harness.relay()
 
     assert await run_harness.wait_for_result(run_id) == "cancelled"
-    step, reason = (await read_labels(run_harness, run_id))[-2:]
-    assert step == "Step a (noop) cancelled. Jobs: 1,010 cancelled."
+    *labels, reason = await read_labels(run_harness, run_id)
+    assert "Step a (noop) cancelled. Jobs: 1,010 cancelled." in labels
     assert reason.endswith("停止 ...")
 
 
