@@ -1,0 +1,3 @@
+name: retries
+jobs:
+  fetch: {run: "task:retries.fetch_rate"}
