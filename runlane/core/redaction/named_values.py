@@ -1,6 +1,6 @@
 """Masking of values that follow a credential's name in text, as in `password=hunter2`.
 
-This covers assignments, HTTP headers, `(name, value)` pairs, XML elements and ordinary sentences.
+This covers assignments, HTTP headers, `(name, value)` pairs, XML elements, multipart forms and sentences.
 """
 
 import re
@@ -9,6 +9,7 @@ from typing import Final
 
 from runlane.core.redaction.credential_names import NameKind, classify_name
 from runlane.core.redaction.values import (
+    MAX_INSPECTED_LENGTH,
     QUOTE,
     Span,
     ValuePredicate,
@@ -42,6 +43,15 @@ _VALUE_FIELD: Final = re.compile(
 """The link in `name="password" value="…"` and `{"name": "password", "value": "…"}`."""
 
 _ELEMENT: Final = re.compile(r"(?:[ \t][^<>\n]{0,200}+)?>(?:<!\[CDATA\[)?(?P<value>[^<]{1,4096}+)</")
+_NAME_ATTRIBUTE: Final = re.compile(rf"\b(?i:name|key)\*?={QUOTE}?(?:UTF-8'')?(?:[\w.-]{{0,64}}\[)*\Z")
+"""The text before a name in `<field name="password">` and `form-data; name="user[password]"`."""
+
+_LINE_BREAK: Final = r"(?:\r?\n|(?:\\{1,8}r)?\\{1,8}n)"
+_MAX_PART_HEADERS: Final = 500
+_PART_START: Final = re.compile(_LINE_BREAK * 2)
+_PART_END: Final = re.compile(rf"{_LINE_BREAK}--|\Z")
+"""These two surround the value of a multipart field (RFC 7578). Line breaks are escaped in a `repr`."""
+
 _USER_AND_PASSWORD: Final = re.compile(
     rf"{QUOTE}?(?:[=:][ \t]?)?[(\[][bu]?{QUOTE}[^\"'\\\n]{{0,128}}+{QUOTE},[ \t]?(?=[bu]?{QUOTE})"
 )
@@ -167,6 +177,8 @@ def _find_paired(text: str, end: int, kind: NameKind, before: str) -> Span | Non
     - `<password>…</password>`
     - `set_password("…")`
     - `{"name": "password", "value": "…"}`
+    - `<field name="password">…</field>`
+    - `Content-Disposition: form-data; name="password"`, an empty line and the value
     """
     is_secret = ASSIGNED[kind]
     if link := _VALUE_FIELD.match(text, end):
@@ -178,9 +190,21 @@ def _find_paired(text: str, end: int, kind: NameKind, before: str) -> Span | Non
     if kind is NameKind.PASSWORD and text.startswith("(", end):  # set_password("…")
         return _find_quoted_word(text, end + 1) or find_value(text, end + 1, is_random)
     is_tag = "<" in before and before.rpartition("<")[2].rpartition(":")[2] == ""
+    if _NAME_ATTRIBUTE.search(before):
+        if "form-data" in before.lower() and (
+            headers := _PART_START.search(text, end, end + _MAX_PART_HEADERS)
+        ):
+            return _find_part(text, headers.end(), is_secret)
+        is_tag, end = "<" in before, end + text.startswith(("'", '"'), end)
     if is_tag and (element := _ELEMENT.match(text, end)) and is_secret(element["value"]):
         return _span(element) if element["value"].strip() else None
     return None
+
+
+def _find_part(text: str, start: int, is_secret: ValuePredicate) -> Span | None:
+    head = _PART_END.split(text[start : start + MAX_INSPECTED_LENGTH])[0]
+    end = _PART_END.search(text, start) if head and is_secret(head) else None
+    return (start, end.start()) if end else None
 
 
 def _find_mentioned(text: str, end: int, name: str, kind: NameKind) -> Span | None:

@@ -37,6 +37,12 @@ CERTAIN = [
     "next=%2F%3Fpassword%3D@@", "%22token%22%3A%22@@%22", "&quot;password&quot;:&quot;@@&quot;",
     r"b'GET / HTTP/1.1\r\nX-Api-Key: @@\r\nHost: x'", "Server=db;Uid=ana;Pwd=@@;", "x-auth-token: @@",
     "user.set_password('@@')", "smtp.login('ana', '@@')", "sqlplus ana/@@@db",
+    '<field name="password">@@</field>', "<entry key='api.token'>@@</entry>",
+    # Multipart forms
+    '--b\r\nContent-Disposition: form-data; name="password"\r\n\r\n@@\r\n--b--',
+    r"""b'--b\r\nContent-Disposition: form-data; name="user[password]"\r\n\r\n@@\r\n--b--'""",
+    r'"form-data; name=\"api_key\"; filename=\"k\"\\r\\nContent-Type: text/plain\\r\\n\\r\\n@@\\r\\n--b"',
+    "content-disposition: form-data; name=token\n\nfirst line\n@@",
     # SQL and connection strings
     "ALTER ROLE ana PASSWORD '@@'", "CREATE USER a IDENTIFIED BY '@@'", "ana:@@@tcp(db:3306)/shop",
     "postgres://ana:a/b#@@@db/shop", "smtp://ana@example.com:@@@mail.test",
@@ -67,6 +73,8 @@ HOSTS = [
     "secrets.lab.test",
 ]
 HARMLESS = [
+    'Content-Disposition: form-data; name="title"\r\n\r\nNotes\r\n--b--',
+    'form-data; name="password"\r\n\r\n\r\n--b\r\nContent-Disposition: form-data; name="a"\r\n\r\nb',
     "sk-ssh-ed25519@openssh.com", 'WWW-Authenticate: Basic realm="shop"', "ssh://deploy2@lab.test/a",
     "/home/ana/.cache/pip/wheels/4f/2a/9c/a1b2c3d4e5f6a7b8c9d0e1f2a3b4c5d6e7f8a9b0c1d2e3f4/pkg-1.0.whl",
     "sk-telecom-gateway", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256", "https://lab.test/?key=title",
