@@ -8,6 +8,23 @@ def name_host(host: Host) -> str:
     return host.value
 
 
+@task(name="bench.list_numbers")
+def list_numbers(count: int) -> list[int]:
+    return list(range(count))
+
+
+@task(name="bench.repeat_number")
+def repeat_number(number: int) -> int:
+    return number
+
+
+@task(name="bench.count_numbers")
+def count_numbers() -> tuple[int, int]:
+    """Return the number of results, and that of those which are in their place."""
+    results = current_step().results("each")
+    return len(results), sum(each.value == position for position, each in enumerate(results))
+
+
 @task(name="bench.count_results")
 def count_results() -> tuple[int, int]:
     """Return the number of results, and that of the hosts which got their own."""

@@ -1,8 +1,9 @@
-"""A task step over 10,000 hosts, and a second task that reads all its results. Part of `--large`."""
+"""A task step over 10,000 hosts or elements, and a task that reads all its results. Part of `--large`."""
 
 import asyncio
 import time
 from typing import Final
+from uuid import UUID
 
 from temporalio.client import Client
 
@@ -21,9 +22,14 @@ MAX_READ_S: Final = 10.0
 """A query that read the whole step for each of its jobs took over 20 s."""
 SETTINGS: Final = {"RUNLANE_WORK_APPS": step_tasks.__name__}
 
-_STEPS: Final = {
+_HOST_STEPS: Final = {
     "each": {"run": "task:bench.name_host", "for_each": "host"},
     "count": {"run": "task:bench.count_results", "needs": ["each"]},
+}
+_ELEMENT_STEPS: Final = {
+    "list": {"run": "task:bench.list_numbers", "config": {"count": HOSTS}},
+    "each": {"run": "task:bench.repeat_number", "for_each": "list"},
+    "count": {"run": "task:bench.count_numbers", "needs": ["each"]},
 }
 
 # The target's own name is the remaining host.
@@ -54,7 +60,16 @@ WHERE run_id = $1 AND step_id = 'count' AND status = 'completed'
 
 async def measure(platform: Platform, pool: Pool, client: Client) -> list[Bound]:
     target_id = await pool.fetchval(_ADD_HOSTS, platform.workspace_id, HOSTS)
-    definition, began = parse_definition({"name": "tasks", "jobs": _STEPS}), time.monotonic()
+    return [
+        *await measure_step(platform, pool, client, "hosts", _HOST_STEPS, target_id),
+        *await measure_step(platform, pool, client, "elements", _ELEMENT_STEPS, target_id),
+    ]
+
+
+async def measure_step(
+    platform: Platform, pool: Pool, client: Client, subjects: str, steps: object, target_id: UUID
+) -> list[Bound]:
+    definition, began = parse_definition({"name": "tasks", "jobs": steps}), time.monotonic()
     async with pool.acquire() as conn, conn.transaction():
         request = StartRun(platform.workspace_id, definition, [target_id], "task step")
         run_id = (await start_run(conn, request)).run_id
@@ -68,16 +83,17 @@ async def measure(platform: Platform, pool: Pool, client: Client) -> list[Bound]
     histories = await fetch_histories(client, pool, run_id)
     violations = await large.find_violations(platform, pool)
     announce(
-        f"A task on {HOSTS:,} hosts: {seconds:.0f} s; jobs/s by "
+        f"A task on {HOSTS:,} {subjects}: {seconds:.0f} s; jobs/s by "
         f"fifth: {rates}; {histories[0].size_bytes:,} bytes of history"
     )
     for violation in violations:
         print(violation)
+    name = f"task step on {subjects}"
     longest = max(history.events for history in histories)
     return [
-        Bound("task step: events of the longest history", longest, MAX_EVENTS, False, ""),
-        Bound("task step: events of the run's workflow", histories[0].events, MAX_PARENT_EVENTS, False, ""),
-        Bound("task step: results lost or repeated", HOSTS - hosts + results - hosts, 0, False, ""),
-        Bound("task step: reading all results", read_s, MAX_READ_S, False, "s"),
-        Bound("task step: invariant violations", len(violations), 0, False, ""),
+        Bound(f"{name}: events of the longest history", longest, MAX_EVENTS, False, ""),
+        Bound(f"{name}: events of the run's workflow", histories[0].events, MAX_PARENT_EVENTS, False, ""),
+        Bound(f"{name}: results lost or repeated", HOSTS - hosts + results - hosts, 0, False, ""),
+        Bound(f"{name}: reading all results", read_s, MAX_READ_S, False, "s"),
+        Bound(f"{name}: invariant violations", len(violations), 0, False, ""),
     ]

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from api.console.components import Block, Link, Mono, Status
 from runlane.registry.lifecycle.states import JOBS, StepStatus
-from runlane.registry.lifecycle.step_graph import Condition, WorkflowTool
+from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, Condition, WorkflowTool
 from runlane.registry.runs.queries import Step
 
 NODE_WIDTH: Final = 184
@@ -30,7 +30,8 @@ def get_step_status(step: Step) -> Status:
 
 def describe_modifiers(step: Step) -> str:
     """Return a step's `for_each` and `if` as a text such as "each host, if: always", or "" without them."""
-    parts = [f"each {step.for_each}"] if step.for_each else []
+    each = "each" if step.for_each in INVENTORY_SUBJECTS else "each of"
+    parts = [f"{each} {step.for_each}"] if step.for_each else []
     return ", ".join(parts + ([] if step.condition is Condition.SUCCESS else [f"if: {step.condition}"]))
 
 

@@ -97,7 +97,7 @@ CREATE TABLE run_steps (
   tolerance text,
   condition text NOT NULL DEFAULT 'success' CHECK (condition IN ('success', 'failure', 'always', 'undo')),
   task text,
-  for_each text CHECK (for_each IN ('host', 'service', 'finding')),
+  for_each text,
   warning text,
   scope_as_of timestamptz,
   admit_cursor uuid,
@@ -119,6 +119,7 @@ CREATE TABLE run_steps (
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
 );
 COMMENT ON COLUMN run_steps.scope_as_of IS 'Subjects created after this time are out of scope.';
+COMMENT ON COLUMN run_steps.for_each IS 'host, service, finding, or the step whose result has the elements.';
 COMMENT ON COLUMN run_steps.jobs_total IS 'Jobs admitted so far.';
 COMMENT ON COLUMN run_steps.admit_cursor IS 'Last admitted subject.';
 COMMENT ON COLUMN run_steps.is_flowing IS 'Earlier steps are still passing hosts on to it.';

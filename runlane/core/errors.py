@@ -31,6 +31,13 @@ class RunlaneError(Exception):
         self.code = code or self.default_code
         self.fields = fields or {}
 
+    def describe(self) -> str:
+        """Return `detail` and the messages of `fields` as one text, for a reader who gets nothing else."""
+        more = {path: text for path, text in self.fields.items() if text not in self.detail}
+        return self.detail + "".join(
+            f" [{path}: {text}]" if path else f" [{text}]" for path, text in more.items()
+        )
+
 
 class Refused(RunlaneError):
     """The request was rejected, and repeating it unchanged will fail again."""

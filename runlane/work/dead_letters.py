@@ -3,7 +3,8 @@
 
 A work item is retried after a transient error, until it has used all its attempts. After the last attempt or
 a permanent error, the item fails and the items that depend on it stay blocked. The failure is stored as a
-dead letter, which is kept even if an operator retries the item.
+dead letter, which is kept even if an operator retries the item. An item that raised `Skip` is cancelled
+instead, and gets no dead letter.
 """
 
 from collections.abc import Sequence
@@ -34,7 +35,8 @@ from runlane.work.model import (
     clean_error,
     clean_usage,
 )
-from runlane.work.states import WorkStatus, WorkVerb, row_allows_sql
+from runlane.work.skips import skip_dependents
+from runlane.work.states import SKIPPED, WorkStatus, WorkVerb, row_allows_sql
 from runlane.work.usage import sum_usage
 
 ATTEMPTS_EXHAUSTED: Final = "budget"
@@ -45,6 +47,7 @@ _FAIL: Final = f"""
 WITH held AS MATERIALIZED (
   SELECT w.workspace_id, w.id, f.token, f.error, f.usage, f.delay, f.is_transient,
     f.is_transient AND w.failures + 1 < f.max_attempts AS is_repeated,
+    f.reason = '{SKIPPED}' AS is_skipped,
     CASE WHEN f.is_transient THEN '{ATTEMPTS_EXHAUSTED}' ELSE f.reason END AS reason
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bool[], $6::int[], $7::interval[],
               $8::text[], $9::jsonb[])
@@ -54,7 +57,8 @@ WITH held AS MATERIALIZED (
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), moved AS (
   UPDATE work_items w
-  SET status = CASE WHEN h.is_repeated THEN '{WorkStatus.RUNNABLE}' ELSE '{WorkStatus.FAILED}' END,
+  SET status = CASE WHEN h.is_repeated THEN '{WorkStatus.RUNNABLE}'
+                    WHEN h.is_skipped THEN '{WorkStatus.CANCELLED}' ELSE '{WorkStatus.FAILED}' END,
       failures = w.failures + h.is_transient::int, losses = 0, lease_expires_at = NULL,
       lease_token = CASE WHEN NOT h.is_repeated THEN w.lease_token END,
       run_after = CASE WHEN h.is_repeated THEN clock_timestamp() + h.delay ELSE w.run_after END,
@@ -62,15 +66,17 @@ WITH held AS MATERIALIZED (
       ended_at = CASE WHEN NOT h.is_repeated THEN clock_timestamp() END
   FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
   RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.failures, w.epoch, w.run_after, w.reason, w.label,
-    h.token, h.error, h.usage, h.is_repeated
+    h.token, h.error, h.usage, h.is_repeated, h.is_skipped
 ), noted AS (
   UPDATE work_attempts a
   SET ended_at = clock_timestamp(), lease_until = clock_timestamp(), error = m.error, usage = m.usage,
-      outcome = CASE WHEN m.is_repeated THEN '{AttemptOutcome.RETRIED}' ELSE '{AttemptOutcome.FAILED}' END
+      outcome = CASE WHEN m.is_repeated THEN '{AttemptOutcome.RETRIED}'
+                     WHEN m.is_skipped THEN '{AttemptOutcome.CANCELLED}' ELSE '{AttemptOutcome.FAILED}' END
   FROM moved m WHERE a.workspace_id = m.workspace_id AND a.item_id = m.id AND a.attempt = m.attempt
 ), letters AS (
   INSERT INTO work_dead_letters (workspace_id, item_id, epoch, attempt, kind, reason, error)
-  SELECT workspace_id, id, epoch, attempt, kind, reason, error FROM moved WHERE NOT is_repeated
+  SELECT workspace_id, id, epoch, attempt, kind, reason, error FROM moved
+  WHERE NOT (is_repeated OR is_skipped)
 ), errors AS (
   UPDATE work_item_details d SET last_error = m.error
   FROM moved m WHERE d.workspace_id = m.workspace_id AND d.item_id = m.id
@@ -105,6 +111,9 @@ async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) ->
     results = {}
     for row in rows:
         outcome = ReportOutcome.RETRIED if row["is_repeated"] else ReportOutcome.FAILED
+        if row["is_skipped"]:
+            outcome = ReportOutcome.SKIPPED
+            await skip_dependents(conn, row["workspace_id"], [row["id"]])
         results[ClaimRef(row["workspace_id"], row["id"], row["token"])] = ReportResult(row["id"], outcome)
     rejections = await explain_rejections(conn, [ref for ref in refs if ref not in results])
     for ref, reason in rejections.items():  # None: this claim has already completed its item.
@@ -113,6 +122,8 @@ async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) ->
 
 
 def _failure_event(row: Record, failure: AttemptFailure) -> Envelope:
+    if row["is_skipped"]:
+        return events.item_skipped(row)
     if row["is_repeated"]:
         return events.item_retried(row, failure.error_code, failure.error_type)
     return events.item_failed(row, row["reason"], failure.error_code, failure.error_type)

@@ -25,8 +25,9 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.idempotency import hash_body
 from runlane.work.model import MAX_ITEMS, EnqueueResult, NewItem, encode_provenance, keep_floats
-from runlane.work.states import WorkStatus
-from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH
+from runlane.work.skips import skip_dependents
+from runlane.work.states import SKIPPED, WorkStatus
+from runlane_sdk.effects import MAX_DEPENDENCIES, MAX_KEY_LENGTH, REPEATED_DEPENDENCY
 
 MAX_ITEMS_PER_REQUEST: Final = 1_000
 _MAX_LISTED_IN_ERROR: Final = 20
@@ -109,8 +110,6 @@ def _dependency_errors(items: Sequence[NewItem]) -> dict[str, str]:
         path = f"items.{index}.after"
         if len(item.after) > MAX_DEPENDENCIES:
             errors[path] = f"An item can have at most {MAX_DEPENDENCIES} dependencies."
-        elif len(set(item.after)) < len(item.after):
-            errors[path] = "A dependency is listed twice."
         elif index in item.after:
             errors[path] = "An item cannot wait for itself."
         elif any(isinstance(dep, int) and not 0 <= dep < len(items) for dep in item.after):
@@ -122,9 +121,10 @@ def _hash_item(items: Sequence[NewItem], index: int) -> bytes:
     item = items[index]
     after = [_dependency_identity(items, index, dep) for dep in item.after]
     run_after = item.run_after.isoformat() if item.run_after else item.delay.total_seconds()
-    # The queue and the default priority belong to the kind's version, which a deploy can change.
+    # The queue and the defaults belong to the kind's version, which a deploy can change.
     priority = None if item.has_default_priority else item.priority
-    return hash_body([item.kind, priority, item.label, run_after, sorted(after), item.payload])
+    payload = item.given_payload or item.payload
+    return hash_body([item.kind, priority, item.label, run_after, sorted(after), payload])
 
 
 def _dependency_identity(items: Sequence[NewItem], index: int, dep: UUID | int) -> str:
@@ -192,7 +192,9 @@ UPDATE work_items SET key = NULL, body_hash = NULL WHERE workspace_id = $1 AND i
 
 _REPLACE: Final = f"""
 WITH details AS (
-  UPDATE work_item_details SET payload = $3::text::jsonb WHERE workspace_id = $1 AND item_id = $2
+  UPDATE work_item_details SET payload = $3::text::jsonb,
+    provenance = provenance - 'defaults' || jsonb_strip_nulls(jsonb_build_object('defaults', $9::jsonb))
+  WHERE workspace_id = $1 AND item_id = $2
 )
 UPDATE work_items
 SET body_hash = $4, priority = $5, aged = 0, label = $6, run_after = clock_timestamp() + $7::interval,
@@ -202,7 +204,8 @@ RETURNING pg_notify('{names.WORK_CHANNEL}', '')
 """
 
 _LOCK_DEPENDENCIES: Final = """
-SELECT id, status FROM work_items WHERE workspace_id = $1 AND id = ANY($2::uuid[]) ORDER BY id FOR SHARE
+SELECT id, status, reason FROM work_items
+WHERE workspace_id = $1 AND id = ANY($2::uuid[]) ORDER BY id FOR SHARE
 """
 
 
@@ -263,7 +266,7 @@ async def enqueue(conn: Connection, workspace_id: UUID, items: Sequence[NewItem]
     takes the key from an unfinished one (see `release_key`) is not claimed until that one has ended.
 
     A dependency that is already done does not delay the new item. A failed or cancelled dependency keeps
-    the new item pending.
+    the new item pending, and a skipped one skips it.
 
     Raises:
         Invalid: See `make_plan`. Also `work.provenance`, and `work.dependency_unknown` if a dependency is not
@@ -306,7 +309,8 @@ async def _resolve_keys(
             continue
         if item.debounce is not None and item.kind == row["kind"]:
             values = (plan.hashes[index], item.priority, item.label, _total_delay(item), item.limit_key)
-            await conn.execute(_REPLACE, workspace_id, row["id"], keep_floats(item.payload), *values)
+            payload, defaults = keep_floats(item.payload), item.provenance.get("defaults")
+            await conn.execute(_REPLACE, workspace_id, row["id"], payload, *values, defaults)
         elif row["body_hash"] != plan.hashes[index]:
             raise _body_mismatch(row["key"])
         existing[index] = EnqueueResult(row["id"], WorkStatus(row["status"]), is_new=False)
@@ -338,14 +342,20 @@ async def _write(
     if new := [index for index in plan.order if index not in existing]:
         generated = await query.fetch_values(conn, _GENERATE_IDS, len(new))
         new_ids = dict(zip(new, generated, strict=True))
-        edges = await _resolve_edges(conn, workspace_id, plan, new_ids, existing)
+        pairs = _resolve_edges(plan, new_ids, existing)
+        stored = await _lock_dependencies(conn, workspace_id, {dep for _, dep in pairs}.difference(generated))
+        done = {row["id"] for row in stored if row["status"] == WorkStatus.DONE}
+        edges = [(item_id, dep, dep in done) for item_id, dep in pairs]
         open_deps = Counter(item_id for item_id, _, is_done in edges if not is_done)
         await _insert_items(conn, workspace_id, plan, new_ids, open_deps, predecessors)
         if edges:
             await conn.execute(_INSERT_EDGES, workspace_id, *map(list, zip(*edges, strict=True)))
+        skipped = await skip_dependents(
+            conn, workspace_id, [row["id"] for row in stored if row["reason"] == SKIPPED]
+        )
+        statuses = dict.fromkeys(open_deps, WorkStatus.PENDING) | dict.fromkeys(skipped, WorkStatus.CANCELLED)
         for index, item_id in new_ids.items():
-            status = WorkStatus.PENDING if item_id in open_deps else WorkStatus.RUNNABLE
-            results[index] = EnqueueResult(item_id, status, is_new=True)
+            results[index] = EnqueueResult(item_id, statuses.get(item_id, WorkStatus.RUNNABLE), is_new=True)
     return [
         results[first]
         if first == index
@@ -354,39 +364,29 @@ async def _write(
     ]
 
 
-async def _resolve_edges(
-    conn: Connection,
-    workspace_id: UUID,
-    plan: EnqueuePlan,
-    new_ids: Mapping[int, UUID],
-    existing: Mapping[int, EnqueueResult],
-) -> list[tuple[UUID, UUID, bool]]:
-    """Lock the stored items that the new ones depend on.
-
-    Returns:
-        `(item id, dependency id, whether the dependency is done)` for each dependency of each new item.
-    """
+def _resolve_edges(
+    plan: EnqueuePlan, new_ids: Mapping[int, UUID], existing: Mapping[int, EnqueueResult]
+) -> list[tuple[UUID, UUID]]:
+    """Return `(item id, dependency id)` for each dependency of each new item."""
     ids = {**new_ids, **{index: result.id for index, result in existing.items()}}
-    # Two indexes with the same idempotency key are one dependency.
-    edges = dict.fromkeys(
-        (item_id, plan.resolve(dep, ids))
-        for index, item_id in new_ids.items()
-        for dep in plan.items[index].after
-    )
-    stored = {dep for _, dep in edges}.difference(new_ids.values())
-    is_done = await _lock_dependencies(conn, workspace_id, stored)
-    return [(item_id, dep, is_done.get(dep, False)) for item_id, dep in edges]
+    edges = []
+    for index, item_id in new_ids.items():
+        after = [plan.resolve(dep, ids) for dep in plan.items[index].after]
+        if len(set(after)) < len(after):
+            _raise_if_any({f"items.{index}.after": REPEATED_DEPENDENCY}, "work.dependency")
+        edges += [(item_id, dep) for dep in after]
+    return edges
 
 
-async def _lock_dependencies(conn: Connection, workspace_id: UUID, dep_ids: set[UUID]) -> dict[UUID, bool]:
+async def _lock_dependencies(conn: Connection, workspace_id: UUID, dep_ids: set[UUID]) -> list[Record]:
     if not dep_ids:
-        return {}
+        return []
     rows = await conn.fetch(_LOCK_DEPENDENCIES, workspace_id, list(dep_ids))
     if missing := sorted(map(str, dep_ids - {row["id"] for row in rows})):
         listed = ", ".join(missing[:_MAX_LISTED_IN_ERROR])
         detail = f"These dependencies are not work items of this workspace: {listed}."
         raise Invalid(detail, code="work.dependency_unknown", fields={"after": listed})
-    return {row["id"]: row["status"] == WorkStatus.DONE for row in rows}
+    return rows
 
 
 async def _insert_items(

@@ -18,6 +18,7 @@ from runlane.bridge.events.payloads.work import (
 )
 from runlane.core import names
 from runlane.db.connection import Record
+from runlane.work.states import SKIPPED
 
 
 def item_done(row: Record, *, is_late: bool) -> Envelope:
@@ -69,6 +70,10 @@ def item_cancelled(row: Record, audit: AuditContext, cause: str | None) -> Envel
     payload = WorkItemCancelled(**_identify(row), reason=audit.clean_reason)
     leaf = EVENT_CATALOG.work_item.cancelled
     return _event(leaf, payload, row, row["epoch"], cause=cause, actor=audit.actor)
+
+
+def item_skipped(row: Record) -> Envelope:
+    return item_cancelled(row, AuditContext(reason=SKIPPED), None)
 
 
 def operator_acted(rows: Sequence[Record], action: AuditAction, audit: AuditContext) -> Envelope:

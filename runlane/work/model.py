@@ -15,10 +15,10 @@ from runlane.core.json_values import sanitize_json
 from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.db.connection import encode_json
 from runlane.work.kinds import AnyKind
-from runlane.work.registry import validate_payload
+from runlane.work.registry import encode_canonical, validate_payload
 from runlane.work.states import WorkStatus
 from runlane_sdk.effects import MAX_AMOUNT, MAX_FOLLOW_UPS, MAX_USAGE_COUNTERS, ReleaseKey
-from runlane_sdk.kinds import ClaimLane, Payload, WorkKind
+from runlane_sdk.kinds import DEFAULTS_KEY, ClaimLane, Payload, WorkKind, split_defaults
 
 MAX_ITEMS: Final = MAX_FOLLOW_UPS
 """Maximum number of items in one enqueue call."""
@@ -61,6 +61,7 @@ class NewItem:
     debounce: timedelta | None = None  # Added to `delay`. Replaces an unclaimed item that has `key`.
     has_default_priority: bool = False  # Another version of the kind may have another default.
     limit_key: str | None = None  # See `get_limit_key`.
+    given_payload: str | None = None  # `payload` without the caller's defaults, if it has any.
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +183,7 @@ class ReportOutcome(StrEnum):
     LATE_DONE = "late_done"
     RETRIED = "retried"
     FAILED = "failed"
+    SKIPPED = "skipped"
     REJECTED = "rejected"
 
 
@@ -244,6 +246,10 @@ def build_item(
     **fields: Any,
 ) -> NewItem:
     """Build a work item from its validated JSON payload. `fields` are the other fields of `NewItem`."""
+    if DEFAULTS_KEY in payload:
+        given, defaults = split_defaults(json.loads(payload))
+        payload, fields["given_payload"] = encode_canonical(given | defaults), encode_canonical(given)
+        provenance = {**(provenance or {}), "defaults": list(defaults)}
     return NewItem(
         kind.name,
         queue or kind.queue,
@@ -268,6 +274,14 @@ def get_limit_key(kind: AnyKind, payload: str) -> str | None:
     for name in path:
         value = value.get(name) if isinstance(value, dict) else None
     return encode_json(value)
+
+
+def drop_unknown_defaults(kind: AnyKind, item: ClaimedItem) -> Mapping[str, object]:
+    """Return an item's payload without the caller's defaults for parameters that this version lacks."""
+    if not isinstance(defaults := item.provenance.get("defaults"), list):
+        return item.payload
+    known = kind.payload_schema.get("properties", ())
+    return {name: value for name, value in item.payload.items() if name in known or name not in defaults}
 
 
 def keep_floats(text: str) -> str:

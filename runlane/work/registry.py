@@ -26,7 +26,7 @@ from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
 from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
 from runlane_sdk.effects import MAX_VALUE_BYTES
-from runlane_sdk.kinds import KindSpec, Limit
+from runlane_sdk.kinds import DEFAULTS_KEY, KindSpec, Limit, split_defaults
 
 BUILT_IN_MODULES: Final[tuple[str, ...]] = (
     "runlane.knowledge.handlers",
@@ -36,7 +36,9 @@ BUILT_IN_MODULES: Final[tuple[str, ...]] = (
 """Modules with Runlane's own handlers. An application's handler for the same kind takes precedence."""
 
 BUILT_IN: Final[Mapping[str, AnyKind]] = {kind.name: kind for kind in BUILT_IN_KINDS}
-_ENCODER: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+encode_canonical: Final = json.JSONEncoder(
+    sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False
+).encode
 
 _SECONDS: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400}
 
@@ -181,7 +183,8 @@ def validate_payload(kind: AnyKind, payload: object) -> str:
     """Validate a work item's payload and return it as canonical JSON, with sorted keys.
 
     For a kind that a user's application defines, only its JSON Schema is checked here. The application's own
-    Python validators run later, in the handler process.
+    Python validators run later, in the handler process. So does the check of the caller's defaults, since a
+    worker's version need not have all of those parameters.
 
     Raises:
         Invalid: `work.payload`, with the errors in `fields`.
@@ -200,10 +203,12 @@ def build_payload_validator(kind: AnyKind) -> Callable[[object], str]:
         find_errors, alternatives = partial(_model_errors, kind.payload), []
 
     def validate(payload: object) -> str:
-        text = _encode(kind.name, payload)
-        if all(any(find(text)) for find in alternatives):
-            _reject(kind.name, find_errors(text))
-        return text
+        text = given = _encode(kind.name, payload)
+        if isinstance(payload, dict) and DEFAULTS_KEY in payload:
+            given = encode_canonical(split_defaults(payload)[0])
+        if all(any(find(given)) for find in alternatives):
+            _reject(kind.name, find_errors(given))
+        return text if isinstance(kind, KindSpec) else given  # Built-in kinds have one version.
 
     return validate
 
@@ -221,7 +226,7 @@ def _model_errors(model: type[BaseModel], text: str) -> Iterable[tuple[str, str]
 def _encode(name: str, payload: object) -> str:
     _reject(name, find_unstorable(payload))
     try:
-        text = _ENCODER.encode(payload)
+        text = encode_canonical(payload)
     except (TypeError, ValueError) as error:
         raise _invalid_payload(name, {"": f"The payload is not JSON-serializable: {error!s:.200}"}) from error
     if (size := len(text.encode())) > MAX_VALUE_BYTES:
@@ -235,7 +240,4 @@ def _reject(name: str, errors: Iterable[tuple[str, str]]) -> None:
 
 
 def _invalid_payload(name: str, errors: dict[str, str]) -> Invalid:
-    summary = "; ".join(
-        f"{path}: {message}" if path else message for path, message in list(errors.items())[:3]
-    )
-    return Invalid(f"Invalid payload for {name}: {summary}", code="work.payload", fields=errors)
+    return Invalid(f"Invalid payload for {name}.", code="work.payload", fields=errors)

@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import Final, Literal
 
 from runlane.core.state_machine import StateMachine
+from runlane_sdk.errors import Skip
 
 
 class WorkStatus(StrEnum):
@@ -68,6 +69,9 @@ MAX_LOSSES: Final = 3
 
 QUARANTINED: Final = "quarantined"
 """Failure reason of an item that appears to crash its workers."""
+
+SKIPPED: Final = Skip.default_code
+"""The reason of an item that is cancelled because it, or an item that it waits for, raised `Skip`."""
 
 INTERRUPTED: Final = "interrupted"
 """Failure reason of an item that may run at most once, and whose worker stopped or died while it ran."""

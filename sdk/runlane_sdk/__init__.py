@@ -29,6 +29,7 @@ __all__ = [
     "PermanentError",
     "Scope",
     "Service",
+    "Skip",
     "Statement",
     "Step",
     "Task",
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
         InvalidInput,
         NotConfigured,
         PermanentError,
+        Skip,
         TransientError,
         WorkFailed,
     )

@@ -7,6 +7,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import islice
@@ -15,7 +16,17 @@ from uuid import UUID
 
 from pydantic import ValidationError
 
-from runlane_sdk.effects import MAX_VALUE_BYTES, Codec, FollowUp, Function, ReleaseKey, encode_event, to_json
+from runlane_sdk.effects import (
+    MAX_VALUE_BYTES,
+    ArgsT,
+    Codec,
+    FollowUp,
+    Function,
+    ReleaseKey,
+    ResultT,
+    encode_event,
+    to_json,
+)
 from runlane_sdk.errors import (
     ApiError,
     Error,
@@ -45,6 +56,8 @@ from runlane_sdk.tracing import current_traceparent
 if TYPE_CHECKING:
     import httpx2
 
+    from runlane_sdk.testing import InlineQueue
+
 T = TypeVar("T")
 
 _MIN_POLL_S: Final = 0.05
@@ -62,6 +75,15 @@ GET_ITEM: Final = Function("work.get_item", UUID, WorkItem)
 FIND_KEY: Final = Function("work.find_key", str, list[UUID])
 READ_INVENTORY: Final = Function("inventory.read", tuple[str, dict[str, Any]], tuple[list[Any], str | None])
 """Takes `hosts`, `services` or `findings` and a query. Returns a page and the cursor of the next."""
+
+
+QUEUE_OVERRIDES: Final[list["InlineQueue"]] = []
+"""The test helper adds a queue here, which then stands in for the API and the queue worker."""
+
+_NO_API_IN_TESTS: Final = (
+    "Under the runlane_queue fixture, Client() only uses work items and sends no requests. Mock this call, "
+    "or pass Client(api_url, api_key)."
+)
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -155,28 +177,33 @@ class Client(RestClient):
 
     In a task, a client without arguments has no key. It then enqueues, reads and cancels items and lists the
     inventory through the queue worker, in the running item's workspace, and raises `PermanentError` or
-    `TransientError`. Other requests raise `NotConfigured`.
+    `TransientError`. Other requests raise `NotConfigured`. Under the `runlane_queue` fixture, it uses the
+    fixture in the same way.
     """
 
     def __init__(self, api_url: str | None = None, api_key: str | None = None) -> None:
-        self._uses_worker = api_url is None and api_key is None and HANDLER_MARKER_ENV in os.environ
-        if self._uses_worker:
-            super().__init__("", "")
-            return
-        if api_url is None and api_key is None:
-            profile = load_profile()
-            api_url, api_key = profile.api_url, profile.api_key
-        if not api_url or not api_key:
+        self._is_default = api_url is None and api_key is None
+        self._is_in_task = self._is_default and HANDLER_MARKER_ENV in os.environ
+        if self._is_default and not self._is_in_task:
+            with suppress(*([NotConfigured] if QUEUE_OVERRIDES else [])):
+                profile = load_profile()
+                api_url, api_key = profile.api_url, profile.api_key
+        if not (self._uses_worker or (api_url and api_key)):
             raise InvalidInput(
                 "Pass both api_url and api_key, or neither. Without them, the client uses RUNLANE_API_URL "
                 "and RUNLANE_API_KEY or the local installation."
             )
-        super().__init__(api_url, api_key)
+        super().__init__(api_url or "", api_key or "")
 
-    def _open_client(self) -> "httpx2.Client":
+    @property
+    def _uses_worker(self) -> bool:
+        return self._is_in_task or (self._is_default and bool(QUEUE_OVERRIDES))
+
+    @property
+    def _client(self) -> "httpx2.Client":
         if self._uses_worker:
-            raise NotConfigured(NO_TASK_CREDENTIALS)
-        return super()._open_client()
+            raise NotConfigured(NO_TASK_CREDENTIALS if self._is_in_task else _NO_API_IN_TESTS)
+        return super()._client
 
     def enqueue(
         self,
@@ -202,6 +229,8 @@ class Client(RestClient):
         self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
     ) -> list[ItemHandle[Any]]:
         """Like `enqueue_many`, but return handles."""
+        if self._is_default and QUEUE_OVERRIDES:
+            return QUEUE_OVERRIDES[-1].enqueue_items(kind, payloads, **options)
         after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]
         if any(isinstance(each, FollowUp) for each in after):
             raise InvalidInput(
@@ -228,13 +257,13 @@ class Client(RestClient):
 
     def get_item(self, item_id: UUID | str) -> WorkItem:
         if self._uses_worker:
-            return call_worker(GET_ITEM, UUID(str(item_id).removeprefix("work_item:")))
+            return _call(GET_ITEM, UUID(str(item_id).removeprefix("work_item:")))
         return WorkItem.model_validate(self.get(f"/v1/work-items/{item_id}"))
 
     def find_item(self, key: str) -> WorkItem | None:
         """Return the item that holds an idempotency key, if there is one."""
         if self._uses_worker:
-            ids = call_worker(FIND_KEY, key)
+            ids = _call(FIND_KEY, key)
         else:
             ids = [UUID(str(each["id"])) for each in self.items("/v1/work-items", {"key": key}, 1)]
         return self.get_item(ids[0]) if ids else None
@@ -245,7 +274,7 @@ class Client(RestClient):
     def cancel_item(self, item_id: UUID | str) -> bool:
         """Cancel an item. Return False if it had already ended."""
         if self._uses_worker:
-            return call_worker(CANCEL, UUID(str(item_id).removeprefix("work_item:")))
+            return _call(CANCEL, UUID(str(item_id).removeprefix("work_item:")))
         try:
             return bool(self.post(f"/v1/work-items/{item_id}/cancel")["changed"])
         except ApiError as error:
@@ -287,8 +316,7 @@ class Client(RestClient):
                 logging.getLogger(__name__).warning("%s is waiting. %s", subject, warning)
                 warn_at = math.inf
             if item.status in _UNSUCCESSFUL:
-                outcome = f"failed: {item.last_error}" if item.status == "failed" else "was cancelled."
-                raise WorkFailed(f"{subject} {outcome}", item)
+                raise WorkFailed.from_item(item)
             for other in item.blocked_by:
                 if other.status in _UNSUCCESSFUL:
                     raise WorkFailed(
@@ -314,7 +342,7 @@ class Client(RestClient):
     ) -> Run:
         """Start a run of existing targets or hosts, such as `Scope(targets=["example.com"])`.
 
-        `definition` is a name or a document. It needs no scope if it scans nothing and has no `for_each`.
+        `definition` is a name or a document. It needs no scope if it does not work on hosts.
         `fields`, such as `input={…}`, are added to the body of `POST /v1/runs`. The input is converted to
         JSON values, or raises `InvalidInput`.
         """
@@ -418,11 +446,18 @@ class Client(RestClient):
             time.sleep(_MAX_POLL_S)
 
 
+def _call(function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
+    """Call the queue worker, or the test helper, which also answers outside a task."""
+    if not QUEUE_OVERRIDES:
+        return call_worker(function, args)
+    return function.result.decode(QUEUE_OVERRIDES[-1].call(function.name, function.args.encode(args)))
+
+
 def read_inventory(name: str, filters: Mapping[str, object]) -> Iterator[object]:
     """Yield the `hosts`, `services` or `findings` of the running task's workspace as JSON objects."""
     query: dict[str, Any] = dict(_query(filters))
     while True:
-        rows, query["after"] = call_worker(READ_INVENTORY, (name, query))
+        rows, query["after"] = _call(READ_INVENTORY, (name, query))
         yield from rows
         if query["after"] is None:
             return

@@ -36,6 +36,11 @@ MAX_EVENTS: Final = 100
 MAX_EVENT_BYTES: Final = 16 * 1024
 EVENT_NAME: Final = r"^[a-z][a-z0-9_.]{0,63}$"
 
+REPEATED_DEPENDENCY: Final = (
+    "A dependency is listed twice, but would give only one result. Items with the same key are one item. "
+    "List each once."
+)
+
 MAX_TRANSFER_BYTES: Final = 100 * 1024 * 1024
 """Maximum JSON size of one call's arguments, its result, or an attempt's writes: 16 MiB, fully escaped."""
 
@@ -87,6 +92,10 @@ class Codec(Generic[ArgsT]):
 
     def decode(self, text: str) -> ArgsT:
         return self._adapter.validate_json(f"[{text}]")[0]
+
+    def convert(self, value: object) -> ArgsT:
+        """Return a Python value as this type, such as a `dict` as a model."""
+        return self._adapter.validate_python((value,))[0]
 
 
 class Function(Generic[ArgsT, ResultT]):
@@ -240,7 +249,7 @@ class AttemptEffects:
                 code="work.follow_up",
                 fields=errors,
             )
-        follow_up = FollowUp(len(self._follow_ups), kind, text, tuple(dict.fromkeys(after)), options)
+        follow_up = FollowUp(len(self._follow_ups), kind, text, tuple(after), options)
         self._follow_ups.append(follow_up)
         self._bytes += size
         return follow_up
@@ -286,6 +295,8 @@ class AttemptEffects:
             errors["after"] = f"An item can have at most {MAX_DEPENDENCIES} dependencies, not {len(after)}."
         elif not all(isinstance(dep, UUID) or self._contains(dep) for dep in after):
             errors["after"] = "Dependencies must be item ids or earlier follow-ups of the same attempt."
+        elif len({dep if isinstance(dep, UUID) else dep.options.key or dep for dep in after}) < len(after):
+            errors["after"] = REPEATED_DEPENDENCY
         return errors
 
     def _amount_error(self, name: str, amount: float) -> str:

@@ -25,7 +25,8 @@ class Error(Exception):
         self.fields = dict(fields or {})
 
     def __str__(self) -> str:
-        messages = (f"{path}: {text}" if path else text for path, text in self.fields.items())
+        more = {path: text for path, text in self.fields.items() if text != self.detail}
+        messages = (f"{path}: {text}" if path else text for path, text in more.items())
         return str(self.detail) + "".join(f" [{message}]" for message in messages)
 
 
@@ -47,6 +48,27 @@ class PermanentError(Error):
     """An error that a handler raises to fail its work item without further attempts."""
 
     default_code = "work.permanent"
+
+
+class Skip(PermanentError):
+    """Raised by a task that has nothing to do, with an optional reason.
+
+    In a run, it skips the job, and a step whose jobs all do so is skipped with the steps that need it. The
+    work item and those that wait for it end as `cancelled`, with the reason `work.skipped`. Nothing is
+    retried, and the attempt's follow-ups, writes and events are dropped.
+    """
+
+    default_code = "work.skipped"
+
+    def __init__(self, detail: str = "The task had nothing to do.") -> None:
+        super().__init__(detail)
+
+
+def is_skip(error: BaseException) -> bool:
+    """Return whether an exception is `Skip`, or a group of nothing else, as from an `asyncio.TaskGroup`."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_skip, error.exceptions))
+    return isinstance(error, Skip)
 
 
 class InvalidInput(PermanentError):
@@ -84,13 +106,20 @@ class ApiError(Error):
 
 
 class WorkFailed(Error):
-    """The awaited work item has no result, because it or one of its dependencies failed or was cancelled."""
+    """The awaited work item has no result, because it or one of its dependencies did not complete."""
 
     default_code = "work.failed"
 
     def __init__(self, detail: str, item: "WorkItem") -> None:
         super().__init__(detail)
         self.item = item
+
+    @classmethod
+    def from_item(cls, item: "WorkItem") -> Self:
+        outcome = f"failed: {item.last_error}" if item.status == "failed" else "was cancelled."
+        if item.reason == Skip.default_code:
+            outcome = f"was skipped. {item.last_error or 'So was an item that it waits for.'}"
+        return cls(f"Item {item.id} ({item.kind}) {outcome}", item)
 
 
 class EventsMissed(Error):

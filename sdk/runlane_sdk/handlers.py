@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import json
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -65,6 +66,8 @@ class CurrentItem(Generic[PayloadT_co]):
     """The time of the `cron` schedule that created the item, in the task's `time_zone`."""
     traceparent: str | None = None
     """The W3C trace context of the call that enqueued the item."""
+    has_typed_element: bool = False
+    """Whether the first argument is an element of a `for_each` step, and has types that its JSON lacks."""
 
 
 class WorkerLink(Protocol):
@@ -212,18 +215,23 @@ class WorkHandler(Generic[PayloadT]):
     """
 
     declared: ClassVar[dict[WorkKind[Any], "WorkHandler[Any]"]] = {}
+    by_name: ClassVar[dict[str, "WorkHandler[Any]"]] = {}
     retry_on: tuple[type[Exception], ...] = ()
 
     def __init__(self, kind: WorkKind[PayloadT], run: HandlerFunction[PayloadT]) -> None:
         self.kind = kind
         self.run = run
         self.declared[kind] = self
+        self.by_name[kind.name] = self
 
     def encode_result(self, value: object) -> str:
         """Convert a return value to JSON text, or raise `InvalidInput` (`work.result`)."""
         text = to_json(value, "result", MAX_VALUE_BYTES)
         require_unmasked(value, text, "result")
         return text
+
+    def decode_result(self, text: str) -> Any:
+        return json.loads(text)
 
 
 def handler(kind: WorkKind[PayloadT]) -> Callable[[HandlerFunction[PayloadT]], WorkHandler[PayloadT]]:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, Literal, TypeVar, get_args
 
-from runlane_sdk.errors import InvalidInput
+from runlane_sdk.errors import InvalidInput, is_skip
 
 HookName = Literal["start", "before", "error", "after", "stop"]
 HookT = TypeVar("HookT", bound=Callable[..., object])
@@ -48,7 +48,8 @@ def attempt_hooks(wait: Wait) -> Iterator[None]:
         run_hooks("before", wait)
         yield
     except Exception as error:
-        run_hooks("error", wait, error)
+        if not is_skip(error):
+            run_hooks("error", wait, error)
         raise
     finally:
         run_hooks("after", wait)

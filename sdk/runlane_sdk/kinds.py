@@ -22,6 +22,9 @@ DEFAULT_LEASE: Final = timedelta(seconds=300)  # Source: work queue specificatio
 TASK_LEASE: Final = timedelta(seconds=30)  # Short, because a live worker renews it anyway.
 EMITTED_PREFIX: Final = "emitted:"  # In an event filter, selects the events that tasks emit under one name.
 
+DEFAULTS_KEY: Final = "__runlane_defaults__"
+"""In a payload that is being enqueued, lists the fields that hold the caller's defaults. It is not stored."""
+
 # Values that kinds and operators may choose
 PRIORITIES: Final = range(-1_000, 1_001)
 ATTEMPTS: Final = range(1, 21)
@@ -109,12 +112,14 @@ class _KindSettings(Payload):
     on: tuple[str | EventFilter, ...]
     workspace: str | None
     function: str = Field(max_length=MAX_FUNCTION_LENGTH)
+    result_type: str = Field("", max_length=MAX_NAME_LENGTH)
 
 
 class KindSpec(_KindSettings):
     """The serializable definition of a kind of work item. A JSON Schema describes its payload."""
 
     payload_schema: dict[str, Any]
+    first_parameter: str = ""  # PostgreSQL does not keep the order of the schema's properties.
     application: str = ""
 
 
@@ -174,6 +179,8 @@ class WorkKind(Generic[PayloadT_co]):
     """The name or id of the workspace for `cron` (default: the oldest) or `on` (default: all, or `*`)."""
     function: str = ""
     """The function behind a `@task`; see `runlane_sdk.identity.identify`."""
+    result_type: str = ""
+    """A task's return annotation as text, if a reader needs it to restore the result from JSON."""
 
     def __post_init__(self) -> None:
         try:
@@ -224,7 +231,8 @@ class WorkKind(Generic[PayloadT_co]):
     @property
     def spec(self) -> KindSpec:
         settings = {name: getattr(self, name) for name in _KindSettings.model_fields}
-        return KindSpec(**settings, payload_schema=self.payload_schema)
+        first = next((each.alias or name for name, each in self.payload.model_fields.items()), "")
+        return KindSpec(**settings, payload_schema=self.payload_schema, first_parameter=first)
 
     def parse(self, text: str) -> PayloadT_co:
         """Parse a payload's JSON text, or raise `InvalidInput` with the code `work.payload`.
@@ -263,20 +271,40 @@ class WorkKind(Generic[PayloadT_co]):
                 pending += value
 
     def dump(self, payload: Payload) -> dict[str, Any]:
-        """Convert a work item's payload to JSON values, leaving out fields that were left at their default.
+        """Convert a work item's payload to the JSON values to enqueue.
+
+        They include this version's defaults, named under `DEFAULTS_KEY`, because the worker's may differ. A
+        default that JSON cannot carry, such as a sentinel, is left to the worker.
 
         Raises:
             InvalidInput: The handler would not receive an equal payload (`work.payload`).
         """
-        # Defaults are left out so that changing one cannot make the API reject a repeated request, which must
-        # have the same JSON as the first request with its idempotency key.
         if type(payload) is not self.payload:
             detail = (
                 f"The payload for {self.name} must be a {self.payload.__name__}, "
                 f"not a {type(payload).__name__}."
             )
             raise InvalidInput(detail, code="work.payload")
-        included = payload.model_fields_set | _find_generated_fields(payload)
+        given = payload.model_fields_set | _find_generated_fields(payload)
+        values, unset = self._dump_fields(payload, given), self.payload.model_fields.keys() - given
+        defaults = self._dump_defaults(payload, values, unset) if unset else {}
+        if len(unset) > 1 and not defaults:
+            for name in unset:
+                defaults |= self._dump_defaults(payload, values, {name})
+        return values | defaults | {DEFAULTS_KEY: sorted(defaults)} if defaults else values
+
+    def _dump_defaults(self, payload: Payload, given: dict[str, Any], names: set[str]) -> dict[str, Any]:
+        """Return these fields as JSON values, or none of them unless all would arrive exactly as they are."""
+        with suppress(ValueError, InvalidInput):
+            values = payload.model_dump(
+                mode="json", by_alias=True, round_trip=True, include=names, warnings="error"
+            )
+            received = self.parse(as_stored(json.dumps(given | values, allow_nan=False)))
+            if all(_is_same(getattr(payload, name), getattr(received, name)) for name in names):
+                return values
+        return {}
+
+    def _dump_fields(self, payload: Payload, included: set[str]) -> dict[str, Any]:
         try:
             values = payload.model_dump(mode="json", by_alias=True, round_trip=True, include=included)
             text = as_stored(json.dumps(values, allow_nan=False))
@@ -292,6 +320,20 @@ class WorkKind(Generic[PayloadT_co]):
             raise
         require_unchanged(payload, received, "payload")
         return values
+
+
+def _is_same(default: object, received: object) -> bool:
+    is_widened = type(default) is int and type(received) is float  # As in `rate: float = 1`.
+    return (type(default) is type(received) or is_widened) and bool(default == received)
+
+
+def split_defaults(payload: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Split the output of `WorkKind.dump` into the fields that the caller gave, and its defaults."""
+    given, names = dict(payload), payload.get(DEFAULTS_KEY)
+    if not isinstance(names, list):
+        return given, {}
+    del given[DEFAULTS_KEY]
+    return given, {name: given.pop(name) for name in map(str, names) if name in given}
 
 
 @cache

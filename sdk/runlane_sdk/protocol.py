@@ -42,12 +42,12 @@ from runlane_sdk.effects import (
     FollowUp,
     ReleaseKey,
 )
-from runlane_sdk.errors import PermanentError, TransientError
+from runlane_sdk.errors import PermanentError, TransientError, is_skip
 from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
 from runlane_sdk.kinds import MAX_FUNCTION_LENGTH, PRIORITIES, QUEUE_NAME, KindSpec, Payload
 from runlane_sdk.tracing import TRACEPARENT
 
-PROTOCOL_VERSION: Final = 6
+PROTOCOL_VERSION: Final = 7
 UNREADABLE: Final = "work.unreadable"  # The failure code for an item that other code may be able to run.
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
 LENGTH_PREFIX: Final = struct.Struct(">I")
@@ -75,6 +75,7 @@ class AttemptRequest(BaseModel):
     attempt: int
     scheduled_at: datetime | None = None
     traceparent: str | None = None
+    has_typed_element: bool = False
 
 
 def build_attempt_mark(process_id: str) -> bytes:
@@ -249,6 +250,7 @@ class FailureMessage(_ResultMessage):
     code: Annotated[str, Field(max_length=MAX_CODE_LENGTH)]
     error_type: Annotated[str, Field(max_length=MAX_CODE_LENGTH)] | None = None
     is_transient: bool
+    is_skip: bool = False
     delay_s: Annotated[float, Field(ge=0, le=MAX_REQUESTED_DELAY.total_seconds())] = 0.0
 
 
@@ -333,6 +335,7 @@ def build_failure(
         code=_storable(str(classification.code))[:MAX_CODE_LENGTH],
         error_type=type(error).__name__[:MAX_CODE_LENGTH],
         is_transient=bool(classification.is_transient),
+        is_skip=is_skip(error),
         delay_s=classification.delay.total_seconds(),
     )
 

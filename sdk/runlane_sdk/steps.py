@@ -1,29 +1,73 @@
 """What a task can read about the run whose step it is."""
 
-from collections.abc import Iterator
-from typing import Any, Final
+import json
+from collections.abc import Coroutine, Iterator
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from uuid import UUID
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field, PydanticUserError, ValidationError
 
 from runlane_sdk.client import read_inventory
-from runlane_sdk.effects import Function
-from runlane_sdk.errors import PermanentError
-from runlane_sdk.handlers import call_worker, current_context
+from runlane_sdk.effects import Codec, Function
+from runlane_sdk.errors import InvalidInput, PermanentError
+from runlane_sdk.handlers import WorkHandler, call_worker, current_context
 from runlane_sdk.models import Finding, Host, Service
-from runlane_sdk.untyped import remove_tags
+from runlane_sdk.untyped import Untyped, as_plain_json
+
+if TYPE_CHECKING:
+    from runlane_sdk.tasks import Task
+
+T = TypeVar("T")
+_get_codec: Final = lru_cache(Codec[Any])
 
 
 class JobResult(BaseModel, frozen=True):
     """The outcome of one job of a step."""
 
     subject_id: UUID
-    """The host, service or finding, or the run for a step that runs once."""
+    """The host, service or finding, the run for a step that runs once, or a stand-in for an element."""
     host: str | None = None
     status: str = "completed"  # or failed, cancelled, skipped
     value: Any = None
-    """The task's return value, as JSON values if it is annotated, or the decision on an approval."""
+    """The task's return value, or the decision on an approval."""
     error: str | None = None
+    """The error of a failed job, or the reason for a skipped one."""
+
+
+class StepTask(BaseModel, frozen=True):
+    """The task of an upstream step, by which its results are restored."""
+
+    name: str
+    result_type: str = ""
+    """See `WorkKind.result_type`."""
+    is_fan_out: bool = False
+
+    def decode(self, value: object, as_type: Any = None) -> Any:
+        """Convert a stored result to `as_type`, or to the type that the task returned.
+
+        Raises:
+            InvalidInput: The type is not known here, or the value does not fit it (`step.result_type`).
+        """
+        handler = WorkHandler.by_name.get(self.name)
+        if self.result_type and not handler and as_type is None:
+            raise InvalidInput(
+                f"Task {self.name} returns {self.result_type}, but this worker has not imported it. Import "
+                "its module, or name the type: `as_type` of result() and results(), or an annotation on the "
+                "parameter that gets the element.",
+                code="step.result_type",
+            )
+        try:
+            if as_type is not None:
+                return _get_codec(as_type).decode(json.dumps(as_plain_json(value)))
+            return (handler.decode_result if handler else _get_codec(Untyped).decode)(json.dumps(value))
+        except (ValidationError, PydanticUserError) as error:
+            problem = error.errors()[0]["msg"] if isinstance(error, ValidationError) else "Unsupported type"
+            detail = (
+                f"The result of task {self.name} does not match {as_type or 'its return annotation'}: "
+                f"{problem}. Correct the type, or read the JSON with as_type=Any."
+            )
+            raise InvalidInput(detail, code="step.result_type") from None
 
 
 class Step(BaseModel, frozen=True):
@@ -34,26 +78,44 @@ class Step(BaseModel, frozen=True):
     input: dict[str, Any] = {}
     upstream: dict[str, str] = {}
     """The status of each step that this one needs, directly or not. A rerun adds those that it left out."""
+    tasks: dict[str, StepTask] = Field({}, repr=False)
+    """By step id, the tasks of the `upstream` steps."""
 
-    def results(self, step_id: str) -> list[JobResult]:
-        """Return the outcome of every job of an `upstream` step, including the failed ones.
+    def results(self, step: "str | WorkHandler[Any]", as_type: Any = None) -> list[JobResult]:
+        """Return the outcome of every job of an `upstream` step, including the failed and skipped ones.
+
+        `step` is the step's id or its task. With `for_each: STEP`, the order is that of the elements. Values
+        have the types that the task returned, or else `as_type`.
 
         Raises:
-            PermanentError: The step is not upstream (`step.not_needed`), or its jobs are past their retention
-                period (`step.pruned`).
+            PermanentError: The step is not upstream (`step.not_needed`), its jobs are past their retention
+                period (`step.pruned`), or a value's type cannot be restored (`step.result_type`).
         """
-        found: list[JobResult] = []
+        step_id, found = self._find(step), list[JobResult]()
         while page := call_worker(GET_JOB_RESULTS, (step_id, found[-1].subject_id if found else None)):
-            found += (job.model_copy(update={"value": remove_tags(job.value)}) for job in page)
-        return found
+            found += page
+        task = self.tasks.get(step_id)
+        return [
+            job.model_copy(update={"value": task.decode(job.value, as_type)})
+            if task and job.status == "completed"
+            else job
+            for job in found
+        ]
 
-    def result(self, step_id: str) -> Any:
-        """Return the value of an `upstream` step that ran once.
+    @overload
+    def result(self, step: "Task[..., Coroutine[Any, Any, T]]") -> T: ...
+    @overload
+    def result(self, step: "Task[..., T]") -> T: ...
+    @overload
+    def result(self, step: "str | WorkHandler[Any]", as_type: Any = None) -> Any: ...
+    def result(self, step: "str | WorkHandler[Any]", as_type: Any = None) -> Any:
+        """Return the value of an `upstream` step that ran once. The arguments are as for `results`.
 
         Raises:
             PermanentError: As for `results`, or the step has no single completed job (`step.no_result`).
         """
-        match self.results(step_id):
+        task = self.tasks.get(step_id := self._find(step))
+        match [] if task and task.is_fan_out else self.results(step_id, as_type):
             case [JobResult(status="completed", host=None, value=value)]:
                 return value
         raise PermanentError(
@@ -61,6 +123,18 @@ class Step(BaseModel, frozen=True):
             "Use results(), or look at `upstream` first.",
             code="step.no_result",
         )
+
+    def _find(self, step: "str | WorkHandler[Any]") -> str:
+        if isinstance(step, str):
+            return step
+        step_ids = [step_id for step_id, task in self.tasks.items() if task.name == step.kind.name]
+        if len(step_ids) != 1:
+            raise PermanentError(
+                f"Task {step.kind.name} runs in {len(step_ids)} of the steps that {self.step_id!r} needs. "
+                f"Pass a step's id: {', '.join(step_ids or self.upstream) or 'there is none'}.",
+                code="step.not_needed",
+            )
+        return step_ids[0]
 
     def hosts(self, **filters: object) -> Iterator[Host]:
         """List the run's hosts. `filters` are those of `Client.hosts` in a task."""
@@ -79,6 +153,22 @@ GET_STEP: Final = Function("runs.get_step", UUID, Step)
 """Takes the running item's id."""
 GET_JOB_RESULTS: Final = Function("runs.get_job_results", tuple[str, UUID | None], list[JobResult])
 """Returns a page of a step's results, after those of a subject."""
+GET_ELEMENT: Final = Function("runs.get_element", UUID, tuple[StepTask, Any])
+"""Takes the running item's id. Returns the task that made its job's element, and the element as stored."""
+
+
+def read_element() -> Any:
+    """Return the running job's element with the types that the earlier task gave it."""
+    source, stored = call_worker(GET_ELEMENT, current_context().item.id)
+    if source.is_fan_out:
+        return source.decode(stored)
+    match source.decode([stored]):
+        case [element]:
+            return element
+        case set() | frozenset() as elements:
+            return next(iter(elements))
+    detail = f"Task {source.name} returns {source.result_type}. For `for_each`, annotate it as a list."
+    raise InvalidInput(detail, code="step.result_type")
 
 
 def current_step() -> Step:

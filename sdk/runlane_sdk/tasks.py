@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import json
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, update_wrapper
@@ -24,22 +25,20 @@ from uuid import UUID
 
 from pydantic import Field, PydanticUserError, ValidationError, create_model
 
-from runlane_sdk.client import Client, EnqueueOptions, ItemHandle, Queue
+from runlane_sdk.client import QUEUE_OVERRIDES, Client, EnqueueOptions, ItemHandle, Queue
 from runlane_sdk.effects import Codec, FollowUp, FollowUpOptions
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.handlers import HandlerContext, WorkHandler, current_context
 from runlane_sdk.identity import get_import_path, identify
-from runlane_sdk.kinds import Limit, OpenPayload, Payload, WorkKind
+from runlane_sdk.kinds import MAX_NAME_LENGTH, Limit, OpenPayload, Payload, WorkKind
 from runlane_sdk.round_trip import as_stored, require_unchanged
-from runlane_sdk.untyped import Untyped, add_tags
+from runlane_sdk.steps import read_element
+from runlane_sdk.untyped import Untyped, add_tags, is_json_type
 
 P = ParamSpec("P")
 ReturnT_co = TypeVar("ReturnT_co", covariant=True)
 T = TypeVar("T")
-
-QUEUE_OVERRIDES: Final[list[Queue]] = []
-"""The test helper adds a queue here, which then receives all items."""
 
 _default_client: Final = cache(Client)
 
@@ -93,9 +92,13 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         self._var_keyword = next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), "")
         self._is_result_typed = "return" in hints
         self._result = Codec[Any](hints.get("return", Untyped))
+        self._first_hint = hints.get(next(iter(self._signature.parameters), ""), Any)
+        self._first_codec = Codec[Any](self._first_hint)
         self._client: Client | None = None
         self._options: EnqueueOptions = {}
         settings: dict[str, Any] = {"function": identify(function), **options}
+        if not is_json_type(hints.get("return")):
+            settings["result_type"] = inspect.formatannotation(hints["return"])[:MAX_NAME_LENGTH]
         if "name" not in options:
             settings["name"] = _default_name(function)
         settings |= {name: _as_tuple(options.get(name, ())) for name in ("on", "limits")}
@@ -202,6 +205,9 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         require_unchanged(value, received, "result")
         return text
 
+    def decode_result(self, text: str) -> Any:
+        return self._result.decode(text)
+
     def _payload(self, args: Sequence[object], kwargs: dict[str, Any]) -> Payload:
         values = self._signature.bind(*args, **kwargs).arguments
         # `**kwargs` are stored like named arguments, so a later version can give them parameters.
@@ -218,6 +224,11 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         for name in self._signature.parameters:
             is_extra = name == self._var_keyword
             call.arguments[name] = payload.model_extra if is_extra else getattr(payload, f"arg_{name}")
+        if context.item.has_typed_element:
+            first = next(iter(call.arguments))
+            # The annotation has already converted the element's JSON, which is left if this fails.
+            with suppress(*(() if self._first_hint is Any else (ValidationError, InvalidInput))):
+                call.arguments[first] = self._first_codec.convert(read_element())
         return self._function(*call.args, **call.kwargs)
 
 

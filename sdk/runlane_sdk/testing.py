@@ -13,15 +13,25 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from runlane_sdk.client import EnqueueOptions, ItemHandle
-from runlane_sdk.effects import ArgsT, AttemptEffects, FollowUp, Function, ResultT, to_json
-from runlane_sdk.errors import PermanentError
+from runlane_sdk.client import CANCEL, FIND_KEY, GET_ITEM, QUEUE_OVERRIDES, EnqueueOptions, ItemHandle
+from runlane_sdk.effects import (
+    REPEATED_DEPENDENCY,
+    ArgsT,
+    AttemptEffects,
+    FollowUp,
+    Function,
+    ResultT,
+    to_json,
+)
+from runlane_sdk.errors import InvalidInput, PermanentError, Skip, WorkFailed, is_skip
 from runlane_sdk.handlers import GET_RESULTS, CurrentItem, HandlerContext, WorkHandler, use_context
 from runlane_sdk.hooks import attempt_hooks, run_hooks
-from runlane_sdk.kinds import Payload
+from runlane_sdk.kinds import Payload, WorkKind, split_defaults
+from runlane_sdk.models import WorkItem
 from runlane_sdk.protocol import CallMessage, ExtendMessage, ProgressMessage, UsageMessage, build_success
-from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step
-from runlane_sdk.tasks import QUEUE_OVERRIDES
+from runlane_sdk.round_trip import as_stored
+from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
+from runlane_sdk.untyped import add_tags
 
 
 @dataclass
@@ -42,7 +52,8 @@ class RecordedAttempt:
 
 @dataclass
 class _Link:
-    functions: dict[str, Callable[[str], str]]
+    call: Callable[[str, str], str]
+    dependencies: list[tuple[str, Any]]  # Kind and result.
     progress: list[tuple[str, int | None, int | None]] = field(default_factory=list)
     is_stopped: bool = False
 
@@ -54,31 +65,58 @@ class _Link:
         reply: Future[Any] = Future()
         if isinstance(message, ExtendMessage):
             reply.set_result(True)
-        elif message.name in self.functions:
-            reply.set_result(self.functions[message.name](message.args))
+        elif message.name == GET_RESULTS.name:
+            reply.set_result(json.dumps(self.dependencies[int(message.args) :]))
         else:
-            raise LookupError(
-                f"The task called {message.name}, a function that runs in the queue worker and is not "
-                "available in tests. Provide a replacement with runlane_queue.stub(), or with stub_step() "
-                "for current_step()."
-            )
+            reply.set_result(self.call(message.name, message.args))
         return reply
+
+
+class _StubbedTask(WorkHandler[Payload]):
+    """Stands for the task of a stubbed step. Its results are restored as the objects that the test gave."""
+
+    def __init__(self) -> None:
+        super().__init__(WorkKind(name=f"stub_{uuid4().hex}", payload=Payload), lambda _: None)
+        self._values: dict[str, object] = {}
+
+    def encode_result(self, value: object) -> str:
+        text = as_stored(super().encode_result(add_tags(value)))
+        self._values[text] = value
+        return text
+
+    def decode_result(self, text: str) -> Any:
+        return self._values[as_stored(text)]
 
 
 class InlineQueue:
     """A work queue for tests that runs each task immediately when it is enqueued.
 
     Payloads and results are converted to JSON and back, as in production. If the task raises an exception,
-    `enqueue` raises it too. Follow-ups wait for `run_follow_ups`. Events and database writes are recorded.
+    `enqueue` raises it too, except for `Skip`, which ends the item as in production. Follow-ups wait for
+    `run_follow_ups`. Events and database writes are recorded.
     """
 
     def __init__(self, wait: Callable[[Awaitable[Any]], Any]) -> None:
         self.attempts: list[RecordedAttempt] = []
-        self._by_id: dict[UUID, RecordedAttempt] = {}
+        self._items: dict[UUID, WorkItem] = {}
+        self._keys: dict[str, UUID] = {}
         self._follow_ups: deque[Sequence[FollowUp]] = deque()  # One entry per attempt.
         self._wait = wait
         self._workspace_id = uuid4()
         self._functions: dict[str, Callable[[str], str]] = {}
+        self.stub(GET_ITEM, self._get_item)
+        self.stub(FIND_KEY, lambda key: [self._keys[key]] if key in self._keys else [])
+        self.stub(CANCEL, self.cancel_item)
+
+    def call(self, name: str, args: str) -> str:
+        """Answer a call to the queue worker. Its arguments and result are JSON text."""
+        if name not in self._functions:
+            raise LookupError(
+                f"The task called {name}, a function that runs in the queue worker and is not available in "
+                "tests. Provide a replacement with runlane_queue.stub(), or with stub_step() for "
+                "current_step()."
+            )
+        return self._functions[name](args)
 
     def stub(self, function: Function[ArgsT, ResultT], run: Callable[[ArgsT], ResultT]) -> None:
         """Register `run` as the test implementation of a function that handlers call via `context.call`."""
@@ -88,22 +126,27 @@ class InlineQueue:
         self,
         *,
         input: Mapping[str, object] | None = None,  # noqa: A002
-        results: Mapping[str, object] | None = None,
+        results: Mapping[Any, object] | None = None,
         upstream: Mapping[str, str] | None = None,
     ) -> Step:
         """Run the following tasks as a step of a run with this `input`, and return their `current_step()`.
 
         `results` has, by step id, the return value of each upstream step, or a list of `JobResult` for one
         with `for_each`. These steps count as completed. `upstream` sets other statuses, such as `failed`.
+
+        A key can also be the step's task, which stands for a step with the function's name.
         """
-        run_id, jobs = uuid4(), dict[str, list[JobResult]]()
-        for step_id, value in (results or {}).items():
-            if isinstance(value, list) and value and isinstance(value[0], JobResult):
-                jobs[step_id] = value
-            else:
-                jobs[step_id] = [JobResult(subject_id=run_id, value=value)]
+        run_id, jobs, tasks = uuid4(), dict[str, list[JobResult]](), dict[str, StepTask]()
+        for key, value in (results or {}).items():
+            step_id, source = (key, _StubbedTask()) if isinstance(key, str) else (key.__name__, key)
+            is_fan_out = isinstance(value, list) and bool(value) and isinstance(value[0], JobResult)
+            given: Any = value if is_fan_out else [JobResult(subject_id=run_id, value=value)]
+            jobs[step_id] = [
+                job.model_copy(update={"value": json.loads(source.encode_result(job.value))}) for job in given
+            ]
+            tasks[step_id] = StepTask(name=source.kind.name, is_fan_out=is_fan_out)
         statuses = {**dict.fromkeys(jobs, "completed"), **(upstream or {})}
-        step = Step(run_id=run_id, step_id="test", input=dict(input or {}), upstream=statuses)
+        step = Step(run_id=run_id, step_id="test", input=dict(input or {}), upstream=statuses, tasks=tasks)
 
         def get_results(request: tuple[str, UUID | None]) -> list[JobResult]:
             step_id, after = request
@@ -122,9 +165,11 @@ class InlineQueue:
         return self.enqueue_items(kind, [kind.kind.dump(payload)], **options)[0]
 
     def enqueue_items(
-        self, kind: WorkHandler[Any], payloads: Sequence[object], **options: Unpack[EnqueueOptions]
+        self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
     ) -> list[ItemHandle[Any]]:
-        return [self._attempt(kind, to_json(payload, "payload"), options) for payload in payloads]
+        if not (handler := WorkHandler.by_name.get(kind) if isinstance(kind, str) else kind):
+            raise InvalidInput(f"Unknown task {kind!r}. Import its module in the test.", code="kind.unknown")
+        return [self._attempt(handler, to_json(payload, "payload"), options) for payload in payloads]
 
     def run_follow_ups(self) -> None:
         """Run the follow-ups requested so far, and theirs, until none is left. Delays are ignored."""
@@ -136,37 +181,62 @@ class InlineQueue:
                 ids.append(self._attempt(WorkHandler.declared[each.kind], each.payload, options).id)
 
     def _attempt(self, kind: WorkHandler[Any], text: str, options: EnqueueOptions) -> ItemHandle[Any]:
-        if "key" in options and not options.get("release_key") and "debounce" not in options:
-            for earlier in self.attempts:
-                if earlier.options.get("key") == options["key"]:
-                    return ItemHandle(earlier.id, self)
+        key = options.get("key", "")
+        if key in self._keys and not options.get("release_key") and "debounce" not in options:
+            return ItemHandle(self._keys[key], self)
+        dependencies: Sequence[Any] = options.get("after", ())
+        after = [self._get_item(getattr(each, "id", each)) for each in dependencies]
+        if len({each.id for each in after}) < len(after):
+            raise InvalidInput(REPEATED_DEPENDENCY, code="work.dependency")
+        payload = _parse_payload(text)
+        parsed = kind.kind.parse(json.dumps(payload))
+        item = CurrentItem(uuid4(), self._workspace_id, kind.kind.name, parsed, attempt=1)
+        self._items[item.id] = WorkItem.model_validate(
+            dict.fromkeys(WorkItem.model_fields)
+            | {"id": item.id, "kind": item.kind, "payload": payload, "status": "running"}
+            | {"attempt": 1, "attempts": 1, "blocked_by": []}
+        )
+        ending: dict[str, object] = {"status": "cancelled", "reason": Skip.default_code}
+        try:
+            if not any(each.reason == Skip.default_code for each in after):
+                link = _Link(self.call, [(each.kind, each.result) for each in after])
+                ending = {"status": "done", "result": self._record(kind, item, link, options)}
+        except Exception as error:
+            if not is_skip(error):
+                raise
+            ending["last_error"] = str(error)
+        self._items[item.id] = self._items[item.id].model_copy(update=ending)
+        self._keys |= {key: item.id} if key else {}
+        return ItemHandle(item.id, self, is_new=True)
 
-        def get_results(offset: str) -> str:
-            after: Sequence[Any] = options.get("after", ())[int(offset) :]
-            done = [self._by_id[getattr(each, "id", each)] for each in after]
-            return json.dumps([(each.kind, each.result) for each in done])
-
-        item = CurrentItem(uuid4(), self._workspace_id, kind.kind.name, kind.kind.parse(text), attempt=1)
-        link, effects = _Link({GET_RESULTS.name: get_results, **self._functions}), AttemptEffects()
+    def _record(
+        self, kind: WorkHandler[Any], item: CurrentItem[Any], link: _Link, options: EnqueueOptions
+    ) -> Any:
+        """Run a handler, record its attempt if it succeeds, and return its result."""
+        effects = AttemptEffects()
         context = HandlerContext(item, link, effects)
         success = build_success(copy_context().run(self._run, kind, context), effects)
         self.attempts.append(
             RecordedAttempt(
                 item.id,
                 item.kind,
-                json.loads(text),
+                self._items[item.id].payload,
                 options,
                 result=json.loads(success.result),
                 usage=dict(effects.usage),
                 progress=link.progress,
-                follow_ups=[(each.kind, json.loads(each.payload)) for each in success.follow_ups],
+                follow_ups=[(each.kind, _parse_payload(each.payload)) for each in success.follow_ups],
                 events=[(each.name, json.loads(each.data)) for each in success.events],
                 writes=[(each.name, json.loads(each.args)) for each in success.writes],
             )
         )
-        self._by_id[item.id] = self.attempts[-1]
         self._follow_ups.append(effects.follow_ups)
-        return ItemHandle(item.id, self, is_new=True)
+        return self.attempts[-1].result
+
+    def _get_item(self, item_id: UUID) -> WorkItem:
+        if item_id not in self._items:
+            raise PermanentError(f"This test has not enqueued item {item_id}.", code="work_item.not_found")
+        return self._items[item_id]
 
     def _run(self, handler: WorkHandler[Any], context: HandlerContext[Any]) -> str:
         with use_context(context), attempt_hooks(self._wait):
@@ -174,16 +244,23 @@ class InlineQueue:
             return handler.encode_result(self._wait(value) if inspect.isawaitable(value) else value)
 
     def result(self, item_id: UUID, timeout: float | None = None) -> Any:
-        return self._by_id[item_id].result
+        if (item := self._get_item(item_id)).status == "cancelled":
+            raise WorkFailed.from_item(item)
+        return item.result
 
     async def aresult(self, item_id: UUID, timeout: float | None = None) -> Any:  # noqa: ASYNC109
         return self.result(item_id)
 
     def get_status(self, item_id: UUID) -> str:
-        return "done"
+        return self._get_item(item_id).status
 
     def cancel_item(self, item_id: UUID) -> bool:
         return False
+
+
+def _parse_payload(text: str) -> dict[str, Any]:
+    given, defaults = split_defaults(json.loads(text))
+    return given | defaults
 
 
 @pytest.fixture(scope="session")

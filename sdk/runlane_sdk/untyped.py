@@ -6,11 +6,12 @@ Nothing tells the reader that a string was a `datetime`, so such a value is stor
 
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, Final
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin
 from uuid import UUID
 
 from pydantic import AfterValidator, PlainSerializer, ValidationInfo
-from pydantic_core import to_json
+from pydantic_core import to_json, to_jsonable_python
 
 from runlane_sdk.effects import Codec
 
@@ -50,6 +51,28 @@ def remove_tags(value: Any) -> Any:
         return _COLLECTIONS[value[_TAG]](remove_tags(value["value"]))
     except (KeyError, TypeError):  # For example, a tuple in a set has become a list.
         raise ValueError(f"Cannot restore this {value[_TAG]!s:.80}. Annotate its exact type.") from None
+
+
+def list_members(stored: Any) -> list[Any] | None:
+    """Return the members of a stored list or set, with their tags, or None for any other value."""
+    if isinstance(stored, dict) and stored.get(_TAG) in ("set", "frozenset"):
+        stored = stored.get("value")
+    return stored if isinstance(stored, list) else None
+
+
+def as_plain_json(stored: Any) -> Any:
+    """Return a stored value without its tags, as an annotation expects it, or raise `ValueError`."""
+    return to_jsonable_python(remove_tags(stored), bytes_mode="base64")
+
+
+def is_json_type(annotation: Any) -> bool:
+    """Return whether the values of an annotation are the same after they were stored as JSON."""
+    origin, members = get_origin(annotation), get_args(annotation)
+    if origin is dict:
+        return members[0] is str and is_json_type(members[1]) if members else True
+    if origin in (list, Union, UnionType):
+        return all(map(is_json_type, members))
+    return annotation in (None, NoneType, bool, int, float, str, list, dict, Any)
 
 
 def _restore(value: Any, info: ValidationInfo) -> Any:

@@ -20,7 +20,7 @@ from api.schemas import ReasonRequest, RequestModel
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
 from runlane.registry.definitions.service import SavedDefinition
-from runlane.registry.lifecycle.step_graph import TASK_PREFIX, WORKFLOW_TOOLS
+from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS
 from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Permission
 
@@ -47,7 +47,8 @@ def _as_yaml(body: Mapping[str, Any]) -> str:
 def _get_start_path(saved: SavedDefinition) -> str:
     body: Mapping[str, Any] = saved.body
     needs_targets = any(
-        step.get("for_each") or not (step["run"] in WORKFLOW_TOOLS or step["run"].startswith(TASK_PREFIX))
+        step.get("for_each") in INVENTORY_SUBJECTS
+        or not (step["run"] in WORKFLOW_TOOLS or step["run"].startswith(TASK_PREFIX))
         for step in body["jobs"].values()
     )
     return (

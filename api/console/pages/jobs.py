@@ -66,12 +66,16 @@ class MatchingJobs(JobQuery, ReasonRequest):
 def describe_subject(job: Job) -> str:
     if job.host:
         return format_endpoint(job.host, job.port)
+    if job.element:
+        return f"element {job.element}"
     return job.step_id if job.tool_id in WORKFLOW_TOOLS else str(job.id)
 
 
 def _describe_job(job: Job) -> str:
     if job.tool_id in WORKFLOW_TOOLS:
-        return f"{job.tool_id} {job.step_id}" + (f" for {describe_subject(job)}" if job.host else "")
+        return f"{job.tool_id} {job.step_id}" + (
+            f" for {describe_subject(job)}" if job.host or job.element else ""
+        )
     return f"{job.tool_id} on {describe_subject(job)}"
 
 

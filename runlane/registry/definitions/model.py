@@ -11,7 +11,7 @@ its path in the document.
 """
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Annotated, Final, Literal, Self
@@ -32,11 +32,15 @@ from runlane.bridge.events.filters import check_filter, is_emitted, list_types
 from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
+from runlane.core.redaction.credential_names import NameKind, classify_name
+from runlane.core.redaction.credential_shapes import contains_known_key
 from runlane.core.redaction.scrub import is_credential_name
+from runlane.core.redaction.values import MAX_INSPECTED_LENGTH, is_unusual
 from runlane.core.secret_refs import find_secret_names, is_reference
 from runlane.core.validation import StrictModel, field_errors, to_invalid
 from runlane.registry.definitions.control_options import CONTROL_OPTIONS
 from runlane.registry.lifecycle.step_graph import (
+    INVENTORY_SUBJECTS,
     TASK_PREFIX,
     WORKFLOW_TOOLS,
     Condition,
@@ -139,6 +143,12 @@ INLINE_CREDENTIAL_ERROR: Final = (
 Options are stored in plain text, shown to users and sent to workers.
 """
 
+_TASK_CREDENTIAL_ERROR: Final = (
+    "This looks like a credential, which anyone who reads the run would see. Put it in the environment of "
+    "the task's worker. If it is none, rename it or pass it in the run's input."
+)
+"""Only scan tools can get secrets from Runlane."""
+
 _MAX_PATH: Final = 300
 """The maximum length of an error path; options may be nested thousands of levels deep."""
 
@@ -159,10 +169,12 @@ class _StepDocument(StrictModel):
     tolerance: str | None = None
     optional: bool = False
     condition: Literal["success", "failure", "always"] = Field("success", alias="if")
-    for_each: Literal["host", "service", "finding"] | None = None
+    for_each: str | None = None
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
+        if self.for_each and self.for_each not in (*INVENTORY_SUBJECTS, *self.needs):
+            self.needs.append(self.for_each)
         if self.condition != "success" and not self.needs:
             raise ValueError(f"`if: {self.condition}` needs `needs`. List the steps that this one follows")
         if self.for_each and not self.run.startswith(TASK_PREFIX):
@@ -204,7 +216,8 @@ class StepDefinition:
     condition: Condition = Condition.SUCCESS
     task: str | None = None
     for_each: str | None = None
-    """`host`, `service` or `finding`, which also names the task's parameter. None runs the task once."""
+    """`host`, `service` or `finding`, which also names the task's parameter, or a step in `needs`, whose
+    elements are the task's first argument. None runs the task once."""
 
     def __post_init__(self) -> None:
         if not self.needs:  # A rerun or rescan can leave out all that the step follows.
@@ -251,7 +264,7 @@ class Definition:
 
     @property
     def needs_targets(self) -> bool:
-        return any(step.is_scan or step.for_each for step in self.steps)
+        return any(step.is_scan or step.for_each in INVENTORY_SUBJECTS for step in self.steps)
 
     def as_json(self) -> dict[str, object]:
         """Return the definition as the JSON object that is stored in the database and copied to each run."""
@@ -267,8 +280,10 @@ class Definition:
             Invalid: A step or option is invalid (`definition.invalid`), an option contains a credential
                 (`definition.inline_secret`), or the options are too large (`definition.too_large`).
         """
-        if secrets := dict.fromkeys(_inline_secrets(config, "config"), INLINE_CREDENTIAL_ERROR):
-            raise _inline_secret(secrets)
+        tools = {step.step_id: step.tool_id for step in self.steps}
+        for name, options in config.items():
+            if secrets := _inline_secrets(tools.get(name, ""), options, f"config.{name[:64]}"):
+                raise _inline_secret(secrets)
         known = {step.step_id for step in self.steps}
         unknown = {
             f"config.{name[:64]}": f"Unknown step; use * or one of: {', '.join(sorted(known))}"[:300]
@@ -348,9 +363,9 @@ def validate_options(
     errors = {
         f"{path}.{str(name)[:64]}": text
         for name, text in _config_errors(tool_id, connector, options).items()
-        if not any(_inline_secrets({name: options.get(name)}, path))
+        if not _inline_secrets(tool_id, {name: options.get(name)}, path)
     }
-    return errors | dict.fromkeys(_inline_secrets(options, path), INLINE_CREDENTIAL_ERROR)
+    return errors | _inline_secrets(tool_id, options, path)
 
 
 def connector_slugs(document: Mapping[str, object]) -> frozenset[str]:
@@ -383,7 +398,7 @@ def parse_definition(
         invalid = to_invalid(error, "definition", "definition.invalid")
         invalid.fields |= errors
         raise invalid from None
-    if set(errors.values()) == {INLINE_CREDENTIAL_ERROR}:
+    if errors and set(errors.values()) <= {INLINE_CREDENTIAL_ERROR, _TASK_CREDENTIAL_ERROR}:
         raise _inline_secret(errors)
     if errors:
         detail = "The definition is not valid. Correct the listed fields."
@@ -438,20 +453,28 @@ def _tool_errors(
     return errors
 
 
-def _inline_secrets(value: object, path: str) -> Iterator[str]:
-    """Yield the path of each option whose name or value looks like a credential in plain text."""
+def _inline_secrets(tool_id: str, options: object, path: str) -> dict[str, str]:
+    """Return an error, by path, for each option that looks like a credential in plain text."""
+    if tool_id in WORKFLOW_TOOLS:
+        return dict.fromkeys(_find_secrets(options, path, _is_task_secret), _TASK_CREDENTIAL_ERROR)
+    return dict.fromkeys(_find_secrets(options, path, _is_secret), INLINE_CREDENTIAL_ERROR)
+
+
+def _find_secrets(value: object, path: str, is_secret: Callable[[str, object], bool]) -> Iterator[str]:
     left = [(path, value)]
     while left:
         path, value = left.pop()
         if isinstance(value, Mapping) and not is_reference(value):
             inside = [(str(key), f"{path}.{str(key)[:64]}"[:_MAX_PATH], item) for key, item in value.items()]
-            yield from (inner for key, inner, item in inside if _is_secret(key, item))
-            left += [(inner, item) for key, inner, item in inside if not _is_secret(key, item)]
+            yield from (inner for key, inner, item in inside if is_secret(key, item))
+            left += [(inner, item) for key, inner, item in inside if not is_secret(key, item)]
         elif isinstance(value, list):
             left += [(f"{path}.{number}"[:_MAX_PATH], item) for number, item in enumerate(value)]
         elif isinstance(value, str):
             header = _HEADER.match(value)
-            if _INLINE_CREDENTIAL.search(value) or (header and is_credential_name(header[1])):
+            if _INLINE_CREDENTIAL.search(value) or (
+                header and is_secret(header[1], value[header.end() - 1 :])
+            ):
                 yield path
 
 
@@ -459,8 +482,17 @@ def _is_secret(key: str, item: object) -> bool:
     return is_credential_name(key) and not (item is None or isinstance(item, bool) or is_reference(item))
 
 
+def _is_task_secret(key: str, item: object) -> bool:
+    """A task's parameter can have any name, such as `page_token`, so its value must look secret too."""
+    if not _is_secret(key, item) or item == "" or isinstance(item, Mapping):
+        return False
+    text = str(item)
+    is_password = classify_name(key).kind is NameKind.PASSWORD
+    return is_password or contains_known_key(text) or is_unusual(text[:MAX_INSPECTED_LENGTH])
+
+
 def _inline_secret(fields: dict[str, str]) -> Invalid:
-    return Invalid(INLINE_CREDENTIAL_ERROR, code="definition.inline_secret", fields=fields)
+    return Invalid(next(iter(fields.values())), code="definition.inline_secret", fields=fields)
 
 
 def _check_options_size(steps: Iterable[StepDefinition]) -> Iterator[StepDefinition]:
@@ -485,11 +517,31 @@ def _dependency_errors(steps: Mapping[str, Mapping[str, object]]) -> dict[str, s
         needs = {need for need in _as_list(step.get("needs")) if isinstance(need, str)}
         if unknown := needs - steps.keys():
             errors[f"jobs.{step_id}.needs"] = f"Unknown step {min(unknown)[:64]!r}; use a key of 'jobs'"
+        if problem := _find_for_each_error(steps, step_id):
+            errors[f"jobs.{step_id}.for_each"] = problem
+        elif (source := step.get("for_each")) and source not in INVENTORY_SUBJECTS:
+            needs.add(str(source))
         blocked[step_id] = needs - unknown
     while ready := {step_id for step_id, needs in blocked.items() if not needs}:
         blocked = {step_id: needs - ready for step_id, needs in blocked.items() if needs}
     cycle = "The step depends on a cycle of steps that need each other; remove one of the dependencies"
     return {f"jobs.{step_id}.needs": cycle for step_id in blocked} | errors
+
+
+def _find_for_each_error(steps: Mapping[str, Mapping[str, object]], step_id: str) -> str | None:
+    if (source := steps[step_id].get("for_each")) is None:
+        return None
+    other = None if source == step_id else steps.get(str(source))
+    if source in INVENTORY_SUBJECTS:
+        return (
+            None
+            if other is None
+            else f"{source!r} is both a step and a part of the inventory; rename the step"
+        )
+    if other is None:
+        return f"Unknown step {source!r:.64}; use another key of 'jobs', or host, service or finding"
+    is_task = str(other.get("run")).startswith(TASK_PREFIX)
+    return None if is_task else f"Step {source!r} runs no task, so it returns no list; use a task's step"
 
 
 def _step_json(step: StepDefinition) -> dict[str, object]:

@@ -38,11 +38,11 @@ from runlane.inventory.targets.selection import CIDR_SIZE
 from runlane.inventory.triage import IS_OPEN
 from runlane.inventory.trigger_queue import Discoverer
 from runlane.registry.definitions.connectors import get_tool
-from runlane.registry.jobs import check_jobs, port_jobs, rotation
+from runlane.registry.jobs import check_jobs, elements, port_jobs, rotation
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
+from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLSET
 from runlane.registry.policies import exclusions
 from runlane.scanning.tools import Category, FanOut, Tool
 from runlane.scanning.tools.harmless import may_send_to
@@ -399,7 +399,7 @@ async def _create_jobs(
     conn: Connection,
     step: Record,
     tool: Tool | None,
-    subjects: list[Record],
+    subjects: Sequence[Record | Subject],
     cursor: UUID | None,
     *,
     is_done: bool,
@@ -418,13 +418,17 @@ async def _create_jobs(
     return AdmissionResult(len(created), is_done)
 
 
-async def _fetch_subjects(conn: Connection, step: Record, tool: Tool | None) -> tuple[list[Record], bool]:
+async def _fetch_subjects(
+    conn: Connection, step: Record, tool: Tool | None
+) -> tuple[Sequence[Record | Subject], bool]:
     """Return the next chunk of subjects, and whether it is the last.
 
     Only the assets of one chunk can share a port scan, so such a chunk grows while it has few addresses.
     """
     if tool is None and not step["for_each"]:
         return list(await query.fetch_records(conn, _ONCE, run_id=step["run_id"])), True
+    if tool is None and step["for_each"] not in INVENTORY_SUBJECTS:
+        return await elements.fetch_elements(conn, step, CHUNK_SIZE)
     sql, params = await _choose_statement(conn, step, tool)
     params |= {"run_id": step["run_id"], "scope_as_of": step["scope_as_of"], "chunk_size": CHUNK_SIZE}
     subjects: list[Record] = []
@@ -517,7 +521,9 @@ def _select_task_subjects(subjects: list[Subject]) -> list[Subject]:
     return list(unique.values())
 
 
-async def _insert(conn: Connection, step: Record, tool: Tool | None, rows: list[Record]) -> list[Record]:
+async def _insert(
+    conn: Connection, step: Record, tool: Tool | None, rows: Sequence[Record | Subject]
+) -> list[Record]:
     found = [dict(row) for row in rows]
     if tool:
         subjects = _put_crowded_first(await _select_subjects(conn, step, tool, found))
@@ -539,7 +545,7 @@ async def _insert(conn: Connection, step: Record, tool: Tool | None, rows: list[
 
 
 def _build_created_events(step: Record, rows: Sequence[Record]) -> list[TemplatedEvent]:
-    has_assets = bool(step["for_each"]) or step["fans_out"] != FanOut.TARGETS
+    has_assets = step["for_each"] in INVENTORY_SUBJECTS or step["fans_out"] != FanOut.TARGETS
     has_targets = has_assets or step["toolset"] != WORKFLOW_TOOLSET
     fields = ("job_id", "target_id", "asset_id")[: 1 + has_targets + has_assets]
     payload = JobCreated(

@@ -8,7 +8,7 @@ does not grow with the number of jobs.
 Source: `docs/adr/0043-run-tasks-as-steps.md`.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
@@ -20,17 +20,15 @@ from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import jobs, run_steps, work_items
-from runlane.registry.definitions.model import Definition
+from runlane.registry.jobs import task_arguments
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED, JobEnding, copy_attempts, end_jobs, start_jobs
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
-from runlane.registry.lifecycle.states import JobStatus, StepStatus
+from runlane.registry.lifecycle.states import TASK_SKIPPED, JobStatus, StepStatus
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.work.enqueue import enqueue
-from runlane.work.kinds import AnyKind
 from runlane.work.model import build_item
 from runlane.work.queries import ITEM_WARNING
-from runlane.work.registry import BUILT_IN, load_kinds, require_kind, validate_payload
-from runlane.work.states import WorkStatus
+from runlane.work.states import SKIPPED, WorkStatus
 
 MAX_WAITING: Final = 100
 """Items of one step that wait in the work queue. Its other jobs can still be paused."""
@@ -118,39 +116,6 @@ _WITH_NEW_WARNING: Final = select(run_steps.c.run_id, run_steps.c.step_id).where
 )
 
 
-async def check_arguments(conn: Connection, definition: Definition) -> None:
-    """Raise `definition.invalid` if no worker has ever loaded a step's task, or its arguments do not fit."""
-    steps = {step.step_id: (step.task, step) for step in definition.steps if step.task}
-    kinds = await load_kinds(conn, {task for task, _ in steps.values()}) if steps else {}
-    errors = {}
-    for step_id, (task, step) in steps.items():
-        try:
-            kind = _require_task(kinds, task)
-            validate_payload(kind, {**step.config, **({step.for_each: {}} if step.for_each else {})})
-        except Invalid as error:
-            for path, message in error.fields.items():
-                name, _, inner = path.partition(".")
-                if name != step.for_each:
-                    errors[f"jobs.{step_id}.config.{path}".rstrip(".")] = f"{message} (task {task})"
-                elif not inner:  # The subject's own fields are not known yet.
-                    errors[f"jobs.{step_id}.for_each"] = (
-                        f"Give the task {task} the parameter `{name}: runlane_sdk.{name.title()}`."
-                    )
-            if not error.fields:
-                errors[f"jobs.{step_id}.run"] = error.detail
-    if errors:
-        detail = "The steps do not match their tasks. Correct the listed fields."
-        raise Invalid(detail, code="definition.invalid", fields=errors)
-
-
-def _require_task(kinds: Mapping[str, AnyKind], name: str) -> AnyKind:
-    if name in BUILT_IN:
-        raise Invalid(
-            f"{name} is Runlane's own kind of work. Use a task of your application.", code="kind.unknown"
-        )
-    return require_kind(kinds, name)
-
-
 async def find_steps(conn: Connection) -> list[tuple[UUID, str]] | None:
     """Return the run and step ids of the task steps that are out of date, or None if none is running."""
     if not (rows := await conn.fetch(_OPEN_STEPS)):
@@ -173,17 +138,12 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUI
     changed = await conn.fetch(_LOCK_CHANGED, run_id, step_id)
     await start_jobs(conn, [row["id"] for row in changed if row["attempt"] and not row["is_started"]])
     await copy_attempts(conn, [row["id"] for row in changed if row["attempt"] > 1 or row["failures"]])
-    endings = [
-        JobEnding(row["id"], None, "", row["result"], row["attempt"])
-        if row["status"] == WorkStatus.DONE
-        else JobEnding(row["id"], TASK_FAILED, row["error"] or "", None, row["attempt"])
-        for row in changed
-        if row["status"] in (WorkStatus.DONE, WorkStatus.FAILED)
-    ]
-    await end_jobs(conn, endings)
+    await end_jobs(conn, list(filter(None, map(_find_ending, changed))))
     if due := await conn.fetch(_LOCK_NEXT, run_id, step_id):
         await _enqueue(conn, step, due)
-    cancelled = [row["id"] for row in changed if row["status"] == WorkStatus.CANCELLED]
+    cancelled = [
+        row["id"] for row in changed if row["status"] == WorkStatus.CANCELLED and row["reason"] != SKIPPED
+    ]
     is_step = (run_steps.c.run_id == run_id, run_steps.c.step_id == step_id)
     warn = update(run_steps).where(*is_step, run_steps.c.warning.is_distinct_from(_WARNING))
     has_news = await query.execute(conn, warn.values(warning=_WARNING))
@@ -193,18 +153,30 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUI
     return {step["workspace_id"]: cancelled} if cancelled else {}
 
 
+def _find_ending(item: Record) -> JobEnding | None:
+    if item["status"] == WorkStatus.DONE:
+        return JobEnding(item["id"], None, "", item["result"], item["attempt"])
+    if item["status"] != WorkStatus.FAILED and item["reason"] != SKIPPED:
+        return None
+    reason = TASK_FAILED if item["status"] == WorkStatus.FAILED else TASK_SKIPPED
+    return JobEnding(item["id"], reason, item["error"] or "", None, item["attempt"])
+
+
 async def _enqueue(conn: Connection, step: Record, due: Sequence[Record]) -> None:
-    kinds, label = await load_kinds(conn, [step["task"]]), names.run_subject(step["run_id"])
+    arguments, label = await task_arguments.load(conn, step), names.run_subject(step["run_id"])
     items, refused = {}, []
     for job_id, spec in due:
+        if "reason" in spec:
+            refused.append(JobEnding(job_id, spec["reason"], spec["error"]))
+            continue
         try:
-            kind = _require_task(kinds, step["task"])
-            subject = {step["for_each"]: spec["subject"]} if step["for_each"] else {}
-            payload = validate_payload(kind, step["config"] | subject)
+            kind, payload, provenance = arguments.build(spec)
         except Invalid as error:  # A deploy has changed the task, or the subject does not fit its annotation.
-            refused.append(JobEnding(job_id, TASK_FAILED, f"{error.code}: {error.detail}"))
+            refused.append(JobEnding(job_id, TASK_FAILED, f"{error.code}: {error.describe()}"))
         else:
-            items[job_id] = build_item(kind, payload, label=label, provenance={"job": str(job_id)})
+            items[job_id] = build_item(
+                kind, payload, label=label, provenance={"job": str(job_id), **provenance}
+            )
     await end_jobs(conn, refused)
     if items:
         results = await enqueue(conn, step["workspace_id"], list(items.values()))

@@ -20,7 +20,7 @@ from runlane.core import names
 from runlane.db.connection import Connection, Record
 from runlane.registry.definitions.control_options import ApprovalOptions, WaitOptions
 from runlane.registry.lifecycle.guards import LIVE_JOB, job_allows_sql
-from runlane.registry.lifecycle.states import JOBS, JobStatus, JobVerb
+from runlane.registry.lifecycle.states import JOBS, NO_ELEMENT, TASK_SKIPPED, JobStatus, JobVerb
 from runlane.registry.lifecycle.step_graph import WorkflowTool
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.model import AttemptOutcome
@@ -36,7 +36,7 @@ AWAITS_APPROVAL: Final = "awaits approval"
 
 @dataclass(frozen=True, slots=True)
 class JobEnding:
-    """How a job ends: it fails if there is a `reason`, with `error` in its error log."""
+    """How a job ends: with a `reason`, it fails or is skipped, and has `error` in its error log."""
 
     job_id: UUID
     reason: str | None = None
@@ -44,6 +44,12 @@ class JobEnding:
     result: str | None = None
     """JSON text."""
     attempt: int = 1
+
+    @property
+    def status(self) -> JobStatus:
+        if self.reason in (TASK_SKIPPED, NO_ELEMENT):
+            return JOBS.target_status(JobVerb.REFUSE)
+        return JOBS.target_status(JobVerb.FAIL if self.reason else JobVerb.COMPLETE)
 
 
 _RETURNING: Final = "RETURNING jobs.id, workspace_id, run_id, step_id, tool_id, jobs.attempt, jobs.failures"
@@ -57,10 +63,10 @@ WHERE id = ANY ($1::uuid[]) AND {job_allows_sql(JobVerb.CLAIM)}
 
 _END: Final = f"""
 UPDATE jobs
-SET status = CASE WHEN e.reason IS NULL THEN '{JOBS.target_status(JobVerb.COMPLETE)}'
-                  ELSE '{JOBS.target_status(JobVerb.FAIL)}' END,
-  completed_at = clock_timestamp(), reason = e.reason, result = e.result::jsonb, attempt = e.attempt
-FROM unnest($1::uuid[], $2::text[], $3::text[], $4::int[]) AS e (id, reason, result, attempt)
+SET status = e.ending, completed_at = clock_timestamp(), reason = e.reason, result = e.result::jsonb,
+  attempt = e.attempt
+FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::int[])
+  AS e (id, ending, reason, result, attempt)
 WHERE jobs.id = e.id AND jobs.id = ANY ($1) AND {job_allows_sql(JobVerb.COMPLETE)}
 {_RETURNING}
 """
@@ -81,9 +87,9 @@ SELECT c.*, a.attempt, a.failures FROM copied c, LATERAL (
 WHERE a.failures > c.known AND a.failures <= c.current ORDER BY c.id, a.attempt
 """
 
-_LOG_ERROR: Final = f"""
+_LOG_ERROR: Final = """
 INSERT INTO job_error_logs (workspace_id, job_id, attempt, outcome, message, digest)
-VALUES ($1, $2, $3, '{Outcome.FATAL}', $4, $5)
+VALUES ($1, $2, $3, $4, $5, $6)
 """
 
 _LOCK_CONTROL_JOB: Final = f"""
@@ -114,21 +120,28 @@ async def copy_attempts(conn: Connection, job_ids: Sequence[UUID]) -> None:
 
 
 async def end_jobs(conn: Connection, endings: Sequence[JobEnding]) -> None:
-    """Complete or fail locked jobs. One that has already ended is left as it is."""
+    """Complete, fail or skip locked jobs. One that has already ended is left as it is."""
     if not endings:
         return
     by_id = {each.job_id: each for each in endings}
     await start_jobs(conn, list(by_id))
-    columns = ([getattr(each, name) for each in endings] for name in ("reason", "result", "attempt"))
+    columns = (
+        [getattr(each, name) for each in endings] for name in ("status", "reason", "result", "attempt")
+    )
     events, errors = [], []
     for row in await conn.fetch(_END, list(by_id), *columns):
-        if reason := (ending := by_id[row["id"]]).reason:
-            details = {"reason": reason, "error_code": Outcome.FATAL.value, "failures": row["failures"]}
-            events.append(_build_event(EVENT_CATALOG.job.failed, row, **details))
-            digest = hashlib.sha256(ending.error.encode()).digest()
-            errors.append((row["workspace_id"], row["id"], row["attempt"], ending.error, digest))
-        else:
+        ending, outcome = by_id[row["id"]], Outcome.FATAL
+        if ending.status is JobStatus.COMPLETED:
             events.append(_build_event(EVENT_CATALOG.job.completed, row, records=0, quarantined=0, new=0))
+            continue
+        if ending.status is JobStatus.SKIPPED:
+            outcome = Outcome.SKIPPED
+            events.append(_build_event(EVENT_CATALOG.job.skipped, row, reason=ending.reason))
+        else:
+            details = {"reason": ending.reason, "error_code": outcome.value, "failures": row["failures"]}
+            events.append(_build_event(EVENT_CATALOG.job.failed, row, **details))
+        digest = hashlib.sha256(ending.error.encode()).digest()
+        errors.append((row["workspace_id"], row["id"], row["attempt"], outcome, ending.error, digest))
     if errors:
         await conn.executemany(_LOG_ERROR, errors)
     await outbox.insert(conn, events)

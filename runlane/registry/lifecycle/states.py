@@ -22,7 +22,7 @@ class JobStatus(StrEnum):
     COMPLETED = "completed"  # set in the transaction that merges the result
     FAILED = "failed"  # the retry budget is spent, or a retry cannot help
     CANCELLED = "cancelled"  # any result is discarded
-    SKIPPED = "skipped"  # an upstream step failed, or the host is out of scope
+    SKIPPED = "skipped"  # an upstream step failed, the host is out of scope, or the task raised Skip
 
 
 UnfinishedJobStatus = Literal[JobStatus.PENDING, JobStatus.IN_PROGRESS]
@@ -36,7 +36,7 @@ class JobVerb(StrEnum):
     FAIL = "fail"
     CANCEL = "cancel"
     SKIP = "skip"
-    REFUSE = "refuse"  # the worker found that the host is excluded or not allowed
+    REFUSE = "refuse"  # the worker found that the host is excluded or not allowed, or the task raised Skip
     RELEASE = "release"  # the worker was lost or returned the job; not charged
     RETRY = "retry"  # the tool failed and retries remain
 
@@ -66,7 +66,7 @@ class StepStatus(StrEnum):
     RUNNING = "running"  # its jobs are being admitted or executed
     COMPLETED = "completed"  # all jobs ended, with failures within the tolerance
     FAILED = "failed"  # too many of its jobs failed
-    SKIPPED = "skipped"  # a dependency did not complete, or nothing failed before an `if: failure`
+    SKIPPED = "skipped"  # a dependency did not complete, its `if` was false, or its task raised Skip
     CANCELLED = "cancelled"  # the step, its run or all of its jobs were cancelled
 
 
@@ -77,6 +77,7 @@ class StepVerb(StrEnum):
     COMPLETE = "complete"
     FAIL = "fail"
     SKIP = "skip"
+    DECLINE = "decline"  # every job's task raised Skip, or had no element
     CANCEL = "cancel"
 
 
@@ -91,6 +92,7 @@ STEPS: Final = StateMachine(
         (StepStatus.RUNNING, StepVerb.COMPLETE): StepStatus.COMPLETED,
         (StepStatus.RUNNING, StepVerb.FAIL): StepStatus.FAILED,
         (StepStatus.WAITING, StepVerb.SKIP): StepStatus.SKIPPED,
+        (StepStatus.RUNNING, StepVerb.DECLINE): StepStatus.SKIPPED,
         (StepStatus.WAITING, StepVerb.CANCEL): StepStatus.CANCELLED,
         (StepStatus.RUNNING, StepVerb.CANCEL): StepStatus.CANCELLED,
     },
@@ -153,6 +155,15 @@ RATE_UNSUPPORTED: Final = "rate_unsupported"
 
 OUT_OF_SCOPE: Final = "out_of_scope"
 """The skip reason of a job whose host or port is excluded or not allowed."""
+
+TASK_SKIPPED: Final = "task_skipped"
+"""The skip reason of a job whose task raised `Skip`."""
+
+NO_ELEMENT: Final = "no_element"
+"""The skip reason of a job of `for_each: STEP` for which that step has no result."""
+
+NO_LIST: Final = "no_list"
+"""The failure reason of the only job of `for_each: STEP`, if that step's result is not a list."""
 
 CHARGED_OUTCOMES: Final = frozenset({Outcome.TOOL_FAILED, Outcome.TIMED_OUT, Outcome.MERGE_FAILED})
 """Outcomes that count against the retry budget."""

@@ -20,6 +20,8 @@ _TIMEOUT_MARGIN: Final = timedelta(minutes=10)
 WORKFLOW_TOOLSET: Final = "workflow"
 """The toolset and the category of each `WorkflowTool`."""
 TASK_PREFIX: Final = "task:"
+INVENTORY_SUBJECTS: Final = ("host", "service", "finding")
+"""The values of `for_each` that do not name a step."""
 
 
 class WorkflowTool(StrEnum):
@@ -81,6 +83,10 @@ class StepCounts:
     failed: int = 0
     cancelled: int = 0
     """Cancelled jobs, except those that a scan exclusion cancelled."""
+    declined: int = 0
+    """Jobs that were skipped because their task raised `Skip`, or because they had no element."""
+    has_no_list: bool = False
+    """Whether `for_each` got no list, which no tolerance covers."""
 
 
 def find_upstream(needs: Mapping[str, Sequence[str]], step_id: str) -> set[str]:
@@ -135,12 +141,15 @@ def decide_step_end(step: Step, counts: StepCounts) -> StepVerb | None:
 
     A step is over when all its jobs have been created and have ended. A step without jobs completes. If all
     its jobs were cancelled, the step is cancelled too, so that the steps that depend on it do not start.
+    If they all declined to run, it is skipped, with the same effect.
     """
     if step.status is not StepStatus.RUNNING or not step.is_admitted or counts.live:
         return None
     if counts.cancelled and counts.cancelled == counts.total:
         return StepVerb.CANCEL
-    if counts.failed > tolerated_failures(step.tolerance, counts.total):
+    if counts.declined and counts.declined == counts.total:
+        return StepVerb.DECLINE
+    if counts.has_no_list or counts.failed > tolerated_failures(step.tolerance, counts.total):
         return StepVerb.FAIL
     return StepVerb.COMPLETE
 

@@ -22,16 +22,19 @@ from runlane.registry.jobs.check_jobs import MAX_SITE_ADDRESSES
 from runlane.registry.jobs.workflow_jobs import NOT_APPROVED, REFUSED, TASK_FAILED
 from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import (
+    NO_ELEMENT,
+    NO_LIST,
     NO_WORKER,
     OUT_OF_SCOPE,
     QUARANTINED,
     RATE_UNSUPPORTED,
     RUNS,
+    TASK_SKIPPED,
     JobStatus,
     RunStatus,
     StepStatus,
 )
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET, Condition
+from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
 from runlane.registry.runs.lookups import RUN_HINT
 from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
 from runlane.scanning.tools import Category
@@ -70,6 +73,9 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     "merge": "The result could not be stored",
     "infrastructure": "The job was interrupted too often",
     TASK_FAILED: "The task failed",
+    TASK_SKIPPED: "The task skipped it",
+    NO_ELEMENT: "The earlier step had no result for it",
+    NO_LIST: "The earlier step gave no list",
     REFUSED: "The approval was refused",
     NOT_APPROVED: "The approval timed out",
     "upstream_failed": "An earlier step did not complete",
@@ -144,6 +150,9 @@ SELECT h.status, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_KIND}' AS is
   ARRAY(SELECT step_id FROM run_steps
         WHERE workspace_id = $1 AND run_id = $2 AND status = '{StepStatus.SKIPPED}'
           AND condition = '{Condition.SUCCESS}' ORDER BY position) AS skipped_steps,
+  ARRAY(SELECT step_id FROM run_steps
+        WHERE workspace_id = $1 AND run_id = $2 AND status = '{StepStatus.SKIPPED}'
+          AND condition = '{Condition.SUCCESS}' AND tool_id <> ALL ($3) ORDER BY position) AS skipped_scans,
   h.kind = '{TASKS_KIND}' OR EXISTS (
     SELECT FROM jobs j
     WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.status = '{JobStatus.COMPLETED}'
@@ -177,6 +186,7 @@ WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.category = '{C
 
 # The reason of a cancelled job is free text, so it becomes the detail.
 # A service that this run found closed still gets jobs, but their failure to connect is not a gap.
+# A task's decision to skip is no gap, and a missing element is one of the earlier step.
 # A silent range is filtered, which is no gap either, unless its job ran out of time.
 _GAPS: Final = f"""
 WITH ended AS (
@@ -190,6 +200,7 @@ WITH ended AS (
   FROM jobs j
   WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.completed_at IS NOT NULL
     AND (j.status <> '{JobStatus.COMPLETED}' OR j.reason IS NOT NULL) AND NOT {is_rerun("j")}
+    AND NOT (j.status = '{JobStatus.SKIPPED}' AND j.reason IN ('{TASK_SKIPPED}', '{NO_ELEMENT}')) IS TRUE
     AND NOT EXISTS (
       SELECT FROM run_observations o
       WHERE j.status = '{JobStatus.COMPLETED}' AND o.run_id = $run_id AND o.entry_id = j.service_id
@@ -201,7 +212,7 @@ WITH ended AS (
 SELECT s.step_id, coalesce(j.status, s.status) AS status, coalesce(j.jobs, 0) AS jobs, j.id AS job_id,
   coalesce(j.reason, s.status) AS reason,
   j.spec ->> 'host' AS host, (j.spec ->> 'port')::int AS port, j.spec ->> 'address' AS address,
-  jsonb_array_length(j.spec -> 'shared_with') AS other_names,
+  jsonb_array_length(j.spec -> 'shared_with') AS other_names, j.spec -> 'position' AS position,
   coalesce(
     j.detail,
     (SELECT a.summary ->> 'note' FROM job_attempts a WHERE a.job_id = j.id AND a.attempt = j.attempt),
@@ -266,7 +277,9 @@ async def get_run_outcome(
         return replace(
             outcome, gaps=[replace(gap, subjects=gap.subjects[:max_subjects]) for gap in outcome.gaps]
         )
-    run = require_found(await conn.fetchrow(_RUN, workspace_id, run_id), "run", run_id, RUN_HINT)
+    run = require_found(
+        await conn.fetchrow(_RUN, workspace_id, run_id, list(WORKFLOW_TOOLS)), "run", run_id, RUN_HINT
+    )
     gaps: dict[tuple[str, str, str], CoverageGap] = {}
     for row in await query.fetch_records(
         conn, _GAPS, workspace_id=workspace_id, run_id=run_id, limit=max_subjects
@@ -342,6 +355,8 @@ async def count_filtered_addresses(conn: Connection, workspace_id: UUID, run_id:
 
 
 def _format_subject(row: Record) -> str:
+    if row["position"]:
+        return f"element {row['position']}"
     endpoint = format_endpoint(row["host"] or row["step_id"], row["port"])
     if row["other_names"]:
         endpoint += f" and {row['other_names']} more"
@@ -355,6 +370,8 @@ def _warning(run: Record) -> str | None:
         ending = "failed" if run["status"] == RunStatus.FAILED else "was cancelled"
         skipped = f" Skipped steps: {', '.join(run['skipped_steps'])}." if run["skipped_steps"] else ""
         return f"The run {ending}, so its results are incomplete.{skipped}"
+    if run["skipped_scans"]:
+        return f"A task skipped these steps, so they scanned nothing: {', '.join(run['skipped_scans'])}."
     if run["is_pruned"]:
         return (
             "The run's jobs are past their retention period, so its coverage is unknown. "

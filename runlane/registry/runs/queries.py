@@ -90,6 +90,7 @@ class Job:
     service_id: UUID | None
     host: str | None = described("Host name, address or network that the job scans.")
     port: int | None = described("Port, if the job scans a single service.")
+    element: int | None = described("With `for_each: STEP`, the position of the job's element, from 1.")
     attempt: int
     failures: int = described("Failed attempts that count against the retry limit.")
     free_attempts: int = described("Attempts exempt from the retry limit, as after a worker crash.")
@@ -119,6 +120,7 @@ _JOB_COLUMNS: Final = query.columns(
     host_id=jobs.c.asset_id,
     host=jobs.c.spec["host"].as_string(),
     port=jobs.c.spec["port"].as_integer(),
+    element=jobs.c.spec["position"].as_integer(),
 )
 
 
@@ -268,7 +270,7 @@ class Step:
     needs: list[str]
     condition: Condition = described("The step's `if`.")
     task: str | None = described("The task's name, if `tool_id` is `task`.")
-    for_each: str | None
+    for_each: str | None = described("`host`, `service`, `finding`, or the step that returns the elements.")
     message: str | None = described("The question of an approval.")
     result: object = described("The return value of a task that ran once, or an approval's decision.")
     jobs: dict[JobStatus, int]

@@ -27,8 +27,11 @@ from runlane.registry.lifecycle.guards import FAILED, IN_PROGRESS, is_rerun, sta
 from runlane.registry.lifecycle.metrics import RUN_DURATION, record_run_end
 from runlane.registry.lifecycle.states import (
     JOBS,
+    NO_ELEMENT,
+    NO_LIST,
     RUNS,
     STEPS,
+    TASK_SKIPPED,
     JobStatus,
     JobVerb,
     RunStatus,
@@ -125,7 +128,10 @@ SELECT count(*) FILTER (WHERE generation = 0) AS total, count(*) FILTER (WHERE c
        count(*) FILTER (WHERE status = {FAILED} AND NOT {is_rerun("j")}) AS failed,
        count(*) FILTER (WHERE status = '{JOBS.target_status(JobVerb.CANCEL)}'
                               AND cause IS DISTINCT FROM '{CAUSE_EXCLUSION}'
-                              AND NOT {is_rerun("j")}) AS cancelled
+                              AND NOT {is_rerun("j")}) AS cancelled,
+       count(*) FILTER (WHERE status = '{JobStatus.SKIPPED}' AND reason IN ('{TASK_SKIPPED}', '{NO_ELEMENT}')
+                              AND NOT {is_rerun("j")}) AS declined,
+       count(*) FILTER (WHERE status = {FAILED} AND reason = '{NO_LIST}') > 0 AS has_no_list
 FROM jobs j WHERE run_id = $1 AND step_id = $2
 """
 
@@ -259,9 +265,8 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
     totals = {"jobs_total": counts.total, "jobs_failed": counts.failed}
     close = update(run_steps).values(status=status, closed_at=query.clock_timestamp(), **totals)
     await query.execute(conn, close.where(is_step(run_id, step_id)))
-    leaves = EVENT_CATALOG.workflow.step
     event = envelope(
-        {StepVerb.COMPLETE: leaves.completed, StepVerb.CANCEL: leaves.cancelled}.get(verb, leaves.failed),
+        getattr(EVENT_CATALOG.workflow.step, status),
         StepPayload(run_id=run_id, step_id=step_id, tool_id=step.tool_id, **totals),
         workspace_id=row["workspace_id"],
         subject=names.step_subject(run_id, step_id),

@@ -36,7 +36,7 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.service import configure_definition, read_definition
-from runlane.registry.jobs import admission, task_jobs
+from runlane.registry.jobs import admission, task_arguments
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS
 from runlane.registry.lifecycle.states import Priority, RunStatus
 from runlane.registry.policies import pauses
@@ -258,7 +258,7 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
         check_permission(definition.steps, may_intrude=request.may_intrude)
         check_opt_in(definition.steps)
         await _require_secrets(conn, request.workspace_id, definition)
-        await task_jobs.check_arguments(conn, definition)
+        await task_arguments.check(conn, definition, request.input)
     statement = insert(job_histories).values(
         workspace_id=request.workspace_id,
         name=request.name,

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The worker functions through which a task reads its run's input and the results of upstream steps."""
 
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from runlane.core.errors import Invalid
@@ -11,11 +11,12 @@ from runlane.registry.lifecycle.states import STEPS
 from runlane.registry.lifecycle.step_graph import find_upstream
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.queries import RESULTS_PER_PAGE
-from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step
+from runlane.work.registry import load_kinds
+from runlane_sdk.steps import GET_ELEMENT, GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
 
 # The item's provenance only finds the job. The job's own column proves that the item is its.
 _JOB: Final = """
-SELECT j.run_id, j.step_id, h.input FROM work_item_details d
+SELECT j.id, j.run_id, j.step_id, h.input FROM work_item_details d
 JOIN jobs j ON j.workspace_id = $1 AND j.work_item_id = $2 AND j.id = CASE
   WHEN pg_input_is_valid(d.provenance ->> 'job', 'uuid') THEN (d.provenance ->> 'job')::uuid END
 JOIN job_histories h ON h.id = j.run_id
@@ -29,7 +30,7 @@ WITH RECURSIVE runs AS (
   UNION ALL
   SELECT h.id, h.rerun_of, h.jobs_pruned_at FROM runs JOIN job_histories h ON h.id = runs.rerun_of
 )
-SELECT s.run_id, s.step_id, s.status, runs.jobs_pruned_at IS NOT NULL AS is_pruned,
+SELECT s.run_id, s.step_id, s.status, s.task, s.for_each, runs.jobs_pruned_at IS NOT NULL AS is_pruned,
   ARRAY(SELECT needs FROM run_needs n WHERE n.run_id = s.run_id AND n.step_id = s.step_id) AS needs
 FROM runs JOIN run_steps s ON s.run_id = runs.id ORDER BY runs.id
 """
@@ -38,17 +39,23 @@ FROM runs JOIN run_steps s ON s.run_id = runs.id ORDER BY runs.id
 _RESULTS: Final = f"""
 SELECT j.subject_id, j.spec ->> 'host' AS host, j.status, j.result AS value, coalesce(
   (SELECT message FROM job_error_logs e
-   WHERE e.workspace_id = $1 AND e.job_id = j.id AND j.status = 'failed'
+   WHERE e.workspace_id = $1 AND e.job_id = j.id AND j.status IN ('failed', 'skipped')
    ORDER BY last_occurred_at DESC LIMIT 1), j.reason) AS error
 FROM (SELECT * FROM jobs j WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND NOT {is_rerun("j")}
         AND subject_id > $4 ORDER BY subject_id FETCH FIRST {RESULTS_PER_PAGE} ROWS WITH TIES) j
 ORDER BY j.subject_id, j.ordinal
 """
 
+_ELEMENT: Final = """
+SELECT s.for_each, j.spec -> 'element' FROM jobs j JOIN run_steps s USING (run_id, step_id)
+WHERE j.workspace_id = $1 AND j.id = $2
+"""
+
 
 def register(functions: WorkerFunctions) -> None:
     functions.add_function(GET_STEP, _get_step)
     functions.add_function(GET_JOB_RESULTS, _get_results)
+    functions.add_function(GET_ELEMENT, _get_element)
 
 
 async def _load(conn: Connection, context: CallContext) -> tuple[Record, dict[str, Record]]:
@@ -68,7 +75,28 @@ async def _load(conn: Connection, context: CallContext) -> tuple[Record, dict[st
 async def _get_step(context: CallContext, _item_id: UUID) -> Step:
     async with context.pool.acquire() as conn:
         job, steps = await _load(conn, context)
-    return Step(**job, upstream={step_id: step["status"] for step_id, step in steps.items()})
+        tasks = await _describe_tasks(conn, steps)
+    return Step(**job, upstream={step_id: step["status"] for step_id, step in steps.items()}, tasks=tasks)
+
+
+async def _describe_tasks(conn: Connection, steps: dict[str, Record]) -> dict[str, StepTask]:
+    names = {step_id: step["task"] for step_id, step in steps.items() if step["task"]}
+    kinds = await load_kinds(conn, set(names.values())) if names else {}
+    return {
+        step_id: StepTask(
+            name=name,
+            result_type=kinds[name].result_type if name in kinds else "",
+            is_fan_out=bool(steps[step_id]["for_each"]),
+        )
+        for step_id, name in names.items()
+    }
+
+
+async def _get_element(context: CallContext, _item_id: UUID) -> tuple[StepTask, Any]:
+    async with context.pool.acquire() as conn:
+        job, steps = await _load(conn, context)
+        ((source, element),) = await conn.fetch(_ELEMENT, context.workspace_id, job["id"])
+        return (await _describe_tasks(conn, {source: steps[source]}))[source], element
 
 
 async def _get_results(context: CallContext, request: tuple[str, UUID | None]) -> list[JobResult]:

@@ -42,6 +42,7 @@ from runlane.work.model import (
     AttemptReport,
     ClaimedItem,
     WorkClaimRequest,
+    drop_unknown_defaults,
 )
 from runlane.work.registry import BUILT_IN, find_strictest_limits
 from runlane.work.runner.committer import Committer
@@ -559,10 +560,11 @@ class WorkExecutor:
             id=claimed.id,
             workspace_id=claimed.workspace_id,
             kind=claimed.kind,
-            payload=json.dumps(claimed.payload),
+            payload=json.dumps(drop_unknown_defaults(self._kinds[claimed.kind], claimed)),
             attempt=claimed.attempt,
             scheduled_at=provenance.get("scheduled_at"),
             traceparent=provenance.get("traceparent"),
+            has_typed_element=provenance.get("has_typed_element", False),
         )
         return Submission(
             request, partial(self._on_message, item, child), Destination(item.log_fields, item.log)
@@ -622,8 +624,10 @@ class WorkExecutor:
                 context = CallContext(self._committer.pool, item.claimed.workspace_id, item.claimed.id)
                 value = await self._config.functions.call(context, request.name, request.args)
         except Exception as error:  # noqa: BLE001  # The error is raised in the handler.
-            detail = {"message": clean_text(error.detail)} if isinstance(error, RunlaneError | Error) else {}
-            child.reply(request.id, error=build_failure(error).model_dump() | detail)
+            failure = build_failure(error).model_dump()
+            if isinstance(error, RunlaneError | Error):
+                failure["message"] = clean_text(str(error) if isinstance(error, Error) else error.describe())
+            child.reply(request.id, error=failure)
         else:
             child.reply(request.id, value=value)
 

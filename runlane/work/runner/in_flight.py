@@ -27,7 +27,7 @@ from runlane.work.model import (
 from runlane.work.registry import build_payload_validator, require_kind
 from runlane.work.retry_backoff import retry_delay
 from runlane.work.runner.process import HandlerProcess
-from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR
+from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR, SKIPPED
 from runlane_sdk.errors import TransientError
 from runlane_sdk.protocol import FailureMessage, FollowUpSpec, SuccessMessage
 
@@ -165,8 +165,7 @@ def unwritable_result(item: InFlightItem, error: Exception) -> AttemptFailure:
     The item is not retried, because a retry would produce the same result.
     """
     if isinstance(error, RunlaneError):
-        fields = "".join(f" [{name}: {message}]" for name, message in error.fields.items())
-        return _permanent_failure(item, error.code, f"{error.detail}{fields}")
+        return _permanent_failure(item, error.code, error.describe())
     return _permanent_failure(
         item, "work.unwritable", f"PostgreSQL rejected the result ({type(error).__name__})."
     )
@@ -182,6 +181,9 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
     claimed = item.claimed
     min_delay = timedelta(seconds=failure.delay_s)
     message = scrub_excerpt(failure.message, _MAX_MESSAGE)
+    if failure.is_skip:
+        reason = message.partition(": ")[2] or message  # Without the class.
+        return replace(_permanent_failure(item, SKIPPED, ""), error=reason, reason=SKIPPED)
     return AttemptFailure(
         claimed.ref,
         "\n".join([message, *(f"  {line}" for line in failure.traceback)]),

@@ -35,6 +35,7 @@ from runlane_sdk.rest import HANDLER_MARKER_ENV
 from runlane_sdk.tls import CA_FILE_VARIABLE
 
 log = structlog.get_logger(__name__)
+IMPORT_FAILED: Final = "work.child_import"
 _SETTINGS_PREFIX: Final = "RUNLANE_"
 _OUTPUT_GRACE_S: Final = 1.0
 _KILL_TIMEOUT_S: Final = 5.0
@@ -130,7 +131,8 @@ class HandlerProcess(asyncio.SubprocessProtocol):
         worker is alive.
 
         Raises:
-            Unavailable: The process cannot be created, fails, or is not ready in time (`work.child`).
+            Unavailable: The process cannot be created, fails, or is not ready in time (`work.child`), or a
+                module may be missing (`IMPORT_FAILED`).
         """
         child = cls()
         config = {
@@ -169,7 +171,10 @@ class HandlerProcess(asyncio.SubprocessProtocol):
                 f"its imports took more than {limits.import_timeout_s:g} s. "
                 "Move slow imports and initialization into the tasks."
             )
-        raise Unavailable(f"A handler process failed to start: {reason}", code="work.child")
+        # A process that cannot import the SDK exits without a message.
+        is_missing = message.error_type == ModuleNotFoundError.__name__ if message else bool(is_in_time)
+        code = IMPORT_FAILED if is_missing else "work.child"
+        raise Unavailable(f"A handler process failed to start: {reason}", code=code)
 
     async def _spawn(
         self, program: Program, config: Mapping[str, object], env: Mapping[str, str], lock_fd: int | None

@@ -10,7 +10,7 @@ from pathlib import Path
 from runlane.core.errors import Invalid, Unavailable
 from runlane.work import registry
 from runlane.work.kinds import ProcessLimits
-from runlane.work.runner.process import HandlerProcess, Program
+from runlane.work.runner.process import IMPORT_FAILED, HandlerProcess, Program
 from runlane.work.triggers import validate_trigger
 from runlane_sdk.handlers import find_handlers
 from runlane_sdk.identity import read_project_name
@@ -43,7 +43,7 @@ async def load_application(
     except Unavailable as error:
         interpreter = program.python or "Runlane's own interpreter"
         detail = f"Cannot load {', '.join(modules)} with {interpreter}. {error.detail}"
-        if "No module named" in detail:
+        if error.code == IMPORT_FAILED:
             detail += (
                 "\nCheck --app-dir, and that this interpreter (--python) has the SDK and your dependencies."
             )

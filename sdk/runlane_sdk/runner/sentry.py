@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from runlane_sdk.errors import TransientError
+from runlane_sdk.errors import TransientError, is_skip
 from runlane_sdk.handlers import CurrentItem
 
 
 @contextmanager
 def report_errors(item: CurrentItem[Any]) -> Iterator[None]:
-    """Give an attempt its own Sentry scope, and report its exception unless that only requests a retry."""
+    """Give an attempt its own Sentry scope, and report its exception unless it asks to retry or skip."""
     sentry: Any = sys.modules.get("sentry_sdk")
     if not hasattr(sentry, "isolation_scope"):  # Added in version 2.
         yield
@@ -23,7 +23,7 @@ def report_errors(item: CurrentItem[Any]) -> Iterator[None]:
         try:
             yield
         except Exception as error:
-            if not isinstance(error, TransientError):
+            if not (isinstance(error, TransientError) or is_skip(error)):
                 sentry.capture_exception(error)
             raise
         finally:

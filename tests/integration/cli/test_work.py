@@ -93,6 +93,12 @@ async def test_invalid_enqueue_reports_the_reason(terminal: Terminal) -> None:
         assert expected in done.err, arguments
 
 
+async def test_payload_error_is_printed_once(terminal: Terminal) -> None:
+    done = await terminal.run("work", "enqueue", "render_doc")
+
+    assert done.err.count("doc_id") == 1
+
+
 async def test_failed_items_are_found_and_retried(terminal: Terminal, queue: QueueHarness) -> None:
     one = await failed_item(queue, label="doc/1")
     other = await failed_item(queue, label="doc/2")

@@ -259,6 +259,8 @@ async def test_application_overrides_built_in_handlers_and_server_packages(
     ("source", "python", "message"),
     [
         ("import nowhere", "", "No module named 'nowhere'\n  broken.py:1 .*\n.*--python"),
+        ("raise ModuleNotFoundError('Kein Modul')", "", "Kein Modul\n.*\n.*--python"),
+        ("raise ValueError('No module named x')", "", "in <module>$"),
         ("raise SystemExit('bad config')", "", "SystemExit: bad config"),
         ("import os; print('last words'); os._exit(3)", "", "exit code 3. last words"),
         ("", "", "has no handlers"),

@@ -110,6 +110,25 @@ async def test_rolling_deploy_and_rollback_under_load_fail_nothing(
     assert await pool.fetchval("SELECT every(status = 'done' AND failures = 0) FROM work_items")
 
 
+async def test_call_has_the_defaults_of_its_caller_in_a_worker_of_another_version(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    source = "@task(name='shop.bill', concurrency=9, per='currency')\ndef bill(n, {}): return currency"
+    old = release(tmp_path / "1", source.format("currency='USD'"))
+    release(tmp_path / "2", source.format("currency='EUR', added=1"))
+    old_bill, new_bill = (
+        run_path(str(tmp_path / each / "shop.py"), run_name="shop")["bill"] for each in "12"
+    )
+
+    async with queue_worker(settings, **old):
+        await wait_for_workers(pool, 1)
+        first = await new_bill.using(client, key="k").aenqueue(5)
+        again = await old_bill.using(client, key="k").aenqueue(5)
+
+        assert (await first.aresult(60), again.id) == ("EUR", first.id)
+    assert (await to_thread(client.get_item, first.id)).payload == {"n": 5, "currency": "EUR", "added": 1}
+
+
 async def test_item_that_no_worker_can_run_says_so_and_waits(
     settings: Settings, pool: Pool, client: Client, tmp_path: Path
 ) -> None:

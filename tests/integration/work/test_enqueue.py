@@ -133,8 +133,17 @@ async def test_keys_are_scoped_to_their_workspace(queue: QueueHarness, pool: Poo
     assert other_item.is_new
 
 
-async def test_duplicate_key_in_a_batch_counts_as_one_dependency(queue: QueueHarness, pool: Pool) -> None:
-    first, second, waiting = await queue.enqueue(item(1, key="k"), item(1, key="k"), item("w", after=(0, 1)))
+async def test_dependency_that_is_repeated_through_its_key_is_rejected(queue: QueueHarness) -> None:
+    (stored,) = await queue.add(item(1, key="k"))
+
+    for after in ((0, 1), (stored, 0)):
+        error = await enqueue_error(queue, item(1, key="k"), item(1, key="k"), item("w", after=after))
+
+        assert "listed twice" in error.detail
+
+
+async def test_duplicate_key_in_a_batch_is_one_item(queue: QueueHarness, pool: Pool) -> None:
+    first, second, waiting = await queue.enqueue(item(1, key="k"), item(1, key="k"), item("w", after=(1,)))
 
     assert first.id == second.id
     assert (first.is_new, second.is_new) == (True, False)

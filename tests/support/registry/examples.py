@@ -57,6 +57,26 @@ class Example:
 
 EXAMPLES = (
     Example("retries", "completed", {"fetch": "Got the rate in attempt 3"}),
+    Example(
+        "fan_out",
+        "completed",
+        {
+            "invoices": [
+                {"customer": name, "amount": amount}
+                for name, amount in {"ada": "25.00", "bob": "0.00", "cy": "12.50"}.items()
+            ],
+            "charge": "completed",
+            "total": "37.50",
+        },
+        input={"price": "12.50"},
+    ),
+    Example(
+        "branch",
+        "completed",
+        {"small": None, "refund": "Refunded 40"}
+        | dict.fromkeys(("large", "review", "refund_reviewed"), "skipped"),
+        input={"amount": 40},
+    ),
 )
 
 

@@ -82,7 +82,7 @@ def test_usage_total_cannot_exceed_the_maximum(effects: AttemptEffects) -> None:
 
 def test_follow_ups_keep_their_order_and_dependencies(effects: AttemptEffects) -> None:
     first = add_follow_up(effects)
-    second = add_follow_up(effects, first, OTHER, first)
+    second = add_follow_up(effects, first, OTHER)
 
     assert effects.follow_ups == (first, second)
     assert (first.index, second.index) == (0, 1)

@@ -195,7 +195,7 @@ def test_generated_default_of_a_payload_is_sent(runlane_queue: InlineQueue) -> N
 
     runlane_queue.enqueue(handler(WorkKind(name="order", payload=Order))(lambda _: None), order := Order())
 
-    assert runlane_queue.attempts[0].payload == {"id": str(order.id)}
+    assert runlane_queue.attempts[0].payload == {"id": str(order.id), "copies": 1}
 
 
 def test_secret_in_an_untyped_value_is_refused(runlane_queue: InlineQueue) -> None:

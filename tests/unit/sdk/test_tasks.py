@@ -8,6 +8,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
+from decimal import Decimal
 from types import ModuleType
 from typing import Annotated, Any, assert_type
 from uuid import UUID, uuid4
@@ -20,8 +21,11 @@ from runlane_sdk import (
     InvalidInput,
     JobResult,
     Limit,
+    NotConfigured,
     Payload,
     PermanentError,
+    Skip,
+    WorkFailed,
     WorkKind,
     current_context,
     current_step,
@@ -31,7 +35,9 @@ from runlane_sdk import (
 )
 from runlane_sdk.handlers import find_handlers
 from runlane_sdk.models import Run, RunStep
+from runlane_sdk.protocol import build_failure
 from runlane_sdk.rest import parse_sse
+from runlane_sdk.steps import StepTask
 from runlane_sdk.testing import InlineQueue
 from tests.support.paths import ROOT
 from tests.support.work import atomic_handlers, everyday_tasks
@@ -63,7 +69,7 @@ def test_arguments_and_results_keep_their_types(runlane_queue: InlineQueue) -> N
     result = assert_type(echo.enqueue(order, b"\xff").result(), tuple[Order, bytes, int])
 
     assert result == echo(order, b"\xff") == (order, b"\xff", 1)
-    assert runlane_queue.attempts[0].payload.keys() == {"order", "json"}
+    assert runlane_queue.attempts[0].payload.keys() == {"order", "json", "copy"}
 
 
 def test_result_of_the_wrong_type_is_explained(runlane_queue: InlineQueue) -> None:
@@ -126,12 +132,123 @@ def test_step_can_be_stubbed(runlane_queue: InlineQueue) -> None:
 
 def test_step_result_without_annotation_keeps_its_types(runlane_queue: InlineQueue) -> None:
     stored = json.loads(task(name="a")(lambda: None).encode_result({"day": date.min}))
-    runlane_queue.stub_step(results={"first": stored})
+    runlane_queue.stub_step(results={"first": {"day": date.min}})
     read = task(name="b")(lambda: repr(current_step().result("first")))
     steps = [RunStep(step_id="first", status="completed", result=stored)]
 
     assert read.enqueue().result() == repr({"day": date.min})
     assert Run.model_construct(steps=steps).results == {"first": {"day": date.min}}
+
+
+def test_stubbed_results_keep_their_types_by_name_and_by_task(runlane_queue: InlineQueue) -> None:
+    @task(name="shop.price")
+    def price() -> Decimal:
+        return Decimal(1)
+
+    @task(name="shop.double")
+    def double() -> list[str]:
+        step = current_step()
+        values = [assert_type(step.result(price), Decimal), step.result("price"), step.result("price", str)]
+        return [*(str(each * 2) for each in values), step.result("orders")[0].day.isoformat()]
+
+    runlane_queue.stub_step(results={price: Decimal("12.50"), "orders": [Order(day=date.min)]})
+
+    assert double.enqueue().result() == ["25.00", "25.00", "12.5012.50", "0001-01-01"]
+
+
+def test_result_of_a_task_that_is_not_imported_is_never_of_the_wrong_type() -> None:
+    foreign = StepTask(name="other.price", result_type="decimal.Decimal")
+
+    assert foreign.decode("1.5", Decimal) == Decimal("1.5")
+    assert StepTask(name="other.count").decode([1]) == [1]
+    with pytest.raises(InvalidInput, match=r"returns decimal\.Decimal, but this worker has not imported it"):
+        foreign.decode("1.5")
+
+
+@pytest.mark.parametrize(
+    ("annotation", "is_needed"),
+    [(list[dict[str, int | None]], False), (None, False), (dict[int, str], True), (list[Decimal], True)],
+)
+def test_kind_tells_whether_its_result_needs_the_annotation(annotation: object, is_needed: bool) -> None:
+    def function() -> None: ...
+
+    function.__annotations__["return"] = annotation
+
+    assert bool(task(name="a")(function).kind.spec.result_type) is is_needed
+
+
+def test_skip_ends_an_item_and_its_dependents_but_not_its_caller(runlane_queue: InlineQueue) -> None:
+    @task(name="shop.decline")
+    def decline() -> None:
+        loop_id.follow_up()
+        raise Skip("Paid already.")
+
+    @task(name="shop.caller")
+    def caller() -> str:
+        return loop_id.using(after=[decline.enqueue()]).enqueue().status()
+
+    assert caller.enqueue().result() == "cancelled"
+    with pytest.raises(WorkFailed, match=r"was skipped\. Paid already"):
+        decline.enqueue().result()
+    runlane_queue.run_follow_ups()
+    assert [each.kind for each in runlane_queue.attempts] == ["shop.caller"]
+
+
+def test_skip_does_not_hide_an_error_beside_it() -> None:
+    (caused := RuntimeError()).__cause__ = Skip()
+    errors = [Skip(), ExceptionGroup("", [Skip()]), ExceptionGroup("", [Skip(), KeyError()]), caused]
+
+    assert [build_failure(each, retry_on=(Exception,)).is_skip for each in errors] == [
+        True,
+        True,
+        False,
+        False,
+    ]
+
+
+def test_defaults_are_sent_unless_json_would_change_them(runlane_queue: InlineQueue) -> None:
+    missing = object()
+
+    @task(name="shop.defaults")
+    def defaults(a: Any = missing, b: Any = ("x",), c: Decimal = Decimal(1), d: float = 2) -> bool:
+        return a is missing and b == ("x",)
+
+    assert defaults.enqueue().result()
+    assert runlane_queue.attempts[0].payload == {"c": "1", "d": 2}
+
+
+def test_repeated_dependency_is_refused_everywhere(runlane_queue: InlineQueue) -> None:
+    @task(name="shop.repeat")
+    def repeat(by_key: bool) -> None:
+        first, second = (loop_id.using(key="k").follow_up() for _ in range(2))
+        loop_id.using(after=[first, second if by_key else first]).follow_up()
+
+    for by_key in (False, True):
+        with pytest.raises(InvalidInput, match="listed twice"):
+            repeat.enqueue(by_key)
+    with pytest.raises(InvalidInput, match="listed twice"):
+        loop_id.using(after=[loop_id.enqueue()] * 2).enqueue()
+
+
+def test_default_client_never_reaches_the_api_under_the_fixture(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RUNLANE_API_URL", "http://127.0.0.1:9")
+    monkeypatch.setenv("RUNLANE_API_KEY", "key")
+    made_at_import = Client()
+    request.getfixturevalue("runlane_queue")
+
+    for client in (made_at_import, Client()):
+        item = client.enqueue("renamed", key="k")
+        found = client.find_item("k")
+
+        assert found == client.get_item(item.id)
+        assert (found.status, client.result(item.id)) == ("done", item.result())
+        assert not client.cancel_item(item.id)
+        with pytest.raises(NotConfigured, match="runlane_queue"):
+            client.emit("paid")
+        with pytest.raises(LookupError, match=r"inventory\.read"):
+            list(client.hosts())
 
 
 def test_input_of_a_run_is_converted_to_json(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -178,7 +295,7 @@ def test_examples_in_the_guide_run(runlane_queue: InlineQueue) -> None:
     names["bill"].enqueue("ada", 5)
 
     (attempt,) = runlane_queue.attempts
-    assert attempt.follow_ups == [("shop.send_letter", {"to": "ada"})]
+    assert attempt.follow_ups == [("shop.send_letter", {"to": "ada", "copies": 1})]
     assert attempt.events == [("invoice.created", {"customer": "ada"})]
     assert attempt.writes[0][1][1:] == ["ada", 5]
 

@@ -13,6 +13,7 @@ from runlane.work.payloads import Refs
 from runlane.work.registry import require_kind, validate_payload
 from runlane_sdk import InvalidInput, Payload, WorkKind
 from runlane_sdk.effects import MAX_VALUE_BYTES
+from runlane_sdk.kinds import split_defaults
 
 
 class Letter(Payload):
@@ -53,7 +54,7 @@ def test_unknown_kind_is_rejected_with_a_short_message(kind: AnyKind, name: str)
 
 def test_payload_is_serialized_with_sorted_keys_and_no_defaults(kind: AnyKind) -> None:
     from_dict = validate_payload(kind, {"to": "Zoë", "copies": 2})
-    model = validate_payload(kind, SEND.dump(Letter(copies=2, to="Zoë")))
+    model = validate_payload(kind, split_defaults(SEND.dump(Letter(copies=2, to="Zoë")))[0])
 
     assert from_dict == model
     assert from_dict == '{"copies":2,"to":"Zoë"}'

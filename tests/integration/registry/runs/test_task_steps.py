@@ -57,6 +57,7 @@ async def runs(idle: Runs) -> AsyncIterator[Runs]:
             "config.prefix",
             "type",
         ),
+        (echo(value=1) | {"for_each": "a"}, "for_each", "Unknown step 'a'"),
         ({"run": "wait"}, "config.duration", "required"),
         ({"run": "wait", "config": {"duration": 5}}, "config.duration", "10m"),
         ({"run": "approval", "config": {"timeout": "366d"}}, "config.timeout", "'366d'"),
@@ -72,6 +73,27 @@ async def test_invalid_step_is_refused(idle: Runs, step: dict[str, Any], field: 
 
     assert_problem(response, 422, "definition.invalid")
     assert words in response.json()["fields"][f"jobs.a.{field}".rstrip(".")]
+
+
+async def test_arguments_from_elements_and_the_input_are_checked_at_the_start(idle: Runs) -> None:
+    jobs = {
+        "a": echo(),
+        "no_parameter": {"run": "task:steps.build", "for_each": "a"},
+        "set_twice": echo(value=1) | {"for_each": "a"},
+        "wrong_input": {"run": "task:steps.read"},
+        "no_input": {"run": "task:steps.summarize"},
+    }
+    body = {"definition": {"name": "t", "jobs": jobs}, "input": {"log": 1, "fails": "keeps its default"}}
+
+    response = await idle.caller.http.post("/v1/runs", json=body)
+
+    assert_problem(response, 422, "definition.invalid")
+    assert response.json()["fields"].keys() == {
+        "jobs.no_parameter.for_each",
+        "jobs.set_twice.config.value",
+        "input.log",
+        "jobs.no_input.config.flag",
+    }
 
 
 async def test_step_for_each_host_needs_a_target(idle: Runs) -> None:

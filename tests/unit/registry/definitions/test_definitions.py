@@ -272,3 +272,55 @@ def test_builtin_definitions_depend_on_no_external_program(name: str) -> None:
     assert tuple(step.tool_id for step in BUILTIN[name].steps if not step.is_optional) == tuple(
         step.tool_id for step in BUILTIN["builtin_only"].steps
     )
+
+
+def test_for_each_needs_its_step_and_no_target() -> None:
+    jobs = {"a": {"run": "task:a"}, "b": {"run": "task:b", "for_each": "a", "if": "always"}}
+
+    definition = parse_definition({"name": "n", "jobs": jobs})
+
+    assert (definition.steps[1].needs, definition.needs_targets) == (("a",), False)
+    assert parse_definition(definition.as_json()) == definition
+
+
+@pytest.mark.parametrize(
+    ("source", "step", "words"),
+    [
+        ("host", {"run": "task:a"}, "rename the step"),
+        ("ports", {"run": "portprobe"}, "runs no task"),
+        ("a", {"run": "task:a", "needs": "b"}, "cycle"),
+    ],
+)
+def test_for_each_refuses_a_step_that_cannot_give_elements(source: str, step: object, words: str) -> None:
+    jobs = {source: step, "b": {"run": "task:b", "for_each": source}}
+
+    assert words in str(definition_errors({"name": "n", "jobs": jobs}))
+
+
+@pytest.mark.parametrize(
+    "config",
+    [{"page_token": "2"}, {"token": 5}, {"secret_name": "prod-db"}, {"credentials": {"user": "ana"}}],
+)
+def test_task_takes_an_ordinary_value_under_a_name_like_a_credential(config: dict[str, object]) -> None:
+    definition = parse_definition({"name": "n", "jobs": {"a": {"run": "task:a", "config": config}}})
+
+    assert definition.with_config({"a": config}).steps[0].config == config
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"password": "abc"},
+        {"api_key": "Zq7madeUp42x"},
+        {"credentials": {"password": 1234}},
+        {"url": "postgres://ana:abc@db/shop"},
+        {"header": "Authorization: Bearer Zq7madeUp42x"},
+    ],
+)
+def test_credential_for_a_task_is_refused_with_a_remedy_that_tasks_have(config: dict[str, object]) -> None:
+    definition = parse_definition({"name": "n", "jobs": {"a": {"run": "task:a"}}})
+
+    with pytest.raises(Invalid, match="environment of the task's worker"):
+        parse_definition({"name": "n", "jobs": {"a": {"run": "task:a", "config": config}}})
+    with pytest.raises(Invalid, match="environment of the task's worker"):
+        definition.with_config({"a": config})

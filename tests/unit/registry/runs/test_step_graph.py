@@ -151,3 +151,11 @@ def test_only_a_step_of_more_than_five_thousand_jobs_uses_large_batches() -> Non
 
 def test_batch_timeout_covers_all_rounds_plus_a_margin() -> None:
     assert start_to_close(25, timeout_s=60, parallelism=10) == timedelta(minutes=3 + 10)
+
+
+def test_step_is_skipped_only_if_all_its_jobs_declined() -> None:
+    step = Step("a", "task", R, tolerance="1", is_admitted=True)
+
+    assert decide_step_end(step, StepCounts(total=2, declined=2)) is StepVerb.DECLINE
+    assert decide_step_end(step, StepCounts(total=2, declined=1)) is StepVerb.COMPLETE
+    assert decide_step_end(step, StepCounts(total=3, declined=1, failed=2)) is StepVerb.FAIL

@@ -1,0 +1,83 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The subjects of a step with `for_each: STEP`, which are the elements of that step's result.
+
+If that step is a fan-out too, each of its jobs gives one element: its return value. A job without a result
+gives a job that is skipped, so that the results of both steps line up.
+
+An element's job has its position as its subject's id, and is therefore listed in the same order.
+"""
+
+from typing import Any, Final
+from uuid import UUID
+
+import orjson
+
+from runlane.db.connection import Connection, Record, encode_json
+from runlane.registry.jobs.port_jobs import Subject
+from runlane.registry.lifecycle.guards import is_rerun
+from runlane.registry.lifecycle.states import NO_ELEMENT, NO_LIST, JobStatus, StepStatus
+from runlane.work.model import keep_floats
+from runlane_sdk.untyped import list_members
+
+MAX_SOURCE_JOBS: Final = 200
+"""The jobs of an earlier fan-out that one chunk reads. Each can have a result of 256 KiB."""
+
+_SOURCE: Final = """
+SELECT h.id AS run_id, s.status, s.for_each IS NOT NULL AS is_fan_out,
+  h.jobs_pruned_at IS NOT NULL AS is_pruned
+FROM run_steps s JOIN job_histories h ON h.id = coalesce(s.copied_from, s.run_id)
+WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.step_id = $3
+"""
+
+_JOBS: Final = f"""
+SELECT subject_id, status, result, spec -> 'position' AS position FROM jobs j
+WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND subject_id > $4 AND NOT {is_rerun("j")}
+ORDER BY subject_id LIMIT $5
+"""
+
+_FIRST: Final = UUID(int=1)
+_NO_RECORDS: Final = dict.fromkeys(("target_id", "asset_id", "service_id", "network_id"))
+
+
+async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[list[Subject], bool]:
+    """Return the subjects after the step's `admit_cursor`, and whether they are the last.
+
+    A subject's `spec` has an `element`, or else the `reason` and `error` with which its job must end.
+    """
+    name, after = step["for_each"], step["admit_cursor"] or UUID(int=0)
+    (source,) = await conn.fetch(_SOURCE, step["workspace_id"], step["run_id"], name)
+    if source["is_pruned"]:
+        error = f"The results of step {name!r} are past their retention period. Rerun the whole run."
+        return [_build_subject(_FIRST, reason=NO_LIST, error=error)], True
+    start = after if source["is_fan_out"] else UUID(int=0)
+    jobs = await conn.fetch(_JOBS, step["workspace_id"], source["run_id"], name, start, MAX_SOURCE_JOBS)
+    missing = {"reason": NO_ELEMENT, "error": f"Step {name!r} has no result for this job."}
+    if source["is_fan_out"] and (jobs or after.int or source["status"] == StepStatus.COMPLETED):
+        subjects = [
+            _build_subject(
+                job["subject_id"],
+                position=job["position"],
+                **(_wrap(job["result"]) if job["status"] == JobStatus.COMPLETED else missing),
+            )
+            for job in jobs
+        ]
+        return subjects, len(jobs) < MAX_SOURCE_JOBS
+    if not jobs or jobs[0]["status"] != JobStatus.COMPLETED:
+        return [_build_subject(_FIRST, **missing)], True
+    if (elements := list_members(result := jobs[0]["result"])) is None:
+        error = (
+            f"`for_each` needs a list, but step {name!r} returned {type(result).__name__}. Correct its "
+            f"task, and use `runlane run rerun --from {name}`."
+        )
+        return [_build_subject(_FIRST, reason=NO_LIST, error=error)], True
+    chunk = enumerate(elements[after.int : after.int + limit], after.int + 1)
+    subjects = [_build_subject(UUID(int=number), position=number, **_wrap(each)) for number, each in chunk]
+    return subjects, after.int + limit >= len(elements)
+
+
+def _wrap(element: object) -> dict[str, Any]:
+    return {"element": orjson.Fragment(keep_floats(encode_json(element)))}
+
+
+def _build_subject(subject_id: UUID, **spec: object) -> Subject:
+    return {"subject_id": subject_id, "spec": spec, **_NO_RECORDS}
