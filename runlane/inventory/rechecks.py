@@ -37,7 +37,7 @@ from runlane.inventory.observations import (
 from runlane.inventory.sightings import CheckJob
 from runlane.inventory.triage import IS_UNSETTLED
 from runlane.scanning.catalog import PROBE_NAMES
-from runlane.scanning.tools.outcomes import DENIED, FINDING_KEY_PREFIX, ORDINARY, finding_key
+from runlane.scanning.tools.outcomes import DENIED, FINDING_KEY_PREFIX, finding_key
 
 _MAX_REASON_LENGTH: Final = 1_000
 
@@ -199,6 +199,6 @@ def _compare(finding: _Finding, job: MergeJob, coverage: CheckCoverage) -> str |
     if not witness:
         return "the run that found it could not identify it" if coverage.witness else None
     for name, before in witness.items():
-        if (now := coverage.witness.get(name, "not seen")) not in (before, DENIED, ORDINARY):
+        if (now := coverage.witness.get(name, "not seen")) not in (before, DENIED):
             return f"{name} was {before}, and is now {now}"
     return None

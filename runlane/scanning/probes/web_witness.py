@@ -7,8 +7,6 @@ challenge, a login page or another virtual host changes it, without being on any
 import hashlib
 import re
 import secrets
-from collections import defaultdict
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, Self
@@ -21,9 +19,7 @@ from runlane.scanning.probes.redirects import follow_redirects
 from runlane.scanning.probes.responses import Inconclusive, WebResponse
 from runlane.scanning.probes.web import NoHttpResponse, WebClient
 from runlane.scanning.probes.web_detectors import find_listing
-from runlane.scanning.tools.adapters.adapter import HttpAnswer
-from runlane.scanning.tools.outcomes import DENIED, ORDINARY, JobReason
-from runlane.scanning.tools.redaction import redact_urls
+from runlane.scanning.tools.outcomes import DENIED, JobReason
 from runlane.scanning.tools.urls import Url
 
 _SAMPLE_BYTES: Final = 16_384
@@ -31,7 +27,6 @@ _MAX_TITLE_LENGTH: Final = 80
 _OPENING_WORDS: Final = 8
 _WORD: Final = re.compile(r"\b[^\W\d_]+\b")
 """Words with digits are left out, because they are versions, counters, times and request IDs."""
-_STATUS_LINE: Final = re.compile(rb"HTTP/[0-9.]+ ([0-9]{3})")
 _TAG: Final = re.compile(r"<[^<>]*>")
 _INTERSTITIAL: Final = re.compile(
     r"(?i)<(?:title|h1)[^<>]*>(?:\s*maintenance\s*<|[^<>]*(?:captcha|are (?:a )?human|a robot|security check"
@@ -52,19 +47,6 @@ class Page:
     async def follow(cls, client: WebClient, first: WebResponse, *, is_entry: bool = False) -> Self:
         last = (await follow_redirects(client, first, same_origin=True, is_entry=is_entry))[0][-1]
         return cls(last, describe_page(last, first.url))
-
-    @classmethod
-    def parse(cls, answer: HttpAnswer) -> Self | None:
-        """Read a response that an external program printed, or return None if it is not HTTP."""
-        head, _, body = answer.message.partition(b"\r\n\r\n")
-        if (status := _STATUS_LINE.match(head)) is None:
-            return None
-        lines = (line.partition(":") for line in head.decode("latin-1").split("\r\n")[1:])
-        headers = {name.lower(): value.strip() for name, _, value in lines}
-        response = WebResponse(
-            answer.url, int(status[1]), headers, (), body, is_truncated=False, elapsed_ms=0, tls=None
-        )
-        return cls(response, describe_page(response, answer.url))
 
     @property
     def is_denial(self) -> bool:
@@ -222,42 +204,6 @@ async def describe_directory(client: WebClient, url: Url, site: Witness, *, has_
     missing = await request_page(client, choose_missing(url))
     front = await request_page(client, url) if has_front and not (missing and missing.is_denial) else None
     return site.describe_directory(missing, front)
-
-
-def describe_answers(answers: Sequence[HttpAnswer], *, is_signed_in: bool) -> dict[str, str]:
-    """Return the witness that the responses to an external program amount to, or {} if they show no site.
-
-    Besides the directories, it describes the response at each finding, unless that is `ORDINARY`.
-    """
-    fronts, missing, findings = dict[str, Page](), dict[str, Page](), defaultdict[str, list[Page]](list)
-    for answer in answers:
-        directory, _, name = answer.url.path.rpartition("/")
-        if (page := Page.parse(answer)) is None:
-            return {}
-        if answer.finding:
-            findings[answer.finding].append(page)
-        else:
-            (missing if name else fronts)[f"{directory}/"] = page
-    sites = {path: Witness(page, missing[path]) for path, page in fronts.items() if path in missing}
-    if "/" not in sites or (fronts["/"].response.is_refusal and missing["/"].response.is_refusal):
-        return {}
-
-    def is_ordinary(page: Page) -> bool:
-        response = page.response
-        if response.inconclusive or page.is_interstitial:
-            return False
-        if is_signed_in and (page.is_denial or response.redirect):  # The credentials may have expired.
-            return False
-        if response.redirect and any(response.redirect == each.response.url for each in fronts.values()):
-            return True
-        is_empty = response.status in (200, 204) and not response.body.strip()
-        return response.status >= 400 or is_empty or any(site.has_page(page) for site in sites.values())
-
-    witness = {path: sites["/"].describe_directory(page, None) for path, page in missing.items()}
-    witness |= {path: str(site) for path, site in sites.items()}
-    for key, pages in findings.items():
-        witness[key] = min((page.description for page in pages if not is_ordinary(page)), default=ORDINARY)
-    return {redact_urls(key): text for key, text in witness.items() if text}
 
 
 def describe_page(response: WebResponse, requested: Url) -> str:

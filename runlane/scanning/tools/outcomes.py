@@ -18,10 +18,6 @@ COVERAGE_DROPPED: Final = (
 )
 DENIED: Final = "denied"
 """The witness of a directory that now refuses access, which is a fix whatever was in it."""
-ORDINARY: Final = "an ordinary answer"
-"""The witness of a finding whose location responds as a fixed one would, whatever it did before."""
-UNIDENTIFIED: Final = "not identified"
-"""The witness of a new finding and its site until a response replaces it, so that neither goes unchecked."""
 FINDING_KEY_PREFIX: Final = "check "
 
 

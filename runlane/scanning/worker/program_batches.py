@@ -5,16 +5,13 @@ from abc import abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
-from runlane.scanning.probes.web_witness import describe_answers
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     BadTarget,
     BatchReader,
-    Command,
     OutputReader,
     PerBatch,
     PerJob,
@@ -26,8 +23,7 @@ from runlane.scanning.tools.adapters.adapter import (
 )
 from runlane.scanning.tools.adapters.options import BadOption, ToolOptions, read_options
 from runlane.scanning.tools.exclusions import read_denied
-from runlane.scanning.tools.headers import has_credentials
-from runlane.scanning.tools.outcomes import JobReason, Outcome
+from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.records import describe_rejection
 from runlane.scanning.worker.address_pinning import EarlyOutcome, apply_job_options, get_job_rate, pin_address
 from runlane.scanning.worker.batch import MAX_LAUNCHER_LOSSES, BatchSpec, ToolBatch
@@ -91,11 +87,6 @@ class ProgramBatch(ToolBatch):
             self._tracker.fail(job_id, outcome, append_stderr(result.error, result.stderr))
 
     def _finish_exited(self, job_id: str, outcome: ToolOutcome, result: ExecutionResult) -> None:
-        if outcome.answers:
-            is_signed_in = has_credentials(cast("Mapping[str, str]", self._spec.options.get("headers") or {}))
-            seen = describe_answers(outcome.answers, is_signed_in=is_signed_in)
-            witness = {**cast("Mapping[str, str]", outcome.coverage["witness"]), **seen}
-            outcome = replace(outcome, coverage={**outcome.coverage, "witness": witness})
         if outcome.failure is not None:
             outcome = replace(outcome, failure=append_stderr(outcome.failure, result.stderr))
         self._tracker.finish(job_id, outcome)
@@ -347,38 +338,8 @@ class SharedProcessBatch(ProgramBatch):
                 exited = ProcessResult(result.code, result.stderr, result.output)
                 outcome = reader.conclude(job, self._tracker.get_records(job.job_id), exited)
                 outcome = network.annotate(job, outcome, has_records=self._tracker.has_records(job.job_id))
-                self._finish_exited(job.job_id, await self._recheck(job, outcome, options, deadline), result)
+                self._finish_exited(job.job_id, outcome, result)
         return []
-
-    async def _recheck(
-        self, job: ToolJob, outcome: ToolOutcome, options: ToolOptions, deadline: float
-    ) -> ToolOutcome:
-        """Add the evidence of `PerBatch.recheck`, whose output may hold secrets and is never shown."""
-        records = self._tracker.get_records(job.job_id) if self._mode.recheck else []
-        has_findings = (records or job.known_findings) and (job.url or job.tls)
-        if not (self._mode.recheck and outcome.complete and has_findings):
-            return outcome
-        lines: list[bytes] = []
-        async with (
-            private_folder(self._host.folder) as folder,
-            open_network(self._adapter, [job], options) as network,
-        ):
-            command, reader = self._mode.recheck(job, options, network.context(str(folder), records))
-            result = await self._execute(command, folder, lines.append, deadline)
-        problem = result.error or f"The tool exited with code {result.code}."
-        if result.reason is ExitReason.EXITED and result.code == 0:
-            try:
-                for line in filter(bytes.strip, lines):
-                    reader.feed(line)
-                proof = reader.conclude(ProcessResult(result.code, result.stderr, result.output))
-            except Exception as error:  # noqa: BLE001  # It must not cost the job's findings.
-                problem = describe_rejection(error)
-            else:
-                return replace(
-                    outcome, coverage={**outcome.coverage, **proof.coverage}, answers=proof.answers
-                )
-        note = f"{outcome.note or ''} The findings were not rechecked, so none can be resolved. {problem}"
-        return replace(outcome, reason=JobReason.INCOMPLETE, note=note.strip())
 
     def _can_bisect(self, jobs: Sequence[ToolJob], deadline: float) -> bool:
         open_jobs = [job for job in jobs if self._tracker.is_open(job.job_id)]
@@ -399,23 +360,18 @@ class SharedProcessBatch(ProgramBatch):
             command = self._mode.command(jobs, options, network.context(str(folder)))
             for job in jobs:
                 self._tracker.start(job.job_id, command.argv)
-            return await self._execute(
-                command, folder, lambda line: self._handle_line(reader, by_key, line), deadline
+            timeout_s = max(1.0, deadline - self._loop.time())
+            self._execution = ProcessExecution(
+                self._host, self._adapter, self._spec.mark, timeout_s, self._spec.limits.batch_output_bytes
             )
-
-    async def _execute(
-        self, command: Command, folder: Path, on_line: Callable[[bytes], None], deadline: float
-    ) -> ExecutionResult:
-        timeout_s = max(1.0, deadline - self._loop.time())
-        self._execution = ProcessExecution(
-            self._host, self._adapter, self._spec.mark, timeout_s, self._spec.limits.batch_output_bytes
-        )
-        if self._is_stopped or self._tracker.is_done:
-            self._execution.kill()  # The jobs were cancelled while the folder was being created.
-        try:
-            return await self._execution.run(command, folder, on_line)
-        finally:
-            self._execution = None
+            if self._is_stopped or self._tracker.is_done:
+                self._execution.kill()  # The jobs were cancelled while the folder was being created.
+            try:
+                return await self._execution.run(
+                    command, folder, lambda line: self._handle_line(reader, by_key, line)
+                )
+            finally:
+                self._execution = None
 
     def _handle_line(self, reader: BatchReader, by_key: Mapping[str, Sequence[str]], line: bytes) -> None:
         """Parse a line of the scan program's output, and add its record to the jobs that it belongs to.

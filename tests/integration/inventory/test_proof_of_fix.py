@@ -136,100 +136,6 @@ def dnsmasq(*options: str) -> Server:
     return start
 
 
-def ssl2(rules: str = "") -> Server:
-    """Put a proxy with `rules` in front of a TLS site and of a server that accepts any SSL 2 handshake."""
-
-    @contextmanager
-    def start(folder: Path, port: int) -> Iterator[None]:
-        new, old = free_port(ADDRESS), free_port(ADDRESS)
-        (folder / "hello").write_bytes(bytes.fromhex("801e 04 00 01 0002 0000 0003 0010 010080") + bytes(16))
-        config = f"""listen front
-            bind {ADDRESS}:{port}
-            tcp-request inspect-delay 1s
-            {rules}
-            tcp-request content accept if {{ req.len gt 0 }}
-            use-server old if {{ req.payload(0,1) -m bin 80 }}
-            server new {ADDRESS}:{new}
-            server old {ADDRESS}:{old} weight 0\n"""
-        write_files(folder, {"proxy.conf": config})
-        listen = f"TCP-LISTEN:{old},bind={ADDRESS},fork,reuseaddr"
-        with (
-            site(name=HOST, days=90)(folder, new),
-            run_daemon([require_program("socat"), listen, "SYSTEM:cat hello; cat"], folder, (ADDRESS, old)),
-            run_daemon(
-                [require_program("haproxy"), "-db", "-q", "-f", "proxy.conf"], folder, (ADDRESS, port)
-            ),
-        ):
-            yield
-
-    return start
-
-
-BAN = """tcp-request content set-var(proc.banned) int(1) if { req.payload(0,1) -m bin 80 }
-         tcp-request content reject if { var(proc.banned) -m found }"""
-
-
-def banning(trigger: str, status: int, rules: str = "") -> Server:
-    """Put a proxy in front of a site. It answers `status` from the first request that meets `trigger`."""
-
-    @contextmanager
-    def start(folder: Path, port: int) -> Iterator[None]:
-        inner = free_port(ADDRESS)
-        config = f"""listen front
-            mode http
-            bind {ADDRESS}:{port}
-            http-request set-var(proc.banned) int(1) if {{ {trigger} }}
-            http-request return status {status} if {{ var(proc.banned) -m found }}
-            server site {ADDRESS}:{inner}\n"""
-        write_files(folder, {"proxy.conf": config})
-        argv = [require_program("haproxy"), "-db", "-q", "-f", "proxy.conf"]
-        with site(rules)(folder, inner), run_daemon(argv, folder, (ADDRESS, port)):
-            yield
-
-    return start
-
-
-def ftp(*settings: str) -> Server:
-    def start(folder: Path, port: int) -> AbstractContextManager[object]:
-        lines = (
-            "listen=YES",
-            f"listen_address={ADDRESS}",
-            f"listen_port={port}",
-            "run_as_launching_user=YES",
-        )
-        write_files(folder, {"ftp.conf": "\n".join((*lines, "seccomp_sandbox=NO", *settings, ""))})
-        return run_daemon([require_program("vsftpd"), str(folder / "ftp.conf")], folder, (ADDRESS, port))
-
-    return start
-
-
-def samba(*settings: str) -> Server:
-    def start(folder: Path, port: int) -> AbstractContextManager[object]:
-        if os.geteuid():
-            pytest.skip("Samba needs root.")
-        names = (
-            "private dir",
-            "ncalrpc dir",
-            *(f"{each} directory" for each in ("state", "cache", "lock", "pid")),
-        )
-        lines = ("[global]", f"interfaces = {ADDRESS}/8", "bind interfaces only = yes", f"smb ports = {port}")
-        write_files(
-            folder, {"smb.conf": "\n".join((*lines, *(f"{each} = {folder}" for each in names), *settings))}
-        )
-        argv = [
-            require_program("smbd"),
-            "-F",
-            "--no-process-group",
-            "-l",
-            ".",
-            "-s",
-            str(folder / "smb.conf"),
-        ]
-        return run_daemon(argv, folder, (ADDRESS, port))
-
-    return start
-
-
 def zones(records: Mapping[str, str | None], *transferable: str) -> Server:
     return lambda folder, port: run_nsd(folder, (ADDRESS, port), records, transferable)
 
@@ -276,8 +182,6 @@ class Weakness:
     unreachable: Mapping[str, Server] = field(default_factory=dict)
     options: Mapping[str, object] = field(default_factory=dict)
     with_nmap: bool = False
-    service: str | None = None
-    """The port's protocol, to spare the port scan."""
 
 
 def dot_files(rule: str) -> Server:
@@ -333,19 +237,8 @@ SEARCH = """default_type application/json; location = / { return 200 '{"name":"a
             location = /_cluster/health { return 200 '{"cluster_name":"a","active_shards":1}'; }"""
 DANGLING = "app CNAME gone.lab.test."
 OPEN_ZONE = {HOST: ""}
-NO_ENV = "location = /.env { return 404; }"
-TEMPLATES: dict[str, dict[str, object]] = {
-    "env-file": {"type": "http", "paths": ["/.env", "/account/.env", "/.env.old"], "word": "DB_PASSWORD"},
-    "git-config": {"type": "http", "path": "/.git/config", "word": "[core]"},
-    "old-version": {"type": "http", "path": "/version", "word": "1.0"},
-    "expired-ssl": {"type": "ssl", "tls": "expired"},
-}
+TEMPLATE = {"id": "env-file", "type": "http", "path": "/.env", "word": "DB_PASSWORD"}
 """What the stand-in for nuclei looks for. It sends real requests."""
-
-
-def version(number: str) -> Server:
-    return site(f"location = /version {{ return 200 '<title>Shop {number}</title>'; }}")
-
 
 WEAKNESSES = {
     "web": Weakness(
@@ -521,124 +414,9 @@ WEAKNESSES = {
     "nmap beside the built-in check": Weakness(
         "webcheck", "exposed-git", site(), SITE_OBSTACLES, SITE_FIXES, GONE, with_nmap=True
     ),
-    "nmap on a site": Weakness(
-        "nmapcheck",
-        "exposed-git",
-        site(),
-        open={
-            "proxy without a route": SITE_OBSTACLES["proxy without a route"],
-            "403 for nmap": site("if ($http_user_agent ~ Nmap) { return 403; }"),
-            "404 for nmap's dot files": dot_files("if ($http_user_agent ~ Nmap) { return 404; }"),
-            "ban during the scripts": banning("path_beg /.git", 404),
-        },
-        resolved=SITE_FIXES,
-        unreachable=GONE,
-    ),
-    "nmap, banned after the finding": Weakness(
-        "nmapcheck",
-        "exposed-git",
-        banning("path /.gitignore", 404),
-        {"ban": banning("path_beg /.git", 404)},
-        {},
-    ),
-    "nmap on a protocol": Weakness(
-        "nmapcheck",
-        "redis-no-auth",
-        redis(),
-        open={
-            "overloaded": full_redis,
-            "another protocol": ssh,
-            "nmap's command refused": redis("--rename-command", "INFO", "ABOUT"),
-        },
-        resolved={"password": redis("--requirepass", "new")},
-        unreachable={"stopped": nothing},
-    ),
-    "nmap on a protocol that denies by disconnecting": Weakness(
-        "nmapcheck",
-        "memcached-no-auth",
-        memcached(),
-        {},
-        {"password": memcached("-Y", "users")},
-        service="memcached",
-    ),
-    "nmap on a login": Weakness(
-        "nmapcheck",
-        "ftp-anonymous",
-        ftp("anonymous_enable=YES"),
-        service="ftp",
-        open={"proxy without a backend": proxy_without_backend},
-        resolved={
-            "denied": ftp(
-                "anonymous_enable=YES",
-                "userlist_enable=YES",
-                "userlist_deny=NO",
-                f"userlist_file={os.devnull}",
-            )
-        },
-    ),
-    "nmap with a negative result": Weakness(
-        "nmapcheck",
-        "smb-signing-optional",
-        samba(),
-        service="microsoft-ds",
-        open={"address refused": samba("hosts deny = ALL", "hosts allow = 192.0.2.1")},
-        resolved={"required": samba("server signing = mandatory")},
-    ),
-    "nuclei on a site": Weakness(
-        "nuclei",
-        "env-file",
-        site(),
-        open={
-            "proxy without a route": SITE_OBSTACLES["proxy without a route"],
-            "403 for nuclei": site("if ($http_accept_language = en) { return 403; }"),
-            "404 for the configured agent": dot_files("if ($http_user_agent = Audit) { return 404; }"),
-            "ban during the templates": banning("path_beg /.env", 404),
-            "challenge for one path": site("location = /.env { return 200 '<title>One moment</title>'; }"),
-        },
-        resolved={"denied": SITE_FIXES["denied"], "one of two files deleted": site(NO_ENV)},
-        options={"headers": {"User-Agent": "Audit"}},
-    ),
-    "nuclei, banned after the finding": Weakness(
-        "nuclei", "env-file", banning("path /.env.old", 404), {"ban": banning("path_beg /.env", 404)}, {}
-    ),
-    "nuclei behind a proxy": Weakness(
-        "nuclei",
-        "env-file",
-        routed(PROXY, API),
-        open={"unrouted": routed("")},
-        resolved={"deleted": routed(PROXY, API + NO_FILE)},
-    ),
-    "nuclei with a session": Weakness(
-        "nuclei",
-        "env-file",
-        account(SESSION),
-        open={"expired": account("return 403;")},
-        resolved={"deleted": account(SESSION, "location = /account/.env { return 404; }")},
-        options={"headers": {"Cookie": "session=1"}},
-    ),
-    "nuclei with a built-in equivalent": Weakness(
-        "nuclei", "git-config", site(), {}, {"deleted": SITE_FIXES["deleted"]}
-    ),
-    "nuclei on a page that stays": Weakness(
-        "nuclei", "old-version", version("1.0"), {}, {"upgraded": version("2.0")}
-    ),
-    "nuclei on TLS": Weakness(
-        "nuclei",
-        "expired-ssl",
-        site(name=HOST, days=-1),
-        open={"default certificate": site(name="proxy.test", days=90)},
-        resolved={"renewed": site(name=HOST, days=90)},
-    ),
-    "nmap on TLS": Weakness(
-        "nmapcheck",
-        "sslv2",
-        ssl2(),
-        open={
-            "ban during the scripts": ssl2(BAN),
-            "default certificate": site(name="proxy.test", days=90),
-        },
-        resolved={"disabled": site(name=HOST, days=90)},
-    ),
+    # A program that is blocked is as silent as one that finds nothing, so it verifies no fix.
+    "nmap": Weakness("nmapcheck", "exposed-git", site(), {"deleted": SITE_FIXES["deleted"]}, {}, GONE),
+    "nuclei": Weakness("nuclei", "env-file", site(), {"deleted": SITE_FIXES["deleted"]}, {}),
 }
 VERDICTS = {"open": "not_checked", "resolved": "fixed", "unreachable": "unreachable"}
 PROBES = {"netcheck": netcheck, "udpcheck": udpcheck, "dnscheck": dnscheck, "webcheck": webcheck}
@@ -651,8 +429,6 @@ async def scan(launcher: Launcher, weakness: Weakness, folder: Path, port: int, 
     options, results = dict(weakness.options), {}
     if weakness.tool == "dnscheck":
         options["resolver"] = f"{ADDRESS}:{port}"
-    elif weakness.service:
-        target["service"] = weakness.service
     elif weakness.tool != "udpcheck":
         results["portprobe"] = await run_job(portprobe.run_job, target, ports=port)
         for record in (*earlier.get("portprobe", [[]])[0], *results["portprobe"][0]):
@@ -664,12 +440,10 @@ async def scan(launcher: Launcher, weakness: Weakness, folder: Path, port: int, 
     found = earlier.get(weakness.tool, [[]])[0]
     target["known_findings"] = [f"{each['check']} {each.get('url') or ''}".strip() for each in found]
     if weakness.tool == "nuclei":
-        install(folder, templates=[{"id": weakness.check, **TEMPLATES[weakness.check]}])
+        install(folder, templates=[TEMPLATE])
         if target.get("service") == "http":
             target["url"] = f"{'https' if target.get('tls') else 'http'}://{HOST}:{port}/"
         return results | {"nuclei": await run_program(launcher, "nuclei", folder, target, options)}
-    if weakness.tool == "nmapcheck" and target.get("tls"):
-        del target["service"]  # Leaves only the TLS scripts.
     if weakness.tool == "nmapcheck" or weakness.with_nmap:
         require_program("nmap")
         results["nmapcheck"] = await run_program(launcher, "nmapcheck", folder, target, {})

@@ -7,9 +7,7 @@ dnsx 1.2 and subfinder 2.11, including the behavior that adapters must compensat
 import json
 import re
 import socket
-import ssl
 import sys
-import time
 from collections import Counter
 from contextlib import suppress
 from itertools import product
@@ -70,47 +68,21 @@ def connect(host: str, port: int) -> socket.socket:
     return sock
 
 
-def connect_tls(host: str, port: int) -> ssl.SSLSocket:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    return context.wrap_socket(connect(host, port), server_hostname=host)
-
-
-def request(url: str, *fields: str) -> tuple[int, str, str]:
-    """Return the status, the head and the body."""
+def get(url: str) -> tuple[int, str]:
     parts = urlsplit(url)
-    sock = (connect_tls if parts.scheme == "https" else connect)(str(parts.hostname), parts.port or 80)
-    with sock, sock.makefile(newline="") as response:
-        lines = (f"GET {parts.path or '/'} HTTP/1.1", f"Host: {parts.netloc}", *fields, "", "")
-        sock.sendall("\r\n".join(lines).encode())
+    with connect(str(parts.hostname), parts.port or 80) as sock, sock.makefile(newline="") as response:
+        sock.sendall(f"GET {parts.path or '/'} HTTP/1.1\r\nHost: {parts.netloc}\r\n\r\n".encode())
         if not (status := response.readline()).startswith("HTTP/"):
             raise OSError("EOF")
-        head = list(iter(response.readline, "\r\n"))
-        length = dict(line.lower().split(": ", 1) for line in head)["content-length"]
-        return int(status.split()[1]), "".join((status, *head, "\r\n")), response.read(int(length))
-
-
-def get(url: str) -> tuple[int, str]:
-    return request(url)[::2]
+        length = dict(line.lower().split(": ", 1) for line in iter(response.readline, "\r\n"))[
+            "content-length"
+        ]
+        return int(status.split()[1]), response.read(int(length))
 
 
 def read_template(file: Path) -> dict[str, Any]:
-    """Read a control template, which is JSON. Any other file stands for one that matches the start page."""
-    template: dict[str, Any] = {
-        "id": file.stem,
-        "type": "http",
-        "path": "",
-        "tags": [],
-        "in": str(file.parent),
-    }
-    with suppress(ValueError):
-        document = json.loads(file.read_text())
-        if "ssl" in document:
-            return template | {"type": "ssl", "tls": "names"}
-        [rule] = document["http"]
-        paths = [each.removeprefix("{{RootURL}}") for each in rule.get("path", ())]
-        return template | {"paths": paths, "word": "\0", "is_global": rule.get("global-matchers")}
-    return template
+    """A custom template stands for one that matches the start page."""
+    return {"id": file.stem, "type": "http", "path": "", "tags": [], "in": str(file.parent)}
 
 
 def load_templates() -> list[dict[str, Any]]:
@@ -120,61 +92,39 @@ def load_templates() -> list[dict[str, Any]]:
         templates = [each for each in templates if each.get("folder", "http/exposures/").startswith(folders)]
         templates += map(read_template, Path(paths.split(",")[0]).glob("*.yaml"))
     excluded = {*flag("-exclude-tags").split(","), *flag("-exclude-type").split(",")}
-    ids = flag("-template-id") and Path(flag("-template-id")).read_text().split()
 
     def is_selected(template: dict[str, Any]) -> bool:
         tags = set(template.setdefault("tags", ["exposure"]))
         is_wanted = not flag("-tags") or bool(tags & set(flag("-tags").split(",")))
-        return is_wanted and not excluded & {template["type"], *tags} and (not ids or template["id"] in ids)
+        return is_wanted and not excluded & {template["type"], *tags}
 
     return [each for each in templates if is_selected(each) or each.get("in") == flag("-include-templates")]
 
 
 def nuclei(targets: list[str]) -> None:
-    """Exit with 0 after failed requests, which only appear in the logs.
+    """Exit with 0 after failed requests, which only appear in the error log.
 
-    An HTTP template matches status 200, and its `word` if it has one. With `tls`, a template matches an
-    `expired` certificate or extracts the `names`. The others match any connection.
+    An HTTP template matches status 200, and its `word` if it has one. The others match any connection.
     """
     statuses, log = Counter[int](), []
     if not (templates := load_templates()):
         sys.exit("[FTL] Could not run nuclei: no templates provided for scan")
-    observers = [
-        each for each in templates if each.get("is_global") and "-enable-global-matchers" in sys.argv
-    ]
-    own = json.loads(Path(flag("-config")).read_text())["header"] if flag("-config") else []
-    defaults = ("User-Agent: Mozilla/5.0 (X11; Linux x86_64)", "Accept: */*", "Accept-Language: en")
-    headers = {each.partition(":")[0].lower(): each for each in (*defaults, *own)}.values()
 
-    def report(template: dict[str, Any], host: str, where: str, **fields: object) -> None:
+    def report(template: dict[str, Any], host: str, where: str) -> None:
         info = {"name": template["id"], "severity": "high", "tags": template["tags"]}
         result = {"template-id": template["id"], "info": info, "type": template["type"], "host": host}
-        emit(result | {"matched-at": where} | {name.replace("_", "-"): fields[name] for name in fields})
+        emit(result | {"matched-at": where})
 
     def run(template: dict[str, Any], host: str, where: str) -> None:
         if template["type"] == "http":
-            status, head, body = request(where, *headers)
+            status, body = get(where)
             statuses[status] += 1
-            raw = (
-                "" if "-omit-raw" in sys.argv else (head + body)[: int(flag("-response-size-save") or 2**20)]
-            )
-            for observer in observers:
-                report(observer, host, where, extracted_results=[template["id"]], response=raw)
             if status == 200 and template.get("word", "") in body:
                 report(template, host, where)
         elif template["type"] == "dns":
             address, _, port = Path(flag("-resolvers")).read_text().rpartition(":")
             connect(address, int(port)).close()
             report(template, host, where)
-        elif "tls" in template:
-            from cryptography import x509  # It would slow down the other programs.
-
-            with connect_tls(host, int(where.rpartition(":")[2])) as sock:
-                leaf = x509.load_der_x509_certificate(sock.getpeercert(binary_form=True) or b"")
-            if template["tls"] == "names":
-                report(template, host, where, extracted_results=[str(each.value) for each in leaf.subject])
-            elif leaf.not_valid_after_utc.timestamp() < time.time():
-                report(template, host, where)
         else:
             connect(host, int(where.rpartition(":")[2])).close()
             report(template, host, where)
@@ -186,19 +136,13 @@ def nuclei(targets: list[str]) -> None:
         if kind == "http":
             places = [urljoin(target, path) for path in template.get("paths", [template.get("path")])]
         for where in places:
-            log.append(
-                {"template": f"/t/{template['id']}.yaml", "type": kind, "input": where, "error": "none"}
-            )
             try:
                 run(template, host, where)
             except OSError as error:
-                log[-1]["error"] = str(error)
-    for name, lines in (
-        ("-trace-log", log),
-        ("-error-log", [each for each in log if each["error"] != "none"]),
-    ):
-        if flag(name):
-            Path(flag(name)).write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+                template_path = f"/t/{template['id']}.yaml"
+                log.append({"template": template_path, "type": kind, "input": where, "error": str(error)})
+    if flag("-error-log"):
+        Path(flag("-error-log")).write_text("".join(f"{json.dumps(line)}\n" for line in log))
     if statuses and "-http-stats" in sys.argv:  # The heading ignores -no-color, -silent and -jsonl.
         rows = "".join(f"  {status}: {count}\n" for status, count in statuses.most_common(6))
         sys.stdout.write(f"\n\x1b[1;34mTop Status Codes:\x1b[0m\n{rows}")

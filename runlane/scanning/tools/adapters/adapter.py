@@ -15,10 +15,8 @@ from runlane.core.json_values import JsonValue
 from runlane.scanning.tools import ProcessMode
 from runlane.scanning.tools.adapters.options import Schema, ToolOptions
 from runlane.scanning.tools.outcomes import JobReason
-from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.portlists import MalformedPorts, parse_ports
 from runlane.scanning.tools.records import MAX_KNOWN_NAMES, Fields, MalformedRecord
-from runlane.scanning.tools.urls import Url
 
 RawRecord: TypeAlias = Mapping[str, object]
 """A record in its category's format that has not been validated yet."""
@@ -48,8 +46,6 @@ class ToolJob:
     """The software detected on the port. The names come from the scanned host."""
     open_ports: tuple[int, ...] = ()
     """The address's open TCP ports, for a tool that examines the results of a port scan."""
-    known_findings: tuple[str, ...] = ()
-    """The tool's open findings on the service, each as `CHECK` or `CHECK URL`."""
 
     @property
     def url_host(self) -> str:
@@ -83,17 +79,6 @@ class ProcessResult:
 
 
 @dataclass(frozen=True, slots=True)
-class HttpAnswer:
-    """A response that a program itself received, from which the worker derives the job's witness."""
-
-    url: Url
-    message: bytes = field(repr=False)
-    """The status line, the headers and the start of the decoded body."""
-    finding: str | None = None
-    """The `finding_key` that the request was for. None for a directory, or for a random path in one."""
-
-
-@dataclass(frozen=True, slots=True)
 class ToolOutcome:
     """The outcome of one job, as derived from its scan program's output and exit status."""
 
@@ -110,7 +95,6 @@ class ToolOutcome:
     reason: JobReason | None = None
     rejected: Mapping[str, int] = field(default_factory=dict)
     """The number of records that were read but not reported, by reason."""
-    answers: tuple[HttpAnswer, ...] = ()
 
 
 class OutputReader(Protocol):
@@ -227,8 +211,6 @@ class PerBatch:
     """Jobs with different keys need different command lines, and so do not share a process."""
     setup_errors: Mapping[str, str] = field(default_factory=dict)
     """Advice by the text on standard error that shows a failure which no job has caused."""
-    recheck: Stage | None = None
-    """A second process for each web or TLS service with current or known findings. It adds coverage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +263,6 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
         names = tuple(map(normalize_host, fields.texts("known_names", 300, MAX_KNOWN_NAMES)))
         service, products = fields.excerpt("service", 100), fields.texts("products", 200, 100)
         open_ports = tuple(parse_ports(spec["open_ports"])) if "open_ports" in spec else ()
-        known_findings = fields.texts("known_findings", 4_000, MAX_KNOWN_FINDINGS)
     except (MalformedRecord, MalformedHost, MalformedPorts) as error:
         raise BadTarget(f"The job's target is invalid. {error}") from error
     if url is not None and url.host != host:
@@ -297,7 +278,6 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
         service=service,
         products=products,
         open_ports=open_ports,
-        known_findings=known_findings,
     )
 
 

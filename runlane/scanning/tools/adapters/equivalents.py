@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Literal
 
 from runlane.scanning.tools.adapters.adapter import RawRecord
-from runlane.scanning.tools.checks import builtin_checks, find_equivalent
+from runlane.scanning.tools.checks import find_equivalent
 from runlane.scanning.tools.checks.model import HttpRule
 from runlane.scanning.tools.records import parse_finding_record
 from runlane.scanning.tools.urls import Url, parse_url
@@ -17,12 +17,6 @@ def translate_id(program: Literal["nmap", "nuclei"], rule_id: str) -> str:
     """Return the check ID under which the findings of a script or template are stored."""
     check = find_equivalent(program, rule_id)
     return check.id if check else rule_id
-
-
-def list_rule_ids(program: Literal["nmap", "nuclei"], check_id: str) -> list[str]:
-    """Return the scripts or templates whose findings may be stored under a check ID."""
-    check = builtin_checks().get(check_id)
-    return [check_id, *(getattr(check, program) if check else ())]
 
 
 def translate_finding(program: Literal["nmap", "nuclei"], record: RawRecord) -> RawRecord:

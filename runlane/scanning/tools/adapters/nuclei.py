@@ -3,22 +3,19 @@
 A scan may miss a known vulnerability because the check for it failed. nuclei's error log reveals such
 failures per port. Its HTTP statistics cover the whole process, so they apply to all of its jobs.
 
-A block looks like a clean result. So a second process repeats the templates of each service's findings, and
-prints the responses that they get, which the worker judges as it does those of a built-in check.
+A block looks like a clean result, so nuclei verifies no fix. Its findings end as no longer seen.
 
-Source: nuclei 3.10, `pkg/output`, and `pkg/protocols/common/globalmatchers` for the responses.
+Source: nuclei 3.10, `pkg/output`.
 """
 
-import json
 import re
-import secrets
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import PurePosixPath
 from typing import Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import urlsplit
 
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import format_endpoint
@@ -26,9 +23,7 @@ from runlane.scanning.tools import Category, Expectation, FanOut, Tool
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
     Command,
-    HttpAnswer,
     KeyedRecord,
-    OutputReader,
     PerBatch,
     ProcessResult,
     RawRecord,
@@ -38,13 +33,8 @@ from runlane.scanning.tools.adapters.adapter import (
     ToolOutcome,
     require_port,
 )
-from runlane.scanning.tools.adapters.equivalents import list_rule_ids, translate_finding, translate_id
-from runlane.scanning.tools.adapters.nuclei_templates import (
-    SELECTION_OPTIONS,
-    CustomTemplate,
-    TemplateSelection,
-    select_templates,
-)
+from runlane.scanning.tools.adapters.equivalents import translate_finding, translate_id
+from runlane.scanning.tools.adapters.nuclei_templates import SELECTION_OPTIONS, select_templates
 from runlane.scanning.tools.adapters.options import HEADERS, START_URLS, ToolOptions, integer
 from runlane.scanning.tools.adapters.projectdiscovery import (
     GO_ADDRESS_SPACE,
@@ -57,7 +47,7 @@ from runlane.scanning.tools.adapters.projectdiscovery import (
     text_list,
     text_or_none,
 )
-from runlane.scanning.tools.outcomes import ORDINARY, UNIDENTIFIED, JobReason, finding_key
+from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import PathExclusions, select_start_urls
 from runlane.scanning.tools.records import (
     SEVERITIES,
@@ -65,10 +55,8 @@ from runlane.scanning.tools.records import (
     FindingRecord,
     MalformedRecord,
     parse_finding_record,
-    parse_sent_url,
 )
-from runlane.scanning.tools.redaction import redact_urls
-from runlane.scanning.tools.urls import DEFAULT_PORTS, MASK, parse_url
+from runlane.scanning.tools.urls import DEFAULT_PORTS, parse_url
 
 _MAX_HOST_ERRORS: Final = 30
 """The number of errors on a host after which nuclei silently skips the remaining templates."""
@@ -78,19 +66,12 @@ _MAX_OUTAGE_RATIO: Final = 0.01
 A few malformed requests make any gateway answer 502.
 """
 
-_RECHECK_RATE: Final = 10
-"""Requests per second, few enough to pass a rate limit that the first process ran into."""
-
 _SECRET_TAGS: Final = frozenset(
     {"token", "tokens", "key", "keys", "secret", "secrets", "creds", "credentials"}
 )
 """Templates that extract the secret itself, which must not become evidence."""
 
-_LOG: Final = "requests.jsonl"
-_IDS_FILE: Final = "ids.txt"
-_RESPONSES: Final = "runlane-responses"
-_WITNESS: Final = "runlane-witness"
-_CERTIFICATE: Final = "runlane-certificate"
+_LOG: Final = "errors.jsonl"
 _RESOLVERS_FILE: Final = "resolvers.txt"
 _INVALID_ID_CHARS: Final = re.compile(r"[^a-z0-9._:-]+")
 _STATISTICS_HEADING: Final = re.compile(rb"(?:\x1b\[[0-9;]*m)*(Top Status Codes|Top Errors|WAF Detections):")
@@ -102,22 +83,13 @@ def build_command(jobs: Sequence[ToolJob], options: ToolOptions, context: ToolCo
 
     nuclei is told to omit raw requests and responses, because they contain cookies and tokens.
     """
-    arguments = ("-omit-raw", "-http-stats", "-error-log", f"{context.folder}/{_LOG}")
-    return _build_command(jobs, options, context, select_templates(jobs, options), *arguments)
-
-
-def _build_command(
-    jobs: Sequence[ToolJob],
-    options: ToolOptions,
-    context: ToolContext,
-    selection: TemplateSelection,
-    *arguments: str,
-) -> Command:
+    selection = select_templates(jobs, options)
     config_args, files = header_files(options, context)
     if context.resolver:
         files[_RESOLVERS_FILE] = f"{context.resolver}\n".encode()
     argv = (
-        *("nuclei", "-jsonl", "-silent", "-no-color", "-disable-update-check", "-omit-template", *arguments),
+        *("nuclei", "-jsonl", "-silent", "-no-color", "-disable-update-check", "-omit-template", "-omit-raw"),
+        *("-http-stats", "-error-log", f"{context.folder}/{_LOG}"),
         *("-no-interactsh", "-no-httpx", "-disable-redirects", *selection.arguments(context.folder)),
         *("-rate-limit", str(options.rate("rate", min(150, 50 * len(jobs))))),
         *("-concurrency", str(options.integer("concurrency", 15))),
@@ -231,110 +203,8 @@ class NucleiReader:
         return None
 
 
-def recheck(job: ToolJob, options: ToolOptions, context: ToolContext) -> tuple[Command, OutputReader]:
-    """Repeat the templates of a service's current and known findings, together with the control templates."""
-    found = [parse_finding_record(record) for record in context.previous_records]
-    known = [each.partition(" ")[::2] for each in job.known_findings]
-    findings = {*known, *((each.check, each.url or "") for each in found)}
-    ids = {name for check, _ in findings for name in list_rule_ids("nuclei", check)}
-    # Without a User-Agent that a site could block, nuclei sends a browser's.
-    headers = {
-        name: text for name, text in options.headers("headers").items() if name.lower() != "user-agent"
-    }
-    # The tags that selected a template may be those of another job of the batch.
-    community = "none" if options.values.get("community") == "none" else "all"
-    rate = min(options.integer("rate", _RECHECK_RATE), _RECHECK_RATE)
-    changes = {"headers": headers, "community": community, "rate": rate}
-    options = replace(options, values={**options.values, **changes})
-    selection = select_templates([job], options)
-    custom = [each for each in selection.custom if each.id.lower() in ids]
-    custom += _build_controls(job, options, [url for _, url in findings if url])
-    arguments = (
-        *("-template-id", f"{context.folder}/{_IDS_FILE}", "-trace-log", f"{context.folder}/{_LOG}"),
-        # A cluster of templates would hide its responses from a global matcher.
-        *("-enable-global-matchers", "-disable-clustering", "-response-size-save", "16384"),
-    )
-    command = _build_command([job], options, context, replace(selection, custom=tuple(custom)), *arguments)
-    files = {**command.files, _IDS_FILE: "\n".join(sorted(ids)).encode()}
-    return replace(command, files=files), _RecheckReader(
-        job, found, {redact_urls(finding_key(*each)) for each in findings}
-    )
-
-
-def _build_controls(job: ToolJob, options: ToolOptions, urls: Sequence[str]) -> list[CustomTemplate]:
-    """Return the templates that print every HTTP response, request the witness, and name the certificate."""
-    requests: dict[str, dict[str, object]] = {}
-    if job.url and not options.words("exclude_paths"):
-        fronts = {parse_url(url).path for url in _input_lines(job, options)}
-        # Other directories are not requested themselves, since they may be actions.
-        above = {f"{each}/" for url in urls for each in PurePosixPath(urlsplit(url).path).parents[:-1]}
-        missing = (f"{path}0{secrets.token_hex(12)}" for path in fronts | above if MASK not in path)
-        paths = ["{{RootURL}}" + quote(path, safe="/%") for path in sorted((*fronts, *missing))]
-        origin = {"type": "kval", "kval": ["origin-template-id"]}
-        requests[_RESPONSES] = {"http": [{"method": "GET", "global-matchers": True, "extractors": [origin]}]}
-        never = {"type": "dsl", "dsl": ["false"]}
-        requests[_WITNESS] = {"http": [{"method": "GET", "path": paths, "matchers": [never]}]}
-    if job.tls:
-        names = {"type": "json", "json": [".subject_cn // empty", ".subject_an[]?"]}
-        requests[_CERTIFICATE] = {"ssl": [{"address": "{{Host}}:{{Port}}", "extractors": [names]}]}
-    info = {"name": "Control request", "author": "runlane", "severity": "info"}
-    return [
-        CustomTemplate(name, frozenset(request), json.dumps({"id": name, "info": info, **request}))
-        for name, request in requests.items()
-    ]
-
-
-class _RecheckReader:
-    def __init__(self, job: ToolJob, found: Sequence[FindingRecord], keys: set[str]) -> None:
-        self._job = job
-        self._found = found
-        self._keys = keys
-        self._matches: list[FindingRecord] = []
-        self._answers: list[HttpAnswer] = []
-        self._certificate: str | None = None
-
-    def feed(self, line: bytes) -> Sequence[RawRecord]:
-        fields = read_object(line)
-        template, extracted = text_or_none(fields, "template-id"), text_list(fields, "extracted-results")
-        if template == _CERTIFICATE:
-            is_own = {self._job.host, f"*.{self._job.host.partition('.')[2]}"}.intersection(extracted)
-            self._certificate = ORDINARY if is_own else f"a certificate for {min(extracted, default=''):.255}"
-        elif template == _RESPONSES and extracted:
-            url = parse_sent_url(text_or_none(fields, "matched-at") or "")
-            message = (text_or_none(fields, "response") or "").encode()
-            location = {"check": _check_id(extracted[0]), "name": "-", "severity": "info", "url": str(url)}
-            translated = translate_finding("nuclei", location)
-            key = redact_urls(finding_key(str(translated["check"]), str(translated["url"])))
-            self._answers.append(HttpAnswer(url, message, None if extracted[0] == _WITNESS else key))
-        elif record := read_finding(fields, self._job.host):
-            self._matches.append(parse_finding_record(record))
-        return ()
-
-    def conclude(self, result: ProcessResult) -> ToolOutcome:
-        if not {each.check for each in self._found if each.url} <= {each.check for each in self._matches}:
-            return ToolOutcome()  # A block has begun, whose page must not become the findings' witness.
-        found = {each.key for each in self._found}
-        # A finding that only this process saw is live, whatever the response looks like.
-        keys = self._keys - {_key_of(each) for each in self._matches if each.key not in found}
-        witness = {key: UNIDENTIFIED for each in self._found if each.url for key in ("/", _key_of(each))}
-        for request in _read_log(result.output or b""):
-            is_handshake = (request.values.get("type"), request.values.get("error")) == ("ssl", "none")
-            if (
-                self._certificate
-                and is_handshake
-                and (key := finding_key(_read_check(request), None)) in keys
-            ):
-                witness[key] = self._certificate
-        answers = tuple(each for each in self._answers if each.finding is None or each.finding in keys)
-        return ToolOutcome(coverage={"witness": witness}, answers=answers)
-
-
-def _key_of(finding: FindingRecord) -> str:
-    return redact_urls(finding_key(finding.check, finding.url))
-
-
 def _read_check(request: Fields) -> str:
-    """Return the check of a line of nuclei's logs, which name a template by its path or its ID."""
+    """Return the check of a line of nuclei's error log, which names a template by its path or its ID."""
     name = PurePosixPath(text_or_none(request, "template") or "").name.removesuffix(".yaml")
     return translate_id("nuclei", _check_id(name))
 
@@ -472,7 +342,6 @@ ADAPTER: Final = Adapter(
         NucleiReader,
         group_key=lambda job: job.url is None,
         setup_errors={"no templates provided": _NO_TEMPLATES},
-        recheck=recheck,
     ),
     skip_reason=_skip_reason,
     silence_s=180,
@@ -506,6 +375,6 @@ TOOL: Final = Tool(
     min_batch=25,
     # It would try dozens of TLS handshakes on an unknown service.
     accepts=lambda spec, config: bool(spec["service"] or spec["tls"] or config.get("intrusive")),
-    web_context=("domain", "url", "known_findings"),
+    web_context=("domain", "url"),
     private_options=("templates",),
 )

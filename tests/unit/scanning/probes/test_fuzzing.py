@@ -56,7 +56,6 @@ from runlane.scanning.probes.tls import describe_session
 from runlane.scanning.probes.web_detectors import find_match
 from runlane.scanning.tools import RECORD_PARSERS, Category, adapters
 from runlane.scanning.tools.adapters import nmap, subfinder
-from runlane.scanning.tools.adapters.adapter import HttpAnswer
 from runlane.scanning.tools.adapters.options import ToolOptions
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import PATH_DETECTORS
@@ -272,9 +271,6 @@ async def read_http(head: bytes, body: bytes) -> None:
     assert_storable(Category.HTTP_PROBE, {"url": str(url), "status": response.status, **record})
     page = web_witness.Page(response, web_witness.describe_page(response, url))
     witness = web_witness.Witness(page, page)
-    places = ((parse_url(url.origin), None), (parse_url(f"{url.origin}0a"), None), (url, "check a"))
-    answers = [HttpAnswer(each, b"HTTP/1.1 200 OK\r\n" + response.body, key) for each, key in places]
-    orjson.dumps(web_witness.describe_answers(answers, is_signed_in=False))
     orjson.dumps([str(witness), witness.find_obstacle("app.test", has_content=False)])
     rules = (
         check.http for check in builtin_checks().values() if check.http and check.http.applies_to != "root"

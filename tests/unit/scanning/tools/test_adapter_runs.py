@@ -1,7 +1,6 @@
 """Adapters run against loopback servers, with the real nmap and stand-ins for the other programs."""
 
 import json
-import re
 import shutil
 import socket
 from collections.abc import AsyncIterator
@@ -37,7 +36,6 @@ ZONE = {
     "pool.test": {"A": ["127.0.0.1", "127.0.0.2"]},
 }
 ENV_FILE = {"id": "env-file", "type": "http", "path": "/.env"}
-WITNESS_PATHS = ("/", "/RANDOM")
 
 
 @dataclass(frozen=True)
@@ -70,10 +68,6 @@ def service(port: int, address: str = "127.0.0.1") -> dict[str, Any]:
     return {"host": "app.lab.test", "address": address, "port": port, "url": f"http://app.lab.test:{port}/"}
 
 
-def list_paths(targets: list[str]) -> set[str]:
-    return {re.sub("0[0-9a-f]{24}$", "RANDOM", target) for target in targets}
-
-
 def values(result: AttemptResult, field: str) -> list[object]:
     return [json.loads(record).get(field) for record in result.records]
 
@@ -98,7 +92,7 @@ async def test_nuclei_respects_exclusions_scope_and_opt_ins(scanner: Scanner) ->
         install(scanner.folder, templates=templates)
 
         (restricted,) = await scanner.run("nuclei", service(web.port), deny=[f":{other.port}"])
-        assert (list_paths(web.targets), other.connections) == ({"/.env", *WITNESS_PATHS}, 0)
+        assert (web.targets, other.connections) == (["/.env"], 0)
         (opted_in,) = await scanner.run("nuclei", service(web.port), default_logins=True)
 
     assert values(restricted, "check") == ["env-file", "caa"]
@@ -180,7 +174,7 @@ async def test_nuclei_runs_exploits_only_in_an_intrusive_scan(scanner: Scanner, 
         [result] = await scanner.run("nuclei", job, intrusive=intrusive)
 
     expected = {f"/{name}" for name in (kinds if intrusive else ["panel"])}
-    assert list_paths(server.targets) == {*expected, *WITNESS_PATHS}
+    assert set(server.targets) == expected
     assert result.error == (None if intrusive else "Apache Tomcat was not tested for exploits.")
 
 
