@@ -82,7 +82,7 @@ CREATE TABLE run_hosts (
   UNIQUE (run_id, id),
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE run_hosts IS 'A host that a run selected by itself, and not as part of a whole target.';
+COMMENT ON TABLE run_hosts IS 'A host that a run selected by itself, or *.DOMAIN for all hosts under a name.';
 
 CREATE TABLE run_steps (
   workspace_id uuid NOT NULL,

@@ -52,12 +52,29 @@ def of_run_targets(run_id: UUID) -> Condition:
     return assets.c.id == func.any(ids.bindparams(bindparam("run_id", run_id, unique=True)))
 
 
-def run_assets_sql(run: str) -> str:
-    """Build a subquery for the assets that a run selected. Overlapping targets yield an asset twice."""
-    return f"""(
-  SELECT a.* FROM run_targets r, {lookup_sql("targets", "id = r.target_id")} t,
-    {contained_sql("t")} a
+def domain_sql(workspace: str, network: str, name: str) -> str:
+    """Build a join operand for a domain that need not be a target, to pass to the functions below."""
+    return f"""LATERAL (
+  SELECT {workspace} AS workspace_id, {name} AS value, path COLLATE "C", path || '~' COLLATE "C" AS path_end
+  FROM runlane_path({network}, {name}) path)"""
+
+
+def run_ranges_sql(run: str) -> str:
+    """Build a join operand for what a run selected with all of its hosts: whole targets and `*.DOMAIN`."""
+    return f"""LATERAL (
+  SELECT t.workspace_id, t.value, t.path, t.path_end, t.kind
+  FROM run_targets r, {lookup_sql("targets", "id = r.target_id")} t
   WHERE r.run_id = {run} AND NOT r.is_partial
+  UNION ALL
+  SELECT d.*, t.kind FROM run_hosts r, {lookup_sql("targets", "id = r.target_id")} t,
+    {domain_sql("t.workspace_id", "t.network_id", "substr(r.host, 3)")} d
+  WHERE r.run_id = {run} AND r.host ^@ '*.')"""
+
+
+def run_assets_sql(run: str) -> str:
+    """Build a subquery for the assets that a run selected. An asset may occur several times."""
+    return f"""(
+  SELECT a.* FROM {run_ranges_sql(run)} t, {contained_sql("t")} a
   UNION ALL
   SELECT a.* FROM run_hosts r, {lookup_sql("targets", "id = r.target_id")} t,
     {lookup_sql("assets", "workspace_id = t.workspace_id AND path = runlane_path(t.network_id, r.host)")} a

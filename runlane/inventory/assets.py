@@ -15,7 +15,7 @@ from runlane.core.hosts import is_under
 from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.containment import contained_sql, containing_sql
+from runlane.db.containment import contained_sql, containing_sql, domain_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory import events, history
 from runlane.inventory.cascade import cascade_closures
@@ -164,9 +164,9 @@ def _is_selected_sql(host: str, run: str) -> str:
 
 _KNOWN_NAMES: Final = f"""
 SELECT t.id, ARRAY(
-  SELECT a.value FROM {contained_sql("t")} a WHERE a.enabled
+  SELECT a.value FROM {contained_sql("z")} a WHERE a.enabled
   ORDER BY a.gone_at DESC NULLS FIRST, a.last_seen, a.value LIMIT $limit) AS names
-FROM targets t
+FROM targets t, {domain_sql("t.workspace_id", "t.network_id", "coalesce($zone::text, t.value)")} z
 WHERE t.workspace_id = $workspace_id AND t.id = ANY($target_ids::uuid[]) AND t.kind = 'domain'
 UNION ALL
 SELECT t.id, ARRAY(
@@ -232,18 +232,18 @@ async def ensure_primary_assets(
 
 
 async def list_known_names(
-    conn: Connection, workspace_id: UUID, run_id: UUID, target_ids: Sequence[UUID]
+    conn: Connection, workspace_id: UUID, run_id: UUID, target_ids: Sequence[UUID], zone: str | None = None
 ) -> dict[UUID, list[str]]:
     """Return the host names that a run resolves again, by target ID. A list has at most `MAX_KNOWN_NAMES`.
 
-    A domain gets its own names. The least recently seen come first, so that successive scans eventually check
-    them all. Names that are marked as gone come last.
+    A domain gets its own names, or only those under `zone`. The least recently seen come first, so that
+    successive scans eventually check them all. Names that are marked as gone come last.
 
     The run's first address or range in each network gets the names outside the run that have the riskiest
     findings, because their servers may have moved to the run's addresses.
     """
     params = {"workspace_id": workspace_id, "run_id": run_id, "target_ids": target_ids}
-    rows = await query.fetch_records(conn, _KNOWN_NAMES, **params, limit=MAX_KNOWN_NAMES)
+    rows = await query.fetch_records(conn, _KNOWN_NAMES, **params, zone=zone, limit=MAX_KNOWN_NAMES)
     return {row["id"]: row["names"] for row in rows}
 
 

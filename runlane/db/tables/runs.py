@@ -77,7 +77,7 @@ run_targets = table(
     index("run_targets_new", "run_id, target_id", where="is_new"),
 )
 
-# A host that a run selected by itself, and not as part of a whole target.
+# A host that a run selected by itself, or *.DOMAIN for all hosts under a name.
 run_hosts = table(
     "run_hosts",
     required("id", sa.Uuid, default="uuidv7()"),

@@ -43,7 +43,8 @@ CIDR_SIZE: Final = (
 class TargetSelection:
     """A SQL query for what a run scans, with its parameters other than `$workspace_id`.
 
-    It yields distinct rows of `target_id` and `host`. The host is NULL for a whole target.
+    It yields distinct rows of `target_id` and `host`. The host is NULL for a whole target, and `*.DOMAIN` for
+    a part of one whose names are to be discovered.
     If `cte` is set, the query depends on it, and the statement must begin with `WITH dequeued AS (<cte>)`.
     """
 
@@ -64,9 +65,35 @@ _BY_ID: Final = f"""
 SELECT id AS target_id, NULL::text AS host FROM ({targets_by_id_sql("$targets")}) chosen
 """
 
-_BY_TAG: Final = """
+
+def _with_rules_sql(kind: str, entries: str) -> str:
+    """Build a text array of a scope's own `entries` and of its projects' rules of one kind."""
+    return f"""ARRAY(
+  SELECT unnest({entries}::text[])
+  UNION SELECT r.value FROM project_rules r JOIN projects p ON p.id = r.project_id
+  WHERE p.workspace_id = $workspace_id AND p.id = ANY ($projects::uuid[]) AND p.deleted_at IS NULL
+    AND r.kind = '{kind}')"""
+
+
+_BY_TAG: Final = f"""
 SELECT id, NULL FROM targets
-WHERE workspace_id = $workspace_id AND tags && $tags::text[] AND deleted_at IS NULL
+WHERE workspace_id = $workspace_id AND tags && {_with_rules_sql("tag", "$tags")} AND deleted_at IS NULL
+"""
+
+_BY_TARGET_RULE: Final = f"""
+SELECT id, NULL FROM ({targets_by_id_sql(_with_rules_sql("target", "'{}'"))}) chosen
+"""
+
+# The targets under a domain are whole. A target above it is searched only below that domain.
+_BY_DOMAIN: Final = f"""
+SELECT found.* FROM unnest({_with_rules_sql("domain", "$domains")}) name,
+  (SELECT id FROM internal_networks WHERE workspace_id = $workspace_id UNION ALL SELECT NULL) network,
+  {containment.domain_sql("$workspace_id::uuid", "network.id", "name")} d,
+  LATERAL (
+    SELECT id, NULL FROM {containment.contained_sql("d", "targets")} t
+    UNION ALL
+    (SELECT id, CASE WHEN t.path <> d.path THEN '*.' || name END FROM {containment.containing_sql("d")} t
+     ORDER BY t.path DESC LIMIT 1)) found
 """
 
 
@@ -78,20 +105,22 @@ SELECT t.id, h.value FROM ({hosts}) h,
 
 
 # A target that was never scanned has no hosts in the inventory yet.
-_BY_HOST: Final = _with_target_sql(f"""
+_BY_HOST: Final = _with_target_sql("""
 SELECT workspace_id, path, value FROM assets
   WHERE workspace_id = $workspace_id AND value = ANY ($hosts::text[])
 UNION SELECT workspace_id, path, value FROM assets
   WHERE workspace_id = $workspace_id AND $patterns::jsonb <> '[]' AND runlane_is_listed($patterns, value)
     AND gone_at IS NULL
 UNION SELECT workspace_id, path, value FROM targets
-  WHERE workspace_id = $workspace_id AND kind <> 'cidr'
-    AND (value = ANY ($hosts) OR $patterns <> '[]' AND runlane_is_listed($patterns, value))
-UNION SELECT workspace_id, runlane_path(network_id, host(address)), host(address)
-  FROM (SELECT * FROM targets WHERE workspace_id = $workspace_id AND deleted_at IS NULL
-          AND CASE kind WHEN 'cidr' THEN value::inet && ANY ($ranges::text[]::inet[]) END {AS_LOOKUP}) t,
-    generate_series(0, ({CIDR_SIZE}) - 1) n, LATERAL (SELECT host(value::inet + n)::inet AS address) a
-  WHERE address <<= ANY ($ranges::text[]::inet[])""")
+  WHERE workspace_id = $workspace_id AND kind <> 'cidr' AND value = ANY ($hosts)""")
+
+_BY_RANGE: Final = _with_target_sql(f"""
+SELECT DISTINCT workspace_id, runlane_path(network_id, host(address)) AS path, host(address) AS value
+FROM unnest({_with_rules_sql("cidr", "$ranges")}::inet[]) wanted,
+  LATERAL (SELECT * FROM targets WHERE workspace_id = $workspace_id AND deleted_at IS NULL
+             AND CASE WHEN kind <> 'domain' THEN value::inet && wanted END {AS_LOOKUP}) t,
+  generate_series(0, ({CIDR_SIZE}) - 1) n, LATERAL (SELECT host(value::inet + n)::inet AS address) a
+WHERE address <<= wanted""")
 
 _BY_HOST_TAG: Final = _with_target_sql("""
 SELECT * FROM assets
@@ -116,17 +145,25 @@ WHERE (SELECT t.workspace_id = $1 AND t.deleted_at IS NULL FROM targets t WHERE 
 
 
 def selection_from_scope(scope: Scope) -> TargetSelection:
-    """Select whole targets by ID and tag, and single hosts with their most specific target."""
+    """Select what a scope describes, including the hosts that no scan has discovered yet.
+
+    That is whole targets, the domains to search inside other targets, and single hosts with their most
+    specific target.
+    """
+    derived = {
+        "patterns": list(filter(is_pattern, scope.hosts)),
+        "domains": [host.removeprefix("*.") for host in scope.hosts if host.startswith("*.")],
+        "ranges": [host for host in scope.hosts if parse_address(host.partition("/")[0])],
+    }
     optional = (
-        (_BY_TAG, scope.tags),
+        (_BY_TAG, scope.tags or scope.projects),
+        (_BY_DOMAIN, derived["domains"] or scope.projects),
+        (_BY_RANGE, derived["ranges"] or scope.projects),
+        (_BY_TARGET_RULE, scope.projects),
         (_BY_HOST_TAG, scope.tags),
         (_BY_HOST, scope.hosts),
         (_BY_PROJECT, scope.projects),
     )
-    derived = {
-        "patterns": list(filter(is_pattern, scope.hosts)),
-        "ranges": [host for host in scope.hosts if parse_address(host.partition("/")[0])],
-    }
     sql = "UNION".join([_BY_ID, *(part for part, entries in optional if entries)])
     return TargetSelection(sql, dict(scope) | derived)
 

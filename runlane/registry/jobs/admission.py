@@ -172,17 +172,27 @@ _LISTED: Final = {
   WHERE a.id = ANY ($asset_ids) AND l.finding_id > $after ORDER BY l.finding_id {AS_LOOKUP})""",
 }
 
+
+def _zone_sql(name: str) -> str:
+    """Build SQL for the widest `*.DOMAIN` above a name that the run selected in the target `t`."""
+    return f"""(
+  SELECT right({name}, min(length(zone)))
+  FROM string_to_array({name}, '.') labels, generate_subscripts(labels, 1) n,
+    array_to_string(labels[n:], '.') zone,
+    {lookup_sql("run_hosts", "(run_id, target_id, host) = ($run_id, t.id, '*.' || zone)")} selected)"""
+
+
 # An asset is scanned once, for the most specific of the run's targets that selects it.
 # One that the run names is tried even if it is gone, so that the run reports why it was not scanned.
 _TARGET_OF_ASSET = f"""JOIN LATERAL (
-  SELECT t.id, t.network_id, h.is_exact, h.port, r.is_partial,
+  SELECT t.id, t.network_id, h.is_exact, h.port, r.is_partial, r.zone,
     t.kind = 'cidr' OR a.value = t.value OR r.is_listed AS is_named
   FROM job_histories h, {containing_sql("a")} t, LATERAL (
     SELECT is_partial, EXISTS (
       SELECT FROM run_hosts WHERE run_id = $run_id AND target_id = t.id AND host = a.value {AS_LOOKUP}
-    ) AS is_listed
+    ) AS is_listed, CASE WHEN is_partial AND t.kind = 'domain' THEN {_zone_sql("a.value")} END AS zone
     FROM run_targets WHERE run_id = $run_id AND target_id = t.id {AS_LOOKUP}) r
-  WHERE h.id = $run_id AND (r.is_listed OR NOT r.is_partial)
+  WHERE h.id = $run_id AND (r.is_listed OR NOT r.is_partial OR r.zone IS NOT NULL)
   ORDER BY t.path DESC LIMIT 1
 ) t ON a.enabled AND (t.is_named OR a.gone_at IS NULL AND NOT t.is_exact)
   AND ($late_since::timestamptz IS NULL
@@ -205,14 +215,16 @@ _SERVICE = """s.id AS subject_id, t.id AS target_id, a.id AS asset_id, s.id AS s
                                               AND x.gone_at IS NULL ORDER BY 1 LIMIT 100),
                           'address', host(CASE WHEN s.address = ANY (a.addresses) THEN s.address
                                                ELSE a.addresses[1] END))
-         || jsonb_strip_nulls(jsonb_build_object('is_exact', nullif(t.is_partial, false)))"""
+         || jsonb_strip_nulls(jsonb_build_object(
+           'is_exact', nullif(t.is_partial AND t.zone IS NULL, false), 'zone', t.zone))"""
 
 _START_CURSOR: Final = UUID(int=0)
 """An initial cursor that sorts before every id. Unlike NULL, it lets a cached plan seek in the index."""
 
 _SUBJECTS: Final = {
     # With a join instead of lookups, every chunk would read the whole selection.
-    # A tool that can resolve one name gets a job for each single host of a domain.
+    # Each `*.DOMAIN` is searched like a target. A tool that can resolve one name gets a job for each single
+    # host that no such search covers.
     FanOut.TARGETS: f"""
 (SELECT r.target_id AS subject_id, r.target_id, NULL::uuid AS asset_id, NULL::uuid AS service_id, network_id,
         jsonb_build_object('host', t.value, 'kind', t.kind,
@@ -226,13 +238,19 @@ _SUBJECTS: Final = {
  ORDER BY r.target_id LIMIT $chunk_size)
 UNION ALL
 (SELECT x.id, t.id, NULL::uuid, NULL::uuid, t.network_id,
-        jsonb_build_object('host', x.host, 'kind', t.kind, 'address', NULL, 'is_exact', true)
+        jsonb_build_object('host', ltrim(x.host, '*.'), 'kind', t.kind, 'address', NULL)
+          || CASE WHEN x.host ^@ '*.' THEN jsonb_build_object('zone', t.zone) ELSE '{{"is_exact": true}}' END
  FROM run_hosts x
  CROSS JOIN LATERAL (
-   SELECT t.* FROM targets t JOIN run_targets r ON r.run_id = $run_id AND r.target_id = x.target_id
-   WHERE t.id = x.target_id AND t.deleted_at IS NULL AND t.kind = 'domain' AND r.is_partial {AS_LOOKUP}
+   SELECT t.*, r.is_partial, (SELECT is_exact FROM job_histories WHERE id = $run_id),
+     {_zone_sql("x.host")} AS zone
+   FROM targets t JOIN run_targets r ON r.run_id = $run_id AND r.target_id = x.target_id
+   WHERE t.id = x.target_id AND t.deleted_at IS NULL AND t.kind = 'domain' {AS_LOOKUP}
  ) t
- WHERE $resolves_one_name AND x.run_id = $run_id AND x.id > $after
+ WHERE x.run_id = $run_id AND x.id > $after AND CASE
+   WHEN x.host ^@ '*.' THEN $finds_names AND t.is_partial AND NOT t.is_exact AND x.host = '*.' || t.zone
+   WHEN t.is_exact THEN $resolves_one_name AND (t.is_partial OR x.host <> t.value)
+   ELSE $resolves_one_name AND t.is_partial AND t.zone IS NULL END
  ORDER BY x.id LIMIT $chunk_size)
 ORDER BY subject_id
 LIMIT $chunk_size""",
@@ -452,7 +470,7 @@ async def _choose_statement(
     if tool and step["fans_out"] == FanOut.TARGETS:
         option: dict[str, object] = {"resolves_one_name": tool.resolves_one_name}
         if step["late_since"] is None:
-            return statement, option
+            return statement, option | {"finds_names": tool.category is Category.SUBDOMAINS}
         statement, params = _LATE_NAMES, params | option
     ids = await query.fetch_value(conn, _ASSET_IDS, run_id=step["run_id"], limit=MAX_LISTED_ASSETS)
     if len(ids) > MAX_LISTED_ASSETS:

@@ -27,6 +27,7 @@ from runlane.core.secret_refs import find_secret_names
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
+from runlane.db.lookups import lookup_sql
 from runlane.db.tables import dispatches
 from runlane.inventory.assets import list_known_names
 from runlane.registry.definitions import connectors
@@ -154,6 +155,21 @@ WITH batch AS MATERIALIZED (
   SELECT id, attempt, workspace_id, $1, $2, $3, $5 FROM claimed
 )
 SELECT * FROM claimed ORDER BY priority, created_at, id
+"""
+
+# A stored address may have a new owner. Unless this run has seen one of a job's hosts there, the worker asks
+# DNS first. An alias gets only addresses that its run has seen, but a rerun copies them.
+_UNCONFIRMED = f"""
+SELECT j.id, array_agg(a.value ORDER BY a.missed, a.id <> j.asset_id)
+FROM unnest($2::uuid[]) wanted, {lookup_sql("jobs", "id = wanted")} j,
+  {lookup_sql("job_histories", "id = j.run_id")} h,
+  LATERAL (SELECT j.asset_id UNION SELECT jsonb_array_elements_text(j.spec -> 'shared_with')::uuid) x (id),
+  {lookup_sql("assets", "id = x.id")} a
+WHERE j.workspace_id = $1
+GROUP BY j.id
+HAVING NOT bool_or(pg_input_is_valid(a.value, 'inet') OR j.retry_of IS NULL AND a.missed = 0 AND (
+  a.addresses = '{{}}' AND a.records ? 'CNAME'
+  OR a.last_seen >= h.created_at AND (j.spec ->> 'address')::inet = ANY (a.addresses)))
 """
 
 _CLAIMED_BEFORE = f"""
@@ -285,10 +301,11 @@ async def _build_result(
     }
     if context["authorities"] and tool_id in TOOLS and "authorities" in TOOLS[tool_id].runner.schema:
         options["authorities"] = f"{context['authorities']}\n{options.get('authorities') or ''}"
-    known: Mapping[UUID, list[str]] = {}
-    if rows[0]["category"] == Category.SUBDOMAINS:
-        target_ids = [row["target_id"] for row in rows]
-        known = await list_known_names(conn, context["workspace_id"], rows[0]["run_id"], target_ids)
+    known = await _list_known_names(conn, context, rows) if rows[0]["category"] == Category.SUBDOMAINS else {}
+    named = [row["id"] for row in rows if row["spec"].get("address") not in (None, row["spec"].get("host"))]
+    unconfirmed = dict(
+        map(tuple, await conn.fetch(_UNCONFIRMED, context["workspace_id"], named) if named else ())
+    )
     web = await get_web_context(conn, context["workspace_id"], tool_id, [row["id"] for row in rows])
     jobs = []
     for row in rows:
@@ -297,15 +314,38 @@ async def _build_result(
             spec.pop(name, None)
         if row["id"] in denied:
             spec["deny"] = denied[row["id"]]
-        if is_exact := context["is_exact"] or spec.get("is_exact"):
+        if (zone := spec.pop("zone", None)) and "domain" in spec:
+            spec["domain"] = zone
+        if context["is_exact"] or spec.get("is_exact"):
             spec |= {"is_exact": True, "domain": None}
-        if row["target_id"] in known and not (is_exact and spec["kind"] == TargetKind.DOMAIN):
-            spec["known_names"] = known[row["target_id"]]
+        if row["id"] in known:
+            spec["known_names"] = known[row["id"]]
+        if row["id"] in unconfirmed:
+            spec["unconfirmed"] = unconfirmed[row["id"]]
         if row["id"] in shares:
             spec["rate_per_s"] = shares[row["id"]]
         jobs.append(ClaimedJobRow(row["id"], row["attempt"], spec))
     manifest = None if tool_id in TOOLS else await connectors.get_manifest(conn, tool_id)
     return ClaimResult(dispatch_id, tool_id, rows[0]["category"], rows[0]["run_id"], options, manifest, jobs)
+
+
+async def _list_known_names(
+    conn: Connection, context: Record, rows: Sequence[Record]
+) -> dict[UUID, list[str]]:
+    """Return, by job ID, the names whose absence a subdomain job is to report."""
+    ids, known, whole = (conn, context["workspace_id"], rows[0]["run_id"]), {}, {}
+    for row in rows:
+        spec = row["spec"]
+        if spec["kind"] == TargetKind.DOMAIN and (context["is_exact"] or spec.get("is_exact")):
+            known[row["id"]] = [spec["host"]]
+        elif "zone" in spec:
+            known[row["id"]] = (await list_known_names(*ids, [row["target_id"]], spec["zone"]))[
+                row["target_id"]
+            ]
+        else:
+            whole[row["id"]] = row["target_id"]
+    names = await list_known_names(*ids, list(whole.values())) if whole else {}
+    return known | {job_id: names[target_id] for job_id, target_id in whole.items() if target_id in names}
 
 
 def _build_started_event(row: Record, worker_id: UUID) -> TemplatedEvent:

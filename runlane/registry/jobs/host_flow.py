@@ -19,8 +19,8 @@ from uuid import UUID
 
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
-from runlane.db.containment import contained_sql, run_assets_sql
-from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.db.containment import contained_sql, run_assets_sql, run_ranges_sql
+from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.dispatch import has_live_jobs
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB
@@ -41,8 +41,7 @@ FROM jobs WHERE run_id = $1 AND step_id = $2
 _TOOLS: Final = f"""
 SELECT s.step_id, t.fans_out, t.category, s.late_round,
   t.category = '{Category.PORTS_SCANNER}' AND NOT h.is_exact AND EXISTS (
-    SELECT FROM run_targets r WHERE r.run_id = h.id AND NOT r.is_partial
-      AND (SELECT kind = 'domain' FROM targets WHERE id = r.target_id) {AS_LOOKUP}) AS finds_names
+    SELECT FROM {run_ranges_sql("h.id")} r WHERE r.kind = 'domain' {AS_LOOKUP}) AS finds_names
 FROM run_steps s JOIN tools t ON t.id = s.tool_id JOIN job_histories h ON h.id = s.run_id
 WHERE s.run_id = $1
 """
@@ -88,9 +87,8 @@ SET late_round = late_round + 1, late_since = since, scope_as_of = clock_timesta
   admitted_at = NULL, is_flowing = EXISTS (SELECT FROM run_needs WHERE (run_id, step_id) = ($1, s.step_id))
 FROM scope
 WHERE run_id = $1 AND step_id = ANY ($2) AND EXISTS (
-  SELECT FROM run_targets r, {lookup_sql("targets", "id = r.target_id")} t,
-    {contained_sql("t")} a
-  WHERE r.run_id = $1 AND NOT r.is_partial AND t.kind = 'domain' AND a.run_id = $1
+  SELECT FROM {run_ranges_sql("$1")} t, {contained_sql("t")} a
+  WHERE t.kind = 'domain' AND a.run_id = $1
     AND a.created_at > since AND a.value <> t.value)
 RETURNING true
 """

@@ -18,7 +18,7 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
   'known_findings', CASE WHEN 'known_findings' = ANY ($keys) THEN ARRAY(
     SELECT DISTINCT concat_ws(' ', v.check_id, l.url) FROM finding_locations l
     JOIN vulnerabilities v ON v.id = l.finding_id
-    WHERE l.workspace_id = $workspace_id AND l.asset_id = j.asset_id AND v.port = s.port
+    WHERE l.workspace_id = $workspace_id AND l.asset_id = j.asset_id AND v.port IS NOT DISTINCT FROM s.port
       AND l.tool_id = j.tool_id
       AND (coalesce(v.resolved_at, v.closed_at) IS NULL
            OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
@@ -34,7 +34,7 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
 )) AS context
 FROM jobs j
 JOIN targets t ON t.workspace_id = $workspace_id AND t.id = j.target_id
-JOIN asset_services s ON s.workspace_id = $workspace_id AND s.id = j.service_id
+LEFT JOIN asset_services s ON s.workspace_id = $workspace_id AND s.id = j.service_id
 WHERE j.workspace_id = $workspace_id AND j.id = ANY ($job_ids)
 """
 
@@ -49,7 +49,8 @@ async def get_web_context(
     - `domain`: the target's domain.
     - `url`: the port's URL, if it speaks HTTP.
     - `was_web`: whether the port is known to speak HTTP.
-    - `known_findings`: the service's open findings, each as `CHECK` or `CHECK URL`.
+    - `known_findings`: the open findings of the service, or of the name if the job has no port, each
+      as `CHECK` or `CHECK URL`.
     - `zones`: for a DNS server, the domain targets of its network, with the run's own first.
     """
     if not (keys := TOOLS[tool_id].web_context if tool_id in TOOLS else ()):

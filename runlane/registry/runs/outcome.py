@@ -16,7 +16,7 @@ from runlane.core.names import IMPORT_KIND, TASKS_KIND
 from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.db.containment import contained_sql
+from runlane.db.containment import contained_sql, run_ranges_sql
 from runlane.db.crud import require_found
 from runlane.registry.jobs.check_jobs import MAX_SITE_ADDRESSES
 from runlane.registry.jobs.workflow_jobs import NOT_APPROVED, REFUSED, TASK_FAILED
@@ -233,8 +233,7 @@ SELECT s.step_id, '{_FOUND_LATE}' AS reason, count(DISTINCT a.id) AS jobs,
 FROM run_steps s
 JOIN tools t ON t.id = s.tool_id AND t.category = '{Category.PORTS_SCANNER}'
 JOIN job_histories h ON h.id = s.run_id AND h.kind <> '{IMPORT_KIND}' AND NOT h.is_exact
-JOIN run_targets r ON r.run_id = s.run_id AND NOT r.is_partial
-JOIN targets target ON target.id = r.target_id
+CROSS JOIN {run_ranges_sql("$2")} target
 CROSS JOIN {contained_sql("target")} a
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND a.run_id = $2 AND a.created_at > s.scope_as_of
   AND NOT {is_optional_sql("s")}

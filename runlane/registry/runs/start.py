@@ -387,7 +387,7 @@ async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> N
     if not count and (request.definition.needs_targets or not request.may_be_empty):
         detail = (
             "The run has nothing to scan. Specify a target, host, tag or project that matches a host. "
-            "A project has only discovered hosts, so scan its targets first."
+            "If a project selects hosts by what scans find, scan its targets first."
         )
         raise Invalid(detail, code=NO_TARGET, fields={"scope.targets": detail})
     if count > MAX_TARGETS:

@@ -11,7 +11,9 @@ from typing import Final
 import dns.exception
 import dns.flags
 import dns.message
+import dns.name
 import dns.rcode
+import dns.rdatatype
 from publicsuffixlist import PublicSuffixList
 
 from runlane.core.hosts import is_under
@@ -26,7 +28,7 @@ MAX_TARGETS: Final = 20
 """The most MX or NS records of one name that are followed."""
 
 _DIRECT_TIMEOUT_S: Final = 3.0
-_MAX_PARENT_SERVERS: Final = 2
+_MAX_ZONE_SERVERS: Final = 2
 _SELF_SERVICE_DOMAINS: Final = (
     "azure-api.net", "azurecontainer.io", "azurecr.io", "azuredatalakestore.net", "azureedge.net",
     "azurehdinsight.net", "azurewebsites.net", "cloudapp.azure.com", "cloudapp.net", "ddns.net",
@@ -131,13 +133,58 @@ async def find_delegation(egress: Egress, resolver: Resolver, name: str) -> Dele
 
 
 async def _ask_parent(egress: Egress, resolver: Resolver, name: str) -> set[str]:
-    parent, hosts = name, set[str]()
-    while not hosts and (parent := parent.partition(".")[2]):
-        hosts = await resolver.name_servers(parent)
-    for host in sorted(hosts)[:_MAX_PARENT_SERVERS]:
+    for host in await _find_zone_servers(resolver, name.partition(".")[2]):
         if response := await _ask_host(egress, resolver, host, name, "NS"):
             return read_name_servers(response, name)
     return set()
+
+
+async def _find_zone_servers(resolver: Resolver, name: str) -> list[str]:
+    """Return some name servers of the zone that contains `name`."""
+    while name and not (hosts := await resolver.name_servers(name)):
+        name = name.partition(".")[2]
+    return sorted(hosts)[:_MAX_ZONE_SERVERS] if name else []
+
+
+class Authority:
+    """The name servers of a name's zone, which tell a deleted record from one that a resolver filters."""
+
+    def __init__(self, egress: Egress, resolver: Resolver) -> None:
+        self._egress = egress
+        self._resolver = resolver
+        self._silent: set[str] = set()
+        """The servers that have not answered, and would cost a timeout for every name."""
+
+    async def confirms(self, name: str, kinds: Iterable[str]) -> bool | None:
+        """Return whether they have the resolver's records of these kinds, or None if none of them answers."""
+        try:
+            for kind in kinds:
+                seen = await self._resolver.query(dns.name.from_text(f"{name}."), kind)
+                if (own := seen if _is_from_zone(seen) else await self._ask(name, kind)) is None:
+                    return None
+                if own.answer[:1] != seen.answer[:1]:
+                    return False
+                if own.rcode() == dns.rcode.NXDOMAIN:
+                    break
+        except DnsLookupError:
+            return None
+        return True
+
+    async def _ask(self, name: str, kind: str) -> dns.message.Message | None:
+        for host in await _find_zone_servers(self._resolver, name):
+            if host not in self._silent:
+                if (response := await _ask_host(self._egress, self._resolver, host, name, kind)) is None:
+                    self._silent.add(host)
+                elif _is_from_zone(response):
+                    return response
+        return None
+
+
+def _is_from_zone(response: dns.message.Message) -> bool:
+    """Return whether a response is authoritative. A filter may set the flag too, but it names no zone."""
+    has_zone = any(each.rdtype in (dns.rdatatype.SOA, dns.rdatatype.NS) for each in response.authority)
+    is_filter = response.flags & dns.flags.RA and not has_zone
+    return bool(response.flags & dns.flags.AA) and not is_filter
 
 
 async def check_name_servers(egress: Egress, resolver: Resolver, zone: str, hosts: list[str]) -> CheckResults:

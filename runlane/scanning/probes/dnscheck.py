@@ -31,8 +31,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     """Check one DNS name.
 
     An IP address gives an empty result. A check that gave no definite answer is left out of the result's list
-    of completed checks (`coverage`). If the name or zone does not exist for this resolver, which may only be
-    its view, the checks are `ruled_out`.
+    of completed checks (`coverage`). If the name or record does not exist for this resolver, which may only
+    be its view, the checks are `ruled_out`. Those of earlier findings are `verified` if the zone agrees.
     """
     host = target_host(job.target)
     if parse_address(host) is not None:
@@ -56,7 +56,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             checker.start_group()
             with job.omissions.isolate(ids[0]):
                 try:
-                    if (found := await run(ids)) is None:
+                    if (found := await run(ids)) is None and (found := await checker.verify(ids)) is None:
                         ruled_out += ids
                     results |= found or {}
                     proofs |= {each: checker.prove(each, text) for each in ids if (text := results.get(each))}
@@ -115,6 +115,16 @@ class _NameChecker:
             if is_relevant:
                 lookups.append(prove_lookup(server, response))
         return combine([*lookups, *self._other_proofs])
+
+    async def verify(self, ids: list[str]) -> CheckResults | None:
+        """Pass the checks of earlier findings if the zone's own server lacks the group's records too."""
+        earlier = [each for each in ids if each in self._job.target.known_findings]
+        kinds = {kind for name, kind in (_get_question(each) for _, each in self._log) if name == self._host}
+        authority = dns_targets.Authority(self._egress, self._resolver)
+        if not (earlier and await authority.confirms(self._host, sorted(kinds))):
+            return None
+        self.verified += earlier
+        return dict.fromkeys(earlier)
 
     async def check_alias(self, _: list[str]) -> CheckResults | None:
         chain = await dns_targets.find_dangling_alias(self._resolver, self._host)
@@ -261,4 +271,5 @@ TOOL: Final = Tool(
     timeout_s=120,
     parallelism=25,
     names_only=True,
+    web_context=("known_findings",),
 )

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 from pydantic import AfterValidator, Field
 
 from runlane.core.hosts import MalformedHost, is_under, normalize_name
-from runlane.scanning.probes.dns_targets import find_delegation
+from runlane.scanning.probes.dns_targets import Authority, find_delegation
 from runlane.scanning.probes.egress import NO_ROUTE_ERRNOS, Egress
 from runlane.scanning.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
 from runlane.scanning.probes.resolver import (
@@ -172,11 +172,14 @@ class _ZoneScan:
         self._known = {name for name in job.target.known_names if is_under(name, zone)}
         self._resolver = Resolver(job.options.resolver)
         self._egress = Egress(job.options)
+        self._authority = Authority(self._egress, self._resolver)
         self._slots = asyncio.Semaphore(job.options.integer("concurrency", DEFAULT_CONCURRENCY, 1, 100))
         self._deadline = time.monotonic() + job.options.timeout_s * _QUERY_SHARE_OF_TIMEOUT
         self._emit = emit
         self._answers: dict[str, Records | None] = {}
         self._reported: set[str] = set()
+        self._deleted: set[str] = set()
+        """The known names that the zone's own server lacks."""
         self._origins: dict[str, dict[str, str]] = {}
         """The record fields `method` and `via` of the names that the scan can find by itself."""
         self._wildcards: dict[str, Wildcard] = {}
@@ -254,6 +257,7 @@ class _ZoneScan:
                 await self._report(name, {kind: tuple(values) for kind, values in records.items()})
         await self._scan_names(delegated)
         if copy.is_complete:
+            self._deleted |= self._known - self._reported
             for name, answer in (await self._resolve(self._known - self._reported)).items():
                 await self._report(name, {} if answer and await self._is_wildcard(name, answer) else answer)
 
@@ -363,6 +367,10 @@ class _ZoneScan:
                 records[kind] = values
             if values is None or "CNAME" in records:
                 break  # A CNAME cannot coexist with other records.
+        if not records and name in self._known and name not in self._deleted:
+            if (is_deleted := await self._authority.confirms(name, kinds)) is False:
+                raise DnsLookupError(f"The DNS server hides {name}, which its zone still has. Use another.")
+            self._deleted.update([name] if is_deleted else ())
         return records
 
     async def _report(self, name: str, records: Records) -> None:
@@ -377,7 +385,7 @@ class _ZoneScan:
                 {"name": name, "records": stored, **self._origins.get(name, {"method": "known"})}
             )
         elif name in self._known:
-            await self._emit({"name": name, "absent": True})
+            await self._emit({"name": name, "absent": True, "authoritative": name in self._deleted})
 
 
 def _rank_copy(copy: ZoneTransfer) -> tuple[bool, int]:

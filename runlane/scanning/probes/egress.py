@@ -19,7 +19,7 @@ from runlane.core.addresses import is_allowed, parse_address
 from runlane.core.hosts import MalformedHost, is_under, normalize_host
 from runlane.core.rate import ADDRESS_RATE_PER_S, AddressSpacer, RequestSpacer
 from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeTarget
-from runlane.scanning.probes.resolver import Resolver
+from runlane.scanning.probes.resolver import DnsLookupError, Resolver
 from runlane.scanning.tools.portlists import PRINTER_PORTS
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -61,6 +61,21 @@ class Egress:
             return self.check_address(target.address)
         addresses = await self.resolve(target.host)
         return await self.choose_address(addresses, target.port) if addresses else None
+
+    async def find_departure(self, names: Sequence[str], address: str | None) -> str | None:
+        """Return a note if none of `names` has their stored `address` now, which may then be a stranger's.
+
+        A lookup that fails is no sign of that.
+        """
+        if not (names and address):
+            return None
+        for name in names:
+            try:
+                if parse_address(address) in map(parse_address, await self._resolver.addresses(name)):
+                    return None
+            except DnsLookupError:
+                return None
+        return f"{names[0]} no longer resolves to {address}, which was not contacted. Scan it with dnsprobe."
 
     async def choose_address(self, addresses: Sequence[str], port: int | None) -> str:
         """Return the first of `addresses` on which `port` is open. Fall back to `addresses[0]`."""

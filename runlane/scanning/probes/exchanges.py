@@ -24,6 +24,8 @@ BUSY_DELAYS_S: Final = (1.0, 2.0, 4.0)
 """The pauses after a temporary refusal. Exim counts a connection for seconds after its client has left."""
 
 _TEMPORARY_ERROR: Final = re.compile(rb"4\d\d[ -]|\* BYE|-ERR max")
+_OVERLOAD: Final = re.compile(rb"(?i)too many|maximum (number|conn)|try (again )?later|overload|\bbusy\b")
+"""FTP, X11 and others report a connection limit with the same code as a denial, so only the text differs."""
 
 
 class UnexpectedReply(ConnectionError):
@@ -81,6 +83,8 @@ class Channel:
                 if search(exchange.denied, reply) is not None:
                     if not reply:
                         raise Disconnected("The service closed the connection without a response.")
+                    if _OVERLOAD.search(reply[:300]):
+                        raise Busy("The service is overloaded.")
                     return False
                 if not data or len(reply) > MAX_REPLY_BYTES:
                     raise_if_busy(reply if not self.turns else b"")

@@ -149,6 +149,8 @@ class ProbeTarget:
     """The normalized names of the software that the service is known to run."""
     known_names: tuple[str, ...] = ()
     """For subdomain jobs, the names already in the inventory, which are to be resolved again."""
+    unconfirmed: tuple[str, ...] = ()
+    """The names that the job is for, if the run has not seen any of them at `address`."""
     is_exact: bool = False
     """For subdomain jobs, whether to resolve only `host`."""
     domain: str | None = None
@@ -160,7 +162,7 @@ class ProbeTarget:
     was_web: bool = False
     """Whether the service has answered HTTP before."""
     known_findings: tuple[str, ...] = ()
-    """The service's unresolved `webcheck` findings as `CHECK URL`, which are to be checked again."""
+    """The tool's open findings as `CHECK` or `CHECK URL`, which are to be checked again."""
     zones: tuple[str, ...] = ()
     """For a DNS server, the domain targets that it may serve."""
 
@@ -296,6 +298,7 @@ def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
         service=None if raw.get("service") is None else _expect_text(raw["service"], "target.service"),
         products=_expect_texts(raw.get("products", []), "target.products"),
         known_names=_expect_texts(raw.get("known_names", []), "target.known_names"),
+        unconfirmed=_expect_texts(raw.get("unconfirmed", []), "target.unconfirmed"),
         is_exact=raw.get("is_exact") is True,
         domain=None if raw.get("domain") is None else _expect_text(raw["domain"], "target.domain"),
         site_only=raw.get("site_only") is True,

@@ -35,7 +35,7 @@ _PROMPT: Final = Exchange(
 _LDAP_SEARCH: Final = Exchange(
     send="{{request}}",
     expect=r"^\x30.{1,5}\x02\x01\x01\x64(?P<entry>.*)\x30.{1,5}\x02\x01\x01\x65",
-    denied=r"^\x30.{1,5}\x02\x01\x01\x65.{1,5}\x0a\x01[^\x03\x33\x34]",  # not timed out, busy or unavailable
+    denied=r"^\x30.{1,5}\x02\x01\x01\x65.{1,5}\x0a\x01[^\x03\x33\x34\x50]",  # not timed out, busy or broken
 )
 
 

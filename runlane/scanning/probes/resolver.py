@@ -65,7 +65,7 @@ class Resolver:
     async def records(self, name: str, kind: str) -> tuple[str, ...] | None:
         """Return a name's DNS records, sorted and in zone file notation, or None if it does not exist."""
         question = dns.name.from_text(f"{name}.")
-        response = await self._query(question, kind)
+        response = await self.query(question, kind)
         # After a CNAME, the response code describes the alias's target (RFC 6604).
         if response.rcode() == dns.rcode.NXDOMAIN and not response.answer:
             return None
@@ -84,15 +84,13 @@ class Resolver:
             question = dns.name.from_text(f"{name}.")
         except dns.exception.DNSException:
             return [], name
-        chain = (await self._query(question, "TXT")).resolve_chaining()
+        chain = (await self.query(question, "TXT")).resolve_chaining()
         texts = sorted(b"".join(rdata.strings).decode(errors="replace") for rdata in chain.answer or ())
         return texts, chain.canonical_name.to_text(omit_final_dot=True).lower()
 
     async def name_servers(self, name: str) -> set[str]:
         """Return the hosts in a name's NS records, also if the DNS server only refers to them."""
-        return read_name_servers(
-            await self._query(dns.name.from_text(f"{name}."), "NS", may_refer=True), name
-        )
+        return read_name_servers(await self.query(dns.name.from_text(f"{name}."), "NS", may_refer=True), name)
 
     async def addresses(self, host: str) -> tuple[str, ...]:
         """Return the sorted IPv4 and then IPv6 addresses of `host`, following CNAMEs."""
@@ -103,7 +101,7 @@ class Resolver:
         found: list[str] = []
         for kind in ("A", "AAAA"):
             try:
-                rrset = (await self._query(question, kind)).resolve_chaining().answer
+                rrset = (await self.query(question, kind)).resolve_chaining().answer
             except DnsLookupError:
                 if found:
                     break  # Some servers fail only for AAAA (RFC 4074).
@@ -111,9 +109,10 @@ class Resolver:
             found += sorted(rdata.to_text() for rdata in rrset or ())
         return tuple(found)
 
-    async def _query(
+    async def query(
         self, question: dns.name.Name, kind: str, *, may_refer: bool = False
     ) -> dns.message.QueryMessage:
+        """Return the whole response. With `may_refer`, a referral counts as one."""
         if self.log is None:
             return await self._ask(question, kind, may_refer)
         if (key := (question, kind, may_refer)) not in self._responses:

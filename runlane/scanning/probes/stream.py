@@ -21,6 +21,7 @@ from typing import Final, cast
 import orjson
 
 from runlane.core.json_values import JsonValue
+from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.job import (
     BadInput,
     EgressDenied,
@@ -185,6 +186,9 @@ class _Stream:
         running.deadline = running.task.get_loop().time() + job.options.timeout_s
         self._check_timeouts_by(running.deadline)
         try:
+            names, address = job.target.unconfirmed, job.target.address
+            if names and (note := await Egress(job.options).find_departure(names, address)):
+                return ProbeResult(complete=False, reason=JobReason.UNRESOLVED, error=note)
             done = await self._run_job(job, emit)
         except asyncio.CancelledError:
             if not running.is_timed_out or running.task.cancelling() > 1:

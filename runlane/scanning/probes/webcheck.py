@@ -65,6 +65,8 @@ _MAX_FAILURES: Final = 8
 """Consecutive requests that are unanswered or rate limited before the job gives up."""
 _NO_RESPONSE: Final = 444
 """The status that nginx logs for a request that it refuses by closing the connection."""
+_REFUSALS: Final = (400, 401, 403, 404, 405, 406, 407, 410, 415, 422, _NO_RESPONSE, 451)
+"""The statuses with which a server denies a request or lacks its URL, as opposed to being busy."""
 _UNLINKED_DIRECTORIES: Final = ("/backup/", "/backups/", "/data/", "/files/", "/logs/", "/uploads/")
 _UNLINKED_APPLICATIONS: Final = (
     "/admin/",
@@ -396,7 +398,7 @@ class _Checker:
             self._verified.add(finding)
             return True
         elif not await self._is_ordinary(check, url, page):
-            problem = f"returned {page.description}, which may be a challenge or a notice"
+            problem = f"returned {page.description}, which is neither a denial nor a missing page"
         elif not needs_login and await self._has_lost_session(url, page):
             problem = "refuses the scan's credentials, which may have expired"
         else:
@@ -426,14 +428,16 @@ class _Checker:
             return True
         if response.redirect or page.is_interstitial or find_match(rule, response):
             return False
+        if response.status >= 400 or page.is_login:
+            return response.status < 400 or response.status in _REFUSALS
+        if not response.body.strip(b" \t\r\n[]{}"):  # A rotated log fills again.
+            return rule.match_headers is not None
         # These checks examine a page's content, so the page is expected to stay.
         is_page = check in self._page_rules and not response.url.path.endswith(".js")
-        is_content = is_page or rule.detector == "listing" or shows_product(rule, response)
-        if response.status >= 400 or page.is_login:
-            return True
-        if is_content or not response.body.strip():
-            return response.status in (200, 204, 206)
-        if response.is_html:
+        if is_page or rule.detector == "listing" or shows_product(rule, response):
+            return response.status in (200, 206)
+        # A file that is still served has not gone, whatever it holds at the moment.
+        if response.is_html or (_is_plain(rule) and not (rule.product or check in self._page_rules)):
             return False
         # Data is the URL's own only if a similar URL gets another response.
         control = await request_page(self._client, _choose_control(url, url.path))

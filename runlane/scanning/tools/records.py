@@ -237,6 +237,8 @@ class SubdomainRecord:
     """How the name was found, as one of `DISCOVERY_METHODS`. None if the tool does not say."""
     via: str | None = None
     """For `dns_record`, the name whose record points to this one."""
+    authoritative: bool = False
+    """For an absent name, whether its zone's own server says so, and not only a resolver."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -258,7 +260,8 @@ def parse_subdomain_record(raw: object) -> SubdomainRecord:
     }
     method = fields.one_of("method", DISCOVERY_METHODS) if "method" in fields.values else None
     via = fields.domain("via") if method == "dns_record" else None
-    return SubdomainRecord(name, present, bool(fields.flag("absent")) and not present, method, via)
+    is_absent = bool(fields.flag("absent")) and not present
+    return SubdomainRecord(name, present, is_absent, method, via, bool(fields.flag("authoritative")))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,8 @@
 """Validation and DNS resolution of a job's target before it is passed to an external program."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import cast
 
 from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeOptions
@@ -49,6 +51,9 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
             return EarlyOutcome(Outcome.SKIPPED, reason)
         if not adapter.needs_address:
             return tool_job
+        names = cast("Sequence[str]", job.target.get("unconfirmed", ()))
+        if note := await egress.find_departure(names, tool_job.address):
+            return EarlyOutcome(Outcome.COMPLETED, note, JobReason.UNRESOLVED, complete=False)
         if tool_job.address is not None:
             return replace(tool_job, address=egress.check_address(tool_job.address))
         addresses = await egress.resolve(tool_job.host)

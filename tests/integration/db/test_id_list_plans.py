@@ -179,7 +179,9 @@ async def test_staleness_reads_only_the_chosen_slots(pool: Pool, new: UUID) -> N
 async def test_name_lookups_read_only_the_chosen_targets(pool: Pool, new: UUID) -> None:
     targets = await choose(pool, new, "targets")
 
-    names = to_sql(assets._KNOWN_NAMES, workspace_id=new, run_id=None, target_ids=targets, limit=10)
+    names = to_sql(
+        assets._KNOWN_NAMES, workspace_id=new, run_id=None, target_ids=targets, zone=None, limit=10
+    )
     assert await count_discarded_rows(pool, *names) <= CHOSEN
     assert await count_discarded_rows(pool, rate_limits._NAMES, new, targets) <= CHOSEN
 

@@ -251,6 +251,9 @@ WEAKNESSES = {
             "403 for the scanner": dot_files("if ($http_user_agent ~ Runlane) { return 403; }"),
             "404 for the scanner": dot_files("if ($http_user_agent ~ Runlane) { return 404; }"),
             "challenge for dot files": dot_files("return 200 '<title>One moment</title>';"),
+            "emptied": dot_files("return 200 '';"),
+            "other content": site("location = /.env { default_type text/plain; return 200 '# Loading'; }"),
+            "locked": dot_files("return 423;"),
             "empty challenge": dot_files("return 202 '';"),
             "notice as text": dot_files("default_type text/plain; return 200 'Slow down';"),
             "notice as JSON": dot_files("default_type application/json; return 200 '{\"wait\":1}';"),
@@ -263,8 +266,6 @@ WEAKNESSES = {
         },
         resolved=SITE_FIXES
         | {
-            "emptied": dot_files("return 200 '';"),
-            "cleaned": site("location = /.env { default_type text/plain; return 200 '# See the vault'; }"),
             "sent home": dot_files("return 302 /;"),
         },
         unreachable=GONE,

@@ -70,12 +70,12 @@ def run_nsd(
         yield f"{address}:{port}"
 
 
-def run_sshd(folder: Path, endpoint: Endpoint) -> AbstractContextManager[None]:
+def run_sshd(folder: Path, endpoint: Endpoint, *settings: str) -> AbstractContextManager[None]:
     """Run an OpenSSH server that lets nobody log in."""
     program = require_program("sshd")
     key = Ed25519PrivateKey.generate().private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())
     config = f"ListenAddress {endpoint[0]}:{endpoint[1]}\nHostKey {folder}/key\nPidFile none\nDenyUsers *\n"
-    write_files(folder, {"key": key, "sshd_config": config})
+    write_files(folder, {"key": key, "sshd_config": config + "\n".join(settings)})
     (folder / "key").chmod(0o600)
     if os.geteuid() == 0:
         Path("/run/sshd").mkdir(0o755, exist_ok=True)  # Privilege separation needs this empty directory.

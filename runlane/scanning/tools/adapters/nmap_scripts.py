@@ -3,8 +3,8 @@
 The scripts are listed by name, because nmap's categories include some that write files, send mail or contact
 third parties. Those listed here only read, and a default scan runs those that keep to the protocol.
 
-A blocked script is as silent as one that finds nothing, so nmap verifies no fix. Its findings end as no longer
-seen.
+A blocked script is as silent as one that finds nothing, so nmap verifies no fix. Its findings end as no
+longer seen.
 """
 
 from collections.abc import Sequence

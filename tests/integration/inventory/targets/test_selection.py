@@ -40,6 +40,34 @@ async def test_run_with_an_empty_scope_is_rejected(caller: Caller) -> None:
         assert "scan its targets first" in response.json()["detail"]
 
 
+@pytest.mark.parametrize(
+    ("kind", "value", "searched", "scanned"),
+    [
+        ("domain", "a.test", {"a.test", "dev.a.test"}, {"a.test", "dev.a.test"}),
+        ("domain", "eu.dev.a.test", {"eu.dev.a.test"}, set()),
+        ("tag", "prod", {"b.test"}, {"b.test"}),
+        ("target", "b.test", {"b.test"}, {"b.test"}),
+        ("cidr", "127.0.0.2/31", set(), {"127.0.0.2", "127.0.0.3"}),
+        ("cidr", "127.5.0.0/16", set(), {"127.5.100.7"}),
+    ],
+)
+async def test_project_run_covers_what_its_rules_describe_before_any_scan(
+    caller: Caller, pool: Pool, kind: str, value: str, searched: set[str], scanned: set[str]
+) -> None:
+    await import_targets(
+        caller, "a.test", "dev.a.test", "ba.test", "b.test,prod", "127.0.0.0/29", "127.5.100.7"
+    )
+    if kind == "target":
+        value = await pool.fetchval("SELECT id::text FROM targets WHERE value = $1", value)
+    await caller.http.post("/v1/projects", json={"name": "p", "rules": [{"kind": kind, "value": value}]})
+
+    await caller.http.post("/v1/runs", json={"definition": DEFINITION, "scope": {"projects": ["p"]}})
+
+    jobs = await pool.fetch("SELECT step_id, spec ->> 'host' FROM jobs WHERE NOT spec ? 'is_exact'")
+    assert {host for step, host in jobs if step == "names"} == searched
+    assert {host for step, host in jobs if step == "ports"} == scanned
+
+
 async def test_tag_update_applies_to_the_whole_selection(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     await import_targets(caller, "a.test,prod old", "b.test,lab", "c.test,other", "d.test,eu lab")
     async with api.caller("theirs") as other_tenant:

@@ -101,7 +101,8 @@ async def test_chunk_of_a_large_step_reads_no_target_before_its_cursor(
     await pool.execute("ANALYZE targets, run_targets")
 
     page = {"scope_as_of": datetime.now(UTC), "after": admission._START_CURSOR, "chunk_size": 1000}
-    statement = to_sql(admission._SUBJECTS[FanOut.TARGETS], run_id=run_id, resolves_one_name=True, **page)
+    tool = {"resolves_one_name": True, "finds_names": True}
+    statement = to_sql(admission._SUBJECTS[FanOut.TARGETS], run_id=run_id, **page, **tool)
     query_plan = await plan(pool, *statement)
 
     assert re.search(r"Index (Only )?Scan using run_targets_pkey.*\n.*target_id > ", query_plan), query_plan

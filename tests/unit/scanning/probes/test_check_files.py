@@ -17,7 +17,7 @@ from runlane.cli.scan_request import parse_request
 from runlane.core.documents import load_document
 from runlane.core.errors import Invalid
 from runlane.registry.definitions.builtin import BUILTIN
-from runlane.scanning.probes import netcheck, udpcheck, webcheck
+from runlane.scanning.probes import exchanges, netcheck, udpcheck, webcheck
 from runlane.scanning.probes.job import BadInput, EgressDenied, RunJob
 from runlane.scanning.tools.checks import CATALOG, builtin_checks, find_equivalent, select_checks
 from runlane.scanning.tools.checks.model import compile_pattern
@@ -255,6 +255,52 @@ async def test_tcp_check_is_covered_only_after_a_recognized_response(reply: byte
 
     assert (len(findings), done.coverage["checks"], done.reason) == expected
     assert ("redis-no-auth" in done.coverage["ruled_out"]) is (reply != b"BUSY")
+
+
+def rpc_reply(status: int) -> bytes:
+    return b"\x80\0\0\x24RLNE" + (1).to_bytes(4) + bytes(16) + status.to_bytes(4)
+
+
+@pytest.mark.parametrize(
+    ("check", "denial", "busy"),
+    [
+        ("ftp-anonymous", b"530 Login incorrect.\r\n", b"530 The maximum number of clients is connected\r\n"),
+        (
+            "x11-no-auth",
+            b"\0\x16\x0b\0No protocol specified",
+            b"\0\x21\x0b\0Maximum number of clients reached",
+        ),
+        (
+            "stomp-no-auth",
+            b"ERROR\nmessage:The password is invalid\n",
+            b"ERROR\nmessage:Broker is stopping\n",
+        ),
+        ("postgresql-no-auth", b"E\0C08P01\0Mno such user\0", b"E\0C08P01\0Mno more connections allowed\0"),
+        ("rtsp-no-auth", b"RTSP/1.0 401 Unauthorized\r\n", b"RTSP/1.0 453 Not Enough Bandwidth\r\n"),
+        ("nfs-no-auth", rpc_reply(13), rpc_reply(10_008)),
+        ("smtp-user-enumeration", b"502 VRFY is disabled\r\n", b"451 Lookup failure\r\n"),
+        ("svnserve-no-auth", b"( failure ( ( 170001 0: ) ) )", b"( failure ( ( 24 0: ) ) )"),
+        ("pop3-cleartext-login", b"-ERR Unknown command\r\n", b"-ERR [SYS/TEMP] Backend is down\r\n"),
+    ],
+)
+async def test_denial_passes_a_check_but_a_busy_answer_does_not(
+    monkeypatch: pytest.MonkeyPatch, check: str, denial: bytes, busy: bytes
+) -> None:
+    monkeypatch.setattr(exchanges, "BUSY_DELAYS_S", ())
+    greetings = {"ftp": b"220 \r\n", "smtp": b"220 \r\n", "pop3": b"+OK\r\n", "svnserve": b"( success ( 2 "}
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(greetings.get(check.partition("-")[0], b""))
+        await reader.read(1_000)
+        writer.write(reply)
+
+    passed = []
+    async with serve_tcp(respond) as port:
+        for reply in (denial, busy):  # noqa: B007
+            target = {"port": port, "service": "other", "tls": False}
+            passed.append((await scan(netcheck.run_job, target, only=[check]))[1].coverage["verified"])
+
+    assert passed == [[check], []]
 
 
 @asynccontextmanager

@@ -203,6 +203,18 @@ async def test_httpx_reaches_each_service_at_its_own_address(scanner: Scanner) -
     assert [result.reason for result in results] == [None, None, JobReason.UNREACHABLE]
 
 
+async def test_program_does_not_visit_an_address_that_its_names_have_left(scanner: Scanner) -> None:
+    async with serve_http(lambda _: Reply()) as left, serve_http(lambda _: Reply()) as shared:
+        first, _ = await scanner.run(
+            "httpx",
+            service(left.port) | {"unconfirmed": ["deleted.lab.test"]},
+            service(shared.port) | {"unconfirmed": ["deleted.lab.test", "app.lab.test"]},
+        )
+
+    assert (first.reason, first.complete) == (JobReason.UNRESOLVED, False)
+    assert (left.connections, shared.targets) == (0, ["/"])
+
+
 async def test_subfinder_accounts_for_dead_excluded_and_known_names(scanner: Scanner) -> None:
     install(scanner.folder, labels=["app", "dead", "secret", "in valid"])
     domain = {"host": "lab.test", "kind": "domain", "known_names": ["retired.lab.test"]}

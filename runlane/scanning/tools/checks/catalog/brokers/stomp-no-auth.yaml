@@ -13,4 +13,4 @@ tested_with: ActiveMQ
 tcp:
   - send: 'CONNECT\naccept-version:1.0,1.2\nhost:/\n\n\0'
     expect: '^CONNECTED\r?\n'
-    denied: '^ERROR\n'
+    denied: '(?i)^ERROR\n.*(message:[^\n]*(auth|password|credential)|Missing login|Access refused)'

@@ -16,4 +16,5 @@ tcp:
   - send: '\0\0\0)\0\x03\0\0user\0postgres\0database\0postgres\0\0'
     expect: '^R\0\0\0\x08\0\0\0\0'
     rejected: '^E.*pg_hba\.conf'
-    denied: '^R\0\0..\0\0\0[^\0]|^E.*\0C(28|08P01|3D000)'
+    # PgBouncer has one code for all errors, including a full pool, so its message decides.
+    denied: '^R\0\0..\0\0\0[^\0]|^E.*\0(C28|M[^\0]*(authentication failed|no such user|login rejected))'

@@ -18,4 +18,4 @@ tcp:
     denied: '^\x84...\x02'
   - send: '\x04\0\0\0\x0f\0\0\0\x18\0\0\0\x14\0cassandra\0cassandra'
     expect: '^\x84...\x10'
-    denied: '^\x84...\0'
+    denied: '^\x84...\0.{4}\0\0\x01\0.*(incorrect|not permitted)'

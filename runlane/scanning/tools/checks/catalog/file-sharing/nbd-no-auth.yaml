@@ -14,4 +14,4 @@ tcp:
   - expect: '^NBDMAGICIHAVEOPT'
   - send: '\0\0\0\x01IHAVEOPT\0\0\0\x03\0\0\0\0'
     expect: '\x65\xa9\0\0\0\x03\0\0\0\x02'
-    denied: '\x65\xa9\0\0\0\x03(\x80|\0\0\0\x01)'
+    denied: '\x65\xa9\0\0\0\x03(\x80\0\0[\x01\x02\x05]|\0\0\0\x01)'

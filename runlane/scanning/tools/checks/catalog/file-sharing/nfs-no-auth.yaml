@@ -12,5 +12,6 @@ tested_with: NFS-Ganesha
 tcp:
   - send: '\x80\0\0lRLNE\0\0\0\0\0\0\0\x02\0\x01\x86\xa3\0\0\0\x04\0\0\0\x01\0\0\0\x01\0\0\0\x14\0\0\0\0\0\0\0\0\0\0\xff\xfe\0\0\xff\xfe\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x02\0\0\0\x18\0\0\0\x1a\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x04\0\0\0\x04\0\0\0\0\0'
     expect: '^.{4}RLNE\0\0\0\x01\0{20}.*\0\0\0\x1a\0{4}.{8}\0\0\0\x01'
-    denied: '^.{4}RLNE\0\0\0\x01'
+    # A refused call, no NFSv4.0, an empty root, or PERM, NOENT, ACCESS or WRONGSEC. Not DELAY or GRACE.
+    denied: '^.{4}RLNE\0\0\0\x01(\0\0\0\x01|\0{15}[\x01\x02]|\0{19}[\0\x01\x02\x0d]|\0{18}\x27[\x20\x25])'
 nmap: [nfs-showmount]

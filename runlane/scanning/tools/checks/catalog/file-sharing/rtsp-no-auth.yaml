@@ -14,4 +14,4 @@ tested_with: GStreamer
 tcp:
   - send: 'DESCRIBE rtsp://localhost/{{value}} RTSP/1.0\r\nCSeq: 1\r\n\r\n'
     expect: '^RTSP/1\.0 200.*\nm='
-    denied: '^RTSP/1\.0 4'
+    denied: '^RTSP/1\.0 4(0[0-7]|5[14])'

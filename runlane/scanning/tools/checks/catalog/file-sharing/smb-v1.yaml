@@ -16,7 +16,7 @@ tested_with: Samba
 tcp:
   - send: '\0\0\0/\xffSMBr\0\0\0\0\x18\x01\xc8\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x0c\0\x02NT LM 0.12\0'
     expect: '^.{4}\xffSMBr\0{4}.{23}\x11\0\0'
-    denied: '^.{4}\xffSMBr.{30}|^$'
+    denied: '^.{4}\xffSMBr(\0{4}.{23}\x01\xff\xff|\xbb\0\0\xc0)|^$'
 nmap: [smb-protocols]
 # NEGOTIATE with SMB 2.
 control:

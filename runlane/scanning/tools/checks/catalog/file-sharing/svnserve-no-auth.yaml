@@ -13,4 +13,4 @@ tcp:
   - expect: '^\( success \( \d'
   - send: '( 2 ( edit-pipeline ) {{value}} ) '
     expect: ANONYMOUS
-    denied: '^\( failure|CRAM-MD5 \)'
+    denied: '^\( failure \( \( (17000[01]|210005|2200\d\d) |CRAM-MD5 \)'

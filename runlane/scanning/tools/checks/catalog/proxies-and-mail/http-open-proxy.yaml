@@ -16,4 +16,4 @@ tested_with: Squid, Tinyproxy
 tcp:
   - send: 'GET http://runlane.invalid/ HTTP/1.0\r\nHost: runlane.invalid\r\n\r\n'
     expect: '(?i)^HTTP/1\.. (404 No such domain.*Privoxy|5\d\d (Host Not Found|Cannot find server)|5\d\d.*(?P<evidence>ERR_DNS_FAIL|ERR_READ_ERROR|Unable to connect.*tinyproxy|lookup[^\n]{0,40}runlane\.invalid|mitmproxy.*Name or service not known))'
-    denied: '(?i)^HTTP/1\.. ([23]|40[^48]|4[1-9]|404 Not Found|4.*</html>)|^\s*<.*</html>'
+    denied: '(?i)^HTTP/1\.. ([23]|40[^48]|4[13-9]|42[^59]|404 Not Found|404.*</html>)|^\s*<.*</html>'

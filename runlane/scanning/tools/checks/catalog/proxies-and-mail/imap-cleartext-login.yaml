@@ -15,4 +15,4 @@ tcp:
   # A list with STARTTLS and without LOGINDISABLED. A server without STARTTLS fails imap-cleartext instead.
   - send: 'a CAPABILITY\r\n'
     expect: '(?im)^\* CAPABILITY(?P<evidence>( ([^L\s]|L[^O\s]|LOGIN-)\S*)* STARTTLS( ([^L\s]|L[^O\s]|LOGIN-)\S*)*) ?\r\n'
-    denied: '(?m)^a (OK|BAD|NO)'
+    denied: '(?m)^a (OK|BAD)'

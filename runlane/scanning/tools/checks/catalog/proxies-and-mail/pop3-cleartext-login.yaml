@@ -15,4 +15,4 @@ tcp:
   # A list with STLS and a password login. A server without STLS fails pop3-cleartext instead.
   - send: 'CAPA\r\n'
     expect: '(?im)^(?P<evidence>STLS\s.*^(USER|SASL[^\n]* (PLAIN|LOGIN))|(USER|SASL[^\n]* (PLAIN|LOGIN))\s.*^STLS)\s'
-    denied: '\n\.\r?\n|^-ERR'
+    denied: '\n\.\r?\n|^-ERR( [^\[]|\r)'

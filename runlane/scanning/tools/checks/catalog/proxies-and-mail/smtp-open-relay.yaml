@@ -24,4 +24,4 @@ tcp:
   - send: 'RCPT TO:<runlane@example.net>\r\n'
     expect: '(?m)^(?P<evidence>25[01] [ -~]*)'
     rejected: '(?i)client host|blocked using|block ?list'
-    denied: '(?m)^(5\d\d|454) '
+    denied: '(?im)^(5\d\d |454 [^\n]*relay)'

@@ -10,4 +10,4 @@ tested_with: libcoap
 udp:
   send: '@\x01RL\xbb.well-known\x04core'
   expect: '^\x60\x45RL'
-  denied: '^\x60[\x80-\x9f]RL'
+  denied: '^\x60[\x80-\x8f]RL'

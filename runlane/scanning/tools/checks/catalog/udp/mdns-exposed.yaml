@@ -11,4 +11,4 @@ tested_with: Avahi
 udp:
   send: 'RL\0\0\0\x01\0\0\0\0\0\0\x09_services\x07_dns-sd\x04_udp\x05local\0\0\x0c\0\x01'
   expect: '^RL\x84\0..\0[^\0]'
-  denied: '^RL[\x80-\x87]'
+  denied: '^RL[\x80-\x87][^\x02\x82]'
