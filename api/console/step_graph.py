@@ -29,10 +29,14 @@ def get_step_status(step: Step) -> Status:
 
 
 def describe_modifiers(step: Step) -> str:
-    """Return a step's `for_each` and `if` as a text such as "each host, if: always", or "" without them."""
+    """Return a step's modifiers as a text such as "each host, if: always", or "" without any."""
     each = "each" if step.for_each in INVENTORY_SUBJECTS else "each of"
     parts = [f"{each} {step.for_each}"] if step.for_each else []
-    return ", ".join(parts + ([] if step.condition is Condition.SUCCESS else [f"if: {step.condition}"]))
+    if step.condition is not Condition.SUCCESS:
+        parts.append(
+            f"undoes {step.needs[0]}" if step.condition is Condition.UNDO else f"if: {step.condition}"
+        )
+    return ", ".join(parts)
 
 
 @dataclass(frozen=True)
@@ -60,7 +64,7 @@ class Node:
     def progress(self) -> str:
         if self.total:
             return f"{self.finished}/{self.total}"
-        return "No jobs" if self.step.closed_at else ""
+        return "Copied" if self.step.copied_from else "No jobs" if self.step.closed_at else ""
 
     @property
     def total(self) -> int:
@@ -92,9 +96,7 @@ def lay_out(steps: Sequence[Step], run_id: UUID) -> Graph:
     edges = []
     node_height = NODE_HEIGHT + (_LINE_HEIGHT if any(map(describe_modifiers, steps)) else 0)
     for step_id in TopologicalSorter({step.step_id: step.needs for step in steps}).static_order():
-        if step_id not in by_id:  # A partial rerun omits earlier steps.
-            continue
-        needs = [nodes[name] for name in by_id[step_id].needs if name in nodes]
+        needs = [nodes[name] for name in by_id[step_id].needs]
         x = max((need.x + NODE_WIDTH + _GAP_X for need in needs), default=1)
         y = min((need.y for need in needs), default=1)
         while y in occupied[x]:

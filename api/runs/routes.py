@@ -39,7 +39,7 @@ from runlane.core.read_models import get_values, to_json
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.registry.fleet.routing import load_routes
-from runlane.registry.lifecycle.states import RunStatus
+from runlane.registry.lifecycle.states import RunStatus, StepStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause, Pause
 from runlane.registry.runs import approvals, cancel, rerun, start
@@ -134,12 +134,21 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
     """Cancel a run and its unfinished jobs, discarding those jobs' results. This cannot be undone.
 
     The first 1,000 jobs are cancelled immediately. The rest are cancelled in the background and cannot start
-    in the meantime. Steps with `if: always` or `if: failure` still run, and can be cancelled one by one.
+    in the meantime. Steps with `if` or `undoes` are spared, and can be cancelled one by one. If only those
+    are left and nothing has failed, it is too late to cancel the run (`run.finishing`).
     """
     audit = access.audit_context(get_reason(body))
     result = await cancel.cancel_run(access.conn, access.workspace_id, run_id, audit)
-    status = RunStatus.RUNNING if result.clean_up else RunStatus.CANCELLED
-    return RunCancelled(run_id=run_id, status=status, jobs=result.jobs, clean_up=list(result.clean_up))
+    if result.is_too_late:
+        left = f" To stop one of {', '.join(result.clean_up)}, cancel that step." if result.clean_up else ""
+        raise Conflict(f"Run '{run_id}' has done its work and is about to end.{left}", code="run.finishing")
+    return RunCancelled(
+        run_id=run_id,
+        status=RunStatus.RUNNING if result.is_open else RunStatus.CANCELLED,
+        jobs=result.jobs,
+        finishing=list(result.finishing),
+        clean_up=list(result.clean_up),
+    )
 
 
 @router.post(
@@ -174,7 +183,10 @@ async def rerun_run(
     body: RerunRun | None = None,
     key: IdempotencyKey = None,
 ) -> Rerun:
-    """Start a new run that repeats this one, entirely, from one step or from its failed steps."""
+    """Start a new run that repeats this one, entirely, from one step or from its failed steps.
+
+    Approvals above a repeated step are asked again. A failed or cancelled run can be rerun once.
+    """
     options = body or RerunRun()
     conn, audit = access.conn, access.audit_context(options.reason)
     request = idempotent_request(access, f"POST /v1/runs/{run_id}/rerun", key, options)
@@ -195,14 +207,18 @@ async def cancel_step(
     """Cancel a step and its unfinished jobs. Dependent steps are skipped, and other branches continue."""
     audit = access.audit_context(get_reason(body))
     result = await cancel.cancel_step(access.conn, StepIdentity(access.workspace_id, run_id, step_id), audit)
-    return StepCancelled(run_id=run_id, step_id=step_id, jobs=result.jobs)
+    status = StepStatus.RUNNING if result.is_open else StepStatus.CANCELLED
+    return StepCancelled(run_id=run_id, step_id=step_id, status=status, jobs=result.jobs)
 
 
 @router.post("/runs/{run_id}/steps/{step_id}/approve", responses=problems(NotFound, Conflict))
 async def approve_step(
     access: ApproveRuns, run_id: RunId, step_id: StepId, body: ReasonRequest | None = None
 ) -> StepDecided:
-    """Approve a step, so that the run continues. The first decision stands."""
+    """Approve a step, so that the run continues. The first decision stands.
+
+    The run's `created_by` and `input` say who asks for what.
+    """
     step, audit = StepIdentity(access.workspace_id, run_id, step_id), access.audit_context(get_reason(body))
     await approvals.decide(access.conn, step, audit, is_approved=True)
     return StepDecided(run_id=run_id, step_id=step_id, approved=True)

@@ -80,7 +80,11 @@ class RunCancelled(RunRef):
     """The result of cancelling a run."""
 
     jobs: int = Field(description="The number of jobs cancelled; 0 if the run was already cancelled.")
-    clean_up: list[str] = Field(description="The steps with `if` that still run. The run ends after them.")
+    finishing: list[str] = Field(description="The steps whose started tasks finish first, to be undone.")
+    clean_up: list[str] = Field(
+        description="The steps with `if` or `undoes` that will run, in order, unless more fails. "
+        "The run ends after them."
+    )
 
 
 @read_model
@@ -93,9 +97,9 @@ class RunDetail(RunDetails):
 class RerunRun(ReasonRequest):
     """A request to repeat a run."""
 
-    from_step: StepName | None = Field(default=None, description="Repeat only this step and its dependents.")
+    from_step: StepName | None = Field(default=None, description="Repeat this step and its dependents.")
     failed: bool = Field(
-        default=False, description="Repeat only the failed and cancelled steps and their dependents."
+        default=False, description="Repeat the failed, cancelled and undone steps and their dependents."
     )
 
 
@@ -112,6 +116,7 @@ class StepCancelled(ResponseModel):
 
     run_id: UUID
     step_id: str
+    status: StepStatus = Field(description="`running` while the started tasks of a step with an undo finish.")
     jobs: int = Field(description="The number of jobs cancelled; 0 if the step was already cancelled.")
 
 

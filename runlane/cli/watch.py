@@ -1,7 +1,9 @@
 """Display a run's progress as a live table, plain lines or JSON."""
 
+import json
 import math
 import sys
+import textwrap
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -24,6 +26,7 @@ from runlane.registry.lifecycle.step_graph import WorkflowTool
 POLL_S: Final = 0.4
 _MAX_POLL_S: Final = 5.0
 PROGRESS_INTERVAL_S: Final = 10.0
+_MAX_REQUEST_CHARS: Final = 200
 _EXIT_CODES: Final = {
     str(RunStatus.COMPLETED): ExitCode.OK,
     str(RunStatus.FAILED): ExitCode.RUN_FAILED,
@@ -158,7 +161,11 @@ def _progress(step: Json) -> tuple[int, int]:
 def _blocked(state: Json) -> str:
     for step in get_field(state, "steps", list[Json]):
         if (step.get("tool_id"), step["status"]) == (WorkflowTool.APPROVAL, StepStatus.RUNNING):
-            return f"  awaits approval: runlane run step approve {state['id']} {step['step_id']}"
+            request = (
+                f"started by {state['created_by']} with {json.dumps(state['input'], ensure_ascii=False)}"
+            )
+            shown = escape_controls(textwrap.shorten(request, _MAX_REQUEST_CHARS, placeholder=" …"))
+            return f"  {shown}, awaits approval: runlane run step approve {state['id']} {step['step_id']}"
     return f"  blocked by: {escape_controls(state['blocked_reason'])}" if state["blocked_reason"] else ""
 
 

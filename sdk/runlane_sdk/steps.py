@@ -77,7 +77,7 @@ class Step(BaseModel, frozen=True):
     step_id: str
     input: dict[str, Any] = {}
     upstream: dict[str, str] = {}
-    """The status of each step that this one needs, directly or not. A rerun adds those that it left out."""
+    """The status of each step that this one needs, directly or not."""
     tasks: dict[str, StepTask] = Field({}, repr=False)
     """By step id, the tasks of the `upstream` steps."""
 

@@ -10,7 +10,10 @@ from runlane.db.connection import Pool
 from tests.chaos.step_runs import Scenario
 from tests.chaos.step_tasks import HOSTS
 
-_TASKS_ABOVE: Final = {
+_BOOKINGS: Final = ["flight", "hotel"]
+_SAGA: Final = [*_BOOKINGS, *(f"undo_{each}" for each in _BOOKINGS)]
+_TASKS_ABOVE: Final[dict[str, tuple[str, ...]]] = {
+    **dict.fromkeys(_SAGA, ()),
     "first": (),
     "each": ("first",),
     "last": ("first", "each"),
@@ -20,12 +23,13 @@ _TASKS_ABOVE: Final = {
 
 _RUNS: Final = """
 SELECT h.id, h.rerun_of, h.status, jsonb_object_agg(s.step_id, s.status) AS steps
-FROM job_histories h JOIN run_steps s ON s.run_id = h.id WHERE h.kind = $1 GROUP BY h.id
+FROM job_histories h JOIN run_steps s ON s.run_id = h.id
+WHERE h.kind = $1 AND s.copied_from IS NULL GROUP BY h.id
 """
 _JOBS: Final = """
 SELECT step_id, spec ->> 'host', status, result FROM jobs WHERE run_id = $1 AND tool_id = 'task'
 """
-_COMMITS: Final = "SELECT step_id, host, token, seen FROM chaos.commits WHERE run_id = $1"
+_COMMITS: Final = "SELECT step_id, host, token, seen FROM chaos.commits WHERE run_id = $1 ORDER BY at"
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,7 @@ class StepRun:
     rerun_of: UUID | None
     status: str
     steps: Mapping[str, str]
+    """Without those that a rerun has copied."""
     jobs: Sequence[TaskJob]
     commits: Sequence[Commit]
 
@@ -74,7 +79,12 @@ def check_step_runs(runs: Mapping[UUID, StepRun], scenarios: Mapping[UUID, Scena
     problems = [f"run {run_id} is lost or was never asked for" for run_id in runs.keys() ^ scenarios.keys()]
     for run_id in runs.keys() & scenarios.keys():
         run, scenario = runs[run_id], scenarios[run_id]
-        found = [*_check_ending(run, scenario), *_check_results(run), *_check_seen(run, runs)]
+        found = [
+            *_check_ending(run, scenario),
+            *_check_saga(run),
+            *_check_results(run),
+            *_check_seen(run, runs),
+        ]
         problems += [f"run {run_id} ({scenario.name}): {problem}" for problem in found]
     return problems
 
@@ -87,6 +97,15 @@ def _check_ending(run: StepRun, scenario: Scenario) -> Iterator[str]:
         status, times = run.steps.get(step_id), sum(commit.step_id == step_id for commit in run.commits)
         if (times, status == "completed") != (int(is_due), is_due):
             yield f"{step_id} must complete {is_due:d} times, but is {status} with {times} commits"
+
+
+def _check_saga(run: StepRun) -> Iterator[str]:
+    """A completed run has made both bookings itself. Any other has undone its own, in reverse order."""
+    effects = [commit.step_id for commit in run.commits if commit.step_id in _SAGA]
+    booked = [each for each in _BOOKINGS if each in effects]
+    undone = [f"undo_{each}" for each in reversed(booked)]
+    if effects != (expected := _BOOKINGS if run.status == "completed" else booked + undone):
+        yield f"the saga has committed {effects} instead of {expected}"
 
 
 def _check_results(run: StepRun) -> Iterator[str]:

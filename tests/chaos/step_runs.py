@@ -1,4 +1,4 @@
-"""A load of runs with tasks, a wait, an approval and clean-up steps, which end in every possible way."""
+"""A load of runs with tasks, a wait, an approval, a saga and clean-up steps, which end in every way."""
 
 import asyncio
 import random
@@ -24,7 +24,11 @@ STEPS: Final[dict[str, dict[str, Any]]] = {
     "first": {"run": "task:chaos.once"},
     "each": {"run": "task:chaos.per_host", "for_each": "host", "needs": ["first"]},
     "pause": {"run": "wait", "needs": ["first"], "config": {"duration": "2s"}},
-    "gate": {"run": "approval", "needs": ["each", "pause"]},
+    "flight": {"run": "task:chaos.once"},
+    "hotel": {"run": "task:chaos.once", "needs": ["flight"]},
+    "undo_flight": {"run": "task:chaos.once", "undoes": "flight"},
+    "undo_hotel": {"run": "task:chaos.once", "undoes": "hotel"},
+    "gate": {"run": "approval", "needs": ["each", "pause", "hotel"]},
     "last": {"run": "task:chaos.once", "needs": ["gate"]},
     "alert": {"run": "task:chaos.once", "needs": ["last"], "if": "failure"},
     "unlock": {"run": "task:chaos.once", "needs": ["last"], "if": "always"},
@@ -133,21 +137,13 @@ class StepLoad:
     async def _play(self, run_id: UUID, scenario: Scenario) -> None:
         self.runs[run_id] = scenario
         if scenario.action == "cancel":
-            await self._until_started(run_id, self._rng.choice(["first", "each", "each", "gate"]))
+            await self._until_started(run_id, self._rng.choice(["first", "each", "hotel", "gate"]))
             await asyncio.sleep(self._rng.uniform(0, 2 * step_tasks.WORK_S))
             await self._operator.retry(Request(f"/v1/runs/{run_id}/cancel", change_signal=ChangeSignal.NONE))
-        elif scenario.action and await self._until_started(run_id, "gate"):
+        elif scenario.action:
+            await self._until_started(run_id, "gate")
             await self._operator.retry(Request(f"/v1/runs/{run_id}/steps/gate/{scenario.action}"))
         await until(lambda: self._pool.fetchval(_IS_CLOSED, run_id), None, _POLL_S)
 
-    async def _until_started(self, run_id: UUID, step_id: str) -> bool:
-        """Wait until a step has left `waiting`. Return False if the run, being a rerun, leaves it out."""
-        has_started: bool | None = False
-
-        async def is_known() -> bool:
-            nonlocal has_started
-            has_started = await self._pool.fetchval(_HAS_STARTED, run_id, step_id)
-            return has_started is not False
-
-        await until(is_known, None, _POLL_S)
-        return bool(has_started)
+    async def _until_started(self, run_id: UUID, step_id: str) -> None:
+        await until(lambda: self._pool.fetchval(_HAS_STARTED, run_id, step_id), None, _POLL_S)

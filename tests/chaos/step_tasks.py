@@ -9,7 +9,8 @@ from runlane_sdk import Host, PermanentError, Statement, TransientError, current
 
 SCHEMA: Final = """
 CREATE SCHEMA chaos;
-CREATE TABLE chaos.commits (run_id text, step_id text, host text, token text, seen jsonb);
+CREATE TABLE chaos.commits (run_id text, step_id text, host text, token text, seen jsonb,
+                            at timestamptz DEFAULT clock_timestamp());
 GRANT USAGE ON SCHEMA chaos TO runlane_system;
 GRANT SELECT, INSERT ON chaos.commits TO runlane_system;
 """

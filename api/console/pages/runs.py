@@ -42,9 +42,10 @@ from runlane.core import names
 from runlane.inventory import counts, history
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
 from runlane.registry.lifecycle.states import JOBS, RUNS, Priority, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import Condition
+from runlane.registry.lifecycle.step_graph import plan_cancellation, plan_rerun
 from runlane.registry.runs import queries
 from runlane.registry.runs.imports import get_import
+from runlane.registry.runs.lookups import load_steps
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize_error
 from runlane.registry.runs.queries import Run
 from runlane.workspaces.api_keys import Permission
@@ -148,9 +149,10 @@ async def show_run(context: Context, run_id: UUID) -> View:
             columns = [Column("Reason", lambda row: row[0]), Column("Records", lambda row: row[1], "xs")]
             blocks.insert(0, Table(list(reasons.items()), columns, title="Not imported", wrap=True))
         actions = [f"/report?run={run_id}"] if _is_scan(run) else []
-        actions.append(f"{path}/rerun")
-        if any(step.status is StepStatus.FAILED for step in run.steps):
-            actions.append(f"{path}/rerun-failed")
+        if not run.successor_id:
+            actions.append(f"{path}/rerun")
+            if any(step.status is StepStatus.FAILED for step in run.steps):
+                actions.append(f"{path}/rerun-failed")
     badges: list[object] = [Status("paused") if is_paused else _status(run)]
     if _is_scan(run) and context.can(Permission.INVENTORY_READ):
         seen = await counts.count_seen(access.conn, access.workspace_id, [run_id])
@@ -241,6 +243,7 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
         "Duration": elapsed(run.started_at, run.closed_at) or "Not started",
         "Priority": humanize(list(Priority)[run.priority]),
         "Rerun of": id_link("/runs", run.rerun_of),
+        "Rerun as": id_link("/runs", run.successor_id),
         "ID": Mono(run.id),
     }
     if run.compacted_jobs:
@@ -272,7 +275,7 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
     count = _count_unfinished(run)
     text = f"Cancel “{run.name}” and its {plural(count, 'unfinished job')}? This cannot be undone."
     message = "Run cancelled."
-    if spared := [s.step_id for s in run.steps if s.condition is not Condition.SUCCESS and not s.closed_at]:
+    if spared := plan_cancellation(await load_steps(context.access.conn, run.id)).clean_up:
         text += f" The run ends after its clean-up steps: {', '.join(spared)}. Stop one on its own page."
         message = "Run cancelled. It ends after its clean-up steps."
     return Form(text, partial(rest.cancel_run, context.access, run_id), message, count=count)
@@ -308,9 +311,8 @@ async def rerun_run(context: Context, run_id: UUID) -> Form:
 @action("/runs/{run_id:uuid}/rerun-failed", Permission.RUNS_WRITE, "Rerun from the failed step", "primary")
 async def rerun_failed_steps(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    steps = [step.step_id for step in run.steps if step.status in (StepStatus.FAILED, StepStatus.CANCELLED)]
-    text = (
-        f"Start a new run of “{run.name}” with {', '.join(steps) or 'its failed steps'} and all later steps."
-    )
+    repeated = plan_rerun(await load_steps(context.access.conn, run.id), failed=True)
+    steps = ", ".join(step.step_id for step in run.steps if step.step_id in repeated)
+    text = f"Start a new run of “{run.name}” that repeats {steps}. Any other steps keep their outcomes."
     fields = [Field("failed", kind="hidden", default="true"), REASON]
     return Form(text, partial(_rerun, context, run_id), model=RerunRun, fields=fields)

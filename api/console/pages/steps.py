@@ -40,6 +40,8 @@ async def load_approvals(context: Context, run_id: UUID | None = None) -> Table:
         if run_id
         else Column("Run", lambda row: Lines(Link(row.run_name, f"/runs/{row.run_id}"), row.step_id), "m"),
         Column("Question", "question"),
+        Column("Started by", "started_by", "s"),
+        Column("Input", lambda row: _summarize_result(row.input or None)),
         Column("Times out", "expires_at", "m"),
     ]
     notes = [f"These are the oldest {MAX_APPROVALS}."] if len(found) == MAX_APPROVALS else []
@@ -61,8 +63,10 @@ async def load_approvals(context: Context, run_id: UUID | None = None) -> Table:
 
 
 def list_results(run: RunDetail) -> Table:
-    """Return a row for each task, wait and approval that has jobs."""
-    steps = [step for step in run.steps if step.tool_id in WORKFLOW_TOOLS and any(step.jobs.values())]
+    """Return a row for each task, wait and approval that has jobs or a copied result."""
+    steps = [
+        s for s in run.steps if s.tool_id in WORKFLOW_TOOLS and (any(s.jobs.values()) or s.result is not None)
+    ]
     columns = [
         Column("Status", get_step_status, "s"),
         Column("Step", lambda step: link_step(run.id, step.step_id), "m"),
@@ -107,6 +111,7 @@ async def show_step(context: Context, run_id: UUID, step_id: str) -> View:
         "Run": Link(run.name, f"/runs/{run_id}"),
         "Runs": Lines(Mono(step.run), describe_modifiers(step)),
         "Needs": [link_step(run_id, each) for each in step.needs],
+        "Copied from": step.copied_from and link_step(step.copied_from, step_id),
         "Question": step.message,
         "Started": step.opened_at,
         "Duration": elapsed(step.opened_at, step.closed_at),
@@ -172,7 +177,12 @@ async def _confirm(
         return Done(message, f"/runs/{run_id}")
 
     text = f"{verb} the step {step_id} of “{run.name}”? {consequence}"
-    return Form(text, submit, preview=Notice(step.message, "warn") if step.message else None)
+    request = {
+        "Question": step.message,
+        "Started by": run.created_by or run.trigger,
+        "Input": Mono(format_result(run.input)) if run.input else None,
+    }
+    return Form(text, submit, preview=Facts(request) if step.tool_id == WorkflowTool.APPROVAL else None)
 
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/approve", Permission.RUNS_APPROVE, "Approve", "primary")

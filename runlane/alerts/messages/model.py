@@ -64,7 +64,7 @@ TITLES: Final = {
     "scan.schedule": "Schedule {name} {verb}",
     "workflow.run": "Run {verb}: {name}",
     "workflow.step": "Step {step_id} {verb}: {run}",
-    "workflow.approval": "Step {step_id} needs approval: {run}",
+    "workflow.approval": "Step {step_id} needs approval: {run}, started by {started_by}",
     "workflow.trigger": "A trigger did not start {name}",
     "workflow": "Scan definition {value} {verb}",
     "job.reset_stuck": "Job repeated because its result was lost: {tool_id} on {endpoint}",
@@ -96,6 +96,7 @@ _STEP_JOB_TITLE: Final = "Job {verb}: step {step_id} of {run}"
 
 _FACTS: Final = {
     "question": "Question",
+    "input": "Input",
     "url": "URL",
     "changes": "Changes",
     "change": "Change",

@@ -17,11 +17,11 @@ from runlane.alerts.messages.model import (
     Message,
     describe,
 )
-from runlane.bridge.events import Envelope, Severity
+from runlane.bridge.events import EVENT_CATALOG, Envelope, Severity
 from runlane.bridge.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_severity, severity_rank_sql
 from runlane.bridge.events.filters import EventFacts
 from runlane.core.hosts import format_endpoint
-from runlane.core.redaction.scrub import scrub_excerpt
+from runlane.core.redaction.scrub import scrub, scrub_excerpt
 from runlane.db.connection import Connection
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.event_filters import locate_events
@@ -31,7 +31,7 @@ from runlane_sdk.scope import Scope
 
 _PLACES: Final = affected_sql("r")
 _LOOKUPS: Final = {
-    "run": """SELECT r.name AS run, array(
+    "run": """SELECT r.name AS run, r.created_by AS started_by, nullif(r.input, '{}') AS input, array(
         SELECT t.value FROM run_targets rt JOIN targets t ON t.id = rt.target_id WHERE rt.run_id = r.id
         LIMIT 6) AS run_targets FROM job_histories r""",
     "target": "SELECT r.value AS target FROM targets r",
@@ -101,6 +101,8 @@ async def describe_events(
             omitted = (*omitted, "hosts", "addresses", "url")
         if scope and event.type.startswith(("asset.", "vulnerability.")):
             omitted = (*omitted, "run", "run_targets")
+        if event.type != EVENT_CATALOG.workflow.approval.requested.name:
+            omitted = (*omitted, "input")
         fields: dict[str, Any] = {"finding": event.data.get("check_id"), **event.data}
         # The payload was redacted when it was published, but these values were not.
         fields |= {name: _redact(value) for name, value in found.items() if value and name not in omitted}
@@ -177,4 +179,6 @@ def _get_id(event: EventSummary, kind: str) -> UUID | None:
 
 
 def _redact(value: object) -> object:
+    if isinstance(value, dict):
+        return scrub(value)
     return scrub_excerpt(value, MAX_VALUE + 1) if isinstance(value, str) else value

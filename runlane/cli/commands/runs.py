@@ -141,6 +141,9 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     fields[3:3] = [("CAUSE", cause) for cause in list_causes(found)]  # After the status.
     if values or found["kind"] != names.TASKS_KIND:
         fields.append(("TARGETS", ", ".join(values) + (f" and {hidden} more" if hidden else "")))
+    fields.append(("STARTED BY", found["created_by"] or found["trigger"]))
+    if found["successor_id"]:
+        fields.append(("RERUN AS", found["successor_id"]))
     if found["input"]:
         fields.append(("INPUT", json.dumps(found["input"], ensure_ascii=False)))
     if compacted := found.get("compacted_jobs"):
@@ -152,6 +155,8 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     print()
     steps = get_field(found, "steps", list[Json])
     print_rows([each | {"tool_id": each["task"] or each["tool_id"]} for each in steps], STEP_COLUMNS)
+    if copied := [str(step["step_id"]) for step in steps if step["copied_from"]]:
+        print(f"\nNot repeated in this run: {', '.join(copied)}")
     for step in steps:
         name = step["step_id"]
         if step["result"] is not None:
@@ -220,6 +225,8 @@ def cancel(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/cancel", {"reason": reason})
     text = f"Cancelled run {result['run_id']} and {result['jobs']} jobs."
+    if steps := get_field(result, "finishing", list[str]):
+        text += f" The started tasks of {', '.join(steps)} finish first, so that they can be undone."
     if steps := get_field(result, "clean_up", list[str]):
         text += f" It ends after its clean-up: {', '.join(steps)}. Stop that with `runlane run step cancel`."
     print_result(result, text, as_json=as_json)
@@ -247,10 +254,10 @@ def resume(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None
 def rerun(
     run: RunId,
     from_step: Annotated[
-        str | None, typer.Option("--from", help="Rerun only this step and its dependents.")
+        str | None, typer.Option("--from", help="Rerun this step and its dependents.")
     ] = None,
     failed: Annotated[
-        bool, typer.Option("--failed", help="Rerun only the failed and cancelled steps and their dependents.")
+        bool, typer.Option("--failed", help="Rerun from the failed, cancelled and undone steps.")
     ] = False,
     reason: Reason = None,
     as_json: JsonFlag = False,
@@ -318,11 +325,10 @@ def cancel_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFl
     with open_client() as client:
         path = f"/v1/runs/{client.resolve('/v1/runs', run)}/steps/{step}/cancel"
         result = client.post(path, {"reason": reason})
-    print_result(
-        result,
-        f"Cancelled step {result['step_id']} of run {result['run_id']} and {result['jobs']} jobs.",
-        as_json=as_json,
-    )
+    text = f"Cancelled step {result['step_id']} of run {result['run_id']} and {result['jobs']} jobs."
+    if result["status"] == "running":
+        text += " Its started tasks finish first. Stop one with `runlane job cancel`."
+    print_result(result, text, as_json=as_json)
 
 
 def _temporal_url(run_id: str) -> str | None:

@@ -176,7 +176,7 @@ async def fire_now(
     does at a scheduled time. Not idempotent: each call adds an entry to the schedule's history.
     """
     schedule = await get_schedule(conn, workspace_id, schedule_id, lock=True)
-    schedule.require_permission(audit)
+    await schedule.require_permission(conn, audit)
     due_at = schedule.as_of
     row = await _fire(conn, schedule, due_at, audit.name or "unknown")
     subject, ordinal = names.schedule_subject(schedule_id), due_at.isoformat()

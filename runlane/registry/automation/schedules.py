@@ -5,6 +5,7 @@ it is harmless if commands are handled twice or out of order.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -81,14 +82,17 @@ class ScheduleRow:
     deleted_at: datetime | None
     as_of: datetime
 
-    def require_permission(self, audit: AuditContext) -> None:
-        """Raise `run.intrusive` if the schedule is intrusive and the actor lacks the permission for that."""
+    async def require_permission(self, conn: Connection, audit: AuditContext) -> None:
+        """Raise `run.intrusive` or `run.tasks` if the actor could not have saved the schedule."""
         if self.is_intrusive and not audit.may_intrude:
             detail = (
                 f"Schedule '{self.name}' is intrusive, so starting it needs the permission "
                 f"'{Permission.RUNS_INTRUSIVE}'. Ask an administrator to grant it."
             )
             raise Forbidden(detail, code="run.intrusive")
+        with suppress(Invalid):  # The firing records why it is skipped.
+            source, config = self.run["definition"], self.run["config"]
+            await configure_definition(conn, self.workspace_id, source, config, may_enqueue=audit.may_enqueue)
 
     @property
     def scope(self) -> scopes.Scope:
@@ -194,7 +198,7 @@ async def resume_schedule(
     schedule = await get_schedule(conn, workspace_id, schedule_id, lock=True)
     if schedule.paused_at is None:
         return schedule
-    schedule.require_permission(audit)
+    await schedule.require_permission(conn, audit)
     expected_at = schedule.timing.next_firing(schedule.as_of)
     return await _apply(conn, schedule_id, audit, "resumed", paused_at=None, expected_at=expected_at)
 

@@ -32,6 +32,8 @@ class ApprovalOptions(StrictModel):
     timeout: _Duration = timedelta(days=7)
     message: str = Field("", max_length=1_000)
     """The question for the approver."""
+    prevent_self_approval: bool = False
+    """Whether those who started the run, or a run that it repeats, are barred from approving."""
 
 
 CONTROL_OPTIONS: Final[dict[str, type[StrictModel]]] = {

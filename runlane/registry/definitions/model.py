@@ -1,7 +1,7 @@
 """Parsing and validation of scan definitions, which list a scan's steps and the events that start it.
 
 A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, jobs: {id: {name?, run,
-needs?, if?, for_each?, config?, tolerance?, optional?}}}`.
+needs?, if?, undoes?, for_each?, config?, tolerance?, optional?}}}`.
 
 `run` is a scan tool, a connector, `task:NAME`, `wait` or `approval`.
 
@@ -11,7 +11,7 @@ its path in the document.
 """
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Annotated, Final, Literal, Self
@@ -169,10 +169,17 @@ class _StepDocument(StrictModel):
     tolerance: str | None = None
     optional: bool = False
     condition: Literal["success", "failure", "always"] = Field("success", alias="if")
+    undoes: str | None = None
     for_each: str | None = None
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
+        if self.undoes is not None and (self.needs or self.optional or self.condition != "success"):
+            raise ValueError("A step with `undoes` takes no `needs`, `if` or `optional`. Remove it")
+        if self.undoes and self.for_each not in (None, self.undoes):
+            raise ValueError(
+                f"An undo runs once or for each job that it undoes. Use {self.undoes[:64]!r} in `for_each`"
+            )
         if self.for_each and self.for_each not in (*INVENTORY_SUBJECTS, *self.needs):
             self.needs.append(self.for_each)
         if self.condition != "success" and not self.needs:
@@ -218,10 +225,6 @@ class StepDefinition:
     for_each: str | None = None
     """`host`, `service` or `finding`, which also names the task's parameter, or a step in `needs`, whose
     elements are the task's first argument. None runs the task once."""
-
-    def __post_init__(self) -> None:
-        if not self.needs:  # A rerun or rescan can leave out all that the step follows.
-            object.__setattr__(self, "condition", Condition.SUCCESS)
 
     @property
     def is_scan(self) -> bool:
@@ -314,22 +317,9 @@ class Definition:
             )
         return Definition(self.name, steps)
 
-    def dependents(self, step_id: str) -> frozenset[str]:
-        """Return the steps that depend on the given step, directly or transitively."""
-        found = {step_id}
-        while more := {s.step_id for s in self.steps if found & set(s.needs)} - found:
-            found |= more
-        return frozenset(found - {step_id})
-
     def upstream(self, step_id: str) -> set[str]:
         """Return the steps that the given step needs, directly or transitively."""
         return find_upstream({step.step_id: step.needs for step in self.steps}, step_id)
-
-    def with_steps(self, step_ids: Collection[str]) -> "Definition":
-        """Return a copy of this scan definition with only these steps and the dependencies among them."""
-        kept = (step for step in self.steps if step.step_id in step_ids)
-        steps = (replace(s, needs=tuple(need for need in s.needs if need in step_ids)) for s in kept)
-        return Definition(self.name, tuple(steps))
 
 
 def _merged_config(step: StepDefinition, config: Mapping[str, Mapping[str, object]]) -> dict[str, object]:
@@ -377,6 +367,11 @@ def connector_slugs(document: Mapping[str, object]) -> frozenset[str]:
     return frozenset(tool for tool in tools if isinstance(tool, str) and tool not in TOOLS)
 
 
+def list_task_steps(document: Mapping[str, object]) -> list[str]:
+    """Return the ids of the task steps in a raw definition."""
+    return [key for key, step in _raw_steps(document).items() if _TASK.match(str(step.get("run")))]
+
+
 def parse_definition(
     source: bytes | str | Mapping[str, object], connectors: Mapping[str, Connector] = _NO_CONNECTORS
 ) -> Definition:
@@ -392,6 +387,7 @@ def parse_definition(
     connectors = {slug: connector for slug, connector in connectors.items() if slug not in TOOLS}
     # References are checked on the raw steps so that structural errors elsewhere do not hide them.
     errors = _tool_errors(_raw_steps(raw), connectors) | _dependency_errors(_raw_steps(raw))
+    errors |= _undo_errors(raw)
     try:
         document = _DefinitionDocument.model_validate(dict(raw))
     except ValidationError as error:
@@ -409,9 +405,9 @@ def parse_definition(
             name=step.name or step_id,
             tool_id=connectors[step.run].tool_id if step.run in connectors else step.run.partition(":")[0],
             task=step.run.partition(":")[2] or None,
-            condition=Condition(step.condition),
+            condition=Condition.UNDO if step.undoes else Condition(step.condition),
             for_each=step.for_each,
-            needs=tuple(step.needs),
+            needs=(step.undoes,) if step.undoes else tuple(step.needs),
             config=step.config,
             tolerance=step.tolerance,
             connector=connectors.get(step.run),
@@ -544,11 +540,33 @@ def _find_for_each_error(steps: Mapping[str, Mapping[str, object]], step_id: str
     return None if is_task else f"Step {source!r} runs no task, so it returns no list; use a task's step"
 
 
+def _undo_errors(document: Mapping[str, object]) -> dict[str, str]:
+    steps, tasks = _raw_steps(document), set(list_task_steps(document))
+    undos = {key: str(step["undoes"]) for key, step in steps.items() if step.get("undoes") is not None}
+    errors = {}
+    for step_id, step in steps.items():
+        for key in ("needs", "for_each"):
+            for need in undos.keys() & map(str, _as_list(step.get(key) or [])):
+                errors[f"jobs.{step_id}.{key}"] = f"The undo step {need!r} runs last; remove it from `{key}`"
+    for step_id, target in undos.items():
+        if step_id not in tasks:
+            errors[f"jobs.{step_id}.run"] = "Only a task can undo a step; use task:NAME"
+        if target not in tasks - undos.keys():
+            errors[f"jobs.{step_id}.undoes"] = (
+                f"Cannot undo {target[:64]!r}; name a task step without `undoes`"
+            )
+        elif list(undos.values()).count(target) > 1:
+            errors[f"jobs.{step_id}.undoes"] = f"Step {target!r} has several undo steps; keep one"
+    return errors
+
+
 def _step_json(step: StepDefinition) -> dict[str, object]:
     raw: dict[str, object] = {"name": step.name, "run": step.tool_name}
-    if step.needs:
+    if step.condition is Condition.UNDO:
+        raw["undoes"] = step.needs[0]
+    elif step.needs:
         raw["needs"] = list(step.needs)
-    if step.condition is not Condition.SUCCESS:
+    if step.condition in (Condition.FAILURE, Condition.ALWAYS):
         raw["if"] = step.condition.value
     if step.for_each:
         raw["for_each"] = step.for_each

@@ -1,7 +1,7 @@
 """The permissions that intrusive scans and task steps need.
 
-That for scans is checked whenever a run is stored or repeated. Both are checked when a definition or schedule
-is saved, because these later start runs without a caller.
+Both are checked whenever a run is stored or repeated, and when a definition or schedule is saved, because
+these later start runs without a caller.
 """
 
 from collections.abc import Iterable
@@ -39,15 +39,15 @@ def check_permission(steps: Iterable[StepDefinition], *, may_intrude: bool) -> b
     return False
 
 
-def check_task_permission(steps: Iterable[StepDefinition], *, may_enqueue: bool) -> None:
-    """Raise `run.tasks` if a caller who may not enqueue work items has written or changed these steps.
+def check_task_permission(step_ids: Iterable[str], *, may_enqueue: bool) -> None:
+    """Raise `run.tasks` if a caller who may not enqueue work items writes, removes or executes these steps.
 
     Running a saved definition as it is needs no such permission, so its approvals cannot be left out.
     """
-    for step in () if may_enqueue else steps:
+    for step_id in () if may_enqueue else step_ids:
         detail = (
-            f"Writing or changing the step '{step.step_id}' needs the permission "
-            f"'{Permission.WORK_ITEMS_WRITE}'. Ask an administrator to grant it or to save the "
+            f"Changing the step '{step_id}', or running it in any other form than the saved one, needs the "
+            f"permission '{Permission.WORK_ITEMS_WRITE}'. Ask an administrator to grant it or to save the "
             "definition, and run that by its name."
         )
         raise Forbidden(detail, code="run.tasks")

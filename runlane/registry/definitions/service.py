@@ -23,7 +23,13 @@ from runlane.db.tables import definition_versions, pending_triggers, schedules, 
 from runlane.inventory import scopes
 from runlane.registry.definitions import connectors
 from runlane.registry.definitions.builtin import BUILTIN
-from runlane.registry.definitions.model import Definition, connector_slugs, load_definition, parse_definition
+from runlane.registry.definitions.model import (
+    Definition,
+    connector_slugs,
+    list_task_steps,
+    load_definition,
+    parse_definition,
+)
 from runlane.registry.definitions.permission import check_permission, check_task_permission
 from runlane.workspaces.api_keys import Permission
 
@@ -122,13 +128,27 @@ async def configure_definition(
     """
     found = await find_definition(conn, workspace_id, source)
     written = (
-        step
+        step.step_id
         for step in found.definition.steps
         if (not step.is_scan and step.step_id in config) or (step.task and not found.definition_id)
     )
     check_task_permission(written, may_enqueue=may_enqueue)
     configured = await run_in_thread(workspace_id, lambda: found.definition.with_config(config))
     return replace(found, definition=configured)
+
+
+async def is_saved_as(
+    conn: Connection, workspace_id: UUID, definition_id: UUID | None, definition: Definition
+) -> bool:
+    """Return whether a run's steps are those of the current saved version, apart from scan options."""
+    statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, id=definition_id)
+    if not (row := await query.fetch_optional(conn, statement, SavedDefinition)):
+        return False
+    saved, given = (
+        {step.step_id: replace(step, config={}) if step.is_scan else step for step in each.steps}
+        for each in (await read_definition(conn, workspace_id, row.body), definition)
+    )
+    return saved == given
 
 
 async def save_definition(
@@ -149,7 +169,7 @@ async def save_definition(
     name, body = definition.name, replace(definition, on=tuple(triggers)).as_json()
     validate_resource_name(name)
     check_permission(definition.steps, may_intrude=audit.may_intrude)
-    check_task_permission((step for step in definition.steps if step.task), may_enqueue=audit.may_enqueue)
+    check_task_permission(list_task_steps(body), may_enqueue=audit.may_enqueue)
     if not audit.may_intrude:
         await _check_no_intrusive_schedule(conn, workspace_id, name)
     if name in BUILTIN:
@@ -158,6 +178,9 @@ async def save_definition(
             code="definition.builtin",
         )
     await QUOTA.reserve(conn, workspace_id, _IS_LIVE, workflow_definitions.c.name != name)
+    same_name = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, name=name)
+    if replaced := await query.fetch_optional(conn, same_name, SavedDefinition):
+        check_task_permission(list_task_steps(replaced.body), may_enqueue=audit.may_enqueue)
     changes = {"body": body, "version": workflow_definitions.c.version + 1}
     upsert = (
         insert(workflow_definitions)
@@ -195,9 +218,11 @@ async def _check_no_intrusive_schedule(conn: Connection, workspace_id: UUID, nam
 async def delete_definition(
     conn: Connection, workspace_id: UUID, definition_id: UUID, audit: AuditContext
 ) -> SavedDefinition:
-    """Delete a saved scan definition, or raise `definition.not_found`.
+    """Delete a saved scan definition. Events no longer trigger it, but its existing runs continue.
 
-    Events no longer trigger it, but its existing runs continue.
+    Raises:
+        NotFound: `definition.not_found`.
+        Forbidden: `run.tasks`.
     """
     statement = (
         update(workflow_definitions)
@@ -206,6 +231,7 @@ async def delete_definition(
     )
     row = await query.fetch_optional(conn, statement.returning(workflow_definitions), SavedDefinition)
     deleted = require_found(row, "definition", definition_id, _HINT)
+    check_task_permission(list_task_steps(deleted.body), may_enqueue=audit.may_enqueue)
     await record_audit(conn, audit, _audit_entry(AuditAction.DEFINITION_DELETE, deleted, deleted.name))
     return deleted
 

@@ -126,7 +126,8 @@ class _Pass:
         by_id = {step.step_id: step for step in steps}
         needs = {step.step_id: step.needs for step in steps}
         self._earlier = {each: [by_id[u] for u in find_upstream(needs, each)] for each in needs}
-        self._scans = sorted((s for s in steps if s.is_scan), key=lambda s: len(self._earlier[s.step_id]))
+        scans = (step for step in steps if step.is_scan and not step.copied_from)
+        self._scans = sorted(scans, key=lambda s: len(self._earlier[s.step_id]))
         self._verdicts: dict[str, bool] = {}
         self._result = FlowResult()
         self._drained = self._result.drained

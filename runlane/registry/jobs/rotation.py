@@ -38,7 +38,7 @@ WITH RECURSIVE earlier AS (
   UNION SELECT n.needs FROM run_needs n, earlier e WHERE (n.run_id, n.step_id) = ($run_id, e.needs)
 ), own AS MATERIALIZED (
   SELECT array_agg(step_id) AS steps, array_agg(tool_id) AS tools FROM run_steps
-  WHERE run_id = $run_id AND step_id IN (SELECT needs FROM earlier)
+  WHERE run_id = $run_id AND copied_from IS NULL AND step_id IN (SELECT needs FROM earlier)
 )
 SELECT s.id, jsonb_build_array(
   s.tls -> 'subject_cn', s.tls -> 'not_after', s.tls -> 'expired',

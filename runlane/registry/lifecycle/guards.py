@@ -69,7 +69,7 @@ def takes_reruns_sql(step: str) -> str:
 
     Once a dependent step has started, it may be done with the job's host and would miss the new result.
     """
-    return f"""({step}.status = '{StepStatus.RUNNING}' AND NOT EXISTS (
+    return f"""({step}.status = '{StepStatus.RUNNING}' AND NOT {step}.is_cancelling AND NOT EXISTS (
   SELECT FROM run_needs n JOIN run_steps later USING (run_id, step_id)
   WHERE (n.run_id, n.needs) = ({step}.run_id, {step}.step_id) AND later.opened_at IS NOT NULL))"""
 

@@ -66,7 +66,7 @@ class StepStatus(StrEnum):
     RUNNING = "running"  # its jobs are being admitted or executed
     COMPLETED = "completed"  # all jobs ended, with failures within the tolerance
     FAILED = "failed"  # too many of its jobs failed
-    SKIPPED = "skipped"  # a dependency did not complete, its `if` was false, or its task raised Skip
+    SKIPPED = "skipped"  # a dependency did not complete, `if` or `undoes` did not apply, or it raised Skip
     CANCELLED = "cancelled"  # the step, its run or all of its jobs were cancelled
 
 

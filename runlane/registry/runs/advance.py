@@ -25,6 +25,7 @@ from runlane.registry.lifecycle.step_graph import (
 )
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.registry.runs import service
+from runlane.registry.runs.lookups import load_steps
 
 _LOCK_RUN: Final = f"""
 SELECT h.id, h.workspace_id, h.status, h.owner, h.blocked_reason,
@@ -86,7 +87,7 @@ async def advance_run(
     """
     await admission.lock_admission(conn, request.run_id)
     run = require_found(await conn.fetchrow(_LOCK_RUN, request.run_id), "run", request.run_id)
-    steps = await service.read_steps(conn, request.run_id)
+    steps = await load_steps(conn, request.run_id)
     result = AdvanceResult(
         run["workspace_id"], RunStatus(run["status"]), steps, run["owner"] != request.owner
     )
@@ -118,7 +119,7 @@ class _Advance:
     async def run(self) -> None:
         result = self._result
         while await self._skip_or_start() or await self._admit(self._running) or await self._end_steps():
-            result.steps = await service.read_steps(self._conn, self._run_id)
+            result.steps = await load_steps(self._conn, self._run_id)
         if (verb := decide_run_end(result.steps)) and self._request.is_idle:
             if self._lacks_exposures:
                 result.needs_exposures = True

@@ -7,15 +7,16 @@ from uuid import UUID
 from sqlalchemy import and_, case, select
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, StepIdentity, record_audit
-from runlane.core.errors import Conflict
+from runlane.core.errors import Conflict, Forbidden
 from runlane.db import commands, query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.tables import job_histories, jobs, run_steps
+from runlane.registry.definitions.control_options import ApprovalOptions
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.workflow_jobs import REFUSED, JobEnding, advance_control_job, end_jobs
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.lifecycle.step_graph import WorkflowTool
-from runlane.registry.runs.lookups import lock_run, lock_step
+from runlane.registry.runs.lookups import is_step, lock_run, lock_step
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +25,8 @@ class WaitingApproval:
     run_name: str
     step_id: str
     question: str | None
+    started_by: str | None
+    input: dict[str, object]
     expires_at: datetime | None
     """None until the run's workflow has started the clock."""
 
@@ -40,6 +43,8 @@ async def list_waiting(
             run.name.label("run_name"),
             step.step_id,
             step.config["message"].astext.label("question"),
+            run.created_by.label("started_by"),
+            run.input,
             case((job.picked_at.is_not(None), job.due_at)).label("expires_at"),
         )
         .join_from(job_histories, run_steps, step.run_id == run.id)
@@ -61,6 +66,7 @@ async def decide(conn: Connection, ref: StepIdentity, audit: AuditContext, *, is
         NotFound: `run.not_found`, `step.not_found`.
         Conflict: `step.not_approval`; `step.waiting` if it has not started; `step.closed` if it was decided,
             has timed out or was cancelled.
+        Forbidden: `step.own_run` if the step has `prevent_self_approval`.
     """
     await admission.lock_admission(conn, ref.run_id)
     step = await lock_step(conn, await lock_run(conn, ref.workspace_id, ref.run_id), ref.step_id)
@@ -71,6 +77,8 @@ async def decide(conn: Connection, ref: StepIdentity, audit: AuditContext, *, is
     if step.status is StepStatus.WAITING:
         detail = f"Step '{ref.step_id}' cannot be decided yet. Wait for the steps that it needs."
         raise Conflict(detail, code="step.waiting")
+    if is_approved:
+        await _check_approver(conn, ref, audit.name)
     await admission.admit_chunk(conn, ref.run_id, ref.step_id)  # The workflow may be about to.
     if not (job := await advance_control_job(conn, ref.run_id, ref.step_id)):
         detail = f"Step '{ref.step_id}' was already decided or has timed out. See `runlane run show`."
@@ -82,3 +90,19 @@ async def decide(conn: Connection, ref: StepIdentity, audit: AuditContext, *, is
     action = AuditAction.STEP_APPROVE if is_approved else AuditAction.STEP_REFUSE
     entry = AuditEntry(action, ref.workspace_id, ref.subject, str(job[0]), ref.run_id, ref.step_id, job[0])
     await record_audit(conn, audit, entry)
+
+
+async def _check_approver(conn: Connection, ref: StepIdentity, name: str | None) -> None:
+    config = await query.fetch_value(conn, select(run_steps.c.config).where(is_step(ref.run_id, ref.step_id)))
+    run_id = ref.run_id if ApprovalOptions.model_validate(config).prevent_self_approval else None
+    while run_id:  # A rerun has the input that the original's starter chose.
+        run = select(*job_histories.c["created_by", "rerun_of"]).filter_by(
+            workspace_id=ref.workspace_id, id=run_id
+        )
+        ((starter, run_id),) = await query.fetch_records(conn, run)
+        if starter == name:
+            detail = (
+                f"'{name}' started this run or one that it repeats, and step '{ref.step_id}' has "
+                "`prevent_self_approval`. Ask someone else to approve it."
+            )
+            raise Forbidden(detail, code="step.own_run")

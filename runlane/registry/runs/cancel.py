@@ -5,6 +5,8 @@ The status changes immediately, and workers are notified afterwards. No more job
 can start. The first chunk of its jobs is cancelled in the same transaction, and a background task cancels the
 rest. Lock order: run, step, then jobs by id.
 
+A task that has an undo is not interrupted, because nobody would know whether there is something to undo.
+
 Source: job registry specification, "When something goes wrong".
 """
 
@@ -32,7 +34,7 @@ from runlane.bridge.events.payloads.scanning import JobCancelled
 from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
-from runlane.db.tables import job_attempts, job_histories, operations, run_steps
+from runlane.db.tables import job_attempts, job_histories, jobs, operations, run_steps, work_items
 from runlane.registry.fleet.presence import notify_workers, send_control_message
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
@@ -55,14 +57,15 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
-from runlane.registry.lifecycle.step_graph import Condition
+from runlane.registry.lifecycle.step_graph import plan_cancellation
 from runlane.registry.policies import pauses
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
-from runlane.registry.runs.lookups import LockedRun, lock_run, lock_step, read_job
+from runlane.registry.runs.lookups import LockedRun, is_step, load_steps, lock_run, lock_step, read_job
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.admin import cancel_items
 from runlane.work.model import ItemSelector
+from runlane.work.states import WorkStatus
 
 CHUNK_SIZE: Final = 1_000
 """Jobs cancelled per transaction."""
@@ -94,8 +97,13 @@ class CancelResult:
 
     run_id: UUID
     jobs: int
+    is_open: bool = False
+    """Whether the run or step has yet to end."""
+    finishing: Sequence[str] = ()
+    """The cancelled steps whose started tasks may finish, so that they can be undone."""
     clean_up: Sequence[str] = ()
-    """The steps with `if` that keep a cancelled run open."""
+    is_too_late: bool = False
+    """See `CancelPlan` for these two."""
 
 
 def _cancel_sql(lock: str) -> str:
@@ -148,8 +156,9 @@ async def cancel_run(
 ) -> CancelResult:
     """Cancel a run and its unfinished jobs. Idempotent.
 
-    Results that workers have already submitted for those jobs are not merged. Unless `force` is set, steps
-    with `if: always` or `if: failure` are spared, and the run stays open until they have ended.
+    Results that workers have already submitted for those jobs are not merged. Unless `force` is set,
+    clean-up steps are spared, and the run stays open until they have ended. If nothing else is left of a run
+    that can complete, nothing is cancelled.
 
     Raises:
         NotFound: `run.not_found`.
@@ -160,11 +169,14 @@ async def cancel_run(
         return CancelResult(run_id, 0)
     run.require_open()
     await commands.nudge_runs(conn, [run_id])
-    open_steps = select(run_steps.c.step_id, run_steps.c.condition).filter_by(run_id=run_id, closed_at=None)
-    rows = await query.fetch_records(conn, open_steps.order_by(run_steps.c.position))
-    if not force and (clean_up := [row["step_id"] for row in rows if row["condition"] != Condition.SUCCESS]):
-        steps = [row["step_id"] for row in rows if row["step_id"] not in clean_up]
-        return CancelResult(run_id, await _cancel_steps(conn, run, steps, audit), clean_up)
+    steps = await load_steps(conn, run_id)
+    if not force and (plan := plan_cancellation(steps)).is_too_late:
+        return CancelResult(run_id, 0, is_open=True, clean_up=plan.clean_up, is_too_late=True)
+    if not force and any(step.is_open and step.is_clean_up for step in steps):
+        total = await _cancel_steps(conn, run, plan.cancelled, audit)
+        steps = await load_steps(conn, run_id)
+        finishing = [step.step_id for step in steps if step.is_open and step.is_cancelling]
+        return CancelResult(run_id, total, True, finishing, plan_cancellation(steps).clean_up)
     _, total = await _cancel_first_chunk(conn, run, None, audit)
     await query.execute(
         conn,
@@ -196,21 +208,22 @@ async def _cancel_steps(
     conn: Connection, run: LockedRun, step_ids: Sequence[str], audit: AuditContext
 ) -> int:
     """Cancel a run apart from its clean-up steps, and return the number of jobs."""
-    jobs = 0
+    total = 0
     for step_id in step_ids:
-        jobs += (await cancel_step(conn, StepIdentity(run.workspace_id, run.id, step_id), audit)).jobs
+        total += (await cancel_step(conn, StepIdentity(run.workspace_id, run.id, step_id), audit)).jobs
     await pauses.end_run_pause(conn, run.workspace_id, run.id, audit)
     if step_ids:
         subject = names.run_subject(run.id)
-        entry = AuditEntry(AuditAction.RUN_CANCEL, run.workspace_id, subject, None, run.id, jobs=jobs)
+        entry = AuditEntry(AuditAction.RUN_CANCEL, run.workspace_id, subject, None, run.id, jobs=total)
         await record_audit(conn, audit, entry)
-    return jobs
+    return total
 
 
 async def cancel_step(conn: Connection, ref: StepIdentity, audit: AuditContext = _NO_ACTOR) -> CancelResult:
     """Cancel a step and its unfinished jobs. Idempotent.
 
     Dependent steps are skipped, or cancelled if they have started and expect more hosts. Others continue.
+    A step that has an undo ends only after the tasks that it has started. Cancel their jobs to stop them.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
@@ -223,19 +236,55 @@ async def cancel_step(conn: Connection, ref: StepIdentity, audit: AuditContext =
     run.require_open()
     step.require_open()
     await commands.nudge_runs(conn, [run.id])
+    if any(each.undoes == ref.step_id and each.is_open for each in await load_steps(conn, run.id)) and (
+        result := await _let_tasks_finish(conn, ref, audit)
+    ):
+        return result
     rows, total = await _cancel_first_chunk(conn, run, ref.step_id, audit)
     (counts,) = await conn.fetch(_CLOSE_STEP, run.id, ref.step_id)
     leaf = EVENT_CATALOG.workflow.step.cancelled
     payload = StepPayload(run_id=run.id, step_id=ref.step_id, tool_id=step.tool_id, **counts)
     event = envelope(leaf, payload, workspace_id=ref.workspace_id, subject=ref.subject, actor=audit.actor)
-    entry = AuditEntry(
-        AuditAction.STEP_CANCEL, ref.workspace_id, ref.subject, run_id=run.id, step_id=ref.step_id, jobs=total
-    )
-    await outbox.insert(conn, [event, build_audit_event(audit, entry)])
+    await outbox.insert(conn, [event, build_audit_event(audit, _step_audit_entry(ref, total))])
     await notify_workers(conn, rows)
     for dependent in await query.fetch_values(conn, _FLOWING_DEPENDENTS, run.id, ref.step_id):
         total += (await cancel_step(conn, replace(ref, step_id=dependent), audit)).jobs
     return CancelResult(run.id, total)
+
+
+async def _let_tasks_finish(conn: Connection, ref: StepIdentity, audit: AuditContext) -> CancelResult | None:
+    """Cancel a locked step apart from the jobs whose tasks have started. Return None if there are none."""
+    live = select(jobs.c.id, jobs.c.work_item_id).filter_by(
+        run_id=ref.run_id, step_id=ref.step_id, completed_at=None
+    )
+    rows = await query.fetch_records(conn, live.order_by(jobs.c.id).with_for_update())
+    # The lock keeps a worker from claiming an item between this look and its cancellation.
+    items = select(work_items.c.id, work_items.c.status).filter_by(workspace_id=ref.workspace_id)
+    items = items.where(query.any_of(work_items.c.id, [item for _, item in rows if item])).order_by(
+        work_items.c.id
+    )
+    statuses = await query.fetch_records(conn, items.with_for_update(key_share=True))
+    started = {item for item, status in statuses if status in (WorkStatus.RUNNING, WorkStatus.DONE)}
+    if not started:
+        return None
+    others = [job_id for job_id, item in rows if item not in started]
+    total = await cancel_jobs(conn, ref.workspace_id, others, audit, CAUSE_STEP)
+    admitted_at = func.coalesce(run_steps.c.admitted_at, query.clock_timestamp())
+    mark = update(run_steps).where(is_step(ref.run_id, ref.step_id))
+    await query.execute(conn, mark.values(is_cancelling=True, admitted_at=admitted_at))
+    await record_audit(conn, audit, _step_audit_entry(ref, total))
+    return CancelResult(ref.run_id, total, is_open=True)
+
+
+def _step_audit_entry(ref: StepIdentity, total: int) -> AuditEntry:
+    return AuditEntry(
+        AuditAction.STEP_CANCEL,
+        ref.workspace_id,
+        ref.subject,
+        run_id=ref.run_id,
+        step_id=ref.step_id,
+        jobs=total,
+    )
 
 
 async def cancel_job(

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import and_, func, select
+from sqlalchemy import and_, bindparam, func, select
 
 from runlane.core.errors import Conflict
 from runlane.db import query
@@ -15,6 +15,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import job_histories, jobs, run_needs, run_steps
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, JobStatus, RunStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import Condition, Step
 
 RUN_HINT: Final = "See `runlane run list`."
 JOB_HINT: Final = "See `runlane job list`. Jobs that found nothing new are deleted after some days."
@@ -26,6 +27,27 @@ STEP_NEEDS: Final = func.array(
     .scalar_subquery()
 )
 """The sorted dependencies of the current `run_steps` row."""
+
+EXECUTED_IN: Final = func.coalesce(run_steps.c.copied_from, run_steps.c.run_id)
+"""The run that has the jobs of the current `run_steps` row."""
+
+_UNDOS: Final = run_steps.alias("undos")
+_HAS_RESULTS: Final = and_(
+    select(_UNDOS).filter_by(run_id=bindparam("run_id"), condition=query.inline(Condition.UNDO)).exists(),
+    run_steps.c.task.is_not(None),
+    select(jobs)
+    .filter_by(run_id=EXECUTED_IN, step_id=run_steps.c.step_id, status=query.inline(JobStatus.COMPLETED))
+    .offset(0)  # One lookup per step.
+    .exists(),
+)
+_IS_ADMITTED: Final = run_steps.c.admitted_at.is_not(None)
+_STEPS: Final = (
+    select(
+        *query.columns(run_steps, Step, needs=STEP_NEEDS, is_admitted=_IS_ADMITTED, has_results=_HAS_RESULTS)
+    )
+    .where(run_steps.c.run_id == bindparam("run_id"))
+    .order_by(run_steps.c.position)
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +61,9 @@ class LockedRun:
     status: RunStatus
     priority: int
     definition: dict[str, object]
+    definition_id: UUID | None
+    definition_version: int | None
+    successor_id: UUID | None
     project_id: UUID | None
     exclusions: list[dict[str, str]]
     rate_per_s: int | None
@@ -115,6 +140,11 @@ async def lock_step(conn: Connection, run: LockedRun, step_id: str) -> LockedSte
     statement = select(*query.columns(run_steps, LockedStep)).where(is_step(run.id, step_id))
     step = await query.fetch_optional(conn, statement.with_for_update(key_share=True), LockedStep)
     return require_found(step, "step", step_id, f"List the steps with `runlane run show {run.id}`.")
+
+
+async def load_steps(conn: Connection, run_id: UUID) -> list[Step]:
+    """Return a run's step graph, in the order of its definition."""
+    return await query.fetch_all(conn, _STEPS, Step, run_id=run_id)
 
 
 async def read_job(conn: Connection, workspace_id: UUID, job_id: UUID) -> JobSnapshot:

@@ -63,7 +63,11 @@ async def remove_unavailable_steps(conn: Connection, workspace_id: UUID, run_id:
         routes = partial(load_routes, conn, workspace_id, allow_shared=step["allow_shared"])
         is_missing = not (await routes(step["toolset"])).is_served and (await routes(Toolset.PROBE)).is_served
         if is_missing or not step["enabled"]:
-            await conn.execute(_REMOVE, workspace_id, run_id, step["step_id"])
+            await remove_step(conn, workspace_id, run_id, step["step_id"])
+
+
+async def remove_step(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str) -> None:
+    await conn.execute(_REMOVE, workspace_id, run_id, step_id)
 
 
 class ProgramStatus(StrEnum):

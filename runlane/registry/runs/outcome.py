@@ -124,7 +124,7 @@ class Cause:
 class RunOutcome:
     """Why a finished run failed, and the hosts and services that it did not scan, with the reasons."""
 
-    causes: list[Cause] = described("One for each failed step, earliest first.")
+    causes: list[Cause] = described("One for each failed step, earliest first, then copied ones.")
     """Without such a step, at most one that explains `warning`."""
     warning: str | None = described("Null if the run completed and reached at least one host.")
     programs: list[ProgramUsage]
@@ -149,10 +149,14 @@ SELECT h.status, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_KIND}' AS is
         ORDER BY closed_at) AS failed_steps,
   ARRAY(SELECT step_id FROM run_steps
         WHERE workspace_id = $1 AND run_id = $2 AND status = '{StepStatus.SKIPPED}'
-          AND condition = '{Condition.SUCCESS}' ORDER BY position) AS skipped_steps,
+          AND condition = '{Condition.SUCCESS}' AND copied_from IS NULL ORDER BY position) AS skipped_steps,
   ARRAY(SELECT step_id FROM run_steps
         WHERE workspace_id = $1 AND run_id = $2 AND status = '{StepStatus.SKIPPED}'
-          AND condition = '{Condition.SUCCESS}' AND tool_id <> ALL ($3) ORDER BY position) AS skipped_scans,
+          AND condition = '{Condition.SUCCESS}' AND tool_id <> ALL ($3) AND copied_from IS NULL
+        ORDER BY position) AS skipped_scans,
+  (SELECT jsonb_object_agg(step_id, copied_from) FROM run_steps
+   WHERE workspace_id = $1 AND run_id = $2 AND status IN ('{StepStatus.FAILED}', '{StepStatus.CANCELLED}')
+     AND copied_from IS NOT NULL) AS copied_failures,
   h.kind = '{TASKS_KIND}' OR EXISTS (
     SELECT FROM jobs j
     WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.status = '{JobStatus.COMPLETED}'
@@ -160,7 +164,8 @@ SELECT h.status, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_KIND}' AS is
       AND coalesce(j.reason, '') NOT IN ('{JobReason.UNREACHABLE}', '{JobReason.UNRESOLVED}')
       AND (j.category = '{Category.PORTS_SCANNER}' OR NOT EXISTS (
         SELECT FROM run_steps s JOIN tools t ON t.id = s.tool_id
-        WHERE s.workspace_id = $1 AND s.run_id = $2 AND t.category = '{Category.PORTS_SCANNER}'))
+        WHERE s.workspace_id = $1 AND s.run_id = $2 AND t.category = '{Category.PORTS_SCANNER}'
+          AND s.copied_from IS NULL))
   ) AS has_reached,
   (SELECT coalesce(sum((a.summary ->> 'rejected')::int), 0)
    FROM jobs j JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
@@ -325,7 +330,11 @@ def _find_causes(run: Record, gaps: list[CoverageGap]) -> list[Cause]:
         groups = [[gap for gap in gaps if gap.status == JobStatus.CANCELLED]]
     else:
         groups = [gaps[:1]] if run["status"] == RunStatus.COMPLETED and not run["has_reached"] else []
-    return [_describe_cause(max(group, key=lambda gap: gap.jobs)) for group in groups if group]
+    copied = [
+        Cause(step_id, None, f"Step {step_id} did not complete in run {source}, and was not repeated.")
+        for step_id, source in (run["copied_failures"] or {}).items()
+    ]
+    return [_describe_cause(max(group, key=lambda gap: gap.jobs)) for group in groups if group] + copied
 
 
 def _describe_cause(gap: CoverageGap) -> Cause:

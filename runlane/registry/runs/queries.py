@@ -31,7 +31,7 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import TASK_PREFIX, Condition, WorkflowTool
 from runlane.registry.runs.attempts import Attempt, JobError, list_attempts, list_errors
-from runlane.registry.runs.lookups import JOB_HINT, RUN_HINT, STEP_NEEDS
+from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS
 from runlane.registry.runs.progress import (
     Estimate,
     JobCountCache,
@@ -249,6 +249,7 @@ class Run:
     trigger: str
     priority: int
     rerun_of: UUID | None
+    successor_id: UUID | None = described("The rerun of a failed or cancelled run, which has at most one.")
     definition_id: UUID | None = described("The saved definition that the run was started from.")
     definition_version: int | None
     project_id: UUID | None = described("The project that the run belongs to.")
@@ -268,7 +269,8 @@ class Step:
     tool_id: str
     status: StepStatus
     needs: list[str]
-    condition: Condition = described("The step's `if`.")
+    condition: Condition = described("The step's `if`, or `undo` if it undoes the step that it needs.")
+    copied_from: UUID | None = described("In a rerun, the earlier run whose outcome the step keeps.")
     task: str | None = described("The task's name, if `tool_id` is `task`.")
     for_each: str | None = described("`host`, `service`, `finding`, or the step that returns the elements.")
     message: str | None = described("The question of an approval.")
@@ -430,11 +432,15 @@ async def get_progress(
 
 async def _list_steps(conn: Connection, workspace_id: UUID, run_id: UUID, counts: JobCounts) -> list[Step]:
     step = run_steps.c
-    only_job = select(jobs.c.result).filter_by(run_id=run_id, step_id=step.step_id, subject_id=run_id)
+    only_job = select(jobs.c.result).filter_by(
+        run_id=EXECUTED_IN, step_id=step.step_id, subject_id=EXECUTED_IN
+    )
+    only_job = only_job.where(step.status != StepStatus.SKIPPED)
     statement = select(
         *step[
             "step_id", "name", "tool_id", "status", "opened_at", "closed_at", "condition", "task", "for_each"
         ],
+        step.copied_from,
         STEP_NEEDS.label("needs"),
         case((step.tool_id == WorkflowTool.APPROVAL, step.config["message"].astext)).label("message"),
         only_job.order_by(jobs.c.generation.desc()).limit(1).scalar_subquery().label("result"),

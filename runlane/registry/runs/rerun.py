@@ -4,15 +4,15 @@
 Rerunning a job creates a copy of it; the finished job is never reopened. The copy joins the same run if the
 job's step is still running and no dependent step has started, and otherwise gets a new run.
 
-Rerunning a whole run repeats its first steps on the same hosts and services as before. Later steps use the
-current inventory.
+A new run has the whole graph of its original, and copies the outcomes of the steps that it does not repeat.
+Its first steps cover the same hosts and services as before. Later steps use the current inventory.
 
 Retrying a merge also creates a copy of the job. That copy reuses the stored result and scans nothing.
 
 Source: job registry specification, "When something goes wrong".
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Final
@@ -28,24 +28,40 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, NotFound
 from runlane.db import commands, query
 from runlane.db.commands import enqueue_start
-from runlane.db.connection import Connection, Record
+from runlane.db.connection import Connection
 from runlane.db.crud import require_found
-from runlane.db.tables import job_results, jobs, run_steps, run_targets, targets
+from runlane.db.tables import job_histories, job_results, jobs, run_steps, run_targets, targets
 from runlane.inventory.targets.selection import selection_from_run
 from runlane.registry.definitions.model import Definition
-from runlane.registry.definitions.service import read_definition
+from runlane.registry.definitions.permission import check_task_permission
+from runlane.registry.definitions.service import is_saved_as, read_definition
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.events import job_created_event
 from runlane.registry.lifecycle.guards import takes_reruns_sql
-from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, JobStatus, JobVerb, Priority, StepStatus
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, Condition
-from runlane.registry.runs.lookups import JobSnapshot, LockedRun, is_step, lock_run, lock_step, read_job
+from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, JobVerb, Priority, RunStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import (
+    WORKFLOW_TOOLS,
+    Step,
+    plan_job_rerun,
+    plan_rerun,
+    ready_steps,
+)
+from runlane.registry.runs.lookups import (
+    JobSnapshot,
+    LockedRun,
+    is_step,
+    load_steps,
+    lock_run,
+    lock_step,
+    read_job,
+)
+from runlane.registry.runs.optional_steps import remove_step
 from runlane.registry.runs.service import mark_running
 from runlane.registry.runs.start import (
     RELAY_DELAY_S,
     StartRun,
     check_run_permission,
-    open_root_steps,
+    open_steps,
     write_run,
 )
 from runlane.scanning.tools import Category
@@ -103,6 +119,12 @@ ON CONFLICT (run_id, step_id, subject_id, ordinal, generation) DO NOTHING
 RETURNING id, retry_of
 """
 
+_COPY_STEPS: Final = """
+UPDATE run_steps s SET status = u.status, copied_from = u.copied_from, closed_at = clock_timestamp()
+FROM unnest($2::text[], $3::text[], $4::uuid[]) AS u (step_id, status, copied_from)
+WHERE s.run_id = $1 AND s.step_id = u.step_id
+"""
+
 _TAKES_RERUNS: Final = f"SELECT {takes_reruns_sql('s')} FROM run_steps s WHERE (run_id, step_id) = ($1, $2)"
 
 
@@ -130,8 +152,8 @@ async def rerun_job(
     If the job's step is still running and no dependent step has started, the copy joins that step. If an
     earlier copy there is still unfinished, it is returned and no new copy is made.
 
-    Otherwise the copy gets a new run. With `follow`, the new run also repeats the steps that depend on that
-    step. `into` reuses the run that this transaction made for another job of the step.
+    Otherwise a scan job's copy gets a new run, as `plan_job_rerun` describes. `into` reuses the run that this
+    transaction made for another job of the step.
 
     Set `merge_only` if the copy will not scan, but only merge the job's stored result. Checks such as rate
     limits are then skipped.
@@ -140,8 +162,8 @@ async def rerun_job(
         NotFound: `job.not_found`.
         Conflict: `job.not_final` if the job has not ended; `job.no_target` if its target or asset is gone;
             `run.imported` if the run was a file import; `step.closed` for a task, wait or approval whose
-            step has ended.
-        Forbidden: `run.intrusive`.
+            step has ended; `job.completed` for one that has completed.
+        Forbidden: `run.intrusive`, `run.tasks`.
         Invalid: As for `start_run`, if a new run is needed.
     """
     job = await read_job(conn, workspace_id, job_id)
@@ -173,6 +195,13 @@ async def rerun_job(
         newest = require_found(await conn.fetchrow(*query.to_sql(generations.limit(1))), "job", job_id)
         if newest["status"] not in JOBS.terminal:
             return RerunResult(run.id, newest["id"], is_new=False)
+        if not is_scan:
+            if newest["status"] == JobStatus.COMPLETED:  # It would have two effects for one approval or undo.
+                detail = (
+                    f"Job '{newest['id']}' has completed. When its run has ended, use `runlane run rerun`."
+                )
+                raise Conflict(detail, code="job.completed")
+            await _check_tasks(conn, run, [job.step_id], audit)
         if not merge_only:
             await check_run_permission(conn, run, audit)
         await commands.nudge_runs(conn, [run.id])
@@ -188,11 +217,7 @@ async def rerun_job(
         )
         result, options = RerunResult(into), CopyOptions(into, CAUSE)
     else:
-        definition = await _single_job_definition(conn, run, job.step_id, follow=follow)
-        result = await _copy_run(conn, run, definition, audit, merge_only=merge_only)
-        await admission.open_step(conn, result.run_id, job.step_id)
-        mark_admitted = update(run_steps).values(admitted_at=query.clock_timestamp(), jobs_total=1)
-        await query.execute(conn, mark_admitted.where(is_step(result.run_id, job.step_id)))
+        result = await _create_job_run(conn, run, job.step_id, audit, follow=follow, merge_only=merge_only)
         options = CopyOptions(result.run_id, CAUSE)
 
     copies = await copy_jobs(conn, [job_id], options)
@@ -220,7 +245,7 @@ async def rerun_jobs(
 
     If that step failed, the run also has the dependent steps, which the failure kept from running.
     The result leaves out the jobs that cannot be rerun, such as those of an import or of a deleted target,
-    and intrusive ones if the actor lacks the permission.
+    and those for which the actor lacks a permission.
     """
     step = select(run_steps.c.status).filter_by(run_id=jobs.c.run_id, step_id=jobs.c.step_id)
     statement = select(*jobs.c["id", "run_id", "step_id"]).filter_by(workspace_id=workspace_id)
@@ -250,67 +275,78 @@ async def rerun_run(
     from_step: str | None = None,
     failed: bool = False,
 ) -> RerunResult:
-    """Start a new run that repeats an earlier run.
-
-    With `from_step`, the new run repeats only that step, and with `failed` the failed and cancelled ones. It
-    adds the steps that depend on them, and every task, wait or approval above those that has not completed.
-    Its tasks get the earlier results of the other steps.
+    """Start a new run that repeats an ended run, or the steps of it that `plan_rerun` selects.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
-        Conflict: `run.open` if the run has not ended; `step.open` if the step has not ended; `run.no_target`
-            if there is no target to scan; `run.imported` if the run was a file import; `run.not_failed`.
+        Conflict: `run.open` if the run has not ended; `run.has_successor` if it failed or was cancelled and
+            has been rerun; `run.no_target` if there is no target to scan; `run.imported` if the run was a
+            file import; those of `plan_rerun`.
+        Forbidden: `run.intrusive`, `run.tasks`.
     """
-    run = await lock_run(conn, workspace_id, run_id)
+    run = await lock_run(conn, workspace_id, run_id)  # Concurrent requests see each other's successor.
     _refuse_import(run)
-    definition = replace(await read_definition(conn, workspace_id, run.definition), on=())
     if from_step is not None:
-        if (await lock_step(conn, run, from_step)).status not in STEPS.terminal:
-            raise Conflict(
-                f"Step '{from_step}' has not ended and cannot be rerun. Wait for it to end, or cancel it "
-                "first.",
-                code="step.open",
-            )
-    elif run.status not in RUNS.terminal:
+        await lock_step(conn, run, from_step)
+    if run.status not in RUNS.terminal:
         raise Conflict(
             f"Run '{run_id}' has not ended and cannot be rerun. Wait for it to end, or cancel it first.",
             code="run.open",
         )
-    rows = await query.fetch_records(conn, select(run_steps).filter_by(run_id=run_id))
-    if from_step or failed:
-        definition = definition.with_steps(_select_steps(definition, rows, from_step, failed=failed))
-        if not definition.steps:
-            detail = f"No step of run '{run_id}' failed or was cancelled. Rerun all of it, or from a step."
-            raise Conflict(detail, code="run.not_failed")
+    if run.successor_id:
+        detail = f"Run '{run_id}' has already been rerun. Follow or rerun its successor '{run.successor_id}'."
+        raise Conflict(detail, code="run.has_successor")
+    definition, steps = await _load_graph(conn, run)
+    repeated = plan_rerun(steps, from_step, failed=failed)
+    await _check_tasks(conn, run, [s.step_id for s in steps if s.task and s.step_id in repeated], audit)
     result = await _copy_run(conn, run, definition, audit)
-    scopes = {row["step_id"]: row["scope_as_of"] for row in rows}
-    await open_root_steps(conn, result.run_id, definition, scopes)
+    await _copy_steps(
+        conn, run, result.run_id, {s.step_id: s.status for s in steps if s.step_id not in repeated}
+    )
+    scopes = select(run_steps.c.step_id, run_steps.c.scope_as_of).filter_by(run_id=run_id)
+    earlier = {row[0]: row[1] for row in await query.fetch_records(conn, scopes)}
+    first = ready_steps(await load_steps(conn, result.run_id))
+    await open_steps(conn, result.run_id, {step.step_id: earlier.get(step.step_id) for step in first})
+    if run.status is not RunStatus.COMPLETED:
+        await query.execute(
+            conn, update(job_histories).filter_by(id=run_id).values(successor_id=result.run_id)
+        )
     subject, new_id = names.run_subject(run_id), str(result.run_id)
     entry = AuditEntry(AuditAction.RUN_RERUN, workspace_id, subject, new_id, run_id, from_step, value=new_id)
     await record_audit(conn, audit, entry)
     return result
 
 
-def _select_steps(
-    definition: Definition, rows: Sequence[Record], from_step: str | None, *, failed: bool
-) -> set[str]:
-    ended_badly = {
-        row["step_id"] for row in rows if row["status"] in (StepStatus.FAILED, StepStatus.CANCELLED)
-    }
-    # A rerun must not get past an approval that was refused, or do without a result.
-    required = {
-        row["step_id"]
-        for row in rows
-        if row["tool_id"] in WORKFLOW_TOOLS and row["status"] != StepStatus.COMPLETED
-    }
-    selected: set[str] = set()
-    added = {*([from_step] if from_step else ()), *(ended_badly if failed else ())}
-    while added:
-        selected |= added.union(*map(definition.dependents, added))
-        guarded = (step.step_id for step in definition.steps if step.condition is Condition.SUCCESS)
-        above = (definition.upstream(step_id) for step_id in selected.intersection(guarded))
-        added = (required & set().union(*above)) - selected
-    return selected
+async def _check_tasks(
+    conn: Connection, run: LockedRun, step_ids: Sequence[str], audit: AuditContext
+) -> None:
+    """Raise `run.tasks` unless the actor could start a new run with these steps."""
+    if step_ids and not audit.may_enqueue:
+        definition = await read_definition(conn, run.workspace_id, run.definition)
+        if not await is_saved_as(conn, run.workspace_id, run.definition_id, definition):
+            check_task_permission(step_ids, may_enqueue=False)
+
+
+async def _load_graph(conn: Connection, run: LockedRun) -> tuple[Definition, list[Step]]:
+    """Return a run's definition and all its steps. An optional one that it left out counts as completed."""
+    definition = replace(await read_definition(conn, run.workspace_id, run.definition), on=())
+    stored = {step.step_id: step for step in await load_steps(conn, run.id)}
+    return definition, [
+        replace(stored.get(s.step_id) or Step(s.step_id, s.tool_id, StepStatus.COMPLETED), needs=s.needs)
+        for s in definition.steps
+    ]
+
+
+async def _copy_steps(
+    conn: Connection, run: LockedRun, into: UUID, statuses: Mapping[str, StepStatus]
+) -> None:
+    """End the steps that the new run `into` does not repeat. Their jobs and results stay where they are."""
+    sources = {step.step_id: step.copied_from or run.id for step in await load_steps(conn, run.id)}
+    for step_id in statuses.keys() - sources.keys():
+        await remove_step(conn, run.workspace_id, into, step_id)
+    await conn.execute(
+        _COPY_STEPS, into, list(statuses), list(statuses.values()), list(map(sources.get, statuses))
+    )
 
 
 _LOCK_FAILED_MERGE: Final = """
@@ -411,20 +447,23 @@ def _refuse_import(run: LockedRun) -> None:
         raise Conflict(detail, code="run.imported")
 
 
-async def _single_job_definition(
-    conn: Connection, run: LockedRun, step_id: str, *, follow: bool
-) -> Definition:
-    definition = await read_definition(conn, run.workspace_id, run.definition)
-    dependents = set(definition.dependents(step_id) if follow else ())
-    for other in (step.step_id for step in definition.steps if not step.is_scan):
-        if other not in definition.upstream(step_id):  # An approval, for example, must not be left out.
-            dependents -= {other, *definition.dependents(other)}
+async def _create_job_run(
+    conn: Connection, run: LockedRun, step_id: str, audit: AuditContext, *, follow: bool, merge_only: bool
+) -> RerunResult:
+    """Create the run for the copy of one scan job. Its step waits only if an approval is asked again."""
+    definition, steps = await _load_graph(conn, run)
+    copied = plan_job_rerun(steps, step_id, follow=follow)
+    approvals = {step.step_id for step in steps if step.is_approval} - copied.keys()
+    if merge_only:  # Nothing is executed.
+        copied |= dict.fromkeys(approvals, StepStatus.COMPLETED)
+    result = await _copy_run(conn, run, definition, audit, merge_only=merge_only)
+    await _copy_steps(conn, run, result.run_id, copied)
+    if merge_only or not approvals:
+        await admission.open_step(conn, result.run_id, step_id)
     # A tolerance meant for many jobs would hide the failure of a single one.
-    steps = (
-        replace(step, tolerance=None, is_optional=False) if step.step_id == step_id else step
-        for step in definition.steps
-    )
-    return Definition(definition.name, tuple(steps)).with_steps({step_id, *dependents})
+    admit = update(run_steps).values(admitted_at=query.clock_timestamp(), jobs_total=1, tolerance=None)
+    await query.execute(conn, admit.where(is_step(result.run_id, step_id)))
+    return result
 
 
 async def _copy_run(
@@ -443,6 +482,8 @@ async def _copy_run(
         priority=list(Priority)[run.priority],
         kind=run.kind,
         created_by=audit.name,
+        definition_id=run.definition_id,
+        definition_version=run.definition_version,
         project_id=run.project_id,
         trigger=CAUSE,
         rerun_of=run.id,

@@ -29,6 +29,7 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
+from runlane.registry.lifecycle.step_graph import Condition
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanning.catalog import TOOLS
@@ -105,7 +106,7 @@ JOIN job_histories h ON h.id = o.run_id AND h.kind <> '{IMPORT_KIND}'
 WHERE o.workspace_id = $1 AND o.entry_id = $2 AND o.is_present
   AND coalesce(h.rescan_of, o.asset_id) = o.asset_id
   AND EXISTS (SELECT FROM run_steps s JOIN tools t ON t.id = s.tool_id
-              WHERE s.run_id = h.id AND $3 IN (t.id, t.category))
+              WHERE s.run_id = h.id AND s.copied_from IS NULL AND $3 IN (t.id, t.category))
 ORDER BY o.observed_at DESC LIMIT 1
 """
 
@@ -142,14 +143,16 @@ async def plan_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> S
     run = await _copy_scan(conn, asset, earlier)
     definition = run.definition
     kept = [step for step in definition.steps if _can_scan_alone(step, asset["value"])]
+    kept = [step for step in kept if step.condition is not Condition.FAILURE]
     steps = []
     for step in kept:
         needs, config = step.needs, dict(step.config)
         if not set(needs) <= {each.step_id for each in kept}:
-            needs = tuple(e.step_id for e in kept if step.step_id in definition.dependents(e.step_id))
+            needs = tuple(e.step_id for e in kept if e.step_id in definition.upstream(step.step_id))
         if scans_port_list(step.tool):
             config["ports"] = format_ports(sorted({*parse_ports(config.get("ports")), *asset["ports"]}))
-        steps.append(replace(step, needs=needs, config=config))
+        condition = step.condition if needs else Condition.SUCCESS
+        steps.append(replace(step, needs=needs, config=config, condition=condition))
     name = f"Rescan of {asset['value']}"
     return replace(run, definition=Definition("rescan", tuple(steps)), name=name, rescan_of=asset_id)
 
@@ -198,7 +201,9 @@ async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -
     for step in (known[each] for each in (*probes, tool_id)):
         config = {**step.config, "ports": str(port)} if scans_port_list(step.tool) else step.config
         needs = tuple(each.step_id for each in steps[-1:])
-        steps.append(replace(step, step_id=step.tool_name, needs=needs, config=config))
+        steps.append(
+            replace(step, step_id=step.tool_name, needs=needs, config=config, condition=Condition.SUCCESS)
+        )
     definition = Definition("retest", tuple(steps))
     with suppress(Invalid):  # A tool without this option runs all of its checks.
         no_urls = {"report_urls": False} if known[tool_id].config.get("report_urls") else {}

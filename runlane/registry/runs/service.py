@@ -39,10 +39,10 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
-from runlane.registry.lifecycle.step_graph import Step, StepCounts, decide_step_end
+from runlane.registry.lifecycle.step_graph import Condition, Step, StepCounts, decide_step_end
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
-from runlane.registry.runs.lookups import STEP_NEEDS, is_step
+from runlane.registry.runs.lookups import is_step, load_steps
 from runlane.registry.runs.optional_steps import remove_unavailable_steps
 
 
@@ -81,13 +81,6 @@ class _RunRow:
 
 _RUN_COLUMNS: Final = query.columns(job_histories, _RunRow)
 _SELECT_RUN: Final = select(*_RUN_COLUMNS).where(job_histories.c.id == bindparam("run_id"))
-_SELECT_STEPS: Final = (
-    select(
-        *query.columns(run_steps, Step, needs=STEP_NEEDS, is_admitted=run_steps.c.admitted_at.is_not(None))
-    )
-    .where(run_steps.c.run_id == bindparam("run_id"))
-    .order_by(run_steps.c.position)
-)
 
 _ADOPT = """
 WITH held AS (SELECT id FROM job_histories WHERE id = $1 FOR NO KEY UPDATE)
@@ -147,7 +140,7 @@ SELECT coalesce(
 """
 
 _LOCK_STEP = """
-SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.status, s.tolerance,
+SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.status, s.tolerance, s.is_cancelling, s.condition,
        s.admitted_at IS NOT NULL AS is_admitted
 FROM run_steps s JOIN job_histories h ON h.id = s.run_id
 WHERE s.run_id = $1 AND s.step_id = $2 AND h.closed_at IS NULL
@@ -241,12 +234,8 @@ async def pass_hosts_on(conn: Connection, run_id: UUID) -> tuple[host_flow.FlowR
     """Admit the hosts that are ready for their next steps. Also return the run's steps afterwards."""
     await admission.lock_admission(conn, run_id)
     await query.execute(conn, _SELECT_RUN.with_for_update(read=True), run_id=run_id)
-    result = await host_flow.pass_hosts_on(conn, run_id, await read_steps(conn, run_id))
-    return result, await read_steps(conn, run_id)
-
-
-async def read_steps(conn: Connection, run_id: UUID) -> list[Step]:
-    return await query.fetch_all(conn, _SELECT_STEPS, Step, run_id=run_id)
+    result = await host_flow.pass_hosts_on(conn, run_id, await load_steps(conn, run_id))
+    return result, await load_steps(conn, run_id)
 
 
 async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus:
@@ -254,7 +243,10 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
     row = await conn.fetchrow(_LOCK_STEP, run_id, step_id)
     if row is None:
         return StepStatus.CANCELLED
-    step = Step(step_id, row["tool_id"], StepStatus(row["status"]), (), row["tolerance"], row["is_admitted"])
+    fields = {name: row[name] for name in ("tolerance", "is_admitted", "is_cancelling")}
+    step = Step(
+        step_id, row["tool_id"], StepStatus(row["status"]), condition=Condition(row["condition"]), **fields
+    )
     if step.status is not StepStatus.RUNNING:
         return step.status
     counts = await query.fetch_one(conn, _COUNTS, StepCounts, run_id, step_id)
@@ -347,7 +339,7 @@ async def _get_run(conn: Connection, run_id: UUID) -> _RunRow:
 
 async def _read_state(conn: Connection, run_id: UUID, orphans: list[UUID], slow: list[UUID]) -> RunState:
     run = await _get_run(conn, run_id)
-    steps = await read_steps(conn, run_id)
+    steps = await load_steps(conn, run_id)
     is_closed = run.status in RUNS.terminal
     return RunState(run_id, run.workspace_id, run.status, is_closed, steps, orphans, slow)
 

@@ -240,7 +240,7 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
         Conflict: `run.too_many_open` if the workspace has too many unfinished runs.
     """
     run_id = await write_run(conn, request)
-    jobs = await open_root_steps(conn, run_id, request.definition, scopes={})
+    jobs = await open_steps(conn, run_id, {s.step_id: None for s in request.definition.steps if not s.needs})
     await enqueue_start(conn, request.workspace_id, run_id, delay_s=RELAY_DELAY_S)
     return StartedRun(run_id, jobs)
 
@@ -289,22 +289,19 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
     return run_id
 
 
-async def open_root_steps(
-    conn: Connection, run_id: UUID, definition: Definition, scopes: Mapping[str, datetime | None]
-) -> int:
-    """Start the steps of a run that depend on no other step, and return the number of jobs created.
+async def open_steps(conn: Connection, run_id: UUID, scopes: Mapping[str, datetime | None]) -> int:
+    """Start the first steps of a run, and return the number of jobs created.
 
     For a large run, only the first jobs are created here; the run's workflow creates the rest.
 
-    `scopes` maps step ids to optional cutoff times. A step with a cutoff scans only the hosts and services
-    that were already known at that time.
+    `scopes` maps the steps' ids to optional cutoff times. A step with a cutoff scans only the hosts and
+    services that were already known at that time.
     """
     jobs = 0
-    for step in definition.steps:
-        if not step.needs:
-            await admission.open_step(conn, run_id, step.step_id, scopes.get(step.step_id))
-            if jobs < MAX_INLINE_JOBS:
-                jobs += (await admission.admit_chunk(conn, run_id, step.step_id)).jobs
+    for step_id, scope_as_of in scopes.items():
+        await admission.open_step(conn, run_id, step_id, scope_as_of)
+        if jobs < MAX_INLINE_JOBS:
+            jobs += (await admission.admit_chunk(conn, run_id, step_id)).jobs
     return jobs
 
 

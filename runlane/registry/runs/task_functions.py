@@ -23,16 +23,11 @@ JOIN job_histories h ON h.id = j.run_id
 WHERE d.workspace_id = $1 AND d.item_id = $2
 """
 
-# A rerun leaves out steps, which the nearest run that it repeats then has.
 _STEPS: Final = """
-WITH RECURSIVE runs AS (
-  SELECT id, rerun_of, jobs_pruned_at FROM job_histories WHERE workspace_id = $1 AND id = $2
-  UNION ALL
-  SELECT h.id, h.rerun_of, h.jobs_pruned_at FROM runs JOIN job_histories h ON h.id = runs.rerun_of
-)
-SELECT s.run_id, s.step_id, s.status, s.task, s.for_each, runs.jobs_pruned_at IS NOT NULL AS is_pruned,
+SELECT h.id AS run_id, s.step_id, s.status, s.task, s.for_each, h.jobs_pruned_at IS NOT NULL AS is_pruned,
   ARRAY(SELECT needs FROM run_needs n WHERE n.run_id = s.run_id AND n.step_id = s.step_id) AS needs
-FROM runs JOIN run_steps s ON s.run_id = runs.id ORDER BY runs.id
+FROM run_steps s JOIN job_histories h ON h.id = coalesce(s.copied_from, s.run_id)
+WHERE s.workspace_id = $1 AND s.run_id = $2
 """
 
 # A page ends with a whole subject. Only scan steps, whose jobs have no value, have several jobs for one.
@@ -65,10 +60,7 @@ async def _load(conn: Connection, context: CallContext) -> tuple[Record, dict[st
         raise Invalid(detail, code="step.none")
     rows = await conn.fetch(_STEPS, context.workspace_id, job["run_id"])
     steps = {row["step_id"]: row for row in rows}
-    needs: dict[str, list[str]] = {step_id: [] for step_id in steps}
-    for row in rows:
-        needs[row["step_id"]] += row["needs"]
-    upstream = sorted(find_upstream(needs, job["step_id"]))
+    upstream = sorted(find_upstream({row["step_id"]: row["needs"] for row in rows}, job["step_id"]))
     return job, {each: steps[each] for each in upstream if steps[each]["status"] in STEPS.terminal}
 
 

@@ -77,6 +77,18 @@ EXAMPLES = (
         | dict.fromkeys(("large", "review", "refund_reviewed"), "skipped"),
         input={"amount": 40},
     ),
+    Example(
+        "saga",
+        "failed",
+        {
+            "flight": "flight to Venice",
+            "hotel": "hotel in Venice",
+            "car": "failed",
+            "cancel_hotel": "Cancelled the hotel in Venice",
+            "cancel_flight": "Cancelled the flight to Venice",
+        },
+        input={"city": "Venice"},
+    ),
 )
 
 

@@ -13,13 +13,16 @@ from tests.chaos.step_tasks import HOSTS
 FIRST_ID, RERUN_ID = uuid4(), uuid4()
 SCENARIOS = {FIRST_ID: Scenario("task fails", "approve", "failed", "last"), RERUN_ID: RERUN}
 SEEN = {"first": ["first"], "each": list(HOSTS)}
+SAGA = [Commit(name, None, name, {}) for name in ("flight", "hotel", "undo_hotel", "undo_flight")]
 COMMITS = [
     Commit("first", None, "first", {}),
+    *SAGA,
     *(Commit("each", host, host, {"first": ["first"]}) for host in HOSTS),
     Commit("alert", None, "alert", SEEN),
     Commit("unlock", None, "unlock", SEEN),
 ]
 RERUN_COMMITS = [Commit("last", None, "last", SEEN), Commit("unlock", None, "u", SEEN | {"last": ["last"]})]
+RERUN_COMMITS += SAGA[:2]
 
 
 def jobs_of(commits: list[Commit]) -> list[TaskJob]:
@@ -47,12 +50,15 @@ def test_missing_run_is_reported() -> None:
     ("changes", "words"),
     [
         ({"status": "completed"}, "ended as completed"),
+        ({"commits": [each for each in COMMITS if each != SAGA[2]]}, "the saga has committed"),
+        ({"commits": [*COMMITS, SAGA[3]]}, "the saga has committed"),
+        ({"commits": [*COMMITS[:3], SAGA[3], SAGA[2], *COMMITS[5:]]}, "the saga has committed"),
         ({"commits": COMMITS[1:]}, "has committed []"),
         ({"commits": [COMMITS[0], *COMMITS]}, "has committed ['first', 'first']"),
         ({"commits": [*COMMITS, RERUN_COMMITS[0]]}, "has committed ['last']"),
         ({"jobs": [replace(JOBS[0], result="superseded"), *JOBS[1:]]}, "has committed ['first']"),
-        ({"jobs": [JOBS[0], *JOBS[2:]]}, "each completed with the jobs"),
-        ({"jobs": [JOBS[1], *JOBS]}, "each completed with the jobs"),
+        ({"jobs": [*JOBS[:5], *JOBS[6:]]}, "each completed with the jobs"),
+        ({"jobs": [JOBS[5], *JOBS]}, "each completed with the jobs"),
         ({"commits": [*COMMITS[:-1], replace(COMMITS[-1], seen={"first": ["first"]})]}, "should have seen"),
         ({"steps": STEPS | {"unlock": "skipped"}}, "unlock must complete 1 times"),
         ({"commits": [*COMMITS, COMMITS[-1]]}, "unlock must complete 1 times"),

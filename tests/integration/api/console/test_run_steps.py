@@ -70,10 +70,11 @@ async def test_member_starts_refuses_reruns_and_approves_a_release(
             assert "Ship <b>it</b>?" in text_of(overview)
             assert "cannot continue" not in text_of(overview)
             assert (f"{path}/steps/gate/approve" in links_of(overview)) == (client is console)
-            assert inbox.count("Step gate needs approval: release") == (client is console)
+            assert inbox.count("Step gate needs approval: release, started by bo") == (client is console)
 
         refusal = await console.open(f"{path}/steps/gate/refuse")
-        assert "Ship <b>it</b>?" in text_of(refusal)
+        for expected in ("Ship <b>it</b>?", "Started by bo", '"version": "1.4"'):
+            assert expected in text_of(refusal)
         await console.submit(refusal, {"reason": "Friday"})
         await runs.finish(run_id)
         await run_lanes(api)
@@ -91,7 +92,9 @@ async def test_member_starts_refuses_reruns_and_approves_a_release(
         await console.submit(f"/runs/{rerun}/steps/deploy/cancel")
         await console.submit(f"/runs/{rerun}/steps/gate/approve", {"reason": "Monday"})
         ended = {"gate": "completed", "deploy": "cancelled", "announce": "skipped", "unlock": "completed"}
-        assert await runs.finish(rerun) == ("cancelled", ended)
+        assert await runs.finish(rerun) == ("cancelled", ended | {"build": "completed"})
+        assert f"{path}/rerun-failed" not in links_of(await console.open(path))
+        assert "Copied" in text_of(await console.open(f"/runs/{rerun}"), ".graph text")
         assert f"Approved by {MEMBER}: Monday" in text_of(await console.open(f"/runs/{rerun}"))
 
 

@@ -107,7 +107,7 @@ async def test_invalid_actions_return_stable_error_codes(api: ApiHarness, caller
     assert_problem(await caller.http.post(f"/v1/jobs/{started.job}/rerun"), 409, "job.not_final")
     assert_problem(await caller.http.post(f"/v1/runs/{started.run}/rerun"), 409, "run.open")
     response = await caller.http.post(f"/v1/runs/{started.run}/rerun", json={"from_step": "a"})
-    assert_problem(response, 409, "step.open")
+    assert_problem(response, 409, "run.open")
     response = await caller.http.post(f"/v1/runs/{started.run}/rerun", json={"from_step": "nothing"})
     assert_problem(response, 404, "step.not_found")
     assert_problem(await caller.http.post(f"{step}/nothing/cancel"), 404, "step.not_found")
@@ -193,30 +193,27 @@ async def test_job_rerun_needs_a_new_run_only_if_its_step_ended(
     run = (await caller.http.get(f"/v1/runs/{separate.json()['run_id']}")).json()
     assert (run["rerun_of"], run["trigger"], run["jobs"]) == (started.run, "rerun", {"pending": 1})
     assert [(s["step_id"], s["status"], s["needs"]) for s in run["steps"]] == [
-        ("a", "running", []), ("b", "waiting", ["a"]), ("c", "waiting", ["b"]),
+        ("a", "running", []), ("b", "waiting", ["a"]), ("c", "waiting", ["b"]), ("side", "skipped", []),
     ]  # fmt: skip
     assert await pool.fetchval("SELECT count(*) FROM commands WHERE kind = 'start_run'") == 2
     assert await audited_actions(pool) == ["job.rerun", "job.rerun"]
 
 
-async def test_rerun_from_a_step_keeps_its_scope(api: ApiHarness, caller: Caller, pool: Pool) -> None:
+async def test_rerun_repeats_the_unfinished_steps_above_in_their_scope(
+    api: ApiHarness, caller: Caller, pool: Pool
+) -> None:
     started = await start(api, caller)
     await caller.http.post(f"/v1/runs/{started.run}/cancel")
     scope = await pool.fetchval("SELECT scope_as_of FROM run_steps WHERE step_id = 'a'")
 
-    part = (await caller.http.post(f"/v1/runs/{started.run}/rerun", json={"from_step": "b"})).json()
-    whole = (await caller.http.post(f"/v1/runs/{started.run}/rerun")).json()
+    again = (await caller.http.post(f"/v1/runs/{started.run}/rerun", json={"from_step": "b"})).json()
 
-    steps = await pool.fetch(
-        "SELECT step_id, status, scope_as_of FROM run_steps WHERE run_id = $1 ORDER BY position",
-        UUID(part["run_id"]),
-    )
-    assert [(row["step_id"], row["status"]) for row in steps] == [("b", "running"), ("c", "waiting")]
-    assert steps[0]["scope_as_of"] > scope  # The original step never opened.
-    of_whole = "SELECT scope_as_of FROM run_steps WHERE run_id = $1 AND step_id = 'a'"
-    assert await pool.fetchval(of_whole, UUID(whole["run_id"])) == scope
-    assert (await caller.http.get(f"/v1/runs/{whole['run_id']}")).json()["jobs"] == {"pending": 2}
-    assert await audited_actions(pool) == ["run.cancel", "run.rerun", "run.rerun"]
+    steps = "SELECT step_id, status, scope_as_of FROM run_steps WHERE run_id = $1 ORDER BY position"
+    assert list(map(tuple, await pool.fetch(steps, again["run_id"]))) == [
+        ("a", "running", scope), ("b", "waiting", None), ("c", "waiting", None), ("side", "cancelled", None),
+    ]  # fmt: skip
+    assert (await caller.http.get(f"/v1/runs/{again['run_id']}")).json()["jobs"] == {"pending": 1}
+    assert await audited_actions(pool) == ["run.cancel", "run.rerun"]
 
 
 async def test_active_pauses_are_listed_with_author_and_reason(

@@ -183,7 +183,6 @@ async def test_refusal_runs_only_the_clean_up_and_no_rerun_gets_past_it(runs: Ru
 
         second = (await runs.post(f"runs/{first}/rerun", from_step="ship"))["run_id"]
         await runs.post(f"runs/{second}/steps/gate/approve")
-        del ended["build"]
         assert await runs.finish(second) == ("completed", ended | {"alert": "skipped"})
 
     assert (await runs.results(first))["gate"] == {"approved": False, "by": "test", "reason": "Not today"}
@@ -272,7 +271,10 @@ async def test_real_tasks_read_their_run_also_in_a_rerun_and_stop_with_it(
     assert (await runs.results(cancelled))["after"] == ["stopped\n", {"block": "cancelled"}]
     failure, rating = results["report"].pop("rated")
     assert ("No owner for bad.lab.test." in failure, rating) == (True, "weak on a.lab.test for shop")
+    assert results.pop("first") == [1.5, "x"]
     assert results == {
+        "side": None,
+        "rate": None,
         "report": {
             "input": {"team": "shop"},
             "upstream": {"first": "completed", "rate": "completed"},
@@ -281,5 +283,5 @@ async def test_real_tasks_read_their_run_also_in_a_rerun_and_stop_with_it(
             "all": ["a.lab.test", "bad.lab.test", "c.other.test"],
             "hosts": 3,
             "refusals": ["step.no_result", "step.not_needed", "filter.invalid"],
-        }
+        },
     }

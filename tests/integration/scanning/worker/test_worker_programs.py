@@ -174,7 +174,9 @@ async def test_definition_with_all_programs_finds_and_resolves_findings(
 
         replies |= {"/fixed": Reply(status=404), "/flaky": b""}
         install(programs, templates=[*templates, tls | {"port": 9100}])  # The proxy now blocks it.
-        after = [await scan(definition.with_steps({"ports", "http", "httpx", "nuclei"})) for _ in range(2)]
+        kept = {"ports", "http", "httpx", "nuclei"}
+        steps = [replace(s, needs=tuple(kept & {*s.needs})) for s in definition.steps if s.step_id in kept]
+        after = [await scan(replace(definition, steps=tuple(steps))) for _ in range(2)]
 
     assert before == dict.fromkeys(("fixed", "kept", "flaky", "tls"), "open")
     assert after == [before, before | {"fixed": "resolved"}]

@@ -78,17 +78,36 @@ def test_hostile_sources_are_refused(source: bytes | str) -> None:
     definition_errors(source)
 
 
-def test_subgraph_keeps_only_its_internal_dependencies() -> None:
-    definition = BUILTIN["builtin_only"]
+def test_undo_step_needs_its_target_and_is_stored_as_written() -> None:
+    jobs = {"book": {"run": "task:book"}, "refund": {"run": "task:refund", "undoes": "book"}}
 
-    dependents = definition.dependents("ports")
-    part = definition.with_steps({"ports", *dependents})
+    definition = parse_definition({"name": "trip", "jobs": jobs})
 
-    assert dependents == {"http", "findings", "service_checks"}
-    assert [(step.step_id, step.needs) for step in part.steps] == [
-        ("ports", ()), ("http", ("ports",)), ("findings", ("http",)), ("service_checks", ("ports",)),
-    ]  # fmt: skip
-    assert parse_definition(part.as_json()) == part
+    assert (definition.steps[1].needs, definition.steps[1].condition) == (("book",), "undo")
+    assert parse_definition(definition.as_json()) == definition
+
+
+@pytest.mark.parametrize(
+    ("step", "field", "words"),
+    [
+        ({"undoes": "nothing"}, ".undoes", "'nothing'"),
+        ({"undoes": ""}, ".undoes", "''"),
+        ({"undoes": "x"}, ".undoes", "'x'"),
+        ({"undoes": "gate"}, ".undoes", "name a task step"),
+        ({"undoes": "refund"}, ".undoes", "without `undoes`"),
+        ({"undoes": "pay"}, ".undoes", "several"),
+        ({"undoes": "book", "run": "portprobe"}, ".run", "Only a task"),
+        ({"undoes": "book", "needs": ["pay"]}, "", "takes no `needs`"),
+        ({"needs": ["refund"], "if": "always"}, ".needs", "runs last"),
+        ({"for_each": "refund"}, ".for_each", "runs last"),
+        ({"undoes": "book", "for_each": "pay"}, "", "Use 'book'"),
+    ],
+)
+def test_invalid_undo_is_refused(step: dict[str, object], field: str, words: str) -> None:
+    task = {"run": "task:any"}
+    jobs = {"book": task, "pay": task, "gate": {"run": "approval"}, "refund": task | {"undoes": "pay"}}
+
+    assert words in definition_errors({"name": "t", "jobs": jobs | {"x": task | step}})[f"jobs.x{field}"]
 
 
 def test_step_override_takes_precedence_over_wildcard() -> None:

@@ -1,10 +1,21 @@
 """Properties of the step graph over any graph and any states."""
 
-from hypothesis import given
+import asyncio
+from random import Random
+
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runlane.registry.lifecycle.states import STEPS, RunVerb, StepStatus, StepVerb
 from runlane.registry.lifecycle.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
+from tests.support.registry.step_cases import Case, ModelEngine
+
+
+@settings(max_examples=300, deadline=None)
+@given(st.randoms(use_true_random=True))
+def test_run_means_the_same_when_it_fails_is_cancelled_or_is_rerun(rng: Random) -> None:
+    """`Case` asserts the properties after each event."""
+    asyncio.run(Case(rng, has_partial_results=True).play(ModelEngine()))
 
 
 @st.composite
