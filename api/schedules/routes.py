@@ -4,13 +4,13 @@ from dataclasses import replace
 from typing import Annotated
 from uuid import UUID
 
-from fastapi import Path, Response
+from fastapi import Path, Query, Response
 
 from api.dependencies import Access, IdempotencyKey, Paging, ReadRuns, WriteRuns, idempotent_request
 from api.etags import IfMatch, etag, parse_if_match
 from api.problems import problems
 from api.routers import create_router
-from api.schedules.schemas import NewSchedule, Schedule, ScheduleUpdate
+from api.schedules.schemas import NewSchedule, Schedule, ScheduleQuery, ScheduleUpdate
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.core.read_models import from_json, to_json
@@ -46,9 +46,9 @@ async def create_schedule(
 
 
 @router.get("/schedules")
-async def list_schedules(access: ReadRuns, query: Paging) -> PageOf[Schedule]:
-    """List schedules. Sort by `created_at` or `name`."""
-    page = await schedules.list_schedules(access.conn, access.workspace_id, query.page)
+async def list_schedules(access: ReadRuns, query: Annotated[ScheduleQuery, Query()]) -> PageOf[Schedule]:
+    """List schedules, or those that select a host of a scope. Sort by `created_at` or `name`."""
+    page = await schedules.list_schedules(access.conn, access.workspace_id, query.page, query.scope)
     return PageOf[Schedule](items=[await _to_response(access, row) for row in page.items], next=page.next)
 
 

@@ -6,6 +6,7 @@ from uuid import UUID
 
 from pydantic import Field, StringConstraints
 
+from api.dependencies import PageQuery
 from api.runs.schemas import ByChange, Exclusions, MaxAgeDays, NewRun, RunOptions, RunRate
 from api.schemas import (
     DefinitionRef,
@@ -15,6 +16,7 @@ from api.schemas import (
     ResponseModel,
     RunInput,
     ScopeField,
+    ScopeParams,
     StepOptions,
     Timestamp,
 )
@@ -60,6 +62,10 @@ CatchUpSeconds = Annotated[
 
 _RUN_FIELDS: Final = set(NewRun.model_fields) - {"name"}
 """The fields of the run template. All others except `name` define the timing."""
+
+
+class ScheduleQuery(ScopeParams, PageQuery):
+    """Filters for listing schedules."""
 
 
 class NewSchedule(RunOptions):

@@ -9,7 +9,7 @@ from fastapi import Path, Query
 from api.dependencies import PlatformAdmin, ReadInventory
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import Items
+from api.schemas import Items, ScopeParams
 from api.statistics.schemas import (
     LastRun,
     OpenFindings,
@@ -23,7 +23,7 @@ from runlane.core.errors import NotFound
 from runlane.inventory.statistics import daily, progress, summaries
 from runlane.inventory.statistics.daily import StatisticPoint
 from runlane.inventory.statistics.model import select_metrics
-from runlane.reports.statistics import count_series
+from runlane.reports.statistics import count_series, count_summary
 
 router = create_router("statistics")
 
@@ -50,16 +50,21 @@ async def get_progress(access: ReadInventory, query: Annotated[ProgressQuery, Qu
     return await progress.read_progress(access.conn, access.workspace_id, filters, query.days)
 
 
-@router.get("/workspace/summary")
-async def get_workspace_summary(access: ReadInventory) -> WorkspaceSummary:
-    """Get the workspace's counts of current hosts, open findings and today's jobs by outcome."""
-    row = await summaries.get_workspace_summary(access.conn, access.workspace_id)
-    metrics = select_metrics(["jobs"])
-    today = (
-        {}
-        if access.principal.is_limited
-        else await daily.read_today(access.conn, access.workspace_id, metrics)
-    )
+@router.get("/workspace/summary", responses=problems(NotFound))
+async def get_workspace_summary(
+    access: ReadInventory, query: Annotated[ScopeParams, Query()]
+) -> WorkspaceSummary:
+    """Get the counts of current hosts, open findings and today's jobs, of the workspace or of a scope."""
+    if query.scope or access.principal.is_limited:
+        row = await count_summary(access.conn, access.workspace_id, query.scope)
+    else:
+        row = await summaries.get_workspace_summary(access.conn, access.workspace_id)
+    today = {}
+    if not access.principal.is_limited:
+        points = await get_statistics(access, StatisticQuery(**dict(query), metric=["jobs"], days=1))
+        today = dict.fromkeys(select_metrics(["jobs"]), 0) | {
+            each.metric: each.value for each in points.items
+        }
     return WorkspaceSummary(**asdict(row), findings=OpenFindings.model_validate(row), today=today)
 
 

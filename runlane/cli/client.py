@@ -208,7 +208,7 @@ def _command_error(error: ApiError) -> CommandError:
     if error.status is None:
         return CommandError(error.detail, ExitCode.UNREACHABLE, hint="runlane doctor")
     exit_code = exit_code_of_status(error.status)
-    if error.code in ("request.invalid", "integration.config") and error.fields:
+    if error.code in ("request.invalid", "integration.config", "project.rules") and error.fields:
         lines = dict.fromkeys(describe_invalid(*each) for each in error.fields.items())
         return CommandError("\n".join(lines), exit_code, cause=Cause(error.code, error.request_id))
     cause = Cause(error.code, error.request_id, error.fields)

@@ -37,6 +37,17 @@ async def limit_to_projects(conn: Connection, project_ids: Collection[UUID] | No
         _limited.reset(token)
 
 
+@asynccontextmanager
+async def read_as_team(conn: Connection, project_ids: Collection[UUID] | None) -> AsyncIterator[None]:
+    """Apply `limit_to_projects` to one block, unless there is a limit already or no project is given."""
+    if is_limited(conn) or not project_ids:
+        yield
+        return
+    async with conn.transaction(), limit_to_projects(conn, project_ids):
+        yield
+        await conn.execute(_LIFT)
+
+
 def is_limited(conn: Connection | None = None) -> bool:
     """Return whether a connection, or else any of the current task, is limited to projects."""
     return _limited.get() is conn if conn else _limited.get() is not None

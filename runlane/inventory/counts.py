@@ -3,15 +3,17 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.lookups import AS_LOOKUP
+from runlane.db.tables import vulnerabilities
 from runlane.inventory.locations import finding_sql, of_host_sql
-from runlane.inventory.triage import IS_OPEN, counted_sql
+from runlane.inventory.machines import Machine, Risk, load_hosts, rank_machines
+from runlane.inventory.queries import InventoryFilter, select_findings
+from runlane.inventory.triage import OPEN_STATUSES, counted_sql, is_counted
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_COUNTED: Final = 1_000
@@ -21,16 +23,10 @@ Counts: TypeAlias = defaultdict[UUID, dict[str, int]]
 """For each id, the number of findings by severity."""
 
 
-@dataclass(frozen=True, slots=True)
-class HostName:
-    id: UUID
-    value: str
-
-
 _OPEN: Final = f"""
 SELECT owner_id, v.effective_severity, count(DISTINCT v.id)
-FROM unnest($ids::uuid[]) AS a (id), {of_host_sql("$workspace_id", "a.id")} l, {finding_sql("l")} v,
-     unnest(ARRAY[a.id, nullif(l.service_id, a.id)]) AS owner_id
+FROM unnest($ids::uuid[], $keys::uuid[]) AS a (id, key), {of_host_sql("$workspace_id", "a.id")} l,
+  {finding_sql("l")} v, unnest(ARRAY[a.key, nullif(l.service_id, a.id)]) AS owner_id
 WHERE owner_id IS NOT NULL AND l.status = 'open' AND {counted_sql("v")} GROUP BY 1, 2
 """
 
@@ -48,21 +44,6 @@ JOIN vulnerabilities v ON v.workspace_id = $workspace_id AND v.id = o.entry_id A
 WHERE o.workspace_id = $workspace_id AND o.run_id = $run_id AND o.severity IS NOT NULL GROUP BY 1, 2
 """
 
-# In a join, the planner expects a single target to leave one host, and pairs each with each finding.
-_WORST: Final = f"""
-SELECT id, value FROM (
-  SELECT a.id, a.value, v.severity_rank, {counted_sql("v")} AS is_counted FROM vulnerabilities v
-  CROSS JOIN LATERAL (
-    SELECT DISTINCT asset_id FROM finding_locations WHERE finding_id = v.id AND status = 'open') l
-  JOIN assets a ON a.workspace_id = $1 AND a.id = l.asset_id
-  WHERE v.workspace_id = $1 AND v.{IS_OPEN} AND NOT EXISTS (
-    SELECT FROM targets t WHERE t.workspace_id = $1 AND t.id = a.target_id AND t.deleted_at IS NOT NULL
-    {AS_LOOKUP})
-  ORDER BY v.risk DESC, v.id DESC LIMIT {MAX_COUNTED}) worst
-WHERE is_counted
-GROUP BY id, value ORDER BY array_agg(severity_rank ORDER BY severity_rank DESC) DESC, value LIMIT $2
-"""
-
 _PORTS: Final = """
 SELECT a.id, ARRAY(
   SELECT DISTINCT port FROM asset_services
@@ -73,7 +54,7 @@ FROM unnest($2::uuid[]) AS a (id)
 
 async def count_open(conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID]) -> Counts:
     """Count the open findings of assets, both by asset id and by the id of each of their services."""
-    return await _fetch(conn, _OPEN, workspace_id=workspace_id, ids=list(set(asset_ids)))
+    return await _fetch(conn, _OPEN, workspace_id=workspace_id, ids=asset_ids, keys=asset_ids)
 
 
 async def count_seen(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> Counts:
@@ -86,9 +67,16 @@ async def count_new(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[
     return (await _fetch(conn, _NEW, workspace_id=workspace_id, run_id=run_id))[run_id]
 
 
-async def list_worst_hosts(conn: Connection, workspace_id: UUID, limit: int) -> list[HostName]:
-    """Rank hosts by critical findings, then high ones and so on, among the `MAX_COUNTED` riskiest."""
-    return await query.fetch_all(conn, _WORST, HostName, workspace_id, limit)
+async def list_worst_machines(conn: Connection, workspace_id: UUID, limit: int) -> list[Machine]:
+    """Rank machines by the `MAX_COUNTED` riskiest open findings. Their `severities` count all of theirs."""
+    v, filters = vulnerabilities.c, InventoryFilter(status=OPEN_STATUSES)
+    riskiest = select_findings(workspace_id, filters, v.id, v.effective_severity, v.is_exploited)
+    riskiest = riskiest.where(is_counted(vulnerabilities)).order_by(v.risk.desc(), v.id.desc())
+    risks = {key: Risk(*risk) for key, *risk in await query.fetch_records(conn, riskiest.limit(MAX_COUNTED))}
+    worst = rank_machines(await load_hosts(conn, workspace_id, risks, 5 * MAX_COUNTED), risks)[:limit]
+    pairs = [(key, each.host_ids[0]) for each in worst for key in each.host_ids]
+    totals = await _fetch(conn, _OPEN, workspace_id=workspace_id, **query.arrays(pairs, "ids", "keys"))
+    return [replace(each, severities=totals[each.host_ids[0]]) for each in worst]
 
 
 async def get_open_ports(

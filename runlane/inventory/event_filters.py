@@ -12,12 +12,12 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bridge.bus.queries import EventPage, EventSearch, list_events
-from runlane.bridge.events import LEAVES
+from runlane.bridge.events import LEAVES, Severity
 from runlane.bridge.events.digests import get_severity
 from runlane.bridge.events.filters import EventFacts, check_filter, list_types, matches
 from runlane.core.errors import Invalid, Refused
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, encode_json
 from runlane.db.containment import contained_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.pagination import PageRequest
@@ -38,7 +38,8 @@ def _referenced_sql(table: str, alias: str, field: str) -> str:
 
 # A reference stands for hosts or, with `is_tree`, also for all below them.
 # Project rules are evaluated here too, because the projects lane may not have seen a new host yet, or may
-# already have removed one that has gone.
+# already have removed one that has gone. Each row has a reference and what contains it: the ID of a project,
+# or the position in `$scopes`, which have no projects. So fifty teams cost one query, like one.
 _REFERENCES_IN_SCOPE: Final = f"""
 WITH refs AS (SELECT * FROM unnest($fields::text[], $ids::uuid[]) AS r (field, id)
 ), runs AS (SELECT x.id, x.project_id FROM refs r {_referenced_sql("job_histories", "x", "run_id")}
@@ -50,7 +51,8 @@ WITH refs AS (SELECT * FROM unnest($fields::text[], $ids::uuid[]) AS r (field, i
   UNION ALL  -- The hosts of a finding.
   SELECT r.id, a.network_id, a.value, false, a.addresses
   FROM refs r {_referenced_sql("vulnerabilities", "x", "vulnerability_id")},
-    LATERAL (SELECT x.asset_id UNION SELECT asset_id FROM finding_locations WHERE finding_id = x.id) l,
+    LATERAL (SELECT x.asset_id UNION SELECT asset_id FROM finding_locations
+             WHERE finding_id = x.id AND runlane_location_applies(status, x.status)) l,
     {lookup_sql("assets", "id = l.asset_id")} a
   UNION ALL  -- The host of a service.
   SELECT r.id, a.network_id, a.value, false, a.addresses
@@ -89,25 +91,31 @@ WITH refs AS (SELECT * FROM unnest($fields::text[], $ids::uuid[]) AS r (field, i
   FROM places p
   CROSS JOIN LATERAL (SELECT runlane_path(p.network_id, p.value) COLLATE "C" AS path {AS_LOOKUP}) at
   LEFT JOIN {lookup_sql("assets", "workspace_id = $workspace_id AND path = at.path")} a ON true
+), scopes AS (
+  SELECT (number - 1)::text AS key, scope
+  FROM unnest($scopes::text[]::jsonb[]) WITH ORDINALITY s (scope, number) WHERE scope <> '{{}}'
 ), {match_rules_sql("hosts a", "cardinality($project_ids::uuid[]) > 0")}
-SELECT ref FROM hosts h
-WHERE runlane_in_scope($scope, $workspace_id, network_id, value) OR id IN (SELECT asset_id FROM matched)
-OR is_tree AND (
+SELECT ref::text, key FROM hosts h, scopes
+WHERE runlane_in_scope(scope, $workspace_id, network_id, value) OR is_tree AND (
   EXISTS (SELECT FROM {contained_sql("h", "targets")} t
-          WHERE $scope -> 'targets' ? t.id::text OR $scope -> 'tags' ?| t.tags)
-  OR $scope ? 'tags' AND EXISTS (
+          WHERE scope -> 'targets' ? t.id::text OR scope -> 'tags' ?| t.tags)
+  OR scope ? 'tags' AND EXISTS (
     SELECT FROM assets a
     WHERE a.workspace_id = $workspace_id AND a.tags <> '{{}}' AND a.path ^@ h.path
-      AND $scope -> 'tags' ?| a.tags)
-  OR EXISTS (SELECT FROM jsonb_array_elements_text($scope -> 'hosts') entry
-             WHERE runlane_path(h.network_id, ltrim(entry, '*.')) ^@ h.path)
-  OR cardinality($project_ids) > 0 AND EXISTS (
-    SELECT FROM {contained_sql("h")} a,
-      {lookup_sql("project_assets", "project_id = ANY($project_ids) AND asset_id = a.id")} m))
-UNION SELECT id FROM runs WHERE project_id = ANY($project_ids)
-UNION SELECT id FROM scheduled WHERE scope -> 'projects' ?| $project_ids::text[]
-UNION SELECT r.id FROM refs r {_referenced_sql("targets", "x", "target_id")}
-  WHERE $scope -> 'tags' ?| x.tags
+      AND scope -> 'tags' ?| a.tags)
+  OR EXISTS (SELECT FROM jsonb_array_elements_text(scope -> 'hosts') entry
+             WHERE runlane_path(h.network_id, ltrim(entry, '*.')) ^@ h.path))
+UNION SELECT r.id::text, key FROM scopes, refs r {_referenced_sql("targets", "x", "target_id")}
+  WHERE scope -> 'tags' ?| x.tags
+UNION SELECT ref::text, project_id::text FROM hosts h JOIN matched m ON m.asset_id = h.id
+UNION SELECT ref::text, project_id::text
+  FROM hosts h, {lookup_sql("project_assets", "workspace_id = h.workspace_id AND asset_id = h.id")} m
+UNION SELECT ref::text, project_id::text FROM hosts h, LATERAL (
+  SELECT DISTINCT project_id FROM {contained_sql("h")} a,
+    {lookup_sql("project_assets", "workspace_id = a.workspace_id AND asset_id = a.id")} m
+  WHERE h.is_tree AND cardinality($project_ids) > 0) m
+UNION SELECT id::text, project_id::text FROM runs
+UNION SELECT id::text, jsonb_array_elements_text(scope -> 'projects') FROM scheduled
 """
 
 
@@ -139,6 +147,14 @@ async def select_events(
     return [event for event in own if matches(event_filter, event)]
 
 
+async def select_ids(
+    conn: Connection, workspace_id: UUID, scope: Scope, field: str, ids: Iterable[object]
+) -> set[object]:
+    """Return those of `ids` that are in a resolved scope. `field`, such as `asset_id`, says what they are."""
+    events = [EventFacts(workspace_id, "", Severity.INFO, data={field: key}) for key in ids]
+    return {e.data[field] for e in await select_events(conn, workspace_id, EventFilter(scope=scope), events)}
+
+
 async def locate_events(
     conn: Connection,
     workspace_id: UUID,
@@ -151,24 +167,38 @@ async def locate_events(
 
     With `has_names`, the scopes are not resolved yet. Names that this workspace lacks then match nothing.
     """
-    candidates: dict[Scope, set[EventFacts]] = defaultdict(set)
-    for each in filters:
-        if each.scope:
-            own = (event for event in events if event.workspace_id == workspace_id)
-            candidates[each.scope].update(event for event in own if matches(each, event, ignore_scope=True))
-    for scope, found in candidates.items():
-        references = {each for event in found for each in event.references}
-        if not references:
-            continue
-        if not (resolved := await _resolve_known(conn, workspace_id, scope) if has_names else scope):
-            continue
-        params = {"workspace_id": workspace_id, "scope": resolved.as_json(), "project_ids": resolved.projects}
-        arrays = query.arrays(references, "fields", "ids")
-        rows = await query.fetch_records(conn, _REFERENCES_IN_SCOPE, **params, **arrays)
-        inside = {*(str(row[0]) for row in rows), *resolved.targets, *resolved.projects}
+    scopes = {each.scope: each.scope for each in filters if each.scope}
+    if has_names:
+        scopes = {scope: await _resolve_known(conn, workspace_id, scope) for scope in scopes}
+    conditions = {(each.types, each.min_severity): each for each in filters if each.scope}.values()
+    by_reference: dict[tuple[str, str], list[EventFacts]] = defaultdict(list)
+    for event in events:
+        if event.workspace_id == workspace_id and any(
+            matches(e, event, ignore_scope=True) for e in conditions
+        ):
+            for reference in event.references:
+                by_reference[reference].append(event)
+    if not by_reference:
+        return
+    by_key: dict[str, list[Scope]] = defaultdict(list)
+    for number, (scope, resolved) in enumerate(scopes.items()):
+        for key in (str(number), *resolved.targets, *resolved.projects):
+            by_key[key].append(scope)
+    rows = await query.fetch_records(
+        conn,
+        _REFERENCES_IN_SCOPE,
+        workspace_id=workspace_id,
+        scopes=[encode_json(each.model_copy(update={"projects": []}).as_json()) for each in scopes.values()],
+        project_ids=list({key for each in scopes.values() for key in each.projects}),
+        **query.arrays(by_reference, "fields", "ids"),
+    )
+    containers = {key: [key] for _, key in by_reference}
+    for key, container in rows:
+        containers[key].append(container)
+    for (_, key), found in by_reference.items():
+        inside = {scope for container in containers[key] for scope in by_key.get(container, ())}
         for event in found:
-            if any(key in inside for _, key in event.references):
-                event.scopes.append(scope)
+            event.scopes.update(inside)
 
 
 async def search_events(

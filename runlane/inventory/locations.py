@@ -120,7 +120,7 @@ def finding_sql(location: str) -> str:
 
 def affected_locations_sql(finding: str) -> str:
     """Build a subquery for the locations that a finding names: the open ones, or all once none is open."""
-    return f"""(SELECT workspace_id, asset_id, address FROM finding_locations WHERE finding_id = {finding}.id
+    return f"""(SELECT * FROM finding_locations WHERE finding_id = {finding}.id
   ORDER BY status <> 'open' FETCH FIRST ROW WITH TIES)"""
 
 

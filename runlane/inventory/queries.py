@@ -342,14 +342,21 @@ class StoredScreenshot:
 async def list_assets(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[Host]:
-    """List hosts. The order `risk` is that of each host's riskiest open finding, and omits those without."""
-    statement = select_assets(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    """List hosts. The order `risk` is that of each host's riskiest open finding, and omits those without.
+
+    A shared finding ranks only the host that it is named after, unless the filters leave that one out.
+    """
+    statement = select_assets(workspace_id, filters := await resolve_filter(conn, workspace_id, filters))
     v, place = vulnerabilities.c, finding_locations.c
+    is_ranked = place.asset_id == v.asset_id
+    if filters.names:
+        named = statement.with_only_columns(assets.c.id).where(assets.c.id == v.asset_id)
+        is_ranked |= ~named.correlate(vulnerabilities).suffix_with(AS_LOOKUP).exists()
     findings = (
         select(v.risk, v.id, place.id.label("location_id"), place.asset_id)
         .join_from(vulnerabilities, finding_locations, place.finding_id == v.id)
         .where(v.workspace_id == workspace_id, place.workspace_id == workspace_id)
-        .where(v.risk >= OPEN_RISK, place.status == query.inline("open"))
+        .where(v.risk >= OPEN_RISK, place.status == query.inline("open"), is_ranked)
     )
     worst, other, rank = findings.subquery(), findings.subquery(), ("risk", "id", "location_id")
     if (page.sort or "").endswith("risk"):

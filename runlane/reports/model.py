@@ -15,10 +15,11 @@ from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Page, PageRequest
-from runlane.db.project_limits import whole_workspace
+from runlane.db.project_limits import is_limited, read_as_team, whole_workspace
 from runlane.db.tables import run_targets, targets
 from runlane.inventory import history, queries
 from runlane.inventory.history import RunDiff
+from runlane.inventory.projects.service import OTHER_TEAM, list_other_teams
 from runlane.inventory.queries import Finding, Host, InventoryFilter, Service
 from runlane.inventory.scopes import name_scope
 from runlane.inventory.statistics.progress import DEFAULT_DAYS
@@ -162,10 +163,17 @@ async def _read_inventory(
         each for each in FindingStatus if each not in (FindingStatus.RESOLVED, FindingStatus.CLOSED)
     ]
     wanted = filters if filters.status or filters.run_id else replace(filters, status=unresolved)
-    findings = await _read_all(
-        conn, workspace_id, wanted, partial(queries.list_findings, all_hosts=True), "findings"
-    )
-    services, assets = await _read_hosts(conn, workspace_id, filters, findings)
+    team = filters.scope.projects if filters.scope.as_json().keys() == {"projects"} else []
+    async with read_as_team(conn, list(map(UUID, team))):  # The report is for handing to the team.
+        findings = await _read_all(
+            conn, workspace_id, wanted, partial(queries.list_findings, all_hosts=True), "findings"
+        )
+        services, assets = await _read_hosts(conn, workspace_id, filters, findings)
+    if is_limited(conn):
+        team = list(map(str, await query.fetch_values(conn, select(tables.projects.c.id))))
+    async with whole_workspace(conn):
+        others = await list_other_teams(conn, workspace_id, team)
+    findings = [replace(row, assignee=OTHER_TEAM) if row.assignee in others else row for row in findings]
     findings = [replace(row, severity=row.severity_override or row.severity) for row in findings]
     findings.sort(key=lambda row: (*risk_order(row), row.name, row.location))
     fixed = () if filters.run_id else (FindingStatus.RESOLVED,)
@@ -202,7 +210,9 @@ async def _read_inventory(
         resolved=[row for row in findings if row.status in fixed],
         unreachable=[row for row in findings if row.status in gone],
         filters=described,
-        overview=await build_overview(conn, workspace_id, filters, active, days),
+        overview=await build_overview(
+            conn, workspace_id, filters, active, in_use | {row.id for row in assets}, days
+        ),
         checks=checks,
         has_exploitation_data=await coverage.has_exploitation_data(conn, workspace_id),
         coverage=[

@@ -1,4 +1,4 @@
-"""Daily statistics of the hosts of a scope.
+"""Totals and daily statistics of the hosts of a scope.
 
 The stored counters belong to a whole workspace, so these are counted from the inventory, jobs and runs.
 """
@@ -12,12 +12,18 @@ from sqlalchemy import Column, Date, Table, cast, func, select
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import asset_services, assets, job_histories, jobs, ports, urls
+from runlane.db.project_limits import is_limited
+from runlane.db.tables import asset_services, assets, job_histories, jobs, ports, targets, urls
+from runlane.inventory.finding_groups import count_findings
+from runlane.inventory.queries import InventoryFilter, select_assets, select_services
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.statistics.daily import SeriesQuery, StatisticPoint
 from runlane.inventory.statistics.model import StatisticKind
-from runlane.inventory.targets.selection import hosts_in
+from runlane.inventory.statistics.summaries import WorkspaceSummaryRow
+from runlane.inventory.targets.selection import hosts_in, targets_in
+from runlane.inventory.triage import OPEN_STATUSES
 from runlane.registry.runs.queries import jobs_in, runs_in
+from runlane.reports.overview import SEVERITIES
 
 _COUNTERS: Final[Mapping[str, tuple[Column[Any], *tuple[query.Condition, ...]]]] = {
     "hosts.discovered": (assets.c.first_seen,),
@@ -38,6 +44,37 @@ _COUNTERS: Final[Mapping[str, tuple[Column[Any], *tuple[query.Condition, ...]]]]
     },
 }
 """By metric, the time at which a row counts, and any condition that it must meet."""
+
+
+async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> WorkspaceSummaryRow:
+    """Like `get_workspace_summary`, for a scope or for a member who is limited to projects and sees no runs.
+
+    Raises the errors of `resolve_scope`.
+    """
+    scope, runs = await resolve_scope(conn, workspace_id, scope, discovered=True), job_histories.c
+    filters = InventoryFilter(scope, status=OPEN_STATUSES)
+    hosts = select_assets(workspace_id, filters).with_only_columns(assets.c.id)
+    open_ports = select(*ports.c["address", "port", "protocol"]).filter_by(
+        workspace_id=workspace_id, closed_at=None
+    )
+    own_targets = select(targets.c.id).filter_by(workspace_id=workspace_id, deleted_at=None)
+    rows = {
+        "targets": own_targets.where(targets_in(workspace_id, scope)),
+        "hosts": hosts,
+        "services": select_services(workspace_id, filters),
+        "ports": open_ports.where(ports.c.asset_id.in_(hosts)).distinct(),
+    }
+    totals = {name: await query.count(conn, each.subquery()) for name, each in rows.items()}
+    found = (await count_findings(conn, workspace_id, filters)).severity
+    totals |= {name: found.get(name, 0) for name in SEVERITIES}
+    scanned_at, runs_open = None, 0
+    if not is_limited(conn):
+        statement = select(
+            func.max(runs.closed_at).filter(runs.status == "completed"),
+            func.count().filter(runs.closed_at.is_(None)),
+        ).where(runs.workspace_id == workspace_id, runs_in(workspace_id, scope))
+        [(scanned_at, runs_open)] = await query.fetch_records(conn, statement)
+    return WorkspaceSummaryRow(**totals, scanned_at=scanned_at, stale_since=None, runs_open=runs_open)
 
 
 async def count_series(

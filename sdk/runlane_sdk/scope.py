@@ -36,10 +36,10 @@ class Scope(BaseModel):
     projects: Entries = Field(default=[], description="The current hosts of these projects, by name or ID.")
 
     def __bool__(self) -> bool:
-        return bool(self.as_json())
+        return bool(self.targets or self.hosts or self.tags or self.projects)
 
     def __hash__(self) -> int:
-        return hash(str(self))
+        return hash((*self.targets, *self.hosts, *self.tags, *self.projects))
 
     def __str__(self) -> str:
         """Return the scope in words, such as `target example.com, tag shop`."""

@@ -388,6 +388,25 @@ async def test_cli_console_and_sdk_take_every_form_of_scope(site: Site, tmp_path
             assert await list_scanned(site, page.url.path.rpartition("/")[2]) == expected, form
 
 
+async def test_status_and_schedule_list_take_a_scope(site: Site, tmp_path: Path) -> None:
+    for name in ("lab.test", "shop.test"):
+        body = {"name": name, "definition": DEFINITION, "cron": "@daily", "scope": {"targets": [name]}}
+        await site.send("POST", "/schedules", body)
+    await start(site, Scope(targets=["shop.test"]))
+
+    async with served(site.api.app) as url:
+        terminal = Terminal(url, site.caller.key, tmp_path, site.api.settings)
+        for option, hosts, name, runs in (
+            ("--tag=retail", SHOP, "shop.test", 1),
+            ("--target=dev.lab.test", DEV, "lab.test", 0),
+        ):
+            status = json.loads((await terminal.run("status", "--json", option)).out)
+            listed = json.loads((await terminal.run("schedule", "list", "--json", option)).out)["items"]
+
+            assert (status["hosts"], sum(status["findings"].values())) == (len(hosts), len(hosts))
+            assert (status["runs_open"], [each["name"] for each in listed]) == (runs, [name])
+
+
 async def test_cli_ends_a_pause_of_some_hosts_only_by_its_id(site: Site, tmp_path: Path) -> None:
     async with served(site.api.app) as url:
         run = partial(Terminal(url, site.caller.key, tmp_path, site.api.settings).run, "policy", "pause")

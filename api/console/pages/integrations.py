@@ -137,6 +137,7 @@ CHANNEL_COLUMNS: Final = (
     Column("Integration", lambda row: Link(row.name, f"/integrations/{row.id}"), sort="name"),
     Column("Kind", lambda row: _kind_label(row.kind), "s"),
     Column("Events", _describe_events),
+    Column("Scope", lambda row: str(row.scope), "m"),
     Column("Last delivery", "delivered_at", "s"),
 )
 

@@ -260,7 +260,7 @@ async def list_hosts(context: Context) -> View:
     found = await rest.list_hosts(context.access, query)
     table = Table(found.items, await load_host_columns(context, found.items), empty=_EMPTY)
     if (query.sort or "").endswith("risk"):
-        note = "In the order of each host's riskiest finding, exploited ones first. Others are not listed."
+        note = "By their riskiest finding, exploited ones first. A shared finding ranks one of its hosts."
         table = replace(table, title="Hosts with open findings", note=note, empty="None is known.")
     return await _list_view(context, table, found.next, "host_id")
 

@@ -26,7 +26,8 @@ class PreferencesForm(RequestModel):
 
 
 def _link(context: Context, row: Notification) -> Lines:
-    event = EventSummary(context.access.workspace_id, row.type, row.subject, row.data, row.events)
+    workspace_id, projects = context.access.workspace_id, context.access.principal.project_ids or ()
+    event = EventSummary(workspace_id, row.type, row.subject, row.data, row.events, projects=projects)
     link = Link(row.text, get_event_path(event))
     entries = [Link(each["title"], get_subject_path(each["subject"])) for each in row.entries]
     unlisted = [Link(row.unlisted, link.path)] if row.unlisted else []

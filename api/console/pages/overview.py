@@ -38,18 +38,21 @@ from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.events.routes import list_dead_letters
 from api.events.schemas import DeadLettersQuery
-from api.integrations.routes import list_integrations
 from api.inventory.routes import count_findings, list_findings, list_services
 from api.inventory.schemas import FindingFilters, FindingQuery, ServiceQuery
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
+from api.schemas import ScopeParams
 from api.statistics.routes import get_workspace_summary
 from api.work_items.routes import list_work_dead_letters
 from api.work_items.schemas import WorkDeadLetterQuery
 from api.workers.routes import list_workers
+from runlane.alerts.integrations.service import list_all_integrations
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory import counts, surface
+from runlane.inventory.locations import MAX_LISTED
+from runlane.inventory.machines import Machine
 from runlane.inventory.projects.service import list_projects
 from runlane.workspaces.api_keys import Permission
 
@@ -68,7 +71,7 @@ async def show_overview(context: Context) -> View:
     if context.can(Permission.RUNS_READ):
         blocks.append(await load_approvals(context))
     if context.can(Permission.INVENTORY_READ):
-        summary = await get_workspace_summary(context.access)
+        summary = await get_workspace_summary(context.access, ScopeParams())
         if summary.targets:
             new = await _load_findings(context, "New findings", _NONE_NEW, since="7d")
             overdue = await _load_overdue(context)
@@ -77,7 +80,7 @@ async def show_overview(context: Context) -> View:
                 summarize(summary),
                 *await load_recent_progress(context),
                 Row([overdue, new]),
-                Row([await _load_worst_hosts(context), await _load_certificates(context)]),
+                Row([await _load_worst_machines(context), await _load_certificates(context)]),
                 await _load_new_surface(context),
             ]
         elif context.access.principal.is_limited:
@@ -107,20 +110,17 @@ async def _describe_limit(context: Context) -> str | None:
     return f"Your projects: {', '.join(each.name for each in projects.items)}" if projects.items else None
 
 
-async def _load_worst_hosts(context: Context) -> Table:
-    conn, workspace_id = context.access.conn, context.access.workspace_id
-    hosts = await counts.list_worst_hosts(conn, workspace_id, _ROWS + 1)
-    findings = await counts.count_open(conn, workspace_id, [host.id for host in hosts])
-    columns = [
-        Column("Host", lambda row: Link(row.value, f"/inventory/hosts/{row.id}")),
-        Column(
-            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}"), "m"
-        ),
-    ]
+async def _load_worst_machines(context: Context) -> Table:
+    def name(row: Machine) -> Lines:
+        return Lines(Link(row.hosts[0], f"/inventory/hosts/{row.host_ids[0]}"), row.hosts[1:] or None)
+
+    def count(row: Machine) -> SeverityCounts:
+        return SeverityCounts(row.severities, with_query("/findings", host=row.hosts[:MAX_LISTED]))
+
     return Table(
-        hosts,
-        columns,
-        title="Worst hosts",
+        await counts.list_worst_machines(context.access.conn, context.access.workspace_id, _ROWS + 1),
+        [Column("Machine", name), Column("Open findings", count, "m")],
+        title="Worst machines",
         empty="No open findings are known. Possible exposures are not counted.",
         more=Link("Hosts by risk", "/inventory?sort=-risk"),
     )
@@ -225,6 +225,6 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         letters = await list_dead_letters(access, validate(DeadLettersQuery, {**limit, "status": "open"}))
         yield report(letters.items, "failed", "event", "could not be handled", "/dead-letters?status=open")
     if context.can(Permission.INTEGRATIONS_READ):
-        integrations = await list_integrations(access, validate(PageQuery, limit))
-        failing = [each for each in integrations.items if each.failures and each.disabled_reason != "manual"]
+        integrations = await list_all_integrations(access.conn, access.workspace_id)
+        failing = [each for each in integrations if each.failures and each.disabled_reason != "manual"]
         yield report(failing, "failing", "integration", "cannot deliver", "/integrations")

@@ -28,7 +28,7 @@ from api.console.pages.inventory import load_host_columns
 from api.console.pages.schedules import SCHEDULE_COLUMNS
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
-from api.integrations.routes import list_integrations
+from api.integrations.routes import get_integration
 from api.inventory.routes import count_findings, list_hosts
 from api.inventory.schemas import FindingFilters, InventoryQuery
 from api.projects import routes as rest
@@ -36,7 +36,7 @@ from api.projects.schemas import Days, NewProject, Owner, Project, ProjectDetail
 from api.schedules.routes import get_schedule
 from api.schemas import ReasonRequest, ShortValue
 from runlane.alerts.integrations.model import IntegrationKind
-from runlane.db.pagination import MAX_LIMIT
+from runlane.alerts.integrations.service import list_all_integrations
 from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import list_members
@@ -161,8 +161,8 @@ async def _load_links(context: Context, project: ProjectDetail) -> list[Block]:
             )
         )
     if project.channels is not None:
-        found = (await list_integrations(access, validate(PageQuery, {"limit": MAX_LIMIT}))).items
-        channels = [each for each in found if each.id in {link.id for link in project.channels}]
+        found = await list_all_integrations(access.conn, access.workspace_id)
+        channels = [await get_integration(access, each.id, Response()) for each in project.channels]
         has_email = any(each.kind is IntegrationKind.EMAIL and each.status == "active" for each in found)
         blocks.append(
             Table(

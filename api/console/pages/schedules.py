@@ -17,7 +17,15 @@ from api.console.routing import Context, action, page
 from api.console.schedule_presets import PRESETS, from_cron, to_cron
 from api.dependencies import PageQuery
 from api.schedules import routes as rest
-from api.schedules.schemas import Cron, NewSchedule, Schedule, ScheduleName, ScheduleUpdate, ZoneName
+from api.schedules.schemas import (
+    Cron,
+    NewSchedule,
+    Schedule,
+    ScheduleName,
+    ScheduleQuery,
+    ScheduleUpdate,
+    ZoneName,
+)
 from api.schemas import ReasonRequest
 from runlane.core.schedule_spec import Overlap
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS
@@ -87,7 +95,7 @@ SCHEDULE_COLUMNS: Final = (
 
 @page("/schedules", Permission.RUNS_READ, "Schedules")
 async def list_schedules(context: Context) -> View:
-    found = await rest.list_schedules(context.access, context.query(PageQuery))
+    found = await rest.list_schedules(context.access, context.query(ScheduleQuery))
     table = Table(found.items, SCHEDULE_COLUMNS, empty="No schedules yet. Create one to scan regularly.")
     return View("Schedules", [table, Pager(found.next)], actions=["/schedules/new"])
 

@@ -11,7 +11,6 @@ new delivery.
 """
 
 import re
-from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -32,9 +31,9 @@ from runlane.alerts.integrations.model import (
     get_delivery_severity,
 )
 from runlane.alerts.messages.model import DigestEntry
+from runlane.alerts.messages.scopes import get_team_scope, limit_envelopes
 from runlane.alerts.messages.service import load_entries, merge_entries_sql
 from runlane.alerts.notifications.model import get_personal_inbox, select_recipients
-from runlane.alerts.notifications.project_limits import limit_events
 from runlane.alerts.notifications.rules import load_audiences
 from runlane.bridge.events import EVENT_CATALOG, BusEvent
 from runlane.bridge.events.digests import (
@@ -45,15 +44,16 @@ from runlane.bridge.events.digests import (
     is_always_individual,
     severity_rank_sql,
 )
-from runlane.bridge.events.filters import EventFacts
+from runlane.bridge.events.filters import EventFacts, matches
 from runlane.bridge.events.outbound import outbound_body
 from runlane.core import names
 from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection, encode_json
-from runlane.db.tables import deliveries, integrations, members, tickets
-from runlane.inventory.event_filters import locate_events, select_events
+from runlane.db.tables import deliveries, integrations, members
+from runlane.inventory.event_filters import locate_events
 from runlane_sdk.event_filter import EventFilter
+from runlane_sdk.scope import Scope
 
 OVERDUE_AFTER: Final = timedelta(minutes=1)
 """A delivery that has been due for this long is assumed to have lost its sender."""
@@ -62,7 +62,11 @@ DIGEST_MARGIN: Final = timedelta(seconds=5)
 """The delay between the end of a digest's window and its delivery."""
 
 MAX_ROWS_PER_BATCH: Final = 2_000
-"""The most deliveries that the lane creates in one transaction."""
+"""The deliveries that the lane creates in one transaction.
+
+Few of the integrations with a scope receive a given event, so each counts as a tenth. At worst, a transaction
+therefore creates ten times as many.
+"""
 
 MAX_DATA_PER_BATCH: Final = 2_000_000
 """The most event data that the lane turns into deliveries in one transaction, in characters of JSON."""
@@ -141,7 +145,7 @@ ORDER BY id FOR NO KEY UPDATE
 """
 
 _COUNT_SUBSCRIBERS: Final = """
-SELECT workspace_id, count(*) FROM integrations
+SELECT workspace_id, sum(CASE WHEN filter ? 'scope' THEN 0.1 ELSE 1 END) FROM integrations
 WHERE workspace_id = ANY($1::uuid[]) AND deleted_at IS NULL GROUP BY workspace_id
 """
 
@@ -167,6 +171,11 @@ SELECT i.id AS integration_id, e.id AS event_id
 FROM unnest($1::uuid[]) AS i (id) CROSS JOIN unnest($2::uuid[]) AS e (id)
 CROSS JOIN LATERAL (
   SELECT FROM deliveries d WHERE d.integration_id = i.id AND d.event_id = e.id LIMIT 1) AS known
+"""
+
+_TICKETS: Final = """
+SELECT integration_id, subject FROM tickets
+WHERE workspace_id = $1 AND integration_id = ANY($2::uuid[]) AND subject = ANY($3::text[])
 """
 
 _INSERT_TICKETS: Final = """
@@ -237,39 +246,48 @@ async def choose_batch_size(conn: Connection, events: Sequence[BusEvent]) -> int
     return len(events)
 
 
-async def select_for_integration(
-    conn: Connection, integration: Subscriber, events: Sequence[EventFacts]
-) -> list[EventFacts]:
-    """Return those of a workspace's events that an integration receives, in order.
+async def route_events(
+    conn: Connection, subscribers: Sequence[Subscriber], events: Sequence[EventFacts]
+) -> dict[UUID, list[EventFacts]]:
+    """Return the events that each of one workspace's integrations receives, in order, by its ID.
 
     A tracker that was told of a finding also receives the events that close or reopen its ticket, whatever
     its filter says: the finding's severity, its host's project or the filter may have changed since. A chat
-    whose scope names a project also receives its weekly summary.
+    whose scope names a project also receives its weekly summary, and no team gets another project's events.
     """
-    kind, event_filter = integration.kind, integration.filter
-    receivable = [each for each in events if can_receive(kind, event_filter.types, each.type)]
-    selected = set(await select_events(conn, integration.workspace_id, event_filter, receivable))
-    if kind in TICKET_KINDS and (later := [each for each in events if each.type in FOLLOW_UP_EVENTS]):
-        statement = select(tickets.c.subject).filter_by(
-            workspace_id=integration.workspace_id, integration_id=integration.id
-        )
-        stored = statement.where(query.any_of(tickets.c.subject, (each.subject for each in later)))
-        opened = {*await query.fetch_values(conn, stored), *_list_announced(selected)}
-        selected.update(each for each in later if each.subject in opened)
-    if kind in CHAT_KINDS:
-        summaries = (each for each in events if each.type == EVENT_CATALOG.project.summarized.name)
-        selected.update(each for each in summaries if each.data["project_id"] in event_filter.scope.projects)
-    return [each for each in events if each in selected]
+    workspace_id, routes = subscribers[0].workspace_id, {}
+    await locate_events(conn, workspace_id, [each.filter for each in subscribers], events)
+    later = {each.subject for each in events if each.type in FOLLOW_UP_EVENTS}
+    trackers = [each.id for each in subscribers if each.kind in TICKET_KINDS]
+    stored = await conn.fetch(_TICKETS, workspace_id, trackers, later) if trackers and later else ()
+    opened = set(map(tuple, stored))
+
+    def receives(integration: Subscriber, event: EventFacts) -> bool:
+        kind, projects = integration.kind, integration.filter.scope.projects
+        if projects and (project_id := event.data.get("project_id")):
+            if project_id not in projects:
+                return False
+            if kind in CHAT_KINDS and event.type == EVENT_CATALOG.project.summarized.name:
+                return True
+        if event.type in FOLLOW_UP_EVENTS and (integration.id, event.subject) in opened:
+            return True
+        return matches(integration.filter, event) and can_receive(kind, integration.filter.types, event.type)
+
+    for each in subscribers:
+        routes[each.id] = selected = list[EventFacts]()
+        for event in events:
+            if receives(each, event):
+                selected.append(event)
+                if each.kind in TICKET_KINDS and event.type in ANNOUNCEMENTS:
+                    opened.add((each.id, event.subject))
+    return routes
 
 
 async def record_tickets(conn: Connection, integration: Subscriber, events: Collection[EventFacts]) -> None:
     """Remember the findings for which queuing these events asks a tracker to open a ticket. Idempotent."""
-    if integration.kind in TICKET_KINDS and (subjects := _list_announced(events)):
+    subjects = [each.subject for each in events if each.type in ANNOUNCEMENTS]
+    if subjects and integration.kind in TICKET_KINDS:
         await conn.execute(_INSERT_TICKETS, integration.workspace_id, integration.id, subjects)
-
-
-def _list_announced(events: Collection[EventFacts]) -> list[str]:
-    return [each.subject for each in events if each.type in ANNOUNCEMENTS]
 
 
 async def _lock_subscribers(
@@ -279,47 +297,65 @@ async def _lock_subscribers(
 
     The result also has the emails to members.
     """
+    found: dict[OutboundEvent, list[Subscriber]] = {event: [] for event in events}
     workspace_ids = list({event.workspace_id for event in events})
-    found: dict[EventFacts, list[Subscriber]] = {}
-    subscribers = await query.fetch_all(conn, _LOCK_SUBSCRIBERS, Subscriber, workspace_ids)
-    for each in subscribers:
-        own = [e.facts for e in events if e.workspace_id == each.workspace_id and each.created_at <= e.time]
-        selected = await select_for_integration(conn, each, own)
-        await record_tickets(conn, each, selected)
-        for facts in selected:
-            found.setdefault(facts, []).append(each)
-    matches = {event: found[event.facts] for event in events if event.facts in found}
-    return matches | await _route_to_members(conn, subscribers, events)
+    locked = await query.fetch_all(conn, _LOCK_SUBSCRIBERS, Subscriber, workspace_ids)
+    for key in {each.workspace_id for each in locked}:
+        subscribers = [each for each in locked if each.workspace_id == key]
+        own = {event.facts: event for event in events if event.workspace_id == key}
+        routes = await route_events(conn, subscribers, list(own))
+        for each in subscribers:
+            selected = [facts for facts in routes[each.id] if each.created_at <= own[facts].time]
+            await record_tickets(conn, each, selected)
+            for facts in selected:
+                found[own[facts]].append(each)
+        found |= await _route_to_members(conn, subscribers, own.values())
+    return {event: subscribers for event, subscribers in found.items() if subscribers}
 
 
 async def _route_to_members(
-    conn: Connection, subscribers: Sequence[Subscriber], events: Sequence[OutboundEvent]
+    conn: Connection, subscribers: Sequence[Subscriber], events: Collection[OutboundEvent]
 ) -> dict[OutboundEvent, list[Subscriber]]:
     """Return an email for each personal event that reaches its member's inbox, and the integration for it.
 
     That is the oldest active email integration whose scope has the event, whatever its types and severity.
+    A member who is limited to projects gets none through another team's.
     """
-    unsent = {event.facts: event for event in events if get_personal_inbox(event.facts)}
-    emails: dict[OutboundEvent, list[Subscriber]] = {}
-    for each in subscribers:
-        if not (unsent and each.kind is IntegrationKind.EMAIL and each.status == "active"):
-            continue
-        own = await select_events(conn, each.workspace_id, EventFilter(scope=each.filter.scope), unsent)
-        audience = (await load_audiences(conn, [each.workspace_id]))[each.workspace_id]
-        await locate_events(conn, each.workspace_id, audience.filters, own)
-        statement = select(members.c.id, members.c.subject).filter_by(workspace_id=each.workspace_id)
-        by_inbox: dict[str | None, list[BusEvent]] = defaultdict(list)
-        for facts in own:
-            event, inbox = unsent.pop(facts).event, get_personal_inbox(facts)
-            if inbox in select_recipients(facts, audience):
-                by_inbox[inbox].append(event)
-        for member_id, name in await query.fetch_records(conn, statement):
-            inbox = names.member_subject(member_id)
-            if (wanted := by_inbox[inbox]) and re.fullmatch(EMAIL_ADDRESS, name):
-                if inbox in audience.limits:
-                    wanted = await limit_events(conn, each.workspace_id, audience.limits[inbox], wanted)
-                emails |= {OutboundEvent(event, name): [each] for event in wanted}
+    mailers = [each for each in subscribers if each.kind is IntegrationKind.EMAIL and each.status == "active"]
+    personal = {event: inbox for event in events if (inbox := get_personal_inbox(event.facts))}
+    if not (mailers and personal):
+        return {}
+    key, emails = mailers[0].workspace_id, {}
+    audience = (await load_audiences(conn, [key]))[key]
+    filters = [*audience.filters, *(EventFilter(scope=each.filter.scope) for each in mailers)]
+    await locate_events(conn, key, filters, [event.facts for event in personal])
+    rows = await query.fetch_records(conn, select(*members.c["id", "subject"]).filter_by(workspace_id=key))
+    addresses = {names.member_subject(row[0]): row[1] for row in rows if re.fullmatch(EMAIL_ADDRESS, row[1])}
+    for event, inbox in personal.items():
+        limit = audience.limits.get(inbox, EventFilter())
+        if (
+            inbox in addresses
+            and inbox in select_recipients(event.facts, audience)
+            and matches(limit, event.facts)
+        ):
+            own = set(limit.scope.projects)
+            emails[OutboundEvent(event.event, addresses[inbox])] = [
+                each
+                for each in mailers
+                if (not (scope := each.filter.scope) or scope in event.facts.scopes)
+                and not (own and scope.projects and own.isdisjoint(scope.projects))
+            ][:1]
     return emails
+
+
+async def get_receiver_scope(
+    conn: Connection, workspace_id: UUID, own: Scope, recipient: str | None
+) -> Scope:
+    """Return the scope that a message is limited to: the integration's `own`, or that of the member."""
+    if recipient is None:
+        return own
+    member = select(members.c.project_ids).filter_by(workspace_id=workspace_id, subject=recipient)
+    return get_team_scope(await query.fetch_value(conn, member) or ())
 
 
 async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) -> None:
@@ -330,19 +366,19 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
     For a chat, many similar events are combined into one digest. The digest has the id of the first of these
     events, has the title of the most severe one, and lists the worst findings.
     """
-    matches = await _lock_subscribers(conn, events)
-    if not matches:
+    routes = await _lock_subscribers(conn, events)
+    if not routes:
         return
-    matched = {each.id: each for found in matches.values() for each in found}
+    matched = {each.id: each for found in routes.values() for each in found}
     disabled = [each.id for each in matched.values() if each.status != "active"]
-    windows = await _assign_digest_windows(conn, matches)
+    windows = await _assign_digest_windows(conn, routes)
     existing = set()
     if windows:
         ids = map(set, zip(*windows, strict=True))
         existing = set(map(tuple, await conn.fetch(EXISTING_DELIVERIES, *ids)))
     individual = []
     digests: dict[tuple[UUID, str], _Draft] = {}
-    for event, subscribers in matches.items():
+    for event, subscribers in routes.items():
         if direct := [each for each in subscribers if (each.id, event.event_id) not in windows]:
             individual.append(_to_values(_Draft(direct, [event])))
         for subscriber in subscribers:
@@ -352,8 +388,14 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
                 key = f"{event.type}/{event.group_id}/{started_at.isoformat()}/{subscriber.version}"
                 empty = _Draft([subscriber], [], key, started_at + DIGEST_WINDOW + DIGEST_MARGIN)
                 digests.setdefault((subscriber.id, key), empty).events.append(event)
-    entries = await load_entries(conn, [[e.envelope for e in each.events] for each in digests.values()])
-    combined = list(map(_to_values, digests.values(), entries))
+    combined = []
+    for draft in digests.values():
+        first = draft.events[0]
+        scope = await get_receiver_scope(
+            conn, first.workspace_id, draft.subscribers[0].filter.scope, first.recipient
+        )
+        limited = await limit_envelopes(conn, scope, [each.envelope for each in draft.events])
+        combined.append(_to_values(draft, *await load_entries(conn, [limited])))
     for statement, rows in ((_INSERT_INDIVIDUAL, individual), (_UPSERT_DIGESTS, combined)):
         if rows:
             arrays = query.arrays(rows, *_INSERT_ARRAYS)
@@ -475,7 +517,7 @@ async def reschedule_senders(conn: Connection, integration_ids: Sequence[UUID]) 
 
 
 async def _assign_digest_windows(
-    conn: Connection, matches: Mapping[OutboundEvent, Sequence[Subscriber]]
+    conn: Connection, routes: Mapping[OutboundEvent, Sequence[Subscriber]]
 ) -> dict[tuple[UUID, UUID], datetime]:
     """Decide which events to combine into digests instead of sending them one by one.
 
@@ -486,7 +528,7 @@ async def _assign_digest_windows(
         `{(integration id, event id): start of its time window}` for the events that go into a digest.
     """
     groups: dict[tuple[UUID, UUID, str, UUID | None], list[OutboundEvent]] = {}
-    for event, subscribers in matches.items():
+    for event, subscribers in routes.items():
         for each in subscribers:
             if each.kind in CHAT_KINDS and not is_always_individual(event.type, event.envelope.data):
                 groups.setdefault((event.workspace_id, each.id, event.type, event.group_id), []).append(event)

@@ -10,7 +10,7 @@ disabled.
 
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 from uuid import UUID, uuid4
 
 from sqlalchemy import select, update
@@ -20,8 +20,8 @@ from runlane.alerts.integrations.deliveries import (
     OutboundEvent,
     Subscriber,
     record_tickets,
+    route_events,
     schedule_senders,
-    select_for_integration,
 )
 from runlane.alerts.integrations.model import (
     FOLLOW_UP_EVENTS,
@@ -41,6 +41,7 @@ from runlane.alerts.integrations.service import (
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.events import BusEvent, Envelope, Severity
 from runlane.bridge.events.filters import list_types
+from runlane.bridge.events.outbound import outbound_body
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.read_models import described, read_model
@@ -285,7 +286,7 @@ async def backfill(
     ):
         after, events = rows[-1]["bus_seq"], {each.facts: each for each in map(_to_event, rows)}
         selected = await select_events(conn, ref.workspace_id, wanted, events)
-        selected = await select_for_integration(conn, subscriber, selected)
+        selected = (await route_events(conn, [subscriber], selected))[subscriber.id]
         await record_tickets(conn, subscriber, selected)
         found += [events[each] for each in selected]
     await _lock_active(conn, ref)
@@ -305,19 +306,12 @@ async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> Delive
     event is published for it.
     """
     integration = await _lock_active(conn, ref)
-    body = {
-        "type": TEST_EVENT,
-        "workspaceId": str(ref.workspace_id),
-        "occurredAt": (await query.fetch_value(conn, select(query.clock_timestamp()))).isoformat(),
-        "outcome": "success",
-        "actor": None,
-        "resourceType": "integration",
-        "resourceId": str(ref.integration_id),
-        "changes": {},
-        "metadata": {},
-        "payload": {"name": integration.name, "kind": integration.kind},
-    }
-    subject = names.integration_subject(ref.integration_id)
+    subject, now = (
+        names.integration_subject(ref.integration_id),
+        await conn.fetchval("SELECT clock_timestamp()"),
+    )
+    data: dict[str, Any] = {"name": integration.name, "kind": integration.kind.value}
+    body = outbound_body(BusEvent(Envelope(uuid4(), TEST_EVENT, ref.workspace_id, subject, data, {}), 0, now))
     statement = insert(deliveries).values(
         **asdict(ref), event_id=uuid4(), type=TEST_EVENT, subject=subject, sequence=0, body=body
     )

@@ -18,7 +18,7 @@ from uuid import UUID
 from sqlalchemy import update
 
 from runlane.alerts.integrations import secrets, tickets
-from runlane.alerts.integrations.deliveries import skip_pending_deliveries
+from runlane.alerts.integrations.deliveries import get_receiver_scope, skip_pending_deliveries
 from runlane.alerts.integrations.model import (
     BREAKER_THRESHOLD,
     DISABLE_AFTER,
@@ -48,15 +48,19 @@ from runlane.alerts.messages.model import (
     EventSummary,
     Message,
 )
+from runlane.alerts.messages.scopes import limit_to_scope
 from runlane.alerts.messages.service import describe_events
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Envelope
+from runlane.bridge.events.digests import ANNOUNCEMENTS
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Defect, Unavailable
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import integrations
+from runlane.inventory.projects.membership import AffectedAsset, apply_asset_changes
 from runlane_sdk.event_filter import EventFilter
+from runlane_sdk.scope import Scope
 
 LEASE: Final = timedelta(seconds=60)
 """How long a sender owns a claimed delivery. Must exceed the transports' `ATTEMPT_TIMEOUT_S`."""
@@ -279,10 +283,15 @@ async def claim_deliveries(
     except (Unavailable, Defect) as error:
         secrets_error = f"The integration's secrets cannot be read: {error.detail}"
     claimed = tuple(ClaimedDelivery(*row.values()) for row in rows)
+    if is_tracker and claimed[0].type in ANNOUNCEMENTS:
+        # A ticket needs the due date, and the projects lane may not have handled the same event yet.
+        finding_id = UUID(claimed[0].body["resourceId"])
+        await apply_asset_changes(conn, ref.workspace_id, [AffectedAsset(finding_id=finding_id)])
+    scope = EventFilter.model_validate(endpoint["filter"]).scope
+    limited = [await _limit(conn, ref, scope, each) for each in claimed]
+    claimed = tuple(delivery for delivery, _ in limited)
     if endpoint["kind"] != IntegrationKind.WEBHOOK:
-        events = [_summarize(ref, each) for each in claimed]
-        scope = EventFilter.model_validate(endpoint["filter"]).scope
-        texts = await describe_events(conn, events, base_url, scope=scope)
+        texts = await describe_events(conn, [event for _, event in limited], base_url)
         claimed = tuple(replace(each, text=text) for each, text in zip(claimed, texts, strict=True))
     if is_tracker:
         claimed = (replace(claimed[0], known=await tickets.begin_attempt(conn, ref, claimed[0].subject)),)
@@ -297,11 +306,21 @@ async def claim_deliveries(
     )
 
 
-def _summarize(ref: IntegrationRef, delivery: ClaimedDelivery) -> EventSummary:
-    data = {"changes": delivery.body.get("changes"), **delivery.body.get("payload", {})}
-    return EventSummary(
+async def _limit(
+    conn: Connection, ref: IntegrationRef, scope: Scope, delivery: ClaimedDelivery
+) -> tuple[ClaimedDelivery, EventSummary]:
+    """Return a delivery and its event as its receiver may see them now. A finding's hosts can change."""
+    body = delivery.body
+    data = {"changes": body.get("changes"), **body.get("payload", {})}
+    event = EventSummary(
         ref.workspace_id, delivery.type, delivery.subject, data, delivery.events, delivery.entries
     )
+    scope = await get_receiver_scope(conn, ref.workspace_id, scope, body.get("recipient"))
+    [event] = await limit_to_scope(conn, scope, [event])
+    if scope:
+        payload = {name: event.data[name] for name in body["payload"]}
+        body = {**body, "payload": payload, "changes": event.data["changes"]}
+    return replace(delivery, body=body), event
 
 
 async def finalize_attempts(

@@ -32,8 +32,8 @@ from runlane.db.tables import integrations
 from runlane.inventory.event_filters import resolve_filter
 from runlane_sdk.event_filter import EventFilter
 
-QUOTA: Final = Quota("integration", integrations, 10)
-"""Low, because an event costs the shared integrations lane one row per integration, even a disabled one."""
+QUOTA: Final = Quota("integration", integrations, 400)
+"""Enough for email, a chat, a tracker and a webhook for each project."""
 
 ORDERS: Final[Orders] = {"created_at": (integrations.c.id,), "name": (integrations.c.name, integrations.c.id)}
 NOT_FOUND_HINT: Final = "List integrations with `runlane integration list`."
@@ -232,6 +232,10 @@ async def get_integration(conn: Connection, ref: IntegrationRef, *, lock: bool =
 async def list_integrations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[IntegrationRow]:
     statement = select(integrations).where(integrations.c.workspace_id == workspace_id, _IS_LIVE)
     return await fetch_page(conn, statement, ORDERS, page, IntegrationRow)
+
+
+async def list_all_integrations(conn: Connection, workspace_id: UUID) -> list[IntegrationRow]:
+    return (await list_integrations(conn, workspace_id, PageRequest(QUOTA.maximum, sort="name"))).items
 
 
 async def resolve_integration_filter(

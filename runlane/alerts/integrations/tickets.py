@@ -18,7 +18,7 @@ from sqlalchemy.dialects.postgresql import insert
 from runlane.alerts.integrations.deliveries import schedule_senders
 from runlane.alerts.integrations.model import TICKET_KINDS, IntegrationKind, KnownTicket, Ticket
 from runlane.alerts.integrations.secrets import IntegrationRef
-from runlane.alerts.integrations.service import IntegrationRow, get_integration
+from runlane.alerts.integrations.service import IntegrationRow, get_integration, list_all_integrations
 from runlane.alerts.messages.model import TICKET_REQUESTED
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.events import BusEvent, Envelope, Severity
@@ -43,9 +43,6 @@ from runlane_sdk.event_filter import EventFilter
 WITH_FINDINGS: Final = """tickets t JOIN vulnerabilities v
   ON v.workspace_id = t.workspace_id AND v.id = split_part(t.subject, '/', 2)::uuid"""
 """The SQL that joins tickets, as `t`, with their findings, as `v`."""
-
-_IS_TRACKER: Final = query.any_of(integrations.c.kind, TICKET_KINDS) & integrations.c.deleted_at.is_(None)
-_IS_ACTIVE: Final = integrations.c.status == "active"
 
 
 class TicketState(StrEnum):
@@ -102,35 +99,32 @@ WHERE t.workspace_id = $1 AND t.integration_id = $2 AND t.key = u.key AND t.url 
 """
 
 
-async def list_trackers(conn: Connection, workspace_id: UUID) -> list[IntegrationRow]:
-    """Return a workspace's active issue trackers, by name."""
-    statement = select(integrations).filter_by(workspace_id=workspace_id).where(_IS_TRACKER, _IS_ACTIVE)
-    return await query.fetch_all(conn, statement.order_by(integrations.c.name), IntegrationRow)
-
-
 async def list_offered_trackers(
-    conn: Connection, workspace_id: UUID, finding_id: UUID
+    conn: Connection, workspace_id: UUID, finding_id: UUID, status: str | None = "active"
 ) -> list[IntegrationRow]:
-    """Like `list_trackers`, but under a limit to projects, only those whose scope has the finding's host.
+    """List the trackers whose scope has one of the finding's hosts, and then those without a scope.
 
-    Raises `finding.not_found` under such a limit.
+    Under a limit to projects, only the member's own host counts. Raises `finding.not_found`.
     """
-    if not is_limited(conn):
-        return await list_trackers(conn, workspace_id)
-    host_id = (await get_finding(conn, workspace_id, finding_id)).host_id
-    host = EventFacts(workspace_id, TICKET_REQUESTED, Severity.INFO, data={"asset_id": host_id})
+    data = {"asset_id": (await get_finding(conn, workspace_id, finding_id)).host_id}
+    data |= {} if is_limited(conn) else {"vulnerability_id": finding_id}
+    facts = EventFacts(workspace_id, TICKET_REQUESTED, Severity.INFO, data=data)
     async with whole_workspace(conn):
-        trackers = await list_trackers(conn, workspace_id)
-        await locate_events(conn, workspace_id, [EventFilter(scope=e.filter.scope) for e in trackers], [host])
-    return [each for each in trackers if not each.filter.scope or each.filter.scope in host.scopes]
+        found = await list_all_integrations(conn, workspace_id)
+        found = [each for each in found if each.kind in TICKET_KINDS and status in (None, each.status)]
+        await locate_events(conn, workspace_id, [EventFilter(scope=e.filter.scope) for e in found], [facts])
+    return [e for e in found if e.filter.scope in facts.scopes] + [e for e in found if not e.filter.scope]
 
 
 async def list_tickets(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[FindingTicket]:
-    """Return a finding's tickets, at most one per tracker."""
+    """Return a finding's tickets, at most one per tracker. A limited member sees none of other teams."""
     async with whole_workspace(conn):
-        return await query.fetch_all(
-            conn, _LIST, FindingTicket, workspace_id, names.vulnerability_subject(finding_id)
-        )
+        subject = names.vulnerability_subject(finding_id)
+        found = await query.fetch_all(conn, _LIST, FindingTicket, workspace_id, subject)
+    if found and is_limited(conn):
+        own = {each.id for each in await list_offered_trackers(conn, workspace_id, finding_id, status=None)}
+        return [each for each in found if each.integration_id in own]
+    return found
 
 
 async def request_ticket(
@@ -181,7 +175,9 @@ async def request_ticket(
 
 def _choose_tracker(trackers: Sequence[IntegrationRow], wanted: str | None) -> IntegrationRow:
     if not trackers:
-        detail = "No issue tracker is active. Add one with `runlane integration create`."
+        detail = (
+            "No issue tracker is active for this finding's hosts. Add one with `runlane integration create`."
+        )
         raise Conflict(detail, code="ticket.no_tracker")
     hint = f"Choose one of these trackers: {', '.join(each.name for each in trackers)}."
     if wanted is None and len(trackers) > 1:
@@ -263,8 +259,10 @@ async def store_versions(conn: Connection, ref: IntegrationRef, versions: Sequen
 async def find_trackers(conn: Connection, after: UUID, limit: int) -> list[UUID]:
     """Return a page of the IDs of all workspaces' active trackers that have tickets."""
     has_tickets = select(1).where(tickets.c.integration_id == integrations.c.id).exists()
-    statement = select(integrations.c.id).where(
-        integrations.c.id > after, _IS_TRACKER, _IS_ACTIVE, has_tickets
+    statement = (
+        select(integrations.c.id)
+        .where(integrations.c.id > after, has_tickets)
+        .filter_by(status="active", deleted_at=None)
     )
     return await query.fetch_values(conn, statement.order_by(integrations.c.id).limit(limit))
 

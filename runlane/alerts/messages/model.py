@@ -6,22 +6,22 @@ Titles and facts use the fields of an event's payload, and those that `service.p
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from string import Formatter
-from typing import Final
+from typing import Final, Self
 from urllib.parse import urlencode
 from uuid import UUID
 
 from typing_extensions import TypedDict
 
-from runlane.bridge.events import Severity
+from runlane.bridge.events import Envelope, Severity
 from runlane.bridge.events.digests import get_severity
 from runlane.core.names import CONSOLE_PATH
 
 MAX_TITLE: Final = 200
 MAX_TITLE_VALUE: Final = 80
 MAX_VALUE: Final = 600
-MAX_FACTS: Final = 8
+MAX_FACTS: Final = 9
 """With these limits, a message fits Discord's 6,000 characters and the 28 KB of Teams."""
 MAX_DIGEST_ENTRIES: Final = 15
 """This many titles fit Telegram's 4,096 characters."""
@@ -194,6 +194,14 @@ class EventSummary:
     count: int = 1
     entries: Sequence[DigestEntry] = ()
     """The worst findings of a digest, worst first."""
+    hidden: Mapping[str, object] = field(default_factory=dict)
+    """What its receiver gets in place of the fields that name others. See `limit_to_scope`."""
+    projects: Sequence[object] = ()
+    """The IDs of the receiver's projects, if it is a team."""
+
+    @classmethod
+    def of(cls, event: Envelope) -> Self:
+        return cls(event.workspace_id, event.type, event.subject, event.data)
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +215,8 @@ class Message:
     severity: Severity = Severity.INFO
     facts: tuple[tuple[str, str], ...] = ()
     url: str = ""
+    command: str = ""
+    """The command that reproduces a finding, which only tickets show. It may have many lines."""
 
 
 def describe(event: EventSummary, fields: Mapping[str, object], base_url: str) -> Message:
@@ -239,6 +249,7 @@ def describe(event: EventSummary, fields: Mapping[str, object], base_url: str) -
         severity,
         tuple(facts),
         base_url + CONSOLE_PATH + get_event_path(event),
+        "\n".join(_INVISIBLE.sub(" ", line) for line in str(fields.get("reproduction") or "").split("\n")),
     )
 
 
@@ -261,15 +272,24 @@ def get_subject_path(subject: str) -> str:
 
 
 def get_event_path(event: EventSummary) -> str:
-    """Return the console path for an event: its subject, or a list if that is gone or one of many."""
-    path, run_id = get_subject_path(event.subject), event.data.get("run_id")
-    if event.count == 1 and path and not event.type.endswith((".deleted", ".disconnected", ".rejected")):
+    """Return the console path for an event: its subject, or a list if that is gone or one of many.
+
+    A team gets only paths that are open to a member who is limited to projects.
+    """
+    path, run_id = get_subject_path(event.subject), not event.projects and event.data.get("run_id")
+    project = "" if len(event.projects) != 1 else f"?project={event.projects[0]}"
+    if event.type == "project.summarized":
+        return f"/progress?project={event.data['project_id']}"
+    if event.projects and not path.startswith(("/findings", "/inventory")):
+        return f"/inventory{project}"
+    is_gone = event.type.endswith((".deleted", ".disconnected", ".rejected")) or "has_left" in event.hidden
+    if event.count == 1 and path and not is_gone:
         return path
-    if assignee := event.data.get("assignee"):
+    if (assignee := event.data.get("assignee")) and event.data.get("member_id"):
         return f"/findings?{urlencode({'assignee': assignee})}"
     if event.type.startswith("vulnerability."):
-        return f"/runs/{run_id}/changes?kind=finding" if run_id else "/findings"
-    return f"/runs/{run_id}" if run_id else "/" + path[1:].partition("/")[0]
+        return f"/runs/{run_id}/changes?kind=finding" if run_id else f"/findings{project}"
+    return f"/runs/{run_id}" if run_id else "/" + path[1:].partition("/")[0] + project
 
 
 def sanitize_text(value: object, limit: int) -> str:

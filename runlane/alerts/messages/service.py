@@ -4,30 +4,26 @@
 Events stay small, and only those that someone will read cost a lookup.
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 from uuid import UUID
 
 from runlane.alerts.messages.model import (
     MAX_DIGEST_ENTRIES,
-    MAX_VALUE,
     TICKET_REQUESTED,
     DigestEntry,
     EventSummary,
     Message,
     describe,
 )
-from runlane.bridge.events import EVENT_CATALOG, Envelope, Severity
+from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_severity, severity_rank_sql
-from runlane.bridge.events.filters import EventFacts
 from runlane.core.hosts import format_endpoint
 from runlane.core.redaction.scrub import scrub, scrub_excerpt
 from runlane.db.connection import Connection
-from runlane.db.lookups import lookup_sql
-from runlane.inventory.event_filters import locate_events
-from runlane.inventory.locations import MAX_LISTED, affected_sql
-from runlane_sdk.event_filter import EventFilter
-from runlane_sdk.scope import Scope
+from runlane.inventory.locations import affected_sql
+from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH
 
 _PLACES: Final = affected_sql("r")
 _LOOKUPS: Final = {
@@ -45,7 +41,7 @@ _LOOKUPS: Final = {
         LEFT JOIN asset_services s ON s.id = r.service_id""",
     "vulnerability": f"""SELECT coalesce(r.upgrade, r.name) AS finding, r.name AS advisory, r.port, r.url,
         split_part(r.evidence, E'\\n\\n', 1) AS evidence, r.remediation, r.description, r.cve,
-        r.is_exploited, {_PLACES["hosts"]} AS hosts,
+        r.reproduction, r.due_on, r.is_exploited, {_PLACES["hosts"]} AS hosts,
         {_PLACES["addresses"]} AS addresses FROM vulnerabilities r""",
 }
 """The fields that each kind of id stands for. `r` is the row with that id."""
@@ -59,28 +55,16 @@ CROSS JOIN LATERAL ({select} WHERE r.workspace_id = u.workspace_id AND r.id = u.
 """
 
 
-_SHARING_HOSTS: Final = f"""
-SELECT DISTINCT ON (a.value) a.id, a.value, l.url, a.id = v.asset_id AS has_evidence
-FROM vulnerabilities v, LATERAL (
-  SELECT asset_id, url FROM finding_locations WHERE finding_id = v.id UNION SELECT v.asset_id, v.url) l,
-  {lookup_sql("assets", "id = l.asset_id", "id, value")} a
-WHERE v.workspace_id = $1 AND v.id = $2 ORDER BY a.value, l.url
-"""
-_ADVICE: Final = ("evidence", "remediation", "description")
+_HOST_NAME: Final = re.compile(r"(?:[\w-]+\.)+[a-z][\w-]*", re.IGNORECASE)
+_ADVICE: Final = ("evidence", "reproduction", "remediation", "description", "due_on")
 
 
 async def describe_events(
-    conn: Connection,
-    events: Sequence[EventSummary],
-    base_url: str = "",
-    *,
-    has_advice: bool = True,
-    scope: Scope | None = None,
+    conn: Connection, events: Sequence[EventSummary], base_url: str = "", *, has_advice: bool = True
 ) -> list[Message]:
     """Describe each event, with one query per kind of id. Links start with `base_url`.
 
-    A new or reopened finding comes with its evidence and fix, unless `has_advice` is false. For a receiver
-    with a `scope`, a message about a host or finding shows no host outside it, and so not the run either.
+    A new or reopened finding comes with its evidence, fix and due date, unless `has_advice` is false.
     """
     details: list[dict[str, Any]] = [{} for _ in events]
     for kind, select in _LOOKUPS.items():
@@ -90,22 +74,18 @@ async def describe_events(
             by_key = {(row["workspace_id"], row["id"]): dict(row) for row in rows}
             for key, found in zip(keys, details, strict=True):
                 found.update(by_key.get(key, {}))
-    if scope:
-        await _keep_in_scope(conn, scope, events, details)
     messages = []
     for event, found in zip(events, details, strict=True):
-        omitted: tuple[str, ...] = (
-            () if has_advice and event.type in (*ANNOUNCEMENTS, TICKET_REQUESTED) else _ADVICE
-        )
-        if event.data.get("member_id"):  # The member may be limited to some of the finding's hosts.
-            omitted = (*omitted, "hosts", "addresses", "url")
-        if scope and event.type.startswith(("asset.", "vulnerability.")):
-            omitted = (*omitted, "run", "run_targets")
+        is_announcement = has_advice and event.type in (*ANNOUNCEMENTS, TICKET_REQUESTED)
+        omitted = [] if is_announcement else [*_ADVICE]
         if event.type != EVENT_CATALOG.workflow.approval.requested.name:
-            omitted = (*omitted, "input")
+            omitted.append("input")
         fields: dict[str, Any] = {"finding": event.data.get("check_id"), **event.data}
         # The payload was redacted when it was published, but these values were not.
         fields |= {name: _redact(value) for name, value in found.items() if value and name not in omitted}
+        fields |= event.hidden
+        for name in filter(fields.get, ("evidence", "reproduction") if "other_hosts" in fields else ()):
+            fields[name] = _replace_names(fields[name], set(fields["other_hosts"]), fields["host"])
         if host := fields.get("host"):
             fields["endpoint"] = format_endpoint(host, fields.get("port"))
             fields.pop("run_targets", None)
@@ -116,30 +96,9 @@ async def describe_events(
     return messages
 
 
-async def _keep_in_scope(
-    conn: Connection, scope: Scope, events: Sequence[EventSummary], details: Sequence[dict[str, Any]]
-) -> None:
-    """Rewrite the `details` of findings that hosts inside and outside the scope share."""
-    for event, found in zip(events, details, strict=True):
-        rows = await conn.fetch(_SHARING_HOSTS, event.workspace_id, _get_id(event, "vulnerability"))
-        if len(rows) < 2:
-            continue
-        facts = [
-            EventFacts(event.workspace_id, event.type, Severity.INFO, data={"asset_id": row["id"]})
-            for row in rows
-        ]
-        await locate_events(conn, event.workspace_id, [EventFilter(scope=scope)], facts)
-        own = {row["value"]: row for row, each in zip(rows, facts, strict=True) if each.scopes}
-        if 0 < len(own) < len(rows):
-            host = found["host"] if found.get("host") in own else next(iter(own))
-            found |= {"host": host, "hosts": list(own)[:MAX_LISTED], "addresses": None}
-            if not any(row["has_evidence"] for row in own.values()):
-                found |= {"url": own[host]["url"], "evidence": None}
-
-
 async def load_titles(conn: Connection, events: Sequence[Envelope]) -> dict[UUID, str]:
     """Return the title of each event by its id. A repeated event is described once."""
-    unique = {each.id: EventSummary(each.workspace_id, each.type, each.subject, each.data) for each in events}
+    unique = {each.id: EventSummary.of(each) for each in events}
     messages = await describe_events(conn, list(unique.values()), has_advice=False)
     return {key: message.title for key, message in zip(unique, messages, strict=True)}
 
@@ -178,7 +137,12 @@ def _get_id(event: EventSummary, kind: str) -> UUID | None:
         return None
 
 
+def _replace_names(text: str, names: Collection[str], own: str) -> str:
+    """Hosts share a finding only if they show the same, so evidence from one holds for another."""
+    return _HOST_NAME.sub(lambda found: own if found[0].lower() in names else found[0], text)
+
+
 def _redact(value: object) -> object:
     if isinstance(value, dict):
         return scrub(value)
-    return scrub_excerpt(value, MAX_VALUE + 1) if isinstance(value, str) else value
+    return scrub_excerpt(value, MAX_EVIDENCE_LENGTH) if isinstance(value, str) else value

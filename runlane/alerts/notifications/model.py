@@ -39,6 +39,9 @@ PERSONAL_TYPES: Final = frozenset(
 )
 """The events for the member in their `member_id`. Others get them only by a rule that names the type."""
 
+TEAM_TYPES: Final = ("asset.*", "vulnerability.*", "project.summarized")
+"""The events that a member who is limited to projects gets, if they are about these projects."""
+
 DIGEST_IDLE: Final = timedelta(minutes=1)
 """A digest closes when it has received no event for this long."""
 
@@ -92,14 +95,15 @@ class Audience:
     eligible: frozenset[str]
     preferences: Mapping[str, Preferences] = field(default_factory=dict)
     approvers: frozenset[str] = frozenset()
-    limits: Mapping[str, frozenset[UUID]] = field(default_factory=dict)
-    """The projects of each recipient who is limited to some."""
+    limits: Mapping[str, EventFilter] = field(default_factory=dict)
+    """The events that each recipient who is limited to projects may get."""
     invited: frozenset[str] = frozenset()
     """The members who have not signed in yet. They get only the personal events that are for them."""
 
     @property
     def filters(self) -> list[EventFilter]:
-        return [rule.filter for rule in self.rules if rule.enabled] + [mute.filter for mute in self.mutes]
+        rules = (rule.filter for rule in self.rules if rule.enabled)
+        return [*rules, *(mute.filter for mute in self.mutes), *self.limits.values()]
 
 
 def with_default_rule(rules: Sequence[RoutingRule]) -> tuple[RoutingRule, ...]:

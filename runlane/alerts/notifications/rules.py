@@ -11,9 +11,11 @@ from uuid import UUID
 from sqlalchemy import any_, bindparam, delete, func, select, update
 from sqlalchemy.dialects.postgresql import ARRAY, insert
 
+from runlane.alerts.messages.scopes import get_team_scope
 from runlane.alerts.notifications.model import (
     DEFAULT_RULE,
     NOTIFYING_TYPES,
+    TEAM_TYPES,
     Audience,
     Mute,
     Preferences,
@@ -33,7 +35,7 @@ from runlane.inventory.event_filters import resolve_filter
 from runlane.workspaces.api_keys import ALL_PERMISSIONS, RECIPIENT_PERMISSIONS, Permission
 from runlane_sdk.event_filter import EventFilter
 
-RULE_QUOTA: Final = Quota("notification_rule", notification_rules, 50)
+RULE_QUOTA: Final = Quota("notification_rule", notification_rules, 200)
 MUTE_QUOTA: Final = Quota("notification_mute", notification_mutes, 100)
 
 _RECEIVER: Final = "An inbox"
@@ -113,14 +115,16 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
     approvers: dict[UUID, set[str]] = defaultdict(set)
     invited: set[str] = set()
     preferences: dict[str, Preferences] = {}
-    limits: dict[str, frozenset[UUID]] = {}
+    limits: dict[UUID, dict[str, EventFilter]] = defaultdict(dict)
     member_inboxes: dict[tuple[UUID, str], str] = {}
     for row in await query.fetch_records(conn, _ACTIVE_MUTES, workspace_ids=workspace_ids):
         mutes[row["workspace_id"]].append(query.to_row(row, Mute))
     for row in await query.fetch_records(conn, _RECIPIENTS, workspace_ids=workspace_ids):
-        eligible[row["workspace_id"]].add(row["inbox"])
-        if row["project_ids"] is not None:
-            limits[row["inbox"]] = frozenset(row["project_ids"])
+        if row["project_ids"] != []:  # A member whose projects were all deleted gets nothing.
+            eligible[row["workspace_id"]].add(row["inbox"])
+        if row["project_ids"]:
+            scope = get_team_scope(row["project_ids"])
+            limits[row["workspace_id"]][row["inbox"]] = EventFilter(types=TEAM_TYPES, scope=scope)
         if row["is_invited"]:
             invited.add(row["inbox"])
         if row["may_approve"]:
@@ -140,7 +144,7 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
             frozenset(eligible[key]),
             preferences,
             frozenset(approvers[key]),
-            limits,
+            limits[key],
             frozenset(invited),
         )
         for key in workspace_ids

@@ -15,6 +15,7 @@ from uuid import UUID
 from sqlalchemy import and_, delete, select, update
 
 from runlane.alerts.messages.model import DigestEntry, add_count, describe_unlisted
+from runlane.alerts.messages.scopes import limit_envelopes
 from runlane.alerts.messages.service import load_entries, load_titles, merge_entries_sql
 from runlane.alerts.notifications.model import (
     BULK_DIGEST_IDLE,
@@ -30,7 +31,6 @@ from runlane.alerts.notifications.model import (
     is_own_dead_letter,
     select_recipients,
 )
-from runlane.alerts.notifications.project_limits import limit_events
 from runlane.alerts.notifications.rules import count_recipients, get_oldest_rule_times, load_audiences
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
@@ -43,7 +43,7 @@ from runlane.bridge.events.digests import (
     severities_from,
     severity_rank_sql,
 )
-from runlane.bridge.events.filters import EventFacts
+from runlane.bridge.events.filters import EventFacts, matches
 from runlane.bridge.events.payloads.delivery import NotificationPayload
 from runlane.core import names
 from runlane.db import query
@@ -286,25 +286,26 @@ async def create_notifications(conn: Connection, events: Sequence[BusEvent]) -> 
     Similar events may be combined into one summary. Only one caller may write notifications at a time, so the
     caller must hold the notifications lane's lock.
     """
-    events = [event for event in events if not is_own_dead_letter(event)]
-    audiences = await load_audiences(conn, sorted({event.envelope.workspace_id for event in events}))
-    for key, audience in list(audiences.items()):
-        teams: dict[frozenset[UUID], set[str]] = defaultdict(set)
-        for inbox in audience.eligible.intersection(audience.limits):
-            teams[audience.limits[inbox]].add(inbox)
-        for project_ids, inboxes in teams.items():
-            own = await limit_events(conn, key, project_ids, events)
-            await _notify(conn, {key: replace(audience, eligible=frozenset(inboxes))}, own)
-        audiences[key] = replace(audience, eligible=audience.eligible.difference(*teams.values()))
-    await _notify(conn, audiences, events)
-
-
-async def _notify(conn: Connection, audiences: dict[UUID, Audience], events: Sequence[BusEvent]) -> None:
-    events = [event for event in events if audiences[event.envelope.workspace_id].eligible]
-    items = [_RoutedEvent(event, EventFacts.of(event.envelope)) for event in events]
+    items = [
+        _RoutedEvent(each, EventFacts.of(each.envelope)) for each in events if not is_own_dead_letter(each)
+    ]
     items = [item for item in items if item.facts.severity is not Severity.NONE]
-    for key, audience in audiences.items():
+    audiences = await load_audiences(conn, sorted({item.facts.workspace_id for item in items}))
+    for key, audience in list(audiences.items()):
         await locate_events(conn, key, audience.filters, [item.facts for item in items])
+        teams: dict[EventFilter, set[str]] = defaultdict(set)
+        for inbox, limit in audience.limits.items():
+            teams[limit].add(inbox)
+        for limit, inboxes in teams.items():
+            own = [item for item in items if item.facts.workspace_id == key and matches(limit, item.facts)]
+            limited = await limit_envelopes(conn, limit.scope, [item.event.envelope for item in own])
+            own = [replace(a, event=a.event._replace(envelope=b)) for a, b in zip(own, limited, strict=True)]
+            await _notify(conn, {key: replace(audience, eligible=frozenset(inboxes))}, own)
+        audiences[key] = replace(audience, eligible=audience.eligible.difference(audience.limits))
+    await _notify(conn, audiences, items)
+
+
+async def _notify(conn: Connection, audiences: dict[UUID, Audience], items: Sequence[_RoutedEvent]) -> None:
     for chunk in _split_audiences(audiences, max(1, MAX_ROWS_PER_BATCH // max(1, len(items)))):
         groups: dict[_DigestGroup, list[_RoutedEvent]] = defaultdict(list)
         for item in items:

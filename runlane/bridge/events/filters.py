@@ -53,7 +53,7 @@ class EventFacts:
     severity: Severity
     subject: str = ""
     data: Mapping[str, object] = field(default_factory=dict)
-    scopes: list[Scope] = field(default_factory=list)
+    scopes: set[Scope] = field(default_factory=set)
     actor_id: str | None = None
 
     @classmethod

@@ -11,6 +11,7 @@ from runlane.cli.client import (
     PROFILE_FILE,
     ApiClient,
     ClientProfile,
+    Json,
     console_url,
     get_field,
     open_client,
@@ -19,7 +20,7 @@ from runlane.cli.client import (
     write_profile,
 )
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import JsonFlag
+from runlane.cli.options import JsonFlag, scope_query, with_scope
 from runlane.cli.output import note, print_resource
 from runlane.core.names import CONSOLE_PATH
 
@@ -50,10 +51,11 @@ def connect(url: Annotated[str, typer.Argument(help="The address of the installa
     note(f"Connected to {profile.api_url}. The key is stored in {path}.")
 
 
-def status(as_json: JsonFlag = False) -> None:
+@with_scope
+def status(scope: Json, as_json: JsonFlag = False) -> None:
     """Show the open runs and open findings."""
     with open_client() as client:
-        found = client.get("/v1/workspace/summary") | {"console_url": console_url("/")}
+        found = client.get("/v1/workspace/summary", scope_query(scope)) | {"console_url": console_url("/")}
     counts = [f"{n} {name}" for name, n in get_field(found, "findings", dict[str, int]).items() if n]
     fields = [
         ("CONSOLE", found["console_url"]),

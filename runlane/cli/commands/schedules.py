@@ -25,6 +25,7 @@ from runlane.cli.options import (
     parse_options,
     read_definition,
     require_scope,
+    scope_query,
     with_scope,
 )
 from runlane.cli.output import (
@@ -152,9 +153,10 @@ def run(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) 
 
 
 @app.command("list")
-def list_schedules(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
+@with_scope
+def list_schedules(scope: Json, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
     """List schedules and their next run times."""
-    print_list(Listing(PATH, COLUMNS, limit, sort, as_json))
+    print_list(Listing(PATH, COLUMNS, limit, sort, as_json), scope_query(scope))
 
 
 @app.command("pause")

@@ -45,7 +45,9 @@ from runlane.inventory.scopes import require_unprotected
 from runlane.inventory.targets.selection import find_missing_targets
 from runlane.inventory.triage import projects_of_sql
 
-QUOTA: Final = Quota("project", projects, 50)
+QUOTA: Final = Quota("project", projects, 100)
+OTHER_TEAM: Final = "another team"
+"""Stands in for the members of `list_other_teams`."""
 
 ORDERS: Final[Orders] = {"created_at": (projects.c.id,), "name": (projects.c.name, projects.c.id)}
 ASSET_ORDERS: Final[Orders] = {
@@ -220,6 +222,20 @@ async def list_finding_projects(conn: Connection, workspace_id: UUID, finding_id
     )
     statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, projects.c.id.in_(ids))
     return await query.fetch_all(conn, statement.order_by(projects.c.id), ProjectRow)
+
+
+_OTHER_TEAMS: Final = """
+SELECT subject FROM members m, LATERAL (
+  SELECT m.project_ids || ARRAY(SELECT id FROM projects WHERE workspace_id = $1 AND owner_id = m.id
+                                  AND deleted_at IS NULL)) own (ids)
+WHERE workspace_id = $1 AND own.ids <> '{}' AND NOT own.ids && $2::uuid[]
+"""
+
+
+async def list_other_teams(conn: Connection, workspace_id: UUID, project_ids: Sequence[str]) -> set[str]:
+    """Return the names of the members who own or are limited to projects, but none of these, if any."""
+    rows = await conn.fetch(_OTHER_TEAMS, workspace_id, project_ids) if project_ids else ()
+    return {row["subject"] for row in rows}
 
 
 async def list_schedules(conn: Connection, workspace_id: UUID, project_id: UUID) -> list[ProjectLink]:

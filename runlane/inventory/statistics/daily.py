@@ -12,19 +12,15 @@ from datetime import date
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import Date, cast, func, select
-
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, envelope
 from runlane.bridge.events.payloads.automation import StatisticSnapshotCreated
 from runlane.bridge.events.wire import format_time
 from runlane.core import names
 from runlane.core.read_models import described, read_model
-from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS
 from runlane.db.lookups import AS_LOOKUP
-from runlane.db.tables import daily_statistics
 from runlane.inventory.statistics.model import METRICS, CounterKey, Granularity, StatisticKind
 
 
@@ -117,18 +113,6 @@ async def read_series(conn: Connection, workspace_id: UUID, request: SeriesQuery
         kind = METRICS[metric]
         points.append(StatisticPoint(metric, kind, since, total if kind is StatisticKind.COUNTER else newest))
     return points
-
-
-async def read_today(conn: Connection, workspace_id: UUID, metrics: Sequence[str]) -> dict[str, int]:
-    """Return today's (UTC) value of each counter in `metrics`, or 0 if nothing has been counted yet."""
-    # Uses the primary key.
-    statement = select(daily_statistics.c.metric, daily_statistics.c.value).where(
-        daily_statistics.c.workspace_id == workspace_id,
-        query.any_of(daily_statistics.c.metric, metrics),
-        daily_statistics.c.day == cast(func.timezone("UTC", query.clock_timestamp()), Date),
-    )
-    rows = await query.fetch_records(conn, statement)
-    return dict.fromkeys(metrics, 0) | {row["metric"]: row["value"] for row in rows}
 
 
 async def take_snapshots(conn: Connection, limit: int) -> int:

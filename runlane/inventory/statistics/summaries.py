@@ -14,18 +14,13 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import select
-
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.db.project_limits import is_limited
-from runlane.db.tables import ports, targets
 from runlane.inventory.finding_groups import count_by_severity
 from runlane.inventory.locations import finding_sql, of_host_sql
-from runlane.inventory.queries import InventoryFilter, select_assets, select_services
 from runlane.inventory.statistics.model import AffectedResources
 from runlane.inventory.targets.overlaps import request_recount
 from runlane.inventory.triage import counted_sql
@@ -336,26 +331,9 @@ async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> Workspa
 
     Findings are counted separately, because a name's target and its address's target share them.
     """
-    if is_limited(conn):
-        return await _count_visible(conn, workspace_id)
     # Uses the index job_histories_open_by_workspace.
     [totals] = await conn.fetch(_WORKSPACE_SUMMARY, workspace_id)
     return WorkspaceSummaryRow(**dict(totals) | await count_by_severity(conn, workspace_id))
-
-
-async def _count_visible(conn: Connection, workspace_id: UUID) -> WorkspaceSummaryRow:
-    """Count what a member who is limited to projects sees. A target's summary includes other hosts."""
-    rows = {
-        "targets": select(targets.c.id).filter_by(workspace_id=workspace_id, deleted_at=None),
-        "hosts": select_assets(workspace_id, InventoryFilter()),
-        "services": select_services(workspace_id, InventoryFilter()),
-        "ports": select(*ports.c["address", "port", "protocol"])
-        .filter_by(workspace_id=workspace_id, closed_at=None)
-        .distinct(),
-    }
-    totals = {name: await query.count(conn, each.subquery()) for name, each in rows.items()}
-    totals |= await count_by_severity(conn, workspace_id)
-    return WorkspaceSummaryRow(**totals, scanned_at=None, stale_since=None, runs_open=0)
 
 
 def _unzip(pairs: Collection[tuple[UUID, UUID]]) -> tuple[list[UUID], list[UUID]]:

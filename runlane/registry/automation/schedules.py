@@ -28,6 +28,7 @@ from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
 from runlane.inventory import scopes
+from runlane.inventory.event_filters import select_ids
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
@@ -214,8 +215,16 @@ async def delete_schedule(
     return schedule
 
 
-async def list_schedules(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[ScheduleRow]:
+async def list_schedules(
+    conn: Connection, workspace_id: UUID, page: PageRequest, scope: scopes.Scope | None = None
+) -> Page[ScheduleRow]:
+    """List all schedules, or those that select a host of `scope`. Raises the errors of `resolve_scope`."""
     statement = LIVE_SCHEDULES.where(schedules.c.workspace_id == workspace_id)
+    if scope:
+        ids = await query.fetch_values(conn, statement.with_only_columns(schedules.c.id))
+        scope = await scopes.resolve_scope(conn, workspace_id, scope)
+        inside = await select_ids(conn, workspace_id, scope, "schedule_id", ids)
+        statement = statement.where(query.any_of(schedules.c.id, inside))
     return await fetch_page(conn, statement, ORDERS, page, ScheduleRow)
 
 

@@ -31,6 +31,7 @@ class PendingReason(StrEnum):
     UPSTREAM = "upstream"  # a dependency of its step has not completed
     TARGET_DELETED = "target_deleted"
     TOOL_DISABLED = "tool_disabled"
+    HOSTS_PAUSED = "hosts_paused"  # by a pause with a scope
     BLACKOUT = "blackout"
     BACK_OFF = "back_off"
     TOOLSET_PAUSED = "toolset_paused"
@@ -121,6 +122,7 @@ class PendingState:
     failures: int = 0
     blackout: str | None = None
     """A description of the blackout window that postponed the jobs."""
+    hosts_pause: str | None = None
     pauses: Sequence[ActivePause] = ()
     is_run_started: bool = True
     step_status: StepStatus = StepStatus.RUNNING
@@ -214,6 +216,9 @@ def _run_checks(state: PendingState) -> Iterator[PendingCheck]:
     yield _check(PendingReason.TARGET_DELETED, not state.has_target, "its target was deleted", "has a target")
     is_disabled = not state.is_tool_enabled
     yield _check(PendingReason.TOOL_DISABLED, is_disabled, "the tool is disabled", "the tool is enabled")
+    yield PendingCheck(
+        PendingReason.HOSTS_PAUSED, bool(state.hosts_pause), state.hosts_pause or "hosts not paused"
+    )
     yield PendingCheck(PendingReason.BLACKOUT, state.blackout is not None, state.blackout or "no blackout")
 
     failure = f" after failure {state.failures} of {MAX_FAILURES}" if state.failures else ""

@@ -72,6 +72,7 @@ class OpenWindow:
     network_id: UUID | None
     text: str
     """The message that tells users what their jobs are waiting for."""
+    is_pause: bool = False
 
 
 _NOW: Final = select(func.statement_timestamp())
@@ -198,7 +199,7 @@ async def list_open_windows(
             windows.append(OpenWindow(until, row["scope"], row["network_id"], text))
     for row in paused:
         until, text = _paused_until(row["created_at"], now), _add_reason("hosts paused", row)
-        windows.append(OpenWindow(until, row["scope"], None, text))
+        windows.append(OpenWindow(until, row["scope"], None, text, is_pause=True))
     return sorted(windows, key=lambda window: window.until, reverse=True)
 
 

@@ -267,12 +267,9 @@ class _ToolsetPolicies:
         keys = {*(row["exhausted_keys"] or ()), row["run_id"], self.workspace_id}
         return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
 
-    def find_blackout(self, due_at: datetime | None) -> str | None:
-        """Describe the blackout window that delays a job until `due_at`.
-
-        Returns None if no such period ends at that time.
-        """
-        return next((window.text for window in self.windows if window.until == due_at), None)
+    def find_window(self, due_at: datetime | None, *, is_pause: bool) -> str | None:
+        """Describe the blackout window, or the pause with a scope, that delays a job until `due_at`."""
+        return next((e.text for e in self.windows if (e.until, e.is_pause) == (due_at, is_pause)), None)
 
 
 async def _load_policies(
@@ -318,7 +315,8 @@ def _build_state(row: Record, policies: _ToolsetPolicies, ahead: int) -> Pending
         fleet=fleet,
         due_at=row["due_at"] or row["as_of"],
         failures=row["failures"] or 0,
-        blackout=policies.find_blackout(row["due_at"]),
+        blackout=policies.find_window(row["due_at"], is_pause=False),
+        hosts_pause=policies.find_window(row["due_at"], is_pause=True),
         pauses=[_parse_pause(pause) for pause in row["pauses"] or ()],
         is_run_started=row["run_status"] != RunStatus.ACCEPTED,
         step_status=StepStatus(row["step_status"]),

@@ -69,6 +69,7 @@ async def test_invalid_value_is_reported_with_its_option(terminal: Terminal) -> 
         "run list --kind foo": "Invalid --kind 'foo': Use 'workflow', 'tasks' or 'import'.",
         "project create p --days-to-fix urgent=3": "Invalid --days-to-fix 'urgent=3' (urgent): Use '",
         "project create p --rule host=a.test": "Invalid --rule 'host=a.test' (kind): Use '",
+        "project create p --rule port=abc": "Invalid --rule 'port=abc' (value): Invalid port 'abc'. Use a",
         "finding triage accepted --all --reason r --until tomorrow": "Invalid --until 'tomorrow': Use a date",
         "finding triage fixed --all --reason r": "Invalid STATUS 'fixed': Use 'open', 'confirmed', 'res",
         "finding list --min-severity severe": "Invalid --min-severity 'severe': ",

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from runlane.inventory.counts import list_worst_hosts
+from runlane.inventory.counts import list_worst_machines
 from runlane.inventory.statistics import summaries
 from runlane.inventory.targets.overlaps import request_recount
 from tests.support.api_harness import ApiHarness, Caller
@@ -121,20 +121,35 @@ async def test_each_address_is_checked_in_its_own_protocol(estate: Estate) -> No
     ]
 
 
-async def test_every_host_of_a_finding_ranks_by_its_risk(estate: Estate) -> None:
-    estate.names = {f"db{number}.lab.test": ["127.3.0.1"] for number in range(3)}
-    estate.servers = {"127.3.0.1": {REDIS}}
-    await estate.scan("lab.test")
+async def test_rankings_count_machines(estate: Estate) -> None:
+    sites = {"blog.lab.test": ["127.3.0.2"], "shop.lab.test": ["127.3.0.2"]}
+    estate.names = {"cache.lab.test": "db.lab.test", "db.lab.test": ["127.3.0.1"], **sites}
+    estate.servers = {"127.3.0.1": {REDIS, ENV}, "127.3.0.2": {ENV}}
+    for name in sites:  # Another ETag makes it another site.
+        estate.fixed = {other for other in sites if other != name}
+        await estate.scan("lab.test")
+        estate.etag = name
+    estate.fixed, estate.etag = {"127.3.0.2"}, "blog.lab.test"
+    await estate.scan(RANGE)
 
-    ranked, params = [], {"sort": "-risk", "limit": "2"}
-    while params.get("after", True):
-        page = (await estate.caller.http.get("/v1/hosts", params=params)).json()
-        ranked += [each["value"] for each in page["items"]]
-        params["after"] = page["next"]
+    async def list_by_risk(**filters: str) -> list[str]:
+        ranked, params = [], {"sort": "-risk", "limit": "2", **filters}
+        while params.get("after", True):
+            page = (await estate.caller.http.get("/v1/hosts", params=params)).json()
+            ranked += [each["value"] for each in page["items"]]
+            params["after"] = page["next"]
+        return sorted(ranked)
+
     async with estate.api.pool.acquire() as conn:
-        worst = await list_worst_hosts(conn, estate.caller.workspace_id, 5)
+        worst = await list_worst_machines(conn, estate.caller.workspace_id, 5)
+    overview = (await estate.caller.http.get("/v1/report?format=json")).json()["overview"]
 
-    assert sorted(ranked) == [each.value for each in worst] == list(estate.names)
+    expected = [(["db.lab.test", "cache.lab.test", "127.3.0.1"], 2), *(([name], 1) for name in sites)]
+    assert [(each.hosts, sum(each.severities.values())) for each in worst] == expected
+    assert [(e["hosts"], sum(e["severities"].values())) for e in overview["worst_machines"]] == expected
+    assert overview["affected_machines"] == 3
+    assert len(await list_by_risk()) == len(await list_by_risk(target="lab.test")) == 3
+    assert await list_by_risk(host="cache.lab.test") == ["cache.lab.test"]
 
 
 async def test_finding_is_renamed_when_its_host_is_fixed(estate: Estate) -> None:

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from itertools import count
+from typing import Any
 from uuid import UUID, uuid4
 
 from temporalio.common import Priority
@@ -25,8 +26,9 @@ from runlane.alerts.integrations.sender import DeliveryBatch
 from runlane.alerts.integrations.service import NewIntegration
 from runlane.alerts.integrations.transports.registry import build_transports
 from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
+from runlane.alerts.messages.model import EventSummary
 from runlane.bridge.bus.audit import AuditContext
-from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, envelope
+from runlane.bridge.events import EVENT_CATALOG, LEAVES, BusEvent, Envelope, envelope
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.bridge.events.payloads.inventory import VulnerabilityDetected
 from runlane.bridge.events.payloads.scanning import JobCancelled
@@ -75,6 +77,22 @@ def detected(workspace_id: UUID, run_id: UUID | None = None, severity: FindingSe
     )  # fmt: skip
     subject = names.vulnerability_subject(finding_id)
     return envelope(EVENT_CATALOG.vulnerability.detected, payload, workspace_id=workspace_id, subject=subject)
+
+
+def build_event(workspace_id: UUID, event_type: str, ids: Mapping[str, str]) -> EventSummary:
+    """Fill an event type's payload, with the ids of existing rows where possible. A finding is a new one."""
+
+    def example(name: str, schema: dict[str, Any]) -> object:
+        schema = schema.get("anyOf", [schema])[0]
+        if schema.get("format") == "uuid":
+            return ids.get(name, str(uuid4()))
+        if "items" in schema:
+            return [example(name, schema["items"])]
+        return 7 if schema.get("type") == "integer" else schema.get("enum", [f"some-{name}"])[-1]
+
+    fields, kind = LEAVES[event_type].payload.model_json_schema()["properties"], event_type.partition(".")[0]
+    data = {name: example(name, schema) for name, schema in fields.items() if name != "previous_severity"}
+    return EventSummary(workspace_id, event_type, f"{kind}/{ids.get(f'{kind}_id', uuid4())}", data)
 
 
 @dataclass(slots=True)

@@ -29,7 +29,7 @@ from runlane.registry.runs import rescans
 from runlane.registry.runs.rescans import RetestResult
 
 MAX_RUNNING: Final = 20
-"""Retests per tracker, so that closing many tickets at once leaves room for the workspace's other runs."""
+"""Retests per workspace, so that closing many tickets at once leaves room for the workspace's other runs."""
 
 _UNVERIFIED: Final = "No fix is verified, so Runlane keeps the finding. Retest it there later."
 _WORDING: Final = {
@@ -77,8 +77,8 @@ async def advance_retests(pool: Pool, integration: IntegrationRow) -> None:
     for row in await pool.fetch(*query.to_sql(f"{_DUE} ORDER BY step = 'start', t.closed_at", **key)):
         async with pool.acquire() as conn, conn.transaction():
             if row["step"] == "start":
-                own = (tickets.c.workspace_id == ref.workspace_id, tickets.c.integration_id == integration.id)
-                if await query.count(conn, tickets, *own, is_running) >= MAX_RUNNING:
+                own = tickets.c.workspace_id == ref.workspace_id
+                if await query.count(conn, tickets, own, is_running) >= MAX_RUNNING:
                     return
             # This lock guards the tickets against another sync, and keeps the integration active.
             if (await get_integration(conn, ref, lock=True)).status != "active":

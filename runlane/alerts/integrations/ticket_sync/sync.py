@@ -6,11 +6,12 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from typing import Final
+from uuid import UUID
 
 from sqlalchemy import func, update
 
 from runlane.alerts.integrations import tickets
-from runlane.alerts.integrations.model import DeliveryState, KnownTicket, clamp_retry_after
+from runlane.alerts.integrations.model import TICKET_KINDS, DeliveryState, KnownTicket, clamp_retry_after
 from runlane.alerts.integrations.replay import replay_deliveries
 from runlane.alerts.integrations.secrets import IntegrationRef, decrypt_secrets
 from runlane.alerts.integrations.service import IntegrationRow, build_event, get_integration, is_integration
@@ -59,11 +60,12 @@ class TicketSyncer:
         functions.add_function(SYNC, self._sync)
 
     async def _sync(self, call: CallContext, request: TicketSync) -> None:
-        async with call.pool.acquire() as conn:
-            now: datetime = await conn.fetchval("SELECT clock_timestamp()")
-            trackers = {str(each.id): each for each in await tickets.list_trackers(conn, call.workspace_id)}
-        if integration := trackers.get(request.integration_id):
-            with suppress(NotFound):  # The integration or a finding was deleted meanwhile.
+        ref = IntegrationRef(call.workspace_id, UUID(request.integration_id))
+        with suppress(NotFound):  # The integration or a finding was deleted meanwhile.
+            async with call.pool.acquire() as conn:
+                now: datetime = await conn.fetchval("SELECT clock_timestamp()")
+                integration = await get_integration(conn, ref)
+            if integration.status == "active" and integration.kind in TICKET_KINDS:
                 if not integration.held_until or integration.held_until < now:
                     await self._poll(call, integration, now)
                 await advance_retests(call.pool, integration)

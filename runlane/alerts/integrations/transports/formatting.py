@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Final
 
 LINK_TEXT: Final = "Open in Runlane"
+COMMAND_LABEL: Final = "To reproduce"
 
 _BACKTICKS: Final = re.compile(r"`+")
 _PLAIN: Final = re.compile(
@@ -39,5 +40,12 @@ def format_literal(line: str) -> str:
 
 def format_code_span(line: str) -> str:
     """Wrap a line in more backticks than it contains, so that CommonMark shows it literally."""
-    fence = "`" * (1 + max(map(len, _BACKTICKS.findall(line)), default=0))
-    return f"{fence} {line} {fence}"
+    return f"{_fence(line, 1)} {line} {_fence(line, 1)}"
+
+
+def format_code_block(text: str) -> str:
+    return "\n".join((_fence(text, 3), text, _fence(text, 3)))
+
+
+def _fence(text: str, minimum: int) -> str:
+    return "`" * max([minimum, *(len(each) + 1 for each in _BACKTICKS.findall(text))])

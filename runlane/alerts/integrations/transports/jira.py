@@ -16,7 +16,7 @@ from pydantic import AwareDatetime, BaseModel, Field, JsonValue, StringConstrain
 
 from runlane.alerts.integrations.model import Ticket
 from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
-from runlane.alerts.integrations.transports.formatting import LINK_TEXT
+from runlane.alerts.integrations.transports.formatting import COMMAND_LABEL, LINK_TEXT
 from runlane.alerts.integrations.transports.tickets import PAGE_SIZE, TicketContent, TrackerClient, clean_url
 from runlane.alerts.integrations.transports.transport import EndpointUnreachable
 from runlane.clients.egress_policy import DeliveryRejected
@@ -165,9 +165,11 @@ class JiraTracker:
 
 def _build_document(finding: TicketContent) -> dict[str, object]:
     """Build Jira rich text (Atlassian Document Format), whose text nodes are never parsed as markup."""
+    command = finding.text.command
     paragraphs = [
         [_text(finding.text.title)],
         *([_text(f"{label}: ", type="strong"), _text(value)] for label, value in finding.text.facts),
+        *([[_text(f"{COMMAND_LABEL}: ", type="strong"), _text(command, type="code")]] if command else []),
         [_text(LINK_TEXT, type="link", attrs={"href": finding.text.url})],
         [_text(finding.event_marker)],
     ]

@@ -20,7 +20,13 @@ from pydantic import BaseModel, ValidationError
 
 from runlane.alerts.integrations.model import TEST_EVENT, TRIAGED, KnownTicket, Ticket, get_triage_effect
 from runlane.alerts.integrations.transports.config import BaseTransport, ConfigT, SecretsT
-from runlane.alerts.integrations.transports.formatting import LINK_TEXT, defuse, format_literal
+from runlane.alerts.integrations.transports.formatting import (
+    COMMAND_LABEL,
+    LINK_TEXT,
+    defuse,
+    format_code_block,
+    format_literal,
+)
 from runlane.alerts.integrations.transports.http_requests import (
     OutboundRequest,
     OutboundResponse,
@@ -80,6 +86,8 @@ class TicketContent:
     def markdown(self) -> str:
         """The body of the ticket or comment. Values cannot become mentions or links."""
         facts = [f"**{label}:** {format_literal(value)}" for label, value in self.text.facts]
+        if self.text.command:
+            facts.append(f"**{COMMAND_LABEL}:**\n{format_code_block(self.text.command)}")
         link = f"[{LINK_TEXT}]({self.text.url})"
         return "\n\n".join(
             (format_literal(self.text.title), *facts, link, f"{self.marker} {self.event_marker}")

@@ -1,10 +1,9 @@
 """What people read about each event, in every channel."""
 
+import json
 import re
-from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 import pytest
 import pytest_asyncio
@@ -14,13 +13,13 @@ from api.console.routing import find_route
 from runlane.alerts.integrations.model import CHAT_KINDS, TICKET_KINDS, IntegrationKind
 from runlane.alerts.integrations.transports.registry import build_transports
 from runlane.alerts.integrations.transports.transport import Endpoint, OutboundMessage
-from runlane.alerts.messages.model import EventSummary, Message
+from runlane.alerts.messages.model import Message
 from runlane.alerts.messages.service import describe_events
 from runlane.alerts.notifications.model import may_notify
 from runlane.bridge.events import LEAVES, Envelope
 from runlane.bridge.events.policy import is_deliverable
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.bus.delivery_harness import BROWSER_URL, detected, open_delivery_harness
+from tests.support.bus.delivery_harness import BROWSER_URL, build_event, detected, open_delivery_harness
 from tests.support.bus.inboxes import notify
 from tests.support.bus.receivers import LOOPBACK, receiver, reply, sender
 from tests.support.bus.trackers import CONFIGS, TRACKERS
@@ -38,22 +37,6 @@ NAMES = re.compile(r"acme\.test|Weekly perimeter|edge-01|some-(name|value|kind|l
 async def ids(api: ApiHarness, caller: Caller) -> dict[str, str]:
     seeded = await seed_workspace(api, caller)
     return seeded | {"vulnerability_id": seeded["finding_id"], "asset_id": seeded["host_id"]}
-
-
-def build_event(workspace_id: UUID, event_type: str, ids: Mapping[str, str]) -> EventSummary:
-    """Fill an event type's payload, with the ids of existing rows where possible. A finding is a new one."""
-
-    def example(name: str, schema: dict[str, Any]) -> object:
-        schema = schema.get("anyOf", [schema])[0]
-        if schema.get("format") == "uuid":
-            return ids.get(name, str(uuid4()))
-        if "items" in schema:
-            return [example(name, schema["items"])]
-        return 7 if schema.get("type") == "integer" else schema.get("enum", [f"some-{name}"])[-1]
-
-    fields, kind = LEAVES[event_type].payload.model_json_schema()["properties"], event_type.partition(".")[0]
-    data = {name: example(name, schema) for name, schema in fields.items() if name != "previous_severity"}
-    return EventSummary(workspace_id, event_type, f"{kind}/{ids.get(f'{kind}_id', uuid4())}", data)
 
 
 async def send_all(kind: IntegrationKind, messages: list[Message]) -> list[str]:
@@ -130,6 +113,35 @@ async def test_finding_has_location_evidence_fix_and_link_only_in_its_workspace(
         "Fix: Set requirepass.",
     ]
     assert foreign.title == "Critical: some-check_id on a deleted host"
+
+
+@pytest.mark.slow
+async def test_ticket_has_the_due_date_and_the_whole_command(
+    api: ApiHarness, caller: Caller, ids: dict[str, str]
+) -> None:
+    command = f"printf '```' |\n  curl -d @- https://shop.acme.test/{'a/' * 400}"
+    await api.pool.execute(
+        "UPDATE vulnerabilities SET reproduction = $2, due_on = NULL, dated_by = NULL WHERE id = $1",
+        *(ids["finding_id"], command),
+    )
+    await api.pool.execute(
+        """UPDATE projects SET days_to_fix = '{"critical": 7}'; DELETE FROM project_assets"""
+    )
+    event = build_event(caller.workspace_id, "vulnerability.detected", ids)
+    async with open_delivery_harness(api.settings, api.pool, caller.workspace_id) as harness:
+        tracker = await harness.add_integration(IntegrationKind.GITHUB, {"repository": "a/b"}, {"token": "t"})
+        await harness.enqueue(
+            Envelope(uuid4(), event.type, event.workspace_id, event.subject, dict(event.data), {})
+        )
+        [delivery] = (await harness.claim(tracker)).deliveries  # The projects lane has not run.
+
+    due_on = str(await api.pool.fetchval("SELECT (now() AT TIME ZONE 'UTC')::date + 7"))
+    for kind in TICKET_KINDS - {IntegrationKind.GITEA}:
+        [body] = await send_all(kind, [delivery.text])
+        assert due_on in body
+        assert json.dumps(command)[1:-1] in body
+        assert kind is IntegrationKind.JIRA or "````\\nprintf" in body
+    assert "printf" not in (await send_all(IntegrationKind.SLACK, [delivery.text]))[0]
 
 
 async def test_inbox_digest_names_its_most_severe_event(api: ApiHarness, caller: Caller) -> None:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import asyncpg
 import httpx2
@@ -15,14 +15,21 @@ from starlette.routing import Route
 
 from api.console.app import load_routes
 from api.console.project_routes import PERSONAL_ROUTES, PROJECT_ROUTES
-from runlane.alerts.integrations.sender import claim_deliveries
+from runlane.alerts.integrations.sender import ClaimedDelivery, claim_deliveries
 from runlane.alerts.messages.model import TICKET_REQUESTED
+from runlane.alerts.messages.scopes import limit_to_scope
+from runlane.alerts.messages.service import describe_events
+from runlane.alerts.notifications.model import may_notify
 from runlane.bridge.bus import checkpoints, outbox
+from runlane.bridge.events import LEAVES, Envelope
+from runlane.bridge.events.policy import is_deliverable
 from runlane.db.connection import Pool
 from runlane.db.project_limits import limit_to_projects, whole_workspace
 from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.workspaces import members
+from runlane_sdk.scope import Scope
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
+from tests.support.bus.delivery_harness import build_event, open_delivery_harness
 from tests.support.bus.inboxes import notify
 from tests.support.console.client import (
     MEMBER,
@@ -327,9 +334,137 @@ async def test_ticket_of_a_shared_finding_shows_only_the_team_s_host(
             batch = await claim_deliveries(conn, tracker_id, api.app.state.resources.keyring)
         assert batch
         assert set(re.findall(r"\w+\.acme\.test", str(batch.deliveries[0].text))) == {name}
+        assert batch.deliveries[0].text.command.startswith(f"https://{name}")
+
+    assert "Shop tracker" in (page := await teams.shop.open(f"/findings/{teams.shared_id}")).text
+    assert not _find_leaks(page, _OTHER_NAMES)
+    outside = {"integration": "Zebra tracker"}
+    refusal = await caller.http.post(f"/v1/findings/{teams.own['finding_id']}/tickets", json=outside)
+    assert_problem(refusal, 404, "tracker.not_found")
 
     shared = {"kind": "github", "name": "All", "config": {"repository": "a/b"}, "secrets": {"token": "t"}}
     assert (await caller.http.post("/v1/integrations", json=shared)).is_success
     path = f"/findings/{teams.shared_id}/ticket"
     refused = await teams.shop.submit(path, {"integration": "All", "link": "7"})
     assert "Ask an administrator to link 7" in text_of(refused)
+
+
+def _build_every_event(workspace_id: UUID, teams: Teams) -> list[Envelope]:
+    """Build each type of event, singly and in a digest, about what the project Shop shares with Zebra."""
+    ids = teams.own | {"vulnerability_id": teams.shared_id, "member_id": str(teams.member_id)}
+    texts = {"url": "https://ci.acme.test/", "assignee": OTHER, "changes": [f"Assigned to {OTHER}."]}
+    events = []
+    for name in filter(lambda name: is_deliverable(name) or may_notify(name), LEAVES):
+        is_finding, is_own = name.startswith("vulnerability."), name.startswith(("asset.", "project."))
+        data = dict(build_event(workspace_id, name, ids | {"asset_id": ids["host_id"]}).data)
+        others = texts | {"asset_id": teams.other["host_id"]} if is_finding else {}
+        if {"run_id", "schedule_id"} & data.keys() and not (is_finding or is_own):
+            others = dict.fromkeys(("name", "reason", "question"), "zebra")
+        data |= {field: value for field, value in others.items() if field in data}
+        kind = next(
+            (
+                each
+                for each in ("vulnerability", "asset", "job", "target", "schedule", "run", "project")
+                if f"{each}_id" in data
+            ),
+            "work_item",
+        )
+        variants = (
+            [data, data | {"project_id": teams.other["project_id"], "name": "Zebra"}]
+            if "project_id" in data
+            else [data]
+        )
+        events += [
+            Envelope(uuid4(), name, workspace_id, f"{kind}/{each.get(f'{kind}_id')}", each, attributes)
+            for each in variants
+            for attributes in ({}, {"cause": "bulk"}, {"cause": "bulk"})
+        ]
+    return events
+
+
+@pytest.mark.slow
+async def test_nothing_that_a_team_gets_names_another_team_or_a_page_that_it_cannot_open(
+    api: ApiHarness, caller: Caller, teams: Teams
+) -> None:
+    pool, events = api.pool, _build_every_event(caller.workspace_id, teams)
+    secrets = [*_OTHER_NAMES, *(row[0] for row in await pool.fetch(_OTHER_IDS))]
+    mail = {"host": "127.0.0.1", "sender": "a@acme.test", "recipients": ["b@acme.test"]}
+    types = ["asset.*", "vulnerability.*", "job.*", "target.*", "workflow.*", "scan.*", "project.*"]
+    settings: dict[str, dict[str, object]] = {
+        "email": {"config": mail},
+        "slack": {"secrets": {"url": "https://hooks.example.com/a"}},
+        "webhook": {"config": {"url": "https://hooks.example.com/a"}},
+    }
+    for project in ("Zebra", "Shop", "All"):
+        for kind, values in settings.items():
+            scope = {} if project == "All" else {"projects": [project]}
+            body = {"kind": kind, "name": f"{project} {kind}", "types": types, "scope": scope, **values}
+            response = await caller.http.post("/v1/integrations", json=body)
+            assert response.is_success, response.text
+    await pool.execute(
+        """UPDATE vulnerabilities SET assignee_id = (SELECT id FROM members WHERE subject = $1)
+           WHERE id = $2""",
+        *(OTHER, teams.shared_id),
+    )
+    await pool.execute("UPDATE job_histories SET project_id = NULL; DELETE FROM notifications")
+    async with open_delivery_harness(api.settings, pool, caller.workspace_id) as harness:
+        await harness.enqueue(*events)
+        await pool.execute("UPDATE deliveries SET due_at = now()")
+
+        async def receive(pattern: str) -> list[ClaimedDelivery]:
+            found: list[ClaimedDelivery] = []
+            for row in await pool.fetch("SELECT id FROM integrations WHERE name LIKE $1", pattern):
+                async with pool.acquire() as conn, conn.transaction():
+                    while batch := await claim_deliveries(conn, row["id"], harness.keyring):
+                        found += batch.deliveries
+                        await conn.execute("DELETE FROM deliveries WHERE claimed_at IS NOT NULL")
+            return found
+
+        personal = """SELECT DISTINCT i.name FROM deliveries JOIN integrations i ON i.id = integration_id
+                      WHERE body ->> 'recipient' = $1"""
+        assert [row[0] for row in await pool.fetch(personal, OWN)] == ["Shop email"]
+        received, everything = await receive("Shop %"), await receive("All slack")
+    await notify(pool, events)
+    pages = [await teams.shop.open("/notifications?limit=200")]
+    for format_name in ("html", "json", "csv", "sarif"):
+        pages.append(await caller.http.get("/v1/report", params={"project": "Shop", "format": format_name}))
+        pages.append(await teams.shop.submit("/report", {"format": format_name}))
+
+    assert {"vulnerability.detected", "workflow.run.failed", "project.summarized"} <= {
+        e.type for e in received
+    }
+    assert any(each.entries for each in received)
+    for each in received:
+        text = f"{each.text} {each.body} {each.entries}".lower()
+        assert not [secret for secret in secrets if secret.lower() in text], text
+    for page in pages:
+        assert "Shared weakness" in page.text
+        assert not _find_leaks(page, secrets), page.url
+    links = {each.text.url.removeprefix("/console") for each in received if each.text.url}
+    for link in sorted(links | set(links_of(pages[0])) - {"/live"}):
+        assert (await teams.shop.http.get(link)).status_code == 200, link
+    for name in (
+        "ci.acme.test",
+        OTHER,
+        "Run failed: zebra",
+        "/runs/",
+    ):  # Without a scope, nothing is left out.
+        assert any(name in str(each.text) for each in everything), name
+
+
+@pytest.mark.slow
+async def test_team_is_told_the_name_of_its_own_run_but_not_of_a_host_that_left(
+    api: ApiHarness, caller: Caller, teams: Teams
+) -> None:
+    ids = teams.own | {"vulnerability_id": teams.other["finding_id"], "asset_id": teams.other["host_id"]}
+    events = [
+        build_event(caller.workspace_id, e, ids) for e in ("workflow.run.failed", "vulnerability.resolved")
+    ]
+    await api.pool.execute("UPDATE job_histories SET project_id = $1", ids["project_id"])
+    async with api.pool.acquire() as conn:
+        limited = await limit_to_scope(conn, Scope(projects=[ids["project_id"]]), events)
+        run, finding = await describe_events(conn, limited)
+
+    assert run.title == "Run failed: some-name"
+    assert finding.title.endswith(" on a host outside this scope")
+    assert finding.url == f"/console/findings?project={ids['project_id']}"

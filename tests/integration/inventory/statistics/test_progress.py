@@ -238,7 +238,7 @@ async def check_totals(story: Story) -> None:
     assert totals == dict.fromkeys(totals, 4)
     for figures in (counts, report["overview"]):
         assert [figures[name] for name in ("possible", "exploited", "overdue")] == [1, 0, 2]
-    assert "4 open findings on 5 hosts" in (await caller.http.get("/v1/report?format=html")).text
+    assert "4 open findings on 4 machines" in (await caller.http.get("/v1/report?format=html")).text
     async with signed_in(api, caller.workspace_id) as console:
         overview = await console.open("/")
         assert "exploited" not in text_of(overview, ".alerts")

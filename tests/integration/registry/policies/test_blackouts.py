@@ -133,6 +133,10 @@ async def test_pause_defers_only_its_scope_until_it_ends(
     response = await host.claim(run.dispatches[0], "key", 10)
     held = await request_batches(pool, workspace_id, run, 1_000_001)
     async with pool.acquire() as conn, conn.transaction():
+        job_id = await conn.fetchval("SELECT id FROM jobs WHERE status = 'pending'")
+        explanation = (await explain_job(conn, workspace_id, job_id)).explanation
+        assert explanation
+        assert explanation.reason == "hosts_paused"
         await end_pause(conn, workspace_id, pause.id, audit)
     again = await request_batches(pool, workspace_id, run, 1_000_002)
 

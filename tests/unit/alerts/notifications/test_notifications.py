@@ -26,7 +26,7 @@ SHOP, OTHER = Scope(tags=["shop"]), Scope(tags=["other"])
 
 
 def make_facts(event_type: str, severity: Severity) -> EventFacts:
-    return EventFacts(uuid4(), event_type, severity, scopes=[SHOP])
+    return EventFacts(uuid4(), event_type, severity, scopes={SHOP})
 
 
 def route(facts: EventFacts, *rules: RoutingRule, mutes: tuple[Mute, ...] = ()) -> set[str]:
