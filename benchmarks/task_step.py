@@ -5,6 +5,7 @@ import time
 from typing import Final
 from uuid import UUID
 
+import asyncpg
 from temporalio.client import Client
 
 from benchmarks import large, step_tasks
@@ -81,6 +82,9 @@ async def measure_step(
     (results, hosts), read_s = (await pool.fetch(_COUNT, run_id))[0]
     rates = ", ".join(f"{HOSTS / 5 / row[0]:.0f}" for row in await pool.fetch(_FIFTHS_S, run_id))
     histories = await fetch_histories(client, pool, run_id)
+    owner = await asyncpg.connect(platform.settings.database_url)
+    await owner.execute("ANALYZE")  # The run can end before autovacuum has given the checks any statistics.
+    await owner.close()
     violations = await large.find_violations(platform, pool)
     announce(
         f"A task on {HOSTS:,} {subjects}: {seconds:.0f} s; jobs/s by "

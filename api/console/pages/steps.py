@@ -17,7 +17,7 @@ from api.runs import routes as rest
 from api.runs.schemas import RunDetail
 from api.schemas import ReasonRequest
 from runlane.db.crud import require_found
-from runlane.registry.lifecycle.states import JobStatus, StepStatus
+from runlane.registry.lifecycle.states import TASK_SKIPPED, JobStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WorkflowTool
 from runlane.registry.runs import approvals
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS, summarize_error
@@ -93,7 +93,7 @@ def _summarize_result(result: object) -> Mono | None:
 
 
 def _summarize_job(job: JobDetail) -> object:
-    if job.status == JobStatus.FAILED and job.errors:
+    if (job.status == JobStatus.FAILED or job.reason == TASK_SKIPPED) and job.errors:
         return summarize_error(job.errors[-1].message)
     return _summarize_result(job.result) or REASON_DESCRIPTIONS.get(job.reason or "", job.reason)
 
