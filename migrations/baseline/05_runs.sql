@@ -111,6 +111,7 @@ CREATE TABLE run_steps (
   jobs_unchanged integer NOT NULL DEFAULT 0,
   jobs_failed integer,
   copied_from uuid,
+  resumes uuid[],
   is_cancelling boolean NOT NULL DEFAULT false,
   PRIMARY KEY (run_id, step_id),
   UNIQUE (workspace_id, run_id, step_id),
@@ -127,6 +128,7 @@ COMMENT ON COLUMN run_steps.late_round IS 'How often it has been given the names
 COMMENT ON COLUMN run_steps.late_since IS 'The latest such round scans the names found after this time.';
 COMMENT ON COLUMN run_steps.warning IS 'Why the oldest work item of a task step cannot progress.';
 COMMENT ON COLUMN run_steps.copied_from IS 'The earlier run that has the jobs of a step that was not repeated.';
+COMMENT ON COLUMN run_steps.resumes IS 'The earlier runs whose finished jobs of this step are not repeated.';
 COMMENT ON COLUMN run_steps.is_cancelling IS 'It ends as cancelled once its started jobs have finished.';
 CREATE INDEX run_steps_tasks ON run_steps (run_id) WHERE task IS NOT NULL AND status = 'running';
 

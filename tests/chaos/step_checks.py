@@ -10,15 +10,17 @@ from runlane.db.connection import Pool
 from tests.chaos.step_runs import Scenario
 from tests.chaos.step_tasks import HOSTS
 
+_FAN_OUTS: Final = ("each", "items")
 _BOOKINGS: Final = ["flight", "hotel"]
 _SAGA: Final = [*_BOOKINGS, *(f"undo_{each}" for each in _BOOKINGS)]
 _TASKS_ABOVE: Final[dict[str, tuple[str, ...]]] = {
     **dict.fromkeys(_SAGA, ()),
     "first": (),
     "each": ("first",),
-    "last": ("first", "each"),
-    "alert": ("first", "each", "last"),
-    "unlock": ("first", "each", "last"),
+    "items": ("first",),
+    "last": ("first", *_FAN_OUTS),
+    "alert": ("first", *_FAN_OUTS, "last"),
+    "unlock": ("first", *_FAN_OUTS, "last"),
 }
 
 _RUNS: Final = """
@@ -27,7 +29,8 @@ FROM job_histories h JOIN run_steps s ON s.run_id = h.id
 WHERE h.kind = $1 AND s.copied_from IS NULL GROUP BY h.id
 """
 _JOBS: Final = """
-SELECT step_id, spec ->> 'host', status, result FROM jobs WHERE run_id = $1 AND tool_id = 'task'
+SELECT step_id, coalesce(spec ->> 'host', spec ->> 'element'), status, result FROM jobs
+WHERE run_id = $1 AND tool_id = 'task' AND step_id <> 'list'
 """
 _COMMITS: Final = "SELECT step_id, host, token, seen FROM chaos.commits WHERE run_id = $1 ORDER BY at"
 
@@ -82,7 +85,7 @@ def check_step_runs(runs: Mapping[UUID, StepRun], scenarios: Mapping[UUID, Scena
         found = [
             *_check_ending(run, scenario),
             *_check_saga(run),
-            *_check_results(run),
+            *_check_results(run, runs[run.rerun_of].jobs if run.rerun_of else ()),
             *_check_seen(run, runs),
         ]
         problems += [f"run {run_id} ({scenario.name}): {problem}" for problem in found]
@@ -108,14 +111,19 @@ def _check_saga(run: StepRun) -> Iterator[str]:
         yield f"the saga has committed {effects} instead of {expected}"
 
 
-def _check_results(run: StepRun) -> Iterator[str]:
+def _check_results(run: StepRun, earlier: Sequence[TaskJob]) -> Iterator[str]:
     completed = [step_id for step_id in _TASKS_ABOVE if run.steps.get(step_id) == "completed"]
     for step_id in completed:
         jobs = sorted((job.host or "", job.status) for job in run.jobs if job.step_id == step_id)
-        if jobs != [(host, "completed") for host in (HOSTS if step_id == "each" else [""])]:
+        if jobs != [(host, "completed") for host in (HOSTS if step_id in _FAN_OUTS else [""])]:
             yield f"{step_id} completed with the jobs {jobs}"
+    finished = {(j.step_id, j.host): j for j in earlier if j.step_id in _FAN_OUTS and j.status == "completed"}
     for job in run.jobs:
         tokens = [each.token for each in run.commits if (each.step_id, each.host) == (job.step_id, job.host)]
+        if kept := finished.get((job.step_id, job.host)):
+            if tokens or job != kept:
+                yield f"{job} has committed {tokens}, although the rerun must keep {kept}"
+            continue
         # A cancellation can come between an item's completion and its job's.
         if job.status == "cancelled" and len(tokens) == 1:
             continue

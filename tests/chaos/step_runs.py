@@ -1,4 +1,4 @@
-"""A load of runs with tasks, a wait, an approval, a saga and clean-up steps, which end in every way."""
+"""A load of runs with fan-outs, a wait, an approval, a saga and clean-up steps, which end in every way."""
 
 import asyncio
 import random
@@ -23,12 +23,14 @@ SETTINGS: Final = {"RUNLANE_WORK_APPS": step_tasks.__name__, "RUNLANE_WORK_APP_D
 STEPS: Final[dict[str, dict[str, Any]]] = {
     "first": {"run": "task:chaos.once"},
     "each": {"run": "task:chaos.per_host", "for_each": "host", "needs": ["first"]},
+    "list": {"run": "task:chaos.list_names", "needs": ["first"]},
+    "items": {"run": "task:chaos.per_element", "for_each": "list"},
     "pause": {"run": "wait", "needs": ["first"], "config": {"duration": "2s"}},
     "flight": {"run": "task:chaos.once"},
     "hotel": {"run": "task:chaos.once", "needs": ["flight"]},
     "undo_flight": {"run": "task:chaos.once", "undoes": "flight"},
     "undo_hotel": {"run": "task:chaos.once", "undoes": "hotel"},
-    "gate": {"run": "approval", "needs": ["each", "pause", "hotel"]},
+    "gate": {"run": "approval", "needs": ["each", "items", "pause", "hotel"]},
     "last": {"run": "task:chaos.once", "needs": ["gate"]},
     "alert": {"run": "task:chaos.once", "needs": ["last"], "if": "failure"},
     "unlock": {"run": "task:chaos.once", "needs": ["last"], "if": "always"},
@@ -63,6 +65,7 @@ SCENARIOS: Final = (
     TIMED_OUT,
     Scenario("refused", "refuse", "failed", "gate"),
     Scenario("one host fails", None, "failed", "each"),
+    Scenario("one element fails", None, "failed", "items"),
     Scenario("task fails", "approve", "failed", "last"),
     Scenario("cancelled", "cancel", "cancelled"),
 )
@@ -137,7 +140,7 @@ class StepLoad:
     async def _play(self, run_id: UUID, scenario: Scenario) -> None:
         self.runs[run_id] = scenario
         if scenario.action == "cancel":
-            await self._until_started(run_id, self._rng.choice(["first", "each", "hotel", "gate"]))
+            await self._until_started(run_id, self._rng.choice(["first", "each", "items", "hotel", "gate"]))
             await asyncio.sleep(self._rng.uniform(0, 2 * step_tasks.WORK_S))
             await self._operator.retry(Request(f"/v1/runs/{run_id}/cancel", change_signal=ChangeSignal.NONE))
         elif scenario.action:

@@ -32,13 +32,23 @@ def per_host(host: Host) -> str:
     return _work(host.value)
 
 
+@task(name="chaos.list_names", max_attempts=20, backoff=timedelta(seconds=1))
+def list_names() -> tuple[str, ...]:
+    return HOSTS
+
+
+@task(name="chaos.per_element", max_attempts=20, backoff=timedelta(seconds=1))
+def per_element(name: str) -> str:
+    return _work(name)
+
+
 def _work(host: str | None) -> str:
     """Fail if the input names this step, except in a rerun, which has inherited the result of `first`."""
     step, context = current_step(), current_context()
     token = f"{step.run_id} {uuid4()}"
     seen = {
         name: tokens
-        for name in ("first", "each", "last")
+        for name in ("first", "each", "items", "last")
         if name in step.upstream
         and (tokens := sorted(job.value for job in step.results(name) if job.status == "completed"))
     }

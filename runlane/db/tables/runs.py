@@ -1,7 +1,7 @@
 """Tables for runs, their steps, and the queued requests to start or signal their workflows."""
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
 from runlane.db.tables.base import (
     NOW,
@@ -118,6 +118,9 @@ run_steps = table(
     required("jobs_unchanged", sa.Integer, default="0"),  # Left out or narrowed by a scan by change.
     nullable("jobs_failed", sa.Integer),
     nullable("copied_from", sa.Uuid),  # The earlier run that has the jobs of a step that was not repeated.
+    nullable(
+        "resumes", ARRAY(sa.Uuid)
+    ),  # The earlier runs whose finished jobs of this step are not repeated.
     required("is_cancelling", sa.Boolean, default="false"),  # Its started jobs may finish first.
     sa.PrimaryKeyConstraint("run_id", "step_id"),
     unique("workspace_id", "run_id", "step_id"),

@@ -94,6 +94,18 @@ UPDATE jobs SET work_item_id = u.item_id FROM unnest($1::uuid[], $2::uuid[]) AS 
 WHERE jobs.id = u.id AND jobs.id = ANY ($1)
 """
 
+# An earlier job's item stands for the new job too, which thereby keeps its attempts and log.
+_LINK_EARLIER: Final = f"""
+UPDATE jobs j SET work_item_id = e.work_item_id
+FROM jobs n, LATERAL (
+  SELECT work_item_id, status, reason, result, attempt FROM jobs
+  WHERE run_id = ANY ($2::uuid[]) AND step_id = n.step_id AND subject_id = n.subject_id
+    AND (status = '{JobStatus.COMPLETED}' OR status = '{JobStatus.SKIPPED}' AND reason = '{TASK_SKIPPED}')
+    AND spec -> 'element' IS NOT DISTINCT FROM n.spec -> 'element' LIMIT 1) e
+WHERE n.id = ANY ($1::uuid[]) AND j.id = ANY ($1) AND j.id = n.id AND n.generation = 0
+RETURNING j.id, e.reason, 'The task skipped it in an earlier run.', e.result::text, e.attempt
+"""
+
 _OLDEST_ITEM: Final = (
     select(jobs.c.work_item_id)
     .filter_by(run_id=run_steps.c.run_id, step_id=run_steps.c.step_id, completed_at=None)
@@ -163,21 +175,28 @@ def _find_ending(item: Record) -> JobEnding | None:
 
 
 async def _enqueue(conn: Connection, step: Record, due: Sequence[Record]) -> None:
+    """Enqueue an item for each job, or end the job if its outcome is already known."""
     arguments, label = await task_arguments.load(conn, step), names.run_subject(step["run_id"])
-    items, refused = {}, []
+    earlier = (
+        await conn.fetch(_LINK_EARLIER, [job["id"] for job in due], step["resumes"])
+        if step["resumes"]
+        else []
+    )
+    items, endings = {}, {row["id"]: JobEnding(*row) for row in earlier}
     for job_id, spec in due:
         if "reason" in spec:
-            refused.append(JobEnding(job_id, spec["reason"], spec["error"]))
+            endings[job_id] = JobEnding(job_id, spec["reason"], spec["error"])
+        if job_id in endings:
             continue
         try:
             kind, payload, provenance = arguments.build(spec)
         except Invalid as error:  # A deploy has changed the task, or the subject does not fit its annotation.
-            refused.append(JobEnding(job_id, TASK_FAILED, f"{error.code}: {error.describe()}"))
+            endings[job_id] = JobEnding(job_id, TASK_FAILED, f"{error.code}: {error.describe()}")
         else:
             items[job_id] = build_item(
                 kind, payload, label=label, provenance={"job": str(job_id), **provenance}
             )
-    await end_jobs(conn, refused)
+    await end_jobs(conn, list(endings.values()))
     if items:
         results = await enqueue(conn, step["workspace_id"], list(items.values()))
         await conn.execute(_LINK, list(items), [each.id for each in results])

@@ -258,6 +258,22 @@ def plan_rerun(steps: Sequence[Step], from_step: str | None = None, *, failed: b
     return _add_approvals(steps, repeated)
 
 
+def find_resumed(steps: Sequence[Step], repeated: Collection[str], from_step: str | None) -> set[str]:
+    """Return the steps of a partial rerun that keep the jobs which had completed or raised `Skip`.
+
+    These are the unfinished task steps whose input stays the same. A step starts afresh if it has been
+    undone, or if it or a step above it was chosen as `from_step`.
+    """
+    candidates = [
+        s for s in steps if s.task and s.step_id in repeated and s.status is not StepStatus.COMPLETED
+    ]
+    above, has_undo = _map_upstream(steps, candidates), {step.undoes for step in steps}
+    changed = {from_step} | {s.step_id for s in steps if s.step_id in repeated and (s.task or s.is_scan)}
+    return {
+        key for key, ids in above.items() if key not in {from_step, *has_undo} and changed.isdisjoint(ids)
+    }
+
+
 def _is_older(step: Step, other: Step) -> bool:
     """Return whether a step's outcome comes from an earlier run than that of `other`.
 

@@ -42,6 +42,7 @@ from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, JobVerb, Pr
 from runlane.registry.lifecycle.step_graph import (
     WORKFLOW_TOOLS,
     Step,
+    find_resumed,
     plan_job_rerun,
     plan_rerun,
     ready_steps,
@@ -123,6 +124,14 @@ _COPY_STEPS: Final = """
 UPDATE run_steps s SET status = u.status, copied_from = u.copied_from, closed_at = clock_timestamp()
 FROM unnest($2::text[], $3::text[], $4::uuid[]) AS u (step_id, status, copied_from)
 WHERE s.run_id = $1 AND s.step_id = u.step_id
+"""
+
+_RESUME_STEPS: Final = """
+UPDATE run_steps s SET resumes = earlier.resumes || earlier.run_id
+FROM run_steps last JOIN run_steps earlier
+  ON (earlier.run_id, earlier.step_id) = (coalesce(last.copied_from, last.run_id), last.step_id)
+WHERE s.run_id = $1 AND s.step_id = ANY ($3::text[]) AND s.for_each IS NOT NULL
+  AND last.run_id = $2 AND last.step_id = s.step_id
 """
 
 _TAKES_RERUNS: Final = f"SELECT {takes_reruns_sql('s')} FROM run_steps s WHERE (run_id, step_id) = ($1, $2)"
@@ -303,6 +312,10 @@ async def rerun_run(
     await _copy_steps(
         conn, run, result.run_id, {s.step_id: s.status for s in steps if s.step_id not in repeated}
     )
+    if from_step or failed:
+        await conn.execute(
+            _RESUME_STEPS, result.run_id, run_id, list(find_resumed(steps, repeated, from_step))
+        )
     scopes = select(run_steps.c.step_id, run_steps.c.scope_as_of).filter_by(run_id=run_id)
     earlier = {row[0]: row[1] for row in await query.fetch_records(conn, scopes)}
     first = ready_steps(await load_steps(conn, result.run_id))

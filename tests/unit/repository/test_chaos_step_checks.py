@@ -70,3 +70,12 @@ def test_fault_is_reported(changes: dict[str, Any], words: str) -> None:
     problems = check_step_runs(RUNS | {FIRST_ID: replace(RUNS[FIRST_ID], **changes)}, SCENARIOS)
 
     assert words in "\n".join(problems)
+
+
+def test_element_that_a_rerun_repeats_is_reported() -> None:
+    rerun, again = RUNS[RERUN_ID], Commit("each", HOSTS[0], "again", {"first": ["first"]})
+    kept = replace(rerun, jobs=[*rerun.jobs, *jobs_of([replace(again, token=HOSTS[0])])])
+    repeated = replace(rerun, jobs=[*rerun.jobs, *jobs_of([again])], commits=[*rerun.commits, again])
+
+    assert check_step_runs(RUNS | {RERUN_ID: kept}, SCENARIOS) == []
+    assert "must keep" in check_step_runs(RUNS | {RERUN_ID: repeated}, SCENARIOS)[0]

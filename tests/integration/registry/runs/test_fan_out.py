@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 
+from runlane.core import names
 from runlane.registry.jobs import admission, elements
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.run_harness import RunHarness
@@ -144,3 +145,19 @@ async def test_history_does_not_grow_with_the_number_of_elements(
 
     # Timing can add a wake-up. One event for each element would add 269.
     assert sizes[1] < sizes[0] + 60
+
+
+@pytest.mark.usefixtures("worker")
+async def test_rerun_repeats_only_the_unfinished_elements_unless_it_starts_above(runs: Runs) -> None:
+    steps = {"list": echo(value=["a", "skip", "fail", "a"]), "each": each("list")}
+    run_id, executed = await runs.start(steps), []
+
+    for options in ({"failed": True}, {"failed": True}, {"from_step": "each"}, {"from_step": "list"}, None):
+        assert (await runs.finish(run_id))[0] == "failed"
+        assert (await list_jobs(runs, run_id))["each"] == ["a", "task_skipped", "task_failed", "a"]
+        items = "SELECT count(*) FROM work_items WHERE kind = 'fan.judge' AND label = $1"
+        executed.append(await runs.harness.value(items, names.run_subject(UUID(run_id))))
+        if options:
+            run_id = (await runs.post(f"runs/{run_id}/rerun", **options))["run_id"]
+
+    assert executed == [4, 1, 1, 4, 4]

@@ -13,7 +13,9 @@ from runlane.registry.lifecycle.step_graph import (
     batch_size,
     decide_run_end,
     decide_step_end,
+    find_resumed,
     min_batch_size,
+    plan_rerun,
     ready_steps,
     start_to_close,
     tolerated_failures,
@@ -159,3 +161,17 @@ def test_step_is_skipped_only_if_all_its_jobs_declined() -> None:
     assert decide_step_end(step, StepCounts(total=2, declined=2)) is StepVerb.DECLINE
     assert decide_step_end(step, StepCounts(total=2, declined=1)) is StepVerb.COMPLETE
     assert decide_step_end(step, StepCounts(total=3, declined=1, failed=2)) is StepVerb.FAIL
+
+
+def test_rerun_keeps_finished_jobs_only_if_their_input_and_effect_stand() -> None:
+    steps = [
+        Step("list", "task", StepStatus.COMPLETED, task="t"),
+        Step("gate", "approval", StepStatus.COMPLETED),
+        Step("kept", "task", StepStatus.FAILED, ("list", "gate"), task="t"),
+        Step("below", "task", StepStatus.SKIPPED, ("kept",), task="t"),
+        Step("undone", "task", StepStatus.FAILED, ("list",), task="t"),
+        Step("undo", "task", StepStatus.COMPLETED, ("undone",), condition=Condition.UNDO, task="t"),
+    ]
+
+    for from_step, resumed in {None: {"kept"}, "kept": set(), "gate": set(), "list": set()}.items():
+        assert find_resumed(steps, plan_rerun(steps, from_step, failed=True), from_step) == resumed
