@@ -104,6 +104,7 @@ async def open_access(
 ) -> AsyncIterator[Access]:
     """Check that the caller's API key has `permission`, and open a transaction in its workspace."""
     workspace_id = require_workspace(principal, permission)
+    get_resources(request).require_servers(permission)
     async with get_resources(request).transaction(workspace_id) as conn:
         yield Access(conn, workspace_id, principal, get_traceparent(request))
 

@@ -24,6 +24,7 @@ from runlane.clients.egress_policy import EgressPolicy
 from runlane.clients.storage import Storage
 from runlane.clients.temporal import connect as connect_temporal
 from runlane.core.crypto import Keyring
+from runlane.core.errors import Conflict
 from runlane.db.connection import (
     ACQUIRE_TIMEOUT_S,
     LOCK_TIMEOUT,
@@ -34,7 +35,7 @@ from runlane.db.connection import (
 )
 from runlane.registry.runs.progress import JobCountCache
 from runlane.settings import Settings
-from runlane.workspaces.api_keys import check_pepper
+from runlane.workspaces.api_keys import Permission, check_pepper
 
 LISTENER_POOL_SIZE: Final = 2
 """One connection for worker control messages and one for live tails."""
@@ -42,6 +43,12 @@ MAX_CONCURRENT_DOWNLOADS: Final = 1
 """Concurrent result downloads per process. Each holds the result of a whole batch in memory."""
 MAX_CONCURRENT_UPLOADS: Final = 3
 MAX_CONCURRENT_LARGE_REQUESTS: Final = 4
+
+NEED_TEMPORAL: Final = frozenset(
+    {Permission.RUNS_WRITE, Permission.JOBS_WRITE, Permission.WORKERS_WRITE, Permission.WORKER_JOIN}
+    | {Permission.EVENTS_READ, Permission.NOTIFICATIONS_READ, Permission.INTEGRATIONS_WRITE}
+)
+"""The permissions for what an installation without Temporal would never carry out or fill with data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +86,15 @@ class Resources:
     """Held while a file is received, parsed and stored. This also limits the number of child processes."""
     large_requests: SharedCapacity
     """Held while a large body is processed, because parsing JSON multiplies its size by up to 30."""
+
+    def require_servers(self, permission: Permission | None) -> None:
+        """Raise `server.queue_only` if what a permission allows needs servers that the installation lacks."""
+        if permission in NEED_TEMPORAL and not self.settings.temporal_address:
+            detail = (
+                "This installation runs only the work queue. Runs, schedules, events and notifications also "
+                "need Temporal and Redis. Set RUNLANE_TEMPORAL_ADDRESS, and start the other processes."
+            )
+            raise Conflict(detail, code="server.queue_only")
 
     @asynccontextmanager
     async def transaction(self, workspace_id: UUID) -> AsyncIterator[Connection]:

@@ -133,7 +133,8 @@ class Settings(BaseSettings):
     temporal_address: TemporalAddress = Field(
         "",
         description="Address of the Temporal frontend: host:port, or https://host:port for TLS. An API key, "
-        "a client certificate or a server name also turns TLS on, unless the address starts with http://.",
+        "a client certificate or a server name also turns TLS on, unless the address starts with http://. "
+        "Without it, only the work queue runs.",
     )
     temporal_namespace: str = Field(names.TEMPORAL_NAMESPACE, min_length=1, description="Temporal namespace.")
     temporal_api_key: SecretStr = Field(SecretStr(""), description="API key or bearer token for Temporal.")

@@ -148,7 +148,7 @@ class RunWorkflow:
         await self._wait_for_reports()
         steps = self._progress.describe_steps(self._steps.values())
         if self._view.status is RunStatus.FAILED:
-            failed = [step for step in self._steps.values() if step.status is StepStatus.FAILED]
+            failed = [step for step in self._steps.values() if step.has_failed]
             message = " ".join(describe_step(step, self._progress.counts) for step in failed)
             steps.append(f"For the full error message, see: runlane run show {request.run_id}")
             raise ApplicationError(message, steps, type=RUN_FAILED, non_retryable=True)

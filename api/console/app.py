@@ -119,6 +119,7 @@ async def _handle(route: ConsoleRoute, context: Context) -> object:
     except Forbidden as error:
         await _audit_refusal(route, context, error)
         return await _show_error(request, error)
+    context.resources.require_servers(route.permission)
     if reauthentication.needs_new_session(route, context):
         return await ask_to_sign_in(request, "This action needs a recent sign-in")
     if export.PARAMETER in context.values and not route.is_action:

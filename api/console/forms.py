@@ -4,7 +4,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, replace
-from functools import cache
+from functools import lru_cache
 from typing import Annotated, Any, Final, TypeAlias, TypeVar
 from uuid import UUID
 
@@ -122,7 +122,7 @@ class Form:
         return self.count > MAX_UNTYPED_COUNT
 
 
-@cache
+@lru_cache(maxsize=512)  # The model for a definition's inputs is made per request.
 def _properties(model: type[BaseModel]) -> dict[str, dict[str, Any]]:
     """Return the JSON Schema of each field of a model, with references and optional types resolved."""
     schema = model.model_json_schema()

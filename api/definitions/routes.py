@@ -14,11 +14,11 @@ from api.schemas import PageOf, ReasonQuery
 from runlane.core.errors import Conflict, NotFound
 from runlane.inventory.scopes import Scope, name_scope
 from runlane.registry.definitions import service as definition_service
-from runlane.registry.definitions.service import DefinitionVersion, SavedDefinition
+from runlane.registry.definitions.service import DefinitionDetail, DefinitionVersion, SavedDefinition
 
 router = create_router("definitions")
 
-RowT = TypeVar("RowT", SavedDefinition, DefinitionVersion)
+RowT = TypeVar("RowT", bound=SavedDefinition | DefinitionVersion)
 DefinitionId = Annotated[UUID, Path(description="The saved definition's id.")]
 
 
@@ -32,15 +32,15 @@ async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefini
 
 
 @router.get("/definitions")
-async def list_definitions(access: ReadRuns, query: Paging) -> PageOf[SavedDefinition]:
+async def list_definitions(access: ReadRuns, query: Paging) -> PageOf[DefinitionDetail]:
     """List saved scan definitions. Sort by `created_at` or `name`."""
     page = await definition_service.list_definitions(access.conn, access.workspace_id, query.page)
     items = [await _name_scopes(access, row) for row in page.items]
-    return PageOf[SavedDefinition].model_validate(replace(page, items=items))
+    return PageOf[DefinitionDetail].model_validate(replace(page, items=items))
 
 
 @router.get("/definitions/{definition_id}", responses=problems(NotFound))
-async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> SavedDefinition:
+async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> DefinitionDetail:
     """Get the latest version of a saved scan definition."""
     row = await definition_service.get_definition(access.conn, access.workspace_id, definition_id)
     return await _name_scopes(access, row)

@@ -33,7 +33,7 @@ from runlane.core.errors import Conflict, NotFound
 from runlane.db.idempotency import StoredResponse, run_once
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.event_filters import search_events
-from runlane.work import application_events
+from runlane.work import application_events, chains
 
 router = create_router("events")
 
@@ -50,8 +50,8 @@ async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]
 async def emit_event(access: WriteEvents, body: NewEvent, key: IdempotencyKey = None) -> EmittedEvent:
     """Publish an application's own event, of type `application.emitted`.
 
-    It starts the tasks and definitions that subscribe to `emitted:NAME`. Tasks get `data` unchanged, and all
-    other readers get it without credentials.
+    It starts the tasks and definitions that subscribe to `emitted:NAME`. Tasks get `data` unchanged, and
+    each definition starts one run with it as the input. All other readers get it without credentials.
     """
 
     async def publish() -> StoredResponse:
@@ -59,8 +59,16 @@ async def emit_event(access: WriteEvents, body: NewEvent, key: IdempotencyKey = 
             names.application_subject(uuid4()),
             ApplicationEmitted(name=body.name, data=body.data),
         )
+        hops = await chains.load_hops(
+            access.conn, access.workspace_id, [body.caused_by] if body.caused_by else []
+        )
         (event_id,) = await application_events.publish(
-            access.conn, access.workspace_id, subject, [payload], access.actor
+            access.conn,
+            access.workspace_id,
+            subject,
+            [payload],
+            access.actor,
+            emitter_hops=sum(hops.values()),
         )
         return StoredResponse(202, {"id": str(event_id)})
 

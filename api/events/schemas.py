@@ -31,6 +31,9 @@ class NewEvent(RequestModel):
         pattern=EVENT_NAME, description="Subscribers select it as `emitted:NAME`.", examples=["invoice.paid"]
     )
     data: JsonObject = Field(default_factory=dict, description="16 KiB of JSON at most.")
+    caused_by: UUID | None = Field(
+        None, description="The work item that sends it, so that loops are stopped."
+    )
 
     @field_validator("data")
     @classmethod

@@ -61,8 +61,9 @@ async def _get_readiness(resources: Resources) -> Readiness:
         try:
             async with asyncio.timeout(READINESS_TIMEOUT_S):
                 await resources.schema.require()
-                async with resources.system_pool.acquire() as conn:
-                    warnings += (await get_progress(conn)).warnings
+                if resources.settings.temporal_address:  # Otherwise there are no lanes.
+                    async with resources.system_pool.acquire() as conn:
+                        warnings += (await get_progress(conn)).warnings
         except Unavailable as error:
             problems.append(error.code)
         except DRIVER_ERRORS:

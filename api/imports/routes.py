@@ -51,6 +51,7 @@ async def start_import(
     Unless `create_targets` is false, the API key also needs the permission `targets:write`.
     """
     workspace_id = require_workspace(principal, Permission.INVENTORY_WRITE)
+    get_resources(request).require_servers(Permission.RUNS_WRITE)  # A run merges the file.
     if query.create_targets:
         principal.require(Permission.TARGETS_WRITE)
     # Parsing takes seconds for a large file, so it precedes the transaction.
@@ -82,6 +83,7 @@ async def add_finding(
     It is imported like a file. When the import at `Location` has completed, `GET /v1/findings?run=` with the
     `run_id` returns the finding.
     """
+    resources.require_servers(Permission.RUNS_WRITE)
     if body.create_target:
         access.principal.require(Permission.TARGETS_WRITE)
     with open_finding_index(body.cells) as file:

@@ -23,6 +23,8 @@ from api.schemas import (
 from runlane.core.names import RunKind
 from runlane.core.rate import MAX_RATE
 from runlane.core.read_models import described, read_model
+from runlane.registry.definitions.control_options import MAX_DURATION
+from runlane.registry.definitions.model import MAX_KEY_CHARS
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS, MAX_AGE_DAYS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
 from runlane.registry.runs.exclusions import MAX_EXCLUSIONS
@@ -44,6 +46,17 @@ ByChange = Annotated[
 MaxAgeDays = Annotated[
     int, Field(ge=1, le=MAX_AGE_DAYS, description="With `changed`, how often unchanged services are checked.")
 ]
+RunKey = Annotated[
+    Printable,
+    Field(
+        min_length=1,
+        max_length=MAX_KEY_CHARS,
+        description="The run is refused while an open one has this key.",
+    ),
+]
+RunTimeout = Annotated[
+    int, Field(ge=1, le=int(MAX_DURATION.total_seconds()), description="Seconds after which the run fails.")
+]
 
 
 class RunOptions(RequestModel):
@@ -60,6 +73,8 @@ class RunOptions(RequestModel):
     exact: bool = Field(False, description="Scan only the targets themselves, without their subdomains.")
     changed: ByChange = False
     max_age_days: MaxAgeDays = DEFAULT_MAX_AGE_DAYS
+    key: RunKey | None = None
+    timeout_s: RunTimeout | None = None
 
 
 class NewRun(RunOptions):

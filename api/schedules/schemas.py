@@ -7,7 +7,7 @@ from uuid import UUID
 from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
-from api.runs.schemas import ByChange, Exclusions, MaxAgeDays, NewRun, RunOptions, RunRate
+from api.runs.schemas import ByChange, Exclusions, MaxAgeDays, NewRun, RunKey, RunOptions, RunRate, RunTimeout
 from api.schemas import (
     DefinitionRef,
     JsonObject,
@@ -104,6 +104,8 @@ class ScheduleUpdate(RequestModel):
     scope: Scope | None = None
     config: StepOptions | None = None
     input: RunInput | None = None
+    key: RunKey | None = Field(default=None, description="Send null to remove the key.")
+    timeout_s: RunTimeout | None = Field(default=None, description="Send null to remove the timeout.")
     priority: Priority | None = None
     exclude: Exclusions | None = None
     rate_per_s: RunRate | None = Field(default=None, description="Send null to remove the limit.")
@@ -138,7 +140,7 @@ class ScheduleUpdate(RequestModel):
 
     def _provided_fields(self) -> dict[str, object]:
         fields = self.model_dump(mode="json", exclude_unset=True)
-        removable = ("ends_at", "rate_per_s")
+        removable = ("ends_at", "rate_per_s", "key", "timeout_s")
         return {name: value for name, value in fields.items() if value is not None or name in removable}
 
 
@@ -161,6 +163,8 @@ class ScheduledRun(ResponseModel):
     scope: Scope
     config: dict[str, dict[str, object]]
     input: dict[str, object] = Field(default_factory=dict)
+    key: str | None = None
+    timeout_s: int | None = None
     priority: Priority
     exclude: list[str] = Field(default_factory=list)
     rate_per_s: int | None = None

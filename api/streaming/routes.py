@@ -97,6 +97,7 @@ async def stream_notifications(
 def _stream(
     principal: Principal, resources: Resources, hub: FeedHub, feed_filter: FeedFilter, resume: int | None
 ) -> StreamingResponse:
+    resources.require_servers(Permission.EVENTS_READ)
     hub.check_capacity(feed_filter)
     stream = FeedStream(resources, hub, feed_filter, resume)
     return EventStreamResponse(

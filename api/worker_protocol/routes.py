@@ -71,6 +71,7 @@ async def join(request: Request) -> Response:
     resources, caller = get_resources(request), request.state.caller
     if isinstance(caller, Principal):
         caller.require(Permission.WORKER_JOIN)
+    resources.require_servers(Permission.WORKER_JOIN)
     await _require_protocol(request, caller, await _read_body(request, JoinPreamble))
     body = await _read_body(request, JoinBody)
     async with resources.system_connection(caller.workspace_id) as conn:

@@ -168,7 +168,7 @@ async def _call_temporal(context: _SendContext, command: TemporalCommand) -> Non
             await start_firing_workflow(client, command.workflow_id, command.payload)
         case CommandKind.DELIVER:
             await start_deliveries(client, command.workflow_id, str(command.workspace_id))
-        case CommandKind.TRIGGER:
+        case CommandKind.TRIGGER | CommandKind.EVENT_RUNS | CommandKind.TIMEOUT:
             pass  # Handled by `lanes.tasks.triggers`.
         case _:
             assert_never(command.kind)

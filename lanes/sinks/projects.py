@@ -12,11 +12,8 @@ from runlane.inventory.projects import membership
 from runlane.inventory.projects.membership import AffectedAsset
 from runlane.inventory.projects.model import RuleKind
 from runlane.inventory.sources import marks
-from runlane.inventory.trigger_queue import queue_application_triggers
-from runlane_sdk.kinds import EMITTED_PREFIX
 
 _DETECTED: Final = EVENT_CATALOG.vulnerability.detected.name
-_EMITTED: Final = EVENT_CATALOG.application.emitted.name
 
 _ASSET_EVENTS: Final = frozenset(
     {
@@ -53,7 +50,7 @@ class ProjectsSink(Sink):
     lane = Lane.PROJECTS
 
     def accepts(self, event_type: str) -> bool:
-        return event_type in _ASSET_EVENTS or event_type in _BULK_EVENTS or event_type == _EMITTED
+        return event_type in _ASSET_EVENTS or event_type in _BULK_EVENTS
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         """Recompute the projects and marks of the assets named in these events, and queue triggers."""
@@ -67,8 +64,6 @@ class ProjectsSink(Sink):
 async def _handle(conn: Connection, workspace_id: UUID, events: Sequence[Envelope]) -> None:
     if changes := [_to_asset_change(event) for event in events if event.type in _ASSET_EVENTS]:
         await membership.apply_asset_changes(conn, workspace_id, changes)
-    if emitted := {f"{EMITTED_PREFIX}{event.data['name']}" for event in events if event.type == _EMITTED}:
-        await queue_application_triggers(conn, workspace_id, emitted)
     bulk_events = [event for event in events if event.type in _BULK_EVENTS]
     if bulk_events:
         project_ids = [

@@ -1,10 +1,7 @@
-"""The background task that starts scans automatically in response to events.
+"""The background task that starts runs in response to events, and fails those that exceed their timeout.
 
-A scan definition can list events that trigger it. When such an event occurs, a command for a run is stored in
-the `commands` table. This task reads the command and starts the run.
-
-A command waits while its workspace has too many unfinished runs. It is retried after an unexpected error. If
-the run can never start, this task drops the command and emits an event that says so.
+Both are stored as commands. A command waits while its workspace has too many open runs, and is retried after
+an unexpected error.
 """
 
 import asyncio
@@ -14,22 +11,28 @@ import structlog
 
 from lanes.consumer.dead_letters import describe_error
 from lanes.outages import is_outage
-from runlane.core.errors import Conflict, Refused
+from runlane.core.errors import Conflict
 from runlane.core.tasks import poll
 from runlane.db import commands
 from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Connection, Pool
-from runlane.registry.automation import triggers
+from runlane.registry.automation import event_runs, timeouts, triggers
 
 log = structlog.get_logger(__name__)
 
 BATCH_SIZE: Final = 100
 MAX_BACKOFF_S: Final = 60.0
 
+_HANDLERS: Final = {
+    CommandKind.TRIGGER: triggers.start_triggered_run,
+    CommandKind.EVENT_RUNS: event_runs.start_runs,
+    CommandKind.TIMEOUT: timeouts.fail_run,
+}
+
 
 async def run_triggers(pool: Pool, stop: asyncio.Event) -> None:
     async def step() -> bool:
-        return await start_triggered(pool) == BATCH_SIZE
+        return await start_triggered(pool) > 0
 
     await poll(step, stop)
 
@@ -42,6 +45,7 @@ async def start_triggered(pool: Pool) -> int:
     # Starting a run takes many queries, so this is not left to the relay that sends commands to Temporal.
     async with pool.acquire() as conn:
         await triggers.create_trigger_commands(conn)
+        await event_runs.create_commands(conn)
         for processed in range(BATCH_SIZE):
             if not await _process_next(conn):
                 return processed
@@ -50,23 +54,19 @@ async def start_triggered(pool: Pool) -> int:
 
 async def _process_next(conn: Connection) -> bool:
     async with conn.transaction():
-        due = await commands.claim_due(conn, 1, (CommandKind.TRIGGER,))
+        due = await commands.claim_due(conn, 1, tuple(_HANDLERS))
         for command in due:
-            await _start(conn, command)
+            await _handle(conn, command)
     return bool(due)
 
 
-async def _start(conn: Connection, command: TemporalCommand) -> None:
+async def _handle(conn: Connection, command: TemporalCommand) -> None:
     command_id = command.command_id
     try:
         async with conn.transaction():
-            await triggers.start_triggered_run(conn, command.payload)
+            await _HANDLERS[command.kind](conn, command.payload)
     except Conflict as error:
         await commands.postpone(conn, {command_id: error.detail}, MAX_BACKOFF_S)
-    except Refused as error:
-        log.warning("trigger_refused", command=command_id, code=error.code)
-        await triggers.discard_triggers(conn, command.payload, error)
-        await commands.mark_done(conn, [command_id])
     except Exception as error:
         if is_outage(error):
             raise

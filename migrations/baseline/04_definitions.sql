@@ -100,24 +100,30 @@ CREATE TABLE pending_triggers (
   id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   workspace_id uuid NOT NULL,
   definition_id uuid NOT NULL,
-  hops smallint NOT NULL CHECK (hops BETWEEN 1 AND 4),
+  hops smallint NOT NULL CHECK (hops > 0),
   event text NOT NULL,
-  rule smallint NOT NULL,
+  rule smallint,
   run_id uuid,
   target_id uuid,
   host text,
   project_id uuid,
+  input jsonb,
+  key text,
   queued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  CHECK ((target_id IS NULL) = (input IS NOT NULL)),
   FOREIGN KEY (workspace_id, definition_id) REFERENCES workflow_definitions (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, target_id) REFERENCES targets (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, project_id) REFERENCES projects (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON TABLE pending_triggers IS 'A debounced event about a target, deleted when the run it triggers starts.';
+COMMENT ON TABLE pending_triggers IS 'An event for one definition, deleted when the run it triggers starts.';
 COMMENT ON COLUMN pending_triggers.rule IS 'Index of the matching `on` entry in the definition.';
 COMMENT ON COLUMN pending_triggers.run_id IS 'The run that caused the event; NULL for a user action.';
-COMMENT ON COLUMN pending_triggers.target_id IS 'NULL for an application''s event: the run scans the trigger''s scope.';
+COMMENT ON COLUMN pending_triggers.target_id IS 'NULL for an event that gets a run of its own, with `input`.';
+COMMENT ON COLUMN pending_triggers.key IS 'The run key that the event waits for.';
 COMMENT ON COLUMN pending_triggers.project_id IS 'Project of the run to start, if any.';
 CREATE INDEX pending_triggers_project ON pending_triggers (definition_id, hops, project_id)
   WHERE project_id IS NOT NULL;
 -- Finding the oldest reads one entry.
-CREATE INDEX pending_triggers_by_definition ON pending_triggers (definition_id, hops, queued_at);
+CREATE INDEX pending_triggers_by_definition ON pending_triggers (definition_id, hops, queued_at)
+  WHERE target_id IS NOT NULL;
+CREATE INDEX pending_triggers_events ON pending_triggers (definition_id, id) WHERE target_id IS NULL;

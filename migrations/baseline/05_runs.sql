@@ -16,7 +16,7 @@ CREATE TABLE job_histories (
     CHECK (trigger IN ('request', 'schedule', 'event', 'rerun', 'sweep')),
   rerun_of uuid,
   successor_id uuid,
-  hops integer NOT NULL DEFAULT 0 CHECK (hops BETWEEN 0 AND 3),
+  hops integer NOT NULL DEFAULT 0 CHECK (hops BETWEEN 0 AND 8),
   priority smallint NOT NULL DEFAULT 2 CHECK (priority BETWEEN 0 AND 4),
   created_by text,
   blocked_reason text,
@@ -36,6 +36,11 @@ CREATE TABLE job_histories (
   port integer,
   rescan_of uuid,
   input jsonb NOT NULL DEFAULT '{}',
+  key text,
+  timeout_s integer CHECK (timeout_s > 0),
+  scheduled_at timestamptz,
+  -- Why the run failed, if no job did: it timed out, or could not start.
+  failure text,
   UNIQUE (workspace_id, id),
   CHECK ((status IN ('completed', 'failed', 'cancelled')) = (closed_at IS NOT NULL)),
   FOREIGN KEY (workspace_id, definition_id) REFERENCES workflow_definitions (workspace_id, id)
@@ -56,6 +61,8 @@ COMMENT ON COLUMN job_histories.jobs_pruned_at IS 'Pruned runs are not listed bu
 CREATE INDEX job_histories_list ON job_histories (workspace_id, created_at DESC, id DESC);
 CREATE INDEX job_histories_open ON job_histories (created_at) WHERE closed_at IS NULL;
 CREATE INDEX job_histories_open_by_workspace ON job_histories (workspace_id) WHERE closed_at IS NULL;
+CREATE UNIQUE INDEX job_histories_key ON job_histories (workspace_id, key)
+  WHERE key IS NOT NULL AND closed_at IS NULL;
 CREATE INDEX job_histories_rescans ON job_histories (rescan_of, id) WHERE rescan_of IS NOT NULL;
 
 CREATE TABLE run_targets (
@@ -215,7 +222,8 @@ CREATE INDEX pending_scan_events_due ON pending_scan_events (due_at);
 CREATE TABLE commands (
   id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
-  kind text NOT NULL CHECK (kind IN ('start_run', 'nudge', 'schedule', 'fire', 'trigger', 'deliver')),
+  kind text NOT NULL CHECK (kind IN ('start_run', 'nudge', 'schedule', 'fire', 'deliver', 'trigger', 'event_runs',
+                                     'timeout')),
   workflow_id text NOT NULL,
   payload jsonb NOT NULL DEFAULT '{}',
   request_id text UNIQUE,

@@ -194,6 +194,8 @@ Inputs = Annotated[
         "--input", help="For the run's tasks: NAME=TEXT, NAME:=JSON or a whole JSON object. Repeatable."
     ),
 ]
+RunKey = Annotated[str | None, typer.Option("--key", help="Do not start while an open run has this key.")]
+RunTimeout = Annotated[int | None, duration_option("Fail a run that takes longer.")]
 
 
 def parse_inputs(inputs: list[str]) -> Json:

@@ -1,8 +1,10 @@
 """Saves scan reports to files, and prints reports and run summaries in the terminal."""
 
+import json
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -12,6 +14,7 @@ from runlane.cli.output import Column, escape_controls, print_rows
 from runlane.core.names import TASKS_KIND
 from runlane.reports.formats import ReportFormat
 
+MAX_RESULTS: Final = 20
 MAX_SUBJECTS: Final = 10
 """Hosts to print per reason for not being scanned."""
 
@@ -85,6 +88,23 @@ def list_causes(run: Json) -> list[str]:
     """Return why a finished run failed, was cancelled or reached no host."""
     causes = get_field(get_field(run, "summary", Json), "causes", list[Json]) if run.get("summary") else []
     return [str(cause["text"]) for cause in causes]
+
+
+def describe_results(client: ApiClient, run: Json) -> Iterator[str]:
+    """Yield a line for the result of each step. With `for_each`, yield one for each of the first jobs."""
+    for step in get_field(run, "steps", list[Json]):
+        name, results = step["step_id"], [(step["step_id"], step.get("result"))]
+        completed = get_field(step, "jobs", dict[str, int]).get("completed", 0) if step.get("for_each") else 0
+        query: Query = {"run": str(run["id"]), "step": str(name), "status": "completed", "sort": "created_at"}
+        with suppress(CommandError):  # The key may lack `jobs:read`.
+            page = client.get("/v1/jobs", {**query, "limit": MAX_RESULTS}) if completed else {"items": []}
+            for each in get_field(page, "items", list[Json]):
+                label = f"{name} for {each['host']}" if each["host"] else name
+                results.append((label, client.get(f"/v1/jobs/{each['id']}")["result"]))
+        for label, result in (each for each in results if each[1] is not None):
+            yield escape_controls(f"Result of {label}: {json.dumps(result, ensure_ascii=False)}")
+        if completed > len(results) - 1:
+            yield f"{name} has {completed} results. See `runlane job list --run {run['id']} --step {name}`."
 
 
 def describe_summary(run: Json) -> Iterator[str]:

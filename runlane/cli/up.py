@@ -72,7 +72,8 @@ async def _run(options: PlatformOptions, *, is_detached: bool, load_feeds: bool 
     async with open_platform(options, os.environ) as platform:
         await _print_endpoints(platform)
         note(f"CVE data      {await _prepare_feeds(platform, load_feeds)}")
-        note("Next:         runlane scan YOUR_DOMAIN")
+        command = "runlane work kinds" if platform.settings.work_apps else "runlane scan YOUR_DOMAIN"
+        note(f"Next:         {command}")
         if is_detached:
             platform.stack.detach()
         else:

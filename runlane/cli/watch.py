@@ -19,7 +19,7 @@ from rich.text import Text
 from runlane.cli.client import ApiClient, Json, get_field
 from runlane.cli.errors import ExitCode
 from runlane.cli.output import escape_controls, note, print_json
-from runlane.cli.reports import describe_summary, list_causes
+from runlane.cli.reports import describe_results, describe_summary, list_causes
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import WorkflowTool
 
@@ -63,6 +63,8 @@ def watch_run(client: ApiClient, run_id: str, *, timeout_s: float | None, is_jso
     if not is_json:
         for line in (*map(escape_controls, list_causes(state)), *describe_summary(state)):
             note(line)
+        for line in describe_results(client, state):
+            print(line)
     return _EXIT_CODES.get(str(state["status"]), ExitCode.TIMED_OUT)
 
 

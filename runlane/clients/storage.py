@@ -13,6 +13,7 @@ import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from itertools import islice
 from ssl import SSLCertVerificationError
 from typing import Final, TypeVar
@@ -213,13 +214,23 @@ class Storage:
             if config.access_key
             else _AmbientCredentials()
         )
-        endpoint = urlsplit(config.endpoint)
-        self._minio = Minio(
+        self._timeout_s = timeout_s
+
+    @property
+    def _endpoint(self) -> str:
+        if not self._config.endpoint:
+            raise StorageRejected("This needs object storage. Set RUNLANE_S3_ENDPOINT on the server.")
+        return self._config.endpoint
+
+    @cached_property
+    def _minio(self) -> Minio:
+        endpoint = urlsplit(self._endpoint)
+        return Minio(
             endpoint=endpoint.netloc,
             credentials=self._credentials,
             secure=endpoint.scheme == "https",
-            region=config.region,
-            http_client=_create_pool(timeout_s),
+            region=self._config.region,
+            http_client=_create_pool(self._timeout_s),
         )
 
     def screenshot_bucket(self) -> "Storage":
@@ -244,8 +255,8 @@ class Storage:
 
     async def upload_url(self, key: str, size_bytes: int) -> str:
         """Return a presigned URL to which a scan worker can PUT exactly `size_bytes`."""
-        config, keys = self._config, await asyncio.to_thread(self._credentials.retrieve)
-        endpoint = config.public_url or config.endpoint
+        config, endpoint = self._config, self._config.public_url or self._endpoint
+        keys = await asyncio.to_thread(self._credentials.retrieve)
         signer = UploadSigner(endpoint, keys.access_key, keys.secret_key, config.region, keys.session_token)
         return signer.put_url(
             f"/{self._bucket}/{self._prefix}{key}", size_bytes, datetime.now(UTC), UPLOAD_EXPIRY

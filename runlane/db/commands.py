@@ -44,6 +44,10 @@ class CommandKind(StrEnum):
     """Send an integration's due deliveries."""
     TRIGGER = "trigger"
     """Create runs for debounced triggers. This does not call Temporal; the runs get their own commands."""
+    EVENT_RUNS = "event_runs"
+    """Likewise, create a run for each of a definition's waiting events."""
+    TIMEOUT = "timeout"
+    """Fail a run if it is still open. This does not call Temporal either."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +144,13 @@ async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, d
     if traceparent := tracing.current_traceparent():
         values["payload"] = {"traceparent": traceparent}
     return await _enqueue(conn, workspace_id, CommandKind.START_RUN, names.run_workflow_id(run_id), **values)
+
+
+async def enqueue_timeout(conn: Connection, workspace_id: UUID, run_id: UUID, timeout_s: int) -> None:
+    values = {"due_at": query.clock_timestamp() + timedelta(seconds=timeout_s)}
+    payload = {"workspace": str(workspace_id), "run": str(run_id)}
+    workflow_id = names.run_workflow_id(run_id)
+    await _enqueue(conn, workspace_id, CommandKind.TIMEOUT, workflow_id, payload=payload, **values)
 
 
 async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_id: UUID) -> int:

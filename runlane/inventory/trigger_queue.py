@@ -2,10 +2,10 @@
 """The queue of events that will trigger a run of a saved scan definition. `automation.triggers` consumes it.
 
 Events are queued in the transaction that emits them, with plain inserts that never block each other. Those of
-projects and applications are queued by the projects lane.
+projects are queued by the projects lane, and those of applications by `runlane.work.application_events`.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
 from uuid import UUID
@@ -20,7 +20,7 @@ from runlane.db.containment import containing_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 
 MAX_HOPS: Final = 3
-"""The maximum length of a chain of runs that trigger each other. A constraint on `hops` enforces it too."""
+"""The maximum length of a chain of runs that trigger each other through events about targets."""
 
 HOPS_EXCEEDED: Final = MAX_HOPS + 1
 """The hop count that marks a trigger chain as too long. It emits `workflow.trigger.stopped`."""
@@ -89,12 +89,16 @@ WHERE {event_types_sql("o.entry")} ? e.event
 # single target, and would otherwise look for triggers once per target.
 _QUEUE_RUN_END: Final = f"""
 WITH matching AS MATERIALIZED (
-  SELECT d.workspace_id, d.id, h.hops, o.rule
+  SELECT d.workspace_id, d.id, h.hops, o.rule, o.entry ? 'scope' AS has_scope
   FROM job_histories h
   JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
   CROSS JOIN {triggers_sql("d")} o (entry, rule)
   WHERE h.id = $run_id AND h.kind <> '{IMPORT_KIND}' AND {event_types_sql("o.entry")} ? $event
     AND {_accepts_sql("o.entry", "definitions", "(h.definition ->> 'name')")}
+), without_targets AS (
+  INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, run_id, input)
+  SELECT DISTINCT workspace_id, id, hops + 1, $event::text, $run_id::uuid, '{{}}'::jsonb FROM matching
+  WHERE NOT has_scope AND NOT EXISTS (SELECT FROM run_targets WHERE run_id = $run_id)
 )
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)
 SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $event, m.rule, $run_id, t.id, x.host
@@ -102,14 +106,6 @@ FROM matching m, run_targets r
 CROSS JOIN {lookup_sql("targets", "id = r.target_id", "id, deleted_at")} t
 LEFT JOIN run_hosts x ON r.is_partial AND x.run_id = $run_id AND x.target_id = r.target_id
 WHERE r.run_id = $run_id AND t.deleted_at IS NULL AND EXISTS (SELECT FROM matching)
-"""
-
-_QUEUE_APPLICATION_EVENTS: Final = f"""
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule)
-SELECT d.workspace_id, d.id, 1, e.event, o.rule
-FROM workflow_definitions d CROSS JOIN {triggers_sql("d")} o (entry, rule)
-JOIN unnest($events::text[]) AS e (event) ON {event_types_sql("o.entry")} ? e.event
-WHERE d.workspace_id = $workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
 """
 
 
@@ -157,14 +153,10 @@ async def _queue_events(
 async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None:
     """Queue `event`, which reports the end of a run, for each saved scan that this event triggers.
 
-    The event is queued once for each whole target and each single host of the ended run.
+    The event is queued once for each whole target and each single host of the ended run, or once if it has
+    none.
     """
     await query.execute(conn, _QUEUE_RUN_END, run_id=run_id, event=event)
-
-
-async def queue_application_triggers(conn: Connection, workspace_id: UUID, events: Collection[str]) -> None:
-    """Queue an application's events, given as `emitted:NAME`, for the definitions that they trigger."""
-    await query.execute(conn, _QUEUE_APPLICATION_EVENTS, workspace_id=workspace_id, events=list(events))
 
 
 def _event_columns(data: Mapping[str, object]) -> tuple[object, ...]:

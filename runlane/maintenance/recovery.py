@@ -188,12 +188,12 @@ WHERE (id, workspace_id) IN (
   SELECT j.id, j.workspace_id FROM jobs j WHERE {_IS_MISSCHEDULED} FOR UPDATE SKIP LOCKED)
 """
 
-# Deliveries are excluded because their back-off can legitimately last a day.
+# Deliveries are excluded because their back-off can legitimately last a day, and so are runs' timeouts.
 _RESCHEDULE_COMMANDS: Final = f"""
 UPDATE commands SET due_at = clock_timestamp()
 WHERE id IN (
   SELECT id FROM commands
-  WHERE done_at IS NULL AND kind <> '{CommandKind.DELIVER}'
+  WHERE done_at IS NULL AND kind NOT IN ('{CommandKind.DELIVER}', '{CommandKind.TIMEOUT}')
     AND due_at > clock_timestamp() + interval '{MAX_DELAY_S} s'
   LIMIT $1 FOR UPDATE SKIP LOCKED
 )

@@ -7,7 +7,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Final
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import structlog
 
@@ -27,7 +27,7 @@ from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.processes.temporal_workers import connect_database, monitor_database
 from runlane.registry.runs import task_functions as run_functions
 from runlane.settings import Settings
-from runlane.work import applications, triggers
+from runlane.work import applications, sweeps, triggers
 from runlane.work.claims import PLANNER_SETTINGS, find_queues
 from runlane.work.functions import WorkerFunctions
 from runlane.work.kinds import AnyKind, ProcessLimits
@@ -42,6 +42,7 @@ from runlane_sdk.kinds import ClaimLane
 log = structlog.get_logger(__name__)
 
 RELOAD_INTERVAL: Final = timedelta(seconds=1)
+SWEEP_PAGE_SIZE: Final = 1_000
 
 
 def build_functions(settings: Settings) -> WorkerFunctions:
@@ -163,6 +164,24 @@ async def _register(pool: Pool, executor: WorkExecutor, program: Program, queues
         executor.adopt_limits(await load_kinds(conn, [kind.name for kind in program.kinds]))
 
 
+async def _sweep_forever(pool: Pool, aging_interval_s: int) -> None:
+    """Do the work queue's sweeps after each full minute, as Temporal would. All are safe to run twice."""
+    paged = (
+        (sweeps.find_overdue, sweeps.raise_priorities, aging_interval_s),
+        (sweeps.find_archivable, sweeps.archive_items, sweeps.ARCHIVE_AFTER_DAYS),
+    )
+    while True:
+        async with pool.acquire() as conn:
+            async with conn.transaction():
+                now = await conn.fetchval("SELECT clock_timestamp()")
+                await triggers.enqueue_scheduled(conn, now)
+            for find, change, period in paged:
+                ids = [UUID(int=0)]
+                while ids := await find(conn, ids[-1], SWEEP_PAGE_SIZE, period):
+                    await change(conn, ids, period)
+        await asyncio.sleep(61 - now.second)
+
+
 @contextmanager
 def _cancelling(tasks: Sequence[asyncio.Task[None]]) -> Iterator[None]:
     try:
@@ -218,6 +237,9 @@ async def _serve(
             log.info("worker_started", worker="work", slots=slots.total, kinds=len(executor.kinds))
             loops = [asyncio.create_task(executor.claim_forever(claim_lane)) for claim_lane in ClaimLane]
             loops.append(asyncio.create_task(run_supervised("dead_workers", recover)))
+            if not settings.temporal_address:
+                sweep = partial(_sweep_forever, function_pool, settings.work_aging_interval_s)
+                loops.append(asyncio.create_task(run_supervised("sweeps", sweep, is_transient=is_transient)))
             with _cancelling(heartbeats):  # The items of a draining worker are not stalled.
                 with _cancelling(loops), monitor_database(pool):
                     yield

@@ -1,15 +1,31 @@
 """Publishing of an application's own events, which come from a task's `emit` or from `POST /v1/events`."""
 
 from collections.abc import Sequence
+from typing import Final
 from uuid import UUID
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Actor, envelope
 from runlane.bridge.events.filters import EventFacts
+from runlane.bridge.events.payloads.automation import TriggerStopped
 from runlane.bridge.events.payloads.work import ApplicationEmitted
 from runlane.core.errors import Invalid
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, encode_json
 from runlane.work import triggers
+from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS, report_stop
+from runlane.work.model import keep_floats
+from runlane_sdk.kinds import EMITTED_PREFIX
+
+# `runlane.registry.automation.event_runs` starts the runs, in the order of these rows.
+_QUEUE_RUNS: Final = """
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, input)
+SELECT d.workspace_id, d.id, $4, e.name, e.data::jsonb
+FROM unnest($2::text[], $3::text[]) WITH ORDINALITY AS e (name, data, ordinal)
+JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
+  AND (d.body -> 'on' ? e.name
+       OR d.body -> 'on' @> jsonb_build_array(jsonb_build_object('types', jsonb_build_array(e.name))))
+ORDER BY e.ordinal
+"""
 
 
 async def publish(
@@ -19,21 +35,23 @@ async def publish(
     payloads: Sequence[ApplicationEmitted],
     actor: Actor | None = None,
     traceparent: str = "",
+    emitter_hops: int = 0,
 ) -> list[UUID]:
-    """Publish redacted events, enqueue the subscribed tasks with the original data, and return the ids.
+    """Publish redacted events, queue their tasks and runs with the original data, and return the ids.
 
-    The ids are derived from `subject`, so use each subject only once. `traceparent` is a task's trace.
+    The ids are derived from `subject`, so use each subject only once. `traceparent` is a task's trace, and
+    `emitter_hops` its place in a chain (see `chains`).
 
     Raises:
         Invalid: `event.name` if redaction would mask a name, so that no filter could select it.
     """
     # `outbox.insert` needs a transaction that already has an id.
     now = await conn.fetchval("SELECT clock_timestamp(), pg_current_xact_id()::text")
-    redacted, originals = [], []
+    redacted, originals, hops = [], [], emitter_hops + 1
     for index, payload in enumerate(payloads):
         leaf = EVENT_CATALOG.application.emitted
         event = envelope(
-            leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=index, actor=actor
+            leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=index, hops=hops, actor=actor
         )
         if event.data["name"] != payload.name:
             detail = "The event's name looks like a credential. Use words and dots, such as `invoice.paid`."
@@ -43,7 +61,24 @@ async def publish(
         original = event._replace(data=payload.model_dump(mode="json"))
         redacted.append(event)
         originals.append(triggers.TaskEvent(original, now, EventFacts.of(original)))
-    # The bus holds only redacted data, so tasks cannot get these events from it.
-    await triggers.enqueue_for_events(conn, originals)
     await outbox.insert(conn, redacted)
+    # The bus holds only redacted data, so tasks and runs cannot get these events from it.
+    names = [f"{EMITTED_PREFIX}{each.name}" for each in payloads]
+    data = [keep_floats(encode_json(each.envelope.data["data"])) for each in originals]
+    await conn.execute(_QUEUE_RUNS, workspace_id, names, data, hops)
+    if hops <= MAX_EVENT_HOPS:
+        await triggers.enqueue_for_events(conn, originals)
+    else:
+        for each, kind in await triggers.match_events(conn, originals):
+            cause, ordinal = each.facts.patterns[-1], f"{each.envelope.id}/{kind.name}"
+            stopped = TriggerStopped(
+                definition_id=None,
+                name=kind.name,
+                cause=cause,
+                reason=HOP_LIMIT,
+                events=1,
+                targets=0,
+                run_id=None,
+            )
+            await report_stop(conn, workspace_id, stopped, subject=subject, ordinal=ordinal, hops=hops)
     return [event.id for event in redacted]

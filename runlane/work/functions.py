@@ -24,6 +24,8 @@ class CallContext:
     pool: Pool
     workspace_id: UUID
     item_id: UUID
+    hops: int = 0
+    """The item's place in a chain; see `runlane.work.chains`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ _FORMATS: Final = {
 
 
 @lru_cache(maxsize=1024)
-def _compile(pattern: str) -> SchemaValidator | None:
+def compile_pattern(pattern: str) -> SchemaValidator | None:
     """Compile a JSON Schema `pattern` with pydantic's regular expression engine, which runs in linear time.
 
     Returns None if the engine does not support the pattern. The server then skips that check and leaves it to
@@ -45,7 +45,7 @@ def _check_text(parser: SchemaValidator | None, value: object) -> Iterator[Valid
 _Validator: Final = validators.extend(
     Draft202012Validator,
     {
-        "pattern": lambda _, pattern, value, _schema: _check_text(_compile(pattern), value),
+        "pattern": lambda _, pattern, value, _schema: _check_text(compile_pattern(pattern), value),
         "format": lambda _, name, value, _schema: _check_text(_FORMATS.get(name), value),
         # Left to the handler, because hostile input makes the first two slow and the third rounds floats.
         **dict.fromkeys(("patternProperties", "uniqueItems", "multipleOf"), lambda *_: ()),

@@ -28,6 +28,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.tables import work_items, workspaces
 from runlane.work.applications import replaces_sql
+from runlane.work.chains import find_event_hops, with_hops
 from runlane.work.enqueue import enqueue
 from runlane.work.kinds import AnyKind
 from runlane.work.model import MAX_ITEMS, build_item
@@ -192,8 +193,10 @@ async def enqueue_for_events(
             provenance={"on": list(event.facts.patterns)},
             traceparent=envelope.attributes.get("traceparent"),
         )
-        by_workspace[envelope.workspace_id].append(item)
-    for workspace_id, items in by_workspace.items():
+        by_workspace[envelope.workspace_id].append((envelope, item))
+    for workspace_id, own in by_workspace.items():
+        hops = await find_event_hops(conn, workspace_id, [envelope for envelope, _ in own])
+        items = list(map(with_hops, (item for _, item in own), hops))
         for start in range(0, len(items), MAX_ITEMS):
             await enqueue(conn, workspace_id, items[start : start + MAX_ITEMS])
 

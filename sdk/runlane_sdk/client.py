@@ -37,7 +37,7 @@ from runlane_sdk.errors import (
     WorkFailed,
 )
 from runlane_sdk.event_filter import EventFilter
-from runlane_sdk.handlers import WorkHandler, call_worker
+from runlane_sdk.handlers import WorkHandler, call_worker, current_context
 from runlane_sdk.kinds import Payload
 from runlane_sdk.models import Event, Finding, Host, Run, Service, WorkItem
 from runlane_sdk.protocol import FollowUpSpec
@@ -343,8 +343,8 @@ class Client(RestClient):
         """Start a run of existing targets or hosts, such as `Scope(targets=["example.com"])`.
 
         `definition` is a name or a document. It needs no scope if it does not work on hosts.
-        `fields`, such as `input={…}`, are added to the body of `POST /v1/runs`. The input is converted to
-        JSON values, or raises `InvalidInput`.
+        `fields`, such as `input={…}`, `key` and `timeout_s`, are added to the body of `POST /v1/runs`. The
+        input is converted to JSON values, or raises `InvalidInput`.
         """
         if "input" in fields:
             text = to_json(fields["input"], "input", MAX_VALUE_BYTES)
@@ -407,6 +407,8 @@ class Client(RestClient):
             InvalidInput: `work.event` if the name is invalid, or `data` exceeds 16 KiB or would change.
         """
         body = {"name": name, "data": json.loads(encode_event(name, data or {}))}
+        with suppress(RuntimeError):  # Outside a task.
+            body["caused_by"] = str(current_context().item.id)
         headers = {} if key is None else {"Idempotency-Key": key}
         return UUID(
             str(self.request("POST", "/v1/events", json=body, headers=headers, idempotent=True)["id"])

@@ -602,10 +602,11 @@ class WorkflowStepSkipped(EventPayload):
 
 
 class WorkflowTriggerStopped(EventPayload):
-    definition_id: UUID
+    definition_id: UUID | None = None
     name: str
     cause: str
     reason: str
+    events: int
     targets: int
     run_id: UUID | None = None
 

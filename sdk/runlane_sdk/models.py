@@ -43,6 +43,7 @@ class Run(Resource):
     id: UUID
     name: str
     status: str  # accepted, running, completed, failed or cancelled
+    key: str | None = None
     created_at: datetime
     closed_at: datetime | None
     steps: list[RunStep] = []

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Coroutine, Iterator
+from datetime import datetime
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from uuid import UUID
@@ -76,6 +77,8 @@ class Step(BaseModel, frozen=True):
     run_id: UUID
     step_id: str
     input: dict[str, Any] = {}
+    scheduled_at: datetime | None = None
+    """When the run's schedule was due, in UTC and without jitter. A rerun keeps it."""
     upstream: dict[str, str] = {}
     """The status of each step that this one needs, directly or not."""
     tasks: dict[str, StepTask] = Field({}, repr=False)

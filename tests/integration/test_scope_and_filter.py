@@ -238,7 +238,8 @@ async def fire_trigger(
     saved = await site.send("PUT", "/definitions", {"definition": DEFINITION | {"on": [on]}})
     async with site.pool.acquire() as conn, conn.transaction():
         await queue(conn)
-        run_id = await start_triggered_run(conn, {"definition": saved["id"], "hops": 1})
+        await start_triggered_run(conn, {"definition": saved["id"], "hops": 1})
+        run_id = await conn.fetchval("SELECT id FROM job_histories WHERE definition_id = $1", saved["id"])
     return await list_scanned(site, run_id)
 
 

@@ -10,7 +10,7 @@ import yaml
 
 from api.console.components import Chips, Column, Lines, Link, Pager, Table, Text, View
 from api.console.formatting import with_query
-from api.console.forms import Done, Field, Form, blame, invalid_fields
+from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields
 from api.console.pages.scan_form import INPUT, SCAN_TYPES, build_start_form, describe_missing_programs
 from api.console.routing import Context, action, page
 from api.definitions import routes as rest
@@ -19,7 +19,7 @@ from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, RequestModel
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
-from runlane.registry.definitions.service import SavedDefinition
+from runlane.registry.definitions.service import SavedDefinition, read_definition
 from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS
 from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Permission
@@ -51,9 +51,9 @@ def _get_start_path(saved: SavedDefinition) -> str:
         or not (step["run"] in WORKFLOW_TOOLS or step["run"].startswith(TASK_PREFIX))
         for step in body["jobs"].values()
     )
-    return (
-        with_query("/runs/new", definition=saved.name) if needs_targets else f"/definitions/{saved.id}/start"
-    )
+    if needs_targets and "inputs" not in body:
+        return with_query("/runs/new", definition=saved.name)
+    return f"/definitions/{saved.id}/start"
 
 
 @page("/definitions", Permission.RUNS_READ, "Definitions")
@@ -64,6 +64,7 @@ async def list_definitions(context: Context) -> View:
         [
             Column("Definition", lambda row: Link(row.name, f"/definitions/{row.id}"), "m", sort="name"),
             Column("Tools", lambda row: Chips([step["run"] for step in row.body["jobs"].values()])),
+            Column("Waiting events", lambda row: row.waiting_events or None, "s"),
             Column("Version", "version", "xs"),
         ],
         title="Saved",
@@ -108,10 +109,16 @@ async def show_definition(context: Context, definition_id: UUID) -> View:
 
 
 @action("/definitions/{definition_id:uuid}/start", Permission.RUNS_WRITE, "Start run", "primary")
-async def start_without_targets(context: Context, definition_id: UUID) -> Form:
+async def start_definition(context: Context, definition_id: UUID) -> Form:
     saved = await rest.get_definition(context.access, definition_id)
-    fields = [Field("definition", kind="hidden", default=saved.name), INPUT, Field("priority")]
-    return build_start_form(context, f"Run “{saved.name}”.", fields)
+    definition = await read_definition(context.access.conn, context.access.workspace_id, saved.body)
+    fields = [
+        Field("definition", kind="hidden", default=saved.name),
+        *(scope_fields() if definition.needs_targets else ()),
+        *([INPUT] if definition.inputs is None else ()),
+        Field("priority"),
+    ]
+    return build_start_form(context, f"Run “{saved.name}”.", fields, definition.inputs)
 
 
 def _build_editor(

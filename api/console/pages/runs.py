@@ -41,7 +41,7 @@ from api.schemas import ScopeParams
 from runlane.core import names
 from runlane.inventory import counts, history
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
-from runlane.registry.lifecycle.states import JOBS, RUNS, Priority, RunStatus, StepStatus
+from runlane.registry.lifecycle.states import JOBS, RUNS, Priority, RunStatus
 from runlane.registry.lifecycle.step_graph import plan_cancellation, plan_rerun
 from runlane.registry.runs import queries
 from runlane.registry.runs.imports import get_import
@@ -151,7 +151,7 @@ async def show_run(context: Context, run_id: UUID) -> View:
         actions = [f"/report?run={run_id}"] if _is_scan(run) else []
         if not run.successor_id:
             actions.append(f"{path}/rerun")
-            if any(step.status is StepStatus.FAILED for step in run.steps):
+            if run.status is RunStatus.FAILED:
                 actions.append(f"{path}/rerun-failed")
     badges: list[object] = [Status("paused") if is_paused else _status(run)]
     if _is_scan(run) and context.can(Permission.INVENTORY_READ):
@@ -167,7 +167,7 @@ def _explain_causes(run: RunDetail, outcome: RunOutcome | None) -> list[Notice]:
         return [Notice(f"Blocked: {run.blocked_reason}" if is_blocked(run) else None, "bad")]
     return [
         Notice(
-            Lines(cause.text, Link("Show the step", link_step(run.id, cause.step_id).path)),
+            Lines(cause.text, cause.step_id and Link("Show the step", link_step(run.id, cause.step_id).path)),
             "bad" if run.status is RunStatus.FAILED else "warn",
         )
         for cause in outcome.causes
@@ -242,6 +242,9 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
         "Created": run.created_at,
         "Duration": elapsed(run.started_at, run.closed_at) or "Not started",
         "Priority": humanize(list(Priority)[run.priority]),
+        "Key": run.key,
+        "Timeout": run.timeout_s and duration(run.timeout_s),
+        "Scheduled for": run.scheduled_at,
         "Rerun of": id_link("/runs", run.rerun_of),
         "Rerun as": id_link("/runs", run.successor_id),
         "ID": Mono(run.id),

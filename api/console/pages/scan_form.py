@@ -1,12 +1,14 @@
 """The console form that starts a run. The form for schedules uses the same fields."""
 
-from collections.abc import Collection, Sequence
+import json
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Final, cast
+from typing import Annotated, Any, Final, cast
 
 import pydantic
 from fastapi import Response
 
+from api.console.formatting import humanize
 from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
 from api.console.pages.policies import load_network_field
 from api.console.routing import Context, action
@@ -22,6 +24,7 @@ from runlane.core.names import is_uuid
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.targets import service as targets
 from runlane.registry.definitions.builtin import BUILTIN
+from runlane.registry.definitions.inputs import InputSpec
 from runlane.registry.definitions.service import find_definition
 from runlane.scanning.catalog import PROGRAMS, TOOLS
 from runlane.scanning.tools import Category
@@ -54,16 +57,13 @@ class ScanOptions(ScopeParams):
 
 
 class ScanForm(RunOptions, ScanOptions):
-    pass
-
-
-class StartForm(ScanForm):
     input: pydantic.Json[RunInput] = pydantic.Field(default_factory=dict)
 
 
 INPUT: Final = Field(
     "input", help='For the run’s tasks: a JSON object such as {"version": "1.4"}.', kind="textarea"
 )
+_SCALAR_TYPES: Final = {"string": str, "integer": int, "number": int | float, "boolean": bool}
 
 
 async def describe_missing_programs(context: Context) -> str:
@@ -103,6 +103,7 @@ async def load_scan_fields(context: Context) -> list[Field]:
         replace(await load_network_field(context, "The network of the entered targets."), is_advanced=True),
         *(intrusive_fields if context.can(Permission.RUNS_INTRUSIVE) else ()),
         Field("screenshots", "Take screenshots", "Needs a scan worker with Chromium."),
+        replace(INPUT, is_advanced=True),
     ]
 
 
@@ -148,22 +149,50 @@ async def _add_screenshot_step(context: Context, body: ScanForm) -> object:
     }
 
 
-def build_start_form(context: Context, text: str, fields: Sequence[Field]) -> Form:
-    async def submit(body: StartForm) -> object:
+def _describe_input(name: str, spec: InputSpec) -> Field:
+    is_json = spec.type not in _SCALAR_TYPES
+    return Field(
+        f"input_{name}",
+        humanize(name),
+        spec.description or (f"A JSON {spec.type}." if is_json else ""),
+        kind={"boolean": "checkbox", "number": "text"}.get(spec.type, "textarea" if is_json else ""),
+        choices={str(value): str(value) for value in spec.enum or ()},
+        default=spec.default if isinstance(spec.default, str | None) else json.dumps(spec.default),
+        is_required=spec.needs_value and spec.type != "boolean",
+    )
+
+
+def build_start_form(
+    context: Context, text: str, fields: Sequence[Field], inputs: Mapping[str, InputSpec] | None = None
+) -> Form:
+    """Build a form that starts a run. Each of the declared `inputs` gets a field before `fields`."""
+    specs = dict(sorted((inputs or {}).items(), key=lambda each: (not each[1].needs_value, each[0])))
+    declared: dict[str, Any] = {
+        # A browser does not send a checkbox that is not ticked.
+        f"input_{name}": (
+            _SCALAR_TYPES.get(spec.type, pydantic.Json),
+            False if spec.type == "boolean" else None,
+        )
+        for name, spec in specs.items()
+    }
+
+    async def submit(body: ScanForm) -> object:
         first, *others = (*body.target, *body.host, *body.tag, *body.project) or ("",)
         name = f"{first[:150]} and {len(others)} more" if others else first[:200]
-        run = validate(NewRun, await resolve_scan(context, body) | {"name": name or None})
+        values = await resolve_scan(context, body) | {"name": name or None}
+        entered = {each: values.pop(f"input_{each}") for each in specs}
+        values["input"] = body.input | {each: value for each, value in entered.items() if value is not None}
+        run = validate(NewRun, values)
         started = await start_run(
             context.access, run, StartQuery(), Response(), context.background, context.resources
         )
         return started if isinstance(started, Response) else Done("Run started.", f"/runs/{started.run_id}")
 
-    return Form(text, submit, model=StartForm, fields=fields)
+    model = pydantic.create_model("StartForm", __base__=ScanForm, **declared) if declared else ScanForm
+    return Form(text, submit, model=model, fields=[*map(_describe_input, specs, specs.values()), *fields])
 
 
 @action("/runs/new", Permission.RUNS_WRITE, "Start run", "primary")
 async def start_scan(context: Context) -> Form:
     text = "Enter targets, hosts, tags or projects. New targets are added to the workspace."
-    return build_start_form(
-        context, text, [*await load_scan_fields(context), replace(INPUT, is_advanced=True)]
-    )
+    return build_start_form(context, text, await load_scan_fields(context))

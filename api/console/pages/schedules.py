@@ -1,5 +1,6 @@
 """Console pages for schedules and the history of the runs that they started or skipped."""
 
+import json
 from collections.abc import Collection
 from dataclasses import replace
 from datetime import time
@@ -70,7 +71,8 @@ async def _resolve(context: Context, body: ScheduleForm, shown: Collection[str])
         raise invalid_fields({"cron": "This is required."})
     cron = {_CUSTOM: body.cron, _UNCHANGED: None}.get(body.repeat, to_cron(body.repeat, body.at))
     values = await resolve_scan(context, body, shown) | {"cron": cron}
-    editable = ScheduleUpdate.model_fields.keys() - {"exclude", "rate_per_s", "exact"}  # Not in the form.
+    not_in_form = {"exclude", "rate_per_s", "exact", "key", "timeout_s"}
+    editable = ScheduleUpdate.model_fields.keys() - not_in_form
     return {name: value for name, value in values.items() if name in editable}
 
 
@@ -111,6 +113,8 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
         "Definition": run.definition if isinstance(run.definition, str) else run.definition.get("name"),
         "Scope": str(run.scope),
         "If the last run is unfinished": humanize(schedule.spec.overlap),
+        "Input": json.dumps(run.input) if run.input else None,
+        "Key": run.key,
         "Excluded": run.exclude,
         "Checks": f"On change, and every {run.max_age_days} days" if run.changed else "All, in every run",
         "Ends": schedule.spec.ends_at,
@@ -172,6 +176,7 @@ async def edit_schedule(context: Context, schedule_id: UUID) -> Form:
         "name": schedule.name,
         "repeat": repeat,
         "at": at,
+        "input": json.dumps(run.input) if run.input else None,
         "definition": run.definition if isinstance(run.definition, str) else _UNCHANGED,
     }
     fields = [Field("version", kind="hidden", default=schedule.version)]

@@ -73,7 +73,7 @@ def envelope(
         ordinal: Distinguishes repeated events about one subject, such as the attempts of a job.
         cause: The bulk action that caused this event, such as cancelling a run. Users are notified of such
             events only in a summary.
-        hops: How many scan runs triggered one another in a chain before this event occurred.
+        hops: The length of the chain of triggers that led to this event.
 
     Raises:
         UnknownEvent: The event type is not in the catalog.

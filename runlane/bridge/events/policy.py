@@ -47,7 +47,7 @@ SUBSCRIPTIONS: Final[Mapping[Lane, frozenset[str] | None]] = {
         {"target", "asset", "vulnerability", "job", "scan", "workflow", "project", "integration"}
         | {"work_item", "application"}
     ),
-    Lane.PROJECTS: frozenset({"target", "asset", "vulnerability", "project", "application"}),
+    Lane.PROJECTS: frozenset({"target", "asset", "vulnerability", "project"}),
 }
 """The event domains (first segment of the type) that each lane reads, or None for all of them.
 Source: event bridge specification, "Lanes".

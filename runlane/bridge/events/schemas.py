@@ -34,7 +34,7 @@ ATTRIBUTES: Final[dict[str, Document]] = {
     "schemaversion": {"const": str(EVENT_SCHEMA_VERSION)},
     "datacontenttype": {"const": "application/json"},
     "cause": {**_TEXT, "description": "The bulk action that caused this event, such as `run`."},
-    "hops": {**_TEXT, "description": "Length of the chain of triggered runs that led to this event."},
+    "hops": {**_TEXT, "description": "Length of the chain of triggers that led to this event."},
     "actorid": _TEXT,
     "actortype": _TEXT,
     "actorissuers": _TEXT,

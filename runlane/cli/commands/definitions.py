@@ -20,7 +20,8 @@ app = typer.Typer(no_args_is_help=True, help="Manage scan definitions and their 
 PATH: Final = "/v1/definitions"
 COLUMNS = (
     Column("ID", "id"), Column("NAME", "name"), Column("VERSION", "version"), Column("TRIGGERS", "body.on"),
-    Column("CREATED", "created_at"), Column("BUILT-IN", "builtin"),
+    Column("WAITING EVENTS", "waiting_events"), Column("CREATED", "created_at"),
+    Column("BUILT-IN", "builtin"),
 )  # fmt: skip
 
 DefinitionName = Annotated[str, typer.Argument(help="Definition name, ID or @last.")]

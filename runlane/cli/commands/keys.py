@@ -43,7 +43,7 @@ _COLUMNS: Final = (
 )  # fmt: skip
 _WORKSPACE_COLUMNS: Final = (
     Column("ID", "id", full_id=True), Column("NAME", "name"), Column("ALLOWED NETWORKS", "allowed_networks"),
-    Column("SHARED WORKERS", "allow_shared"), Column("MAX OPEN RUNS", "max_open_runs"),
+    Column("SHARED WORKERS", "allow_shared"), Column("MAX OPEN SCANS", "max_open_runs"),
 )  # fmt: skip
 _DELETED_COLUMNS: Final = (
     *_WORKSPACE_COLUMNS[:2],
@@ -187,7 +187,7 @@ def update_workspace(
         ),
     ] = None,
     max_open_runs: Annotated[
-        int | None, typer.Option("--max-open-runs", min=1, help="Maximum number of concurrent runs.")
+        int | None, typer.Option("--max-open-runs", min=1, help="Maximum number of open scans.")
     ] = None,
     require_second_factor: Annotated[
         bool | None,

@@ -30,7 +30,7 @@ SHUTDOWN_TIMEOUT_S: Final = 30.0
 _WORKER: Final = ("database_system_url", "temporal_address")
 _LISTENER: Final = (*_WORKER, "database_direct_url")
 REQUIRED_SETTINGS: Final = {
-    "api": (*_LISTENER, "database_api_url", "s3_endpoint", "key_pepper"),
+    "api": ("database_system_url", "database_direct_url", "database_api_url", "key_pepper"),
     "gateway": (*_LISTENER, "key_pepper"),
     "lanes": (*_LISTENER, "redis_url"),
     "core": _WORKER,
@@ -47,7 +47,10 @@ def api() -> None:
     from runlane.cli.startup import check_servers
 
     settings = _load(REQUIRED_SETTINGS["api"])
-    asyncio.run(check_servers(settings, REQUIRED_SETTINGS["api"]))
+    optional = [name for name in ("temporal_address", "s3_endpoint") if getattr(settings, name)]
+    asyncio.run(check_servers(settings, [*REQUIRED_SETTINGS["api"], *optional]))
+    if not settings.temporal_address:
+        note("RUNLANE_TEMPORAL_ADDRESS is not set, so this API serves the work queue, but no runs or events.")
     serve(settings)
 
 

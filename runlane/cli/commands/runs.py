@@ -20,6 +20,8 @@ from runlane.cli.options import (
     Options,
     Reason,
     RunId,
+    RunKey,
+    RunTimeout,
     Since,
     Sort,
     Timeout,
@@ -45,7 +47,7 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
-from runlane.cli.reports import CHANGE_COLUMNS, describe_summary, list_causes
+from runlane.cli.reports import CHANGE_COLUMNS, describe_results, describe_summary, list_causes
 from runlane.core import names
 
 app = typer.Typer(
@@ -85,6 +87,8 @@ def start(
     priority: Annotated[str, typer.Option("--priority", help=f"{PRIORITIES}.")] = "normal",
     options: Options = None,
     inputs: Inputs = None,
+    key: RunKey = None,
+    timeout: RunTimeout = None,
     changed: Changed = None,
     max_age: MaxAge = None,
     follow: Annotated[bool, typer.Option("--watch", help="Watch the run until it finishes.")] = False,
@@ -96,7 +100,7 @@ def start(
     with open_client() as client:
         body = new_run(definition, options) | {"input": parse_inputs(inputs or []), "priority": priority}
         body |= require_scope(scope) if definition == DEFAULT_DEFINITION else {"scope": scope}
-        body |= by_change(changed, max_age)
+        body |= by_change(changed, max_age) | {"key": key, "timeout_s": timeout}
         if name:
             body["name"] = name
         started = client.post(PATH, body, idempotent=True)
@@ -132,6 +136,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
             problem = client.get(f"{PATH}/{found['id']}/pending-reasons")["workflow_problem"]
             reasons = [str(reason) for reason in (found["blocked_reason"], problem) if reason]
             found["blocked_reason"] = ". ".join(reasons) or None
+        results = [] if as_json else list(describe_results(client, found))
     if as_json:
         print_json(found)
         return
@@ -144,6 +149,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     fields.append(("STARTED BY", found["created_by"] or found["trigger"]))
     if found["successor_id"]:
         fields.append(("RERUN AS", found["successor_id"]))
+    fields += [(name.upper(), found[name]) for name in ("key", "timeout_s", "scheduled_at") if found[name]]
     if found["input"]:
         fields.append(("INPUT", json.dumps(found["input"], ensure_ascii=False)))
     if compacted := found.get("compacted_jobs"):
@@ -157,13 +163,11 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     print_rows([each | {"tool_id": each["task"] or each["tool_id"]} for each in steps], STEP_COLUMNS)
     if copied := [str(step["step_id"]) for step in steps if step["copied_from"]]:
         print(f"\nNot repeated in this run: {', '.join(copied)}")
+    if results:
+        print("", *results, sep="\n")
     for step in steps:
         name = step["step_id"]
-        if step["result"] is not None:
-            print(
-                "\n" + escape_controls(f"Result of {name}: {json.dumps(step['result'], ensure_ascii=False)}")
-            )
-        elif (step["tool_id"], step["status"]) == ("approval", "running"):
+        if (step["tool_id"], step["status"]) == ("approval", "running"):
             print("\n" + escape_controls(f"Step {name} awaits approval. {step['message'] or ''}".rstrip()))
             note(f"Next: runlane run step approve {found['id']} {name}")
     if lines := list(describe_summary(found)):

@@ -17,6 +17,8 @@ from runlane.cli.options import (
     MaxAge,
     Options,
     Reason,
+    RunKey,
+    RunTimeout,
     Sort,
     by_change,
     duration_option,
@@ -80,12 +82,15 @@ def create(
     max_age: MaxAge = None,
     options: Options = None,
     inputs: Inputs = None,
+    key: RunKey = None,
+    timeout: RunTimeout = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Create a schedule from a cron expression or an interval."""
     changes = {"cron": cron, "every_s": every, "jitter_s": jitter, "catch_up_s": catch_up, "ends_at": ends_at}
     body: Json = {"name": name, "time_zone": time_zone, "overlap": overlap, "priority": priority}
-    body |= {key: value for key, value in changes.items() if value is not None}
+    body |= {"key": key, "timeout_s": timeout}
+    body |= {field: value for field, value in changes.items() if value is not None}
     with open_client() as client:
         body |= (
             new_run(definition, options) | {"input": parse_inputs(inputs or [])} | by_change(changed, max_age)
@@ -116,14 +121,17 @@ def update(
     max_age: MaxAge = None,
     options: Options = None,
     inputs: Inputs = None,
+    key: RunKey = None,
+    timeout: RunTimeout = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Update a schedule. Takes the same options as `create`, and changes only those that you pass."""
     changes = {
         "name": name, "cron": cron, "every_s": every, "time_zone": time_zone, "overlap": overlap,
         "jitter_s": jitter, "catch_up_s": catch_up, "ends_at": ends_at, "priority": priority,
+        "key": key, "timeout_s": timeout,
     }  # fmt: skip
-    body: Json = {key: value for key, value in changes.items() if value is not None}
+    body: Json = {field: value for field, value in changes.items() if value is not None}
     body |= by_change(changed, max_age)
     if definition is not None:
         body["definition"] = read_definition(definition)

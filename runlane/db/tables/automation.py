@@ -55,7 +55,7 @@ schedule_firings = table(
     index("schedule_firings_waiting", "schedule_id", where="outcome = 'buffered'"),
 )
 
-# A debounced event about a target, deleted when the run it triggers starts.
+# An event for one definition, deleted when the run it triggers starts.
 pending_triggers = table(
     "pending_triggers",
     required("id", sa.BigInteger, sa.Identity(always=True)),
@@ -63,16 +63,19 @@ pending_triggers = table(
     required("definition_id", sa.Uuid),
     required("hops", sa.SmallInteger),
     required("event", sa.Text),
-    required("rule", sa.SmallInteger),  # Index of the matching `on` entry in the definition.
+    nullable("rule", sa.SmallInteger),  # Index of the matching `on` entry in the definition.
     nullable("run_id", sa.Uuid),  # The run that caused the event; NULL for a user action.
-    nullable("target_id", sa.Uuid),  # Null for an application's event: the run scans the trigger's scope.
+    nullable("target_id", sa.Uuid),  # Null for an event that gets a run of its own, with `input`.
     nullable("host", sa.Text),  # Null if the event is about the whole target, or the trigger has no scope.
     nullable("project_id", sa.Uuid),  # Project of the run to start, if any.
+    nullable("input", JSONB),
+    nullable("key", sa.Text),  # The run key that the event waits for.
     required("queued_at", Timestamp, default=NOW),
     sa.PrimaryKeyConstraint("id"),
     tenant_fk("definition_id", "workflow_definitions", ondelete="CASCADE"),
     tenant_fk("target_id", "targets", ondelete="CASCADE"),
     tenant_fk("project_id", "projects", ondelete="CASCADE"),
     index("pending_triggers_project", "definition_id, hops, project_id", where="project_id IS NOT NULL"),
-    index("pending_triggers_by_definition", "definition_id, hops, queued_at"),
+    index("pending_triggers_by_definition", "definition_id, hops, queued_at", where="target_id IS NOT NULL"),
+    index("pending_triggers_events", "definition_id, id", where="target_id IS NULL"),
 )

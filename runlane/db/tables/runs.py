@@ -42,6 +42,10 @@ job_histories = table(
     nullable("port", sa.Integer),  # If set, no other service is scanned.
     nullable("rescan_of", sa.Uuid),  # The asset or finding that the run checks again.
     required("input", JSONB, default="'{}'"),
+    nullable("key", sa.Text),
+    nullable("timeout_s", sa.Integer),
+    nullable("scheduled_at", Timestamp),
+    nullable("failure", sa.Text),  # Why the run failed, if no job did: it timed out, or could not start.
     required("priority", sa.SmallInteger, default="2"),
     nullable("created_by", sa.Text),
     nullable("blocked_reason", sa.Text),
@@ -58,6 +62,9 @@ job_histories = table(
     tenant_fk("schedule_id", "schedules", ondelete="SET NULL"),
     tenant_fk("rerun_of", "job_histories", ondelete="SET NULL"),
     index("job_histories_list", "workspace_id, created_at DESC, id DESC"),
+    index(
+        "job_histories_key", "workspace_id, key", where="key IS NOT NULL AND closed_at IS NULL", unique=True
+    ),
     index("job_histories_rescans", "rescan_of, id", where="rescan_of IS NOT NULL"),
     index("job_histories_open", "created_at", where="closed_at IS NULL"),
     index("job_histories_open_by_workspace", "workspace_id", where="closed_at IS NULL"),

@@ -366,11 +366,13 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         definition_version=resolved.version,
         may_intrude=schedule.is_intrusive,
         input=template.get("input", {}),
+        key=template.get("key"),
+        timeout_s=template.get("timeout_s"),
+        scheduled_at=firing.due_at,
         exclusions=[infer_exclusion(text) for text in template.get("exclude", ())],
         rate_per_s=template.get("rate_per_s"),
         is_exact=template.get("exact", False),
         max_age_days=template["max_age_days"] if template.get("changed") else None,
-        may_be_empty=not schedule.scope,
     )
     return (await start_run(conn, start)).run_id
 

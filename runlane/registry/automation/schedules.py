@@ -287,6 +287,7 @@ async def _validate(
         steps, needs_targets = resolved.definition.steps, resolved.definition.needs_targets
         is_intrusive = check_permission(steps, may_intrude=audit.may_intrude)
         check_opt_in(steps)
+        resolved.definition.prepare_start(run.get("input", {}), run.get("key"))
     except Invalid as error:
         errors.update(error.fields or {"definition": error.detail})
     for text in run.get("exclude", ()):

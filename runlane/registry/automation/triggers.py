@@ -1,44 +1,37 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Starting of scan runs in response to events, such as the creation of a target.
 
-The events are first collected in a queue for a short time (see `definitions.trigger_queue`). Importing
+The events are first collected in a queue for a short time (see `inventory.trigger_queue`). Importing
 thousands of targets therefore starts one run per scan definition, not thousands. A background task then
 removes the events from the queue and starts the run in one transaction. If the workspace already has its
-maximum number of unfinished runs, the task retries later.
+maximum number of open scans, the task retries later. Events that concern no target are for `event_runs`.
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import delete, select
+from sqlalchemy import and_, delete, select
 
-from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, envelope
 from runlane.bridge.events.payloads.automation import TriggerStopped
 from runlane.core import names
-from runlane.core.errors import Refused
+from runlane.core.errors import Conflict, Refused
 from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.lookups import AS_LOOKUP
-from runlane.db.tables import pending_triggers
-from runlane.inventory.targets.selection import (
-    TargetSelection,
-    selection_from_scope,
-)
+from runlane.db.tables import pending_triggers, workflow_definitions
+from runlane.inventory.targets.selection import TargetSelection
 from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, event_types_sql
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefinition, read_definition
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
-from runlane_sdk.scope import Scope
+from runlane.work.chains import HOP_LIMIT, report_stop
 
 DEBOUNCE_S: Final = 30
 """The delay from the first event to the run. Events that arrive meanwhile join the same run."""
-
-HOP_LIMIT: Final = "hop_limit"
-"""The reason for stopping a chain of runs that trigger each other."""
 
 
 class _TriggerKey(NamedTuple):
@@ -59,7 +52,8 @@ SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id
 FROM workflow_definitions d CROSS JOIN generate_series(1, {HOPS_EXCEEDED}) AS n (hops)
 CROSS JOIN LATERAL (
   SELECT g.queued_at FROM pending_triggers g
-  WHERE g.definition_id = d.id AND g.hops = n.hops AND g.project_id IS NULL ORDER BY g.queued_at LIMIT 1
+  WHERE g.definition_id = d.id AND g.hops = n.hops AND g.project_id IS NULL AND g.target_id IS NOT NULL
+  ORDER BY g.queued_at LIMIT 1
 ) AS first
 WHERE d.body ? 'on'
   AND NOT EXISTS (SELECT FROM commands c
@@ -133,108 +127,80 @@ async def create_trigger_commands(conn: Connection) -> None:
     await conn.execute(_CREATE_PROJECT_COMMANDS)
 
 
-async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> UUID | None:
+async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> None:
     """Start the scan run that a group of queued events has triggered, and remove the events from the queue.
 
-    `payload` identifies the group.
-
-    Returns:
-        The run's id. None if the scan definition or the events no longer exist. Also None if a chain of runs,
-        each triggered by the one before, has become too long.
+    `payload` identifies the group. If the run can never start, or a chain of runs has become too long, this
+    emits `workflow.trigger.stopped` instead. It does not if the definition or the targets are gone.
 
     Raises:
-        Conflict: `run.too_many_open`. Retry later.
-        Refused: The run can never start. Call `discard_triggers`.
+        Conflict: `run.too_many_open`, `run.key_taken`. Retry later.
     """
-    key = _parse_key(payload)
-    saved = await _find_definition(conn, key)
-    events = select(pending_triggers.c.event).filter_by(**key._asdict()).order_by(pending_triggers.c.id)
+    project = payload.get("project")
+    key = _TriggerKey(UUID(payload["definition"]), int(payload["hops"]), UUID(project) if project else None)
+    row = pending_triggers.c
+    in_group = and_(row.hops == key.hops, row.project_id == key.project_id, row.target_id.is_not(None))
+    saved = await query.fetch_optional(
+        conn, LIVE_DEFINITIONS.filter_by(id=key.definition_id), SavedDefinition
+    )
+    events = select(row.event).where(row.definition_id == key.definition_id, in_group).order_by(row.id)
     first_event = await query.fetch_value(conn, events.limit(1))
     if saved is None or first_event is None or key.hops == HOPS_EXCEEDED:
-        await _discard(conn, key, HOP_LIMIT if key.hops == HOPS_EXCEEDED else None)
-        return None
-    definition = await read_definition(conn, saved.workspace_id, saved.body)
-    selection, has_application_event = await _build_selection(conn, key, definition)
-    request = StartRun(
+        await discard_triggers(conn, key.definition_id, HOP_LIMIT if saved else None, in_group)
+        return
+    try:
+        async with conn.transaction():
+            request = replace(
+                build_request(saved, await read_definition(conn, saved.workspace_id, saved.body)),
+                created_by=f"event {first_event}",
+                project_id=key.project_id,
+                hops=key.hops,
+                selection=TargetSelection(_MATCHING_TARGETS, key._asdict(), cte=_DEQUEUE),
+                may_be_empty=False,  # No event was in the trigger's scope then.
+            )
+            await start_run(conn, request)
+    except Conflict:
+        raise
+    except Refused as error:
+        await discard_triggers(conn, saved.id, None if error.code == NO_TARGET else error.code, in_group)
+
+
+def build_request(saved: SavedDefinition, definition: Definition) -> StartRun:
+    """Build what all triggered runs of a saved definition have in common."""
+    return StartRun(
         workspace_id=saved.workspace_id,
         definition=definition,
         target_ids=(),
         name=definition.name,
-        created_by=f"event {first_event}",
         trigger="event",
         definition_id=saved.id,
         definition_version=saved.version,
-        project_id=key.project_id,
-        hops=key.hops,
         may_intrude=True,  # Saving an intrusive definition took the permission.
-        selection=selection,
-        may_be_empty=has_application_event,
     )
-    return (await start_run(conn, request)).run_id
 
 
-async def _build_selection(
-    conn: Connection, key: _TriggerKey, definition: Definition
-) -> tuple[TargetSelection, bool]:
-    """Select the hosts of the queued events, and return whether an application's event is among them.
-
-    Such an event stands for its trigger's whole scope.
-    """
+async def discard_triggers(
+    conn: Connection, definition_id: UUID, reason: str | None, condition: query.Condition
+) -> None:
+    """Delete a definition's queued events that meet a condition. With a `reason`, report that."""
     row = pending_triggers.c
-    dequeue = delete(pending_triggers).filter_by(**key._asdict(), target_id=None).returning(row.event)
-    events = set(await query.fetch_values(conn, dequeue))
-    scopes = [trigger.scope for trigger in definition.on if events.intersection(trigger.types)]
-    if not scopes:
-        return TargetSelection(_MATCHING_TARGETS, key._asdict(), cte=_DEQUEUE), False
-    union = {
-        kind: [entry for scope in scopes for entry in getattr(scope, kind)] for kind in Scope.model_fields
-    }
-    scoped = selection_from_scope(Scope().model_copy(update=union))
-    sql = f"{_MATCHING_TARGETS} UNION {scoped.query}"
-    return TargetSelection(sql, {**key._asdict(), **scoped.params}, cte=_DEQUEUE), True
-
-
-async def discard_triggers(conn: Connection, payload: Mapping[str, Any], error: Refused) -> None:
-    """Delete a group of queued events because the scan run that they triggered cannot start.
-
-    `error` says why the run was refused. Emits `workflow.trigger.stopped`, unless the reason is that there
-    was no target to scan.
-    """
-    await _discard(conn, _parse_key(payload), None if error.code == NO_TARGET else error.code)
-
-
-def _parse_key(payload: Mapping[str, Any]) -> _TriggerKey:
-    project = payload.get("project")
-    return _TriggerKey(UUID(payload["definition"]), int(payload["hops"]), UUID(project) if project else None)
-
-
-async def _find_definition(conn: Connection, key: _TriggerKey) -> SavedDefinition | None:
-    return await query.fetch_optional(conn, LIVE_DEFINITIONS.filter_by(id=key.definition_id), SavedDefinition)
-
-
-async def _discard(conn: Connection, key: _TriggerKey, reason: str | None) -> None:
-    """Delete queued events that would have triggered a run.
-
-    If a `reason` is given and the scan definition still exists, `workflow.trigger.stopped` is emitted.
-    """
-    statement = delete(pending_triggers).filter_by(**key._asdict()).returning(pending_triggers)
-    rows = await query.fetch_records(conn, statement)
-    definition = await _find_definition(conn, key)
-    if not rows or reason is None or definition is None:
+    statement = delete(pending_triggers).where(row.definition_id == definition_id, condition)
+    rows = await query.fetch_records(
+        conn, statement.returning(*row["id", "workspace_id", "event", "hops", "run_id", "target_id"])
+    )
+    if not rows or reason is None:
         return
+    first = min(rows, key=lambda each: each["hops"])
     payload = TriggerStopped(
-        definition_id=definition.id,
-        name=definition.name,
-        cause=rows[0]["event"],
+        definition_id=definition_id,
+        name=await query.fetch_value(conn, select(workflow_definitions.c.name).filter_by(id=definition_id)),
+        cause=first["event"],
         reason=reason,
-        targets=len({row["target_id"] for row in rows} - {None}),
-        run_id=rows[0]["run_id"],
+        events=len(rows),
+        targets=len({each["target_id"] for each in rows} - {None}),
+        run_id=first["run_id"],
     )
-    stopped = envelope(
-        EVENT_CATALOG.workflow.trigger.stopped,
-        payload,
-        workspace_id=definition.workspace_id,
-        subject=names.definition_subject(definition.id),
-        ordinal=str(rows[0]["id"]),
+    subject, ordinal = names.definition_subject(definition_id), str(first["id"])
+    await report_stop(
+        conn, first["workspace_id"], payload, subject=subject, ordinal=ordinal, hops=first["hops"]
     )
-    await outbox.insert(conn, [stopped])

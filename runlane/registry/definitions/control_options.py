@@ -13,7 +13,8 @@ MAX_DURATION: Final = timedelta(days=365)
 _SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
-def _parse_duration(value: object) -> timedelta:
+def parse_duration(value: object) -> timedelta:
+    """Parse a text such as `10m`, or raise `ValueError`."""
     match = re.fullmatch(r"([0-9]{1,8})([smhd])", str(value))
     duration = timedelta(seconds=int(match[1]) * _SECONDS[match[2]]) if match else None
     if not duration or duration > MAX_DURATION:
@@ -21,7 +22,7 @@ def _parse_duration(value: object) -> timedelta:
     return duration
 
 
-_Duration = Annotated[timedelta, BeforeValidator(_parse_duration)]
+_Duration = Annotated[timedelta, BeforeValidator(parse_duration)]
 
 
 class WaitOptions(StrictModel):

@@ -1,7 +1,7 @@
 """Parsing and validation of scan definitions, which list a scan's steps and the events that start it.
 
-A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, jobs: {id: {name?, run,
-needs?, if?, undoes?, for_each?, config?, tolerance?, optional?}}}`.
+A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, inputs?, key?,
+timeout?, jobs: {id: {name?, run, needs?, if?, undoes?, for_each?, config?, tolerance?, optional?}}}`.
 
 `run` is a scan tool, a connector, `task:NAME`, `wait` or `approval`.
 
@@ -38,7 +38,14 @@ from runlane.core.redaction.scrub import is_credential_name
 from runlane.core.redaction.values import MAX_INSPECTED_LENGTH, is_unusual
 from runlane.core.secret_refs import find_secret_names, is_reference
 from runlane.core.validation import StrictModel, field_errors, to_invalid
-from runlane.registry.definitions.control_options import CONTROL_OPTIONS
+from runlane.registry.definitions.control_options import CONTROL_OPTIONS, parse_duration
+from runlane.registry.definitions.inputs import (
+    INVALID_INPUT,
+    MAX_INPUTS,
+    InputName,
+    InputSpec,
+    validate_input,
+)
 from runlane.registry.lifecycle.step_graph import (
     INVENTORY_SUBJECTS,
     TASK_PREFIX,
@@ -135,6 +142,7 @@ MAX_OPTIONS_BYTES: Final = 256 * 1024
 """The maximum JSON size of all options of a run, which are stored with it and sent with each claim."""
 
 MAX_STEPS: Final = 100
+MAX_KEY_CHARS: Final = 200
 INLINE_CREDENTIAL_ERROR: Final = (
     "Options must not contain credentials. Refer to a secret with {secret_ref: NAME}."
 )
@@ -198,12 +206,38 @@ class _StepDocument(StrictModel):
         return str(value)
 
 
+class InputKey(StrictModel):
+    """A run key that consists of the definition's name and the value of one input."""
+
+    input: InputName
+
+
 class _DefinitionDocument(StrictModel):
     name: str = Field(min_length=1, max_length=100)
     on: Triggers = Field([])
+    inputs: Annotated[dict[InputName, InputSpec], Field(max_length=MAX_INPUTS)] | None = None
+    key: Annotated[str, Field(min_length=1, max_length=MAX_KEY_CHARS)] | InputKey | None = None
+    timeout: str | None = None
     jobs: dict[Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,64}$")], _StepDocument] = Field(
         min_length=1, max_length=MAX_STEPS
     )
+
+    @field_validator("timeout", mode="before")
+    @classmethod
+    def _check_timeout(cls, value: object) -> object:
+        parse_duration(value)
+        return value
+
+    @field_validator("key")
+    @classmethod
+    def _check_key(cls, key: object, info: ValidationInfo) -> object:
+        if isinstance(key, InputKey) and (inputs := info.data.get("inputs")) is not None:
+            spec = inputs.get(key.input)
+            if not (
+                spec and spec.type in ("string", "integer") and (spec.required or spec.default is not None)
+            ):
+                raise ValueError(f"Declare {key.input!r} under `inputs`, as a required string or integer")
+        return key
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,6 +294,15 @@ class Definition:
     steps: tuple[StepDefinition, ...]
     on: tuple[Trigger, ...] = ()
     """Events that start a run once the definition is saved."""
+    inputs: Mapping[str, InputSpec] | None = None
+    """None accepts any input."""
+    key: str | InputKey | None = None
+    timeout: str | None = None
+    """A duration such as `10m`."""
+
+    @property
+    def timeout_s(self) -> int | None:
+        return int(parse_duration(self.timeout).total_seconds()) if self.timeout else None
 
     @property
     def scan_steps(self) -> list[StepDefinition]:
@@ -271,8 +314,40 @@ class Definition:
 
     def as_json(self) -> dict[str, object]:
         """Return the definition as the JSON object that is stored in the database and copied to each run."""
-        on = {"on": [trigger.as_json() for trigger in self.on]} if self.on else {}
-        return {"name": self.name, **on, "jobs": {step.step_id: _step_json(step) for step in self.steps}}
+        inputs = {name: spec.model_dump(exclude_defaults=True) for name, spec in (self.inputs or {}).items()}
+        document = {
+            "name": self.name,
+            "on": [trigger.as_json() for trigger in self.on] or None,
+            "inputs": None if self.inputs is None else inputs,
+            "key": self.key.model_dump() if isinstance(self.key, InputKey) else self.key,
+            "timeout": self.timeout,
+            "jobs": {step.step_id: _step_json(step) for step in self.steps},
+        }
+        return {name: value for name, value in document.items() if value is not None}
+
+    def prepare_start(
+        self, values: Mapping[str, object], key: str | None = None
+    ) -> tuple[dict[str, object], str | None]:
+        """Return the input, with its defaults, and the key of a run that is requested with these.
+
+        Raises:
+            Invalid: `run.input` if the input does not fit `inputs` or lacks the value for the key; `run.key`
+                if the definition has a key, since another one would let its runs overlap.
+        """
+        values = dict(values) if self.inputs is None else validate_input(self.inputs, values)
+        if key is not None and self.key is not None:
+            detail = f"The definition '{self.name}' has its own key. Leave out {key!r}."
+            raise Invalid(detail, code="run.key", fields={"key": detail})
+        if not isinstance(self.key, InputKey):
+            return values, key or self.key
+        value = values.get(self.key.input)
+        if type(value) not in (str, int) or not 0 < len(str(value)) <= MAX_KEY_CHARS:
+            detail = (
+                f"The run's key is made from the input {self.key.input!r}. Give it an integer, or a text of "
+                f"1 to {MAX_KEY_CHARS} characters."
+            )
+            raise Invalid(detail, code=INVALID_INPUT, fields={f"input.{self.key.input}": detail})
+        return values, f"{self.name}/{value}"
 
     def with_config(self, config: Mapping[str, Mapping[str, object]]) -> "Definition":
         """Return a copy with tool options overridden. `config` maps a step id to its new options.
@@ -315,7 +390,7 @@ class Definition:
                 code="definition.invalid",
                 fields=errors,
             )
-        return Definition(self.name, steps)
+        return replace(self, steps=steps, on=())
 
     def upstream(self, step_id: str) -> set[str]:
         """Return the steps that the given step needs, directly or transitively."""
@@ -415,12 +490,29 @@ def parse_definition(
         )
         for step_id, step in document.jobs.items()
     )
-    definition = Definition(document.name, steps, tuple(document.on))
-    for number, trigger in enumerate(definition.on if definition.needs_targets else ()):
-        for entry in filter(is_emitted, () if trigger.scope else trigger.types):
-            detail = f"Event {entry!r} concerns no host. Add a `scope` that says what to scan."
-            raise Invalid(detail, code="definition.invalid", fields={f"on.{number}": detail})
+    definition = Definition(
+        document.name, steps, tuple(document.on), document.inputs, document.key, document.timeout
+    )
+    if errors := dict(_trigger_errors(definition)):
+        raise Invalid(next(iter(errors.values())), code="definition.invalid", fields=errors)
     return definition
+
+
+def _trigger_errors(definition: Definition) -> Iterator[tuple[str, str]]:
+    """Yield the path and the problem of each trigger that could never start a run."""
+    for number, trigger in enumerate(definition.on):
+        for entry in trigger.types:
+            if not is_emitted(entry):
+                try:
+                    definition.prepare_start({})
+                except Invalid as error:
+                    needed = ", ".join(error.fields)
+                    yield f"on.{number}", f"Event {entry!r} passes no input. Declare a default for {needed}."
+            elif definition.needs_targets and not trigger.scope:
+                yield (
+                    f"on.{number}",
+                    f"Event {entry!r} concerns no host. Add a `scope` that says what to scan.",
+                )
 
 
 def _raw_steps(document: Mapping[str, object]) -> dict[str, dict[str, object]]:

@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import delete, select, update
+from sqlalchemy import delete, func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -14,7 +14,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid
 from runlane.core.names import validate_resource_name
 from runlane.core.offload import run_in_thread
-from runlane.core.read_models import internal, read_model
+from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
@@ -69,6 +69,19 @@ class SavedDefinition:
     version: int
     body: dict[str, object]
     created_at: datetime
+
+
+@read_model
+class DefinitionDetail(SavedDefinition):
+    """A saved definition and its backlog."""
+
+    waiting_events: int = described("Events whose runs have not started, as when their key is taken.")
+
+
+_WAITING_EVENTS: Final = select(func.count()).where(
+    pending_triggers.c.definition_id == workflow_definitions.c.id, pending_triggers.c.target_id.is_(None)
+)
+_DETAILS: Final = LIVE_DEFINITIONS.add_columns(_WAITING_EVENTS.scalar_subquery().label("waiting_events"))
 
 
 @read_model
@@ -193,8 +206,9 @@ async def save_definition(
     await query.execute(conn, version)
     is_expired = definition_versions.c.version <= row.version - MAX_VERSIONS
     await query.execute(conn, delete(definition_versions).filter_by(**key).where(is_expired))
-    if not definition.on:
-        await query.execute(conn, delete(pending_triggers).filter_by(**key))
+    if not definition.on:  # `automation.event_runs` drops the other events, and reports that.
+        about_targets = pending_triggers.c.target_id.is_not(None)
+        await query.execute(conn, delete(pending_triggers).filter_by(**key).where(about_targets))
     action = AuditAction.DEFINITION_CREATE if row.version == 1 else AuditAction.DEFINITION
     await record_audit(conn, audit, _audit_entry(action, row, f"{name} {row.version}"))
     return row
@@ -236,15 +250,16 @@ async def delete_definition(
     return deleted
 
 
-async def list_definitions(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[SavedDefinition]:
-    statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id)
-    return await fetch_page(conn, statement, ORDERS, page, SavedDefinition)
+async def list_definitions(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[DefinitionDetail]:
+    return await fetch_page(
+        conn, _DETAILS.filter_by(workspace_id=workspace_id), ORDERS, page, DefinitionDetail
+    )
 
 
-async def get_definition(conn: Connection, workspace_id: UUID, definition_id: UUID) -> SavedDefinition:
+async def get_definition(conn: Connection, workspace_id: UUID, definition_id: UUID) -> DefinitionDetail:
     """Return a saved definition, or raise `definition.not_found`."""
-    statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, id=definition_id)
-    row = await query.fetch_optional(conn, statement, SavedDefinition)
+    statement = _DETAILS.filter_by(workspace_id=workspace_id, id=definition_id)
+    row = await query.fetch_optional(conn, statement, DefinitionDetail)
     return require_found(row, "definition", definition_id, _HINT)
 
 

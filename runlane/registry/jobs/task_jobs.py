@@ -65,7 +65,7 @@ FROM run_steps s WHERE {_IS_RUNNING} ORDER BY random()
 
 # The lock on the run keeps a cancellation from missing an item that is being enqueued.
 _LOCK_STEP: Final = f"""
-SELECT s.* FROM run_steps s JOIN job_histories h ON h.id = s.run_id
+SELECT s.*, h.hops FROM run_steps s JOIN job_histories h ON h.id = s.run_id
 WHERE s.run_id = $1 AND s.step_id = $2 AND {_IS_RUNNING}
 FOR SHARE OF h SKIP LOCKED FOR NO KEY UPDATE OF s SKIP LOCKED
 """
@@ -194,7 +194,10 @@ async def _enqueue(conn: Connection, step: Record, due: Sequence[Record]) -> Non
             endings[job_id] = JobEnding(job_id, TASK_FAILED, f"{error.code}: {error.describe()}")
         else:
             items[job_id] = build_item(
-                kind, payload, label=label, provenance={"job": str(job_id), **provenance}
+                kind,
+                payload,
+                label=label,
+                provenance={"job": str(job_id), "hops": step["hops"], **provenance},
             )
     await end_jobs(conn, list(endings.values()))
     if items:

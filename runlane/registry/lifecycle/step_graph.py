@@ -73,6 +73,12 @@ class Step:
     """Whether one of its jobs has completed. Loaded only in a run with an undo step."""
     copied_from: UUID | None = None
     """The earlier run that executed the step, if this run does not repeat it."""
+    is_overdue: bool = False
+    """Whether its run has timed out. Being cancelled then counts as failing."""
+
+    @property
+    def has_failed(self) -> bool:
+        return self.status is StepStatus.FAILED or (self.is_overdue and self.status is StepStatus.CANCELLED)
 
     @property
     def is_open(self) -> bool:
@@ -163,7 +169,8 @@ def _decide_starts(steps: Sequence[Step]) -> dict[str, bool]:
         if step.condition is Condition.SUCCESS and is_stopped:
             starts[step.step_id] = False
         elif upstream <= STEPS.terminal:
-            starts[step.step_id] = step.condition is not Condition.FAILURE or StepStatus.FAILED in upstream
+            has_failure = any(by_id[each].has_failed for each in above[step.step_id])
+            starts[step.step_id] = step.condition is not Condition.FAILURE or has_failure
         if starts.get(step.step_id) is False:
             status[step.step_id] = StepStatus.SKIPPED
     if any(status[s.step_id] not in STEPS.terminal for s in steps if not s.undoes):
@@ -340,7 +347,7 @@ def decide_run_end(steps: Sequence[Step]) -> RunVerb | None:
     """Decide whether a run completes, fails or is cancelled. Return None if any step is unfinished."""
     if any(step.is_open for step in steps):
         return None
-    if any(step.status is StepStatus.FAILED for step in steps):
+    if any(step.has_failed for step in steps):
         return RunVerb.FAIL
     return RunVerb.COMPLETE if _can_complete(steps) else RunVerb.CANCEL
 

@@ -6,6 +6,7 @@ earlier, the job is requeued without using up a retry. Creating or ending a paus
 affected runs, so that it takes effect at once.
 
 A pause with a scope covers single jobs instead of whole steps, so `blackouts` applies it like a window.
+Tasks, waits and approvals scan nothing, so only a pause of their run or of their toolset holds them back.
 """
 
 from dataclasses import asdict, dataclass, field
@@ -32,6 +33,7 @@ from runlane.db.crud import Quota, require_found
 from runlane.db.tables import job_histories, pauses, tools
 from runlane.inventory.scopes import Scope
 from runlane.registry.lifecycle.pending_reason import PauseLevel
+from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
 from runlane.registry.policies import blackouts
 from runlane.registry.policies.coverage import resolve_coverage
 
@@ -90,7 +92,8 @@ def covers_sql(pause: str, workspace: str, run: str, toolset: str) -> str:
     return f"""{pause}.resumed_at IS NULL
   AND ({pause}.workspace_id IS NULL OR {pause}.workspace_id = {workspace})
   AND {pause}.scope = jsonb_build_object() AND ({pause}.run_id IS NULL OR {pause}.run_id = {run})
-  AND ({pause}.toolset IS NULL OR {pause}.toolset = {toolset})"""
+  AND coalesce({pause}.toolset = {toolset},
+               {pause}.run_id IS NOT NULL OR {toolset} <> '{WORKFLOW_TOOLSET}')"""
 
 
 def is_paused_sql(workspace: str, run: str, toolset: str) -> str:

@@ -17,6 +17,7 @@ from runlane.registry.jobs.workflow_jobs import REFUSED, JobEnding, advance_cont
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.lifecycle.step_graph import WorkflowTool
 from runlane.registry.runs.lookups import is_step, lock_run, lock_step
+from runlane.registry.runs.start import check_approval_limit
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,7 @@ async def decide(conn: Connection, ref: StepIdentity, audit: AuditContext, *, is
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
         Conflict: `step.not_approval`; `step.waiting` if it has not started; `step.closed` if it was decided,
-            has timed out or was cancelled.
+            has timed out or was cancelled; `run.too_many_open` if a scan follows that would exceed the limit.
         Forbidden: `step.own_run` if the step has `prevent_self_approval`.
     """
     await admission.lock_admission(conn, ref.run_id)
@@ -83,6 +84,8 @@ async def decide(conn: Connection, ref: StepIdentity, audit: AuditContext, *, is
     if not (job := await advance_control_job(conn, ref.run_id, ref.step_id)):
         detail = f"Step '{ref.step_id}' was already decided or has timed out. See `runlane run show`."
         raise Conflict(detail, code="step.closed")
+    if is_approved:
+        await check_approval_limit(conn, ref.workspace_id, ref.run_id)
     result = encode_json({"approved": is_approved, "by": audit.name, "reason": audit.clean_reason})
     error = f"{audit.name} refused" + (f": {audit.clean_reason}" if audit.reason else ".")
     await end_jobs(conn, [JobEnding(job[0], None if is_approved else REFUSED, error, result)])

@@ -172,18 +172,13 @@ async def cancel_run(
     steps = await load_steps(conn, run_id)
     if not force and (plan := plan_cancellation(steps)).is_too_late:
         return CancelResult(run_id, 0, is_open=True, clean_up=plan.clean_up, is_too_late=True)
-    if not force and any(step.is_open and step.is_clean_up for step in steps):
+    if not force and any(step.is_overdue or (step.is_open and step.is_clean_up) for step in steps):
         total = await _cancel_steps(conn, run, plan.cancelled, audit)
         steps = await load_steps(conn, run_id)
         finishing = [step.step_id for step in steps if step.is_open and step.is_cancelling]
         return CancelResult(run_id, total, True, finishing, plan_cancellation(steps).clean_up)
     _, total = await _cancel_first_chunk(conn, run, None, audit)
-    await query.execute(
-        conn,
-        update(run_steps)
-        .where(run_steps.c.run_id == run_id, status_allows(run_steps, StepVerb.CANCEL))
-        .values(status=StepStatus.CANCELLED, closed_at=query.clock_timestamp()),
-    )
+    await cancel_open_steps(conn, run_id)
     await shards.close_shards(conn, run_id)
     duration = await query.fetch_value(
         conn,
@@ -202,6 +197,16 @@ async def cancel_run(
     await send_control_message(conn, {"kind": "cancel_run", "run": str(run_id)})
     record_run_end(RunStatus.CANCELLED, duration)
     return CancelResult(run_id, total)
+
+
+async def cancel_open_steps(conn: Connection, run_id: UUID) -> None:
+    """Mark all open steps of a run that is about to end as cancelled, without touching their jobs."""
+    await query.execute(
+        conn,
+        update(run_steps)
+        .where(run_steps.c.run_id == run_id, status_allows(run_steps, StepVerb.CANCEL))
+        .values(status=StepStatus.CANCELLED, closed_at=query.clock_timestamp()),
+    )
 
 
 async def _cancel_steps(

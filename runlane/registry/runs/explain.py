@@ -37,6 +37,7 @@ from runlane.registry.lifecycle.pending_reason import (
     format_time,
 )
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
 from runlane.registry.policies import pauses, rate_limits
 from runlane.registry.policies.blackouts import OpenWindow, list_open_windows
 from runlane.registry.policies.fair_share import ShareKey, get_shared_usage
@@ -265,7 +266,8 @@ class _ToolsetPolicies:
     def exhausted_rates(self, row: Record) -> list[LimitUsage]:
         """Return the rate limits that delay the pending jobs in `row` because they have no capacity left."""
         keys = {*(row["exhausted_keys"] or ()), row["run_id"], self.workspace_id}
-        return [] if row["is_queued"] else [use for key, use in self.rates.items() if key in keys]
+        is_exempt = row["is_queued"] or row["toolset"] == WORKFLOW_TOOLSET
+        return [] if is_exempt else [use for key, use in self.rates.items() if key in keys]
 
     def find_window(self, due_at: datetime | None, *, is_pause: bool) -> str | None:
         """Describe the blackout window, or the pause with a scope, that delays a job until `due_at`."""
@@ -321,7 +323,7 @@ def _build_state(row: Record, policies: _ToolsetPolicies, ahead: int) -> Pending
         is_run_started=row["run_status"] != RunStatus.ACCEPTED,
         step_status=StepStatus(row["step_status"]),
         open_needs=row["open_needs"],
-        has_target=row["has_target"] is not False,
+        has_target=row["has_target"] is not False or row["toolset"] == WORKFLOW_TOOLSET,
         is_tool_enabled=row["enabled"],
         rates=policies.exhausted_rates(row),
         shared=policies.shared if queued is None and is_shared_only else None,

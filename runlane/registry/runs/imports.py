@@ -44,7 +44,7 @@ from runlane.registry.lifecycle.events import job_created_event
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.service import mark_running
-from runlane.registry.runs.start import RELAY_DELAY_S, check_open_run_limit
+from runlane.registry.runs.start import RELAY_DELAY_S, check_scan_limit
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome, add_rejection, sum_rejections
@@ -166,7 +166,7 @@ async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
         TooLarge: The file has more than `MAX_HOSTS` hosts, or more than `MAX_BATCH_BYTES` for one host.
     """
     await lock_for_addition(conn, request.workspace_id)
-    await check_open_run_limit(conn, request.workspace_id)
+    await check_scan_limit(conn, request.workspace_id)
     _check_size(len({e.host for e in request.file.entries if e.category is not Category.SUBDOMAINS}))
     space = await get_address_space(conn, request.workspace_id, request.network)
     entries, target_ids, created = await _assign_targets(conn, request, space)

@@ -4,6 +4,7 @@ Cancellations and reruns use them. Always lock the run first, then the step, the
 """
 
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final
 from uuid import UUID
 
@@ -41,9 +42,19 @@ _HAS_RESULTS: Final = and_(
     .exists(),
 )
 _IS_ADMITTED: Final = run_steps.c.admitted_at.is_not(None)
+_IS_OVERDUE: Final = (
+    select(job_histories.c.failure.is_not(None)).filter_by(id=bindparam("run_id")).scalar_subquery()
+)
 _STEPS: Final = (
     select(
-        *query.columns(run_steps, Step, needs=STEP_NEEDS, is_admitted=_IS_ADMITTED, has_results=_HAS_RESULTS)
+        *query.columns(
+            run_steps,
+            Step,
+            needs=STEP_NEEDS,
+            is_admitted=_IS_ADMITTED,
+            has_results=_HAS_RESULTS,
+            is_overdue=_IS_OVERDUE,
+        )
     )
     .where(run_steps.c.run_id == bindparam("run_id"))
     .order_by(run_steps.c.position)
@@ -72,6 +83,9 @@ class LockedRun:
     port: int | None
     rescan_of: UUID | None
     input: dict[str, object]
+    key: str | None
+    timeout_s: int | None
+    scheduled_at: datetime | None
 
     def require_open(self) -> None:
         """Raise the error `run.closed` if the run has ended."""

@@ -115,7 +115,7 @@ class CoverageGap:
 class Cause:
     """Why a run failed, was cancelled or reached no host."""
 
-    step_id: str
+    step_id: str | None = described("Null if the run timed out or could not start.")
     job_id: UUID | None = described("A job that shows it.")
     text: str
 
@@ -143,7 +143,7 @@ ON CONFLICT DO NOTHING
 
 # A name server can answer for a host that is down, so only port scans count if the run has any.
 _RUN: Final = f"""
-SELECT h.status, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_KIND}' AS is_pruned,
+SELECT h.status, h.failure, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_KIND}' AS is_pruned,
   ARRAY(SELECT step_id FROM run_steps
         WHERE workspace_id = $1 AND run_id = $2 AND status = '{StepStatus.FAILED}'
         ORDER BY closed_at) AS failed_steps,
@@ -334,7 +334,8 @@ def _find_causes(run: Record, gaps: list[CoverageGap]) -> list[Cause]:
         Cause(step_id, None, f"Step {step_id} did not complete in run {source}, and was not repeated.")
         for step_id, source in (run["copied_failures"] or {}).items()
     ]
-    return [_describe_cause(max(group, key=lambda gap: gap.jobs)) for group in groups if group] + copied
+    own = [Cause(None, None, run["failure"])] if run["failure"] else []
+    return [_describe_cause(max(group, key=lambda gap: gap.jobs)) for group in groups if group] + copied + own
 
 
 def _describe_cause(gap: CoverageGap) -> Cause:

@@ -254,6 +254,9 @@ class Run:
     definition_version: int | None
     project_id: UUID | None = described("The project that the run belongs to.")
     created_by: str | None
+    key: str | None = described("No two open runs have the same key.")
+    timeout_s: int | None
+    scheduled_at: datetime | None = described("When its schedule was due, without jitter.")
     blocked_reason: str | None = described("A problem that blocks the run until an operator acts.")
     created_at: datetime
     started_at: datetime | None

@@ -508,7 +508,9 @@ async def _copy_run(
         rescan_of=run.rescan_of,
         may_intrude=audit.may_intrude,
         input=run.input,
-        may_be_empty=True,
+        key=None if definition.key else run.key,
+        timeout_s=run.timeout_s,
+        scheduled_at=run.scheduled_at,
     )
     run_id = await write_run(conn, start, merge_only=merge_only)
     await enqueue_start(conn, run.workspace_id, run_id, delay_s=RELAY_DELAY_S)

@@ -3,6 +3,7 @@
 
 from dataclasses import dataclass, field
 from datetime import datetime
+from textwrap import shorten
 from typing import Final
 from uuid import UUID
 
@@ -45,6 +46,8 @@ from runlane.registry.runs import shards
 from runlane.registry.runs.lookups import is_step, load_steps
 from runlane.registry.runs.optional_steps import remove_unavailable_steps
 
+MAX_FAILURE_CHARS: Final = 1_000
+
 
 @dataclass(frozen=True, slots=True)
 class RunState:
@@ -77,6 +80,7 @@ class _RunRow:
     kind: str
     status: RunStatus
     hops: int
+    failure: str | None
 
 
 _RUN_COLUMNS: Final = query.columns(job_histories, _RunRow)
@@ -296,6 +300,12 @@ async def skip_steps(conn: Connection, run_id: UUID, step_ids: list[str]) -> Non
     await outbox.insert(conn, events)
 
 
+async def set_failure(conn: Connection, run_id: UUID, failure: str) -> None:
+    """Record why a run fails although none of its jobs has."""
+    text = shorten(failure, MAX_FAILURE_CHARS, placeholder=" …")
+    await query.execute(conn, update(job_histories).filter_by(id=run_id).values(failure=text))
+
+
 async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
     """End a run if it has no unfinished jobs, and return its current status. Idempotent."""
     has_live_jobs = select(jobs.c.id).where(_is_live_job(run_id)).exists()
@@ -345,6 +355,6 @@ async def _read_state(conn: Connection, run_id: UUID, orphans: list[UUID], slow:
 
 
 def _run_event(leaf: Leaf[RunPayload], run: _RunRow) -> Envelope:
-    payload = RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=None)
+    payload = RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=run.failure)
     subject = names.run_subject(run.id)
     return envelope(leaf, payload, workspace_id=run.workspace_id, subject=subject, hops=run.hops)

@@ -6,9 +6,9 @@ start the run's Temporal workflow.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
-from typing import Final
+from typing import Final, cast
 from uuid import UUID
 
 from sqlalchemy import select
@@ -19,7 +19,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.secret_refs import find_secret_names
 from runlane.db import locks, query
-from runlane.db.commands import enqueue_start
+from runlane.db.commands import enqueue_start, enqueue_timeout
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
@@ -38,7 +38,8 @@ from runlane.registry.definitions.permission import check_opt_in, check_permissi
 from runlane.registry.definitions.service import configure_definition, read_definition
 from runlane.registry.jobs import admission, task_arguments
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS
-from runlane.registry.lifecycle.states import Priority, RunStatus
+from runlane.registry.lifecycle.states import Priority, RunStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 from runlane.registry.policies import pauses
 from runlane.registry.policies.rate_limits import check_rates_sufficient
 from runlane.registry.runs.lookups import LockedRun, lock_run
@@ -47,7 +48,11 @@ from runlane.scanning.tools.exclusions import Exclusion, infer_exclusion
 from runlane.scanning.tools.targets import MAX_RUN_ADDRESSES
 
 NO_TARGET: Final = "run.no_target"
+KEY_TAKEN: Final = "run.key_taken"
 MAX_TARGETS: Final = 100_000
+
+MAX_OPEN_RUNS: Final = 10_000
+"""Open runs at which a workspace starts no more with a task, wait or approval. Scans have their own limit."""
 
 MAX_INLINE_JOBS: Final = 1_000
 """Number of jobs that the start request creates before it leaves the rest to the workflow."""
@@ -82,6 +87,8 @@ class RunRequest:
     changed: bool = False
     max_age_days: int = DEFAULT_MAX_AGE_DAYS
     input: Mapping[str, object] = field(default_factory=dict)
+    key: str | None = None
+    timeout_s: int | None = None
     may_intrude: bool = False
     may_enqueue: bool = False
 
@@ -122,7 +129,12 @@ class StartRun:
     """Whether someone with the permission `runs:intrusive` asked for the run."""
     input: Mapping[str, object] = field(default_factory=dict)
     """JSON values for the run's tasks."""
-    may_be_empty: bool = False
+    key: str | None = None
+    """No two open runs of a workspace have the same key. Only for a definition that has none."""
+    timeout_s: int | None = None
+    """Overrides the definition's."""
+    scheduled_at: datetime | None = None
+    may_be_empty: bool = True
     """Whether to start without a target, provided that no step needs one."""
 
     def __post_init__(self) -> None:
@@ -178,6 +190,19 @@ INSERT INTO run_needs (workspace_id, run_id, step_id, needs)
 SELECT DISTINCT $1::uuid, $2::uuid, u.* FROM unnest($3::text[], $4::text[]) u
 """
 
+_OPEN_RUNS: Final = "FROM job_histories h WHERE h.workspace_id = $1 AND h.closed_at IS NULL"
+_WILL_SCAN: Final = f"""h.kind <> '{names.TASKS_KIND}' AND EXISTS (
+  SELECT FROM run_steps s JOIN tools t ON t.id = s.tool_id
+  WHERE s.run_id = h.id AND s.closed_at IS NULL AND t.toolset <> '{WORKFLOW_TOOLSET}' {AS_LOOKUP})"""
+_ONLY_AWAITS_APPROVAL: Final = f"""(
+  SELECT bool_and(s.tool_id = '{WorkflowTool.APPROVAL}' AND EXISTS (
+    SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id AND j.completed_at IS NULL))
+  FROM run_steps s WHERE s.run_id = h.id AND s.status = '{StepStatus.RUNNING}') IS TRUE"""
+
+_COUNT_OPEN: Final = f"SELECT count(*) {_OPEN_RUNS}"
+_COUNT_SCANS: Final = f"SELECT count(*) {_OPEN_RUNS} AND {_WILL_SCAN} AND NOT {_ONLY_AWAITS_APPROVAL}"
+_IS_HELD_SCAN: Final = f"SELECT {_WILL_SCAN} AND {_ONLY_AWAITS_APPROVAL} {_OPEN_RUNS} AND h.id = $2"
+
 
 async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
     """Look up the scope and the scan definition of a request to start a run.
@@ -209,7 +234,8 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         max_age_days=request.max_age_days if request.changed else None,
         may_intrude=request.may_intrude,
         input=request.input,
-        may_be_empty=not scope,
+        key=request.key,
+        timeout_s=request.timeout_s,
     )
 
 
@@ -234,14 +260,16 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
         Invalid: `run.no_target` if there is no target to scan; `run.too_large`;
             `secret.unknown`; `tool.disabled`; `rate.too_low` if a rate limit would make jobs time out;
             `run.not_intrusive` if a step needs the option `intrusive`; `definition.invalid` if a task is
-            unknown or does not take its step's options.
+            unknown or does not take its step's options; `run.input`; `run.key`.
         Forbidden: `run.intrusive`.
         NotFound: `target.not_found`.
-        Conflict: `run.too_many_open` if the workspace has too many unfinished runs.
+        Conflict: `run.too_many_open` if the workspace has too many unfinished runs; `run.key_taken`.
     """
     run_id = await write_run(conn, request)
     jobs = await open_steps(conn, run_id, {s.step_id: None for s in request.definition.steps if not s.needs})
-    await enqueue_start(conn, request.workspace_id, run_id, delay_s=RELAY_DELAY_S)
+    await enqueue_start(
+        conn, request.workspace_id, run_id, delay_s=0 if request.trigger == "event" else RELAY_DELAY_S
+    )
     return StartedRun(run_id, jobs)
 
 
@@ -249,16 +277,35 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
     """Store a new run without starting its steps, and return its id. Raises the same errors as `start_run`.
 
     Set `merge_only` for a run that scans nothing and only merges stored results. This skips the checks of
-    permission, secrets, rate limits and the number of unfinished runs.
+    permission, secrets, rate limits and the number of unfinished runs, and the run gets no key or timeout.
     """
-    if not merge_only:
-        await _check_test_tool_enabled(conn, request.definition)
-        await check_open_run_limit(conn, request.workspace_id)
+    if merge_only:
+        request = replace(request, key=None, timeout_s=None)
+    else:
         definition = request.definition
+        values, key = definition.prepare_start(request.input, request.key)
+        request = replace(request, input=values, key=key, timeout_s=request.timeout_s or definition.timeout_s)
+        await _check_test_tool_enabled(conn, definition)
+        if definition.scan_steps:
+            await check_scan_limit(conn, request.workspace_id)
+        if not all(step.is_scan for step in definition.steps):
+            await _check_limit(conn, request.workspace_id, _COUNT_OPEN, MAX_OPEN_RUNS, "runs")
         check_permission(definition.steps, may_intrude=request.may_intrude)
         check_opt_in(definition.steps)
         await _require_secrets(conn, request.workspace_id, definition)
         await task_arguments.check(conn, definition, request.input)
+    run_id = await insert_run(conn, request)
+    await write_targets(conn, run_id, request)
+    if request.timeout_s:
+        await enqueue_timeout(conn, request.workspace_id, run_id, request.timeout_s)
+    if not merge_only:
+        await check_rates_sufficient(conn, request.workspace_id, run_id, request.definition)
+    return run_id
+
+
+async def insert_run(conn: Connection, request: StartRun) -> UUID:
+    """Store a run and its steps, without targets. It checks only the key, and raises `run.key_taken`."""
+    run = job_histories.c
     statement = insert(job_histories).values(
         workspace_id=request.workspace_id,
         name=request.name,
@@ -280,13 +327,19 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
         port=request.port,
         rescan_of=request.rescan_of,
         input=dict(request.input),
+        key=request.key,
+        timeout_s=request.timeout_s,
+        scheduled_at=request.scheduled_at,
     )
-    run_id: UUID = await query.fetch_value(conn, statement.returning(job_histories.c.id))
-    await _write_targets(conn, run_id, request)
+    while not (run_id := await query.fetch_value(conn, statement.on_conflict_do_nothing().returning(run.id))):
+        holder = select(run.id).filter_by(workspace_id=request.workspace_id, key=request.key, closed_at=None)
+        if holder_id := await query.fetch_value(conn, holder):  # Otherwise it has just ended.
+            detail = (
+                f"The open run '{holder_id}' has the key {request.key!r}. Wait for it to end, or cancel it."
+            )
+            raise Conflict(detail, code=KEY_TAKEN)
     await _write_steps(conn, run_id, request)
-    if not merge_only:
-        await check_rates_sufficient(conn, request.workspace_id, run_id, request.definition)
-    return run_id
+    return cast("UUID", run_id)
 
 
 async def open_steps(conn: Connection, run_id: UUID, scopes: Mapping[str, datetime | None]) -> int:
@@ -331,16 +384,26 @@ async def check_run_permission(conn: Connection, run: LockedRun, audit: AuditCon
         check_permission(definition.steps, may_intrude=False)
 
 
-async def check_open_run_limit(conn: Connection, workspace_id: UUID) -> None:
-    """Raise `run.too_many_open` if the workspace may not start another run."""
+async def check_scan_limit(conn: Connection, workspace_id: UUID) -> None:
+    """Raise `run.too_many_open` if the workspace may not have another open scan."""
     limit = await query.fetch_value(conn, select(workspaces.c.max_open_runs).filter_by(id=workspace_id))
-    is_open = (job_histories.c.workspace_id == workspace_id, job_histories.c.closed_at.is_(None))
-    if limit is None or limit - await query.count(conn, job_histories, *is_open) > _LOCK_MARGIN:
+    if limit is not None:
+        await _check_limit(conn, workspace_id, _COUNT_SCANS, limit, "scans")
+
+
+async def check_approval_limit(conn: Connection, workspace_id: UUID, run_id: UUID) -> None:
+    """Raise `run.too_many_open` if an approval would add an open scan that the workspace may not have."""
+    if await conn.fetchval(_IS_HELD_SCAN, workspace_id, run_id):
+        await check_scan_limit(conn, workspace_id)
+
+
+async def _check_limit(conn: Connection, workspace_id: UUID, count_sql: str, limit: int, noun: str) -> None:
+    if limit - await conn.fetchval(count_sql, workspace_id) > _LOCK_MARGIN:
         return
     await locks.lock(conn, f"starts/{workspace_id}")
-    if (count := await query.count(conn, job_histories, *is_open)) >= limit:
+    if (count := await conn.fetchval(count_sql, workspace_id)) >= limit:
         detail = (
-            f"The workspace has {count} open runs and its limit is {limit}. Wait for a run to finish, or "
+            f"The workspace has {count} open {noun} and its limit is {limit}. Wait for one to finish, or "
             "cancel one."
         )
         raise Conflict(detail, code="run.too_many_open")
@@ -372,7 +435,8 @@ async def _check_test_tool_enabled(conn: Connection, definition: Definition) -> 
         raise Invalid(detail, code="tool.disabled", fields={"definition": detail})
 
 
-async def _write_targets(conn: Connection, run_id: UUID, request: StartRun) -> None:
+async def write_targets(conn: Connection, run_id: UUID, request: StartRun) -> None:
+    """Store a new run's targets, or raise `run.no_target`, `run.too_large` or `target.not_found`."""
     selection = request.selection or selection_from_ids(request.target_ids)
     params = {"workspace_id": request.workspace_id, "run_id": run_id, "explicit_ids": request.target_ids}
     ((count, addresses, unselected),) = await query.fetch_records(

@@ -16,7 +16,7 @@ from runlane_sdk.steps import GET_ELEMENT, GET_JOB_RESULTS, GET_STEP, JobResult,
 
 # The item's provenance only finds the job. The job's own column proves that the item is its.
 _JOB: Final = """
-SELECT j.id, j.run_id, j.step_id, h.input FROM work_item_details d
+SELECT j.id, j.run_id, j.step_id, h.input, h.scheduled_at FROM work_item_details d
 JOIN jobs j ON j.workspace_id = $1 AND j.work_item_id = $2 AND j.id = CASE
   WHEN pg_input_is_valid(d.provenance ->> 'job', 'uuid') THEN (d.provenance ->> 'job')::uuid END
 JOIN job_histories h ON h.id = j.run_id

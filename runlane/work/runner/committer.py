@@ -16,6 +16,7 @@ from runlane.core.tasks import new_backoff
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_timeout, is_unavailable
 from runlane.work import application_events
+from runlane.work.chains import get_hops
 from runlane.work.completion import complete_items, enqueue_follow_ups
 from runlane.work.functions import CommitContext, WorkerFunctions
 from runlane.work.kinds import AnyKind
@@ -125,7 +126,12 @@ async def _publish(conn: Connection, item: ClaimedItem, specs: Sequence[EventSpe
     ]
     subject, traceparent = names.work_item_subject(item.id), item.provenance.get("traceparent")
     await application_events.publish(
-        conn, item.workspace_id, subject, payloads, traceparent=str(traceparent or "")
+        conn,
+        item.workspace_id,
+        subject,
+        payloads,
+        traceparent=str(traceparent or ""),
+        emitter_hops=get_hops(item.provenance),
     )
 
 

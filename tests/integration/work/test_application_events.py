@@ -6,18 +6,14 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from lanes.sinks.projects import ProjectsSink
-from runlane.bridge.bus import outbox
 from runlane.db.connection import Pool
-from runlane.inventory.trigger_queue import queue_application_triggers
-from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane_sdk import Client, task
 from runlane_sdk.effects import MAX_EVENT_BYTES
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.events import ApplicationEmitted
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
-from tests.support.registry.triggers import STEP, relay, save
+from tests.support.registry.triggers import STEP
 
 pytestmark = pytest.mark.integration
 
@@ -36,16 +32,6 @@ def book(event: ApplicationEmitted) -> None: ...
 async def caller(api: ApiHarness) -> AsyncIterator[Caller]:
     async with api.caller("ours") as own:
         yield own
-
-
-async def start_triggered_runs(api: ApiHarness, settings: Settings) -> None:
-    """Do the work of the relay, the projects lane and the task that starts triggered runs."""
-    sink = ProjectsSink()
-    async with api.pool.acquire() as conn, conn.transaction():
-        sequenced = await outbox.assign_sequences(conn, 1_000)
-        assert sequenced is not None
-        await sink.handle(conn, [event for event in sequenced.events if sink.accepts(event.envelope.type)])
-    await relay(api, settings)
 
 
 @pytest.mark.checks_route_event("POST /v1/events")
@@ -89,51 +75,6 @@ async def test_invalid_events_are_refused(api: ApiHarness, caller: Caller) -> No
         assert_problem(await caller.http.post("/v1/events", json=body), 422, code)
 
     assert not await api.pool.fetch("SELECT FROM outbox WHERE type = 'application.emitted'")
-
-
-async def test_definition_scans_the_scopes_of_the_triggers_that_name_the_event(
-    api: ApiHarness, caller: Caller, settings: Settings
-) -> None:
-    shop, blog, _ = [await api.add_target(caller, f"{name}.lab.test") for name in ("shop", "blog", "wiki")]
-    on = [{"types": f"emitted:{name}", "scope": {"targets": id_}} for name, id_ in (("a", shop), ("b", blog))]
-    await save(caller, "after-deploy", on=[*on, "target.created"])
-    new = await api.add_target(caller, "new.lab.test")
-    async with api.caller("theirs") as other:
-        await other.http.post("/v1/events", json={"name": "b"})
-    for name in ("a", "a", "c"):
-        await caller.http.post("/v1/events", json={"name": name})
-
-    await start_triggered_runs(api, settings)
-
-    (run,) = await api.pool.fetch("SELECT id FROM job_histories")
-    assert set((await caller.http.get(f"/v1/runs/{run['id']}")).json()["targets"]) == {shop, new}
-    assert not await api.pool.fetch("SELECT FROM pending_triggers")
-
-
-async def test_event_starts_a_definition_that_needs_no_target(
-    api: ApiHarness, caller: Caller, settings: Settings
-) -> None:
-    definition = {"name": "ask", "on": "emitted:a", "jobs": {"gate": {"run": "approval"}}}
-    (await caller.http.put("/v1/definitions", json={"definition": definition})).raise_for_status()
-    await caller.http.post("/v1/events", json={"name": "a"})
-
-    await start_triggered_runs(api, settings)
-
-    assert await api.pool.fetchval("SELECT array_agg(kind) FROM job_histories") == ["tasks"]
-
-
-async def test_event_starts_nothing_once_its_trigger_is_replaced(
-    api: ApiHarness, caller: Caller, settings: Settings
-) -> None:
-    scope = {"targets": await api.add_target(caller, "shop.lab.test")}
-    await save(caller, "after-deploy", on={"types": "emitted:a", "scope": scope})
-    async with api.pool.acquire() as conn:
-        await queue_application_triggers(conn, caller.workspace_id, ["emitted:a"])
-    await save(caller, "after-deploy", on={"types": "emitted:b", "scope": scope})
-
-    await relay(api, settings)
-
-    assert not await api.pool.fetch("SELECT FROM job_histories UNION ALL SELECT FROM pending_triggers")
 
 
 async def test_trigger_needs_a_scope_and_a_valid_name(caller: Caller) -> None:

@@ -5,11 +5,20 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from uuid import UUID
+from datetime import UTC, datetime
+from uuid import UUID, uuid4
 
+from lanes.tasks.triggers import start_triggered
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events.payloads.work import ApplicationEmitted
+from runlane.core import names
+from runlane.registry.automation.firings import DueFiring, process_firing
+from runlane.registry.automation.schedules import NewSchedule, create_schedule
 from runlane.registry.definitions.model import Definition, parse_definition
+from runlane.registry.definitions.service import save_definition
 from runlane.registry.runs import task_functions
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.work.application_events import publish
 from runlane.work.applications import register_kinds
 from runlane.work.functions import WorkerFunctions
 from runlane.work.kinds import ProcessLimits
@@ -19,18 +28,53 @@ from runlane.work.runner.programs import load_application
 from tests.support.paths import ROOT
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.task_steps import lanes
+from tests.support.waiting import until
 
 FOLDER = ROOT / "examples" / "patterns"
 
 
 async def start_with_input(harness: RunHarness, example: "Example") -> UUID:
-    request = StartRun(
-        harness.workspace_id, example.definition, [], example.name, input=example.input, may_be_empty=True
-    )
+    request = StartRun(harness.workspace_id, example.definition, [], example.name, input=example.input)
     async with harness.pool.acquire() as conn, conn.transaction():
         run_id = (await start_run(conn, request)).run_id
         await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
     return run_id
+
+
+async def start_by_schedule(harness: RunHarness, example: "Example") -> UUID:
+    audit = AuditContext(may_enqueue=True)
+    run = {"definition": example.definition.as_json(), "config": {}, "scope": {}, "priority": "normal"}
+    spec = {"cron": "0 6 1 1 *", "time_zone": "UTC", "jitter_s": 0, "overlap": "skip", "catch_up_s": 60}
+    request = NewSchedule(harness.workspace_id, example.name, run | {"input": example.input}, spec)
+    async with harness.pool.acquire() as conn, conn.transaction():
+        schedule = await create_schedule(conn, request, audit)
+        fired = await process_firing(
+            conn, DueFiring(schedule.id, datetime(2030, 1, 1, 6, tzinfo=UTC), "test")
+        )
+        await conn.execute("UPDATE commands SET due_at = clock_timestamp() WHERE kind = 'start_run'")
+    assert fired.run_id, fired
+    return fired.run_id
+
+
+async def start_by_events(harness: RunHarness, example: "Example") -> UUID:
+    """Emit the definition's event twice, and return the second run. With a key, it follows the first."""
+    workspace_id, definition = harness.workspace_id, example.definition
+    event = ApplicationEmitted(name=definition.on[0].types[0].partition(":")[2], data=dict(example.input))
+    async with harness.pool.acquire() as conn, conn.transaction():
+        await save_definition(conn, workspace_id, definition, AuditContext(may_enqueue=True))
+        await publish(conn, workspace_id, names.application_subject(uuid4()), [event, event])
+
+    async def have_started() -> bool:
+        await start_triggered(harness.pool)
+        return not await harness.value("SELECT count(*) FROM pending_triggers")
+
+    await until(have_started)
+    first, second = await harness.pool.fetch(
+        "SELECT * FROM job_histories WHERE name = $1 ORDER BY id", example.name
+    )
+    assert bool(definition.key) == bool(first["closed_at"] and first["closed_at"] < second["created_at"])
+    await harness.until("SELECT closed_at IS NOT NULL FROM job_histories WHERE id = $1", first["id"])
+    return UUID(str(second["id"]))
 
 
 @dataclass(frozen=True)
@@ -88,6 +132,21 @@ EXAMPLES = (
             "cancel_flight": "Cancelled the flight to Venice",
         },
         input={"city": "Venice"},
+    ),
+    Example(
+        "scheduled",
+        "completed",
+        {"report": "Sales in eu for 2029-12-31"},
+        {"region": "eu"},
+        start_by_schedule,
+    ),
+    Example("per_event", "completed", {"ship": "Shipped order 7"}, {"order_id": 7}, start_by_events),
+    Example(
+        "per_key",
+        "completed",
+        {"book": "Booked 500 for ada"},
+        {"account": "ada", "cents": 500},
+        start_by_events,
     ),
 )
 

@@ -56,7 +56,7 @@ class _WorkflowTrigger(Branch):
         "workflow.trigger.stopped",
         automation.TriggerStopped,
         Severity.LOW,
-        "runlane.registry.automation.triggers",
+        "runlane.work.chains",
         outbound=True,
     )
 

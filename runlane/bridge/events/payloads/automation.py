@@ -90,15 +90,17 @@ class ApprovalRequested(Payload):
 
 
 class TriggerStopped(Payload):
-    """A trigger matched events, but its scan was not started.
+    """Events matched the trigger of a definition or a task, but nothing was started.
 
-    `reason` is an error code, or `hop_limit` if too many runs have triggered each other in a chain. `cause`
-    is the type of one matching event, and `run_id` is the run that emitted that event.
+    `name` is that of the definition, or of the task if `definition_id` is null. `reason` is an error code,
+    `hop_limit` if too many triggers have followed each other in a chain, or `unsubscribed` if the trigger was
+    removed while the events waited. `cause` is the type of one of them, and `run_id` the run that emitted it.
     """
 
-    definition_id: UUID
+    definition_id: UUID | None
     name: Text
     cause: Text
     reason: Text
+    events: Count
     targets: Count
     run_id: UUID | None

@@ -17,6 +17,7 @@ from tests.support.console.client import MEMBER, ConsoleClient, links_of, signed
 from tests.support.console.seed import run_lanes
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.registry.task_steps import Runs, echo, fake_queue_worker, lanes
+from tests.support.registry.triggers import save
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.work import step_tasks
 from tests.support.work.work_runner_harness import queue_worker
@@ -148,3 +149,26 @@ async def test_failed_scan_starts_with_the_tools_own_message(runs: Runs, console
     assert text_of(page, ".notice") == f"{cause} Show the step {warning}"
     assert report["warnings"][:2] == [cause, warning]
     assert [gap["step_id"] for gap in report["summary"]["gaps"]] == ["a"]
+
+
+async def test_declared_inputs_are_the_start_form(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    inputs = {
+        "name": {"type": "string", "pattern": "^v", "description": "Such as v1."},
+        "replicas": {"type": "integer", "enum": [1, 3], "default": 1},
+        "share": "number",
+        "notify": {"type": "boolean", "default": True},
+        "regions": {"type": "array", "required": False},
+        "note": {"type": "string", "required": False},
+    }
+    definition_id = await save(caller, "release", jobs={"gate": {"run": "approval"}}, inputs=inputs)
+    form = f"/definitions/{definition_id}/start"
+    values = {"input_name": "1.4", "input_replicas": "3", "input_share": "0.5", "input_regions": '["eu"]'}
+
+    assert text_of(await console.open(form), "#field-input_name-note") == "Such as v1."
+    assert "pattern" in text_of(await console.submit(form, values), "#field-input_name-note.error")
+    await console.submit(form, values | {"input_name": "v1", "input_notify": "false"})
+
+    stored = await api.pool.fetchval("SELECT input FROM job_histories")
+    assert stored == {"name": "v1", "replicas": 3, "share": 0.5, "notify": False, "regions": ["eu"]}

@@ -33,7 +33,7 @@ async def test_open_run_quota_rejects_runs_until_one_ends(
 
     assert (len(accepted), later.status_code) == (2, 202)
     assert_problem(refused[0], 409, "run.too_many_open")
-    assert "has 2 open runs" in refused[0].json()["detail"]
+    assert "has 2 open scans" in refused[0].json()["detail"]
 
 
 async def test_open_runs_of_other_workspaces_do_not_count(pool: Pool, workspace_id: UUID) -> None:

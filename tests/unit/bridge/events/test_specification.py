@@ -40,7 +40,7 @@ LANES = {
         "inventory jobs workflows integrations",
         {"target", "scan", "project", "work_item", "application"},
     ),
-    Lane.PROJECTS: ("assets projects vulnerabilities", {"target", "application"}),
+    Lane.PROJECTS: ("assets projects vulnerabilities", {"target"}),
 }
 """For each lane, the specified domains and the additional ones that Runlane subscribes to."""
 

@@ -1,0 +1,5 @@
+name: scheduled
+inputs:
+  region: {type: string, enum: [eu, us]}
+jobs:
+  report: {run: "task:scheduled.report"}

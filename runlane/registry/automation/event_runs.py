@@ -1,0 +1,158 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Starting one run for each event that concerns no target, such as an application's own.
+
+The event waits in `pending_triggers`, and is deleted in the transaction that stores its run, so it is neither
+lost nor doubled. A definition has one open command, whose lock makes its events start in order.
+
+| The run | The event |
+|-|-|
+| can start | becomes its input |
+| would exceed a limit on open runs, or its key is taken | waits |
+| can never start as it is | becomes the input of a failed run, which says why |
+| would be too far down a chain, or is no longer wanted | is dropped, with `workflow.trigger.stopped` |
+
+Source: `docs/adr/0049-start-one-run-per-event.md`.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import delete, update
+
+from runlane.core import names
+from runlane.core.errors import Conflict, Refused
+from runlane.db import query
+from runlane.db.commands import CommandKind
+from runlane.db.connection import Connection
+from runlane.db.tables import pending_triggers
+from runlane.inventory.targets.selection import selection_from_scope
+from runlane.registry.automation.triggers import build_request, discard_triggers
+from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefinition, read_definition
+from runlane.registry.lifecycle.states import RunVerb
+from runlane.registry.runs import service
+from runlane.registry.runs.cancel import cancel_open_steps
+from runlane.registry.runs.start import KEY_TAKEN, StartRun, insert_run, start_run, write_targets
+from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS
+from runlane_sdk.scope import Scope
+
+BATCH_SIZE: Final = 25
+"""Events per transaction, after which other definitions get a turn."""
+
+UNSUBSCRIBED: Final = "unsubscribed"
+"""The reason for dropping the events that waited for a deleted definition or a removed trigger."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Event:
+    id: int
+    event: str
+    hops: int
+    input: dict[str, object]
+    key: str | None
+
+
+# Indexes: pending_triggers_events, job_histories_key.
+_IS_DUE: Final = """g.target_id IS NULL AND NOT EXISTS (
+  SELECT FROM job_histories h
+  WHERE h.workspace_id = g.workspace_id AND h.key = g.key AND h.closed_at IS NULL)"""
+
+_REQUEST_ID: Final = f"'{names.TRIGGER_PREFIX}' || definition_id"
+
+_CREATE_COMMANDS: Final = f"""
+INSERT INTO commands (workspace_id, kind, workflow_id, payload, request_id)
+SELECT workspace_id, '{CommandKind.EVENT_RUNS}', {_REQUEST_ID},
+       jsonb_build_object('workspace', workspace_id, 'definition', definition_id), {_REQUEST_ID}
+FROM (SELECT DISTINCT workspace_id, definition_id FROM pending_triggers g WHERE {_IS_DUE}) due
+WHERE NOT EXISTS (SELECT FROM commands c WHERE c.request_id = {_REQUEST_ID})
+ON CONFLICT (request_id) DO NOTHING
+"""
+
+_DUE_EVENTS: Final = f"""
+SELECT id, event, hops, input, key FROM pending_triggers g
+WHERE workspace_id = $1 AND definition_id = $2 AND {_IS_DUE} ORDER BY id LIMIT {BATCH_SIZE}
+"""
+
+
+async def create_commands(conn: Connection) -> None:
+    """Request a call of `start_runs` for each definition with an event that is due. Idempotent."""
+    await conn.execute(_CREATE_COMMANDS)
+
+
+async def start_runs(conn: Connection, payload: Mapping[str, Any]) -> None:
+    """Start the runs of a definition's oldest events that are due.
+
+    Raises:
+        Conflict: `run.too_many_open` if not even the first can start. Retry later.
+        Invalid: The saved definition is no longer valid. Its events wait for a new version.
+    """
+    workspace_id, definition_id = UUID(payload["workspace"]), UUID(payload["definition"])
+    statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, id=definition_id)
+    saved = await query.fetch_optional(conn, statement, SavedDefinition)
+    request = saved and build_request(saved, await read_definition(conn, workspace_id, saved.body))
+    events = await query.fetch_all(conn, _DUE_EVENTS, _Event, workspace_id, definition_id)
+    row = pending_triggers.c
+    is_own = (row.workspace_id == workspace_id) & row.target_id.is_(None)
+    taken: set[str | None] = set()
+    for event in events:
+        scopes = (
+            [each.scope for each in request.definition.on if event.event in each.types] if request else []
+        )
+        if not (request and scopes):
+            await discard_triggers(conn, definition_id, UNSUBSCRIBED, is_own & (row.event == event.event))
+        elif request.definition.needs_targets and not any(scopes):  # The end of a run that scanned nothing.
+            await discard_triggers(conn, definition_id, None, is_own & (row.id == event.id))
+        elif event.hops > MAX_EVENT_HOPS:
+            await discard_triggers(conn, definition_id, HOP_LIMIT, is_own & (row.id == event.id))
+        elif event.key not in taken:
+            try:
+                await _start_run(conn, _for_event(request, event, scopes), event)
+            except Conflict as error:
+                if error.code == KEY_TAKEN:
+                    taken.add(event.key)
+                elif event is events[0]:
+                    raise
+                else:
+                    return
+
+
+def _for_event(request: StartRun, event: _Event, scopes: Sequence[Scope]) -> StartRun:
+    union = {kind: [entry for each in scopes for entry in getattr(each, kind)] for kind in Scope.model_fields}
+    return replace(
+        request,
+        created_by=f"event {event.event}",
+        hops=event.hops,
+        input=event.input,
+        selection=selection_from_scope(Scope().model_copy(update=union)),
+    )
+
+
+async def _start_run(conn: Connection, request: StartRun, event: _Event) -> None:
+    """Replace an event with its run. Raises `Conflict` if the event has to wait."""
+    is_event = (pending_triggers.c.workspace_id == request.workspace_id, pending_triggers.c.id == event.id)
+    try:
+        # An event with a key only joins the line for it. Starting now could overtake an earlier one.
+        if (key := request.definition.prepare_start(request.input)[1]) != event.key:
+            await query.execute(conn, update(pending_triggers).where(*is_event).values(key=key))
+            return
+        async with conn.transaction():
+            await start_run(conn, request)
+    except Conflict:
+        raise
+    except Refused as error:
+        await _record_refusal(conn, request, error)
+    await query.execute(conn, delete(pending_triggers).where(*is_event))
+
+
+async def _record_refusal(conn: Connection, request: StartRun, error: Refused) -> None:
+    """Store a run that fails without running a step, so that the event's data and the reason are kept."""
+    run_id = await insert_run(conn, request)
+    with suppress(Refused):  # A rerun needs the targets, unless they are the problem.
+        async with conn.transaction():
+            await write_targets(conn, run_id, request)
+    await service.mark_running(conn, run_id)
+    await service.set_failure(conn, run_id, f"The run could not start. {error.describe()}")
+    await cancel_open_steps(conn, run_id)
+    await service.close_run(conn, run_id, RunVerb.FAIL)
