@@ -40,6 +40,7 @@ from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.finalization import BatchEnding
+from runlane.registry.runs import rescans
 from runlane.work import sweeps, triggers
 
 log = structlog.get_logger(__name__)
@@ -125,7 +126,7 @@ class SweepActivities:
             SweepPart.STALE_INVENTORY: paged(
                 staleness.find_unconfirmed, staleness.mark_stale, days=staleness.STALE_AFTER_DAYS
             ),
-            SweepPart.UNREACHABLE_FINDINGS: paged(triage.find_long_unreachable, triage.close_unreachable),
+            SweepPart.REPORTED_FIXES: paged(rescans.find_reported, rescans.retest_reported),
             SweepPart.REMINDERS: paged(reminders.find_due_findings, reminders.send_reminders),
             SweepPart.PROJECT_SUMMARIES: paged(reminders.find_due_summaries, reminders.send_summaries),
             SweepPart.OLD_JOBS: paged(retention.find_old_jobs, retention.prune_jobs, days=periods.jobs_days),

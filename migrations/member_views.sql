@@ -1,5 +1,5 @@
--- The findings as a member who is limited to projects reads them. For the role `runlane_member`, these views come
--- before the tables of the same name in the search path. Source: docs/adr/0047-limit-members-with-a-database-role.md.
+-- The findings as a member who is limited to projects reads them. For the role `runlane_member`, this view comes
+-- before the table of the same name in the search path. Source: docs/adr/0047-limit-members-with-a-database-role.md.
 --
 -- Edit this file in place. It runs at the end of each migration's transaction, and whenever `runlane admin migrate`
 -- runs. It must therefore also work on older schemas, so it ignores listed columns that do not exist.
@@ -15,7 +15,7 @@ DECLARE
     description, remediation, reference_urls, cwe, cve, cpe, tags, cvss_score, cvss_vector, epss_score, is_exploited,
     severity, severity_override, effective_severity, last_open_severity, severity_rank, risk,
     status, status_reason, triage, accepted_until, is_alerted,
-    first_seen, last_seen, missed, stale_at, rechecked_at, unreachable_at, resolved_at, closed_at,
+    first_seen, last_seen, missed, stale_at, rechecked_at, fix_reported_at, changed_at, reopened_at, ended_at,
     verdict, upgrade, product, version, fixed_in, citations,
     assignee_id, assigned_by, due_on, dated_by, due_from, last_reminder}';
   -- These were recorded on one host. They are hidden if that host is in none of the member's projects.
@@ -54,11 +54,6 @@ BEGIN
     -- Redundant, but unlike a policy it lets the planner start from the hosts of a small project.
     WHERE v.id IN (SELECT finding_id FROM finding_locations JOIN project_assets USING (workspace_id, asset_id))
   $sql$, array_to_string(expressions, ', '));
-
-  EXECUTE format('CREATE VIEW runlane_member.finding_counts WITH (security_invoker) AS
-                  SELECT %s, 1 AS findings FROM runlane_member.vulnerabilities', (
-    SELECT string_agg(quote_ident(attname), ', ' ORDER BY attnum) FROM pg_attribute
-    WHERE attrelid = 'public.finding_counts'::regclass AND attnum > 0 AND NOT attisdropped AND attname <> 'findings'));
 END $$;
 
-GRANT SELECT ON runlane_member.vulnerabilities, runlane_member.finding_counts TO runlane_member;
+GRANT SELECT ON runlane_member.vulnerabilities TO runlane_member;

@@ -32,10 +32,13 @@ from runlane.alerts.integrations.tickets import FindingTicket
 from runlane.clients.storage import CorruptObject
 from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.core.read_models import get_values
+from runlane.db.project_limits import whole_workspace
 from runlane.inventory import deletion, finding_groups, queries, triage
+from runlane.inventory.lifecycle import FindingStatus
 from runlane.inventory.queries import Finding, Host, Screenshot, Service, Url
 from runlane.knowledge.coverage import describe_service
 from runlane.knowledge.queries import find_subjects
+from runlane.registry.runs import rescans
 from runlane.workspaces.api_keys import Permission
 
 log = structlog.get_logger(__name__)
@@ -198,18 +201,19 @@ async def triage_finding(
 ) -> TriageResponse:
     """Set a finding's status, severity, assignee or due date, or comment on it.
 
-    Later runs change only the status, and not that of an accepted or false positive finding.
+    Later runs change only the status. Reporting a fix starts a retest.
     """
     return await _triage(access, body, [finding_id])
 
 
 async def _triage(access: Access, body: TriageRequest, findings: list[UUID]) -> TriageResponse:
     conn, audit = access.conn, access.audit_context(body.reason)
-    return TriageResponse(
-        changed=await triage.update_findings(
-            conn, access.workspace_id, findings, body.resolve(access.principal), audit, body.comment
-        )
-    )
+    changes = body.resolve(access.principal)
+    changed = await triage.update_findings(conn, access.workspace_id, findings, changes, audit, body.comment)
+    if body.status is FindingStatus.RESOLVED:
+        async with whole_workspace(conn):  # All of the workspace's policies apply to the runs.
+            await rescans.retest_reported(conn, findings[: rescans.MAX_AUTOMATIC_RETESTS], audit)
+    return TriageResponse(changed=changed)
 
 
 @router.get("/screenshots", responses=problems(NotFound))

@@ -14,6 +14,7 @@ from api.schemas import Printable, RequestModel, ResponseModel, ScopeParams
 from runlane.alerts.integrations.tickets import FindingTicket
 from runlane.core.errors import Invalid
 from runlane.core.read_models import described, read_model
+from runlane.inventory.lifecycle import OPEN_STATUSES, FindingStatus
 from runlane.inventory.queries import (
     Finding,
     InventoryFilter,
@@ -22,13 +23,11 @@ from runlane.inventory.queries import (
     Verdict,
 )
 from runlane.inventory.sources.marks import HostMark
-from runlane.inventory.triage import MAX_FINDINGS, OPEN_STATUSES, FindingChanges, FindingStatus, ManualStatus
+from runlane.inventory.triage import MAX_FINDINGS, FindingChanges, ManualStatus
 from runlane.knowledge.queries import SubjectRow
 from runlane.workspaces.api_keys import Principal
 
-StatusFilter = Literal[
-    "open", "confirmed", "unreachable", "resolved", "closed", "accepted", "false_positive", "any"
-]
+StatusFilter = Literal["open", "confirmed", "resolved", "closed", "accepted", "false_positive", "any"]
 SearchText = Annotated[Printable, StringConstraints(min_length=1, max_length=253)]
 
 
@@ -133,6 +132,7 @@ class FindingActivity(ResponseModel):
     changes: dict[str, str | None] = Field(description="The new values, by field name.")
     summary: str
     comment: str | None
+    cause: str | None = Field(description="`scan`, `person`, `ticket`, `advisory`, `move` or `time`.")
     created_at: datetime
 
 
@@ -270,7 +270,10 @@ class FindingQuery(FindingFilters, PageQuery):
 class TriageRequest(RequestModel):
     """Changes to a finding. An omitted field is kept, and null clears it. Dates are in UTC."""
 
-    status: ManualStatus | None = None
+    status: ManualStatus | None = Field(
+        None,
+        description="`resolved` reports a fix. The finding ends when a retest or scan no longer sees it.",
+    )
     accepted_until: Annotated[date, AfterValidator(_validate_last_day)] | None = Field(
         None, description="With the status `accepted`: the finding reopens after this day."
     )

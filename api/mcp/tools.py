@@ -252,7 +252,7 @@ async def retest_finding(access: Access, arguments: GetEntryArguments) -> RunRef
 async def get_retest(access: Access, arguments: GetEntryArguments) -> LatestRetest:
     """Get the result of the latest retest of the finding `id`.
 
-    Only "fixed" proves a fix, and only "present" proves that there is none. "unreachable" and "not_checked"
+    Only "fixed" proves a fix, and only "present" proves that there is none. "not_seen" and "not_checked"
     prove neither.
     """
     return await rescan_routes.get_retest(access, arguments.id)

@@ -28,8 +28,7 @@ _ASSET_EVENTS: Final = frozenset(
         _DETECTED,
         EVENT_CATALOG.vulnerability.reopened.name,
         EVENT_CATALOG.vulnerability.resolved.name,
-        EVENT_CATALOG.vulnerability.unreachable.name,
-        EVENT_CATALOG.vulnerability.reachable.name,
+        EVENT_CATALOG.vulnerability.closed.name,
         EVENT_CATALOG.vulnerability.status.updated.name,
         EVENT_CATALOG.vulnerability.updated.name,
     }

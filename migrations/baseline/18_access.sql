@@ -6,7 +6,7 @@ GRANT USAGE ON SCHEMA public TO runlane_api, runlane_system;
 GRANT USAGE ON SEQUENCE audit_events_audit_id_seq, commands_id_seq, outbox_id_seq, pending_triggers_id_seq
   TO runlane_api, runlane_system;
 GRANT SELECT, INSERT ON outbox TO runlane_api, runlane_system;
-GRANT SELECT, INSERT, UPDATE, DELETE ON finding_activity, finding_counts TO runlane_api, runlane_system;
+GRANT SELECT, INSERT, UPDATE, DELETE ON finding_activity TO runlane_api, runlane_system;
 GRANT SELECT ON work_kinds TO runlane_api, runlane_system;
 GRANT EXECUTE ON FUNCTION runlane_expand_events TO runlane_api, runlane_system;
 
@@ -17,7 +17,7 @@ REVOKE INSERT, UPDATE, DELETE ON audit_archives FROM runlane_system;
 REVOKE INSERT, DELETE ON notification_state FROM runlane_system;
 GRANT USAGE ON SEQUENCE notifications_seq TO runlane_system;
 -- Merges and feed loads analyze the tables that they fill.
-GRANT MAINTAIN ON finding_locations, finding_transitions TO runlane_system;
+GRANT MAINTAIN ON finding_locations, finding_activity TO runlane_system;
 GRANT MAINTAIN ON assets, ports, asset_services, technologies, urls, vulnerabilities, run_observations, feeds,
   asset_addresses, advisories, advisory_ranges, source_records TO runlane_system;
 
@@ -57,8 +57,7 @@ DECLARE
     job_histories, run_targets, run_hosts, run_steps, step_hosts, run_needs, run_shards, dispatches, commands,
     assets, asset_addresses, asset_origins, host_marks, related_domains,
     project_assets, ports, asset_services, urls, technologies, http_responses,
-    url_observations, screenshots, vulnerabilities, finding_locations, finding_activity, finding_counts,
-    finding_transitions,
+    url_observations, screenshots, vulnerabilities, finding_locations, finding_activity,
     jobs, job_results, uploads, job_attempts, job_error_logs, operations,
     rate_shares, rate_waiters, blackout_windows,
     outbox_batches, audit_events, notification_rules, notification_mutes, notifications,
@@ -120,4 +119,3 @@ CREATE POLICY enqueue ON work_items FOR INSERT TO CURRENT_USER WITH CHECK (true)
 CREATE POLICY enqueue ON work_item_details FOR INSERT TO CURRENT_USER WITH CHECK (true);
 CREATE POLICY enqueue ON workspaces FOR SELECT TO CURRENT_USER
   USING (current_setting('runlane.enqueue_in', true) IN (id::text, name));
-CREATE POLICY cascades ON finding_counts TO CURRENT_USER USING (pg_trigger_depth() > 0);

@@ -26,7 +26,7 @@ BEGIN
     ('{url_observations}', 'EXISTS (SELECT FROM urls u WHERE u.id = url_id)'),
     ('{vulnerabilities}', 'EXISTS (SELECT FROM finding_locations l WHERE l.finding_id = vulnerabilities.id
        AND runlane_location_applies(l.status, vulnerabilities.status))'),
-    ('{finding_activity, finding_transitions}', of_finding),
+    ('{finding_activity}', of_finding),
     ('{members}', 'project_ids IS NULL OR project_ids && ' || own_projects || '
        OR EXISTS (SELECT FROM vulnerabilities v WHERE v.assignee_id = members.id)'),
     -- Advisories describe products, not hosts.

@@ -4,6 +4,7 @@ from enum import StrEnum
 from typing import TypeVar
 
 from runlane.core.state_machine import StateMachine
+from runlane.inventory.lifecycle import FINDINGS
 from runlane.registry.lifecycle.states import (
     JOBS,
     MAX_FAILURES,
@@ -26,7 +27,7 @@ _DECIDED_ELSEWHERE = frozenset({Outcome.CANCELLED, Outcome.STALE})
 def render_states() -> str:
     """Render the status transitions of runs, jobs and other resources as Markdown diagrams and tables."""
     parts = [
-        "<!-- Generated from the job and work item state machines by `runlane admin docs`. Do not edit. -->",
+        "<!-- Generated from the state machines by `runlane admin docs`. Do not edit. -->",
         "# States",
         "Every state change is a conditional update guarded by these tables. Terminal states are final:\na "
         "rerun creates a new row.",
@@ -35,6 +36,7 @@ def render_states() -> str:
         _render_machine(RUNS),
         _render_outcomes(),
         _render_machine(WORK_ITEMS),
+        _render_machine(FINDINGS),
     ]
     return "\n\n".join(parts) + "\n"
 
@@ -48,7 +50,7 @@ def _render_machine(machine: StateMachine[StatusT, VerbT]) -> str:
     rows = [f"| `{source}` | {verb} | `{target}` |" for (source, verb), target in machine.transitions.items()]
     table = "\n".join(["| From | Action | To |", "|-|-|-|", *rows])
     terminal = ", ".join(f"`{status}`" for status in type(machine.initial) if status in machine.terminal)
-    summary = f"Initial state: `{machine.initial}`. Terminal states: {terminal}."
+    summary = f"Initial state: `{machine.initial}`. Terminal states: {terminal or 'none'}."
     return f"## {machine.name.capitalize()}\n\n{summary}\n\n{diagram}\n\n{table}"
 
 

@@ -19,7 +19,7 @@ def csv_cell(value: object) -> str:
         return ""
     if isinstance(value, datetime):
         return value.isoformat(timespec="seconds")
-    return _FORMULA_START.sub("'", " ".join(value) if isinstance(value, list) else str(value))
+    return _FORMULA_START.sub("'", " ".join(map(str, value)) if isinstance(value, list) else str(value))
 
 
 def read_csv_cell(cell: str) -> str:

@@ -34,6 +34,7 @@ from runlane.inventory.observations import (
     zone_coverage,
 )
 from runlane.inventory.origins import Sighting, record_origins
+from runlane.inventory.rechecks import DeletedName, apply_deleted_names
 from runlane.inventory.subjects import PinnedTarget, pin_targets
 from runlane.inventory.targets.selection import targets_by_id_sql
 from runlane.inventory.upserts import (
@@ -102,30 +103,31 @@ WITH job AS (
     WITH ORDINALITY AS job (workspace_id, target_id, run_id, observed_at, zone, absent, number)
   CROSS JOIN {lookup_sql("targets", "id = job.target_id")} t
 ), covered AS (
-  SELECT a.id, job.number, job.run_id, job.observed_at
+  SELECT a.workspace_id, a.id, job.number, job.run_id, job.observed_at, true AS is_confirmed
   FROM job
   CROSS JOIN {contained_sql("job")} a
   WHERE job.zone IS NOT NULL AND NOT {_IS_PRIMARY} AND a.last_seen < job.observed_at
     AND (a.value = job.zone OR right(a.value, length(job.zone) + 1) = '.' || job.zone)
   UNION
-  SELECT a.id, job.number, job.run_id, job.observed_at
+  SELECT a.workspace_id, a.id, job.number, job.run_id, job.observed_at, n.is_confirmed::boolean
   FROM job
-  CROSS JOIN jsonb_array_elements_text(job.absent::jsonb) AS n (name)
+  CROSS JOIN jsonb_each_text(job.absent::jsonb) AS n (name, is_confirmed)
   JOIN assets a ON a.workspace_id = job.workspace_id AND a.path = runlane_path(job.network_id, n.name)
   WHERE a.last_seen < job.observed_at
 ), missing AS (
-  SELECT id, count(*)::int AS misses, max(observed_at) AS observed_at,
-         (array_agg(run_id ORDER BY observed_at DESC))[1] AS run_id
-  FROM covered GROUP BY id
+  SELECT workspace_id, id, count(DISTINCT number)::int AS misses, max(observed_at) AS observed_at,
+         (array_agg(run_id ORDER BY observed_at DESC))[1] AS run_id, bool_or(is_confirmed) AS is_confirmed
+  FROM covered GROUP BY workspace_id, id
 ), counted AS (
   UPDATE assets a
   SET missed = a.missed + m.misses, addresses = '{{}}',
       gone_at = CASE WHEN a.missed + m.misses >= $7 THEN m.observed_at END
   FROM missing m
   WHERE a.id = m.id AND a.gone_at IS NULL
-  RETURNING a.workspace_id, a.id, a.target_id, a.value, a.gone_at AS at, m.run_id
+  RETURNING a.id, a.target_id, a.value, a.gone_at AS at
 )
-SELECT * FROM counted WHERE at IS NOT NULL
+SELECT m.workspace_id, id, m.run_id, m.observed_at, m.is_confirmed, c.target_id, c.value, c.at
+FROM missing m LEFT JOIN counted c USING (id)
 """
 
 _ADD_MENTIONED: Final = f"""
@@ -173,7 +175,7 @@ SELECT t.id, ARRAY(
   SELECT a.value FROM (
     SELECT l.asset_id, max(v.risk) AS risk FROM (
       SELECT id, risk FROM vulnerabilities
-      WHERE workspace_id = $workspace_id AND status NOT IN ('resolved', 'closed')
+      WHERE workspace_id = $workspace_id AND ended_at IS NULL
         AND port IS NOT NULL ORDER BY risk DESC LIMIT 10 * $limit) v,
       {lookup_sql("finding_locations", "finding_id = v.id", "asset_id")} l
     GROUP BY 1) l, {lookup_sql("assets", "id = l.asset_id")} a
@@ -284,7 +286,7 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
     only report that a known name now points to one of the run's addresses.
     """
     targets = await pin_targets(conn, jobs)
-    absent: dict[UUID, list[str]] = defaultdict(list)
+    absent: dict[UUID, dict[str, bool]] = defaultdict(dict)
     async for chunk in read_ahead(chunks(jobs, SubdomainRecord)):
         seen: list[tuple[_Key, MergeJob, SubdomainRecord]] = []
         moves: list[tuple[object, ...]] = []
@@ -301,7 +303,7 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
                 continue
             tracker.count_accepted(job, record.name)
             if record.absent:
-                absent[job.job_id].append(record.name)
+                absent[job.job_id][record.name] = record.authoritative
             else:
                 seen.append(((job.workspace_id, target.network_id, record.name), job, record))
         if moves:
@@ -345,28 +347,28 @@ async def _upsert(
 
 
 async def _close(
-    conn: Connection, jobs: Sequence[MergeJob], absent: dict[UUID, list[str]], tracker: MergeTracker
+    conn: Connection, jobs: Sequence[MergeJob], absent: dict[UUID, dict[str, bool]], tracker: MergeTracker
 ) -> None:
     """Mark a host name as gone once repeated scans have found that it no longer exists.
 
     Each job that finds a name to be nonexistent increments the `missed` column of the name's asset. The asset
     is marked as gone when `missed` reaches `MISSES_TO_CLOSE`.
 
-    `absent` lists the nonexistent names by job ID. If a job listed a whole DNS zone by a zone transfer, any
-    known name that is missing from that zone counts as nonexistent too.
+    `absent` has the nonexistent names by job ID, each with whether its zone's own server says so. If a job
+    listed a whole DNS zone by a zone transfer, any known name that it lacks counts as nonexistent too.
     """
     rows: list[tuple[object, ...]] = []
     for job in jobs:
         zone = zone_coverage(job.coverage) if can_prove_absence(job) else None
-        names = absent.get(job.job_id, [])
+        names = absent.get(job.job_id, {})
         if zone or names:
             rows.append((job.workspace_id, job.target_id, job.run_id, job.observed_at, zone, to_json(names)))
     if rows:
-        gone = await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
+        missing = await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
+        gone = [row for row in missing if row["at"]]
         tracker.events += [events.asset_disappeared(query.to_row(row, events.AssetChange)) for row in gone]
-        await cascade_closures(
-            conn, [(row["workspace_id"], row["id"], row["run_id"]) for row in gone], tracker
-        )
+        await cascade_closures(conn, [(row["workspace_id"], row["id"]) for row in gone], tracker)
+        await apply_deleted_names(conn, [DeletedName(*row[:5]) for row in missing], tracker)
 
 
 def _rank(record: SubdomainRecord) -> tuple[object, ...]:

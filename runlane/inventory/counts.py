@@ -10,10 +10,11 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import vulnerabilities
+from runlane.inventory.lifecycle import OPEN_STATUSES
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.machines import Machine, Risk, load_hosts, rank_machines
 from runlane.inventory.queries import InventoryFilter, select_findings
-from runlane.inventory.triage import OPEN_STATUSES, counted_sql, is_counted
+from runlane.inventory.triage import counted_sql, is_counted
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_COUNTED: Final = 1_000

@@ -30,7 +30,6 @@ from runlane.bridge.events.payloads.inventory import (
     AssetTechnologyRemoved,
     AssetUpdated,
     AssetUrlDiscovered,
-    VulnerabilityChanged,
     VulnerabilityDetected,
 )
 from runlane.core import names
@@ -38,7 +37,7 @@ from runlane.core.addresses import Address
 from runlane.db.connection import Record
 from runlane.db.query import to_row
 from runlane.inventory.observations import MergeJob, Observation, RecordT
-from runlane.scanning.tools.records import FindingRecord, RecordSeverity, Technology, UrlRecord
+from runlane.scanning.tools.records import FindingRecord, Technology, UrlRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,18 +72,6 @@ class ServiceChange:
     asset_id: UUID
     port: int
     protocol: str
-    at: datetime
-
-
-@dataclass(frozen=True, slots=True)
-class FindingChange:
-    """A finding whose status a scan changed at the time `at`."""
-
-    workspace_id: UUID
-    id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: RecordSeverity
     at: datetime
 
 
@@ -275,28 +262,6 @@ def vulnerability_raised(row: Record, run_id: UUID) -> Envelope:
     )
     subject, ordinal = names.vulnerability_subject(row["id"]), (run_id, row["at"], row["severity"])
     return _event(EVENT_CATALOG.vulnerability.detected, payload, row["workspace_id"], subject, *ordinal)
-
-
-def vulnerability_changed(row: FindingChange, run_id: UUID, before: str, after: str) -> Envelope:
-    """Build the event for a scan's change of a finding's status from `before` to `after`."""
-    if after == "resolved":
-        leaf = EVENT_CATALOG.vulnerability.resolved
-    elif after == "closed":
-        leaf = EVENT_CATALOG.vulnerability.closed
-    elif after == "unreachable":
-        leaf = EVENT_CATALOG.vulnerability.unreachable
-    elif before == "unreachable":  # It was never announced as fixed, so it does not alert again.
-        leaf = EVENT_CATALOG.vulnerability.reachable
-    else:
-        leaf = EVENT_CATALOG.vulnerability.reopened
-    payload = VulnerabilityChanged(
-        vulnerability_id=row.id,
-        asset_id=row.asset_id,
-        check_id=row.check_id,
-        severity=row.severity.value,
-        run_id=run_id,
-    )
-    return _event(leaf, payload, row.workspace_id, names.vulnerability_subject(row.id), row.at)
 
 
 def _event(

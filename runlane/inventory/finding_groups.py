@@ -1,21 +1,18 @@
-"""The totals and groups of the triage queue.
-
-Filters on the columns of `finding_counts` are answered from that table, in a time that does not depend on the
-number of findings. Other filters, such as a host or a search, read the findings that they match.
-"""
+"""The totals and groups of the triage queue. Exact ones take time in proportion to the matching findings."""
 
 from collections import Counter
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import Integer, Subquery, any_, cast, func, literal, select, union_all
+from sqlalchemy import Integer, cast, func, select
 
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest, fetch_page
-from runlane.db.tables import assets, finding_counts, members, targets, vulnerabilities
+from runlane.db.tables import members, vulnerabilities
+from runlane.inventory.lifecycle import OPEN_STATUSES
 from runlane.inventory.queries import (
     UNASSIGNED,
     Finding,
@@ -24,16 +21,14 @@ from runlane.inventory.queries import (
     resolve_filter,
     select_findings,
 )
-from runlane.inventory.triage import OPEN_STATUSES, is_counted, is_overdue
+from runlane.inventory.triage import is_counted, is_overdue
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_MATCHES: Final = 10_000
 """Findings per action on all matches. They stay locked against merges until it commits."""
 
 _FACETS: Final = ("severity", "status", "kind", "verdict", "assignee", "exploited", "overdue", "undated")
-_COLUMNS: Final = [
-    each.name for each in finding_counts.c if each.name not in ("id", "workspace_id", "findings")
-]
+_COLUMNS: Final = ("risk", "status", "severity_rank", "is_exploited", "verdict", "assignee_id", "due_on")
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,11 +80,22 @@ class GroupRow(_GroupTotals):
 async def count_findings(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, limit: int | None = None
 ) -> FindingCounts:
-    """Count findings. If the filters require reading them, read at most `limit`, the riskiest first."""
+    """Count findings. With a `limit`, read about that many, the riskiest first."""
     filters = await resolve_filter(conn, workspace_id, filters)
-    source = _select_counts(workspace_id, filters, limit and limit + 1)
-    keys = [source.c[name] for name in _COLUMNS if name != "group_key"]
-    counts = select(*keys, func.sum(source.c.findings).label("findings")).group_by(*keys).subquery()
+    counts = await _count(conn, workspace_id, filters, filters.without(*_FACETS), limit)
+    if counts.is_partial and limit and counts.total + counts.possible < limit // 2:
+        # The riskiest findings may have none of the wanted severity or status.
+        return replace(await _count(conn, workspace_id, filters, filters, limit), is_partial=True)
+    return counts
+
+
+async def _count(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, read: InventoryFilter, limit: int | None
+) -> FindingCounts:
+    v = vulnerabilities.c
+    matches = select_findings(workspace_id, read, *v[_COLUMNS])
+    source = (matches.order_by(v.risk.desc()).limit(limit + 1) if limit else matches).subquery()
+    counts = select(source, func.count().label("findings")).group_by(*source.c).subquery()
     conditions = facet_conditions(counts, workspace_id, filters)
     shown = [
         *counts.c["status", "severity_rank", "verdict", "is_exploited"],
@@ -103,7 +109,7 @@ async def count_findings(
     ]
     total = cast(func.sum(counts.c.findings), Integer)
     statement = select(*shown, total.label("findings")).group_by(*(each.name for each in shown))
-    rows = await query.fetch_records(conn, statement.having(total > 0))
+    rows = await query.fetch_records(conn, statement)
     facets: dict[str, Counter[str]] = {name: Counter() for name in ("total", "possible", *_FACETS)}
     for row in rows:
         values = {
@@ -128,20 +134,16 @@ async def count_findings(
         exploited=facets.pop("exploited").total(),
         overdue=facets.pop("overdue").total(),
         undated=facets.pop("undated").total(),
-        is_partial=is_cut and not _is_precounted(filters),
+        is_partial=is_cut,
         **{name: dict(counted) for name, counted in facets.items()},
     )
 
 
 async def count_by_severity(conn: Connection, workspace_id: UUID) -> dict[str, int]:
     """Count a workspace's open findings of each severity, except `possible` exposures."""
-    source = _select_counts(workspace_id, InventoryFilter())
-    counts = source.c
-    statement = (
-        select(counts.severity_rank, cast(func.sum(counts.findings), Integer))
-        .where(counts.status.in_(OPEN_STATUSES), is_counted(source))
-        .group_by(counts.severity_rank)
-    )
+    rank = vulnerabilities.c.severity_rank
+    statement = select_findings(workspace_id, InventoryFilter(status=OPEN_STATUSES), rank, func.count())
+    statement = statement.where(is_counted(vulnerabilities)).group_by(rank)
     found = {row[0]: row[1] for row in await query.fetch_records(conn, statement)}
     return {severity.value: found.get(rank, 0) for rank, severity in enumerate(RecordSeverity, 1)}
 
@@ -151,32 +153,18 @@ async def list_groups(
 ) -> Page[GroupRow]:
     """List the groups of the matching findings. Sort by `risk`, that of their worst, or by `findings`."""
     filters = await resolve_filter(conn, workspace_id, filters)
-    source, v = _select_counts(workspace_id, filters), vulnerabilities.c
-    total = func.sum(source.c.findings)
-    sums = {
+    v, total = vulnerabilities.c, func.count()
+    columns = {
+        "key": v.group_key,
+        "risk": func.max(v.risk),
+        "max_rank": func.max(v.severity_rank),
         "findings": total,
-        "exploited": total.filter(source.c.is_exploited),
-        "overdue": total.filter(is_overdue(source)),
-        "unassigned": total.filter(source.c.assignee_id.is_(None)),
+        "exploited": total.filter(v.is_exploited),
+        "overdue": total.filter(is_overdue(vulnerabilities)),
+        "unassigned": total.filter(v.assignee_id.is_(None)),
     }
-    # Counts that cancel each other out must not decide a group's risk.
-    by_risk = (
-        select(source.c.group_key, source.c.risk, *(each.label(name) for name, each in sums.items()))
-        .add_columns(func.max(source.c.severity_rank).label("rank"))
-        .where(*facet_conditions(source, workspace_id, filters).values())
-        .group_by(source.c.group_key, source.c.risk)
-        .having(total > 0)
-        .subquery()
-    )
-    groups = (
-        select(by_risk.c.group_key.label("key"), func.max(by_risk.c.risk).label("risk"))
-        .add_columns(
-            *(cast(func.coalesce(func.sum(by_risk.c[name]), 0), Integer).label(name) for name in sums)
-        )
-        .add_columns(func.max(by_risk.c.rank).label("max_rank"))
-        .group_by(by_risk.c.group_key)
-        .subquery()
-    )
+    matches = select_findings(workspace_id, filters, *(each.label(name) for name, each in columns.items()))
+    groups = matches.group_by(v.group_key).subquery()
     worst = select_findings(workspace_id, filters, v.id).where(
         v.group_key == groups.c.key, v.risk == groups.c.risk
     )
@@ -203,33 +191,3 @@ async def find_matches(conn: Connection, workspace_id: UUID, filters: InventoryF
         detail = f"More than {MAX_MATCHES:,} findings match. Narrow the filters, for example by severity."
         raise Invalid(detail, code="finding.too_many")
     return ids
-
-
-def _is_precounted(filters: InventoryFilter) -> bool:
-    return filters.names <= {*_FACETS, "group"}
-
-
-def _select_counts(workspace_id: UUID, filters: InventoryFilter, limit: int | None = None) -> Subquery:
-    """Select rows like those of `finding_counts` that match all filters but the facets."""
-    v = vulnerabilities.c
-    columns = [v[name] for name in _COLUMNS]
-    if not _is_precounted(filters):
-        matches = select_findings(
-            workspace_id, filters.without(*_FACETS), *columns, literal(1).label("findings")
-        )
-        return (matches.order_by(v.risk.desc()).limit(limit) if limit else matches).subquery()
-    scope = {"workspace_id": workspace_id, **({"group_key": filters.group} if filters.group else {})}
-    # A deleted target keeps its findings, but lists hide them. Arrays force index lookups.
-    deleted = select(targets.c.id).where(
-        targets.c.workspace_id == workspace_id, targets.c.deleted_at.is_not(None)
-    )
-    hidden = select(assets.c.id).where(
-        assets.c.workspace_id == workspace_id,
-        assets.c.target_id == any_(func.array(deleted.scalar_subquery())),
-    )
-    return union_all(
-        select(*(finding_counts.c[name] for name in (*_COLUMNS, "findings"))).filter_by(**scope),
-        select(*columns, literal(-1))
-        .filter_by(**scope)
-        .where(deleted.exists(), v.asset_id == any_(func.array(hidden.scalar_subquery()))),
-    ).subquery()

@@ -13,10 +13,10 @@ from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.db.query import to_row
 from runlane.db.tables import vulnerabilities
 from runlane.inventory import events, history, rechecks
-from runlane.inventory.locations import ANY_NAME, choose_hosts, has_left_sql, settle
+from runlane.inventory.lifecycle import CauseKind, Seen
+from runlane.inventory.locations import ANY_NAME, choose_hosts, has_left_sql
 from runlane.inventory.observations import (
     MergeJob,
     MergeTracker,
@@ -27,6 +27,7 @@ from runlane.inventory.observations import (
 )
 from runlane.inventory.sightings import CheckJob, Sighting, assign_findings, describe_jobs
 from runlane.inventory.subjects import PinnedAsset, filter_own_records, pin_assets
+from runlane.inventory.transitions import apply_causes
 from runlane.inventory.triage import IS_OPEN
 from runlane.inventory.upserts import (
     array_literal,
@@ -48,11 +49,11 @@ _RECORD_COLUMNS: Final = tuple(
     for field in fields(FindingRecord)
     if field.name in vulnerabilities.c
     and field.name not in ("discriminator", "evidence", "matched_at", "reproduction")  # redacted first
-    and field.name != "url"
+    and field.name not in ("url", "port")
 )
 """The columns that are copied from record fields of the same name."""
 
-_COLUMNS: Final = f"""workspace_id, asset_id, service_id, run_id, tool_id, check_id, fingerprint, url,
+_COLUMNS: Final = f"""workspace_id, asset_id, service_id, run_id, tool_id, check_id, fingerprint, url, port,
   discriminator, reference_urls, first_seen, last_seen, {", ".join(_RECORD_COLUMNS)}"""
 
 _MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
@@ -92,9 +93,9 @@ _HAS_PROFILE: Final = f"(excluded.profile_key NOTNULL OR excluded.tool_id = ANY 
 _LATEST_MATCHES: Final = f"""CASE WHEN {_NEW_RANK} > {_OLD_RANK} THEN excluded.matches
   WHEN {_NEW_RANK} = {_OLD_RANK} THEN v.matches || excluded.matches ELSE v.matches END"""
 
-_ENDED_AT: Final = "coalesce(v.unreachable_at, v.resolved_at, v.closed_at)"
-_IS_BACK: Final = f"excluded.last_seen >= {_ENDED_AT}"
+_IS_SAME_PLACE: Final = "excluded.asset_id = v.asset_id AND excluded.port IS NOT DISTINCT FROM v.port"
 
+# A finding that is open and has no evidence against it needs no decision.
 _UPSERT: Final = f"""
 INSERT INTO vulnerabilities AS v ({_COLUMNS}, {_MATCH_COLUMNS})
 SELECT {_COLUMNS}, matched.*
@@ -102,33 +103,30 @@ FROM json_populate_recordset(NULL::vulnerabilities, $1::text::json) AS r,
   LATERAL ({_matches_sql("r.matches")}) AS matched
 ORDER BY r.workspace_id, r.fingerprint
 ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
-  {assign_sql("v", ("service_id",), "excluded.asset_id = v.asset_id AND excluded.service_id IS NOT NULL")},
-  {assign_sql("v", ("url",), f"excluded.asset_id = v.asset_id AND {_IS_PREFERRED}")},
+  {assign_sql("v", ("service_id",), f"{_IS_SAME_PLACE} AND excluded.service_id IS NOT NULL")},
+  {assign_sql("v", ("url",), f"{_IS_SAME_PLACE} AND {_IS_PREFERRED}")},
   {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS), _IS_PREFERRED)},
   ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
-  status = CASE WHEN {_IS_BACK} THEN 'open' ELSE v.status END,
-  triage = CASE WHEN {_IS_BACK} THEN NULL ELSE v.triage END,
-  unreachable_at = CASE WHEN v.unreachable_at > excluded.last_seen THEN v.unreachable_at END,
-  closed_at = CASE WHEN v.closed_at > excluded.last_seen THEN v.closed_at END,
-  {entry_presence_sql("v", "resolved_at")}
+  {entry_presence_sql("v")}
 RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS severity, v.fingerprint,
           v.last_seen AS at, v.url, old.effective_severity AS previous_severity,
           v.{IS_OPEN} AND v.severity_rank > old.severity_rank AS is_raised,
-          old.id IS NULL AS is_new, old.status <> v.status AS is_back, old.status AS status_before
+          old.id IS NULL AS is_new, NOT v.{IS_OPEN} OR v.status_reason IS NOT NULL AS needs_decision
 """
 
 _SIGHTINGS: Final = """json_to_recordset($rows::text::json) AS r (
-  workspace_id uuid, finding_id uuid, asset_ids uuid[], address inet, tcp_port int, key bytea, site bytea,
-  url text, tool_id text, profile_key bytea, witness jsonb, first_seen timestamptz, last_seen timestamptz,
-  run_started_at timestamptz)"""
+  workspace_id uuid, finding_id uuid, asset_ids uuid[], address inet, port int, protocol text, key bytea,
+  site bytea, url text, tool_id text, profile_key bytea, witness jsonb, first_seen timestamptz,
+  last_seen timestamptz, run_started_at timestamptz)"""
 
 _UPSERT_LOCATIONS: Final = f"""
-INSERT INTO finding_locations AS v (workspace_id, finding_id, observed_id, asset_id, service_id, address, key,
-                                    site, url, tool_id, profile_key, witness, siblings, first_seen, last_seen)
+INSERT INTO finding_locations AS v (workspace_id, finding_id, observed_id, asset_id, service_id, address,
+  port, key, site, url, tool_id, profile_key, witness, siblings, first_seen, last_seen)
 SELECT DISTINCT ON (a.id, r.key, r.address) r.workspace_id, r.finding_id, r.finding_id, a.id,
   (SELECT id FROM asset_services
-   WHERE (workspace_id, asset_id, port, protocol) = (r.workspace_id, a.id, r.tcp_port, 'tcp')),
-  r.address, r.key, r.site, r.url, r.tool_id, r.profile_key, r.witness,
+   WHERE (workspace_id, asset_id, port, protocol) = (r.workspace_id, a.id, r.port, r.protocol)
+     AND protocol = 'tcp'),
+  r.address, r.port, r.key, r.site, r.url, r.tool_id, r.profile_key, r.witness,
   CASE WHEN r.address IS NULL THEN '{{}}' WHEN a.addresses <> '{{}}' THEN a.addresses ELSE ARRAY(
     SELECT DISTINCT address FROM ports
     WHERE workspace_id = r.workspace_id AND asset_id = a.id AND missed = 0 AND closed_at IS NULL) END,
@@ -255,12 +253,7 @@ async def _upsert(conn: Connection, seen: Sequence[Sighting], tracker: MergeTrac
                 tracker.events.append(
                     events.vulnerability_detected(observed.oldest, row["id"], row["asset_id"], record)
                 )
-            elif row["is_back"]:
-                change, run_id = to_row(row, events.FindingChange), observed.newest.run_id
-                tracker.events.append(
-                    events.vulnerability_changed(change, run_id, row["status_before"], "open")
-                )
-            if row["is_raised"] and row["status_before"] not in ("resolved", "closed"):
+            elif row["is_raised"]:
                 tracker.events.append(events.vulnerability_raised(row, observed.newest.run_id))
 
     tracker.defer(build_events)
@@ -284,13 +277,14 @@ async def _upsert_locations(
         rows.append(_location_row(observed, finding["id"]))
         if not finding["is_new"]:
             known.append(rows[-1])
-            causes[finding["id"]] = (observed.newest.run_id, observed.newest.observed_at)
+        if finding["needs_decision"]:
+            job = observed.newest
+            causes[finding["id"]] = Seen(finding["id"], CauseKind.SCAN, job.observed_at, run_id=job.run_id)
     await query.execute(conn, _UPSERT_LOCATIONS, rows=to_json(rows))
     if known:
         await query.execute(conn, _UPDATE_OTHER_LOCATIONS, rows=to_json(known))
-        await choose_hosts(conn, list(causes))
-        changes = await settle(conn, causes)
-        tracker.events += changes
+        await choose_hosts(conn, [row["id"] for row in findings.values() if not row["is_new"]])
+    await apply_causes(conn, list(causes.values()), tracker.add_events)
 
 
 def _rank(sighting: Sighting) -> tuple[object, ...]:
@@ -322,7 +316,7 @@ def _location_row(observed: Observation[Sighting], finding_id: UUID) -> dict[str
         "finding_id": finding_id,
         "asset_ids": sighting.asset_ids,
         "address": sighting.address,
-        "tcp_port": record.port if record.protocol == "tcp" else None,
+        "protocol": record.protocol,
         "key": _bytea(record.key),
         "site": _bytea(sighting.site),
         "profile_key": profile_key and _bytea(profile_key),
@@ -336,6 +330,7 @@ def _shared_columns(observed: Observation[Sighting]) -> dict[str, object]:
         "workspace_id": observed.newest.workspace_id,
         "tool_id": observed.newest.tool_id,
         "url": observed.record.record.url,
+        "port": observed.record.record.port,
         "first_seen": observed.oldest.observed_at,
         "last_seen": observed.newest.observed_at,
     }

@@ -3,7 +3,7 @@
 
 As soon as one scan reports this, the service's HTTP details are cleared, so that later steps do not treat it
 as a web service. After `MISSES_TO_CLOSE` scans have reported it, the service's URLs and technologies are
-marked as gone, and the findings at those URLs become unreachable.
+marked as gone. Each such scan is a try that did not see the findings at those URLs.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,7 +14,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.query import to_row
 from runlane.inventory import events, history
-from runlane.inventory.locations import Evidence, LocationStatus, apply_evidence, finding_sql, of_host_sql
+from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.observations import (
     MISSES_TO_CLOSE,
     MergeJob,
@@ -23,8 +23,8 @@ from runlane.inventory.observations import (
     non_http_port,
 )
 from runlane.inventory.planner_statistics import of_asset_sql
+from runlane.inventory.rechecks import IS_TRACKED, Evidence, apply_evidence
 from runlane.inventory.subjects import PinnedAsset, find_rescans
-from runlane.inventory.triage import IS_OPEN
 
 _SERVICES: Final = """
 SELECT s.workspace_id, s.id, s.asset_id, s.port, count(*)::int AS misses, max(job.at) AS at
@@ -71,12 +71,12 @@ _REMOVE_TECHNOLOGIES: Final = (
 )
 
 _WEB_FINDINGS: Final = f"""
-SELECT job.workspace_id, l.id, job.run_id, job.at, job.port
+SELECT job.workspace_id, l.finding_id, l.id, job.run_id, job.at, job.port
 FROM unnest($workspace_ids::uuid[], $asset_ids::uuid[], $ports::int[], $run_ids::uuid[],
   $times::timestamptz[])
     AS job (workspace_id, asset_id, port, run_id, at),
   {of_host_sql("job.workspace_id", "job.asset_id")} l, {finding_sql("l")} v
-WHERE l.status = 'open' AND l.url IS NOT NULL AND v.port = job.port AND v.{IS_OPEN}
+WHERE l.url IS NOT NULL AND l.port = job.port AND {IS_TRACKED}
 """
 
 
@@ -110,19 +110,10 @@ async def clear_web_details(
         if row["at"] is not None:
             tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
     evidence = [
-        Evidence(
-            workspace_id,
-            key,
-            run_id,
-            at,
-            LocationStatus.UNREACHABLE,
-            f"Port {port} no longer speaks HTTP.",
-            is_final=run_id in rescans,
-        )
-        for workspace_id, key, run_id, at, port in await query.fetch_records(conn, _WEB_FINDINGS, **keys)
+        Evidence.from_row(row, f"Port {row['port']} no longer speaks HTTP.")
+        for row in await query.fetch_records(conn, _WEB_FINDINGS, **keys)
     ]
-    changes = await apply_evidence(conn, evidence)
-    tracker.events += changes
+    await apply_evidence(conn, evidence, tracker)
     if changed := [
         (cleared[job.asset_id, port], job) for job, port in probes if (job.asset_id, port) in cleared
     ]:

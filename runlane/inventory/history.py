@@ -117,7 +117,7 @@ CROSS JOIN LATERAL (
     AND (a.is_missing OR s.missed > 0 OR s.closed_at IS NOT NULL)
   UNION ALL
   SELECT v.id, 'finding' FROM {of_host_sql("job.workspace_id", "a.id")} l CROSS JOIN {finding_sql("l")} v
-  WHERE v.missed > 0 OR coalesce(v.unreachable_at, v.resolved_at) IS NOT NULL AND v.triage IS NULL
+  WHERE v.missed > 0 OR v.ended_at IS NOT NULL AND v.rechecked_at IS NOT NULL
     OR (a.is_missing OR (SELECT missed > 0 FROM asset_services WHERE id = l.service_id)) AND NOT EXISTS (
       SELECT FROM finding_locations o WHERE o.finding_id = v.id AND o.asset_id <> a.id AND o.status = 'open'
         AND (a.is_missing OR o.address <> l.address) {AS_LOOKUP}) {AS_LOOKUP}
@@ -290,11 +290,10 @@ def _state_sql(run: str, until: str, other_run: str) -> str:
 def _is_reopened_sql(observation: str, since: str) -> str:
     """Build the condition that a scan reopened a finding between `since` and an observation of it."""
     return f"""EXISTS (
-  SELECT FROM finding_transitions
-  WHERE finding_id = {observation}.entry_id AND workspace_id = $workspace_id AND NOT is_manual
-    AND status = 'open'
-    AND previous_status IN ('resolved', 'closed') AND changed_at <= {observation}.observed_at
-    AND changed_at > {since} {AS_LOOKUP})"""
+  SELECT FROM finding_activity
+  WHERE finding_id = {observation}.entry_id AND workspace_id = $workspace_id AND cause = 'scan'
+    AND status = 'open' AND previous_status IN ('resolved', 'closed')
+    AND created_at <= {observation}.observed_at AND created_at > {since} {AS_LOOKUP})"""
 
 
 _SEEN_BEFORE: Final = """(

@@ -94,7 +94,7 @@ async def _merge_locked(
         await confirm_assets(conn, jobs, tracker)
     await add_mentioned_names(conn, tracker)
     await suggest_domains(conn, tracker)
-    scanned = [(job.workspace_id, job.asset_id, job.run_id) for job in jobs if job.asset_id is not None]
+    scanned = [(job.workspace_id, job.asset_id) for job in jobs if job.asset_id is not None]
     await cascade_closures(conn, scanned, tracker)
     if kind in (Category.SUBDOMAINS, Category.PORTS_SCANNER, Category.VULNERABILITIES):
         await record_absences(conn, jobs)

@@ -220,6 +220,9 @@ class MergeTracker:
         """Count records that were skipped because they are not about the job's target or asset."""
         self._outside[job.job_id] += count
 
+    async def add_events(self, events: Sequence[Envelope]) -> None:
+        self.events += events
+
     def defer(self, build_events: Callable[[], None]) -> None:
         """Schedule `build_events` as an asyncio task, so that it overlaps with the caller's next query.
 

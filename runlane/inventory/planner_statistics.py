@@ -16,7 +16,7 @@ MIN_PAGES: Final = 8
 """The size in pages up to which a table needs no new statistics, because any plan is cheap."""
 
 _TABLES: Final = (
-    "finding_locations", "finding_transitions",
+    "finding_locations", "finding_activity",
     "assets", "ports", "asset_services", "technologies", "urls", "vulnerabilities", "run_observations",
     "asset_addresses", "source_records",
 )  # fmt: skip

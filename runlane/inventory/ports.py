@@ -27,6 +27,7 @@ from runlane.inventory.observations import (
     read_ahead,
 )
 from runlane.inventory.planner_statistics import of_asset_sql
+from runlane.inventory.rechecks import PortScan, apply_port_scans
 from runlane.inventory.subjects import (
     fetch_job_addresses,
     fetch_sharing_assets,
@@ -227,6 +228,8 @@ async def merge_ports(conn: Connection, jobs: Sequence[MergeJob], tracker: Merge
                 await _upsert_services(conn, seen, hosts, tracker)
             await tracker.flush()
     await _close(conn, jobs, hosts, tracker)
+    tried = [scan for job in jobs if (host := hosts.get(_scan_key(job))) for scan in _list_tries(job, host)]
+    await apply_port_scans(conn, tried, tracker)
 
 
 async def copy_shared_scans(conn: Connection, jobs: Sequence[MergeJob]) -> AsyncIterator[list[MergeJob]]:
@@ -386,6 +389,27 @@ def _get_coverage(job: MergeJob) -> list[PortCoverage]:
         return [PortCoverage((), protocol, ((1, MAX_PORT),)) for protocol in sorted(PROTOCOLS)]
     coverage = port_coverage(job.coverage) if can_prove_absence(job) else None
     return [coverage] if coverage else []
+
+
+def _list_tries(job: MergeJob, host: _ScannedHost) -> list[PortScan]:
+    """Describe what a job tried, for the findings. Unlike for the ports, a silent host counts."""
+    source = (job.workspace_id, host.asset_id, job.run_id, job.observed_at)
+    if job.reason is JobReason.UNRESOLVED:
+        return [PortScan(*source, protocol) for protocol in sorted(PROTOCOLS)]
+    is_silent = job.reason is JobReason.UNREACHABLE and not job.reachable
+    if is_silent:
+        silent = job.coverage.get("unscanned") or job.coverage.get("addresses") or sorted(host.addresses)
+        coverage = port_coverage({"ports": f"1-{MAX_PORT}", **job.coverage, "addresses": silent})
+    else:
+        coverage = port_coverage(job.coverage) if can_prove_absence(job) else None
+    if coverage is None or not all(map(host.accepts, (*coverage.addresses, *coverage.unscanned))):
+        return []
+    reached, silent = ((), coverage.addresses) if is_silent else (coverage.addresses, coverage.unscanned)
+    is_filtered = job.reason in (None, JobReason.WITHHELD)
+    unsure = () if is_filtered else coverage.inconclusive
+    untried = coverage.inconclusive if job.coverage.get("timed_out") else ()
+    ranges = map(_multirange, (coverage.ports, untried, unsure))
+    return [PortScan(*source, coverage.protocol, array_literal(reached), array_literal(silent), *ranges)]
 
 
 def _multirange(ranges: Ranges) -> str:

@@ -38,12 +38,13 @@ from runlane.db.tables import (
     vulnerabilities,
 )
 from runlane.db.tables.inventory import OPEN_RISK
+from runlane.inventory.lifecycle import OPEN_STATUSES, FindingStatus
 from runlane.inventory.locations import MAX_LISTED, affected_sql
 from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve_list_scope
 from runlane.inventory.sources import marks
 from runlane.inventory.sources.marks import HostMark
 from runlane.inventory.targets.selection import hosts_in, in_ranges
-from runlane.inventory.triage import ASSIGNEE, OPEN_STATUSES, UNCOUNTED_VERDICT, FindingStatus, is_overdue
+from runlane.inventory.triage import ASSIGNEE, UNCOUNTED_VERDICT, is_overdue
 from runlane.scanning.tools.records import RecordSeverity
 
 
@@ -269,6 +270,7 @@ class Finding(_HostEntry):
     host_count: int
     addresses: list[str] = described("The addresses on which they are affected, up to 100.")
     address_count: int
+    ports: list[int] = described("The affected ports. A site can be served on several.")
     url: str | None
     port: int | None
     protocol: str | None
@@ -289,11 +291,11 @@ class Finding(_HostEntry):
     tags: list[str]
     status: FindingStatus
     triage: TriageDecision | None = described("The manual triage decision. Null if a run set the status.")
-    status_reason: str | None = described("Why the latest run neither saw it nor proved a fix.")
+    status_reason: str | None = described("Why it has ended, or why it has not although a run missed it.")
     rechecked_at: datetime | None = described("When a run last looked for it without finding it.")
-    unreachable_at: datetime | None
-    resolved_at: datetime | None
-    closed_at: datetime | None
+    fix_reported_at: datetime | None = described("Set while a reported fix waits for a retest or scan.")
+    reopened_at: datetime | None = described("When the weakness last returned, which restarts its age.")
+    ended_at: datetime | None = described("When it was resolved or closed.")
     assignee: str | None
     due_on: date | None
     is_overdue: bool
@@ -310,6 +312,10 @@ class Finding(_HostEntry):
     @property
     def is_counted(self) -> bool:
         return self.verdict != UNCOUNTED_VERDICT
+
+    @property
+    def opened_at(self) -> datetime:
+        return self.reopened_at or self.first_seen
 
 
 @read_model
@@ -483,7 +489,7 @@ def select_findings(
 def facet_conditions(
     table: FromClause, workspace_id: UUID, filters: InventoryFilter
 ) -> dict[str, query.Condition]:
-    """Build the conditions, by filter name, that apply to both `vulnerabilities` and `finding_counts`."""
+    """Build the conditions, by filter name, whose values `finding_groups` counts."""
     conditions: dict[str, query.Condition] = {}
     if filters.severity:
         ranks = [rank for rank, name in enumerate(RecordSeverity, 1) if name in filters.severity]
@@ -760,7 +766,7 @@ def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Co
     if table is not vulnerabilities:
         return table.c.id.in_(seen)
     # A run sees an exposure by seeing its service.
-    is_current = table.c.verdict.is_(None) | table.c.resolved_at.is_(None) & table.c.closed_at.is_(None)
+    is_current = table.c.verdict.is_(None) | table.c.ended_at.is_(None)
     places = finding_locations.c
     return and_(is_current, table.c.id.in_(select(places.finding_id).where(places.observed_id.in_(seen))))
 
@@ -774,7 +780,9 @@ def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[que
     direct: list[query.Condition] = []
     matches: list[query.Condition] = []
     if filters.port and table is vulnerabilities:  # A finding's port need not be a known service.
-        direct.append(table.c.port.in_(filters.port))
+        place = finding_locations.c
+        has_port = select(place.id).where(place.finding_id == table.c.id, place.port.in_(filters.port))
+        direct.append(table.c.port.in_(filters.port) | has_port.exists())
     elif filters.port:
         matches.append(services.port.in_(filters.port))
     if filters.product is not None:

@@ -2,7 +2,8 @@
 """The rules that decide which finding a reported weakness belongs to.
 
 A weakness of a service is one finding for all hosts on its address, and follows a name to a new address. A
-weakness of a site is one finding for all addresses of its name, and for the hosts that reach the same site.
+weakness of a site is one finding for all addresses of its name, and for the hosts and ports that reach the
+same site. A dismissed finding is never combined with that of another server.
 
 Source: `docs/adr/0040-share-findings-between-names-and-addresses.md`.
 """
@@ -12,7 +13,9 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import chain
 from typing import Final, TypeAlias
+from urllib.parse import urlsplit
 from uuid import UUID
 
 from runlane.core.addresses import parse_address
@@ -20,16 +23,23 @@ from runlane.core.hosts import normalize_host
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.inventory import events
-from runlane.inventory.locations import choose_hosts, get_run_starts, has_left_sql
+from runlane.inventory.lifecycle import CauseKind, Duplicate
+from runlane.inventory.locations import (
+    choose_hosts,
+    drop_locations,
+    finding_sql,
+    get_run_starts,
+    has_left_sql,
+)
 from runlane.inventory.observations import CheckCoverage, MergeJob, MergeTracker, check_coverage, columns
 from runlane.inventory.subjects import PinnedAsset, fetch_sharing_assets
-from runlane.inventory.triage import MANUAL_VALUES
+from runlane.inventory.transitions import apply_causes
+from runlane.inventory.triage import IS_DISMISSED, MANUAL_VALUES
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.products import may_receive_name
 from runlane.scanning.tools.records import FindingRecord, digest
 
-_AUTHORITY: Final = re.compile(r"(?<=://)[^/\s]+")
+_ORIGIN: Final = re.compile(r"https?://[^/\s]*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +80,7 @@ class Sighting:
     record: FindingRecord
     address: str | None = field(init=False)
     site: bytes = field(init=False)
-    """Equal for hosts that show the same site on an address. Empty if the weakness depends on no name."""
+    """Equal for hosts and ports that show this weakness of one site. Empty if it depends on no name."""
     fingerprint: bytes = field(init=False)
     moved_ids: Sequence[UUID] = field(init=False, default=())
     """Other hosts that now have the address, and had this weakness on another."""
@@ -92,6 +102,14 @@ _ServiceKey: TypeAlias = tuple[UUID, UUID | None, str | None, bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
+class _Resident:
+    """The finding that a server already has."""
+
+    fingerprint: bytes
+    is_dismissed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class _Location:
     asset_id: UUID
     key: bytes
@@ -102,6 +120,10 @@ class _Location:
     has_left: bool = False
     is_held: bool = False
     """Whether the address has left this host, but another host still has the weakness there."""
+    is_held_by_name: bool = False
+    """Whether that host is a name, so that the server has not moved with this one."""
+    is_dismissed: bool = False
+    id: UUID | None = None
 
 
 _SPECS: Final = """
@@ -155,7 +177,7 @@ async def describe_jobs(
 
 def _identify_site(check: CheckJob, record: FindingRecord) -> bytes:
     """Hash what shows that two hosts reach the same site. Without such evidence, hash the host itself."""
-    own, service = digest(str(check.asset_id)), check.services.get(record.port or 0)
+    own, service = digest(str(check.asset_id), record.key.hex()), check.services.get(record.port or 0)
     if record.port is None:
         return own
     if record.url is None:
@@ -167,26 +189,33 @@ def _identify_site(check: CheckJob, record: FindingRecord) -> bytes:
             )
         if not depends_on_name:
             return b""
-        return digest(record.evidence) if record.evidence else own
+        return digest(record.evidence, record.key.hex()) if record.evidence else own
     if not (front := check.coverage and check.coverage.witness.get("/")):
         if service is None or service.status is None:
             return own
         front = f"{service.status} {service.title}"
     evidence = (record.evidence or "").replace(check.host, "")
-    return digest(_AUTHORITY.sub("", f"{front} {evidence}"), record.etag or "")
+    # Many applications have no front page, so two ports need a title or an ETag in common.
+    port = "" if record.etag or (service and service.title) else record.port
+    weakness = (record.check, urlsplit(record.url).path, record.discriminator or "", port)
+    return digest(_ORIGIN.sub("", f"{front} {evidence}"), record.etag or "", *weakness)
 
 
 _OF_HOSTS: Final = f"""
-SELECT l.asset_id, l.key, host(l.address) AS address, l.site, l.last_seen, found.has_left,
-  (SELECT fingerprint FROM vulnerabilities WHERE id = l.finding_id), found.has_left AND EXISTS (
-    SELECT FROM finding_locations o, {lookup_sql("assets", "id = o.asset_id")} h
-    WHERE o.finding_id = l.finding_id AND o.status = 'open' AND NOT {has_left_sql("o.address", "h")}
-      AND NOT EXISTS (SELECT FROM asset_services WHERE id = o.service_id AND missed > 0)
-    {AS_LOOKUP}) AS is_held
+SELECT l.id, l.asset_id, l.key, host(l.address) AS address, l.site, l.last_seen, found.has_left,
+  v.fingerprint, v.{IS_DISMISSED} AS is_dismissed, held.*
 FROM unnest($1::uuid[], $2::uuid[], $3::bytea[]) AS k (workspace_id, asset_id, key),
   {lookup_sql("finding_locations", "(workspace_id, asset_id, key) = (k.workspace_id, k.asset_id, k.key)")} l,
+  {finding_sql("l")} v,
   LATERAL (SELECT {has_left_sql("l.address", "a")} AS has_left
-           FROM assets a WHERE id = l.asset_id {AS_LOOKUP}) found
+           FROM assets a WHERE id = l.asset_id {AS_LOOKUP}) found,
+  LATERAL (
+    SELECT count(*) > 0 AS is_held,
+      bool_or(o.address = l.address AND NOT pg_input_is_valid(h.value, 'inet')) IS TRUE AS is_held_by_name
+    FROM {lookup_sql("finding_locations", "finding_id = l.finding_id AND found.has_left")} o,
+      {lookup_sql("assets", "id = o.asset_id")} h
+    WHERE o.status = 'open' AND NOT {has_left_sql("o.address", "h")}
+      AND NOT EXISTS (SELECT FROM asset_services WHERE id = o.service_id AND missed > 0)) held
 ORDER BY l.last_seen DESC, l.address
 """
 
@@ -194,8 +223,9 @@ _NAMES: Final = """FROM finding_locations o WHERE finding_id = l.finding_id
   AND (SELECT NOT pg_input_is_valid(value, 'inet') FROM assets WHERE id = o.asset_id)"""
 
 # A finding has departed from an address if it has names, and all of them now point elsewhere.
+# A site identifies its weakness without the key, which has the port.
 _OF_SERVICES: Final = f"""
-SELECT k.number, (SELECT fingerprint FROM vulnerabilities WHERE id = l.finding_id),
+SELECT k.number, v.fingerprint, v.{IS_DISMISSED},
   EXISTS (SELECT {_NAMES} {AS_LOOKUP}) AND NOT EXISTS (
     SELECT {_NAMES}
       AND EXISTS (SELECT FROM asset_addresses WHERE asset_id = o.asset_id AND address = l.address)
@@ -203,10 +233,12 @@ SELECT k.number, (SELECT fingerprint FROM vulnerabilities WHERE id = l.finding_i
 FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::bytea[], $5::bytea[])
     WITH ORDINALITY AS k (workspace_id, network_id, address, site, key, number),
   LATERAL (SELECT * FROM finding_locations l
-           WHERE (workspace_id, address, site, key) = (k.workspace_id, k.address::inet, k.site, k.key)
+           WHERE (workspace_id, address, site) = (k.workspace_id, k.address::inet, k.site)
+             AND (key = k.key OR site <> '')
              AND (SELECT network_id IS NOT DISTINCT FROM k.network_id AND deleted_at IS NULL FROM assets
                   WHERE id = l.asset_id)
-           ORDER BY last_seen DESC LIMIT 1) l
+           ORDER BY key <> k.key, last_seen DESC LIMIT 1) l,
+  {finding_sql("l")} v
 """
 
 # A site that was deployed anew has another ETag, so its front page is enough here. A name that keeps its
@@ -251,16 +283,17 @@ RETURNING finding_id
 """
 
 
-async def _find_at_addresses(conn: Connection, sightings: Sequence[Sighting]) -> dict[_ServiceKey, bytes]:
-    """Return the fingerprints of the findings at the sightings' addresses, and set `Sighting.moved_ids`.
+async def _find_at_addresses(conn: Connection, sightings: Sequence[Sighting]) -> dict[_ServiceKey, _Resident]:
+    """Return the findings at the sightings' addresses, and set `Sighting.moved_ids`.
 
-    A finding whose names have left gives way to that of a name which has taken over the address.
+    Suppose that `a` has moved away from an address, and `b` has taken it over. Then the address joins the
+    finding of `b`, and leaves that of `a`.
     """
     fronts = {s.service_key: s.check.coverage and s.check.coverage.witness.get("/") for s in sightings}
     services = list(fronts)
     rows = await conn.fetch(_OF_SERVICES, *columns(services))
-    found = {services[number - 1]: fingerprint for number, fingerprint, _ in rows}
-    settled = {services[number - 1] for number, _, has_departed in rows if not has_departed}
+    found = {services[row[0] - 1]: _Resident(*row[1:3]) for row in rows}
+    settled = {services[row[0] - 1] for row in rows if not row["has_departed"]}
     if not (vacant := [key for key in services if key not in settled]):
         return found
     default_sites = {each.service_key for each in sightings if each.site and parse_address(each.check.host)}
@@ -268,7 +301,7 @@ async def _find_at_addresses(conn: Connection, sightings: Sequence[Sighting]) ->
     rows = await conn.fetch(_MOVED_HOSTS, *columns(wanted))
     moved = {vacant[number - 1]: asset_ids for number, asset_ids in rows}
     for key in moved.keys() & found.keys():
-        dropped = await query.fetch_values(conn, _DROP_DEPARTED, key[0], *key[2:], found.pop(key))
+        dropped = await query.fetch_values(conn, _DROP_DEPARTED, key[0], *key[2:], found.pop(key).fingerprint)
         await choose_hosts(conn, dropped)
     for each in sightings:
         own = set(each.asset_ids)
@@ -289,7 +322,11 @@ async def assign_findings(conn: Connection, sightings: Sequence[Sighting], track
     by_host: dict[tuple[UUID, bytes], list[_Location]] = defaultdict(list)
     for location in await query.fetch_all(conn, _OF_HOSTS, _Location, *columns(list(hosts))):
         by_host[location.asset_id, location.key].append(location)
-    stored = {*by_service.values(), *(each.fingerprint for known in by_host.values() for each in known)}
+    found: list[_Resident | _Location] = [*by_service.values(), *chain.from_iterable(by_host.values())]
+    stored = {each.fingerprint for each in found}
+    dismissed = {each.fingerprint for each in found if each.is_dismissed}
+    by_site: dict[tuple[object, ...], _Resident] = {}
+    released: set[UUID] = set()
     successors: dict[bytes, bytes] = {}
 
     def follow(fingerprint: bytes) -> bytes:
@@ -300,7 +337,8 @@ async def assign_findings(conn: Connection, sightings: Sequence[Sighting], track
         known = [by_host[asset_id, key] for asset_id in each.asset_ids]
         if each.address is None and known[0]:
             each.address = known[0][0].address
-        linked = set(map(follow, _link(each, known, by_service.get(each.service_key))))
+        resident = by_service.get(each.service_key) or by_site.get(each.service_key[:-1])
+        linked = set(map(follow, _link(each, known, resident)))
         if not linked and not any(known) and each.address:
             related = [old for other in each.moved_ids for old in by_host[other, key]] or [
                 old
@@ -308,29 +346,41 @@ async def assign_findings(conn: Connection, sightings: Sequence[Sighting], track
                 for old in by_host[other, key]
                 if old.site == each.site
             ]
-            linked = {follow(old.fingerprint) for old in related[:1]}
+            linked = {
+                follow(old.fingerprint) for old in [old for old in related if _may_follow(old, None)][:1]
+            }
         if len(existing := linked & stored) > 1:
             each.fingerprint = await _combine(conn, job, existing, tracker)
         else:
-            place = (each.check.network_id, each.check.asset_id, key.hex(), "" if each.site else each.address)
+            address = "" if each.site and not any(known) else each.address
+            place = (each.check.network_id, each.check.asset_id, key.hex(), address)
             each.fingerprint = min(existing or linked, default=follow(digest(*map(str, place))))
         successors |= dict.fromkeys(linked - {each.fingerprint}, each.fingerprint)
         for asset_id, locations in zip(each.asset_ids, known, strict=True):
             if all(location.address != each.address for location in locations):
                 seen = (each.address, each.site, job.observed_at)
                 locations.append(_Location(asset_id, key, each.fingerprint, *seen))
+            released |= {
+                old.id
+                for old in locations
+                if old.id and old.is_held and follow(old.fingerprint) != each.fingerprint
+            }
         if each.address is not None:
-            by_service[each.service_key] = each.fingerprint
+            by_service[each.service_key] = _Resident(each.fingerprint, each.fingerprint in dismissed)
+            if each.site:
+                by_site[each.service_key[:-1]] = by_service[each.service_key]
+    await drop_locations(conn, released)
     for each in sightings:
         each.fingerprint = follow(each.fingerprint)
 
 
-def _link(sighting: Sighting, by_host: Sequence[list[_Location]], of_service: bytes | None) -> list[bytes]:
+def _link(sighting: Sighting, by_host: Sequence[list[_Location]], resident: _Resident | None) -> list[bytes]:
     """Return the fingerprints of the findings that are about the same weakness as a sighting."""
-    known = [each for locations in by_host for each in locations]
-    if here := [each.fingerprint for each in known if each.address == sighting.address]:
+    if here := [e.fingerprint for locations in by_host for e in locations if e.address == sighting.address]:
         return here
-    linked = [of_service] if of_service else []
+    by_host = [[each for each in locations if _may_follow(each, resident)] for locations in by_host]
+    known = [each for locations in by_host for each in locations]
+    linked = [resident.fingerprint] if resident else []
     if sighting.site:
         return linked + [each.fingerprint for each in known]
     # The service takes over one finding from the former addresses of each of its names.
@@ -341,37 +391,41 @@ def _link(sighting: Sighting, by_host: Sequence[list[_Location]], of_service: by
     }
     for locations in by_host:
         free = (
-            each for each in locations if each.fingerprint not in taken and not (of_service and each.is_held)
+            each for each in locations if each.fingerprint not in taken and not (resident and each.is_held)
         )
         linked += [each.fingerprint for each in free][:1]
     return linked
 
 
-# The finding that stays is the one that people have worked on.
-_RANK: Final = f"""
-SELECT * FROM (SELECT * FROM vulnerabilities WHERE workspace_id = $1 AND fingerprint = ANY ($2)
-               ORDER BY fingerprint FOR NO KEY UPDATE) v
-ORDER BY status IN ('resolved', 'closed'), {MANUAL_VALUES} = 0,
-  status IN ('accepted', 'false_positive'), id
-"""
+def _may_follow(former: _Location, resident: _Resident | None) -> bool:
+    """Return whether the finding at a host's other address may continue on a server.
 
-_CLOSE_DUPLICATES: Final = """
-WITH moved AS (UPDATE finding_locations SET finding_id = $1, observed_id = $1 WHERE finding_id = ANY ($2))
-UPDATE vulnerabilities
-SET status = 'closed', closed_at = $3, unreachable_at = NULL, accepted_until = NULL, triage = NULL,
-  status_reason = 'It is the same weakness as finding ' || $1::uuid || '.'
-WHERE id = ANY ($2) AND status NOT IN ('resolved', 'closed')
-RETURNING workspace_id, id, asset_id, check_id, effective_severity AS severity, closed_at AS at,
-  old.status AS before
+    If it does, and nobody has judged that server, `lifecycle` reopens a dismissed finding.
+    """
+    if resident:
+        return not (former.is_held_by_name or former.is_dismissed or resident.is_dismissed)
+    return not (former.is_held_by_name and former.is_dismissed)
+
+
+# An open finding stays rather than a dismissed one, and then the one that people have worked on.
+_COMBINE: Final = f"""
+WITH ranked AS MATERIALIZED (
+  SELECT id, fingerprint, first_value(id) OVER (
+    ORDER BY ended_at IS NOT NULL, {IS_DISMISSED}, {MANUAL_VALUES} = 0, id) AS kept_id
+  FROM (SELECT * FROM vulnerabilities WHERE workspace_id = $1 AND fingerprint = ANY ($2)
+        ORDER BY fingerprint FOR NO KEY UPDATE) v
+), moved AS (
+  UPDATE finding_locations SET (finding_id, observed_id) = (SELECT kept_id, kept_id FROM ranked LIMIT 1)
+  WHERE finding_id = ANY (ARRAY(SELECT id FROM ranked WHERE id <> kept_id))
+)
+SELECT id, fingerprint FROM ranked ORDER BY id <> kept_id
 """
 
 
 async def _combine(conn: Connection, job: MergeJob, fingerprints: set[bytes], tracker: MergeTracker) -> bytes:
     """Give one of these findings the locations of the others, close them, and return its fingerprint."""
-    kept, *others = await conn.fetch(_RANK, job.workspace_id, fingerprints)
-    for row in await conn.fetch(
-        _CLOSE_DUPLICATES, kept["id"], [each["id"] for each in others], job.observed_at
-    ):
-        change = query.to_row(row, events.FindingChange)
-        tracker.events.append(events.vulnerability_changed(change, job.run_id, row["before"], "closed"))
+    kept, *others = await conn.fetch(_COMBINE, job.workspace_id, fingerprints)
+    reason = f"It is the same weakness as finding {kept['id']}."
+    causes = [Duplicate(e["id"], CauseKind.MOVE, job.observed_at, reason, run_id=job.run_id) for e in others]
+    await apply_causes(conn, causes, tracker.add_events)
     return bytes(kept["fingerprint"])

@@ -10,9 +10,9 @@ from runlane.core.errors import Invalid
 from runlane.core.validation import StrictModel, field_errors
 from runlane.db.pagination import PageRequest
 from runlane.inventory import queries
+from runlane.inventory.lifecycle import OPEN_STATUSES, FindingStatus
 from runlane.inventory.queries import InventoryFilter
 from runlane.inventory.scopes import ListScope
-from runlane.inventory.triage import OPEN_STATUSES, FindingStatus
 from runlane.scanning.tools.records import RecordSeverity
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane_sdk.client import READ_INVENTORY

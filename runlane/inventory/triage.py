@@ -1,14 +1,13 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Manual triage of findings: their status, assignee, due date, severity, comments and timeline.
 
-Later scans change only the status, and not that of an accepted or false positive finding.
+Later scans change only the status. `lifecycle` decides about that, also for a person's choice.
 """
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import date, datetime, timedelta
-from enum import StrEnum
+from datetime import date, datetime
 from typing import Any, Final, Literal, TypedDict
 from uuid import UUID
 
@@ -20,10 +19,8 @@ from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads.inventory import (
     VulnerabilitiesUpdated,
     VulnerabilityAssignment,
-    VulnerabilityChanged,
     VulnerabilityDetected,
     VulnerabilityMention,
-    VulnerabilityStatusUpdated,
     VulnerabilityUpdated,
 )
 from runlane.bridge.events.policy import CAUSE_BULK
@@ -38,7 +35,19 @@ from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, members, vulnerabilities
 from runlane.db.tables.inventory import OPEN_RISK
-from runlane.inventory.locations import discard_evidence, finding_sql
+from runlane.inventory.lifecycle import (
+    DISMISSED_STATUSES,
+    OPEN_STATUSES,
+    Cause,
+    CauseKind,
+    DayPassed,
+    FindingStatus,
+    FixReported,
+    NotSeen,
+    Triaged,
+)
+from runlane.inventory.locations import finding_sql
+from runlane.inventory.transitions import Remarks, apply_causes
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_FINDINGS: Final = 1_000
@@ -48,38 +57,22 @@ MAX_MENTIONS: Final = 10
 """Maximum number of members that one comment can mention."""
 
 _MENTION: Final = re.compile(r"(?<![\w.@/])@(\w(?:[\w.'+@-]*\w)?)")
+_DECIDED: Final = ("status", "fix_reported")
+"""The changes that the life cycle stores. `_compare` gives a new `accepted_until` the status too."""
 _SET_BY: Final = {"assignee": "assigned_by", "due_on": "dated_by"}
 
 
-class FindingStatus(StrEnum):
-    """The triage status of a finding."""
-
-    OPEN = "open"
-    CONFIRMED = "confirmed"
-    """Open and verified by a user."""
-    UNREACHABLE = "unreachable"
-    """Its service has gone, which proves no fix. Only scans set this status."""
-    RESOLVED = "resolved"
-    CLOSED = "closed"
-    """No longer tracked, without a verified fix."""
-    ACCEPTED = "accepted"
-    FALSE_POSITIVE = "false_positive"
-
-
 ManualStatus = Literal[
-    FindingStatus.OPEN, FindingStatus.CONFIRMED, FindingStatus.RESOLVED, FindingStatus.CLOSED,
-    FindingStatus.ACCEPTED, FindingStatus.FALSE_POSITIVE,
+    FindingStatus.OPEN, FindingStatus.CONFIRMED, FindingStatus.RESOLVED, FindingStatus.ACCEPTED,
+    FindingStatus.FALSE_POSITIVE,
 ]  # fmt: skip
-
-
-OPEN_STATUSES: Final = (FindingStatus.OPEN, FindingStatus.CONFIRMED)
-UNSETTLED_STATUSES: Final = (*OPEN_STATUSES, FindingStatus.UNREACHABLE)
-"""The statuses that a scan may resolve. They also alert when the severity rises, because an unreachable
-finding opens again without an alert."""
+"""What a person can choose. `resolved` only reports a fix, and a retest decides."""
 
 IS_OPEN: Final = f"status IN {tuple(map(str, OPEN_STATUSES))}"
-IS_UNSETTLED: Final = f"status IN {tuple(map(str, UNSETTLED_STATUSES))}"
+IS_DISMISSED: Final = f"status IN {tuple(map(str, DISMISSED_STATUSES))}"
 """SQL conditions on a finding. Prefix them with the table alias."""
+
+UNCHECKABLE: Final = "A person reported the fix, and no scan can check it."
 
 UNCOUNTED_VERDICT: Final = "possible"
 """The one rule for totals: they count each open finding once, except the exposures with this verdict.
@@ -103,7 +96,7 @@ ASSIGNEE: Final = (
     .scalar_subquery()
 )
 _LAST_OPEN_SEVERITY: Final = case(
-    (vulnerabilities.c.status.in_(UNSETTLED_STATUSES), vulnerabilities.c.effective_severity),
+    (vulnerabilities.c.status.in_(OPEN_STATUSES), vulnerabilities.c.effective_severity),
     else_=func.coalesce(vulnerabilities.c.last_open_severity, vulnerabilities.c.effective_severity),
 )
 """A closed finding does not alert when its severity rises, so it has to when a user reopens it."""
@@ -123,6 +116,7 @@ class FindingChanges(TypedDict, total=False):
 
 _WORDING: Final = {
     "status": ("Marked as {}.", ""),
+    "fix_reported": ("Reported as fixed.", ""),
     "accepted_until": ("Accepted until {}.", "Expiry removed."),
     "assignee": ("Assigned to {}.", "Unassigned."),
     "due_on": ("Due on {}.", "Due date removed."),
@@ -138,6 +132,7 @@ class ActivityRow:
     actor: str | None
     changes: dict[str, str | None]
     comment: str | None
+    cause: str | None
     created_at: datetime
 
     @property
@@ -180,8 +175,8 @@ WHERE l.finding_id = {finding}.id AND runlane_location_applies(l.status, {findin
 
 
 _RECORD_ACTIVITY: Final = """
-INSERT INTO finding_activity (workspace_id, actor, comment, finding_id, changes)
-SELECT $1, $2, $3, key::uuid, value FROM jsonb_each($4)
+INSERT INTO finding_activity (workspace_id, actor, comment, finding_id, changes, cause)
+SELECT $1, $2, $3, key::uuid, value, 'person' FROM jsonb_each($4)
 """
 
 _COUNT_HIDDEN: Final = f"""
@@ -200,6 +195,8 @@ async def update_findings(
     comment: str | None = None,
 ) -> int:
     """Change or comment on findings, and return how many got a timeline entry. Idempotent without a comment.
+
+    The status `resolved` reports a fix. Call `rescans.retest_reported` afterwards to start its retest.
 
     Raises:
         NotFound: `finding.not_found`.
@@ -230,8 +227,13 @@ async def _apply_changes(
     if assignee := changes.get("assignee"):
         await _require_visible(conn, workspace_id, ids, assignee)
     now: datetime = await query.fetch_value(conn, select(query.clock_timestamp()))
-    wanted = {"accepted_until": None, **changes} if "status" in changes else dict(changes)
-    values = await _to_columns(conn, workspace_id, wanted, audit, now)
+    wanted: dict[str, Any] = dict(changes)
+    if changes.get("status") == FindingStatus.RESOLVED:
+        del wanted["status"]
+        wanted["fix_reported"] = "true"
+    elif "status" in changes:
+        wanted.setdefault("accepted_until", None)
+    values = await _to_columns(conn, workspace_id, changes)
     # A user who chooses the value that a project gave also takes it over.
     for column in (column for name, column in _SET_BY.items() if name in changes):
         statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, ids))
@@ -242,29 +244,39 @@ async def _apply_changes(
     if changed := [key for key, difference in differences.items() if difference]:
         statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, changed))
         await query.execute(conn, statement.values(values | {"last_open_severity": _LAST_OPEN_SEVERITY}))
-        if "status" in changes:
-            await discard_evidence(conn, changed)
     entries = [(row, differences[row["id"]]) for row in rows if comment or differences[row["id"]]]
     # Only exposures that alerted report their end.
     if raised := [row["id"] for row, difference in entries if row["upgrade"] and _is_raised(row, difference)]:
         statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, raised))
         await query.execute(conn, statement.values(is_alerted=True))
     text = "\n".join(filter(None, (reason, comment))) or None
-    await conn.execute(
-        _RECORD_ACTIVITY, workspace_id, audit.name, text, {str(row["id"]): each for row, each in entries}
-    )
+    decided = [row for row, difference in entries if difference.keys() & _DECIDED]
+    attributes = {"actor": audit.actor, "cause": CAUSE_BULK if len(ids) > 1 else None}
+    causes = [cause for row in decided for cause in _list_causes(row, wanted, audit, now)]
+    await apply_causes(conn, causes, remarks=Remarks(text, differences, attributes))
+    others = {str(row["id"]): each for row, each in entries if not each.keys() & _DECIDED}
+    await conn.execute(_RECORD_ACTIVITY, workspace_id, audit.name, text, others)
     context = _Update(audit, comment, now, values.get("assignee_id"), mentioned, is_bulk=len(ids) > 1)
     events = _build_events(workspace_id, entries, context)
     await outbox.insert(conn, await run_in_thread(workspace_id, lambda: list(events)))
-    if changed and changes.keys() - {"status"}:  # Status events are audited themselves.
+    audited = wanted if "fix_reported" in wanted else changes
+    if changed and audited.keys() - {"status"}:  # Status events are audited themselves.
         subject = (
             names.workspace_subject(workspace_id) if changed[1:] else names.vulnerability_subject(changed[0])
         )
-        summary = f"{' '.join(_describe(changes))} Findings: {len(changed)}."
+        summary = f"{' '.join(_describe(audited))} Findings: {len(changed)}."
         await record_audit(
             conn, audit, AuditEntry(AuditAction.FINDING_UPDATE, workspace_id, subject, None, value=summary)
         )
     return len(entries)
+
+
+def _list_causes(row: Record, wanted: Mapping[str, Any], audit: AuditContext, now: datetime) -> list[Cause]:
+    cause = (row["id"], CauseKind.PERSON, now)
+    if "status" in wanted:
+        return [Triaged(*cause, wanted["status"], audit.name, audit.clean_reason, wanted["accepted_until"])]
+    is_manual = row["tool_id"] == names.MANUAL_TOOL
+    return [FixReported(*cause, audit.name), *([NotSeen(*cause, UNCHECKABLE)] if is_manual else [])]
 
 
 def _require_all(found: int, ids: Collection[UUID]) -> None:
@@ -308,90 +320,11 @@ async def find_expired(conn: Connection, after: UUID, limit: int) -> list[UUID]:
 async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[UUID]:
     """End the acceptances that `find_expired` found, and return their IDs. Idempotent.
 
-    A finding reopens, unless its service has gone or it is an exposure that is known to be fixed.
+    A finding reopens, unless scans no longer see it.
     """
     locked = await _lock(conn, _IS_EXPIRED, query.any_of(vulnerabilities.c.id, finding_ids))
-    return await _change_status(conn, _EXPIRE, locked)
-
-
-_IS_LONG_UNREACHABLE: Final = (
-    vulnerabilities.c.unreachable_at + timedelta(days=30) < func.statement_timestamp()
-)
-
-
-async def find_long_unreachable(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Return one page of the findings that have been unreachable for 30 days, across all workspaces."""
-    key = vulnerabilities.c.id
-    statement = select(key).where(_IS_LONG_UNREACHABLE, key > after)
-    return await query.fetch_values(conn, statement.order_by(key).limit(limit))
-
-
-async def close_unreachable(conn: Connection, finding_ids: Sequence[UUID]) -> list[UUID]:
-    """Close the findings that `find_long_unreachable` found, and return their IDs. Idempotent."""
-    locked = await _lock(conn, _IS_LONG_UNREACHABLE, query.any_of(vulnerabilities.c.id, finding_ids))
-    return await _change_status(conn, _CLOSE, locked)
-
-
-async def _change_status(conn: Connection, statement: str, locked: Sequence[Record]) -> list[UUID]:
-    rows = await query.fetch_records(conn, statement, ids=[row["id"] for row in locked])
-    await discard_evidence(conn, [row["id"] for row in rows if row["status"] == FindingStatus.OPEN])
-    leaves = EVENT_CATALOG.vulnerability
-    by_status = {
-        "open": leaves.reopened,
-        "unreachable": leaves.unreachable,
-        "resolved": leaves.resolved,
-        "closed": leaves.closed,
-    }
-    events = [
-        envelope(
-            by_status[row["status"]],
-            VulnerabilityChanged(**_identify(row)),
-            workspace_id=row["workspace_id"],
-            subject=names.vulnerability_subject(row["id"]),
-            ordinal=row["at"].isoformat(),
-        )
-        for row in rows
-        if row["is_announced"]
-    ]
-    silent = {row["id"]: row for row in rows if row["is_announced"] and row["status"] == "unreachable"}
-    for before in locked:
-        if (row := silent.get(before["id"])) and _is_raised(before, {"status": row["status"]}):
-            subject, ordinal = names.vulnerability_subject(row["id"]), row["at"].isoformat()
-            about = {"workspace_id": row["workspace_id"], "subject": subject, "ordinal": ordinal}
-            events.append(envelope(leaves.detected, _describe_rise(before, row), **about))
-    await outbox.insert(conn, events)
-    return [row["id"] for row in rows]
-
-
-# Of the exposures that one upgrade closes, only those that have alerted cause an event.
-_CHANGED: Final = """
-WHERE v.id = ANY($ids::uuid[])
-RETURNING workspace_id, id, asset_id, check_id, severity, severity_override, status,
-          statement_timestamp() AS at,
-          verdict IS NULL OR verdict <> 'possible' AND is_alerted AS is_announced
-"""
-
-_EXPIRE: Final = f"""
-UPDATE vulnerabilities v
-SET accepted_until = NULL, triage = NULL, (status, resolved_at, unreachable_at, status_reason) = (
-  SELECT next, CASE next WHEN 'resolved' THEN statement_timestamp() END,
-    CASE next WHEN 'unreachable' THEN statement_timestamp() END,
-    CASE next WHEN 'unreachable' THEN 'The service has gone.' END
-  FROM (
-    SELECT CASE WHEN v.verdict = 'fixed' THEN 'resolved'
-                WHEN v.tool_id = '{names.MANUAL_TOOL}' THEN 'open'
-                WHEN bool_and(l.status = 'unreachable'
-                              OR v.last_seen < GREATEST(a.gone_at, s.closed_at) IS TRUE)
-                THEN 'unreachable' ELSE 'open' END AS next
-    FROM finding_locations l JOIN assets a ON a.id = l.asset_id
-    LEFT JOIN asset_services s ON s.id = l.service_id
-    WHERE l.finding_id = v.id AND l.status <> 'resolved') g)
-{_CHANGED}"""
-
-_CLOSE: Final = f"""
-UPDATE vulnerabilities v
-SET status = 'closed', closed_at = statement_timestamp(), unreachable_at = NULL, triage = NULL
-{_CHANGED}"""
+    now = await query.fetch_value(conn, select(query.clock_timestamp()))
+    return list(await apply_causes(conn, [DayPassed(row["id"], CauseKind.TIME, now) for row in locked]))
 
 
 async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
@@ -400,6 +333,7 @@ async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
     statement = (
         select(v.id, v.asset_id, v.check_id, v.severity, v.triage, ASSIGNEE.label("assignee"))
         .add_columns(v.status, v.accepted_until, v.assignee_id, v.due_on, v.severity_override)
+        .add_columns(v.tool_id, func.coalesce(v.fix_reported_at, v.ended_at).label("fix_reported"))
         .add_columns(v.url, v.upgrade, _LAST_OPEN_SEVERITY.label("previous_severity"))
         .where(*conditions)
         .order_by(v.workspace_id, v.fingerprint)
@@ -407,10 +341,8 @@ async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
     return await query.fetch_records(conn, statement.with_for_update(key_share=True))
 
 
-async def _to_columns(
-    conn: Connection, workspace_id: UUID, changes: Mapping[str, object], audit: AuditContext, now: datetime
-) -> dict[str, object]:
-    values = dict(changes)
+async def _to_columns(conn: Connection, workspace_id: UUID, changes: FindingChanges) -> dict[str, object]:
+    values = {name: value for name, value in changes.items() if name not in ("status", "accepted_until")}
     if "assignee" in values:
         name = values.pop("assignee")
         member = select(members.c.id).filter_by(workspace_id=workspace_id, subject=name, removed_at=None)
@@ -418,13 +350,6 @@ async def _to_columns(
         if name and not values["assignee_id"]:
             detail = f"{name!r} is not a member of this workspace. See `runlane admin member list`."
             raise Invalid(detail, code="finding.assignee", fields={"assignee": detail})
-    if "status" in values:
-        for status in (FindingStatus.UNREACHABLE, FindingStatus.RESOLVED, FindingStatus.CLOSED):
-            since = func.coalesce(vulnerabilities.c[f"{status}_at"], now)
-            values[f"{status}_at"] = since if values["status"] == status else None
-        values["status_reason"] = None
-        values["triage"] = {"by": audit.name, "reason": audit.clean_reason, "at": now.isoformat()}
-        values["missed"] = 0
     return values
 
 
@@ -453,13 +378,17 @@ async def _find_mentioned(conn: Connection, workspace_id: UUID, comment: str) ->
 
 
 def _compare(row: Record, wanted: Mapping[str, object], reason: str | None) -> dict[str, object]:
-    """Return the wanted values that a finding lacks. The same status with another reason is a change."""
+    """Return the wanted values that a finding lacks.
+
+    The same status is a change if it has another reason or expiry, or withdraws the report of a fix.
+    """
+    lacking = {name: value for name, value in wanted.items() if row[name] != value}
+    if row["fix_reported"]:
+        lacking.pop("fix_reported", None)
     has_new_reason = reason != (row["triage"] or {}).get("reason")
-    return {
-        name: value
-        for name, value in wanted.items()
-        if row[name] != value or (name == "status" and has_new_reason)
-    }
+    if "status" in wanted and (has_new_reason or row["fix_reported"] or "accepted_until" in lacking):
+        lacking["status"] = wanted["status"]
+    return lacking
 
 
 def _describe(changes: Mapping[str, object]) -> tuple[str, ...]:
@@ -472,7 +401,7 @@ def _describe(changes: Mapping[str, object]) -> tuple[str, ...]:
     )
 
 
-def _identify(row: Record | Mapping[str, object]) -> dict[str, Any]:
+def _identify(row: Mapping[str, object]) -> dict[str, Any]:
     """Return the fields of `VulnerabilityPayload`."""
     return {
         "vulnerability_id": row["id"],
@@ -483,13 +412,13 @@ def _identify(row: Record | Mapping[str, object]) -> dict[str, Any]:
 
 
 def _is_raised(row: Record, changes: Mapping[str, object]) -> bool:
-    """Return whether the changes leave a finding open or unreachable, and more severe than it last was."""
+    """Return whether the changes leave a finding open, and more severe than it last was."""
     after, rank = dict(row) | dict(changes), list(RecordSeverity).index
     severity = _identify(after)["severity"]
-    return after["status"] in UNSETTLED_STATUSES and rank(severity) > rank(row["previous_severity"])
+    return after["status"] in OPEN_STATUSES and rank(severity) > rank(row["previous_severity"])
 
 
-def _describe_rise(before: Record, after: Record | Mapping[str, object]) -> VulnerabilityDetected:
+def _describe_rise(before: Record, after: Mapping[str, object]) -> VulnerabilityDetected:
     details = {name: before[name] for name in ("url", "previous_severity")}
     return VulnerabilityDetected(**_identify(after), **details)
 
@@ -512,8 +441,6 @@ def _build_events(
         others = dict(changes)
         if status := others.pop("status", None):
             statuses.append(status)
-            moved = VulnerabilityStatusUpdated(**finding, before=row["status"], after=status, reason=reason)
-            yield envelope(leaves.status.updated, moved, **about)
         if _is_raised(row, changes):
             others.pop("severity_override", None)
             yield envelope(leaves.detected, _describe_rise(row, dict(row) | changes), **about)

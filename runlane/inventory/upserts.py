@@ -30,21 +30,24 @@ def assign_sql(row: str, names: Iterable[str], when: str | None = None) -> str:
     )
 
 
-def presence_sql(row: str, closed_at: str) -> str:
+def presence_sql(row: str, closed_at: str | None) -> str:
     """Build the `ON CONFLICT DO UPDATE` assignments for an inventory row that a scan has seen again.
 
-    The assignments extend `first_seen` and `last_seen` to include the scan's time. They also reopen the row:
-    `missed` is reset, and the column named by `closed_at` is cleared. The row is not reopened if a more
+    The assignments extend `first_seen` and `last_seen` to include the scan's time. If `closed_at` is given,
+    they also reopen the row: `missed` is reset, and that column is cleared. The row is not reopened if a more
     recent scan has seen or closed it. `row` is the alias of the existing row.
     """
-    return f"""first_seen = LEAST({row}.first_seen, excluded.first_seen),
-    last_seen = GREATEST({row}.last_seen, excluded.last_seen),
+    seen = f"""first_seen = LEAST({row}.first_seen, excluded.first_seen),
+    last_seen = GREATEST({row}.last_seen, excluded.last_seen)"""
+    if closed_at is None:
+        return seen
+    return f"""{seen},
     missed = CASE WHEN excluded.last_seen >= coalesce({row}.{closed_at}, {row}.last_seen)
                   THEN 0 ELSE {row}.missed END,
     {closed_at} = CASE WHEN {row}.{closed_at} > excluded.last_seen THEN {row}.{closed_at} END"""
 
 
-def entry_presence_sql(row: str, closed_at: str) -> str:
+def entry_presence_sql(row: str, closed_at: str | None = None) -> str:
     """Build the `ON CONFLICT DO UPDATE` assignments for an inventory row that a scan has seen again.
 
     The result has the assignments of `presence_sql` and two more:

@@ -13,13 +13,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from secrets import token_hex
-from typing import Final
+from typing import Any, Final
 from uuid import UUID, uuid4
 
 from sqlalchemy import ColumnElement, any_, func, literal_column, select, union
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
+from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.bridge.events.payloads.inventory import VulnerabilityChanged, VulnerabilityDetected
 from runlane.core.addresses import Address
@@ -27,6 +27,7 @@ from runlane.core.names import vulnerability_subject
 from runlane.core.offload import run_in_thread
 from runlane.db import containment, query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.query import Condition
 from runlane.db.tables import (
     asset_addresses,
@@ -41,9 +42,11 @@ from runlane.db.tables import (
 from runlane.db.tables import asset_services as services
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
+from runlane.inventory.lifecycle import Cause, CauseKind, Duplicate, NotSeen, Proof, Seen
 from runlane.inventory.locations import place_exposures
 from runlane.inventory.projects.assignment import assign_findings
-from runlane.inventory.triage import IS_OPEN, IS_UNSETTLED, MANUAL_VALUES
+from runlane.inventory.transitions import apply_causes
+from runlane.inventory.triage import IS_OPEN, MANUAL_VALUES
 from runlane.inventory.upserts import to_json
 from runlane.knowledge import cvss, matching
 from runlane.knowledge.advisories import Advisory, load_advisories, load_exploited, load_statements
@@ -57,6 +60,9 @@ from runlane.knowledge.upgrades import Upgrade, plan_upgrade
 SERVICES_PER_WRITE: Final = 50
 
 _KEV_URL: Final = "https://www.cisa.gov/known-exploited-vulnerabilities-catalog"
+
+_NOT_AFFECTED: Final = "According to the advisories, the installed version is not affected."
+_NOW: Final = "SELECT clock_timestamp()"
 
 _SEVERITIES: Final = {"none": "info", **{name: name for name in ("low", "medium", "high", "critical")}}
 
@@ -106,7 +112,9 @@ class _Service:
     site: str | None
     """The status, title and `Server` header of a web service."""
     standing: int
-    """2 if people have worked on its exposures, 1 if it has any, and otherwise 0."""
+    """2 if people have worked on its exposures, 1 if it has any that have not ended, and otherwise 0."""
+    exposed_at: list[Address | None]
+    """The addresses on which those were seen."""
     owner: "_Service | None" = field(init=False, default=None)
     members: list["_Service"] = field(init=False, default_factory=list)
     """The other services whose owner it is."""
@@ -115,21 +123,31 @@ class _Service:
 
 
 @dataclass(frozen=True, slots=True)
-class _Identity:
+class _Stored:
+    id: UUID
+    service_id: UUID
+    product: str
+    check_id: str
+    fingerprint: str
+    version: str
+    last_seen: datetime
+    has_ended: bool
+    needs_decision: bool
+    """Whether a match may change its status or reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Active:
+    """An exposure that is open and more than `possible`, or one that has alerted and not ended."""
+
     id: UUID
     asset_id: UUID
     check_id: str
     severity: FindingSeverity
-
-
-@dataclass(frozen=True, slots=True)
-class _State(_Identity):
     service_id: UUID
     product: str
-    status: str
     is_alerted: bool
-    is_closed: bool
-    is_active: bool  # Open, and more than `possible`.
+    is_open: bool
 
 
 async def count_open(conn: Connection, workspace_id: UUID) -> int:
@@ -199,7 +217,9 @@ _ADDRESS: Final = (
 _STANDING: Final[ColumnElement[int]] = literal_column(f"""(
   SELECT coalesce(max(1 + sign({MANUAL_VALUES})), 0)::int
   FROM vulnerabilities
-  WHERE service_id = asset_services.id AND verdict IS NOT NULL AND status <> 'closed')""")
+  WHERE service_id = asset_services.id AND verdict IS NOT NULL AND ended_at IS NULL)""")
+_EXPOSED_AT: Final[ColumnElement[Any]] = literal_column(f"""ARRAY(
+  SELECT DISTINCT address FROM finding_locations WHERE observed_id = asset_services.id {AS_LOOKUP})""")
 _SERVICES: Final = (
     select(
         *services.c["id", "asset_id", "port", "protocol", "last_seen"],
@@ -210,6 +230,7 @@ _SERVICES: Final = (
         func.coalesce(_ADDRESS, assets.c.addresses[1]).label("address"),
         func.nullif(func.concat(*services.c["status", "title", "server"]), "").label("site"),
         _STANDING.label("standing"),
+        _EXPOSED_AT.label("exposed_at"),
         *query.columns(services, Fingerprint, technologies=_TECHNOLOGIES),
         (services.c.closed_at.is_(None) & assets.c.gone_at.is_(None)).label("is_open"),
     )
@@ -248,12 +269,8 @@ async def _load_services(session: Session, conditions: Sequence[Condition]) -> l
     return await run_in_thread(session.workspace_id, lambda: list(identify_all()))
 
 
-_CLOSE_DUPLICATES: Final = """
-UPDATE vulnerabilities SET status = 'closed', closed_at = statement_timestamp(), is_alerted = false,
-  resolved_at = NULL, unreachable_at = NULL, accepted_until = NULL, triage = NULL,
-  status_reason = 'Another host of the same service has this exposure.'
-WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL AND status <> 'closed'
-RETURNING id, asset_id, check_id, effective_severity AS severity, old.is_alerted
+_OF_SERVICES: Final = """
+SELECT id FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
 """
 
 _HAND_OVER: Final = """
@@ -265,13 +282,14 @@ WHERE workspace_id = $1 AND service_id = $2 AND verdict IS NOT NULL
 async def _choose_owners(session: Session, found: Sequence[_Service]) -> None:
     """Set the `owner` and `members` of services, and move their exposures to the owner.
 
-    A name is preferred to an address, so that the exposures follow it when it moves.
+    A name is preferred to an address, so that the exposures follow it when it moves. But a server keeps the
+    exposures that it already has, so that a name does not bring it the dismissal of another server.
     """
     groups: dict[object, list[_Service]] = defaultdict(list)
     for each in found:
         groups[each.network_id, each.address or each.id, each.port, each.protocol, each.site].append(each)
     for group in (group for group in groups.values() if group[1:]):
-        group.sort(key=lambda each: (-each.standing, each.id))
+        group.sort(key=lambda each: (each.address not in each.exposed_at, -each.standing, each.id))
         owner = max(group, key=lambda each: (each.is_open, each.is_name))
         # Sites that look alike may still run different versions.
         sharing = [
@@ -298,12 +316,9 @@ async def _move_exposures(session: Session, holders: Sequence[_Service], owner: 
     )
     if len(await conn.fetch(_LOCK_ASSETS, asset_ids)) < len(asset_ids):
         return False
-    closed = await conn.fetch(_CLOSE_DUPLICATES, workspace_id, [each.id for each in holders[1:]])
-    leaf = EVENT_CATALOG.vulnerability.closed
-    await outbox.insert(
-        conn,
-        [_event(workspace_id, query.to_row(row, _Identity), leaf) for row in closed if row["is_alerted"]],
-    )
+    duplicates = await query.fetch_values(conn, _OF_SERVICES, workspace_id, [each.id for each in holders[1:]])
+    now, reason = await conn.fetchval(_NOW), "Another host of the same service has this exposure."
+    await apply_causes(conn, [Duplicate(each, CauseKind.MOVE, now, reason) for each in duplicates])
     await conn.execute(_HAND_OVER, workspace_id, holders[0].id, owner.id, owner.asset_id)
     for each in (*holders, owner):
         each.digest = None
@@ -313,7 +328,7 @@ async def _move_exposures(session: Session, holders: Sequence[_Service], owner: 
 _SCANNER_FINDINGS: Final = """
 SELECT id, service_id, cve, is_exploited, epss_score FROM vulnerabilities
 WHERE workspace_id = $1 AND asset_id = ANY ($2) AND verdict IS NULL AND cve <> '{}'
-  AND status NOT IN ('resolved', 'closed', 'false_positive')
+  AND ended_at IS NULL AND status <> 'false_positive'
 """
 # Waiting for a merge's lock could deadlock. Its run ends with another match.
 _PRIORITIZE: Final = """
@@ -400,10 +415,14 @@ def _describe_exploited_product(product: str, subjects: Sequence[str]) -> _Expos
     )
 
 
+def _format_version(software: Software) -> str:
+    return "-".join(filter(None, (software.version, software.build.revision))) if software.version else ""
+
+
 def _describe(
     software: Software, assessed: Mapping[str, Assessment], advisories: Mapping[str, Advisory], plan: Upgrade
 ) -> Iterator[_Exposure]:
-    product, version = software.product, "-".join(filter(None, (software.version, software.build.revision)))
+    product, version = software.product, _format_version(software)
     exploited = sum(advisories[subject].is_exploited for subject in plan.closed)
     advice = f" Upgrade to {plan.target}: closes {len(plan.closed)}, {exploited} exploited."
     if plan.remaining:
@@ -458,81 +477,39 @@ _SHARED: Final = [each.name for each in fields(_Exposure)]
 _COLUMNS: Final = f"asset_id, service_id, port, protocol, fingerprint, {', '.join(_SHARED)}"
 _LAST_SEEN: Final = "greatest(v.first_seen, (SELECT last_seen FROM asset_services WHERE id = v.service_id))"
 
-# A user's "resolved" or "closed" stands until a later scan still sees the version.
-_STATUS: Final = f"""CASE
-  WHEN excluded.verdict = 'fixed' THEN CASE WHEN v.{IS_UNSETTLED} THEN 'resolved' ELSE v.status END
-  WHEN v.status IN ('unreachable', 'resolved', 'closed')
-    AND (v.triage IS NULL OR {_LAST_SEEN} > coalesce(v.resolved_at, v.closed_at)) THEN 'open'
-  ELSE v.status END"""
-
 _UPSERT: Final = f"""
-INSERT INTO vulnerabilities AS v (workspace_id, first_seen, last_seen, status, resolved_at, {_COLUMNS})
-SELECT $1, statement_timestamp(), statement_timestamp(),
-  CASE verdict WHEN 'fixed' THEN 'resolved' ELSE 'open' END,
-  CASE verdict WHEN 'fixed' THEN statement_timestamp() END, {_COLUMNS}
+INSERT INTO vulnerabilities AS v (workspace_id, first_seen, last_seen, {_COLUMNS})
+SELECT $1, statement_timestamp(), statement_timestamp(), {_COLUMNS}
 FROM json_populate_recordset(NULL::vulnerabilities, $2::text::json) ORDER BY fingerprint
 ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
-  {", ".join(f"{name} = excluded.{name}" for name in _SHARED)},
-  status = {_STATUS}, last_seen = {_LAST_SEEN},
-  triage = CASE WHEN {_STATUS} = v.status THEN v.triage END,
-  resolved_at = CASE WHEN {_STATUS} = 'resolved' THEN coalesce(v.resolved_at, statement_timestamp()) END,
-  closed_at = CASE WHEN {_STATUS} = 'closed' THEN v.closed_at END,
-  unreachable_at = NULL, status_reason = NULL,
+  {", ".join(f"{name} = excluded.{name}" for name in _SHARED)}, last_seen = {_LAST_SEEN},
   stale_at = CASE WHEN {_LAST_SEEN} = v.last_seen THEN v.stale_at END
-WHERE v.status_reason IS NOT NULL OR (v.status, v.last_seen, v.{", v.".join(_SHARED)})
-  IS DISTINCT FROM ({_STATUS}, {_LAST_SEEN}, excluded.{", excluded.".join(_SHARED)})
-RETURNING v.id, old.status IN ('resolved', 'closed') AS is_reopened, old.status = 'unreachable' AS is_back,
-  old.id IS NULL OR old.status IN ('resolved', 'closed') OR old.verdict = 'possible'
+WHERE (v.last_seen, v.{", v.".join(_SHARED)})
+  IS DISTINCT FROM ({_LAST_SEEN}, excluded.{", excluded.".join(_SHARED)})
+RETURNING v.id, old.id IS NULL AND v.verdict = 'fixed' AS never_applied,
+  old.id IS NULL OR old.verdict = 'possible'
     OR v.is_exploited > old.is_exploited OR v.severity_rank > old.severity_rank AS is_worse
 """
 
-_IS_UNMATCHED: Final = """workspace_id = $workspace_id AND service_id = ANY ($service_ids)
-  AND status NOT IN ('resolved', 'closed') AND verdict IS NOT NULL
-  AND fingerprint NOT IN (SELECT unnest($matched::bytea[])) AND check_id <> ALL ($pending)"""
-
-# Only another version of the same product proves a fix. `$known` lists the products whose version is known,
-# and `$hidden` those that hide it. A suppressed exposure keeps its triage, in case the version returns.
-_RESOLVE: Final = f"""
-WITH suppressed AS (
-  UPDATE vulnerabilities SET verdict = 'fixed', evidence = 'The service no longer matches the advisory.'
-  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($known) AND NOT {IS_UNSETTLED}
-    AND verdict <> 'fixed'
-), resolved AS (
-  UPDATE vulnerabilities SET status = 'resolved', resolved_at = statement_timestamp(), triage = NULL,
-    unreachable_at = NULL, status_reason = NULL
-  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($known) AND {IS_UNSETTLED}
-), hidden AS (
-  UPDATE vulnerabilities SET status_reason = 'The service no longer reveals a version of ' || product || '.',
-    status = CASE status WHEN 'unreachable' THEN 'open' ELSE status END, unreachable_at = NULL
-  WHERE {_IS_UNMATCHED} AND service_id || product = ANY ($hidden) AND {IS_UNSETTLED}
-  RETURNING id, old.status <> new.status AS is_moved
-), gone AS (
-  UPDATE vulnerabilities SET status = 'unreachable', unreachable_at = statement_timestamp(), triage = NULL,
-    status_reason = 'The service has gone, or no longer identifies itself as ' || product || '.'
-  WHERE {_IS_UNMATCHED} AND service_id || product <> ALL ($known || $hidden) AND {IS_OPEN}
-  RETURNING id)
-SELECT id FROM hidden WHERE is_moved UNION ALL TABLE gone
+# An exposure keeps its fingerprint when it gets another owner. Of duplicates, the last row counts.
+_STORED: Final = f"""
+SELECT id, service_id, product, check_id, encode(fingerprint, 'hex') AS fingerprint, version, last_seen,
+  ended_at IS NOT NULL AS has_ended, NOT {IS_OPEN} OR status_reason IS NOT NULL AS needs_decision
+FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
+ORDER BY ended_at NULLS LAST
 """
 
 # Severity comes before risk, because channels filter by it.
-_STATES: Final = f"""
-SELECT id, asset_id, service_id, product, check_id, effective_severity AS severity, status, is_alerted,
-  status IN ('resolved', 'closed') OR verdict = 'fixed' AS is_closed,
-  {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AS is_active
-FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
-  AND (status NOT IN ('resolved', 'closed') OR is_alerted)
-ORDER BY severity_rank, risk, check_id
+_ACTIVE: Final = f"""
+SELECT * FROM (
+  SELECT id, asset_id, service_id, product, check_id, effective_severity AS severity, is_alerted,
+    {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AS is_open
+  FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
+  ORDER BY severity_rank, risk, check_id) v
+WHERE is_open OR is_alerted
 """
 
-# An exposure keeps its fingerprint when it gets another owner.
-_FINGERPRINTS: Final = """
-SELECT service_id, product, check_id, encode(fingerprint, 'hex') FROM vulnerabilities
-WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL ORDER BY status <> 'closed'
-"""
-
-_SET_ALERTED: Final = (
-    "UPDATE vulnerabilities SET is_alerted = NOT is_alerted WHERE workspace_id = $1 AND id = ANY ($2)"
-)
+_SET_ALERTED: Final = "UPDATE vulnerabilities SET is_alerted = true WHERE workspace_id = $1 AND id = ANY ($2)"
 
 _SAVE_COVERAGE: Final = """
 INSERT INTO service_coverage (workspace_id, service_id, products, digest) VALUES ($1, $2, $3, $4)
@@ -556,87 +533,90 @@ async def _write(
     page = [each for each in page if each.asset_id in locked]
     owners = [each for each in page if each.owner is None]
     service_ids = [each.id for each in owners]
-    keys = {tuple(row[:3]): row[3] for row in await conn.fetch(_FINGERPRINTS, workspace_id, service_ids)}
+    stored = await query.fetch_all(conn, _STORED, _Stored, workspace_id, service_ids)
+    keys = {(each.service_id, each.product, each.check_id): each.fingerprint for each in stored}
     for service in owners:
         place = {name: getattr(service, name) for name in ("asset_id", "port", "protocol")}
         for each in (each for software in service.software for each in results[software].exposures):
             if each.check_id not in pending:
                 key = keys.setdefault((service.id, each.product, each.check_id), token_hex(32))
                 is_confirmed = each.check_id in service.confirmed and each.verdict != "fixed"
-                rows[bytes.fromhex(key)] = {name: getattr(each, name) for name in _SHARED} | {
+                rows[key] = {name: getattr(each, name) for name in _SHARED} | {
                     **place,
                     "service_id": service.id,
                     "fingerprint": f"\\x{key}",
                     "verdict": "confirmed" if is_confirmed else each.verdict,
                 }
-    seen = [(f"{service.id}{each.product}", each.version) for service in owners for each in service.software]
-    hidden = {key for key, version in seen if not version}  # Hiding a version number fixes nothing.
-    known = {key for key, _ in seen} - hidden
     written = await conn.fetch(_UPSERT, workspace_id, to_json(list(rows.values())))
-    worse, reopened = ({row["id"] for row in written if row[flag]} for flag in ("is_worse", "is_reopened"))
-    moved = {row["id"] for row in written if row["is_back"]}
-    changed = await query.fetch_values(
-        conn, _RESOLVE, workspace_id=workspace_id, service_ids=service_ids, matched=list(rows),
-        pending=list(pending), known=list(known), hidden=list(hidden),
-    )  # fmt: skip
-    moved.update(changed)
+    now, by_id = await conn.fetchval(_NOW), {each.id: each for each in owners}
+    causes: list[Cause] = [
+        NotSeen(row["id"], CauseKind.ADVISORY, now, _NOT_AFFECTED) for row in written if row["never_applied"]
+    ]
+    for old in (old for old in stored if old.check_id not in pending):
+        if old.fingerprint in rows and rows[old.fingerprint]["verdict"] != "fixed":
+            causes += [Seen(old.id, CauseKind.ADVISORY, now)] if old.needs_decision else []
+        elif not old.has_ended and by_id[old.service_id].is_open:  # Port scans speak for a closed one.
+            causes.append(_explain_mismatch(old, by_id[old.service_id], now))
     places = {
-        (each.id, each.asset_id, each.address, (each.owner or each).id)
+        (each.id, each.asset_id, each.address, each.site, (each.owner or each).id)
         for each in related
         if each.asset_id in locked
     }
-    await place_exposures(conn, workspace_id, places)
-    states: dict[UUID, list[_State]] = defaultdict(list)
-    for state in await query.fetch_all(conn, _STATES, _State, workspace_id, service_ids):
-        states[state.service_id].append(state)
-
-    leaves, events, coverage, toggled = EVENT_CATALOG.vulnerability, [], [], []
-    for service in page:
-        # The worst exposure stands for its upgrade, and only it reports its end. The next then takes over.
-        own = states[service.id]
-        closed = [state for state in own if state.is_alerted and state.is_closed]
-        kept = [state for state in own if state.is_alerted and not state.is_closed]
-        announced = {state.product for state in kept}
-        opened = {
-            state.product: state
-            for state in own
-            if state.is_active and (state.id in worse or state.product not in announced)
-        }.values()
-        changes: list[tuple[_State, Leaf[VulnerabilityChanged] | None]] = [
-            (state, leaves.resolved) for state in closed if state.status != "closed"
-        ]
-        changes += [(state, leaves.reopened if state.id in reopened else None) for state in opened]
-        changes += [
-            (state, leaves.unreachable if state.status == "unreachable" else leaves.reachable)
-            for state in kept
-            if state.id in moved
-        ]
-        events += [_event(workspace_id, state, leaf) for state, leaf in changes]
-        toggled += [state.id for state in (*closed, *(each for each in opened if not each.is_alerted))]
-        products = [results[software].coverage for software in service.software]
-        coverage.append((workspace_id, service.id, products, service.digest))
-    await conn.execute(_SET_ALERTED, workspace_id, toggled)
+    await place_exposures(conn, workspace_id, places, [e.finding_id for e in causes if isinstance(e, Seen)])
+    states = await apply_causes(conn, causes)
+    returned = {e.id for e in stored if e.has_ended and e.id in states and not states[e.id].ended_at}
+    await _alert(conn, workspace_id, service_ids, {row["id"] for row in written if row["is_worse"]}, returned)
+    coverage = [
+        (workspace_id, each.id, [results[software].coverage for software in each.software], each.digest)
+        for each in page
+    ]
     await conn.executemany(_SAVE_COVERAGE, coverage)
-    await outbox.insert(conn, events)
     # The projects lane would miss those that cause no event.
-    await assign_findings(conn, workspace_id, [row["id"] for row in written])
+    await assign_findings(conn, workspace_id, list({*states, *(row["id"] for row in written)}))
 
 
-def _event(workspace_id: UUID, state: _Identity, leaf: Leaf[VulnerabilityChanged] | None) -> Envelope:
-    subject, ordinal = vulnerability_subject(state.id), str(uuid4())
-    payload = VulnerabilityChanged(
-        vulnerability_id=state.id,
-        asset_id=state.asset_id,
-        check_id=state.check_id,
-        severity=state.severity,
+def _explain_mismatch(exposure: _Stored, service: _Service, now: datetime) -> NotSeen:
+    """Say why an exposure no longer matches its service. Only another version of its product proves a fix."""
+    product = exposure.product
+    versions = {_format_version(each) for each in service.software if each.product == product}
+    is_rescanned = service.last_seen > exposure.last_seen
+    if exposure.version in versions or not (versions or is_rescanned):
+        return NotSeen(exposure.id, CauseKind.ADVISORY, now, _NOT_AFFECTED)
+    if versions and "" not in versions:
+        reason = f"The service now reports {product} {max(versions)}."
+        at = service.last_seen if is_rescanned else now  # An imported scan can predate the exposure.
+        return NotSeen(exposure.id, CauseKind.SCAN, at, reason, Proof.CHECK, is_retest=True)
+    reason = f"The service no longer reveals {'a version of' if versions else 'that it is'} {product}."
+    return NotSeen(exposure.id, CauseKind.SCAN, service.last_seen, reason)
+
+
+async def _alert(
+    conn: Connection, workspace_id: UUID, service_ids: list[UUID], worse: set[UUID], returned: set[UUID]
+) -> None:
+    """Announce the worst exposure of each service's product, which stands for its upgrade.
+
+    Only that one reports its end. The next then takes over.
+    """
+    active, news = await query.fetch_all(conn, _ACTIVE, _Active, workspace_id, service_ids), worse | returned
+    announced = {(each.service_id, each.product) for each in active if each.is_alerted}
+    worst = {
+        (each.service_id, each.product): each
+        for each in active
+        if each.is_open and (each.id in news or (each.service_id, each.product) not in announced)
+    }.values()
+    await conn.execute(_SET_ALERTED, workspace_id, [each.id for each in worst])
+    await outbox.insert(
+        conn, [_event(workspace_id, each, has_returned=each.id in returned) for each in worst]
     )
-    if leaf is not None:
-        return envelope(leaf, payload, workspace_id=workspace_id, subject=subject, ordinal=ordinal)
-    detected = VulnerabilityDetected(**payload.model_dump(), url=None)
-    return envelope(
-        EVENT_CATALOG.vulnerability.detected,
-        detected,
-        workspace_id=workspace_id,
-        subject=subject,
-        ordinal=ordinal,
-    )
+
+
+def _event(workspace_id: UUID, exposure: _Active, *, has_returned: bool) -> Envelope:
+    leaves = EVENT_CATALOG.vulnerability
+    finding = {name: getattr(exposure, name) for name in ("asset_id", "check_id", "severity")}
+    finding["vulnerability_id"] = exposure.id
+    about: dict[str, Any] = {"subject": vulnerability_subject(exposure.id), "ordinal": str(uuid4())}
+    if has_returned:
+        payload = VulnerabilityChanged(**finding, cause=CauseKind.ADVISORY)
+        return envelope(leaves.reopened, payload, workspace_id=workspace_id, **about)
+    detected = VulnerabilityDetected(**finding, url=None)
+    return envelope(leaves.detected, detected, workspace_id=workspace_id, **about)

@@ -16,7 +16,6 @@ from sqlalchemy import func, select
 from runlane.bridge.bus.audit import AuditAction
 from runlane.bridge.events import EVENT_POLICY, Lane
 from runlane.core import names
-from runlane.core.names import MANUAL_TOOL
 from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.inventory.triage import IS_OPEN
@@ -150,18 +149,10 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I3.closures_cascade",
-        "A service or a scan's untriaged finding is not open if its asset or service has closed since.",
-        f"""
+        "A service is not open if its asset has gone since.",
+        """
         SELECT s.id AS offender FROM asset_services s JOIN assets a ON a.id = s.asset_id
         WHERE s.closed_at IS NULL AND s.last_seen < a.gone_at
-        UNION ALL
-        SELECT v.id FROM vulnerabilities v
-        JOIN finding_locations l ON l.finding_id = v.id
-        JOIN assets a ON a.id = l.asset_id
-        LEFT JOIN asset_services s ON s.id = l.service_id
-        WHERE v.{IS_OPEN} AND v.triage IS NULL AND v.verdict IS NULL
-          AND v.tool_id IS DISTINCT FROM '{MANUAL_TOOL}'
-        GROUP BY v.id HAVING bool_and((l.last_seen < GREATEST(a.gone_at, s.closed_at)) IS TRUE)
         """,
     ),
     Invariant(

@@ -26,7 +26,7 @@ class SweepPart(StrEnum):
     LATE_DELIVERIES = "late_deliveries"
     MISSED_FIRINGS = "missed_firings"
     EXPIRED_ACCEPTANCES = "expired_acceptances"
-    UNREACHABLE_FINDINGS = "unreachable_findings"
+    REPORTED_FIXES = "reported_fixes"
     REMINDERS = "reminders"
     PROJECT_SUMMARIES = "project_summaries"
     STALE_INVENTORY = "stale_inventory"
@@ -109,7 +109,6 @@ _ALL: Final = (
         (
             SweepPart.EXPIRED_ACCEPTANCES,
             SweepPart.STALE_INVENTORY,
-            SweepPart.UNREACHABLE_FINDINGS,
             SweepPart.REMINDERS,
             SweepPart.PROJECT_SUMMARIES,
         ),
@@ -124,7 +123,12 @@ _ALL: Final = (
         (SweepPart.SOURCES,),
         "Sync the sources of hosts that are due, and report failures.",
     ),
-    Sweep("tickets", 2 * MINUTE, (SweepPart.TICKETS,), "Sync the tickets of issue trackers."),
+    Sweep(
+        "tickets",
+        2 * MINUTE,
+        (SweepPart.TICKETS, SweepPart.REPORTED_FIXES),
+        "Sync the tickets of issue trackers, and retest reported fixes.",
+    ),
     Sweep(
         "advisories", DAY, (SweepPart.ADVISORIES,), "Flag stale facts and refetch publications.", at=2 * HOUR
     ),

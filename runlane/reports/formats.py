@@ -67,7 +67,7 @@ def _render_csv(report: "Report") -> bytes:
     output = io.StringIO()
     writer = csv.writer(output)
     writer.writerow(columns)
-    for finding in (*report.findings, *report.suppressed, *report.unreachable, *report.resolved):
+    for finding in (*report.findings, *report.suppressed, *report.closed, *report.resolved):
         writer.writerow(csv_cell(getattr(finding, column)) for column in columns)
     return output.getvalue().encode()
 

@@ -19,12 +19,12 @@ from runlane.db.project_limits import is_limited, read_as_team, whole_workspace
 from runlane.db.tables import run_targets, targets
 from runlane.inventory import history, queries
 from runlane.inventory.history import RunDiff
+from runlane.inventory.lifecycle import DISMISSED_STATUSES, OPEN_STATUSES, FindingStatus
 from runlane.inventory.projects.service import OTHER_TEAM, list_other_teams
 from runlane.inventory.queries import Finding, Host, InventoryFilter, Service
 from runlane.inventory.scopes import name_scope
 from runlane.inventory.statistics.progress import DEFAULT_DAYS
 from runlane.inventory.targets.selection import targets_in
-from runlane.inventory.triage import FindingStatus
 from runlane.knowledge import coverage
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.optional_steps import ProgramStatus
@@ -48,7 +48,6 @@ FINDING_FIELDS: Final = tuple(
 
 _WHOLE_RUN: Final = frozenset({"run_id", "status", "include_gone"})
 _HOST_FILTERS: Final = _WHOLE_RUN | {"scope", "asset_id"}
-SUPPRESSED: Final = (FindingStatus.ACCEPTED, FindingStatus.FALSE_POSITIVE)
 _EntryT = TypeVar("_EntryT", Host, Service, Finding)
 
 
@@ -77,8 +76,8 @@ class Report:
     """Accepted risks and false positives."""
     resolved: list[Finding]
     """Empty unless the filters ask for this status."""
-    unreachable: list[Finding]
-    """Findings whose service has gone without a verified fix, and closed ones if the filters ask for them."""
+    closed: list[Finding]
+    """Findings that are no longer seen. Likewise empty unless the filters ask for them."""
     services: list[Service]
     hosts: list[Host]
     """All host names, and the addresses that have a service or a finding."""
@@ -159,9 +158,7 @@ async def _read_inventory(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, days: int = DEFAULT_DAYS
 ) -> Report:
     described = await _describe_filters(conn, workspace_id, filters)
-    unresolved = [
-        each for each in FindingStatus if each not in (FindingStatus.RESOLVED, FindingStatus.CLOSED)
-    ]
+    unresolved = (*OPEN_STATUSES, *DISMISSED_STATUSES)
     wanted = filters if filters.status or filters.run_id else replace(filters, status=unresolved)
     team = filters.scope.projects if filters.scope.as_json().keys() == {"projects"} else []
     async with read_as_team(conn, list(map(UUID, team))):  # The report is for handing to the team.
@@ -177,12 +174,12 @@ async def _read_inventory(
     findings = [replace(row, severity=row.severity_override or row.severity) for row in findings]
     findings.sort(key=lambda row: (*risk_order(row), row.name, row.location))
     fixed = () if filters.run_id else (FindingStatus.RESOLVED,)
-    gone = () if filters.run_id else (FindingStatus.UNREACHABLE, FindingStatus.CLOSED)
+    gone = () if filters.run_id else (FindingStatus.CLOSED,)
     async with whole_workspace(conn):
         checks = await summarize_checks(
             conn, workspace_id, filters.run_id, services, is_whole_run=filters.names <= _WHOLE_RUN
         )
-    active = [row for row in findings if row.status not in (*SUPPRESSED, *fixed, *gone)]
+    active = [row for row in findings if row.status not in (*DISMISSED_STATUSES, *fixed, *gone)]
     in_use = {row.host_id for row in services} | {row.host_id for row in findings}
     shared = {str(row.address) for row in services if row.other_hosts}
     hosts = [
@@ -206,9 +203,9 @@ async def _read_inventory(
             name: sum(row.severity == name and row.is_counted for row in active) for name in SEVERITIES
         },
         findings=active,
-        suppressed=[row for row in findings if row.status in SUPPRESSED],
+        suppressed=[row for row in findings if row.status in DISMISSED_STATUSES],
         resolved=[row for row in findings if row.status in fixed],
-        unreachable=[row for row in findings if row.status in gone],
+        closed=[row for row in findings if row.status in gone],
         filters=described,
         overview=await build_overview(
             conn, workspace_id, filters, active, in_use | {row.id for row in assets}, days

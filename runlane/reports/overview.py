@@ -59,7 +59,7 @@ async def build_overview(
         exploited=sum(row.is_exploited for row in certain),
         possible=len(findings) - len(certain),
         overdue=sum(row.is_overdue for row in certain),
-        max_age_days=(now - min([now, *(row.first_seen for row in certain)])).days,
+        max_age_days=(now - min([now, *(row.opened_at for row in certain)])).days,
         worst_machines=machines[:MAX_MACHINES],
         progress=None if filters.run_id else await read_progress(conn, workspace_id, filters, days),
     )

@@ -9,6 +9,7 @@ LABELS: Final = {
     "new": "New",
     "reopened": "Reopened",
     "fixed": "Fixed",
+    "no_longer_seen": "No longer seen",
     "median_days_to_fix": "Time to fix",
     "on_time_share": "On time",
     "median_age_days": "Median age",

@@ -27,12 +27,10 @@ def build_sarif(report: Report) -> dict[str, object]:
     listed in the log's notifications.
     """
     rules: dict[str, object] = {}
-    # SARIF consumers treat a missing result as fixed.
-    unfixed = (*report.findings, *report.unreachable)
-    for finding in (*unfixed, *report.suppressed):
+    for finding in (*report.findings, *report.suppressed):
         if finding.check_id not in rules:
             rules[finding.check_id] = _rule(finding)
-    results = [_result(finding) | {"suppressions": []} for finding in unfixed]
+    results = [_result(finding) | {"suppressions": []} for finding in report.findings]
     for finding in report.suppressed:
         reason = (finding.triage and finding.triage.reason) or finding.status
         suppression = {"kind": "external", "status": "accepted", "justification": reason}

@@ -15,13 +15,13 @@ from runlane.db.connection import Connection
 from runlane.db.project_limits import is_limited
 from runlane.db.tables import asset_services, assets, job_histories, jobs, ports, targets, urls
 from runlane.inventory.finding_groups import count_findings
+from runlane.inventory.lifecycle import OPEN_STATUSES
 from runlane.inventory.queries import InventoryFilter, select_assets, select_services
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.statistics.daily import SeriesQuery, StatisticPoint
 from runlane.inventory.statistics.model import StatisticKind
 from runlane.inventory.statistics.summaries import WorkspaceSummaryRow
 from runlane.inventory.targets.selection import hosts_in, targets_in
-from runlane.inventory.triage import OPEN_STATUSES
 from runlane.registry.runs.queries import jobs_in, runs_in
 from runlane.reports.overview import SEVERITIES
 

@@ -9,11 +9,11 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import run_observations, vulnerabilities
 from runlane.inventory import history
+from runlane.inventory.lifecycle import DISMISSED_STATUSES
 from runlane.inventory.queries import InventoryFilter, select_findings, select_services
 from runlane.inventory.triage import is_counted
 from runlane.knowledge.coverage import has_exploitation_data
 from runlane.registry.runs.queries import get_run_summary
-from runlane.reports.model import SUPPRESSED
 from runlane.reports.overview import SEVERITIES
 
 
@@ -58,7 +58,7 @@ async def count_run_results(conn: Connection, workspace_id: UUID, run_id: UUID) 
         is_possible.label("is_possible"),
         is_counted(vulnerabilities).label("is_counted"),
     )
-    rows = findings.where(v.status.not_in(SUPPRESSED)).subquery()
+    rows = findings.where(v.status.not_in(DISMISSED_STATUSES)).subquery()
     groups = select(rows, func.count().label("count")).group_by(*rows.c)
     counts = await query.fetch_all(conn, groups, RunFindingCount)
     services = select_services(workspace_id, filters).with_only_columns(func.count())

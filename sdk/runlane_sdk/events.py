@@ -288,6 +288,7 @@ class ProjectSummarized(EventPayload):
     undated_findings: int
     new_findings: int
     fixed_findings: int
+    no_longer_seen_findings: int
 
 
 class ProjectTriggerMatched(EventPayload):
@@ -404,6 +405,8 @@ class VulnerabilityClosed(EventPayload):
     check_id: str
     severity: str
     run_id: UUID | None = None
+    cause: str | None = None
+    reason: str | None = None
 
 
 class VulnerabilityDetected(EventPayload):
@@ -449,20 +452,14 @@ class VulnerabilityOverdue(EventPayload):
     comment: str | None = None
 
 
-class VulnerabilityReachable(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    run_id: UUID | None = None
-
-
 class VulnerabilityReopened(EventPayload):
     vulnerability_id: UUID
     asset_id: UUID
     check_id: str
     severity: str
     run_id: UUID | None = None
+    cause: str | None = None
+    reason: str | None = None
 
 
 class VulnerabilityResolved(EventPayload):
@@ -471,6 +468,8 @@ class VulnerabilityResolved(EventPayload):
     check_id: str
     severity: str
     run_id: UUID | None = None
+    cause: str | None = None
+    reason: str | None = None
 
 
 class VulnerabilityStatusUpdated(EventPayload):
@@ -481,14 +480,6 @@ class VulnerabilityStatusUpdated(EventPayload):
     before: str
     after: str
     reason: str | None = None
-
-
-class VulnerabilityUnreachable(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    run_id: UUID | None = None
 
 
 class VulnerabilityUpdated(EventPayload):

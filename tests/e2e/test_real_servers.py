@@ -82,7 +82,7 @@ UNCHANGED_FINDINGS = {
     f"open-zone-transfer {OPEN_ZONE}",
     *(f"{check} {zone}" for check in ("dmarc-missing", "spf-missing") for zone in (ZONE, OPEN_ZONE)),
 }
-UNREACHABLE_FINDINGS = {
+UNSEEN_FINDINGS = {
     f"exposed-git http://www.{ZONE}:{ADMIN}/.git/HEAD",  # port closed
     f"exposed-git http://single.{ZONE}:{HTTP}/.git/HEAD",  # the host's only port closed
     f"exposed-git http://retired.{ZONE}:{HTTP}/.git/HEAD",  # name deleted, no transfer
@@ -103,7 +103,7 @@ FIXED_FINDINGS = {
     f"stale-cname shop.{ZONE}",
     f"open-zone-transfer {ZONE}",
 }
-OLD_FINDINGS = UNCHANGED_FINDINGS | UNREACHABLE_FINDINGS | FIXED_FINDINGS
+OLD_FINDINGS = UNCHANGED_FINDINGS | UNSEEN_FINDINGS | FIXED_FINDINGS
 NEW_FINDINGS = {f"stale-cname legacy.{ZONE}"}
 SHARED_FINDINGS = [
     [f"alias.{ZONE}", f"multi.{ZONE}"],
@@ -322,9 +322,8 @@ def test_one_absence_resolves_nothing(scans: Scans) -> None:
 
 
 def test_second_absence_resolves_exactly_the_fixed_findings(scans: Scans) -> None:
-    assert scans.second_rescan.with_status("open") == UNCHANGED_FINDINGS | NEW_FINDINGS
+    assert scans.second_rescan.with_status("open") == UNCHANGED_FINDINGS | UNSEEN_FINDINGS | NEW_FINDINGS
     assert scans.second_rescan.with_status("resolved") == FIXED_FINDINGS
-    assert scans.second_rescan.with_status("unreachable") == UNREACHABLE_FINDINGS
 
 
 def test_one_scan_reopens_everything(scans: Scans) -> None:

@@ -4,8 +4,7 @@ from typing import Final
 
 from runlane.db.connection import Pool
 
-# Transitions come first, so that their trigger does not take the new `first_seen` for an older result.
-_TABLES: Final = """finding_transitions vulnerabilities finding_locations finding_activity
+_TABLES: Final = """vulnerabilities finding_locations finding_activity
     run_observations assets asset_addresses ports asset_services technologies urls service_checks
     job_histories jobs"""
 

@@ -280,7 +280,7 @@ async def upload_advisory(context: Context) -> Form:
 async def delete_publication(context: Context, publication_id: UUID) -> Form:
     publication = await rest.get_publication(context.access, publication_id)
     return Form(
-        f"Delete {_name_document(publication.uri)}? Exposures that nothing else supports are resolved.",
+        f"Delete {_name_document(publication.uri)}? Exposures that nothing else supports are closed.",
         lambda body: rest.delete_publication(context.access, publication_id, body.reason),
         "Publication deleted.",
     )

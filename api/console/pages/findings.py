@@ -36,9 +36,9 @@ from api.inventory.schemas import FindingFilters, FindingGroup, FindingQuery
 from runlane.core.names import MANUAL_TOOL
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.finding_groups import FindingCounts, count_findings
+from runlane.inventory.lifecycle import OPEN_STATUSES, FindingStatus
 from runlane.inventory.projects.service import list_finding_projects, list_projects
 from runlane.inventory.queries import UNASSIGNED, Finding
-from runlane.inventory.triage import OPEN_STATUSES
 from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
 from runlane.registry.runs.rescans import MANUAL_FINDING_NOTE
 from runlane.workspaces.api_keys import Permission
@@ -77,7 +77,7 @@ FINDING_COLUMNS: Final = (
     Column("Severity", lambda finding: Severity(finding.severity), "xs", sort="severity"),
     Column("Finding", _describe),
     Column("Assignee", _owner, "m"),
-    Column("Age", lambda finding: elapsed(finding.first_seen, None), "xs", sort="-created_at"),
+    Column("Age", lambda finding: elapsed(finding.opened_at, None), "xs", sort="-created_at"),
 )
 _EXPORTED: Final = (
     "severity name location status assignee due_on is_exploited first_seen last_seen check_id discriminator "
@@ -230,6 +230,12 @@ def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
     return Table(groups, columns, empty=_EMPTY, key="key", bulk_all=[_triage_all(given)])
 
 
+def _explain_status(finding: Finding) -> Notice | None:
+    if finding.status is FindingStatus.RESOLVED:
+        return Notice(f"The fix is verified. {finding.status_reason or ''}", "good")
+    return Notice(f"No fix is verified. {finding.status_reason}", "warn") if finding.status_reason else None
+
+
 def _link_hosts(hosts: list[str], total: int, omitted: str = "") -> list[Link | str]:
     others = [Link(host, with_query("/findings", host=host)) for host in hosts if host != omitted]
     unlisted = total - len(hosts)
@@ -250,6 +256,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "Affected addresses": _link_hosts(finding.addresses, finding.address_count),
         "Service": finding.service_id
         and Link(f"{finding.port}/{finding.protocol}", f"/inventory/services/{finding.service_id}"),
+        "Affected ports": finding.ports if finding.ports[1:] else None,
         "Check": Link(finding.check_id, with_query("/findings", check=finding.check_id)),
         "Tool": finding.tool_id,
         "CVE": [Link(cve, with_query("/findings", cve=cve)) for cve in finding.cve],
@@ -270,9 +277,9 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "Last seen": finding.last_seen,
         "Unconfirmed since": finding.stale_at,
         "Last rechecked": finding.rechecked_at,
-        "Unreachable since": finding.unreachable_at,
-        "Resolved": finding.resolved_at,
-        "Closed": finding.closed_at,
+        "Fix reported": finding.fix_reported_at,
+        "Returned": finding.reopened_at,
+        "Ended": finding.ended_at,
         "Found by run": id_link("/runs", finding.run_id),
         "References": [ExternalLink(url) for url in finding.reference_urls],
     }
@@ -285,7 +292,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
     entries = [(each.created_at, each.actor, each.summary, each.comment) for each in timeline.items]
     blocks = [
         Notice(Mono(finding.matched_at or finding.location)),
-        Notice(f"No fix is verified. {finding.status_reason}", "warn") if finding.status_reason else None,
+        _explain_status(finding),
         Notice(MANUAL_FINDING_NOTE) if is_manual and finding.status in OPEN_STATUSES else None,
         *ticket_notices(finding.tickets),
         *await retest_outcome(context, finding_id),

@@ -95,8 +95,9 @@ async def show_progress(context: Context) -> View:
 
 async def load_recent_progress(context: Context) -> list[Block]:
     """Build the overview's figures and charts, or only a link if that would make it slow."""
-    counts = await count_findings(context.access.conn, context.access.workspace_id, InventoryFilter())
-    if counts.total + counts.possible > MAX_OVERVIEW_FINDINGS:
+    access = context.access
+    counts = await count_findings(access.conn, access.workspace_id, InventoryFilter(), MAX_OVERVIEW_FINDINGS)
+    if counts.is_partial:
         return [Notice(Link("Show open findings over time and the time to fix.", "/progress"))]
     return _summarize(await _load(context, DEFAULT_DAYS, None), None)
 
@@ -143,7 +144,9 @@ def _describe_balance(figures: ProgressFigures) -> Facts:
         "Open at the start": figures.open_before,
         "New or reopened": figures.new + figures.reopened,
         "Verified fixes": figures.fixed,
-        "Triaged or unreachable": figures.dismissed,
+        "No longer seen": figures.no_longer_seen,
+        "Dismissed": figures.dismissed,
+        "Ended after a dismissal": figures.were_dismissed or None,
     }
     return Facts(cells, f"From {figures.open_before:,} to {figures.open:,} open findings")
 

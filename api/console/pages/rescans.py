@@ -18,7 +18,7 @@ _RESULTS: Final[dict[RetestResult, tuple[str, Tone]]] = {
     RetestResult.RUNNING: ("Retesting", "busy"),
     RetestResult.PRESENT: ("Still present", "bad"),
     RetestResult.FIXED: ("Fixed", "good"),
-    RetestResult.UNREACHABLE: ("Unreachable, so no fix could be verified", "warn"),
+    RetestResult.NOT_SEEN: ("Not seen, but no fix could be verified", "warn"),
     RetestResult.NOT_CHECKED: ("Could not be checked", "warn"),
 }
 _CHANGE_COLUMNS: Final = (

@@ -15,15 +15,20 @@ from api.inventory import routes as rest
 from api.inventory.schemas import BulkTriageRequest, FindingFilters, FindingQuery
 from api.schemas import RequestModel
 from runlane.core.errors import Conflict
+from runlane.inventory.lifecycle import FindingStatus
 from runlane.inventory.queries import Finding
-from runlane.inventory.triage import FindingStatus, ManualStatus
+from runlane.inventory.triage import ManualStatus
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import list_member_names
 
 _MAX_PREVIEWED: Final = 3
 _CLEAR: Final = "none"
 _DECISION: Final = (
-    Field("status", choices={each: humanize(each) for each in get_args(ManualStatus)}),
+    Field(
+        "status",
+        help="Resolved reports a fix and starts a retest, which decides.",
+        choices={each: humanize(each) for each in get_args(ManualStatus)},
+    ),
     Field("accepted_until", "Accept until", "An accepted risk reopens after this day.", kind="date"),
     Field(
         "severity_override",

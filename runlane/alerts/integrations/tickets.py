@@ -33,8 +33,9 @@ from runlane.db.crud import require_found
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import deliveries, integrations, tickets
 from runlane.inventory.event_filters import locate_events
+from runlane.inventory.lifecycle import OPEN_STATUSES
 from runlane.inventory.queries import Finding, get_finding
-from runlane.inventory.triage import IS_UNSETTLED, UNSETTLED_STATUSES
+from runlane.inventory.triage import IS_OPEN
 from runlane.work import kinds, payloads
 from runlane.work.enqueue import enqueue
 from runlane.work.model import new_item
@@ -77,7 +78,7 @@ _BEGIN_ATTEMPT: Final = f"""
 UPDATE tickets own SET attempted_at = coalesce(attempted_at, clock_timestamp())
 WHERE workspace_id = $1 AND integration_id = $2 AND subject = $3
 RETURNING key, url, updated_at, old.attempted_at, (
-  SELECT bool_or(v.{IS_UNSETTLED}) FROM {WITH_FINDINGS}
+  SELECT bool_or(v.{IS_OPEN}) FROM {WITH_FINDINGS}
   WHERE t.integration_id = $2 AND (t.subject = $3 OR t.key = own.key)) AS is_needed
 """
 
@@ -152,7 +153,7 @@ async def request_ticket(
             raise Invalid(detail, code="ticket.link", fields={"link": detail})
         async with whole_workspace(conn):
             return await request_ticket(conn, workspace_id, finding_id, audit, str(integration.id), link)
-    if not link and finding.status not in UNSETTLED_STATUSES:
+    if not link and finding.status not in OPEN_STATUSES:
         detail = f"The finding's status is {finding.status}, so it needs no ticket. Reopen it first."
         raise Conflict(detail, code="ticket.not_needed")
     details = {"key": _parse_link(integration, link.strip())} if link else {}

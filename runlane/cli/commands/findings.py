@@ -152,8 +152,7 @@ def set_status(
 ) -> None:
     """Set the status of findings.
 
-    Use closed to stop tracking a finding without a verified fix. Later runs can change any status but
-    accepted and false_positive.
+    resolved reports a fix and starts a retest. The finding ends when that no longer sees it.
     """
     _update(
         {"status": value, "reason": reason, **without_none(accepted_until=until)},

@@ -144,7 +144,7 @@ def print_section(heading: str, content: object) -> None:
 
 
 def _join(value: object) -> object:
-    return ", ".join(value) if isinstance(value, list) else value
+    return ", ".join(map(str, value)) if isinstance(value, list) else value
 
 
 def _list_command(path: str, columns: Sequence[Column]) -> Callable[..., None]:

@@ -13,7 +13,7 @@ from runlane.cli.reports import CHANGE_COLUMNS
 _EXIT_CODES: Final = {
     "fixed": ExitCode.OK,
     "present": ExitCode.CHECK_FAILED,
-    "unreachable": ExitCode.RUN_FAILED,
+    "not_seen": ExitCode.RUN_FAILED,
     "not_checked": ExitCode.RUN_FAILED,
     "running": ExitCode.TIMED_OUT,
 }

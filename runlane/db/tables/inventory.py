@@ -315,11 +315,13 @@ vulnerabilities = table(
     required("first_seen", Timestamp),
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
-    nullable("status_reason", sa.Text),  # Why the scan at `rechecked_at` neither saw it nor proved a fix.
+    nullable("status_reason", sa.Text),  # Why it has ended, or what the scan at `rechecked_at` learned.
     nullable("rechecked_at", Timestamp),
-    nullable("unreachable_at", Timestamp),
-    nullable("resolved_at", Timestamp),
-    nullable("closed_at", Timestamp),
+    nullable("fix_reported_at", Timestamp),
+    nullable("changed_at", Timestamp),  # When the status last changed.
+    nullable("reopened_at", Timestamp),
+    nullable("ended_at", Timestamp),
+    required("judged_servers", ARRAY(sa.Text), default="'{}'"),  # Where its dismissal applies.
     nullable("stale_at", Timestamp),
     unique("workspace_id", "id"),
     unique("workspace_id", "fingerprint"),
@@ -335,12 +337,12 @@ vulnerabilities = table(
     index("vulnerabilities_first_seen", "first_seen"),
     index("vulnerabilities_assigned", "assignee_id, risk, id", where="assignee_id IS NOT NULL"),
     index("vulnerabilities_due", "workspace_id, risk, id", where="due_on IS NOT NULL"),
-    index("vulnerabilities_unreachable", "unreachable_at", where="unreachable_at IS NOT NULL"),
+    index("vulnerabilities_reported", "id", where="fix_reported_at IS NOT NULL"),
     index("vulnerabilities_accepted", "accepted_until", where="accepted_until IS NOT NULL"),
     index("vulnerabilities_asset", "workspace_id, asset_id"),
 )
 
-# A host that has or had a finding, on one of its addresses. See `runlane.inventory.locations`.
+# A host that has or had a finding, on one address and port. See `runlane.inventory.locations`.
 finding_locations = table(
     "finding_locations",
     uuid_pk(),
@@ -349,8 +351,9 @@ finding_locations = table(
     required("asset_id", sa.Uuid),
     nullable("service_id", sa.Uuid),
     nullable("address", INET),  # NULL if it is unknown, or if the finding is about no port.
+    nullable("port", sa.Integer),
     required("key", sa.LargeBinary),  # SHA-256 of the check, port, path and discriminator.
-    nullable("site", sa.LargeBinary),  # Identifies the site. Empty if no name matters, NULL for an exposure.
+    nullable("site", sa.LargeBinary),  # Identifies the site. Empty if no name matters.
     nullable("url", sa.Text),
     nullable("tool_id", sa.Text),
     nullable("profile_key", sa.LargeBinary),  # Identifies the scan profile and location that reported it.
@@ -363,6 +366,7 @@ finding_locations = table(
     required("last_seen", Timestamp),
     required("missed", sa.Integer, default="0"),
     nullable("missed_at", Timestamp),
+    required("unseen_days", sa.Integer, default="0"),
     nullable("rechecked_at", Timestamp),
     nullable("ended_at", Timestamp),
     unique("workspace_id", "asset_id", "key", "address", nulls_equal=True),
@@ -370,10 +374,11 @@ finding_locations = table(
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     index("finding_locations_finding", "finding_id"),
     index("finding_locations_service", "workspace_id, address, site, key", where="site IS NOT NULL"),
+    index("finding_locations_port", "workspace_id, address, port"),
     index("finding_locations_observed", "observed_id"),
 )
 
-# An entry in a finding's timeline. A trigger adds the automatic status changes, which have no actor.
+# An entry in a finding's timeline. An automatic change has no actor.
 finding_activity = table(
     "finding_activity",
     uuid_pk(),
@@ -383,43 +388,14 @@ finding_activity = table(
     required("changes", JSONB),  # New values by field name.
     nullable("comment", sa.Text),
     created_at(),
+    nullable("cause", sa.Text),
+    # These four are set for a change of the status.
+    nullable("previous_status", sa.Text),
+    nullable("status", sa.Text),
+    nullable("opened_at", Timestamp),  # When the finding was first seen, or last returned.
+    nullable("due_on", sa.Date),
     tenant_fk("finding_id", "vulnerabilities", ondelete="CASCADE"),
     index("finding_activity_finding", "finding_id, id"),
-)
-
-# The creation of a finding or a change of its status, recorded by triggers.
-finding_transitions = table(
-    "finding_transitions",
-    uuid_pk(),
-    required("workspace_id", sa.Uuid),
-    required("finding_id", sa.Uuid),
-    nullable("previous_status", sa.Text),  # NULL for a new finding.
-    required("status", sa.Text),
-    required("is_manual", sa.Boolean, default="false"),
-    required("is_fix", sa.Boolean, default="false"),  # Whether a scan has verified a fix.
-    required("changed_at", Timestamp),
-    required("detected_at", Timestamp),  # When it was first seen, or seen again after a verified fix.
-    nullable("due_on", sa.Date),
-    tenant_fk("finding_id", "vulnerabilities", ondelete="CASCADE"),
-    index("finding_transitions_finding", "finding_id, workspace_id, changed_at"),
-)
-
-# The number of findings with these values, kept by triggers. Concurrent writers leave several rows for the
-# same values, even negative ones, so always read the sum.
-finding_counts = table(
-    "finding_counts",
-    uuid_pk(),
-    workspace_id(),
-    required("group_key", sa.Text),
-    required("risk", sa.Integer),
-    required("status", sa.Text),
-    required("severity_rank", sa.Integer),
-    required("is_exploited", sa.Boolean),
-    nullable("verdict", sa.Text),
-    nullable("assignee_id", sa.Uuid),
-    nullable("due_on", sa.Date),
-    required("findings", sa.Integer),
-    index("finding_counts_group", "workspace_id, group_key, risk"),
 )
 
 # An asset, service or finding that a run saw, or was the first to miss.

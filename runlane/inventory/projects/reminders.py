@@ -19,10 +19,12 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import vulnerabilities
+from runlane.inventory.lifecycle import OPEN_STATUSES
 from runlane.inventory.projects.assignment import assignment_columns_sql, emit_assignments, owner_sql
 from runlane.inventory.queries import InventoryFilter, select_findings
 from runlane.inventory.scopes import Scope
-from runlane.inventory.triage import IS_OPEN, OPEN_STATUSES, TODAY_SQL, is_counted, is_overdue
+from runlane.inventory.statistics.progress import count_changes
+from runlane.inventory.triage import IS_OPEN, TODAY_SQL, is_counted, is_overdue
 
 DUE_SOON_DAYS: Final = 3
 
@@ -93,18 +95,20 @@ async def send_summaries(conn: Connection, project_ids: Sequence[UUID]) -> list[
             "urgent_findings": is_open & v.effective_severity.in_(severities_from(Severity.HIGH)),
             "overdue_findings": is_overdue(vulnerabilities),
             "undated_findings": is_open & v.due_on.is_(None),
-            "new_findings": v.first_seen > now - timedelta(days=7),
-            "fixed_findings": v.resolved_at > now - timedelta(days=7),
         }
         columns = [func.count().filter(condition).label(key) for key, condition in conditions.items()]
-        statement = select_findings(
-            workspace_id, InventoryFilter(Scope(projects=[str(project_id)])), *columns
-        )
+        filters = InventoryFilter(Scope(projects=[str(project_id)]))
+        statement = select_findings(workspace_id, filters, *columns)
         (counts,) = await query.fetch_records(conn, statement.where(is_counted(vulnerabilities)))
+        week = await count_changes(conn, workspace_id, filters, now - timedelta(days=7))
+        figures = {
+            **counts,
+            **{f"{name}_findings": week[name] for name in ("new", "fixed", "no_longer_seen")},
+        }
         events.append(
             envelope(
                 EVENT_CATALOG.project.summarized,
-                ProjectSummary(project_id=project_id, name=name, member_id=owner_id, **dict(counts)),
+                ProjectSummary(project_id=project_id, name=name, member_id=owner_id, **figures),
                 workspace_id=workspace_id,
                 subject=names.project_subject(project_id),
                 ordinal=now.isoformat(),

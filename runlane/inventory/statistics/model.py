@@ -54,8 +54,7 @@ _TARGET_EVENTS: Final = frozenset(
 _ASSET_EVENTS: Final = frozenset(
     {"asset.port.opened", "asset.port.closed", "asset.service.discovered", "asset.service.closed"}
     | {"vulnerability.detected", "vulnerability.reopened", "vulnerability.resolved"}
-    | {"vulnerability.unreachable", "vulnerability.reachable", "vulnerability.closed"}
-    | {"vulnerability.status.updated", "vulnerability.updated"}
+    | {"vulnerability.closed", "vulnerability.status.updated", "vulnerability.updated"}
 )
 _RUN_EVENTS: Final = frozenset(
     f"workflow.run.{state}" for state in ("started", "completed", "failed", "cancelled")

@@ -1,7 +1,8 @@
 """Progress on findings: open findings over time, their age, and how fast they are fixed.
 
-The figures come from `finding_transitions`, which triggers fill and no sweep prunes. They cover the findings
-that match a filter now, each with its current severity. Days are in UTC, as due dates are.
+The figures come from the findings and their changes of status in `finding_activity`, which no sweep prunes.
+They cover the findings that match a filter now, each with its current severity. Days are in UTC, as due dates
+are.
 """
 
 from collections import Counter
@@ -10,14 +11,26 @@ from datetime import UTC, date, datetime, time, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, Date, Float, Subquery, cast, extract, func, select
+from sqlalchemy import (
+    ColumnElement,
+    Date,
+    Float,
+    Subquery,
+    case,
+    cast,
+    extract,
+    func,
+    null,
+    select,
+    union_all,
+)
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.lookups import AS_LOOKUP
-from runlane.db.tables import finding_transitions, vulnerabilities
+from runlane.db.tables import finding_activity, vulnerabilities
+from runlane.inventory.lifecycle import OPEN_STATUSES, CauseKind, FindingStatus
 from runlane.inventory.queries import InventoryFilter, resolve_filter, select_findings
-from runlane.inventory.triage import OPEN_STATUSES, TODAY, is_counted, is_overdue
+from runlane.inventory.triage import TODAY, is_counted, is_overdue
 from runlane.scanning.tools.records import RecordSeverity
 
 DEFAULT_DAYS: Final = 30
@@ -43,7 +56,10 @@ class ProgressDay:
 
 @dataclass(frozen=True, slots=True)
 class ProgressFigures:
-    """A period's figures. `open` is `open_before + new + reopened - fixed - dismissed`."""
+    """A period's figures.
+
+    `open` is `open_before + new + reopened - fixed - no_longer_seen - dismissed + were_dismissed`.
+    """
 
     open_before: int
     new: int
@@ -51,16 +67,21 @@ class ProgressFigures:
     """Open again for any reason, such as a regression or the end of an acceptance."""
     fixed: int
     """Fixes that a scan or retest has verified."""
+    no_longer_seen: int
+    """Findings that have ended without a verified fix."""
     dismissed: int
-    """No longer open, without a verified fix: triaged, or unreachable."""
+    """Accepted risks, false positives, duplicates, and exposures whose advisory was corrected."""
+    were_dismissed: int
+    """Those of `fixed` and `no_longer_seen` that had been dismissed earlier."""
     open: int
     overdue: int
     median_age_days: float | None
     ages: dict[str, int]
-    """Open findings by the time since they were first seen, or seen again after a verified fix."""
+    """Open findings by the time since they were first seen, or last returned."""
     median_days_to_fix: float | None
     """The median age at which a fix was verified."""
     fixed_on_time: int
+    """Like `fixed_late`, this includes the findings that are no longer seen."""
     fixed_late: int
     on_time_share: float | None
     """From 0 to 1: `fixed_on_time` out of those, `fixed_late` and `overdue`. Null if there are none."""
@@ -79,22 +100,55 @@ class Progress:
 class _Change:
     day: date
     severity: str
-    is_new: bool
-    was_open: bool
-    is_open: bool
-    is_fix: bool
+    previous_status: str | None
+    """None for a new finding."""
+    status: str
+    ending: str | None
+    """`fixed` or `no_longer_seen`."""
     count: int
 
     @property
     def effects(self) -> dict[str, int]:
         """Return what the change adds to each figure."""
-        effects = {"open": (self.is_open - self.was_open) * self.count}
-        if self.is_fix:
-            # An unreachable finding was not counted as open. Its fix shows that it had come back.
-            return effects | {"fixed": self.count, "reopened": 0 if self.was_open else self.count}
-        if self.is_open != self.was_open:
-            effects["new" if self.is_new else "reopened" if self.is_open else "dismissed"] = self.count
+        was_open, is_open = self.previous_status in OPEN_STATUSES, self.status in OPEN_STATUSES
+        effects = {"open": (is_open - was_open) * self.count}
+        if self.ending:
+            return effects | {self.ending: self.count, "were_dismissed": 0 if was_open else self.count}
+        if is_open != was_open:
+            effects["dismissed" if was_open else "reopened" if self.previous_status else "new"] = self.count
         return effects
+
+
+_HISTORY: Final = finding_activity.c
+_ENDING: Final = case(
+    (_HISTORY.status == FindingStatus.RESOLVED, "fixed"),
+    (
+        (_HISTORY.status == FindingStatus.CLOSED)
+        & _HISTORY.cause.not_in([CauseKind.ADVISORY, CauseKind.MOVE]),
+        "no_longer_seen",
+    ),
+)
+
+
+def _select_counted(workspace_id: UUID, filters: InventoryFilter) -> Subquery:
+    """Select the matching findings, except exposures that are only possible or never applied."""
+    v = vulnerabilities.c
+    columns = (v.id, v.status, v.first_seen, v.reopened_at, v.effective_severity.label("severity"))
+    matching = select_findings(workspace_id, filters, *columns, is_overdue(vulnerabilities).label("overdue"))
+    has_applied = v.verdict.is_distinct_from("fixed") | (v.status != FindingStatus.CLOSED)
+    return matching.where(is_counted(vulnerabilities), has_applied).subquery()
+
+
+async def count_changes(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, since: datetime
+) -> Counter[str]:
+    """Count the changes since a time, by the names of `ProgressFigures`. The filters must be resolved."""
+    counts: Counter[str] = Counter()
+    for change in await _read_changes(
+        conn, workspace_id, _select_counted(workspace_id, filters), since=since
+    ):
+        counts.update(change.effects)
+    return counts
 
 
 async def read_progress(
@@ -107,20 +161,19 @@ async def read_progress(
     Raises:
         NotFound: A project, target or assignee of the filter does not exist.
     """
-    filters, v = await resolve_filter(conn, workspace_id, filters.without("status")), vulnerabilities.c
-    columns = (v.id, v.status, v.effective_severity.label("severity"))
-    matching = select_findings(workspace_id, filters, *columns, is_overdue(vulnerabilities).label("overdue"))
-    findings = matching.where(is_counted(vulnerabilities)).subquery()
+    filters = await resolve_filter(conn, workspace_id, filters.without("status"))
+    findings = _select_counted(workspace_id, filters)
     today: date = await query.fetch_value(conn, select(TODAY))
     dates = [today - timedelta(days=age) for age in reversed(range(days))]
 
     before: Counter[str] = Counter()
     changes: Counter[tuple[date, str, str]] = Counter()
-    for change in await _read_changes(conn, workspace_id, findings, dates):
+    for change in await _read_changes(conn, workspace_id, findings):
         if change.day < dates[0]:
             before[change.severity] += change.effects["open"]
         else:
-            changes.update({(change.day, name, change.severity): n for name, n in change.effects.items()})
+            day = min(change.day, today)
+            changes.update({(day, name, change.severity): n for name, n in change.effects.items()})
 
     series, running = [], {each: before[each] for each in _SEVERITIES}
     for day in dates:
@@ -129,7 +182,7 @@ async def read_progress(
         series.append(
             ProgressDay(day, running, opened, {each: changes[day, "fixed", each] for each in _SEVERITIES})
         )
-    ages = await _read_ages(conn, workspace_id, findings)
+    ages = await _read_ages(conn, findings)
     fixes = await _read_fixes(conn, workspace_id, findings, dates[0])
 
     def summarize(severity: str | None) -> ProgressFigures:
@@ -140,7 +193,7 @@ async def read_progress(
             open_before=sum(before[each] for each in chosen),
             **{
                 name: sum(changes[day, name, each] for day in dates for each in chosen)
-                for name in ("new", "reopened", "fixed", "dismissed")
+                for name in ("new", "reopened", "fixed", "no_longer_seen", "dismissed", "were_dismissed")
             },
             open=sum(running[each] for each in chosen),
             overdue=overdue,
@@ -156,39 +209,27 @@ async def read_progress(
 
 
 async def _read_changes(
-    conn: Connection, workspace_id: UUID, findings: Subquery, dates: list[date]
+    conn: Connection, workspace_id: UUID, findings: Subquery, since: datetime | None = None
 ) -> list[_Change]:
-    """Count all transitions. Those before the period are dated the day before it."""
-    t = finding_transitions.c
-    day = func.least(func.greatest(_utc_day(t.changed_at), dates[0] - timedelta(days=1)), dates[-1])
-    rows = (
-        select(day.label("day"), findings.c.severity, t.is_fix)
-        .add_columns(
-            t.previous_status.is_(None).label("is_new"), t.status.in_(OPEN_STATUSES).label("is_open")
-        )
-        .add_columns(t.previous_status.in_(OPEN_STATUSES).is_(True).label("was_open"))
-        .where(t.workspace_id == workspace_id, t.finding_id == findings.c.id)
-        .subquery()
-    )
+    """Count the new findings and the changes of status, by day."""
+    t = _HISTORY
+    changes = union_all(
+        select(t.created_at, findings.c.severity, t.previous_status, t.status, _ENDING.label("ending")).where(
+            t.workspace_id == workspace_id, t.finding_id == findings.c.id, t.status.is_not(None)
+        ),
+        select(findings.c.first_seen, findings.c.severity, null(), query.inline("open"), null()),
+    ).subquery()
+    at, *others = changes.c
+    rows = select(_utc_day(at).label("day"), *others).where(*([at >= since] if since else [])).subquery()
     return await query.fetch_all(conn, select(rows, func.count().label("count")).group_by(*rows.c), _Change)
 
 
-async def _read_ages(
-    conn: Connection, workspace_id: UUID, findings: Subquery
-) -> dict[str | None, dict[str, Any]]:
-    t = finding_transitions.c
-    detected_at = select(func.max(t.detected_at)).filter_by(
-        workspace_id=workspace_id, finding_id=findings.c.id
+async def _read_ages(conn: Connection, findings: Subquery) -> dict[str | None, dict[str, Any]]:
+    age = _days_between(
+        func.coalesce(findings.c.reopened_at, findings.c.first_seen), func.statement_timestamp()
     )
-    age = _days_between(detected_at.scalar_subquery(), func.statement_timestamp())
     is_open = findings.c.status.in_(OPEN_STATUSES)
-    # The hint keeps PostgreSQL from repeating the subquery for each aggregate.
-    rows = (
-        select(*findings.c["severity", "overdue"], age.label("days"))
-        .where(is_open)
-        .suffix_with(AS_LOOKUP)
-        .subquery()
-    )
+    rows = select(*findings.c["severity", "overdue"], age.label("days")).where(is_open).subquery()
     bands = {
         f"band_{number}": (rows.c.days >= low) & (rows.c.days < high)
         for number, (low, high) in enumerate(AGE_BANDS.values())
@@ -199,12 +240,13 @@ async def _read_ages(
 async def _read_fixes(
     conn: Connection, workspace_id: UUID, findings: Subquery, since: date
 ) -> dict[str | None, dict[str, Any]]:
-    t = finding_transitions.c
+    t = _HISTORY
+    days = case((t.status == FindingStatus.RESOLVED, _days_between(t.opened_at, t.created_at)))
     rows = (
-        select(findings.c.severity, _days_between(t.detected_at, t.changed_at).label("days"))
-        .add_columns((_utc_day(t.changed_at) > t.due_on).label("is_late"))
-        .where(t.workspace_id == workspace_id, t.finding_id == findings.c.id, t.is_fix)
-        .where(t.changed_at >= datetime.combine(since, time.min, UTC))
+        select(findings.c.severity, days.label("days"))
+        .add_columns((_utc_day(t.created_at) > t.due_on).label("is_late"))
+        .where(t.workspace_id == workspace_id, t.finding_id == findings.c.id, _ENDING.is_not(None))
+        .where(t.created_at >= datetime.combine(since, time.min, UTC))
         .subquery()
     )
     return await _aggregate(conn, rows, on_time=rows.c.is_late.is_(False), late=rows.c.is_late.is_(True))

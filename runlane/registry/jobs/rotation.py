@@ -58,8 +58,8 @@ SELECT c.service_id, host(c.address) AS address, c.state, c.settled_at, s.first_
   (SELECT observed_at FROM run_observations WHERE entry_id = s.id AND run_id <> $run_id
    ORDER BY observed_at DESC LIMIT 1) AS seen_before,
   ARRAY(SELECT DISTINCT v.check_id FROM {of_host_sql("s.workspace_id", "s.asset_id")} l, {finding_sql("l")} v
-        WHERE v.port = s.port AND l.tool_id = c.tool_id AND l.status <> 'resolved'
-          AND coalesce(v.resolved_at, v.closed_at) IS NULL ORDER BY 1) AS open_checks
+        WHERE l.port = s.port AND l.tool_id = c.tool_id AND l.status <> 'resolved'
+          AND v.ended_at IS NULL ORDER BY 1) AS open_checks
 FROM unnest($service_ids::uuid[]) wanted,
   {lookup_sql("asset_services", "workspace_id = $workspace_id AND id = wanted")} s,
   {lookup_sql("service_checks", "(service_id, tool_id, options) = (s.id, $tool_id, $options)")} c

@@ -18,9 +18,9 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
   'known_findings', CASE WHEN 'known_findings' = ANY ($keys) THEN ARRAY(
     SELECT DISTINCT concat_ws(' ', v.check_id, l.url) FROM finding_locations l
     JOIN vulnerabilities v ON v.id = l.finding_id
-    WHERE l.workspace_id = $workspace_id AND l.asset_id = j.asset_id AND v.port IS NOT DISTINCT FROM s.port
+    WHERE l.workspace_id = $workspace_id AND l.asset_id = j.asset_id AND l.port IS NOT DISTINCT FROM s.port
       AND l.tool_id = j.tool_id
-      AND (coalesce(v.resolved_at, v.closed_at) IS NULL
+      AND (v.ended_at IS NULL
            OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
     ORDER BY 1 LIMIT $limit
   ) END,

@@ -5,16 +5,19 @@ Both are ordinary runs that are limited to their hosts. They take their tool opt
 limit from the latest scan that saw the asset or finding, so that they look at it in the same way.
 """
 
+from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from enum import StrEnum
+from itertools import chain
 from typing import Final
 from uuid import UUID
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core.addresses import parse_address
-from runlane.core.errors import Conflict, Invalid
+from runlane.core.errors import Conflict, Invalid, Refused
 from runlane.core.names import IMPORT_KIND, MANUAL_TOOL
 from runlane.core.read_models import described, read_model
 from runlane.db import locks, query
@@ -22,9 +25,11 @@ from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.project_limits import whole_workspace
 from runlane.inventory import history
+from runlane.inventory.lifecycle import CauseKind, FindingStatus, NotSeen
 from runlane.inventory.queries import Finding, get_finding
 from runlane.inventory.targets.selection import selection_from_hosts
-from runlane.inventory.triage import UNSETTLED_STATUSES
+from runlane.inventory.transitions import apply_causes
+from runlane.inventory.triage import UNCHECKABLE
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.definitions.service import read_definition
@@ -43,6 +48,11 @@ MANUAL_FINDING_NOTE: Final = (
     "Verify the fix, and resolve it by hand."
 )
 
+MAX_AUTOMATIC_RETESTS: Final = 20
+"""Retests of reported fixes that run at once, which leaves room for a workspace's other runs."""
+
+_MAX_CONTROL_PORTS: Final = 3
+"""Other open ports that a retest probes, to tell a closed port from a host that is down."""
 _DEFAULT: Final = BUILTIN["domain_discovery"]
 _MAX_NAME_LENGTH: Final = 200
 
@@ -51,7 +61,7 @@ class RetestResult(StrEnum):
     RUNNING = "running"
     PRESENT = "present"
     FIXED = "fixed"
-    UNREACHABLE = "unreachable"
+    NOT_SEEN = "not_seen"  # it tried, but has no proof of a fix
     NOT_CHECKED = "not_checked"
 
 
@@ -91,12 +101,19 @@ SELECT a.workspace_id, a.id, a.value, ARRAY(
 FROM assets a WHERE a.workspace_id = $1 AND a.id = $2 AND a.deleted_at IS NULL
 """
 
-# A weakness of a service needs one host per address, and an exposure only the host that it is named after.
+# An exposure needs only the host that it is named after.
 _RETESTED_HOSTS: Final = """
-SELECT DISTINCT ON (l.address, CASE WHEN l.site <> '' THEN a.id END) a.id, a.value FROM finding_locations l
+SELECT a.id, a.value FROM finding_locations l
 JOIN vulnerabilities v ON v.id = l.finding_id AND v.verdict IS NULL JOIN assets a ON a.id = l.asset_id
 WHERE l.workspace_id = $1 AND l.finding_id = $2
-ORDER BY l.address, CASE WHEN l.site <> '' THEN a.id END, l.status <> 'open', a.id <> v.asset_id
+"""
+
+_CONTROL_PORTS: Final = f"""
+SELECT DISTINCT p.port FROM unnest($2::uuid[]) wanted, LATERAL (
+  SELECT port FROM ports
+  WHERE workspace_id = $1 AND asset_id = wanted AND protocol = 'tcp' AND missed = 0
+    AND port <> ALL ($3::int[])
+  ORDER BY last_seen DESC, port LIMIT {_MAX_CONTROL_PORTS}) p
 """
 
 # A retest's steps are too few to copy. `$3` is the category or ID of the tool that the scan must have used.
@@ -115,15 +132,11 @@ SELECT id AS run_id, status, created_at, closed_at FROM job_histories
 WHERE workspace_id = $1 AND rescan_of = $2 ORDER BY id DESC LIMIT 1
 """
 
-_EVIDENCE: Final = f"""
-SELECT own.is_present, own.attributes ? 'is_rechecked' AS has_passed, service.is_present AS is_port_open,
-  s.closed_at IS NOT NULL AND (
-    SELECT bool_and(j.status = '{JobStatus.COMPLETED}' AND j.reason IS NULL) FROM jobs j
-    WHERE j.run_id = $3 AND j.category = '{Category.PORTS_SCANNER}') AS is_port_closed
+_EVIDENCE: Final = """
+SELECT own.is_present, own.attributes ->> 'proof' AS proof, service.is_present AS is_port_open
 FROM vulnerabilities v
-LEFT JOIN asset_services s USING (workspace_id, asset_id, port, protocol)
 LEFT JOIN run_observations own ON own.run_id = $3 AND own.entry_id = v.id
-LEFT JOIN run_observations service ON service.run_id = $3 AND service.entry_id = s.id
+LEFT JOIN run_observations service ON service.run_id = $3 AND service.entry_id = v.service_id
 WHERE v.workspace_id = $1 AND v.id = $2
 """
 
@@ -188,18 +201,22 @@ async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -
     rows = await conn.fetch(_RETESTED_HOSTS, workspace_id, finding_id)
     hosts = {row["id"]: row["value"] for row in rows} or {finding.host_id: finding.host}
     tool = known[tool_id].tool
-    port = finding.port if finding.protocol == "tcp" and not tool.names_only else None
+    is_tcp = finding.protocol == "tcp" and not tool.names_only
+    ports = (finding.ports or [finding.port]) if is_tcp and finding.port else []
+    controls = await query.fetch_values(conn, _CONTROL_PORTS, workspace_id, list(hosts), ports)
     is_needed = {
         # An imported name may be unknown to our resolver, which must not count as its removal.
         Category.SUBDOMAINS: earlier and not all(map(parse_address, hosts.values())),
-        Category.PORTS_SCANNER: port,
-        Category.HTTP_PROBE: port and (finding.url or finding.tool_id is None or "url" in tool.web_context),
+        Category.PORTS_SCANNER: ports,
+        Category.HTTP_PROBE: ports and (finding.url or finding.tool_id is None or "url" in tool.web_context),
     }
     # The probes prepare the check, because every worker has them.
     probes = [step.tool_id for step in BUILTIN["builtin_only"].steps if is_needed.get(step.tool.category)]
     steps: list[StepDefinition] = []
     for step in (known[each] for each in (*probes, tool_id)):
-        config = {**step.config, "ports": str(port)} if scans_port_list(step.tool) else step.config
+        config = dict(step.config)
+        if scans_port_list(step.tool):
+            config["ports"] = format_ports(sorted({*ports, *controls}))
         needs = tuple(each.step_id for each in steps[-1:])
         steps.append(
             replace(step, step_id=step.tool_name, needs=needs, config=config, condition=Condition.SUCCESS)
@@ -213,7 +230,7 @@ async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -
         run,
         definition=definition,
         name=name,
-        port=port,
+        port=ports[0] if len(ports) == 1 else None,
         rescan_of=finding_id,
         selection=selection_from_hosts(list(hosts)),
     )
@@ -228,6 +245,76 @@ async def start_once(conn: Connection, run: StartRun, audit: AuditContext) -> tu
     run = replace(run, name=run.name[:_MAX_NAME_LENGTH], created_by=audit.name, may_intrude=audit.may_intrude)
     started = await start_run(conn, run)
     return started.run_id, RunStatus.ACCEPTED
+
+
+async def try_retest(
+    conn: Connection, workspace_id: UUID, finding_id: UUID, audit: AuditContext
+) -> Refused | None:
+    """Start the retest of a reported fix, or return the refusal. If none can ever run, end the finding."""
+    try:
+        async with conn.transaction():
+            await start_once(conn, await plan_retest(conn, workspace_id, finding_id), audit)
+    except Refused as error:
+        if error.code == "finding.not_retestable":
+            await _accept_reports(conn, await query.fetch_values(conn, _PENDING, [finding_id]))
+        return error
+    return None
+
+
+_PENDING: Final = "SELECT id FROM vulnerabilities WHERE id = ANY ($1::uuid[]) AND fix_reported_at IS NOT NULL"
+
+_RETESTS: Final = """SELECT FROM job_histories h
+  WHERE h.workspace_id = v.workspace_id AND h.rescan_of = v.id"""
+
+# A retest that saw the weakness has withdrawn the report. One with a failed job proves nothing.
+_UNCHECKABLE: Final = f"""
+SELECT id FROM vulnerabilities v WHERE id = ANY ($1::uuid[]) AND EXISTS (
+  {_RETESTS} AND h.created_at > v.fix_reported_at AND h.status = '{RunStatus.COMPLETED}'
+    AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id
+                      AND status IN ('{JobStatus.FAILED}', '{JobStatus.CANCELLED}')))
+ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
+"""
+
+_UNTESTED: Final = f"""
+SELECT workspace_id, id, (SELECT count(*) FROM job_histories
+  WHERE workspace_id = v.workspace_id AND rescan_of IS NOT NULL AND closed_at IS NULL) AS running
+FROM vulnerabilities v WHERE id = ANY ($1::uuid[]) AND fix_reported_at IS NOT NULL
+  AND NOT EXISTS ({_RETESTS} AND (h.created_at > v.fix_reported_at OR h.closed_at IS NULL))
+ORDER BY risk DESC
+"""
+
+
+async def find_reported(conn: Connection, after: UUID, limit: int) -> list[UUID]:
+    """Return one page of the findings whose reported fix is undecided, across all workspaces."""
+    statement = """SELECT id FROM vulnerabilities WHERE fix_reported_at IS NOT NULL AND id > $1
+                   ORDER BY id LIMIT $2"""
+    return await query.fetch_values(conn, statement, after, limit)
+
+
+async def retest_reported(
+    conn: Connection, finding_ids: Sequence[UUID], audit: AuditContext | None = None
+) -> list[UUID]:
+    """Give each reported fix one retest, and return the findings that got one or have ended. Idempotent.
+
+    A sweep repeats this for those beyond `MAX_AUTOMATIC_RETESTS`.
+    """
+    ended, started = await conclude_reports(conn, finding_ids), defaultdict[UUID, list[UUID]](list)
+    for workspace_id, finding_id, running in await conn.fetch(_UNTESTED, finding_ids):
+        has_room = running + len(started[workspace_id]) < MAX_AUTOMATIC_RETESTS
+        if has_room and not await try_retest(conn, workspace_id, finding_id, audit or AuditContext()):
+            started[workspace_id].append(finding_id)
+    return [*ended, *chain.from_iterable(started.values())]
+
+
+async def conclude_reports(conn: Connection, finding_ids: Sequence[UUID]) -> list[UUID]:
+    """End the findings whose reported fix a complete retest has not decided, as for an excluded host."""
+    return await _accept_reports(conn, await query.fetch_values(conn, _UNCHECKABLE, finding_ids))
+
+
+async def _accept_reports(conn: Connection, finding_ids: list[UUID]) -> list[UUID]:
+    now = await conn.fetchval("SELECT clock_timestamp()")
+    await apply_causes(conn, [NotSeen(each, CauseKind.PERSON, now, UNCHECKABLE) for each in finding_ids])
+    return finding_ids
 
 
 async def get_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Rescan | None:
@@ -268,24 +355,18 @@ async def _get_retest(conn: Connection, workspace_id: UUID, finding: Finding) ->
         result, detail = RetestResult.RUNNING, "The retest has not finished."
     elif version:
         # An exposure is not updated while its advisory is being processed.
-        is_unchanged = finding.status in UNSETTLED_STATUSES or (
-            finding.version == version and not finding.resolved_at
-        )
-        is_affected = (is_unchanged or finding.last_seen > run.created_at) and finding.verdict != "fixed"
-        result = RetestResult.PRESENT if is_affected else RetestResult.FIXED
+        endings = {FindingStatus.RESOLVED: RetestResult.FIXED, FindingStatus.CLOSED: RetestResult.NOT_SEEN}
+        result = endings.get(finding.status, RetestResult.PRESENT)
         detail = f"The service reports {finding.product} {version}."
     elif evidence["is_present"]:
         result, detail = RetestResult.PRESENT, "The check found it again."
     elif finding.tool_id and finding.last_seen > run.created_at:
         result, detail = RetestResult.PRESENT, "Another scan has found it since."
-    elif evidence["has_passed"]:
-        result, detail = RetestResult.FIXED, "The check ran and no longer finds it."
-    elif evidence["is_port_closed"] and not evidence["is_port_open"]:
-        result, detail = RetestResult.UNREACHABLE, f"Port {finding.port} is closed."
-    elif finding.status_reason and finding.unreachable_at:
-        result, detail = RetestResult.UNREACHABLE, finding.status_reason
-    elif finding.status_reason and finding.rechecked_at and finding.rechecked_at > run.created_at:
-        result, detail = RetestResult.NOT_CHECKED, finding.status_reason
+    elif evidence["proof"]:
+        result, detail = RetestResult.FIXED, evidence["proof"]
+    elif finding.rechecked_at and finding.rechecked_at > run.created_at:
+        reason = None if finding.status == FindingStatus.RESOLVED else finding.status_reason
+        result, detail = RetestResult.NOT_SEEN, reason or "It was not seen, but that proves no fix."
     else:
         result, detail = RetestResult.NOT_CHECKED, " ".join(problems) or "No job could repeat the check."
     return Retest(run.run_id, run.created_at, result, detail)

@@ -152,7 +152,7 @@ async def test_gone_inventory_is_listed_only_on_request(ours: Tenant, pool: Pool
     await pool.execute("UPDATE assets SET gone_at = now()")
     await pool.execute("UPDATE asset_services SET closed_at = now()")
     await pool.execute("UPDATE urls SET gone_at = now()")
-    await pool.execute("UPDATE vulnerabilities SET status = 'resolved', resolved_at = now()")
+    await pool.execute("UPDATE vulnerabilities SET status = 'resolved', ended_at = now()")
     for path, number in (("/v1/hosts", 2), ("/v1/services", 1), ("/v1/urls", 1)):
         assert len((await ours.caller.http.get(path)).json()["items"]) == 0
         assert len((await ours.caller.http.get(path, params={"gone": "true"})).json()["items"]) == number

@@ -12,6 +12,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool, open_connection, open_pool, workspace_transaction
 from runlane.db.query import to_sql
 from runlane.inventory import assets, triage, trigger_queue
+from runlane.inventory.lifecycle import FindingStatus
 from runlane.inventory.projects import membership
 from runlane.knowledge import truth
 from runlane.registry.policies import rate_limits
@@ -145,7 +146,7 @@ async def test_membership_reads_only_the_chosen_assets(pool: Pool, new: UUID) ->
     assert max(discarded.values()) <= 20 * CHOSEN, discarded  # Six facts per asset meet three rules.
 
 
-async def test_triage_reads_the_findings_at_most_twice(
+async def test_no_statement_of_triage_reads_a_finding_twice(
     pool: Pool, database: Database, planner: Mapping[str, str], new: UUID
 ) -> None:
     ids = await choose(pool, new, "vulnerabilities")
@@ -157,17 +158,16 @@ async def test_triage_reads_the_findings_at_most_twice(
     ):
         logged: list[Any] = []
         with conn.query_logger(logged.append):
-            await triage.update_findings(
-                conn, new, ids, {"status": triage.FindingStatus.ACCEPTED}, AuditContext()
-            )
-        locked, updated = [
+            await triage.update_findings(conn, new, ids, {"status": FindingStatus.ACCEPTED}, AuditContext())
+        discarded = [
             await count_discarded_rows(conn, each.query, *each.args)
             for each in logged
             if " vulnerabilities" in each.query
         ]
         await conn.execute("ROLLBACK AND CHAIN")
 
-    assert locked + updated <= 2 * ROWS
+    assert len(discarded) <= 4
+    assert max(discarded) <= ROWS
 
 
 async def test_staleness_reads_only_the_chosen_slots(pool: Pool, new: UUID) -> None:

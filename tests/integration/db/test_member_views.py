@@ -117,7 +117,7 @@ async def test_migration_changes_shown_columns_and_never_commits_without_the_vie
         "execute('ALTER TABLE vulnerabilities DROP cvss_vector')",
         "with op.get_context().autocommit_block():",
         "    execute('CREATE INDEX CONCURRENTLY by_name ON vulnerabilities (name)')",
-        "    execute('SELECT FROM runlane_member.finding_counts')",
+        "    execute('SELECT FROM runlane_member.vulnerabilities')",
         "execute('ALTER TABLE vulnerabilities ALTER missed TYPE bigint')",
     )
 

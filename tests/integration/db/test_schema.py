@@ -11,7 +11,7 @@ from runlane.core.state_machine import StateMachine
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Pool
 from runlane.inventory import queries as inventory_queries
-from runlane.inventory.triage import FindingStatus
+from runlane.inventory.lifecycle import FindingStatus
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS

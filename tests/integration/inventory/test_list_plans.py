@@ -7,6 +7,7 @@ from runlane.db.connection import Pool, open_connection
 from runlane.db.pagination import PageRequest
 from runlane.inventory.queries import InventoryFilter, list_findings
 from tests.support.databases import Database
+from tests.support.factories import LOCATE_FINDINGS
 from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -29,6 +30,8 @@ async def test_late_page_of_findings_of_one_severity_costs_no_more_than_the_firs
     total = PER_SEVERITY
     async with open_connection(database.owner) as owner, pool.acquire() as conn:
         await conn.execute(INSERT_FINDINGS, workspace_id, merge_harness.asset_id, PER_SEVERITY)
+        # The planner reads an empty index again for each query.
+        await conn.execute(f"{LOCATE_FINDINGS} AND severity = 'low' LIMIT 1")
         await owner.execute("ANALYZE vulnerabilities")
 
     async def count_page(page: PageRequest) -> int:

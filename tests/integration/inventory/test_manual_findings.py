@@ -1,13 +1,18 @@
 """Findings that are entered by hand or imported from CSV."""
 
+from datetime import UTC, datetime
 from typing import Final
+from uuid import UUID, uuid4
 
 import pytest
 
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.outcomes import JobReason
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.console.client import signed_in, text_of
 from tests.support.console.seed import STEPS, FakeScanner
 from tests.support.registry.importer import Importer
+from tests.support.registry.merge_harness import MergeHarness
 from tests.support.scanner.scan_host import enroll
 from tests.support.scanner.scan_samples import json_lines, nuclei_result
 
@@ -36,18 +41,19 @@ async def test_only_a_person_ends_a_manual_finding(
             "/v1/runs", json={"definition": "perimeter", "scope": {"targets": [str(target_id)]}}
         )
         await scanner.run(run.json()["run_id"], STEPS)
-    await api.pool.execute("UPDATE asset_services SET closed_at = now() WHERE port = 443")
-    await importer.run(b"Title,Severity,Location\nOther,low,shop.acme.test")
+    for (host_id,) in await importer.rows("SELECT DISTINCT asset_id FROM vulnerabilities"):
+        harness = MergeHarness(api.pool, caller.workspace_id, uuid4(), UUID(target_id), host_id)
+        harness.run_id = await harness.add_run()
+        job = harness.job(Category.PORTS_SCANNER, reason=JobReason.UNRESOLVED, observed_at=datetime.now(UTC))
+        await harness.merge(Category.PORTS_SCANNER, job)
 
-    sql = "SELECT DISTINCT status, missed FROM vulnerabilities WHERE tool_id = 'manual'"
-    assert await importer.rows(sql) == {("open", 0)}
-    assert await importer.rows("SELECT 1 FROM vulnerabilities WHERE status = 'unreachable'")  # The scan's own
+    sql = "SELECT DISTINCT tool_id = 'manual' FROM vulnerabilities WHERE status_reason ~ 'no address'"
+    assert await importer.rows(sql) == {(False,)}
     assert finding["cwe"] == ["CWE-640"]
     refusal = assert_problem(await http.post(f"{path}/retest"), 409, "finding.not_retestable")
     assert "no scan or retest can check it" in str(refusal["detail"])
     await http.post(f"{path}/triage", json={"status": "resolved", "reason": "Tested"})
-    assert (await http.get(path)).json()["status"] == "resolved"
-    await api.pool.execute("UPDATE asset_services SET closed_at = NULL")
+    assert (await http.get(path)).json()["status"] == "closed"
 
 
 async def test_refused_finding_writes_nothing(api: ApiHarness, caller: Caller, importer: Importer) -> None:

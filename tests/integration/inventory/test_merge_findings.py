@@ -1,15 +1,15 @@
 """Merging, resolving and reopening of findings."""
 
 from typing import Any
-from uuid import UUID
 
 import pytest
 
-from runlane.inventory import triage
 from runlane.inventory.observations import CHUNK_SIZE
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.adapters.nuclei import read_finding
+from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.records import Fields
+from tests.support.factories import insert_pending_run
 from tests.support.registry.merge_harness import MergeHarness, at, types
 from tests.support.scanner.scan_records import COVERAGE, ORIGIN, finding
 from tests.support.scanner.scan_samples import nuclei_result
@@ -99,14 +99,14 @@ async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harn
         )
         events.append(types(merged))
     row = await merge_harness.row(ROW)
-    assert (row["status"], row["resolved_at"], row["missed"]) == ("resolved", at(2), 2)
+    assert (row["status"], row["ended_at"], row["missed"]) == ("resolved", at(2), 2)
     assert events == [[], ["vulnerability.resolved"]]
 
     back = await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=3))
 
     assert types(back) == ["vulnerability.reopened"]
     row = await merge_harness.row(ROW)
-    assert (row["status"], row["resolved_at"], row["missed"]) == ("open", None, 0)
+    assert (row["status"], row["ended_at"], row["missed"]) == ("open", None, 0)
 
 
 async def test_udp_finding_resolves_only_if_its_check_is_covered(merge_harness: MergeHarness) -> None:
@@ -122,59 +122,35 @@ async def test_udp_finding_resolves_only_if_its_check_is_covered(merge_harness: 
         await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, minute=minute, coverage=coverage))
 
     statuses = {row["check_id"]: row["status"] for row in await merge_harness.rows(ROW)}
-    assert statuses == {"a": "resolved", "b": "unreachable", "c": "open"}
-
-
-async def make_unreachable(merge_harness: MergeHarness) -> None:
-    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
-    coverage = {"url": ORIGIN, "ruled_out": ["exposed-git"]}
-    jobs = [merge_harness.job(FINDINGS, minute=minute, coverage=coverage) for minute in (2, 3)]
-    assert types(await merge_harness.merge(FINDINGS, *jobs)) == ["vulnerability.unreachable"]
+    assert statuses == {"a": "resolved", "b": "open", "c": "open"}
 
 
 @pytest.mark.parametrize(
-    ("found", "changes", "status", "events"),
+    ("changes", "options", "is_try"),
     [
-        ([finding()], {}, "open", ["reachable"]),
-        ([finding(severity="critical")], {}, "open", ["detected", "reachable"]),
-        ([finding()], {"minute": 1}, "unreachable", []),
-        ([], {}, "resolved", ["resolved"]),
-        ([], {"complete": False}, "open", ["reachable"]),
-        ([], {"reachable": False}, "unreachable", []),
+        ({"coverage": {"url": ORIGIN, "ruled_out": ["exposed-git"]}}, {}, True),
+        ({"coverage": {"url": ORIGIN}, "reason": JobReason.BLOCKED}, {}, True),
+        ({"reason": JobReason.LOGIN_REQUIRED}, {}, True),
+        ({"reason": JobReason.LOGIN_REQUIRED}, {"skip": ["exposed-git"]}, False),
+        ({"coverage": {"url": ORIGIN, "checks": ["exposed-env"]}}, {"only": ["exposed-env"]}, False),
+        ({"coverage": {"url": "http://app.lab.test/"}}, {}, False),
+        ({"coverage": COVERAGE, "tool_id": "nuclei"}, {}, False),
     ],
 )
-async def test_unreachable_finding_follows_the_next_evidence(
-    merge_harness: MergeHarness, found: list[object], changes: dict[str, Any], status: str, events: list[str]
+async def test_only_a_job_that_would_have_run_the_check_is_a_try(
+    merge_harness: MergeHarness, changes: dict[str, Any], options: dict[str, object], is_try: bool
 ) -> None:
-    await make_unreachable(merge_harness)
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
+    run_id = await insert_pending_run(merge_harness.pool, merge_harness.workspace_id, 1)
+    await merge_harness.pool.execute("UPDATE run_steps SET config = $1", options)
+    job_id = await merge_harness.pool.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
 
-    changes = {"minute": 4, "coverage": COVERAGE, **changes}
-    job = merge_harness.job(FINDINGS, *found, **changes)
-    merged = await merge_harness.merge(FINDINGS, job)
+    for day in (1, 8, 15):
+        job = merge_harness.job(FINDINGS, minute=day * 1_440, job_id=job_id, **changes)
+        merged = await merge_harness.merge(FINDINGS, job)
 
-    assert (await merge_harness.row(ROW))["status"] == status
-    assert types(merged) == [f"vulnerability.{name}" for name in events]
-
-
-async def test_unreachable_finding_closes_after_the_period_and_alerts_if_it_returns(
-    merge_harness: MergeHarness,
-) -> None:
-    await make_unreachable(merge_harness)
-    async with merge_harness.pool.acquire() as conn, conn.transaction():
-        await conn.execute("UPDATE vulnerabilities SET unreachable_at = now() - interval '29 days'")
-        assert await triage.find_long_unreachable(conn, UUID(int=0), 10) == []
-        await conn.execute("UPDATE vulnerabilities SET unreachable_at = now() - interval '31 days'")
-        ids = await triage.find_long_unreachable(conn, UUID(int=0), 10)
-        assert [await triage.close_unreachable(conn, ids) for _ in "12"] == [ids, []]
-        assert await conn.fetchval("SELECT array_agg(type) FROM outbox") == ["vulnerability.closed"]
-    row = await merge_harness.row(ROW)
-    assert (row["status"], row["resolved_at"]) == ("closed", None)
-
-    back = await merge_harness.merge(
-        FINDINGS, merge_harness.job(FINDINGS, finding(), observed_at=row["closed_at"])
-    )
-
-    assert types(back) == ["vulnerability.reopened"]
+    assert (await merge_harness.row(ROW))["status"] == ("closed" if is_try else "open")
+    assert types(merged) == ["vulnerability.closed"] * is_try
 
 
 async def test_external_tool_without_a_witness_resolves_nothing(
@@ -215,20 +191,21 @@ async def test_older_observation_does_not_reopen_a_finding(merge_harness: MergeH
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=2))
 
     row = await merge_harness.row(ROW)
-    assert (row["status"], row["resolved_at"], row["last_seen"]) == ("resolved", at(5), at(2))
+    assert (row["status"], row["ended_at"], row["last_seen"]) == ("resolved", at(5), at(2))
 
 
 @pytest.mark.parametrize("status", ["accepted", "false_positive"])
-async def test_scans_keep_a_manual_triage_status(merge_harness: MergeHarness, status: str) -> None:
+async def test_dismissal_lasts_until_the_fix_is_verified(merge_harness: MergeHarness, status: str) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
     await merge_harness.pool.execute("UPDATE vulnerabilities SET status = $1", status)
 
-    await merge_harness.merge(
-        FINDINGS, *(merge_harness.job(FINDINGS, minute=minute, coverage=COVERAGE) for minute in (1, 2, 3))
-    )
-    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=4))
+    statuses = []
+    for minute, found in enumerate(([], [finding()], [], [], [finding()]), 1):
+        job = merge_harness.job(FINDINGS, *found, minute=minute, coverage=COVERAGE)
+        await merge_harness.merge(FINDINGS, job)
+        statuses.append((await merge_harness.row(ROW))["status"])
 
-    assert (await merge_harness.row(ROW))["status"] == status
+    assert statuses == [status, status, status, "resolved", "open"]
 
 
 @pytest.mark.parametrize(

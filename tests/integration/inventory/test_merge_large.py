@@ -70,7 +70,7 @@ async def test_large_result_merges_in_bounded_memory(merge_harness: MergeHarness
     assert peak < MAX_PEAK_BYTES
 
 
-async def test_cascade_reads_a_linear_number_of_rows(merge_harness: MergeHarness) -> None:
+async def test_closing_ports_reads_a_linear_number_of_rows(merge_harness: MergeHarness) -> None:
     ports, findings, count = Category.PORTS_SCANNER, Category.VULNERABILITIES, 1_000
     raws = ({"port": 8_000 + n, "protocol": "tcp", "address": "127.7.0.3"} for n in range(count))
     await merge_harness.merge(ports, merge_harness.job(ports, *raws))
@@ -90,4 +90,4 @@ async def test_cascade_reads_a_linear_number_of_rows(merge_harness: MergeHarness
         )
 
         assert await conn.fetchval(rows_read) - before < 100 * count
-        assert await conn.fetchval("SELECT count(unreachable_at) FROM vulnerabilities") == count
+        assert await conn.fetchval("SELECT count(rechecked_at) FROM vulnerabilities") == count

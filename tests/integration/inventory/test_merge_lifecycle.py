@@ -28,6 +28,7 @@ PROFILE = {"url": ORIGIN, "profile": "default"}
 
 ON_HOST = {"asset", "dangling-cname"}
 ALL_FINDINGS = {"dangling-cname", "old-tls", "exposed-git"}
+ON_PORT = ALL_FINDINGS - ON_HOST
 EVERYTHING = ON_HOST | ALL_FINDINGS | {"port", "service", "url", "PHP"}
 OPEN = """
 SELECT 'asset', stale_at FROM assets WHERE workspace_id = $1 AND value = 'app.lab.test' AND gone_at IS NULL
@@ -35,7 +36,7 @@ UNION SELECT 'port', NULL FROM ports WHERE closed_at IS NULL
 UNION SELECT 'service', stale_at FROM asset_services WHERE closed_at IS NULL
 UNION SELECT 'url', stale_at FROM urls WHERE gone_at IS NULL AND url LIKE '%docs%'
 UNION SELECT name, NULL FROM technologies WHERE gone_at IS NULL
-UNION SELECT check_id, stale_at FROM vulnerabilities WHERE status NOT IN ('resolved', 'unreachable')
+UNION SELECT check_id, stale_at FROM vulnerabilities WHERE ended_at IS NULL
 """
 ADDRESSES = "SELECT addresses FROM assets WHERE workspace_id = $1 AND value = 'app.lab.test'"
 
@@ -74,12 +75,13 @@ NOT_HTTP = {"host": HOST, "port": 8080, "is_http": False}
 CHECKS = {"checks": sorted(ALL_FINDINGS)}
 Scan = tuple[Category, list[object], dict[str, object]]
 ABSENCES: dict[str, tuple[Scan, set[str]]] = {
-    "nxdomain": ((NAMES, [ABSENT], {"complete": False}), EVERYTHING),
-    "zone transfer": ((NAMES, [], {"coverage": ZONE}), EVERYTHING),
-    "both count once": ((NAMES, [ABSENT, ABSENT], {"coverage": ZONE}), EVERYTHING),
-    "only port refused": ((PORTS, [], {"coverage": ALL_PORTS}), EVERYTHING - ON_HOST),
+    "nxdomain": ((NAMES, [ABSENT], {"complete": False}), EVERYTHING - ALL_FINDINGS),
+    "zone transfer": ((NAMES, [], {"coverage": ZONE}), EVERYTHING - ON_PORT),
+    "deleted record": ((NAMES, [ABSENT | {"authoritative": True}], {}), EVERYTHING - ON_PORT),
+    "both count once": ((NAMES, [ABSENT, ABSENT], {"coverage": ZONE}), EVERYTHING - ON_PORT),
+    "only port refused": ((PORTS, [], {"coverage": ALL_PORTS}), EVERYTHING - ON_HOST - ON_PORT),
     "header removed": ((WEB, [PAGE], {}), {"PHP"}),
-    "no longer http": ((WEB, [], {"coverage": NOT_HTTP}), {"PHP", "url", "exposed-git"}),
+    "no longer http": ((WEB, [], {"coverage": NOT_HTTP}), {"PHP", "url"}),
     "crawled as https": ((URLS, [], {"coverage": {"prefix": f"https://{HOST}:8080/"}}), {"url"}),
     "link removed": ((URLS, [], {"coverage": {"prefix": ORIGIN, "inconclusive": [ORIGIN + "x"]}}), {"url"}),
     "same profile": ((FINDINGS, [], {"coverage": PROFILE}), ALL_FINDINGS),
@@ -153,7 +155,7 @@ async def test_dangling_alias_stays_an_asset_and_loses_its_services(site: MergeH
         await scan(site, NAMES, {"name": HOST, "records": {"CNAME": ["gone.cloud.test."]}}, minute=minute)
         await scan(site, PORTS, minute=minute, reachable=False, reason=JobReason.UNRESOLVED)
 
-    assert await open_entries(site) == ON_HOST
+    assert await open_entries(site) == ON_HOST | ON_PORT
 
 
 async def test_alias_keeps_its_services_on_an_address_that_was_not_scanned(site: MergeHarness) -> None:
@@ -172,18 +174,61 @@ async def test_open_port_revives_a_gone_primary_asset(site: MergeHarness) -> Non
         await scan(site, NAMES, ABSENT, minute=minute)
 
     assert "asset.updated" in await scan(site, PORTS, PORT, minute=3)
-    assert await open_entries(site) == {"asset", "port", "service"}
+    assert await open_entries(site) == {"asset", "port", "service"} | ALL_FINDINGS
 
 
-async def test_cascade_covers_late_results_but_not_accepted_or_newer_findings(site: MergeHarness) -> None:
-    await site.pool.execute("UPDATE vulnerabilities SET status = 'accepted' WHERE check_id = 'old-tls'")
+async def test_cascade_covers_late_results_but_not_newer_ones(site: MergeHarness) -> None:
     for minute in (2, 3):
         await scan(site, PORTS, minute=minute, coverage=ALL_PORTS)
 
-    await scan(site, FINDINGS, finding("late"), minute=1)
-    await scan(site, FINDINGS, finding("newer"), minute=4)
+    for name, minute in (("late", 1), ("newer", 4)):
+        await scan(site, URLS, LINK | {"url": ORIGIN + name}, minute=minute)
 
-    assert await open_entries(site) == ON_HOST | {"old-tls", "newer"}
+    rows = await site.rows("SELECT url FROM urls WHERE workspace_id = $1 AND gone_at IS NULL")
+    assert [row[0] for row in rows] == [ORIGIN + "newer"]
+
+
+OTHER = PORT | {"port": 22}
+FILTERED = ALL_PORTS | {"inconclusive": "8080"}
+SILENT = {"ports": "1-65535", "addresses": [], "unscanned": [ADDRESS]}
+PORT_SCANS: dict[str, tuple[list[object], dict[str, object], str]] = {
+    "closed": ([OTHER], {"coverage": ALL_PORTS}, "resolved"),
+    "filtered": ([OTHER], {"coverage": FILTERED}, "resolved"),
+    "lossy": ([OTHER], {"coverage": FILTERED, "reason": JobReason.SILENT_PORTS}, "closed"),
+    "nothing else answers": ([], {"coverage": ALL_PORTS}, "closed"),
+    "silent host": ([], {"coverage": SILENT, "reachable": False, "reason": JobReason.UNREACHABLE}, "closed"),
+    "no address": ([], {"reason": JobReason.UNRESOLVED}, "closed"),
+    "still open": ([PORT, OTHER], {"coverage": ALL_PORTS}, "open"),
+    "other ports": ([OTHER], {"coverage": ALL_PORTS | {"ports": "22"}}, "open"),
+    "other protocol": ([OTHER], {"coverage": ALL_PORTS | {"protocol": "udp"}}, "open"),
+    "another address": ([], {"coverage": ALL_PORTS | {"address": "192.0.2.9"}}, "open"),
+    "out of time": (
+        [OTHER],
+        {"coverage": FILTERED | {"timed_out": True}, "reason": JobReason.INCOMPLETE},
+        "open",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", PORT_SCANS)
+async def test_port_scans_end_the_findings_of_a_port_that_they_miss(site: MergeHarness, case: str) -> None:
+    raws, job, status = PORT_SCANS[case]
+
+    for minute in (1, 2):
+        await scan(site, PORTS, *raws, minute=minute, **job)
+    assert await open_entries(site) >= ALL_FINDINGS
+    for day in (7, 14):
+        await scan(site, PORTS, *raws, minute=day * 1_440, **job)
+
+    rows = await site.rows("SELECT check_id, status FROM vulnerabilities WHERE workspace_id = $1")
+    assert dict(map(tuple, rows)) == {"dangling-cname": "open", **dict.fromkeys(ON_PORT, status)}
+
+
+async def test_findings_of_a_deleted_name_end_after_it_has_gone(site: MergeHarness) -> None:
+    for day in (1, 2, 8):
+        await scan(site, NAMES, ABSENT, minute=day * 1_440)
+
+    assert await scan(site, NAMES, ABSENT, minute=15 * 1_440) == ["vulnerability.closed"] * 3
 
 
 async def test_service_closes_with_its_last_address(site: MergeHarness) -> None:
@@ -257,8 +302,7 @@ async def test_service_details_survive_a_scan_without_detection(site: MergeHarne
     service = "SELECT * FROM asset_services WHERE workspace_id = $1"
 
     assert await scan(site, PORTS, detected, minute=1) == ["asset.certificate.expired"]
-    former_web_server = ["asset.technology.removed", "vulnerability.unreachable"]
-    assert await scan(site, PORTS, detected, minute=2) == former_web_server
+    assert await scan(site, PORTS, detected, minute=2) == ["asset.technology.removed"]
     assert await scan(site, PORTS, PORT, minute=3) == []
     row = await site.row(service)
     assert {name: row[name] for name in details} == details

@@ -419,7 +419,7 @@ WEAKNESSES = {
     "nmap": Weakness("nmapcheck", "exposed-git", site(), {"deleted": SITE_FIXES["deleted"]}, {}, GONE),
     "nuclei": Weakness("nuclei", "env-file", site(), {"deleted": SITE_FIXES["deleted"]}, {}),
 }
-VERDICTS = {"open": "not_checked", "resolved": "fixed", "unreachable": "unreachable"}
+VERDICTS = {"open": "not_seen", "resolved": "fixed", "unreachable": "not_seen"}
 PROBES = {"netcheck": netcheck, "udpcheck": udpcheck, "dnscheck": dnscheck, "webcheck": webcheck}
 Results = dict[str, tuple[list[Any], ProbeResult]]
 
@@ -522,14 +522,12 @@ async def test_only_a_real_fix_resolves_a_finding(
 
     for inventory in (scanned, retested):
         row = await inventory.row(finding)
-        assert (row["status"], row["status_reason"] is None) == (status, status == "resolved"), row[
-            "status_reason"
-        ]
+        assert row["status"] == ("resolved" if status == "resolved" else "open"), row["status_reason"]
     async with retested.pool.acquire() as conn:
         retest = await get_retest(conn, retested.workspace_id, finding_id)
     assert retest is not None
     assert retest.result == VERDICTS[status]
-    assert status == "resolved" or retest.detail == row["status_reason"]
+    assert retest.detail == row["status_reason"]
 
 
 SCAN_BEHIND_FIREWALL = """

@@ -88,7 +88,10 @@ async def test_weak_node_that_leaves_its_name_is_not_resolved(estate: Estate) ->
         await estate.scan("lab.test")
         assert {address for _, address, _ in estate.checked} == {"127.3.0.2"}
 
-    assert [each["status"] for each in await estate.findings()] == ["unreachable"] * 2
+    reason = "The name no longer has the address on which it was seen."
+    assert [(each["status"], each["status_reason"]) for each in await estate.findings()] == [
+        ("open", reason)
+    ] * 2
 
 
 async def test_shared_finding_outlives_the_host_that_it_was_named_after(estate: Estate) -> None:
@@ -344,15 +347,15 @@ async def test_name_reclaims_its_finding_from_a_range_that_could_not_resolve_it(
     estate.names, estate.servers = {"db.lab.test": ["127.3.0.1"]}, {"127.3.0.1": {REDIS}}
     await estate.scan("lab.test")
     [before] = await estate.findings()
-    await estate.post(f"findings/{before['id']}/triage", status="false_positive", reason="Decoy")
+    await estate.post(f"findings/{before['id']}/triage", status="confirmed", reason="Seen")
     estate.names, estate.servers = {}, {"127.3.0.2": {REDIS}}
 
     await estate.scan(RANGE)
     estate.names = {"db.lab.test": ["127.3.0.2"]}
     await estate.scan("lab.test")
 
-    [after] = await estate.findings()
-    assert (after["id"], after["status"]) == (before["id"], "false_positive")
+    [after] = await estate.findings(status="confirmed")
+    assert (after["id"], await estate.findings(status="open")) == (before["id"], [])
     assert (after["hosts"], after["addresses"]) == (["127.3.0.2", "db.lab.test"], ["127.3.0.2"])
 
 
@@ -365,7 +368,7 @@ async def test_name_reclaims_its_finding_from_a_range_that_could_not_resolve_it(
 )
 async def test_weakness_has_one_finding_and_alert_in_any_order(api: ApiHarness, steps: list[str]) -> None:
     async with api.caller(f"w{uuid4().hex}") as caller:
-        estate, status, address = Estate(api, caller), "open", "127.3.0.1"
+        estate, statuses, address = Estate(api, caller), {ENV: "open", REDIS: "open"}, "127.3.0.1"
         tracker = {"config": {"repository": "acme/shop"}, "secrets": {"token": "x"}}
         await estate.post("integrations", kind="github", name="tracker", **tracker)
         for number, step in enumerate([*steps, "lab.test"]):
@@ -380,8 +383,9 @@ async def test_weakness_has_one_finding_and_alert_in_any_order(api: ApiHarness, 
             }
             if step == "triage":
                 for each in await estate.findings():
-                    status = "false_positive"
-                    await estate.post(f"findings/{each['id']}/triage", status=status, reason="Decoy")
+                    status = "confirmed" if each["check_id"] == REDIS else "false_positive"
+                    await estate.post(f"findings/{each['id']}/triage", status=status, reason="Reviewed")
+                    statuses[each["check_id"]] = status
             elif not step.startswith("move"):
                 await estate.scan(address if step == "address" else step)
 
@@ -389,7 +393,7 @@ async def test_weakness_has_one_finding_and_alert_in_any_order(api: ApiHarness, 
             (each["check_id"], each["status"], address in each["addresses"])
             for each in await estate.findings()
         )
-        assert found == [(ENV, status, True), (REDIS, status, True)]
+        assert found == [(check, status, True) for check, status in statuses.items()]
         assert (estate.events["vulnerability.detected"], estate.events["vulnerability.reopened"]) == (2, 0)
         assert estate.events["vulnerability.resolved"] == 0
         statement = "SELECT subject FROM deliveries WHERE workspace_id = $1 AND type LIKE '%.detected'"

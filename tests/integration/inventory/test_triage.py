@@ -12,11 +12,14 @@ from lanes.tasks import summaries
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Envelope
 from runlane.db.connection import Pool
-from runlane.inventory.triage import FindingStatus, update_findings
+from runlane.inventory.lifecycle import FindingStatus
+from runlane.inventory.triage import FindingChanges, update_findings
+from runlane.registry.runs import rescans
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.projections import project_events, refresh_summaries
 from tests.support.cli import Terminal
+from tests.support.factories import insert_pending_run
 from tests.support.registry.merge_harness import START, MergeHarness
 from tests.support.scanner.scan_records import COVERAGE, finding
 from tests.support.waiting import until
@@ -85,19 +88,53 @@ async def test_triage_emits_one_event_and_survives_a_rescan(
     assert (event["data"]["reason"], event["cause"]) == ("looked at it by hand", None)
 
 
-async def test_manually_resolved_finding_reopens_after_a_later_scan(
-    harness: MergeHarness, caller: Caller
+async def test_reported_fix_starts_one_retest_and_lasts_until_a_later_scan_sees_it(
+    harness: MergeHarness, caller: Caller, pool: Pool
 ) -> None:
     one, _ = await list_finding_ids(caller)
-    await caller.http.post(f"/v1/findings/{one}/triage", json={"status": "resolved", "reason": "patched"})
+    body = {"status": "resolved", "reason": "patched"}
+    responses = [await caller.http.post(f"/v1/findings/{one}/triage", json=body) for _ in range(2)]
 
-    assert await scan(harness, minute=1) == []  # This scan predates the triage.
+    assert await scan(harness, minute=1) == []  # This scan predates the report.
     still = await get_finding(caller, one)
-    assert await scan(harness, minute=minutes_from_now(5)) == ["vulnerability.reopened"]
+    assert await scan(harness, minute=minutes_from_now(5)) == []
     again = await get_finding(caller, one)
 
-    assert (still["status"], still["resolved_at"] is not None) == ("resolved", True)
-    assert (again["status"], again["resolved_at"], again["triage"]) == ("open", None, None)
+    assert [response.json()["changed"] for response in responses] == [1, 0]
+    assert await pool.fetchval(
+        "SELECT array_agg(rescan_of::text) FROM job_histories WHERE rescan_of NOTNULL"
+    ) == [one]
+    assert (still["status"], "was reported" in str(still["status_reason"])) == ("open", True)
+    assert (again["status"], again["fix_reported_at"], again["status_reason"]) == ("open", None, None)
+
+
+@pytest.mark.parametrize(
+    ("run", "job", "status"),
+    [("completed", "skipped", "closed"), ("completed", "failed", "open"), ("cancelled", "skipped", "open")],
+)
+async def test_report_is_taken_on_trust_only_if_a_complete_retest_cannot_check(
+    harness: MergeHarness, caller: Caller, pool: Pool, run: str, job: str, status: str
+) -> None:
+    one, _ = await list_finding_ids(caller)
+    async with pool.acquire() as conn, conn.transaction():
+        report: FindingChanges = {"status": FindingStatus.RESOLVED}
+        await update_findings(conn, harness.workspace_id, [UUID(one)], report, AuditContext())
+    run_id = await insert_pending_run(pool, harness.workspace_id, 1)
+    await pool.execute("UPDATE jobs SET status = $1, completed_at = now()", job)
+    await pool.execute("UPDATE run_steps SET status = 'cancelled', closed_at = now()")
+    await pool.execute(
+        "UPDATE job_histories SET status = $2, closed_at = now(), rescan_of = $3 WHERE id = $1",
+        run_id,
+        run,
+        one,
+    )
+
+    async with pool.acquire() as conn, conn.transaction():
+        await rescans.retest_reported(conn, await rescans.find_reported(conn, UUID(int=0), 10))
+
+    assert (await get_finding(caller, one))["status"] == status
+    assert await pool.fetchval("SELECT count(rescan_of) FROM job_histories") == 1
+    await pool.execute("DELETE FROM job_histories WHERE id = $1", run_id)
 
 
 async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
@@ -120,10 +157,7 @@ async def test_confirmed_finding_counts_as_open_and_resolves_when_scans_miss_it(
         await pool.execute("UPDATE job_histories SET created_at = $1", job.observed_at)  # Another run
         await harness.merge(FINDINGS, job)
 
-    assert [(await get_finding(caller, key))["status"] for key in (one, other)] == [
-        "resolved",
-        "false_positive",
-    ]
+    assert [(await get_finding(caller, key))["status"] for key in (one, other)] == ["resolved"] * 2
     assert (await get_finding(caller, one))["triage"] is None
 
 

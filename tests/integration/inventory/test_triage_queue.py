@@ -11,6 +11,7 @@ from uuid import UUID
 
 import pytest
 
+from runlane.db.connection import Pool
 from runlane.inventory import finding_groups, triage
 from runlane.inventory.queries import InventoryFilter
 from runlane.scanning.tools import Category
@@ -51,6 +52,7 @@ INSERT INTO project_assets (workspace_id, project_id, asset_id) SELECT $1, id, $
 class Queue:
     caller: Caller
     shop_id: UUID
+    pool: Pool
 
     async def get(self, path: str) -> Any:
         response = await self.caller.http.get(f"/v1/{path}")
@@ -72,6 +74,11 @@ class Queue:
         assert response.status_code == 200, response.text
         return int(response.json()["changed"])
 
+    async def close(self, check: str) -> None:
+        """Report the fix of a finding that no scan can check."""
+        await self.pool.execute("UPDATE vulnerabilities SET tool_id = 'gone' WHERE name = $1", check)
+        await self.change(check, status="resolved", reason="Fixed")
+
     async def timeline(self, check: str) -> list[tuple[object, ...]]:
         (row,) = (await self.get(f"findings?status=any&check={check}"))["items"]
         entries = (await self.get(f"findings/{row['id']}/timeline?sort=created_at"))["items"]
@@ -87,7 +94,7 @@ async def queue(api: ApiHarness, merge_harness: MergeHarness) -> AsyncIterator[Q
     async with api.pool.acquire() as conn, conn.transaction():
         await save_member(conn, merge_harness.workspace_id, MEMBER, "operators")
     async with api.caller_in(merge_harness.workspace_id) as caller:
-        yield Queue(caller, shop_id)
+        yield Queue(caller, shop_id, api.pool)
 
 
 async def test_queue_is_ordered_by_risk_and_grouped_by_check_or_upgrade(queue: Queue) -> None:
@@ -128,29 +135,14 @@ async def test_lists_groups_and_totals_take_the_same_filters(queue: Queue) -> No
     assert (counts["status"], counts["assignee"]) == ({"open": 1, "false_positive": 1}, {MEMBER: 1})
 
 
-async def test_only_counts_that_read_findings_stop_at_the_limit(queue: Queue, api: ApiHarness) -> None:
+async def test_counts_say_that_they_stopped_at_the_limit(queue: Queue, api: ApiHarness) -> None:
+    filters = InventoryFilter(), InventoryFilter(search="shop"), InventoryFilter(severity=["low"])
     async with api.pool.acquire() as conn:
         counts = [
-            await finding_groups.count_findings(
-                conn, queue.caller.workspace_id, InventoryFilter(search=text), 2
-            )
-            for text in (None, "lab", "shop")
+            await finding_groups.count_findings(conn, queue.caller.workspace_id, each, 2) for each in filters
         ]
 
-    assert [(each.total, each.is_partial) for each in counts] == [(6, False), (3, True), (2, False)]
-
-
-async def test_concurrent_writers_keep_the_counts_without_waiting(queue: Queue, api: ApiHarness) -> None:
-    lower = "UPDATE vulnerabilities SET severity = 'info' WHERE name = 'env' AND (asset_id = $1) = $2"
-    async with api.pool.acquire() as first, first.transaction():
-        await first.execute(lower, queue.shop_id, True)
-        await api.pool.execute(lower, queue.shop_id, False)
-
-    assert await queue.checks("kind=finding") == ["hsts", "env", "env"]
-    await api.pool.execute("UPDATE vulnerabilities SET severity = 'critical' WHERE name = 'env'")
-    assert await api.pool.fetchval(
-        "SELECT array_agg(findings) FROM finding_counts WHERE group_key = 'env'"
-    ) == [2]
+    assert [(each.total, each.is_partial) for each in counts] == [(3, True), (2, False), (1, True)]
 
 
 async def test_deleted_hosts_and_targets_leave_the_counts(queue: Queue, api: ApiHarness) -> None:
@@ -184,25 +176,19 @@ async def test_timeline_keeps_every_reason_and_triage_outlives_a_resolution(
         ("test", "Marked as confirmed.", "Second"),
         ("test", f"Assigned to {MEMBER}. Due on 2020-01-01.", None),
         ("test", "Commented.", "It leaks\n***"),
-        (None, "Marked as resolved.", "No longer detected."),
+        (None, "Marked as resolved.", "The check passed on the same application."),
         (None, "Marked as open.", "Detected again."),
         ("test", "Unassigned. Due date removed. Severity reset.", None),
     ]
 
 
-async def test_unreachable_finding_is_not_reported_as_fixed(queue: Queue, api: ApiHarness) -> None:
-    await api.pool.execute(
-        """UPDATE vulnerabilities SET status = 'unreachable', unreachable_at = now(),
-           status_reason = 'Port 80 is closed.' WHERE name = 'hsts'"""
-    )
-    report, sarif = await queue.get("report"), await queue.get("report?format=sarif")
+async def test_finding_that_is_no_longer_seen_is_not_reported_as_fixed(queue: Queue) -> None:
+    await queue.close("hsts")
+    report = await queue.get("report?status=any")
 
-    assert [row["status_reason"] for row in report["unreachable"]] == ["Port 80 is closed."]
-    assert [report["overview"]["progress"]["total"][name] for name in ("fixed", "dismissed")] == [0, 1]
-    assert "hsts" in {result["ruleId"] for result in sarif["runs"][0]["results"]}
-
-    await queue.change("hsts", status="closed", reason="Retired")
-    assert await queue.checks("status=closed") == ["hsts"]
+    assert ([row["check_id"] for row in report["closed"]], report["resolved"]) == (["hsts"], [])
+    total = report["overview"]["progress"]["total"]
+    assert [total[name] for name in ("fixed", "no_longer_seen", "dismissed")] == [0, 1, 0]
 
 
 async def test_expired_acceptance_reopens_once_unless_the_finding_is_gone(
@@ -216,7 +202,9 @@ async def test_expired_acceptance_reopens_once_unless_the_finding_is_gone(
     )
     await api.pool.execute("DELETE FROM vulnerabilities WHERE name = 'env'")
     await api.pool.execute("UPDATE vulnerabilities SET is_alerted = true WHERE name = 'likely'")
-    await api.pool.execute("UPDATE assets SET gone_at = now() WHERE id = $1", queue.shop_id)
+    await api.pool.execute(
+        "UPDATE finding_locations SET status = 'closed', ended_at = now() WHERE asset_id = $1", queue.shop_id
+    )
 
     async with api.pool.acquire() as conn, conn.transaction():
         found = await triage.find_expired(conn, UUID(int=0), 10)
@@ -229,10 +217,10 @@ async def test_expired_acceptance_reopens_once_unless_the_finding_is_gone(
         "The risk was accepted until 2020-01-01.",
     )
     events = await api.pool.fetch(
-        "SELECT data ->> 'check_id', type FROM outbox WHERE type ~ 'ability.(un)?re'"
+        "SELECT data ->> 'check_id', type FROM outbox WHERE type ~ 'ability.(closed|re)'"
     )
     assert sorted(map(tuple, events)) == [
-        ("hsts", "vulnerability.unreachable"),
+        ("hsts", "vulnerability.closed"),
         ("likely", "vulnerability.reopened"),
     ]
 
@@ -288,22 +276,22 @@ async def test_filtered_report_names_no_other_host(queue: Queue) -> None:
 
 
 async def test_report_opens_with_a_summary(queue: Queue) -> None:
-    await queue.change("hsts", status="resolved", reason="Fixed")
+    await queue.close("hsts")
 
     summary = text_of(await queue.caller.http.get("/v1/report?format=html"), "header, main > p")
-    fixed = await queue.get("report?status=resolved")
+    fixed = await queue.get("report?status=closed")
 
     for text in (
         "5 open findings on 2 machines, 4 of them critical or high. Attackers are known to exploit 1.",
         "The oldest was found 40 days ago.",
         "Listed but not counted: 1 possible exposure",
-        "From 1 to 5 open findings: 5 new, 0 reopened, 0 fixed and verified by a scan, and 1 triaged",
+        "From 1 to 5 open findings: 5 new, 0 reopened, 0 fixed and verified by a scan, 1 no longer seen",
         f"high {UPGRADE} closes 3 Exploited",
         "Worst machines app.lab.test 1 critical 2 high 1 medium shop.lab.test",
         "What was checked No completed checks are on record.",
     ):
         assert text in summary
-    assert (fixed["findings"], len(fixed["resolved"])) == ([], 1)
+    assert (fixed["findings"], len(fixed["closed"])) == ([], 1)
 
 
 async def test_run_includes_the_exposures_of_the_services_that_it_saw(
@@ -315,7 +303,7 @@ async def test_run_includes_the_exposures_of_the_services_that_it_saw(
         "UPDATE vulnerabilities SET service_id = (SELECT id FROM asset_services) WHERE name ~ 'likely'"
     )
     await merge_harness.pool.execute(f"DELETE FROM finding_locations; {LOCATE_FINDINGS}")  # noqa: S608
-    await queue.change("unlikely", status="resolved", reason="Fixed")
+    await queue.close("unlikely")
 
     report = await queue.get(f"report?run={merge_harness.run_id}")
 

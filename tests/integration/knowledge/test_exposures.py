@@ -7,9 +7,12 @@ import pytest
 
 from lanes.tasks.backlogs import evaluate_projects
 from runlane.bridge.bus.audit import AuditContext
+from runlane.inventory.lifecycle import FindingStatus
 from runlane.inventory.projects.model import MembershipRule, RuleKind
 from runlane.inventory.projects.service import create_project
-from runlane.inventory.triage import FindingChanges, FindingStatus, update_findings
+from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.statistics.progress import read_progress
+from runlane.inventory.triage import FindingChanges, update_findings
 from runlane.knowledge import exposures
 from runlane.maintenance.model import SweepPart
 from runlane.scanning.tools.records import RecordSeverity
@@ -17,6 +20,7 @@ from tests.support.factories import insert_pending_run, insert_run_target, inser
 from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, cve, kev, osv
 from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.sweep_harness import SweepHarness
+from tests.support.time_travel import pass_days
 
 pytestmark = pytest.mark.integration
 
@@ -36,7 +40,7 @@ async def test_events_report_an_exposure_its_exploitation_and_its_end(pipeline: 
 
     assert (exposure.host, exposure.fixed_in, exposure.verdict) == ("old.test", "1.25.0", "disputed")
     assert (exposure.severity, exposure.is_exploited) == ("high", True)
-    assert await pipeline.alerts() == [("detected", CVE), ("detected", CVE), ("resolved", CVE)]
+    assert await pipeline.alerts() == [("detected", CVE), ("detected", CVE), ("closed", CVE)]
     assert not await other.rows("id", "vulnerabilities")
 
 
@@ -75,7 +79,7 @@ async def test_a_rejection_overrides_other_publications(pipeline: Pipeline) -> N
 
     await pipeline.add("cve.json", cve(state="REJECTED"))
 
-    assert await pipeline.alerts() == [("detected", CVE), ("resolved", CVE)]
+    assert await pipeline.alerts() == [("detected", CVE), ("closed", CVE)]
     assert "Rejected" in str((await pipeline.subject()).article)
 
 
@@ -91,7 +95,7 @@ async def test_documents_can_deny_and_limit_to_a_platform(pipeline: Pipeline) ->
 
 
 @pytest.mark.parametrize(
-    ("status", "after_scan"), [("false_positive",) * 2, ("accepted",) * 2, ("resolved", "open")]
+    ("status", "after_scan"), [("false_positive",) * 2, ("accepted",) * 2, ("confirmed",) * 2]
 )
 async def test_triage_applies_to_one_host(pipeline: Pipeline, status: str, after_scan: str) -> None:
     for host in ("a.test", "b.test"):
@@ -113,8 +117,7 @@ async def test_triage_applies_to_one_host(pipeline: Pipeline, status: str, after
 @pytest.mark.parametrize(
     ("change", "status", "alerts"),
     [
-        ("closed_at = now()", "unreachable", ["unreachable", "reachable"]),
-        ("server = 'cloudflare'", "unreachable", ["unreachable", "reachable"]),
+        ("server = 'cloudflare'", "open", []),
         ("server = 'nginx'", "open", []),
         ("server = 'nginx/1.25.0'", "resolved", ["resolved", "reopened"]),
     ],
@@ -127,11 +130,58 @@ async def test_only_another_version_resolves_an_exposure(
     columns = "status, status_reason IS NULL"
 
     await pipeline.rescan(change)
-    assert await pipeline.rows(columns, "vulnerabilities") == [(status, status == "resolved")]
+    assert await pipeline.rows(columns, "vulnerabilities") == [(status, False)]
 
     await pipeline.rescan("closed_at = NULL, server = 'nginx/1.24.0'")
     assert await pipeline.rows(columns, "vulnerabilities") == [("open", True)]
     assert [verb for verb, _ in await pipeline.alerts()] == ["detected", *alerts]
+
+
+async def test_exposure_whose_version_stays_hidden_is_no_longer_seen(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    await pipeline.add("a.json", osv())
+
+    for _ in range(3):
+        assert await pipeline.exposed()
+        await pass_days(pipeline.pool, 7)
+        await pipeline.rescan("server = 'nginx'")
+    await pipeline.rescan("server = 'nginx/1.24.0'")
+
+    assert [verb for verb, _ in await pipeline.alerts()] == ["detected", "closed", "reopened"]
+
+
+async def test_corrected_advisory_is_no_fix(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    await pipeline.add("a.json", osv())
+    await pipeline.rescan()
+
+    await pipeline.add("a.json", osv(fixed="1.20.0"))
+
+    [(status, cause, comment)] = await pipeline.rows("status, cause, comment", "finding_activity")
+    assert (status, cause, "advisories" in comment) == ("closed", "advisory", True)
+    async with pipeline.pool.acquire() as conn:
+        total = (await read_progress(conn, pipeline.workspace_id, InventoryFilter())).total
+    assert (total.fixed, total.no_longer_seen, total.dismissed, total.open) == (0, 0, 1, 0)
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_name_that_moves_takes_no_dismissal_to_another_server(
+    pipeline: Pipeline, is_known: bool
+) -> None:
+    await pipeline.add_service("demo.test", "nginx/1.24.0")
+    if is_known:
+        await pipeline.add_service("pay.test", "nginx/1.24.0")
+    await place_services(pipeline, {"demo.test": "127.3.0.1", "pay.test": "127.3.0.2"})
+    await pipeline.add("a.json", osv())
+    [demo] = [each.id for each in await pipeline.exposed() if each.host == "demo.test"]
+    async with pipeline.session() as session:
+        change: FindingChanges = {"status": FindingStatus.ACCEPTED}
+        await update_findings(session.conn, pipeline.workspace_id, [demo], change, AuditContext())
+
+    await pipeline.pool.execute("UPDATE asset_services SET title = $1", None if is_known else "Payments")
+    await place_services(pipeline, {"demo.test": "127.3.0.2"})
+
+    assert [each.addresses for each in await pipeline.exposed()] == [["127.3.0.2"]]
 
 
 async def test_a_run_updates_the_exposures_of_its_targets(pipeline: Pipeline) -> None:
@@ -145,10 +195,9 @@ async def test_a_run_updates_the_exposures_of_its_targets(pipeline: Pipeline) ->
         ("server = 'nginx/1.25.0'", False),
         ("server = 'nginx/1.9.0'", True),
         ("server = 'nginx'", True),
-        ("closed_at = now()", False),
     ):
         async with pipeline.pool.acquire() as conn, conn.transaction():
-            await conn.execute(f"UPDATE asset_services SET {change}")  # noqa: S608
+            await conn.execute(f"UPDATE asset_services SET last_seen = now(), {change}")  # noqa: S608
             await exposures.refresh_run(conn, run_id)
 
         assert (

@@ -13,6 +13,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.cli.feed_sync import choose_uris
 from runlane.db.connection import Pool
 from runlane.inventory import counts, triage
+from runlane.inventory.lifecycle import FindingStatus
 from runlane.inventory.statistics import summaries
 from runlane.knowledge import coverage
 from runlane.knowledge.feeds import files, loader, service
@@ -211,7 +212,7 @@ async def test_an_expired_acceptance_alerts_once_and_only_if_affected(
     await pipeline.add_service("a.test", f"nginx/{before}")
     await load(pipeline, nvd=nvd(NGINX, entries=3))
     ids = [each.id for each in await pipeline.exposed()]
-    accept = triage.FindingChanges(status=triage.FindingStatus.ACCEPTED, accepted_until=TODAY - timedelta(1))
+    accept = triage.FindingChanges(status=FindingStatus.ACCEPTED, accepted_until=TODAY - timedelta(1))
     async with pipeline.session() as session:
         await triage.update_findings(session.conn, pipeline.workspace_id, ids, accept, AuditContext())
 
@@ -309,7 +310,7 @@ async def test_corrections_and_rejections_close_exposures(pipeline: Pipeline) ->
     await pipeline.add("ours.json", osv())
     await load(pipeline, cve=cve(state="REJECTED"))
 
-    assert [verb for verb, _ in await pipeline.alerts()] == ["detected", "resolved", "reopened", "resolved"]
+    assert [verb for verb, _ in await pipeline.alerts()] == ["detected", "closed", "reopened", "closed"]
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,13 @@ class Estate:
     fixed: set[str | tuple[str, str]] = field(default_factory=set)
     """The hosts that lack their servers' weaknesses, everywhere or on one address."""
     etag: str = "1"
+    has_distinct_sites: bool = False
+    """Whether each address has an ETag of its own."""
+    versions: dict[str, str] = field(default_factory=dict)
+    """The `Server` header of an address."""
+    closed: set[tuple[str, int]] = field(default_factory=set)
+    """The addresses and ports that refuse connections."""
+    web_ports: tuple[int, ...] = (80,)
     pages: dict[str, dict[str, object]] = field(default_factory=dict)
     """The fields in which a host's front page differs."""
     reasons: dict[str, JobReason] = field(default_factory=dict)
@@ -57,9 +64,16 @@ class Estate:
         return response.json()
 
     async def findings(self, check: str | None = None, **query: str) -> Any:
-        statuses = ["open", "unreachable", "resolved", "false_positive"]
-        params = {"status": statuses, **query, **({"check": check} if check else {})}
-        return (await self.caller.http.get("/v1/findings", params=params)).json()["items"]
+        """List the findings, except duplicates."""
+        params = {"status": "any", **query, **({"check": check} if check else {})}
+        items = (await self.caller.http.get("/v1/findings", params=params)).json()["items"]
+        return [each for each in items if each["host_count"]]
+
+    async def cancel_runs(self) -> None:
+        """End the retests that no simulated worker takes."""
+        statement = "SELECT id FROM job_histories WHERE workspace_id = $1 AND closed_at IS NULL"
+        for row in await self.api.pool.fetch(statement, self.caller.workspace_id):
+            await self.post(f"runs/{row['id']}/cancel")
 
     def resolve(self, host: str) -> list[str]:
         answer = self.names.get(host, [host] if host[0].isdigit() else [])
@@ -72,12 +86,21 @@ class Estate:
             "jobs": {tool: {"run": tool, "needs": needs} for tool, needs in STEPS.items()},
         }
         started = await self.post("runs", definition=definition, scope={"targets": [target]}, **options)
-        run_id = UUID(started["run_id"])
+        return await self._play(UUID(started["run_id"]))
+
+    async def retest(self, finding_id: str) -> Any:
+        """Play a finding's retest, which may have started already, and return its outcome."""
+        await self._play(UUID((await self.post(f"findings/{finding_id}/retest"))["run_id"]))
+        return (await self.caller.http.get(f"/v1/findings/{finding_id}/retest")).json()["retest"]
+
+    async def _play(self, run_id: UUID) -> UUID:
         harness, self.checked = (
             MergeHarness(self.api.pool, self.caller.workspace_id, run_id, uuid4(), uuid4()),
             [],
         )
-        for step in STEPS:
+        steps = "SELECT step_id FROM run_steps WHERE workspace_id = $1 AND run_id = $2"
+        planned = {row[0] for row in await harness.rows(steps, run_id)}
+        for step in (each for each in STEPS if each in planned):
             async with self.api.pool.acquire() as conn, conn.transaction():
                 await admission.open_step(conn, run_id, step)
                 while not (await admission.admit_chunk(conn, run_id, step)).is_done:
@@ -113,6 +136,7 @@ class Estate:
     def _answer(self, job: Record, known: list[str]) -> tuple[list[Any], dict[str, Any]]:
         tool, spec = job["tool_id"], job["spec"]
         host, address, port = spec["host"], spec["address"], spec.get("port")
+        origin, is_web = f"http://{host}:{port}".removesuffix(":80"), port in self.web_ports
         if tool == "dnsprobe" and spec["kind"] != "domain":
             return [
                 {"name": name, "records": {"A": self.resolve(name)}, "method": "known"} for name in known
@@ -134,28 +158,30 @@ class Estate:
                 }
                 for each in addresses
                 if each in self.servers
-                for number, service in PORTS.values()
-            ], {"addresses": addresses, "ports": "80,6379"}
+                for number, service in (PORTS[REDIS], *((each, "http") for each in self.web_ports))
+                if (each, number) not in self.closed
+            ], {"addresses": addresses, "ports": "80,6379,8080"}
+        if (address, port) in self.closed:
+            return [], {}
         if tool == "webprobe" and self.servers.keys().isdisjoint(self.resolve(host)):
             return [], {}
         if tool == "webprobe":
-            return [{"url": f"http://{host}/", "status": 200, **self.pages.get(host, {})}], {}
+            server = self.versions.get(min(self.resolve(host)))
+            return [{"url": f"{origin}/", "status": 200, "server": server, **self.pages.get(host, {})}], {}
         self.checked.append((tool, address, port))
-        if (tool, port) == ("netcheck", 80):
+        if tool == "netcheck" and is_web:
             return [], {"host": host, "port": port}
-        check, place = (
-            (ENV, {"url": f"http://{host}/.env"}) if port == 80 else (REDIS, {"host": host, "port": port})
-        )
+        check, place = (ENV, {"url": f"{origin}/.env"}) if is_web else (REDIS, {"host": host, "port": port})
         found = {
             "check": check,
             "name": check,
             "severity": "high",
             "evidence": "Seen",
-            "etag": self.etag,
+            "etag": address if self.has_distinct_sites else self.etag,
             **place,
         }
         found["transcript"] = f"> Host: {host}\n< {uuid4()}"  # It must not tell sites apart.
         coverage = {"host": host, "port": port, "checks": [check]}
-        proof = {"witness": {"/": "HTTP 200 'Shop'"}} if port == 80 else {"verified": [check]}
+        proof = {"witness": {"/": "HTTP 200 'Shop'"}} if is_web else {"verified": [check]}
         is_weak = check in self.servers.get(address, ()) and self.fixed.isdisjoint((host, (host, address)))
         return [found] if is_weak else [], coverage | proof

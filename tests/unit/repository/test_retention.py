@@ -48,7 +48,7 @@ KEPT_BECAUSE = {
     "They hold the inventory, which grows with discoveries and not with scans.": """
         assets asset_addresses asset_origins host_marks related_domains project_assets source_records ports
         asset_services urls technologies service_coverage target_summaries vulnerabilities finding_locations
-        finding_counts finding_activity finding_transitions tickets""",
+        finding_activity tickets""",
     "They hold the current knowledge about advisories.": """
         advisories advisory_ranges knowledge_subjects knowledge_names knowledge_slots knowledge_claims
         knowledge_articles""",

@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The retest that follows the closing of a ticket, and the message that reports its result there.
 
-A closure is identified by its time on the tracker's clock. Each is handled once, in the transaction that
-starts its retest, however often the tracker reports it.
+Closing a ticket reports a fix. A closure is identified by its time on the tracker's clock. Each is handled
+once, in the transaction that starts its retest, however often the tracker reports it.
 """
 
 from dataclasses import asdict, dataclass
@@ -18,27 +18,25 @@ from runlane.alerts.integrations.tickets import WITH_FINDINGS, queue_message
 from runlane.alerts.messages.model import TICKET_RETESTED
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import EVENT_CATALOG
-from runlane.core.errors import Refused
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Pool
 from runlane.db.tables import tickets
+from runlane.inventory.lifecycle import CauseKind, FindingStatus, FixReported
 from runlane.inventory.queries import get_finding
-from runlane.inventory.triage import IS_UNSETTLED
+from runlane.inventory.transitions import apply_causes
+from runlane.inventory.triage import IS_OPEN
 from runlane.registry.runs import rescans
 from runlane.registry.runs.rescans import RetestResult
 
-MAX_RUNNING: Final = 20
-"""Retests per workspace, so that closing many tickets at once leaves room for the workspace's other runs."""
-
-_UNVERIFIED: Final = "No fix is verified, so Runlane keeps the finding. Retest it there later."
+_UNVERIFIED: Final = "The finding stays open in Runlane until a scan no longer sees it."
 _WORDING: Final = {
     RetestResult.FIXED: ("Retest passed, fixed", None),
     RetestResult.PRESENT: (
         "Retest failed, still present",
         "Fix it and close this ticket again, or accept the risk in Runlane.",
     ),
-    RetestResult.UNREACHABLE: ("Retest could not reach it", _UNVERIFIED),
+    RetestResult.NOT_SEEN: ("Retest no longer sees it", _UNVERIFIED),
     RetestResult.NOT_CHECKED: ("Retest could not check it", _UNVERIFIED),
 }
 
@@ -50,19 +48,20 @@ class _DueTicket:
     closed_at: datetime | None
     handled_closure: datetime | None
     ended_at: datetime | None
+    is_new_closure: bool
     step: str
 
 
 _IS_NEW_CLOSURE: Final = "t.state = 'closed' AND t.closed_at > coalesce(t.handled_closure, '-infinity')"
-_ENDED_AT: Final = "coalesce(v.resolved_at, v.closed_at)"
 
 # Most exposures end and return without an event, because only the worst of a service alerts.
 _DUE: Final = f"""
-SELECT t.subject, v.id AS finding_id, t.closed_at, t.handled_closure, {_ENDED_AT} AS ended_at, step
+SELECT t.subject, v.id AS finding_id, t.closed_at, t.handled_closure, v.ended_at, step,
+  {_IS_NEW_CLOSURE} AS is_new_closure
 FROM {WITH_FINDINGS}, LATERAL (SELECT CASE
   WHEN t.retest = 'running' THEN 'report'
-  WHEN v.verdict IS NOT NULL AND {_ENDED_AT} > coalesce(t.handled_end, '-infinity') THEN 'close'
-  WHEN NOT v.{IS_UNSETTLED} THEN CASE WHEN {_IS_NEW_CLOSURE} THEN 'skip' END
+  WHEN v.verdict IS NOT NULL AND v.ended_at > coalesce(t.handled_end, '-infinity') THEN 'close'
+  WHEN NOT v.{IS_OPEN} THEN CASE WHEN {_IS_NEW_CLOSURE} THEN 'skip' END
   WHEN {_IS_NEW_CLOSURE} OR t.state = 'closed' AND t.handled_end IS NOT NULL THEN 'start'
   WHEN t.state = 'closed' AND t.retest = 'inconclusive' AND v.tool_id IS NOT NULL
     AND v.last_seen > t.retested_at THEN 'seen_again' END) AS next (step)
@@ -78,7 +77,7 @@ async def advance_retests(pool: Pool, integration: IntegrationRow) -> None:
         async with pool.acquire() as conn, conn.transaction():
             if row["step"] == "start":
                 own = tickets.c.workspace_id == ref.workspace_id
-                if await query.count(conn, tickets, own, is_running) >= MAX_RUNNING:
+                if await query.count(conn, tickets, own, is_running) >= rescans.MAX_AUTOMATIC_RETESTS:
                     return
             # This lock guards the tickets against another sync, and keeps the integration active.
             if (await get_integration(conn, ref, lock=True)).status != "active":
@@ -98,16 +97,20 @@ async def _take_step(conn: Connection, integration: IntegrationRow, ticket: _Due
 
     async def report(result: RetestResult, detail: str, closure: datetime | None) -> dict[str, object]:
         outcome, next_step = _WORDING[result]
+        if has_ended := (await get_finding(conn, ref.workspace_id, finding.id)).ended_at is not None:
+            next_step = "The finding has ended. This ticket reopens if a scan sees it again."
         failed = closure.isoformat() if closure and result is RetestResult.PRESENT else None
         details = {"outcome": outcome, "reason": scrub_text(detail), "next_step": next_step}
         await queue_message(conn, ref, TICKET_RETESTED, finding, details | {"failed_closure": failed})
-        is_conclusive = result in {RetestResult.FIXED, RetestResult.PRESENT}
+        is_conclusive = has_ended or result in {RetestResult.FIXED, RetestResult.PRESENT}
         return {"retest": None if is_conclusive else "inconclusive", "retested_at": query.clock_timestamp()}
 
     if ticket.step == "skip":
         return {"handled_closure": ticket.closed_at, "retest": None}
     if ticket.step == "close":
-        await queue_message(conn, ref, EVENT_CATALOG.vulnerability.resolved.name, finding, {})
+        leaves = EVENT_CATALOG.vulnerability
+        leaf = leaves.resolved if finding.status == FindingStatus.RESOLVED else leaves.closed
+        await queue_message(conn, ref, leaf.name, finding, {"reason": finding.status_reason})
         return {"handled_end": ticket.ended_at}
     if ticket.step == "seen_again":
         return await report(RetestResult.PRESENT, "A later scan found it again.", closure)
@@ -117,14 +120,15 @@ async def _take_step(conn: Connection, integration: IntegrationRow, ticket: _Due
     if ticket.step == "report":
         if latest is None:
             return await report(RetestResult.NOT_CHECKED, "Its run was deleted.", closure)
+        await rescans.conclude_reports(conn, [finding.id])
         return await report(latest.result, latest.detail, closure)
     handled: dict[str, object] = {"handled_closure": ticket.closed_at, "handled_end": None}
-    try:
-        async with conn.transaction():
-            run = await rescans.plan_retest(conn, ref.workspace_id, finding.id)
-            await rescans.start_once(conn, run, AuditContext(name=integration.name))
-    except Refused as error:
-        if error.code == "run.too_many_open":
-            return {}
-        return handled | await report(RetestResult.NOT_CHECKED, error.detail, ticket.closed_at)
-    return handled | {"retest": "running"}
+    if ticket.is_new_closure:
+        now = await conn.fetchval("SELECT clock_timestamp()")
+        await apply_causes(conn, [FixReported(finding.id, CauseKind.TICKET, now, integration.name)])
+    error = await rescans.try_retest(conn, ref.workspace_id, finding.id, AuditContext(name=integration.name))
+    if error is None:
+        return handled | {"retest": "running"}
+    if error.code == "run.too_many_open":
+        return {}
+    return handled | await report(RetestResult.NOT_CHECKED, error.detail, ticket.closed_at)

@@ -30,7 +30,7 @@ from runlane.core.crypto import Keyring
 from runlane.core.errors import NotFound, RunlaneError
 from runlane.db import query, tables
 from runlane.db.connection import Pool
-from runlane.inventory.triage import IS_UNSETTLED
+from runlane.inventory.triage import IS_OPEN
 from runlane.work import kinds
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.payloads import TicketSync
@@ -44,7 +44,7 @@ RECHECKS_PER_SYNC: Final = 10
 
 _LEAST_RECENTLY_CHECKED: Final = f"""
 SELECT t.key, t.url FROM {tickets.WITH_FINDINGS}
-WHERE t.workspace_id = $1 AND t.integration_id = $2 AND v.{IS_UNSETTLED}
+WHERE t.workspace_id = $1 AND t.integration_id = $2 AND v.{IS_OPEN}
   AND t.checked_at < clock_timestamp() - interval '1 hour'
 ORDER BY t.checked_at LIMIT {RECHECKS_PER_SYNC}
 """

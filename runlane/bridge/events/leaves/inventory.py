@@ -11,6 +11,7 @@ _AUDIT: Final = "runlane.bridge.bus.audit"
 _MERGE: Final = "runlane.inventory.events"
 _REMINDERS: Final = "runlane.inventory.projects.reminders"
 _SCANS: Final = "runlane.registry.runs.events"
+_TRANSITIONS: Final = "runlane.inventory.transitions"
 _TRIAGE: Final = "runlane.inventory.triage"
 
 
@@ -111,7 +112,7 @@ class _VulnerabilityStatus(Branch):
         "vulnerability.status.updated",
         inventory.VulnerabilityStatusUpdated,
         Severity.INFO,
-        _TRIAGE,
+        _TRANSITIONS,
         outbound=True,
     )
 
@@ -121,19 +122,13 @@ class VulnerabilityEvents(Branch):
         "vulnerability.detected", inventory.VulnerabilityDetected, Severity.HIGH, _MERGE, outbound=True
     )
     reopened: Final = transient(
-        "vulnerability.reopened", inventory.VulnerabilityChanged, Severity.MEDIUM, _MERGE, outbound=True
+        "vulnerability.reopened", inventory.VulnerabilityChanged, Severity.MEDIUM, _TRANSITIONS, outbound=True
     )
     resolved: Final = transient(
-        "vulnerability.resolved", inventory.VulnerabilityChanged, Severity.INFO, _MERGE, outbound=True
-    )
-    unreachable: Final = transient(
-        "vulnerability.unreachable", inventory.VulnerabilityChanged, Severity.INFO, _MERGE, outbound=True
-    )
-    reachable: Final = transient(
-        "vulnerability.reachable", inventory.VulnerabilityChanged, Severity.INFO, _MERGE
+        "vulnerability.resolved", inventory.VulnerabilityChanged, Severity.INFO, _TRANSITIONS, outbound=True
     )
     closed: Final = transient(
-        "vulnerability.closed", inventory.VulnerabilityChanged, Severity.INFO, _TRIAGE, outbound=True
+        "vulnerability.closed", inventory.VulnerabilityChanged, Severity.INFO, _TRANSITIONS, outbound=True
     )
     updated: Final = transient(
         "vulnerability.updated", inventory.VulnerabilityUpdated, Severity.INFO, _TRIAGE, outbound=True

@@ -38,7 +38,7 @@ class ProjectRun(ProjectPayload):
 
 
 class ProjectSummary(ProjectPayload):
-    """A project's weekly summary. New and fixed findings are those of the last seven days.
+    """A project's weekly summary. The last three counts are of the last seven days, as under Progress.
 
     `member_id` is the project's owner.
     """
@@ -50,6 +50,7 @@ class ProjectSummary(ProjectPayload):
     undated_findings: Count
     new_findings: Count
     fixed_findings: Count
+    no_longer_seen_findings: Count = 0
 
 
 class StatisticSnapshotCreated(Payload):

@@ -99,9 +99,15 @@ class VulnerabilityPayload(Payload):
 
 
 class VulnerabilityChanged(VulnerabilityPayload):
-    """A scan or the end of a period changed the status of a finding."""
+    """A finding has ended or reopened.
+
+    `cause` is `scan`, `person`, `ticket`, `advisory`, `move` or `time`. A finding that was closed by an
+    advisory or as the duplicate of a `move` counts as dismissed, and any other closed one as no longer seen.
+    """
 
     run_id: UUID | None = None
+    cause: Text | None = None
+    reason: Text | None = None
 
 
 class VulnerabilityStatusUpdated(VulnerabilityPayload):

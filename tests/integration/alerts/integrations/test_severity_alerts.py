@@ -12,7 +12,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Envelope
 from runlane.inventory.queries import InventoryFilter
 from runlane.inventory.statistics.progress import read_progress
-from runlane.inventory.triage import reopen_expired, update_findings
+from runlane.inventory.triage import update_findings
 from runlane.scanning.tools import Category
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness
 from tests.support.registry.merge_harness import MergeHarness
@@ -93,40 +93,6 @@ async def test_rise_in_severity_alerts_once(
         titles = await load_titles(conn, events)
         rows = await conn.fetch("SELECT event_id FROM deliveries ORDER BY sequence")
     assert [titles[row["event_id"]].partition(":")[0] for row in rows] == alerts
-
-
-async def test_rise_of_an_unreachable_finding_alerts(
-    merge_harness: MergeHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await apply_steps(merge_harness, ["low"], monkeypatch)
-    await merge_harness.pool.execute(
-        "UPDATE vulnerabilities SET status = 'unreachable', unreachable_at = last_seen"
-    )
-
-    [event] = await apply_steps(merge_harness, [CRITICAL], monkeypatch)
-
-    assert (event.type, event.data["previous_severity"]) == ("vulnerability.detected", "low")
-
-
-async def test_rise_alerts_if_an_acceptance_ends_while_the_host_has_gone(
-    merge_harness: MergeHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await apply_steps(merge_harness, ["low", ACCEPT, "critical"], monkeypatch)
-    events: list[Envelope] = []
-
-    async def record(_conn: Any, envelopes: list[Envelope]) -> None:
-        events.extend(envelopes)
-
-    monkeypatch.setattr(outbox, "insert", record)
-    async with merge_harness.pool.acquire() as conn, conn.transaction():
-        key = await conn.fetchval("UPDATE vulnerabilities SET accepted_until = '2000-01-01' RETURNING id")
-        await conn.execute("UPDATE assets SET gone_at = (SELECT last_seen + '1 day' FROM vulnerabilities)")
-        await reopen_expired(conn, [key])
-
-    assert [(event.type, event.data["severity"]) for event in events] == [
-        ("vulnerability.unreachable", "critical"),
-        ("vulnerability.detected", "critical"),
-    ]
 
 
 async def test_override_emits_one_event_and_counts_no_new_finding(

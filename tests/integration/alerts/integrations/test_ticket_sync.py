@@ -11,11 +11,11 @@ import pytest
 
 from runlane.alerts.integrations import tickets
 from runlane.alerts.integrations.model import IntegrationKind
-from runlane.alerts.integrations.ticket_sync import retests
 from runlane.alerts.integrations.ticket_sync.handlers import SYNC
 from runlane.alerts.integrations.ticket_sync.sync import TicketSyncer
 from runlane.maintenance.model import SweepPart
 from runlane.processes.queue_worker import run_queue_worker
+from runlane.registry.runs import rescans
 from runlane.settings import Settings
 from runlane.work.functions import CallContext, WorkerFunctions
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
@@ -285,6 +285,8 @@ async def test_retest_that_cannot_start_is_reported_and_a_settled_finding_needs_
         await team.sync()
     await team.deliver()
 
+    finding = (await team.caller.http.get(f"/v1/findings/{team.finding_id}")).json()
+    assert finding["status"] == "closed"
     is_open, [comment] = team.tracker.read()
     assert (is_open, team.tracker.read(2), await team.retests()) == (False, (False, []), 0)
     assert "cannot repeat it alone" in comment
@@ -294,7 +296,7 @@ async def test_retest_that_cannot_start_is_reported_and_a_settled_finding_needs_
 async def test_linked_ticket_on_a_later_page_retests_each_of_its_findings(
     team: Team, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retests, "MAX_RUNNING", 1)
+    monkeypatch.setattr(rescans, "MAX_AUTOMATIC_RETESTS", 1)
     await team.request()
     url = (await team.ticket())["url"]
     await team.request(team.other_id)
@@ -351,7 +353,7 @@ async def test_issue_with_the_same_number_in_another_repository_is_left_alone(
 async def test_exposure_that_ends_and_returns_without_an_event_moves_its_ticket(team: Team) -> None:
     await team.request()
     change = """UPDATE vulnerabilities SET verdict = 'possible', status = $1,
-        resolved_at = CASE WHEN $2 THEN now() END"""
+        ended_at = CASE WHEN $2 THEN now() END"""
     await team.harness.pool.execute(change, "resolved", True)
     for _ in range(2):
         await team.sync()

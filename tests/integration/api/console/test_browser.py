@@ -167,7 +167,11 @@ async def test_twenty_findings_are_triaged_by_keyboard_without_leaving_the_list(
 
     assert await page.evaluate("window.isSamePage")
     statuses = {"v": "confirmed", "f": "false_positive", "e": "accepted", "d": "resolved"}
-    stored = await api.pool.fetch("SELECT name, status, triage ->> 'reason' FROM vulnerabilities")
+    stored = await api.pool.fetch(
+        """SELECT name, coalesce(changes ->> 'status', 'resolved'), comment FROM finding_activity a
+           JOIN vulnerabilities v ON v.id = finding_id
+           WHERE actor NOTNULL AND changes ?| '{status,fix_reported}'"""
+    )
     assert set(map(tuple, stored)) == {(names[n], statuses[key], str(n)) for n, key in enumerate(keys)}
 
 

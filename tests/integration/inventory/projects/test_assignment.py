@@ -18,7 +18,9 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Actor, BusEvent, Envelope
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
+from runlane.inventory.lifecycle import CauseKind, NotSeen, Seen
 from runlane.inventory.projects import reminders
+from runlane.inventory.transitions import apply_causes
 from runlane.inventory.triage import update_findings
 from runlane.settings import Settings
 from runlane.workspaces import members
@@ -98,6 +100,15 @@ class Company:
         audit = AuditContext(Actor(str(self.member_ids[actor]), "member"), actor)
         async with self.pool.acquire() as conn, conn.transaction():
             await update_findings(conn, self.caller.workspace_id, [finding], changes, audit, comment)  # type: ignore[arg-type]  # plain dict
+        await self.settle()
+
+    async def end_and_return(self, finding: UUID) -> None:
+        async with self.pool.acquire() as conn, conn.transaction():
+            now = await conn.fetchval("SELECT clock_timestamp()")
+            await apply_causes(conn, [NotSeen(finding, CauseKind.PERSON, now, "Gone.")])
+            sighting = "UPDATE finding_locations SET status = 'open', ended_at = NULL WHERE finding_id = $1"
+            await conn.execute(sighting, finding)
+            await apply_causes(conn, [Seen(finding, CauseKind.SCAN, now)])
         await self.settle()
 
     async def pass_days(self, days: int) -> None:
@@ -211,23 +222,27 @@ async def test_renewed_invitation_to_other_projects_ends_the_ownership(company: 
     assert (owners, await company.get_plan(finding)) == ([None, "dee@acme.test"], (None, 30))
 
 
-async def test_due_date_follows_the_severity_and_restarts_on_reopening(company: Company) -> None:
+async def test_due_date_follows_the_severity_and_restarts_only_if_the_weakness_returns(
+    company: Company,
+) -> None:
     await company.add_project("shop")
     finding = await company.detect("shop", severity="low")
     await company.pass_days(70)
     steps: list[dict[str, Any]] = [
         *({"severity_override": each} for each in ("high", "critical", None)),
-        {"status": "resolved"},
+        {"status": "false_positive"},
         {"status": "open"},
-        {"severity_override": "info"},
     ]
 
     days = []
     for changes in steps:
         await company.triage(finding, **changes)
         days.append((await company.get_plan(finding))[1])
+    await company.end_and_return(finding)
+    days.append((await company.get_plan(finding))[1])
+    await company.triage(finding, severity_override="info")
 
-    assert days == [20, 2, 20, 20, 90, None]
+    assert [*days, (await company.get_plan(finding))[1]] == [20, 2, 20, 20, 20, 90, None]
 
 
 async def test_what_a_person_set_or_cleared_is_kept(company: Company) -> None:
@@ -241,8 +256,7 @@ async def test_what_a_person_set_or_cleared_is_kept(company: Company) -> None:
     await company.edit_project(project, owner=BO, days_to_fix={"high": 5})
     plans = [await company.get_plan(each) for each in (automatic, confirmed, cleared, dated)]
     for finding in (confirmed, cleared, dated):
-        await company.triage(finding, status="resolved")
-        await company.triage(finding, status="open")
+        await company.end_and_return(finding)
 
     assert plans == [(BO, 5), (ANA, 5), (None, None), (BO, overdue)]
     assert [await company.get_plan(each) for each in (confirmed, cleared, dated)] == [

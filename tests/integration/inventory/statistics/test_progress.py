@@ -15,10 +15,11 @@ from runlane.bridge.events import Envelope
 from runlane.inventory.history import count_reopened
 from runlane.inventory.queries import InventoryFilter
 from runlane.inventory.statistics import summaries
-from runlane.inventory.statistics.progress import read_progress
+from runlane.inventory.statistics.progress import count_changes, read_progress
 from runlane.inventory.targets.overlaps import request_recount
 from runlane.maintenance import compaction, retention
 from runlane.scanning.tools import Category
+from runlane.scanning.tools.outcomes import JobReason
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import signed_in, text_of
 from tests.support.factories import LOCATE_FINDINGS
@@ -67,6 +68,7 @@ class Story:
     async def triage(self, host: str, check: str, **changes: object) -> None:
         selection = {"host": f"{host}.lab.test", "check": check, "status": "any"}
         await self.estate.post("findings/triage", filter=selection, reason="Reviewed", **changes)
+        await self.estate.cancel_runs()
         async with self.estate.api.pool.acquire() as conn, conn.transaction():
             await outbox.assign_sequences(conn, 10_000)
             events = await outbox.read(conn, self.sequence + 1, 2**31, 10_000)
@@ -91,7 +93,7 @@ async def play(api: ApiHarness, caller: Caller) -> tuple[Story, UUID]:
     }
     names |= {"db.lab.test": [DB], "db2.lab.test": [DB]}
     servers = {SHOP: {ENV, REDIS}, DB: {REDIS}, WIKI: {ENV, REDIS}, OLD: {ENV}}
-    story = Story(Estate(api, caller, names, servers))
+    story = Story(estate := Estate(api, caller, names, servers))
     await story.scan()
     await story.triage("shop", ENV, due_on=in_days(4))
     await story.triage("shop", REDIS, due_on=in_days(19))
@@ -99,7 +101,10 @@ async def play(api: ApiHarness, caller: Caller) -> tuple[Story, UUID]:
     await story.wait(4)
     servers[SHOP] = {REDIS}  # Fixed on its last day.
     await story.scan(2)
-    await story.triage("wiki", ENV, status="resolved")  # Not true.
+    estate.reasons["wiki.lab.test"], servers[WIKI] = JobReason.BLOCKED, set()
+    await story.triage("wiki", ENV, status="resolved")  # Not true, but the scanner is blocked.
+    await story.scan()
+    estate.reasons, servers[WIKI] = {}, {ENV, REDIS}
     await story.triage("wiki", REDIS, status="accepted")
     await story.wait(16)
     servers[SHOP] = {ENV}  # One is back, and the other is fixed a day late.
@@ -141,6 +146,10 @@ def count_from_events(story: Story, days: int, hosts: set[str] | None = None) ->
                     durations += [duration] if counts is figures else []
                     if (last_day := due.get(key)) is not None:
                         counts["fixed_on_time" if day <= last_day else "fixed_late"] += 1
+                case "closed":
+                    is_open[key] = False
+                    del since[key]
+                    counts["no_longer_seen"] += 1
                 case "status.updated":
                     is_open[key] = False
                     counts["dismissed"] += 1
@@ -150,7 +159,7 @@ def count_from_events(story: Story, days: int, hosts: set[str] | None = None) ->
                     due[key] = day + (date.fromisoformat(found[0]) - today).days if found else None
         series.append(sum(is_open.values()))
     remaining = [key for key, value in is_open.items() if value]
-    names = ("new", "reopened", "fixed", "dismissed", "fixed_on_time", "fixed_late")
+    names = ("new", "reopened", "fixed", "no_longer_seen", "dismissed", "fixed_on_time", "fixed_late")
     return {name: figures[name] for name in names} | {
         "open": len(remaining),
         "overdue": sum((due.get(key) or story.day) < story.day for key in remaining),
@@ -208,7 +217,7 @@ async def check_figures(story: Story) -> None:
 
 
 async def check_reopening(story: Story, run_id: UUID) -> None:
-    """One finding had been fixed, and the other only marked as resolved."""
+    """One finding had been fixed, and the other was no longer seen."""
     changes = (await story.get(f"runs/{run_id}/diff"))["changes"]
     assert [(each["change"], each["location"]) for each in changes if each["change"] != "gone"] == [
         ("reopened", f"http://{host}.lab.test/.env") for host in ("shop", "wiki")
@@ -216,7 +225,7 @@ async def check_reopening(story: Story, run_id: UUID) -> None:
     async with story.estate.api.pool.acquire() as conn:
         runs = await conn.fetch("SELECT id, workspace_id FROM job_histories ORDER BY created_at")
         counts = [await count_reopened(conn, run["workspace_id"], run["id"]) for run in runs]
-    assert counts == [0, 0, 0, 2, 0, 0, 0, 1]
+    assert counts == [0, 0, 0, 0, 0, 2, 0, 0, 0, 1]
 
 
 async def check_totals(story: Story) -> None:
@@ -247,7 +256,7 @@ async def check_totals(story: Story) -> None:
         assert "2 findings overdue" in text_of(overview, ".alerts")
         assert "last 90 days 4 up from 0" in text_of(await console.open("/progress?days=90"))
         assert re.match(r"4 findings .* and 1 possible", text_of(await console.open("/findings"), ".badges"))
-        assert "shop 1 2 2 3 20 days 33% 3 days 1" in text_of(await console.open("/progress?days=90"))
+        assert "shop 1 2 2 3 0 20 days 33% 3 days 1" in text_of(await console.open("/progress?days=90"))
         scales = re.findall(r"Scale 0 to (\d+)", text_of(await console.open("/progress?days=90"), ".row"))
         assert scales == ["6", "6"]
 
@@ -264,7 +273,9 @@ async def test_older_result_moves_the_detection_back(merge_harness: MergeHarness
         job = merge_harness.job(Category.VULNERABILITIES, record, minute=minute)
         await merge_harness.merge(Category.VULNERABILITIES, job)
 
-    row = await merge_harness.row(
-        "SELECT changed_at, detected_at FROM finding_transitions WHERE workspace_id = $1"
-    )
-    assert tuple(row) == (at(1), at(1))
+    async with merge_harness.pool.acquire() as conn:
+        counts = [
+            await count_changes(conn, merge_harness.workspace_id, InventoryFilter(), at(minute))
+            for minute in (1, 2)
+        ]
+    assert [each["new"] for each in counts] == [1, 0]

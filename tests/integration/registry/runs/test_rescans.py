@@ -37,10 +37,10 @@ async def test_retest_resolves_a_finding_only_with_evidence(
     assert (hosts, tools) == ([HOST], ["portprobe", "webprobe", "webcheck"])
 
     site.serve("return 502;")
-    assert await site.retest() == ("not_checked", ExitCode.RUN_FAILED, "open")
+    assert await site.retest() == ("not_seen", ExitCode.RUN_FAILED, "open")
 
     site.serve("return 200 '<title>Back soon</title>';")
-    assert await site.retest() == ("not_checked", ExitCode.RUN_FAILED, "open")
+    assert await site.retest() == ("not_seen", ExitCode.RUN_FAILED, "open")
     assert "another application" in (await site.run(f"finding show {site.finding_id}"))["status_reason"]
 
     site.serve("")
@@ -54,7 +54,7 @@ async def test_retest_resolves_a_finding_only_with_evidence(
 @pytest.mark.slow
 async def test_rescan_reports_what_changed_on_one_host(site: Site, full_deployment: WorkerHarness) -> None:
     site.nginx.stop()
-    assert await site.retest() == ("unreachable", ExitCode.RUN_FAILED, "unreachable")
+    assert await site.retest() == ("not_seen", ExitCode.RUN_FAILED, "open")
 
     site.serve(LEAK)
     rescan = await site.run(f"host rescan {HOST} --timeout 120")
