@@ -88,8 +88,9 @@ async def check(conn: Connection, definition: Definition, given: Mapping[str, ob
     kinds = await load_kinds(conn, {task for _, task in steps}) if steps else {}
     errors: dict[str, str] = {}
     for step, task in steps:
+        arguments = StepArguments(kinds, task, step.for_each, step.config, given, definition.inputs or ())
         try:
-            errors |= _find_errors(step, StepArguments(kinds, task, step.for_each, step.config, given))
+            errors |= _find_errors(step, arguments)
         except Invalid as error:
             errors[f"jobs.{step.step_id}.run"] = error.detail
     if errors:

@@ -96,6 +96,21 @@ async def test_arguments_from_elements_and_the_input_are_checked_at_the_start(id
     }
 
 
+async def test_only_a_declared_input_replaces_a_default(idle: Runs) -> None:
+    async def start(inputs: object, **given: object) -> Any:
+        definition = {"name": "t", "inputs": inputs, "jobs": {"a": echo()}}
+        return await idle.caller.http.post("/v1/runs", json={"definition": definition, "input": given})
+
+    for inputs in (None, {"value": "integer"}):
+        run_id = UUID((await start(inputs, value=7)).json()["run_id"])
+        async with idle.api.pool.acquire() as conn, conn.transaction():
+            await task_jobs.advance_step(conn, run_id, "a")
+
+    payloads = "SELECT jsonb_agg(payload ORDER BY item_id) FROM work_item_details"
+    assert await idle.harness.value(payloads) == [{}, {"value": 7}]
+    assert (await start({"fails": "string"}, fails="no")).json()["fields"].keys() == {"input.fails"}
+
+
 async def test_step_for_each_host_needs_a_target(idle: Runs) -> None:
     jobs = {"a": {"run": "task:steps.describe_host", "for_each": "host"}}
 
