@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import asdict, dataclass, field
+from datetime import datetime
 from typing import Any, Unpack
 from uuid import UUID, uuid4
 
@@ -128,6 +129,7 @@ class InlineQueue:
         input: Mapping[str, object] | None = None,  # noqa: A002
         results: Mapping[Any, object] | None = None,
         upstream: Mapping[str, str] | None = None,
+        scheduled_at: datetime | None = None,
     ) -> Step:
         """Run the following tasks as a step of a run with this `input`, and return their `current_step()`.
 
@@ -146,7 +148,14 @@ class InlineQueue:
             ]
             tasks[step_id] = StepTask(name=source.kind.name, is_fan_out=is_fan_out)
         statuses = {**dict.fromkeys(jobs, "completed"), **(upstream or {})}
-        step = Step(run_id=run_id, step_id="test", input=dict(input or {}), upstream=statuses, tasks=tasks)
+        step = Step(
+            run_id=run_id,
+            step_id="test",
+            input=dict(input or {}),
+            scheduled_at=scheduled_at,
+            upstream=statuses,
+            tasks=tasks,
+        )
 
         def get_results(request: tuple[str, UUID | None]) -> list[JobResult]:
             step_id, after = request

@@ -54,10 +54,6 @@ timeout 120 sh -c 'until runlane notification list | grep "Critical: Exposed .en
 runlane finding show "$finding" > finding.txt
 runlane finding show "$finding" --json > finding.json
 """
-SAVE_ROUTED = """
-items=$(runlane work list --kind owners.route --json | grep -oE '"id": ?"[^"]+' | sed 's/.*"//')
-for each in $items; do runlane work wait "$each"; done > routed.txt
-"""
 ADD_WORKER = """
 runlane worker queue --app workflows &
 timeout 180 .venv/bin/python later.py || true
@@ -165,7 +161,7 @@ def test_scan_tutorial_and_readme_step_end_with_a_resolved_finding(release: Path
     *_, module, commands = read_steps("../README.md")
     definition, up, start = (line.partition("#")[0].strip() for line in commands.splitlines())
     steps = [step.replace("runlane up --detach", up) for step in steps]  # One start for both.
-    steps.insert(steps.index("rm demo-site/.env\n"), f"{definition}\n{start}{SAVE_ROUTED}")
+    steps.insert(steps.index("rm demo-site/.env\n"), f"{definition}\n{start} > routed.txt\n")
 
     run_tutorial([module, *steps, SAVE_OUTCOME, stop], tmp_path, release)
 

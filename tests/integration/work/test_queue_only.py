@@ -12,6 +12,7 @@ import httpx2
 import pytest
 
 from runlane.db.connection import Pool
+from runlane.local.doctor.checks import run_checks
 from runlane.settings import Settings
 from tests.support.api_harness import assert_problem
 from tests.support.ports import free_port
@@ -97,3 +98,12 @@ async def test_tasks_run_and_other_routes_say_what_they_need(
             key = profile["enrollment_key" if "worker" in path else "api_key"]
             response = await http.request(method, f"/v1/{path}", headers={"Authorization": f"Bearer {key}"})
             assert_problem(response, 409, "server.queue_only")
+
+
+async def test_doctor_checks_only_what_the_work_queue_needs(settings: Settings) -> None:
+    alone = settings.model_copy(update={"temporal_address": "", "redis_url": "", "s3_endpoint": ""})
+
+    levels = {check.name: check.level.value for check in await run_checks(alone)}
+
+    assert (levels["work queue"], levels["servers"]) == ("ok", "warn")
+    assert "fail" not in levels.values()

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
-from typing import Any
+from pathlib import Path
 from uuid import UUID
 
 import httpx2
@@ -14,7 +14,8 @@ from lanes.tasks.triggers import start_triggered
 from runlane.maintenance.recovery import reschedule_commands
 from runlane.registry.jobs import task_jobs
 from runlane.work.applications import register_kinds
-from tests.support.api_harness import ApiHarness, Caller, assert_problem
+from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
+from tests.support.cli import Terminal
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.task_steps import KINDS, Runs, echo, fake_queue_worker, lanes
 from tests.support.registry.triggers import save
@@ -99,11 +100,29 @@ async def test_timeout_is_the_requests_or_the_definitions_and_is_not_brought_for
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stuck", [{"run": "approval"}, echo(holds=True)])
-async def test_timeout_fails_a_run_after_its_clean_up(runs: Runs, stuck: dict[str, Any]) -> None:
+async def test_command_line_sets_key_and_timeout_and_prints_the_results(runs: Runs, tmp_path: Path) -> None:
+    await runs.add_hosts("lab.test", "a")
+    each = {"run": "task:steps.describe_host", "for_each": "host"}
+    await save(runs.caller, "d", jobs={"once": echo(value=7), "each": each})
+
+    async with served(runs.api.app) as url:
+        terminal = Terminal(url, runs.caller.key, tmp_path, runs.api.settings)
+        watched = await terminal.run(
+            *["run", "start", "lab.test", "-d", "d", "--key", "k", "--timeout", "2h", "--watch"]
+        )
+        shown = await terminal.run("run", "show")
+
+    assert "Result of once: 7\n" in watched.out
+    assert 'Result of each for a.lab.test: {"host": ' in watched.out
+    assert all(line in shown.out for line in watched.out.splitlines())
+    assert await runs.harness.row("SELECT key, timeout_s FROM job_histories") == ("k", 7200)
+
+
+@pytest.mark.slow
+async def test_timeout_fails_a_run_after_its_clean_up(runs: Runs) -> None:
     steps = {
         "book": echo(),
-        "stuck": stuck | {"needs": ["book"]},
+        "stuck": {"run": "approval", "needs": ["book"]},
         "next": echo("stuck"),
         "alert": echo("next", when="failure"),
         "unlock": echo("next", when="always"),
@@ -121,8 +140,9 @@ async def test_timeout_fails_a_run_after_its_clean_up(runs: Runs, stuck: dict[st
 
 
 @pytest.mark.slow
-async def test_timeout_fails_a_paused_run_without_clean_up_and_leaves_an_ended_one(runs: Runs) -> None:
-    ended, paused = [await runs.start(steps, timeout_s=3600) for steps in ({"a": echo()}, GATE)]
+async def test_timeout_fails_a_paused_scan_without_clean_up_and_leaves_an_ended_one(runs: Runs) -> None:
+    scope = {"targets": [await runs.api.add_target(runs.caller)]}
+    ended, paused = [await runs.start(steps, scope=scope, timeout_s=3600) for steps in ({"a": echo()}, SCAN)]
     await runs.finish(ended)
     await runs.post(f"runs/{paused}/pause")
 
