@@ -45,7 +45,7 @@ async def create_schedule(
     return schedule
 
 
-@router.get("/schedules")
+@router.get("/schedules", responses=problems(NotFound))
 async def list_schedules(access: ReadRuns, query: Annotated[ScheduleQuery, Query()]) -> PageOf[Schedule]:
     """List schedules, or those that select a host of a scope. Sort by `created_at` or `name`."""
     page = await schedules.list_schedules(access.conn, access.workspace_id, query.page, query.scope)
