@@ -55,7 +55,7 @@ class RunRef:
 @dataclass
 class AdvanceInput:
     request: advance.AdvanceRequest
-    known: dict[str, StepStatus] = field(default_factory=dict)
+    known: dict[str, str] = field(default_factory=dict)
     """The status of each step as of the previous call."""
     rows: list[str] = field(default_factory=list)
     """The steps whose `run_step` activity is open."""

@@ -101,7 +101,7 @@ class RunWorkflow:
         self._progress = self._dispatcher.progress
         self._view = RunView(RunStatus.ACCEPTED)
         """The result of the latest `advance_run`."""
-        self._known: dict[str, StepStatus] = {}
+        self._known: dict[str, str] = {}
         """The statuses that `advance_run` has returned. A pass of hosts can show a newer one in `_steps`."""
         self._steps: dict[str, Step] = {}
         self._shards: set[str] = set()

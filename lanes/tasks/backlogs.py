@@ -9,12 +9,13 @@ import asyncio
 from datetime import timedelta
 from functools import partial
 from typing import Final
+from uuid import UUID
 
 import structlog
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
-from runlane.db.connection import Pool
+from runlane.db.connection import Connection, Pool
 from runlane.db.listener import run_on_notify
 from runlane.inventory.projects import membership
 from runlane.registry.jobs import task_jobs
@@ -28,11 +29,11 @@ _ITEM_CANCELLED: Final = AuditContext(reason="Its work item was cancelled.")
 SCAN_EVENTS_POLL_INTERVAL: Final = timedelta(seconds=1)
 OPERATION_POLL_INTERVAL: Final = timedelta(seconds=10)
 """Polling picks up bulk operations that a crashed process left unfinished."""
-TASK_POLL_INTERVALS: Final = (timedelta(milliseconds=100), timedelta(seconds=1))
-"""While a task step is running: the interval after a change, and the longest that it grows to.
-
-New jobs and the ends of their items are announced. Polling finds the rest, such as a start or a lost worker.
-"""
+TASK_POLL_INTERVAL: Final = timedelta(milliseconds=500)
+"""New jobs of task steps and the ends of their attempts are announced. Polling finds starts and warnings."""
+CHANGED_STEP_DELAY: Final = timedelta(milliseconds=100)
+"""A step that has just changed may have more jobs than one pass handles."""
+LOCKED_STEP_DELAY: Final = timedelta(milliseconds=20)
 
 
 async def run_operations(pool: Pool, stop: asyncio.Event) -> None:
@@ -59,24 +60,31 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
 
 
 async def run_task_steps(pool: Pool, stop: asyncio.Event) -> None:
-    shortest, longest = TASK_POLL_INTERVALS
-    interval = shortest
+    clock, warnings_due = asyncio.get_running_loop().time, 0.0
 
     async def step() -> bool | timedelta:
-        nonlocal interval
+        nonlocal warnings_due
         async with pool.acquire() as conn:
             if (steps := await task_jobs.find_steps(conn)) is None:
                 return False
-            for run_id, step_id in steps:
-                async with conn.transaction():
-                    for workspace_id, job_ids in (
-                        await task_jobs.advance_step(conn, run_id, step_id)
-                    ).items():
-                        await cancel.cancel_jobs(conn, workspace_id, job_ids, _ITEM_CANCELLED)
-        interval = shortest if steps else min(interval * 2, longest)
-        return interval
+            is_complete = all([await _advance_task_step(conn, *each) for each in steps])
+            if clock() >= warnings_due:
+                warnings_due = clock() + TASK_POLL_INTERVAL.total_seconds()
+                await task_jobs.update_warnings(conn)
+        if not is_complete:
+            return LOCKED_STEP_DELAY
+        return CHANGED_STEP_DELAY if steps else TASK_POLL_INTERVAL
 
     await run_on_notify(pool, names.TASK_STEPS_CHANNEL, step, OPERATION_POLL_INTERVAL, stop)
+
+
+async def _advance_task_step(conn: Connection, run_id: UUID, step_id: str) -> bool:
+    """Return False if the step was locked."""
+    async with conn.transaction():
+        cancelled = await task_jobs.advance_step(conn, run_id, step_id)
+        for workspace_id, job_ids in (cancelled or {}).items():
+            await cancel.cancel_jobs(conn, workspace_id, job_ids, _ITEM_CANCELLED)
+    return cancelled is not None
 
 
 async def evaluate_projects(pool: Pool) -> bool:

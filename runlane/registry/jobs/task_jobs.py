@@ -89,6 +89,10 @@ SELECT n.* FROM run_steps s, LATERAL (SELECT {_FREE} AS free {AS_LOOKUP}) f, LAT
 WHERE s.run_id = $1 AND s.step_id = $2
 """
 
+_COUNT_LIVE: Final = f"""
+SELECT count(*) FROM (SELECT FROM jobs WHERE run_id = $1 AND step_id = $2 AND {LIVE_JOB} LIMIT $3) j
+"""
+
 _LINK: Final = """
 UPDATE jobs SET work_item_id = u.item_id FROM unnest($1::uuid[], $2::uuid[]) AS u (id, item_id)
 WHERE jobs.id = u.id AND jobs.id = ANY ($1)
@@ -132,21 +136,33 @@ async def find_steps(conn: Connection) -> list[tuple[UUID, str]] | None:
     """Return the run and step ids of the task steps that are out of date, or None if none is running."""
     if not (rows := await conn.fetch(_OPEN_STEPS)):
         return None
-    found = [*(row for row in rows if row["has_work"]), *await query.fetch_records(conn, _WITH_NEW_WARNING)]
-    return list(dict.fromkeys((row["run_id"], row["step_id"]) for row in found))
+    return [(row["run_id"], row["step_id"]) for row in rows if row["has_work"]]
 
 
-async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUID, list[UUID]]:
+async def update_warnings(conn: Connection) -> None:
+    """Store why running task steps cannot proceed, and nudge the workflows of those where it has changed.
+
+    Each step has its own transaction. A locked one is left for the next call.
+    """
+    for run_id, step_id in await query.fetch_records(conn, _WITH_NEW_WARNING):
+        async with conn.transaction():
+            if await conn.fetchrow(_LOCK_STEP, run_id, step_id):
+                store = update(run_steps).filter_by(run_id=run_id, step_id=step_id).values(warning=_WARNING)
+                await query.execute(conn, store)
+                await commands.nudge_nowait(conn, [names.run_workflow_id(run_id)])
+
+
+async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUID, list[UUID]] | None:
     """Copy the outcomes of a step's items to their jobs, and enqueue items for its next jobs. Idempotent.
 
-    The workflow is nudged when the last job has ended or the step's warning has changed. A locked step is
-    left for the next call.
+    The workflow is nudged when the last job has ended.
 
     Returns:
-        By workspace, the jobs whose items an operator has cancelled. The caller cancels them.
+        By workspace, the jobs whose items an operator has cancelled. The caller cancels them. None if the
+        step is locked or has ended.
     """
     if not (step := await conn.fetchrow(_LOCK_STEP, run_id, step_id)):
-        return {}
+        return None
     changed = await conn.fetch(_LOCK_CHANGED, run_id, step_id)
     await start_jobs(conn, [row["id"] for row in changed if row["attempt"] and not row["is_started"]])
     await copy_attempts(conn, [row["id"] for row in changed if row["attempt"] > 1 or row["failures"]])
@@ -156,11 +172,7 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUI
     cancelled = [
         row["id"] for row in changed if row["status"] == WorkStatus.CANCELLED and row["reason"] != SKIPPED
     ]
-    is_step = (run_steps.c.run_id == run_id, run_steps.c.step_id == step_id)
-    warn = update(run_steps).where(*is_step, run_steps.c.warning.is_distinct_from(_WARNING))
-    has_news = await query.execute(conn, warn.values(warning=_WARNING))
-    live = select(jobs.c.id).filter_by(run_id=run_id, step_id=step_id, completed_at=None)
-    if has_news or len(await query.fetch_values(conn, live.limit(len(cancelled) + 1))) <= len(cancelled):
+    if await conn.fetchval(_COUNT_LIVE, run_id, step_id, len(cancelled) + 1) <= len(cancelled):
         await commands.nudge_nowait(conn, [names.run_workflow_id(run_id)])
     return {step["workspace_id"]: cancelled} if cancelled else {}
 

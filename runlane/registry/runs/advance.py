@@ -118,7 +118,7 @@ class _Advance:
 
     async def run(self) -> None:
         result = self._result
-        while await self._skip_or_start() or await self._admit(self._running) or await self._end_steps():
+        while await self._end_steps() or await self._skip_or_start() or await self._admit(self._running):
             result.steps = await load_steps(self._conn, self._run_id)
         if (verb := decide_run_end(result.steps)) and self._request.is_idle:
             if self._lacks_exposures:

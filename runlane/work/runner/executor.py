@@ -90,6 +90,8 @@ SHUTDOWN_TIMEOUT: Final = timedelta(seconds=10)  # Time for writing results and 
 CHECK_INTERVAL: Final = timedelta(seconds=30)  # Fallback for lost notifications.
 MAX_CLAIM_RETRY_DELAY: Final = timedelta(seconds=5)
 MIN_CHECK_INTERVAL: Final = timedelta(milliseconds=50)  # Coalesces bursts of notifications.
+FIRST_CHECK_INTERVAL: Final = timedelta(milliseconds=5)
+"""The interval after a claim, because an item often has a successor. Each empty check doubles it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +257,7 @@ class WorkExecutor:
 
     async def _run_claim_loop(self, claim_lane: str, name: str, wakeup: asyncio.Event) -> None:
         has_backlog = False  # Saves the query for the due time while claims keep finding items.
+        intervals = Backoff(FIRST_CHECK_INTERVAL, MIN_CHECK_INTERVAL, jitter=(1, 1))
         while True:
             wakeup.clear()
             if not self.capacity(claim_lane):
@@ -262,9 +265,12 @@ class WorkExecutor:
             else:
                 delay = timedelta(0) if has_backlog else await self._time_until_due(claim_lane)
                 has_backlog = delay <= timedelta(0) and await self.claim(claim_lane) > 0
-                if not has_backlog:
-                    await asyncio.sleep(MIN_CHECK_INTERVAL.total_seconds())
-                    await pause(delay - MIN_CHECK_INTERVAL, wakeup)
+                if has_backlog:
+                    intervals.reset()
+                else:
+                    interval = intervals.next()
+                    await asyncio.sleep(interval.total_seconds())
+                    await pause(delay - interval, wakeup)
             health.report_progress(name)
 
     async def _time_until_due(self, claim_lane: str) -> timedelta:

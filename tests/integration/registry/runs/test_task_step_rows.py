@@ -186,9 +186,8 @@ async def test_summary_links_to_the_console_and_the_input_only_names_the_run(
 async def test_job_gets_its_item_and_its_outcome_without_a_poll(
     idle_harness: RunHarness, monkeypatch: pytest.MonkeyPatch, status: str
 ) -> None:
-    never = timedelta(hours=1)
-    monkeypatch.setattr(backlogs, "TASK_POLL_INTERVALS", (never, never))
-    monkeypatch.setattr(backlogs, "OPERATION_POLL_INTERVAL", never)
+    for name in ("TASK_POLL_INTERVAL", "CHANGED_STEP_DELAY", "OPERATION_POLL_INTERVAL"):
+        monkeypatch.setattr(backlogs, name, timedelta(hours=1))
     queue = QueueHarness(idle_harness.pool, idle_harness.workspace_id)
     await register_tasks(idle_harness)
     async with running(partial(backlogs.run_task_steps, idle_harness.pool)):
