@@ -127,15 +127,15 @@ async def _measure_latency(contenders: Contenders, options: argparse.Namespace, 
 
 
 async def _measure_chains(contenders: Contenders, options: argparse.Namespace, results: Comparison) -> None:
-    for system in filter(contenders.__contains__, chain.LABELS):
-        contender = contenders[system]
-        assert isinstance(contender, Registry | Peer)
-        async with contender.running(workers=1):
-            await contender.run_chains(1)
-            for number in range(1, options.rounds + 1):
+    for number in range(1, options.rounds + 1):
+        for system in filter(contenders.__contains__, chain.LABELS):
+            contender = contenders[system]
+            assert isinstance(contender, Registry | Peer)
+            async with contender.running(workers=1):
+                await contender.run_chains(1)
                 cost = await contender.run_chains(max(1, round(chain.CHAINS * options.scale)))
-                results.chains.setdefault(system, []).append(cost)
-                announce(f"Round {number} of {options.rounds}, {chain.LABELS[system]}: {cost.line()}")
+            results.chains.setdefault(system, []).append(cost)
+            announce(f"Round {number} of {options.rounds}, {chain.LABELS[system]}: {cost.line()}")
     print(chain.table(asdict(results)))
 
 

@@ -116,7 +116,8 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
     await sum_usage(conn, rows)
     await _release_dependents(conn, rows)
     await notify_runs(conn, rows)
-    await outbox.insert(conn, [events.item_done(row, is_late=row["is_late"]) for row in rows])
+    done = [events.item_done(row, is_late=row["is_late"]) for row in rows]
+    await outbox.insert(conn, done, notify=not all(map(_is_of_run, rows)))  # Batched with their jobs' events.
     is_late = {ClaimRef(row["workspace_id"], row["id"], row["lease_token"]): row["is_late"] for row in rows}
     accepted = {report.ref: report for report in reports if report.ref in is_late}
     await _store_results(conn, accepted.values())
@@ -132,9 +133,13 @@ async def complete_items(conn: Connection, reports: Sequence[AttemptSuccess]) ->
     return [result(ref) for ref in refs]
 
 
+def _is_of_run(item: Record) -> bool:
+    return str(item["label"]).startswith(names.RUN_PREFIX)
+
+
 async def notify_runs(conn: Connection, items: Sequence[Record]) -> None:
     """Wake the task that copies items' outcomes to their jobs, if one of these items belongs to a run."""
-    if any((item["label"] or "").startswith(names.RUN_PREFIX) for item in items):
+    if any(map(_is_of_run, items)):
         await conn.execute("SELECT pg_notify($1, '')", names.TASK_STEPS_CHANNEL)
 
 

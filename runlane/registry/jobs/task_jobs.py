@@ -164,9 +164,12 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUI
     if not (step := await conn.fetchrow(_LOCK_STEP, run_id, step_id)):
         return None
     changed = await conn.fetch(_LOCK_CHANGED, run_id, step_id)
-    await start_jobs(conn, [row["id"] for row in changed if row["attempt"] and not row["is_started"]])
-    await copy_attempts(conn, [row["id"] for row in changed if row["attempt"] > 1 or row["failures"]])
-    await end_jobs(conn, list(filter(None, map(_find_ending, changed))))
+    endings = {row["id"]: ending for row in changed if (ending := _find_ending(row))}
+    retried = {row["id"] for row in changed if row["attempt"] > 1 or row["failures"]}
+    started = {row["id"] for row in changed if row["attempt"] and not row["is_started"]}
+    await start_jobs(conn, list(started - (endings.keys() - retried)))  # `end_jobs` starts the others.
+    await copy_attempts(conn, list(retried))
+    await end_jobs(conn, list(endings.values()))
     if due := await conn.fetch(_LOCK_NEXT, run_id, step_id):
         await _enqueue(conn, step, due)
     cancelled = [

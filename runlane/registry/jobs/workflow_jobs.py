@@ -3,6 +3,9 @@
 
 They have no batches and no rows in `job_attempts`. The attempts of a task are those of its work item.
 
+Their events do not wake the relay, which finds them within half a second. Each batch that it publishes costs
+every lane a transaction, and a run of short steps would cause several batches a second.
+
 Source: `docs/adr/0043-run-tasks-as-steps.md`.
 """
 
@@ -103,8 +106,12 @@ _SECONDS_LEFT: Final = "SELECT extract(epoch FROM due_at - clock_timestamp())::f
 
 async def start_jobs(conn: Connection, job_ids: Sequence[UUID], duration: timedelta = timedelta(0)) -> None:
     """Mark the pending jobs among locked ones as in progress, and as due after `duration`."""
+    await outbox.insert(conn, await _start(conn, job_ids, duration), notify=False)
+
+
+async def _start(conn: Connection, job_ids: Sequence[UUID], duration: timedelta) -> list[Envelope]:
     rows = await conn.fetch(_START, job_ids, duration) if job_ids else []
-    await outbox.insert(conn, [_build_event(EVENT_CATALOG.job.started, row, worker_id=None) for row in rows])
+    return [_build_event(EVENT_CATALOG.job.started, row, worker_id=None) for row in rows]
 
 
 async def copy_attempts(conn: Connection, job_ids: Sequence[UUID]) -> None:
@@ -116,7 +123,7 @@ async def copy_attempts(conn: Connection, job_ids: Sequence[UUID]) -> None:
         _build_event(leaf, row, failures=row["failures"], due_at=row["due_at"].isoformat(), **details)
         for row in rows
     ]
-    await outbox.insert(conn, events)
+    await outbox.insert(conn, events, notify=False)
 
 
 async def end_jobs(conn: Connection, endings: Sequence[JobEnding]) -> None:
@@ -124,11 +131,10 @@ async def end_jobs(conn: Connection, endings: Sequence[JobEnding]) -> None:
     if not endings:
         return
     by_id = {each.job_id: each for each in endings}
-    await start_jobs(conn, list(by_id))
     columns = (
         [getattr(each, name) for each in endings] for name in ("status", "reason", "result", "attempt")
     )
-    events, errors = [], []
+    events, errors = await _start(conn, list(by_id), timedelta(0)), []
     for row in await conn.fetch(_END, list(by_id), *columns):
         ending, outcome = by_id[row["id"]], Outcome.FATAL
         if ending.status is JobStatus.COMPLETED:
@@ -144,7 +150,7 @@ async def end_jobs(conn: Connection, endings: Sequence[JobEnding]) -> None:
         errors.append((row["workspace_id"], row["id"], row["attempt"], outcome, ending.error, digest))
     if errors:
         await conn.executemany(_LOG_ERROR, errors)
-    await outbox.insert(conn, events)
+    await outbox.insert(conn, events, notify=False)
 
 
 async def advance_control_job(conn: Connection, run_id: UUID, step_id: str) -> tuple[UUID, float] | None:

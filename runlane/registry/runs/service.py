@@ -267,7 +267,7 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
         workspace_id=row["workspace_id"],
         subject=names.step_subject(run_id, step_id),
     )
-    await outbox.insert(conn, [event])
+    await outbox.insert(conn, [event], notify=step.is_scan)  # See `workflow_jobs`.
     return status
 
 
