@@ -133,7 +133,7 @@ async def _measure_chains(contenders: Contenders, options: argparse.Namespace, r
             assert isinstance(contender, Registry | Peer)
             async with contender.running(workers=1):
                 await contender.run_chains(1)
-                cost = await contender.run_chains(max(1, round(chain.CHAINS * options.scale)))
+                cost = await contender.run_chains(max(1, round(chain.CHAINS[system] * options.scale)))
             results.chains.setdefault(system, []).append(cost)
             announce(f"Round {number} of {options.rounds}, {chain.LABELS[system]}: {cost.line()}")
     print(chain.table(asdict(results)))

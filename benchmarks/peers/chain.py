@@ -13,8 +13,8 @@ LABELS: Final = {
     System.TEMPORAL: "Temporal activity",
     System.DBOS: "DBOS step",
 }
-CHAINS: Final = 5
-"""The chains of one turn, which run one after another."""
+CHAINS: Final = {System.REGISTRY: 5, System.TEMPORAL: 15, System.DBOS: 25}
+"""The chains of one turn, which run one after another. Each turn takes a few seconds."""
 MAX_RATIO: Final = 4
 """The target for a task step's time and CPU, in multiples of an activity's."""
 
