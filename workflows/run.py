@@ -417,15 +417,14 @@ class RunWorkflow:
         """Give each step one row: an open `run_step` unless it scans, or else a report once it has ended."""
         ended = [step for step in view.steps if step.status in STEPS.terminal]
         self._progress.set_final([step.step_id for step in ended], view.counts)
-        unshown = [step for step in ended if step.step_id not in view.ended_rows]
+        if copied := [step.step_id for step in ended if step.copied_from]:
+            self._report(f"Copied from an earlier run: {', '.join(copied)}.")
+        unshown = [step for step in ended if step.step_id not in view.ended_rows and not step.copied_from]
         for step in unshown:
             if row := self._rows.get(step.step_id):
                 row.cancel()
-            if (
-                step.jobs_total
-                if step.status is StepStatus.CANCELLED
-                else step.status is not StepStatus.SKIPPED
-            ):
+            is_worth_a_row = step.jobs_total or step.status is not StepStatus.CANCELLED
+            if is_worth_a_row and step.status is not StepStatus.SKIPPED:
                 text = describe_step(step, self._progress.counts)
                 self._report(text, is_failure=step.status is StepStatus.FAILED)
         if skipped := [step.step_id for step in unshown if step.status is StepStatus.SKIPPED]:

@@ -29,6 +29,7 @@ from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs import approvals
 from runlane.scanning.tools.outcomes import Outcome
 from tests.support.bus.receivers import LOOPBACK, sender
+from tests.support.registry.examples import EXAMPLES, Example, running_examples
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.registry.task_steps import define, echo, fake_queue_worker, lanes
 from tests.support.scanner.scan_host import FakeResult
@@ -386,11 +387,17 @@ async def _delivered(harness: RunHarness) -> ScenarioResult:
     )
 
 
+async def _example(example: Example, harness: RunHarness) -> ScenarioResult:
+    async with running_examples(harness):
+        run_id = await example.play(harness)
+    return _run_result(run_id, await harness.wait_for_result(run_id), f"run_example_{example.name}")
+
+
 def _run_result(run_id: UUID, status: object, name: str) -> ScenarioResult:
     return ScenarioResult(status, {name: Execution(names.run_workflow_id(run_id))})
 
 
-SCENARIOS: Final = (
+PATH_SCENARIOS: Final = (
     Scenario(_run_completed, ("run_completed",), "completed"),
     Scenario(_background_admission, ("run_background_admission",), "completed"),
     Scenario(_step_failed, ("run_step_failed_dependents_skipped",), "failed"),
@@ -412,4 +419,8 @@ SCENARIOS: Final = (
     Scenario(_sweep, ("sweep_two_parts",), "completed"),
     Scenario(_buffered_firing, ("firing_buffered",), "ran"),
     Scenario(_delivered, ("deliver_once",), "completed"),
+)
+SCENARIOS: Final = (
+    *PATH_SCENARIOS,
+    *(Scenario(partial(_example, each), (f"run_example_{each.name}",), each.status) for each in EXAMPLES),
 )

@@ -1,4 +1,4 @@
-"""Every replay scenario with the workflow cache disabled, so that each workflow task replays its history.
+"""The replay scenarios with the workflow cache disabled, so that each workflow task replays its history.
 
 A shard's task may wait for its 10 s timeout, because its parent can hold the SDK's only uncached slot.
 """
@@ -11,7 +11,7 @@ from temporalio.client import Client
 from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
 from runlane.settings import Settings
-from tests.replay.scenarios import SCENARIOS, Scenario
+from tests.replay.scenarios import PATH_SCENARIOS, Scenario
 from tests.support.databases import Database
 from tests.support.registry.run_harness import RunHarness
 
@@ -23,7 +23,7 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.histories[0])
+@pytest.mark.parametrize("scenario", PATH_SCENARIOS, ids=lambda scenario: scenario.histories[0])
 async def test_run_ends_the_same_when_every_task_replays(
     scenario: Scenario, database: Database, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:

@@ -205,6 +205,9 @@ async def test_refusal_runs_only_the_clean_up_and_no_rerun_gets_past_it(runs: Ru
     assert (summary["warning"], summary["gaps"]) == (None, [])
     audited = "SELECT array_agg(data ->> 'action' ORDER BY id) FROM outbox WHERE data ->> 'action' ^@ 'step.'"
     assert await runs.harness.value(audited) == ["step.refuse", "step.approve"]
+    assert "Copied from an earlier run: build." in str(
+        (await runs.harness.handle(UUID(second)).fetch_history()).events
+    )
     history = await runs.harness.handle(UUID(first)).fetch_history()
     scheduled = (e for e in history.events if e.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED)
     assert {"step/gate", "step/unlock"} <= {
