@@ -17,9 +17,12 @@ DECLARE
     status, status_reason, triage, accepted_until, is_alerted,
     first_seen, last_seen, missed, stale_at, rechecked_at, fix_reported_at, changed_at, reopened_at, ended_at,
     verdict, upgrade, product, version, fixed_in, citations,
-    assignee_id, assigned_by, due_on, dated_by, due_from, last_reminder}';
-  -- These were recorded on one host. They are hidden if that host is in none of the member's projects.
-  shown_for_own_host text[] := '{evidence, reproduction, matched_at, matches}';
+    assignee_id, assigned_by, due_on, dated_by, due_from, project_due_on, last_reminder}';
+  -- These were recorded on single hosts. They show only what was recorded in the member's projects.
+  shown_for_own_host text[] := '{evidence, reproduction, matched_at}';
+  own_matches text := $sql$(SELECT coalesce(jsonb_agg(m), '[]') FROM jsonb_array_elements(v.matches) m
+    WHERE CASE WHEN m ? 'host_id' THEN EXISTS (SELECT FROM project_assets WHERE asset_id = (m ->> 'host_id')::uuid)
+               ELSE own.asset_id IS NULL END)$sql$;
   col record;
   expressions text[];
 BEGIN
@@ -37,8 +40,10 @@ BEGIN
       WHEN col.name = ANY (shown) THEN 'v.%1$I'
       -- A finding that several projects share is named after one of the member's own hosts.
       WHEN col.name IN ('asset_id', 'service_id', 'url') THEN 'CASE WHEN own.asset_id IS NULL THEN v.%1$I ELSE own.%1$I END'
-      WHEN col.name = ANY (shown_for_own_host) THEN 'CASE WHEN own.asset_id IS NULL THEN v.%1$I ELSE %2$s END'
-      ELSE '%2$s' END || ' AS %1$I', col.name, col.hidden);
+      WHEN col.name = 'matches' THEN '%3$s'
+      WHEN col.name = ANY (shown_for_own_host)
+        THEN 'CASE WHEN own.asset_id IS NULL AND %3$s = v.matches THEN v.%1$I ELSE %3$s -> 0 ->> %1$L END'
+      ELSE '%2$s' END || ' AS %1$I', col.name, col.hidden, own_matches);
     IF col.needs_value AND col.name <> ALL (shown || 'asset_id'::text) THEN
       RAISE 'The column vulnerabilities.% is NOT NULL and has no default to show in its place.', col.name
         USING HINT = 'Give it a default, allow NULL, or add it to `shown` in migrations/member_views.sql.';

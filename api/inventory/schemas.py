@@ -230,6 +230,9 @@ class FindingFilters(EntryFilters):
     exploited: bool | None = Field(None, description="Known to be exploited by attackers.")
     overdue: bool | None = Field(None, description="Open after its due date.")
     undated: bool | None = Field(None, description="Without a due date.")
+    postponed: bool | None = Field(
+        None, description="Given a later date than the project's or a lower severity."
+    )
     since: Annotated[SearchText, AfterValidator(_validate_since)] | None = Field(
         None, description="First seen since a date, a time, or an age such as `24h`, `7d` or `4w`."
     )
@@ -251,6 +254,7 @@ class FindingFilters(EntryFilters):
                     "exploited",
                     "overdue",
                     "undated",
+                    "postponed",
                     "group",
                     "check",
                     "cve",
@@ -279,7 +283,7 @@ class TriageRequest(RequestModel):
     )
     severity_override: Severity | None = None
     reason: Annotated[Printable, StringConstraints(min_length=1, max_length=1000)] | None = Field(
-        None, description="Required to change the status or severity."
+        None, description="Required to change the status or severity, and to move or remove a due date."
     )
     assignee: SearchText | None = Field(None, description="A member's email address, or `me`.")
     due_on: date | None = None

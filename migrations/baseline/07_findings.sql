@@ -57,6 +57,7 @@ CREATE TABLE vulnerabilities (
   due_on date,
   dated_by text CHECK (dated_by IN ('project', 'user')),
   due_from date,
+  project_due_on date,
   last_reminder text,
   accepted_until date,
   severity_override text
@@ -90,6 +91,7 @@ COMMENT ON COLUMN vulnerabilities.asset_id IS 'The host that it is named after. 
 COMMENT ON COLUMN vulnerabilities.is_alerted IS 'Whether an event has reported this exposure as open.';
 COMMENT ON COLUMN vulnerabilities.assigned_by IS 'Who set or cleared the assignee. `dated_by` is for the due date.';
 COMMENT ON COLUMN vulnerabilities.due_from IS 'The day from which a project counts its days to fix.';
+COMMENT ON COLUMN vulnerabilities.project_due_on IS 'The date that those days give. Moving the due date does not change it.';
 COMMENT ON COLUMN vulnerabilities.last_reminder IS 'The kind, due date and assignee of the last reminder.';
 CREATE INDEX vulnerabilities_asset ON vulnerabilities (workspace_id, asset_id);
 CREATE INDEX vulnerabilities_by_risk ON vulnerabilities (workspace_id, risk, id, severity_rank);
@@ -99,7 +101,8 @@ CREATE INDEX vulnerabilities_exposures ON vulnerabilities (service_id) WHERE ver
 CREATE INDEX vulnerabilities_exploited ON vulnerabilities (workspace_id, risk, id) WHERE is_exploited;
 CREATE INDEX vulnerabilities_first_seen ON vulnerabilities (first_seen);
 CREATE INDEX vulnerabilities_assigned ON vulnerabilities (assignee_id, risk, id) WHERE assignee_id IS NOT NULL;
-CREATE INDEX vulnerabilities_due ON vulnerabilities (workspace_id, risk, id) WHERE due_on IS NOT NULL;
+CREATE INDEX vulnerabilities_due ON vulnerabilities (workspace_id, risk, id)
+  WHERE coalesce(project_due_on, due_on) IS NOT NULL;
 CREATE INDEX vulnerabilities_reported ON vulnerabilities (id) WHERE fix_reported_at IS NOT NULL;
 CREATE INDEX vulnerabilities_accepted ON vulnerabilities (accepted_until) WHERE accepted_until IS NOT NULL;
 

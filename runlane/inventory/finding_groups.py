@@ -21,14 +21,23 @@ from runlane.inventory.queries import (
     resolve_filter,
     select_findings,
 )
-from runlane.inventory.triage import is_counted, is_overdue
+from runlane.inventory.triage import get_deadline, is_counted, is_overdue
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_MATCHES: Final = 10_000
 """Findings per action on all matches. They stay locked against merges until it commits."""
 
 _FACETS: Final = ("severity", "status", "kind", "verdict", "assignee", "exploited", "overdue", "undated")
-_COLUMNS: Final = ("risk", "status", "severity_rank", "is_exploited", "verdict", "assignee_id", "due_on")
+_COLUMNS: Final = (
+    "risk",
+    "status",
+    "severity_rank",
+    "is_exploited",
+    "verdict",
+    "assignee_id",
+    "due_on",
+    "project_due_on",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +113,7 @@ async def _count(
         .label("assignee"),
         is_overdue(counts).label("is_overdue"),
         is_counted(counts).label("is_counted"),
-        counts.c.due_on.is_(None).label("is_undated"),
+        get_deadline(counts).is_(None).label("is_undated"),
         *(condition.label(f"matches_{name}") for name, condition in conditions.items()),
     ]
     total = cast(func.sum(counts.c.findings), Integer)

@@ -229,7 +229,8 @@ async def _upsert(conn: Connection, seen: Sequence[Sighting], tracker: MergeTrac
         }
         tracker.count_accepted(job, (record.key, *match.values()))
         if job.observed_at == unique[each.fingerprint].newest.observed_at:
-            matches[each.fingerprint].append(match)
+            # For `member_views.sql`, which withholds what was recorded on another team's host.
+            matches[each.fingerprint].append(match | {"host_id": str(each.check.asset_id)})
 
     def redact_rows() -> list[dict[str, object]]:
         return [

@@ -150,6 +150,7 @@ class FindingState:
     assigned_by: str | None = None
     due_on: date | None = None
     due_from: date | None = None
+    project_due_on: date | None = None
     dated_by: str | None = None
     last_reminder: str | None = None
 
@@ -345,9 +346,9 @@ def _identify_servers(locations: Sequence[Location]) -> list[str]:
 
 def _reopen(finding: FindingState, verb: FindingVerb, at: datetime) -> FindingState:
     """Restart the age and the project's days to fix. The project may fill in what a person had cleared."""
-    finding = replace(_advance(finding, verb, at), reopened_at=at)
+    finding = replace(_advance(finding, verb, at), reopened_at=at, due_from=None, project_due_on=None)
     if finding.dated_by == "project" or finding.due_on is None:
-        finding = replace(finding, due_on=None, due_from=None, dated_by=None)
+        finding = replace(finding, due_on=None, dated_by=None)
     return finding if finding.assignee_id else replace(finding, assigned_by=None)
 
 

@@ -92,23 +92,27 @@ async def get_run_starts(conn: Connection, run_ids: Collection[UUID]) -> dict[UU
     return {row["id"]: row["created_at"] for row in rows}
 
 
-# A name is easier to recognize than an address.
-_CHOOSE_HOST: Final = """
+# A name is easier to recognize than an address, and says more than its aliases.
+_NAME_RANK: Final = """(SELECT 2 * pg_input_is_valid(value, 'inet')::int + (records ? 'CNAME')::int
+  FROM assets WHERE id = l.asset_id)"""
+
+_CHOOSE_HOST: Final = f"""
 UPDATE vulnerabilities v SET (asset_id, service_id, url, port) = (
   SELECT l.asset_id, l.service_id, l.url, l.port FROM finding_locations l WHERE l.finding_id = v.id
-  ORDER BY l.status <> 'open', (SELECT pg_input_is_valid(value, 'inet') FROM assets WHERE id = l.asset_id),
-    l.id LIMIT 1)
+  ORDER BY l.status <> 'open', {_NAME_RANK}, l.id LIMIT 1)
 WHERE v.id = ANY ($1::uuid[]) AND (
   SELECT bool_and(NOT is_own)
     OR v.verdict IS NULL AND bool_or(l.status = 'open') AND bool_and(NOT is_own OR l.status <> 'open')
+    OR v.verdict IS NULL AND min(rank) FILTER (WHERE l.status = 'open') < min(rank) FILTER (WHERE is_own)
   FROM finding_locations l,
-    LATERAL (SELECT l.asset_id = v.asset_id AND (l.port <> v.port) IS NOT TRUE AS is_own) own
+    LATERAL (SELECT l.asset_id = v.asset_id AND (l.port <> v.port) IS NOT TRUE AS is_own,
+               {_NAME_RANK} AS rank) own
   WHERE l.finding_id = v.id)
 """
 
 
 async def choose_hosts(conn: Connection, finding_ids: Collection[UUID]) -> None:
-    """Name locked findings after another host or port, if the present one no longer has the weakness."""
+    """Name locked findings after another host or port, if the present one is clear or less telling."""
     if finding_ids:
         await conn.execute(_CHOOSE_HOST, finding_ids)
 

@@ -44,7 +44,7 @@ from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve
 from runlane.inventory.sources import marks
 from runlane.inventory.sources.marks import HostMark
 from runlane.inventory.targets.selection import hosts_in, in_ranges
-from runlane.inventory.triage import ASSIGNEE, UNCOUNTED_VERDICT, is_overdue
+from runlane.inventory.triage import ASSIGNEE, UNCOUNTED_VERDICT, get_deadline, is_overdue, is_postponed
 from runlane.scanning.tools.records import RecordSeverity
 
 
@@ -124,6 +124,7 @@ class InventoryFilter:
     exploited: bool | None = None
     overdue: bool | None = None
     undated: bool | None = None
+    postponed: bool | None = None
     unowned: bool | None = None
     """Whether the entry's host is in no project."""
     since: datetime | None = None
@@ -298,7 +299,8 @@ class Finding(_HostEntry):
     ended_at: datetime | None = described("When it was resolved or closed.")
     assignee: str | None
     due_on: date | None
-    is_overdue: bool
+    project_due_on: date | None = described("The date that its project gives, even if `due_on` was moved.")
+    is_overdue: bool = described("By `project_due_on`, or without one by `due_on`.")
     accepted_until: date | None
     is_exploited: bool = described("Whether attackers are known to exploit the vulnerability.")
     group_key: str
@@ -474,6 +476,8 @@ def select_findings(
         conditions.append(
             _has_location(finding_locations.c.service_id == filters.service_id, assets.c.id == host)
         )
+    if filters.postponed is not None:
+        conditions.append(is_postponed(vulnerabilities) == filters.postponed)
     if filters.group is not None:
         conditions.append(v.group_key == filters.group)
     if filters.since is not None:
@@ -509,7 +513,9 @@ def facet_conditions(
     if filters.overdue is not None:
         conditions["overdue"] = is_overdue(table) if filters.overdue else ~is_overdue(table)
     if filters.undated is not None:
-        conditions["undated"] = table.c.due_on.is_(None) if filters.undated else table.c.due_on.is_not(None)
+        conditions["undated"] = (
+            get_deadline(table).is_(None) if filters.undated else get_deadline(table).is_not(None)
+        )
     return conditions
 
 

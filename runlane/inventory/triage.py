@@ -11,7 +11,7 @@ from datetime import date, datetime
 from typing import Any, Final, Literal, TypedDict
 from uuid import UUID
 
-from sqlalchemy import Date, FromClause, case, cast, func, select, update
+from sqlalchemy import ColumnElement, Date, FromClause, case, cast, func, select, update
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -162,8 +162,21 @@ def counted_sql(finding: str) -> str:
     return f"{finding}.{IS_OPEN} AND {query.to_fragment(is_counted(vulnerabilities.alias(finding)))}"
 
 
+def get_deadline(table: FromClause) -> ColumnElement[date]:
+    """Build the date that figures are measured against: the project's, or without one a person's."""
+    return func.coalesce(table.c.project_due_on, table.c.due_on)
+
+
 def is_overdue(table: FromClause) -> query.Condition:
-    return table.c.due_on.is_not(None) & (table.c.due_on < TODAY) & (table.c.risk >= OPEN_RISK)
+    return get_deadline(table).is_not(None) & (get_deadline(table) < TODAY) & (table.c.risk >= OPEN_RISK)
+
+
+def is_postponed(table: FromClause) -> query.Condition:
+    """Match the open findings that got a later date than the project's, no date or a lower severity."""
+    v = table.c
+    reported_rank = case({each.value: rank for rank, each in enumerate(RecordSeverity, 1)}, value=v.severity)
+    is_later = v.project_due_on.is_not(None) & (v.due_on.is_(None) | (v.due_on > v.project_due_on))
+    return (is_later | (v.severity_rank < reported_rank)) & (v.risk >= OPEN_RISK)
 
 
 def projects_of_sql(finding: str) -> str:
@@ -201,7 +214,8 @@ async def update_findings(
     Raises:
         NotFound: `finding.not_found`.
         Invalid: `finding.assignee`, the assignee is not a member or cannot see one of the findings;
-            `finding.mentions`, a mention is ambiguous or there are too many.
+            `finding.mentions`, a mention is ambiguous or there are too many; `finding.reason`, a due date
+            would move without one.
     """
     ids, v, comment = set(finding_ids), vulnerabilities.c, comment and scrub_text(comment)
     if is_limited(conn):
@@ -224,6 +238,10 @@ async def _apply_changes(
     v, reason = vulnerabilities.c, audit.clean_reason
     rows = await _lock(conn, v.workspace_id == workspace_id, query.any_of(v.id, ids))
     _require_all(len(rows), ids)
+    dated = (row["due_on"] for row in rows if row["due_on"] or row["project_due_on"])
+    if not reason and (moved := sum(changes.get("due_on", each) != each for each in dated)):
+        detail = f"Give a reason for moving or removing the due date of {moved} of these findings."
+        raise Invalid(detail, code="finding.reason", fields={"reason": detail})
     if assignee := changes.get("assignee"):
         await _require_visible(conn, workspace_id, ids, assignee)
     now: datetime = await query.fetch_value(conn, select(query.clock_timestamp()))
@@ -332,7 +350,9 @@ async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
     v = vulnerabilities.c
     statement = (
         select(v.id, v.asset_id, v.check_id, v.severity, v.triage, ASSIGNEE.label("assignee"))
-        .add_columns(v.status, v.accepted_until, v.assignee_id, v.due_on, v.severity_override)
+        .add_columns(
+            v.status, v.accepted_until, v.assignee_id, v.due_on, v.severity_override, v.project_due_on
+        )
         .add_columns(v.tool_id, func.coalesce(v.fix_reported_at, v.ended_at).label("fix_reported"))
         .add_columns(v.url, v.upgrade, _LAST_OPEN_SEVERITY.label("previous_severity"))
         .where(*conditions)

@@ -14,9 +14,11 @@ LABELS: Final = {
     "on_time_share": "On time",
     "median_age_days": "Median age",
     "overdue": "Overdue",
+    "postponed": "Postponed",
 }
 EXPLANATION: Final = (
     "Time to fix is the median of the fixes that a scan verified. Overdue findings count as not on time. "
+    "That goes by the project's date, even if a person has postponed the finding. "
     "A reopened finding's age starts again."
 )
 

@@ -70,6 +70,8 @@ def _describe(finding: Finding) -> Lines:
 
 def _owner(finding: Finding) -> Lines | None:
     due = finding.due_on and f"Due on {finding.due_on}"
+    if finding.project_due_on not in (None, finding.due_on):
+        due = f"{due or 'No due date'}, moved from {finding.project_due_on}"
     return Lines(finding.assignee or "Unassigned", due) if finding.assignee or due else None
 
 
@@ -308,6 +310,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "accepted until": finding.accepted_until,
         "assigned to": finding.assignee,
         "due on": finding.due_on,
+        "project's date": finding.project_due_on if finding.project_due_on != finding.due_on else None,
     }
     plan = ", ".join(f"{label} {value}" for label, value in plans.items() if value)
     return View(

@@ -115,6 +115,7 @@ def _summarize(progress: Progress, project: str | None) -> list[Block]:
         "on_time_share": details,
         "median_age_days": details,
         "overdue": with_query("/findings", project=project, overdue="true"),
+        "postponed": with_query("/findings", project=project, postponed="true"),
     }
     remaining, opened, fixed = (
         {f"{day.day:%b %d, %Y}": getattr(day, name) for day in progress.days}

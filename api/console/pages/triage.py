@@ -36,7 +36,7 @@ _DECISION: Final = (
         choices={**{name: humanize(name) for name in SEVERITIES}, _CLEAR: "As reported"},
     ),
 )
-_REASON: Final = Field("reason", help="Required for a status or severity.")
+_REASON: Final = Field("reason", help="Required for a status or severity, and to move a due date.")
 _COMMENT: Final = Field("comment", help="Write @name to notify a member.", kind="textarea")
 
 
@@ -73,7 +73,9 @@ async def triage_findings(context: Context) -> Form:
 
 @action("/findings/assign", Permission.INVENTORY_WRITE, "Assign")
 async def assign_findings(context: Context) -> Form:
-    return await _selection_form(context, "Set the assignee or due date of", *await _owner_fields(context))
+    return await _selection_form(
+        context, "Set the assignee or due date of", *await _owner_fields(context), _REASON
+    )
 
 
 @action("/findings/comment", Permission.INVENTORY_WRITE, "Comment")

@@ -24,12 +24,12 @@ _SHARED: Final = "(shared with other teams)"
 
 _FINDING_HOSTS: Final = f"""
 SELECT DISTINCT ON (v.id, a.value) v.id::text AS finding_id, a.id::text AS asset_id, a.value AS host, l.url,
-  l.applies
+  l.port, l.applies
 FROM unnest($2::uuid[]) AS wanted (id), {lookup_sql("vulnerabilities", "id = wanted.id")} v, LATERAL (
-  SELECT asset_id, url, runlane_location_applies(status, v.status) AS applies FROM finding_locations
-  WHERE finding_id = v.id UNION SELECT v.asset_id, v.url, true) l,
+  SELECT asset_id, url, port, runlane_location_applies(status, v.status) AS applies FROM finding_locations
+  WHERE finding_id = v.id UNION SELECT v.asset_id, v.url, v.port, true) l,
   {lookup_sql("assets", "id = l.asset_id", "id, value")} a
-WHERE v.workspace_id = $1 ORDER BY v.id, a.value, NOT l.applies, l.url
+WHERE v.workspace_id = $1 ORDER BY v.id, a.value, NOT l.applies, l.port IS DISTINCT FROM v.port, l.url
 """
 
 _OWN_RUNS: Final = """
@@ -96,7 +96,7 @@ def _choose_own_host(named_id: object, hosts: Sequence[Record], inside: Collecti
         fields |= dict.fromkeys(("url", "evidence", "reproduction", "has_left"))
         return fields if named_id in inside else fields | {"host": "a host outside this scope", "port": None}
     chosen = min(own, key=lambda row: row["asset_id"] != named_id)
-    return fields | {name: chosen[name] for name in ("asset_id", "host", "url")}
+    return fields | {name: chosen[name] for name in ("asset_id", "host", "url", "port")}
 
 
 async def limit_envelopes(conn: Connection, scope: Scope, events: Sequence[Envelope]) -> list[Envelope]:

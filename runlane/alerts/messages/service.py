@@ -57,6 +57,7 @@ CROSS JOIN LATERAL ({select} WHERE r.workspace_id = u.workspace_id AND r.id = u.
 
 
 _HOST_NAME: Final = re.compile(r"(?:[\w-]+\.)+[a-z][\w-]*", re.IGNORECASE)
+_MAY_NAME_HOSTS: Final = ("evidence", "reproduction", "reason")
 _ADVICE: Final = ("evidence", "reproduction", "remediation", "description", "due_on")
 
 
@@ -85,7 +86,7 @@ async def describe_events(
         # The payload was redacted when it was published, but these values were not.
         fields |= {name: _redact(value) for name, value in found.items() if value and name not in omitted}
         fields |= event.hidden
-        for name in filter(fields.get, ("evidence", "reproduction") if "other_hosts" in fields else ()):
+        for name in filter(fields.get, _MAY_NAME_HOSTS if "other_hosts" in fields else ()):
             fields[name] = _replace_names(fields[name], set(fields["other_hosts"]), fields["host"])
         if host := fields.get("host"):
             fields["endpoint"] = format_endpoint(host, fields.get("port"))

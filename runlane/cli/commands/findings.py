@@ -24,6 +24,7 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import (
     JsonFlag,
     Limit,
+    Reason,
     Sort,
     replace_parameter,
     scope_query,
@@ -60,6 +61,9 @@ _FILTERS: Final[dict[str, object]] = {
     "since": Annotated[str | None, typer.Option(help="First seen since a date, or an age such as 7d.")],
     "overdue": Annotated[bool | None, typer.Option("--overdue", help="Only findings past their due date.")],
     "undated": Annotated[bool | None, typer.Option("--undated", help="Only findings without a due date.")],
+    "postponed": Annotated[
+        bool | None, typer.Option("--postponed", help="Only those that a person put off.")
+    ],
     "exploited": Annotated[bool | None, typer.Option("--exploited", help="Only what attackers exploit.")],
     "kind": Annotated[str | None, typer.Option(help="Either finding (from a scanner) or exposure.")],
     "verdict": Annotated[list[str] | None, typer.Option(help="Filter exposures by verdicts.")],
@@ -170,12 +174,13 @@ def assign(
     member: Annotated[str, typer.Argument(help="A member's email address, or none.")],
     ids: Ids = None,
     due: Annotated[str | None, typer.Option(metavar="DATE", help="Also set the due date.")] = None,
+    reason: Reason = None,
     is_all: All = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Assign findings to a member."""
+    """Assign findings to a member. Moving a due date needs --reason."""
     assignee = None if member == "none" else member
-    _update({"assignee": assignee, **without_none(due_on=due)}, ids, filters, is_all, as_json)
+    _update({"assignee": assignee, **without_none(due_on=due, reason=reason)}, ids, filters, is_all, as_json)
 
 
 @app.command("comment")

@@ -310,6 +310,9 @@ vulnerabilities = table(
     nullable("due_on", sa.Date),
     nullable("dated_by", sa.Text),  # Likewise for the due date.
     nullable("due_from", sa.Date),  # The day from which a project counts its days to fix.
+    nullable(
+        "project_due_on", sa.Date
+    ),  # The date that those days give. Moving the due date does not change it.
     nullable("last_reminder", sa.Text),  # The kind, due date and assignee of the last reminder.
     nullable("accepted_until", sa.Date),
     required("first_seen", Timestamp),
@@ -336,7 +339,9 @@ vulnerabilities = table(
     index("vulnerabilities_exploited", "workspace_id, risk, id", where="is_exploited"),
     index("vulnerabilities_first_seen", "first_seen"),
     index("vulnerabilities_assigned", "assignee_id, risk, id", where="assignee_id IS NOT NULL"),
-    index("vulnerabilities_due", "workspace_id, risk, id", where="due_on IS NOT NULL"),
+    index(
+        "vulnerabilities_due", "workspace_id, risk, id", where="coalesce(project_due_on, due_on) IS NOT NULL"
+    ),
     index("vulnerabilities_reported", "id", where="fix_reported_at IS NOT NULL"),
     index("vulnerabilities_accepted", "accepted_until", where="accepted_until IS NOT NULL"),
     index("vulnerabilities_asset", "workspace_id, asset_id"),

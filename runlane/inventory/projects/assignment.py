@@ -2,7 +2,8 @@
 """The assignees and due dates that open findings get from their projects.
 
 A value that a project gave follows the finding's current projects and severity. One that a user set or
-cleared is left alone. Everything is computed from the current rows, so it is safe to repeat.
+cleared is left alone, but the project's date is kept beside it, because figures are measured against that.
+Everything is computed from the current rows, so it is safe to repeat.
 
 Source: `docs/guides/projects.md`.
 """
@@ -40,21 +41,24 @@ def assignment_columns_sql(finding: str) -> str:
 # More days count from the start. Fewer count from today, so that a rise in severity never makes a finding
 # overdue at once, and never postpones it.
 _CHANGES: Final = f"""
-SELECT v.id, next.*, next.assignee_id IS DISTINCT FROM v.assignee_id AS is_reassigned,
+SELECT v.id, next.*, given.project_due_on, next.assignee_id IS DISTINCT FROM v.assignee_id AS is_reassigned,
   next.due_on IS DISTINCT FROM v.due_on AS is_redated
 FROM unnest($ids::uuid[]) AS wanted (id),
   {lookup_sql("vulnerabilities", "id = wanted.id")} v,
   LATERAL (SELECT min((days_to_fix ->> v.effective_severity)::int) AS days FROM projects
            WHERE id = ANY (ARRAY({projects_of_sql("v")})) HAVING count(*) > 0) p,
+  LATERAL (SELECT CASE WHEN p.days IS NOT NULL
+    THEN greatest(v.due_from + p.days, least(v.project_due_on, {TODAY_SQL} + p.days))
+    END AS project_due_on) given,
   LATERAL (SELECT
     CASE WHEN coalesce(v.assigned_by = 'project', v.assignee_id IS NULL) THEN {owner_sql("v")}
          ELSE v.assignee_id END AS assignee_id,
-    CASE WHEN NOT coalesce(v.dated_by = 'project', v.due_on IS NULL) THEN v.due_on
-         WHEN p.days IS NOT NULL
-         THEN greatest(v.due_from + p.days, least(v.due_on, {TODAY_SQL} + p.days)) END AS due_on
+    CASE WHEN coalesce(v.dated_by = 'project', v.due_on IS NULL) THEN given.project_due_on
+         ELSE v.due_on END AS due_on
     {AS_LOOKUP}) next
 WHERE v.workspace_id = $workspace_id AND {counted_sql("v")}
-  AND (next.assignee_id, next.due_on) IS DISTINCT FROM (v.assignee_id, v.due_on)
+  AND (next.assignee_id, next.due_on, given.project_due_on)
+    IS DISTINCT FROM (v.assignee_id, v.due_on, v.project_due_on)
 """
 
 # In the order of triage, to avoid deadlocks.
@@ -66,10 +70,10 @@ ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
 _APPLY: Final = f"""
 WITH changed AS (
   UPDATE vulnerabilities v
-  SET assignee_id = c.assignee_id, due_on = c.due_on,
+  SET assignee_id = c.assignee_id, due_on = c.due_on, project_due_on = c.project_due_on,
     assigned_by = CASE WHEN c.is_reassigned THEN 'project' ELSE v.assigned_by END,
     dated_by = CASE WHEN c.is_redated THEN 'project' ELSE v.dated_by END,
-    due_from = CASE WHEN c.due_on IS NOT NULL THEN coalesce(v.due_from, {TODAY_SQL}) END
+    due_from = CASE WHEN c.project_due_on IS NOT NULL THEN coalesce(v.due_from, {TODAY_SQL}) END
   FROM ({_CHANGES}) c WHERE v.id = c.id AND v.id = ANY ($ids)
   RETURNING {assignment_columns_sql("v")}, v.assignee_id AS member_id, c.is_reassigned, c.is_redated
 ), recorded AS (
@@ -77,7 +81,7 @@ WITH changed AS (
   SELECT workspace_id, id, 'Set by its project.',
     CASE WHEN is_reassigned THEN jsonb_build_object('assignee', assignee) ELSE '{{}}' END
     || CASE WHEN is_redated THEN jsonb_build_object('due_on', due_on) ELSE '{{}}' END
-  FROM changed
+  FROM changed WHERE is_reassigned OR is_redated
 )
 SELECT * FROM changed WHERE is_reassigned AND member_id IS NOT NULL
 """

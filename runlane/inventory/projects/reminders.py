@@ -24,11 +24,12 @@ from runlane.inventory.projects.assignment import assignment_columns_sql, emit_a
 from runlane.inventory.queries import InventoryFilter, select_findings
 from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.progress import count_changes
-from runlane.inventory.triage import IS_OPEN, TODAY_SQL, is_counted, is_overdue
+from runlane.inventory.triage import IS_OPEN, TODAY_SQL, get_deadline, is_counted, is_overdue
 
 DUE_SOON_DAYS: Final = 3
 
-_IS_OVERDUE: Final = query.to_fragment(is_overdue(vulnerabilities.alias("v")))
+# Unlike the figures, reminders follow a date that a person has moved.
+_IS_OVERDUE: Final = f"v.due_on < {TODAY_SQL}"
 
 # A new due date or assignee makes a new reminder.
 _REMINDER: Final = f"""concat_ws('/', CASE WHEN {_IS_OVERDUE} THEN 'overdue' ELSE 'due_soon' END,
@@ -94,7 +95,7 @@ async def send_summaries(conn: Connection, project_ids: Sequence[UUID]) -> list[
             "open_findings": is_open,
             "urgent_findings": is_open & v.effective_severity.in_(severities_from(Severity.HIGH)),
             "overdue_findings": is_overdue(vulnerabilities),
-            "undated_findings": is_open & v.due_on.is_(None),
+            "undated_findings": is_open & get_deadline(vulnerabilities).is_(None),
         }
         columns = [func.count().filter(condition).label(key) for key, condition in conditions.items()]
         filters = InventoryFilter(Scope(projects=[str(project_id)]))

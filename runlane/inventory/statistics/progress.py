@@ -30,7 +30,7 @@ from runlane.db.connection import Connection
 from runlane.db.tables import finding_activity, vulnerabilities
 from runlane.inventory.lifecycle import OPEN_STATUSES, CauseKind, FindingStatus
 from runlane.inventory.queries import InventoryFilter, resolve_filter, select_findings
-from runlane.inventory.triage import TODAY, is_counted, is_overdue
+from runlane.inventory.triage import TODAY, is_counted, is_overdue, is_postponed
 from runlane.scanning.tools.records import RecordSeverity
 
 DEFAULT_DAYS: Final = 30
@@ -75,6 +75,9 @@ class ProgressFigures:
     """Those of `fixed` and `no_longer_seen` that had been dismissed earlier."""
     open: int
     overdue: int
+    """Past the project's date, like `fixed_late`. A person's date counts only if there is no such date."""
+    postponed: int
+    """Open findings that a person gave a later date than the project's, no date or a lower severity."""
     median_age_days: float | None
     ages: dict[str, int]
     """Open findings by the time since they were first seen, or last returned."""
@@ -134,7 +137,13 @@ def _select_counted(workspace_id: UUID, filters: InventoryFilter) -> Subquery:
     """Select the matching findings, except exposures that are only possible or never applied."""
     v = vulnerabilities.c
     columns = (v.id, v.status, v.first_seen, v.reopened_at, v.effective_severity.label("severity"))
-    matching = select_findings(workspace_id, filters, *columns, is_overdue(vulnerabilities).label("overdue"))
+    matching = select_findings(
+        workspace_id,
+        filters,
+        *columns,
+        is_overdue(vulnerabilities).label("overdue"),
+        is_postponed(vulnerabilities).label("postponed"),
+    )
     has_applied = v.verdict.is_distinct_from("fixed") | (v.status != FindingStatus.CLOSED)
     return matching.where(is_counted(vulnerabilities), has_applied).subquery()
 
@@ -197,6 +206,7 @@ async def read_progress(
             },
             open=sum(running[each] for each in chosen),
             overdue=overdue,
+            postponed=age.get("postponed", 0),
             median_age_days=age.get("median"),
             ages={band: age.get(f"band_{number}", 0) for number, band in enumerate(AGE_BANDS)},
             median_days_to_fix=fix.get("median"),
@@ -229,12 +239,14 @@ async def _read_ages(conn: Connection, findings: Subquery) -> dict[str | None, d
         func.coalesce(findings.c.reopened_at, findings.c.first_seen), func.statement_timestamp()
     )
     is_open = findings.c.status.in_(OPEN_STATUSES)
-    rows = select(*findings.c["severity", "overdue"], age.label("days")).where(is_open).subquery()
+    rows = (
+        select(*findings.c["severity", "overdue", "postponed"], age.label("days")).where(is_open).subquery()
+    )
     bands = {
         f"band_{number}": (rows.c.days >= low) & (rows.c.days < high)
         for number, (low, high) in enumerate(AGE_BANDS.values())
     }
-    return await _aggregate(conn, rows, overdue=rows.c.overdue, **bands)
+    return await _aggregate(conn, rows, overdue=rows.c.overdue, postponed=rows.c.postponed, **bands)
 
 
 async def _read_fixes(

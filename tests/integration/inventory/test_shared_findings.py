@@ -128,12 +128,12 @@ async def test_rankings_count_machines(estate: Estate) -> None:
     sites = {"blog.lab.test": ["127.3.0.2"], "shop.lab.test": ["127.3.0.2"]}
     estate.names = {"cache.lab.test": "db.lab.test", "db.lab.test": ["127.3.0.1"], **sites}
     estate.servers = {"127.3.0.1": {REDIS, ENV}, "127.3.0.2": {ENV}}
+    estate.fixed = {"127.3.0.2"}
+    await estate.scan(RANGE)
     for name in sites:  # Another ETag makes it another site.
         estate.fixed = {other for other in sites if other != name}
         await estate.scan("lab.test")
         estate.etag = name
-    estate.fixed, estate.etag = {"127.3.0.2"}, "blog.lab.test"
-    await estate.scan(RANGE)
 
     async def list_by_risk(**filters: str) -> list[str]:
         ranked, params = [], {"sort": "-risk", "limit": "2", **filters}
@@ -151,7 +151,7 @@ async def test_rankings_count_machines(estate: Estate) -> None:
     assert [(each.hosts, sum(each.severities.values())) for each in worst] == expected
     assert [(e["hosts"], sum(e["severities"].values())) for e in overview["worst_machines"]] == expected
     assert overview["affected_machines"] == 3
-    assert len(await list_by_risk()) == len(await list_by_risk(target="lab.test")) == 3
+    assert await list_by_risk() == await list_by_risk(target="lab.test") == sorted(["db.lab.test", *sites])
     assert await list_by_risk(host="cache.lab.test") == ["cache.lab.test"]
 
 
@@ -305,7 +305,7 @@ async def test_lists_say_that_they_omit_hosts_and_reports_have_all(estate: Estat
         assert [{each["host"], *each["other_hosts"]} for each in report["services"]] == [{*estate.names}] * 2
         assert not any(each["has_more_hosts"] for each in report["services"])
         assert [each["hosts"] for each in report["findings"]] == [sorted(estate.names)]
-        assert all(text in page for text in ("on 105 hosts", "and 4 more", "and 5 more"))
+        assert all(text in page for text in ("on 1 machine", "and 4 more", "and 5 more"))
 
 
 async def test_lists_count_the_addresses_that_they_omit_and_reports_have_all(estate: Estate) -> None:

@@ -170,7 +170,7 @@ async def test_timeline_keeps_every_reason_and_triage_outlives_a_resolution(
 
     assert [await scan(1), await scan(2), await scan(3, finding())] == [[], ["low"], ["low"]]
     assert await queue.checks(f"assignee={MEMBER}&overdue=true&severity=low") == ["exposed-git"]
-    await queue.change("exposed-git", assignee=None, due_on=None, severity_override=None)
+    await queue.change("exposed-git", assignee=None, due_on=None, severity_override=None, reason="Reset")
     assert await queue.timeline("exposed-git") == [
         ("test", "Marked as confirmed. Severity set to low.", "First"),
         ("test", "Marked as confirmed.", "Second"),
@@ -178,7 +178,7 @@ async def test_timeline_keeps_every_reason_and_triage_outlives_a_resolution(
         ("test", "Commented.", "It leaks\n***"),
         (None, "Marked as resolved.", "The check passed on the same application."),
         (None, "Marked as open.", "Detected again."),
-        ("test", "Unassigned. Due date removed. Severity reset.", None),
+        ("test", "Unassigned. Due date removed. Severity reset.", "Reset"),
     ]
 
 
@@ -315,7 +315,7 @@ async def test_cli_works_the_queue(queue: Queue, api: ApiHarness, tmp_path: Path
     short = (await queue.get("findings?check=hsts"))["items"][0]["id"][-8:]
     steps = {
         "finding list --severity high,critical": "unlikely",
-        f"finding assign {MEMBER} --all --project sales --due 2020-01-01": "updated: 2",
+        f"finding assign {MEMBER} --all --project sales --due 2020-01-01 --reason Audit": "updated: 2",
         "finding list --overdue": "2020-01-01",
         f"finding triage accepted {short} --until 2999-01-01 --reason Later": "updated: 1",
         f"finding comment Asked {short}": "updated: 1",

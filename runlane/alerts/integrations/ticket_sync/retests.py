@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import update
+from sqlalchemy import select, update
 
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.service import IntegrationRow, get_integration
@@ -21,7 +21,7 @@ from runlane.bridge.events import EVENT_CATALOG
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Pool
-from runlane.db.tables import tickets
+from runlane.db.tables import integrations, tickets
 from runlane.inventory.lifecycle import CauseKind, FindingStatus, FixReported
 from runlane.inventory.queries import get_finding
 from runlane.inventory.transitions import apply_causes
@@ -73,12 +73,16 @@ async def advance_retests(pool: Pool, integration: IntegrationRow) -> None:
     """Report a tracker's finished retests, and start those that its closed tickets need. Idempotent."""
     ref = IntegrationRef(integration.workspace_id, integration.id)
     key, is_running = asdict(ref), tickets.c.retest == "running"
+    # Nothing reports the retests of a tracker that is no longer active, so they must not hold up the others.
+    active = select(integrations.c.id).filter_by(
+        workspace_id=ref.workspace_id, status="active", deleted_at=None
+    )
+    own = tickets.c.integration_id.in_(active)
     for row in await pool.fetch(*query.to_sql(f"{_DUE} ORDER BY step = 'start', t.closed_at", **key)):
         async with pool.acquire() as conn, conn.transaction():
-            if row["step"] == "start":
-                own = tickets.c.workspace_id == ref.workspace_id
-                if await query.count(conn, tickets, own, is_running) >= rescans.MAX_AUTOMATIC_RETESTS:
-                    return
+            running = await query.count(conn, tickets, own, is_running) if row["step"] == "start" else 0
+            if running >= rescans.MAX_AUTOMATIC_RETESTS:
+                return
             # This lock guards the tickets against another sync, and keeps the integration active.
             if (await get_integration(conn, ref, lock=True)).status != "active":
                 return

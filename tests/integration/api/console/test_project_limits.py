@@ -42,6 +42,7 @@ from tests.support.console.client import (
     text_of,
 )
 from tests.support.console.seed import fill_path, seed_workspace
+from tests.support.registry.estate import ENV, Estate
 
 pytestmark = pytest.mark.integration
 
@@ -468,3 +469,23 @@ async def test_team_is_told_the_name_of_its_own_run_but_not_of_a_host_that_left(
     assert run.title == "Run failed: some-name"
     assert finding.title.endswith(" on a host outside this scope")
     assert finding.url == f"/console/findings?project={ids['project_id']}"
+
+
+@pytest.mark.slow
+async def test_each_team_s_report_has_only_the_matches_on_its_host(api: ApiHarness, caller: Caller) -> None:
+    hosts = ["a.lab.test", "b.lab.test"]
+    estate = Estate(api, caller, {name: ["127.3.0.1"] for name in hosts}, {"127.3.0.1": {ENV}})
+    await estate.scan("lab.test")
+    for name in hosts:
+        await estate.post("projects", name=name, rules=[{"kind": "domain", "value": name}])
+    async with api.pool.acquire() as conn, conn.transaction():
+        while await evaluate_next_chunk(conn):
+            pass
+
+    [finding] = await estate.findings()
+    assert finding["hosts"] == hosts
+    for name in hosts:
+        report = await caller.http.get("/v1/report", params={"project": name, "format": "json"})
+        [shown] = report.json()["findings"]
+        assert set(re.findall(r"\w+\.lab\.test", report.text)) == {name}
+        assert (shown["evidence"] is not None) == (name in finding["evidence"])

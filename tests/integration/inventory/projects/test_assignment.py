@@ -6,6 +6,7 @@ from datetime import date
 from typing import Any
 from uuid import UUID
 
+import httpx2
 import pytest
 import pytest_asyncio
 
@@ -97,7 +98,11 @@ class Company:
     async def triage(
         self, finding: UUID, actor: str = CY, comment: str | None = None, **changes: Any
     ) -> None:
-        audit = AuditContext(Actor(str(self.member_ids[actor]), "member"), actor)
+        audit = AuditContext(
+            Actor(str(self.member_ids[actor]), "member"),
+            actor,
+            reason="Agreed" if "due_on" in changes else None,
+        )
         async with self.pool.acquire() as conn, conn.transaction():
             await update_findings(conn, self.caller.workspace_id, [finding], changes, audit, comment)  # type: ignore[arg-type]  # plain dict
         await self.settle()
@@ -114,7 +119,9 @@ class Company:
     async def pass_days(self, days: int) -> None:
         """Move the stored dates back, and run the sweep's parts twice."""
         await self.pool.execute(
-            "UPDATE vulnerabilities SET due_on = due_on - $1::int, due_from = due_from - $1::int", days
+            """UPDATE vulnerabilities SET due_on = due_on - $1::int, due_from = due_from - $1::int,
+                 project_due_on = project_due_on - $1::int""",
+            days,
         )
         await self.pool.execute(
             "UPDATE projects SET summarized_at = summarized_at - $1 * interval '1 day'", days
@@ -243,6 +250,48 @@ async def test_due_date_follows_the_severity_and_restarts_only_if_the_weakness_r
     await company.triage(finding, severity_override="info")
 
     assert [*days, (await company.get_plan(finding))[1]] == [20, 2, 20, 20, 20, 90, None]
+
+
+@pytest.mark.slow
+async def test_moved_date_needs_a_reason_and_changes_no_figure(api: ApiHarness, company: Company) -> None:
+    await company.add_project("shop")
+    names = ("moved", "cleared", "fixed", "kept")
+    moved, cleared, fixed, kept = [
+        await company.detect(f"{each}.shop", severity="critical") for each in names
+    ]
+    early, lowered = [await company.detect(f"{each}.shop") for each in ("early", "lowered")]
+    unowned, http = await company.detect("elsewhere"), company.caller.http
+    await company.pass_days(5)
+
+    async def triage(finding: UUID, **changes: object) -> httpx2.Response:
+        return await http.post(f"/v1/findings/{finding}/triage", json=changes)
+
+    async def list_ids(name: str) -> set[UUID]:
+        found = await http.get("/v1/findings", params={name: "true"})
+        return {UUID(each["id"]) for each in found.json()["items"]}
+
+    for due_on in ("2099-01-01", None):
+        assert_problem(await triage(moved, due_on=due_on, comment="Later"), 422, "finding.reason")
+    async with signed_in(api, company.caller.workspace_id) as console:
+        refused = await console.submit("/findings/triage-all", {"due_on": "2099-01-01"})
+        assert "Give a reason for moving or removing the due date of 6" in text_of(refused)
+        await console.submit(f"/findings/assign?ids={moved}", {"due_on": "2099-01-01", "reason": "Vendor"})
+        assert "moved from" in text_of(await console.open("/findings?view=list&postponed=true"))
+    assert (await triage(unowned, due_on="2020-01-01")).is_success  # A first date moves nothing.
+    for finding, due_on in ((cleared, None), (fixed, "2099-01-01"), (early, "2020-01-01")):
+        assert (await triage(finding, due_on=due_on, reason="Agreed")).is_success
+    await triage(lowered, severity_override="low", reason="Internal")
+    await company.settle()
+    async with company.pool.acquire() as conn, conn.transaction():
+        await conn.execute("UPDATE vulnerabilities SET tool_id = 'manual' WHERE id = $1", fixed)
+    assert (await triage(fixed, status="resolved", reason="Done")).is_success
+
+    figures = (await http.get("/v1/progress", params={"project": "shop"})).json()["total"]
+    assert [figures[name] for name in ("overdue", "postponed", "fixed_late", "fixed_on_time")] == [3, 3, 1, 0]
+    assert await list_ids("overdue") == {moved, cleared, kept, unowned}
+    assert await list_ids("postponed") == {moved, cleared, lowered}
+    history = "SELECT comment FROM finding_activity WHERE finding_id = $1 AND changes ->> 'due_on' ^@ '2099'"
+    assert await company.pool.fetchval(history, moved) == "Vendor"
 
 
 async def test_what_a_person_set_or_cleared_is_kept(company: Company) -> None:
