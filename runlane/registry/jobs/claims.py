@@ -157,8 +157,8 @@ WITH batch AS MATERIALIZED (
 SELECT * FROM claimed ORDER BY priority, created_at, id
 """
 
-# A stored address may have a new owner. Unless this run has seen one of a job's hosts there, the worker asks
-# DNS first. An alias gets only addresses that its run has seen, but a rerun copies them.
+# A stored address may have a new owner. Unless this run has seen one of a job's hosts there within a day, the
+# worker asks DNS first. An alias gets only addresses that its run has seen, but a rerun copies them.
 _UNCONFIRMED = f"""
 SELECT j.id, array_agg(a.value ORDER BY a.missed, a.id <> j.asset_id)
 FROM unnest($2::uuid[]) wanted, {lookup_sql("jobs", "id = wanted")} j,
@@ -169,7 +169,8 @@ WHERE j.workspace_id = $1
 GROUP BY j.id
 HAVING NOT bool_or(pg_input_is_valid(a.value, 'inet') OR j.retry_of IS NULL AND a.missed = 0 AND (
   a.addresses = '{{}}' AND a.records ? 'CNAME'
-  OR a.last_seen >= h.created_at AND (j.spec ->> 'address')::inet = ANY (a.addresses)))
+  OR a.last_seen >= greatest(h.created_at, now() - interval '1 day')
+    AND (j.spec ->> 'address')::inet = ANY (a.addresses)))
 """
 
 _CLAIMED_BEFORE = f"""

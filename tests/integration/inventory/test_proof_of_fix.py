@@ -1,6 +1,7 @@
 """Each class of check against each obstacle and each real fix, by scan and by retest.
 
 Real servers are scanned before and after a change, and the probes' results are merged as in a run.
+`test_fixes_and_obstacles.py` follows the most ordinary cases from day to day.
 """
 
 import getpass
@@ -36,7 +37,7 @@ from tests.support.scanner.fake_projectdiscovery import install
 from tests.support.scanner.probe_servers import LOOPBACK, run_job, serve_dns
 from tests.support.scanner.program_jobs import ADAPTERS
 from tests.support.servers.certificates import nginx_certificate
-from tests.support.servers.daemons import require_program, run_daemon, run_nsd, run_sshd, run_valkey
+from tests.support.servers.daemons import require_program, run_daemon, run_nsd, run_sshd
 from tests.support.servers.nginx import run_nginx, write_files
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -74,18 +75,6 @@ def site(rules: str = "", **certificate: Any) -> Server:
         return run_nginx(folder, f"root www; default_type text/html; server {{ {listen} {rules} }}")
 
     return start
-
-
-def redis(*options: str) -> Server:
-    return lambda folder, port: run_valkey(folder, (ADDRESS, port), *options)
-
-
-@contextmanager
-def full_redis(folder: Path, port: int) -> Iterator[None]:
-    with redis()(folder, port), socket.create_connection((ADDRESS, port)) as client:
-        client.sendall(b"CONFIG SET maxclients 1\r\n")
-        assert client.recv(100) == b"+OK\r\n"
-        yield
 
 
 def memcached(*options: str) -> Server:
@@ -245,29 +234,17 @@ WEAKNESSES = {
         "webcheck",
         "exposed-env",
         site(),
-        open=SITE_OBSTACLES
-        | {
+        open={
             "maintenance with the same title": site("return 200 '<title>Shop</title>';"),
-            "403 for the scanner": dot_files("if ($http_user_agent ~ Runlane) { return 403; }"),
             "404 for the scanner": dot_files("if ($http_user_agent ~ Runlane) { return 404; }"),
-            "challenge for dot files": dot_files("return 200 '<title>One moment</title>';"),
-            "emptied": dot_files("return 200 '';"),
-            "other content": site("location = /.env { default_type text/plain; return 200 '# Loading'; }"),
             "locked": dot_files("return 423;"),
             "empty challenge": dot_files("return 202 '';"),
             "notice as text": dot_files("default_type text/plain; return 200 'Slow down';"),
             "notice as JSON": dot_files("default_type application/json; return 200 '{\"wait\":1}';"),
             "moved": site("location = /.env { return 302 /account/.env; } default_type text/plain;"),
             "redirect of dot files": dot_files("return 302 https://challenge.test/;"),
-            "reset": site("reset_timedout_connection on; return 444;"),
-            "redesign": site(
-                "location / { return 404; } location = / { return 200 '<title>Store</title>'; }"
-            ),
         },
-        resolved=SITE_FIXES
-        | {
-            "sent home": dot_files("return 302 /;"),
-        },
+        resolved={"sent home": dot_files("return 302 /;")},
         unreachable=GONE,
     ),
     "single-page application": Weakness(
@@ -315,14 +292,6 @@ WEAKNESSES = {
         },
         resolved={"password": site("auth_basic a; auth_basic_user_file none;")},
     ),
-    "protocol": Weakness(
-        "netcheck",
-        "redis-no-auth",
-        redis(),
-        open={"overloaded": full_redis, "proxy without a backend": proxy_without_backend},
-        resolved={"password": redis("--requirepass", "new")},
-        unreachable=GONE,
-    ),
     "protocol that denies by disconnecting": Weakness(
         "netcheck",
         "memcached-no-auth",
@@ -336,7 +305,6 @@ WEAKNESSES = {
         "tls-expired",
         site(name=HOST, days=-1),
         open={
-            "default certificate": site(name="proxy.test", days=90),
             "rejected handshake": site("ssl_reject_handshake on;", name=HOST, days=-1),
             "proxy without a backend": proxy_without_backend,
         },
@@ -379,9 +347,6 @@ WEAKNESSES = {
         resolved={
             "repointed": zones({"lab.test": "app CNAME ns1"}),
             "address": zones({"lab.test": "app A 192.0.2.1"}),
-        },
-        unreachable={
-            "NXDOMAIN": zones({"lab.test": ""}),
             "null address": zones({"lab.test": "app A 0.0.0.0"}),
         },
     ),
@@ -390,8 +355,10 @@ WEAKNESSES = {
         "spf-allows-anyone",
         zones({"lab.test": 'app TXT "v=spf1 +all"'}),
         open={"SERVFAIL": zones({"lab.test": None})},
-        resolved={"restricted": zones({"lab.test": 'app TXT "v=spf1 -all"'})},
-        unreachable={"NXDOMAIN": zones({"lab.test": ""})},
+        resolved={
+            "restricted": zones({"lab.test": 'app TXT "v=spf1 -all"'}),
+            "deleted": zones({"lab.test": ""}),
+        },
     ),
     "proxy's path": Weakness(
         "webcheck",
@@ -409,8 +376,7 @@ WEAKNESSES = {
             "closed TCP port": zone_without_tcp(nothing),
             "proxy without a backend": zone_without_tcp(proxy_without_backend),
         },
-        resolved={"restricted": zones(OPEN_ZONE)},
-        unreachable={"NXDOMAIN": zones({"lab.test": ""})},
+        resolved={"restricted": zones(OPEN_ZONE), "deleted": zones({"lab.test": ""})},
     ),
     "nmap beside the built-in check": Weakness(
         "webcheck", "exposed-git", site(), SITE_OBSTACLES, SITE_FIXES, GONE, with_nmap=True

@@ -144,6 +144,8 @@ class RealEstate:
     async def finish_runs(self) -> None:
         async def have_ended() -> object:
             await self.harness.relay()
+            failures = "SELECT array_agg(job_id) FROM job_attempts WHERE merge_failures > 0"
+            assert await self.harness.value(failures) is None
             return await self.harness.value("SELECT bool_and(closed_at IS NOT NULL) FROM job_histories")
 
         await self.harness.pool.execute("UPDATE commands SET due_at = clock_timestamp()")
