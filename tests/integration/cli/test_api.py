@@ -81,7 +81,7 @@ async def test_run_step_and_job_control_commands(terminal: Terminal, caller: Cal
     assert many.json["changed"] == 1
     assert operation.json == many.json
     assert again.json["run_id"] == run
-    assert "code: step.open" in early.err
+    assert "code: run.open" in early.err
 
 
 async def test_piped_lists_use_tabs_and_escape_control_characters(

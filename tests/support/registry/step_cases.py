@@ -38,8 +38,8 @@ class Engine(Protocol):
 
     async def finish(self, step_id: str, outcome: Outcome) -> None: ...
 
-    async def cancel(self) -> list[str] | None:
-        """Cancel the run, and return the promised clean-up steps, or None if it is too late."""
+    async def cancel(self, *, is_timeout: bool) -> list[str] | None:
+        """Cancel the run or let it time out. Return the named clean-up steps, or None if it is too late."""
 
     async def cancel_step(self, step_id: str) -> None: ...
 
@@ -82,7 +82,9 @@ class ModelEngine:
             step_id, status=STEPS.target_status(verb), has_results=outcome in ("complete", "partly fail")
         )
 
-    async def cancel(self) -> list[str] | None:
+    async def cancel(self, *, is_timeout: bool) -> list[str] | None:
+        if is_timeout and step_graph.plan_cancellation(list(self._steps.values())).cancelled:
+            self._steps = {key: replace(step, is_overdue=True) for key, step in self._steps.items()}
         plan = step_graph.plan_cancellation(list(self._steps.values()))
         for step_id in plan.cancelled:
             await self.cancel_step(step_id)
@@ -102,7 +104,8 @@ class ModelEngine:
             return error.code
         self._runs += 1
         for key, step in self._steps.items():
-            copy = replace(step, is_cancelling=False, copied_from=step.copied_from or UUID(int=self._runs))
+            source = step.copied_from or UUID(int=self._runs)
+            copy = replace(step, is_cancelling=False, is_overdue=False, copied_from=source)
             self._steps[key] = self._new[key] if key in repeated else copy
         return None
 
@@ -131,6 +134,7 @@ class _Run:
     cancelled: set[str] = field(default_factory=set)
     """The steps that were cancelled one by one."""
     is_cancelled: bool = False
+    has_timed_out: bool = False
     promised: set[str] | None = None
     """The clean-up steps that a cancellation has named, until something else goes wrong."""
     cleaned_up: set[str] = field(default_factory=set)
@@ -139,9 +143,11 @@ class _Run:
 class Case:
     """One graph and one sequence of events. `trace` has every state that the engine reached."""
 
-    def __init__(self, rng: Random, *, has_partial_results: bool = False) -> None:
+    def __init__(self, rng: Random, *, has_all_faults: bool = False) -> None:
+        """`has_all_faults` adds timeouts and partly failed fan-outs, which only the model can stage."""
+        self._has_all_faults = has_all_faults
         self._rng = rng
-        self._faults: list[Outcome] = ["fail", "partly fail"] if has_partial_results else ["fail"]
+        self._faults: list[Outcome] = ["fail", "partly fail"] if has_all_faults else ["fail"]
         self.jobs = draw_jobs(rng)
         definition = parse_definition({"name": "case", "jobs": self.jobs})
         self._steps = {step.step_id: step for step in definition.steps}
@@ -200,7 +206,9 @@ class Case:
     async def _act(self, engine: Engine, running: list[str], steps: Statuses, luck: float) -> None:
         run, step_id = self._run, self._rng.choice(running)
         if luck < 0.08:
-            self.trace.append(promised := await engine.cancel())
+            is_timeout = self._has_all_faults and luck < 0.03
+            run.has_timed_out |= is_timeout
+            self.trace.append(promised := await engine.cancel(is_timeout=is_timeout))
             if promised is not None:
                 run.is_cancelled, run.promised, run.cleaned_up = True, set(promised), set()
         elif luck < 0.12:
@@ -260,7 +268,8 @@ class Case:
             if self._is_resumed and step.task:
                 assert seen != self._count_above(step_id), "No task is repeated without a cause."
         elif step.condition is Condition.FAILURE:
-            assert any(steps[each] is StepStatus.FAILED for each in above), "It runs only after a failure."
+            failures = {StepStatus.FAILED, *([StepStatus.CANCELLED] if self._run.has_timed_out else [])}
+            assert any(steps[each] in failures for each in above), "It runs only after a failure."
         elif step.condition is Condition.UNDO:
             assert step.needs[0] in self._to_undo, "Only a standing effect is undone."
             later = (key for key in self._steps if step.needs[0] in self._above[key] and key != step_id)

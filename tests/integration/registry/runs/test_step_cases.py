@@ -80,7 +80,8 @@ class RealEngine:
             await self._runs.post(f"runs/{self._run_id}/steps/{step_id}/{verb}")
         await self._runs.harness.until(_HAS_ENDED, self._run_id, step_id)
 
-    async def cancel(self) -> list[str] | None:
+    async def cancel(self, *, is_timeout: bool) -> list[str] | None:
+        assert not is_timeout
         answer = (await self._runs.caller.http.post(f"/v1/runs/{self._run_id}/cancel")).json()
         return None if answer.get("code") == "run.finishing" else list(answer["clean_up"])
 

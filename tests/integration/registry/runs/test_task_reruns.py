@@ -12,6 +12,7 @@ import pytest_asyncio
 
 from runlane.alerts.messages.model import EventSummary
 from runlane.alerts.messages.service import describe_events
+from runlane.registry.automation.timeouts import fail_run
 from runlane.registry.jobs import task_jobs
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
@@ -196,6 +197,29 @@ async def test_cancelled_fan_out_finishes_and_undoes_only_what_had_started(runs:
     assert ended == ("cancelled", {"book": "cancelled", "undo": "completed" if started else "skipped"})
     undone = "SELECT array_agg(result) FROM jobs WHERE step_id = 'undo' AND status = 'completed'"
     assert await runs.harness.value(undone) == (["booked"] if started else None)
+
+
+@pytest.mark.slow
+async def test_run_that_times_out_is_undone_and_its_rerun_books_again(runs: Runs) -> None:
+    steps = {
+        "book": echo(),
+        "gate": {"run": "approval", "needs": ["book"]},
+        "undo": echo() | {"undoes": "book"},
+    }
+    async with runs.harness.workers(), fake_queue_worker(runs.harness), lanes(runs.harness):
+        first = await runs.start(steps, timeout_s=3600)
+        await runs.until_started(first, "gate")
+        async with runs.api.pool.acquire() as conn, conn.transaction():
+            await fail_run(conn, {"workspace": str(runs.caller.workspace_id), "run": first})
+        ended = {"book": "completed", "gate": "cancelled", "undo": "completed"}
+        assert await runs.finish(first) == ("failed", ended)
+
+        again = (await runs.post(f"runs/{first}/rerun", failed=True))["run_id"]
+        await runs.until_started(again, "gate")
+        await runs.post(f"runs/{again}/steps/gate/approve")
+        assert await runs.finish(again) == ("completed", ended | {"gate": "completed", "undo": "skipped"})
+
+    assert await runs.harness.value("SELECT count(*) FROM jobs WHERE step_id = 'book'") == 2
 
 
 @pytest.mark.slow

@@ -1,6 +1,8 @@
 """Step readiness, step and run outcomes, and batch sizes."""
 
+from dataclasses import replace
 from datetime import timedelta
+from uuid import UUID
 
 import pytest
 
@@ -15,6 +17,8 @@ from runlane.registry.lifecycle.step_graph import (
     decide_step_end,
     find_resumed,
     min_batch_size,
+    plan_rerun,
+    plan_cancellation,
     plan_rerun,
     ready_steps,
     start_to_close,
@@ -71,6 +75,67 @@ def test_clean_up_steps_wait_for_all_steps_above_them(
 
     assert [step.step_id for step in ready_steps(steps)] == ready
     assert [step.step_id for step in unreachable_steps(steps)] == skipped
+
+
+def undo(step_id: str, status: StepStatus) -> Step:
+    return Step(f"undo_{step_id}", "task", status, (step_id,), condition=Condition.UNDO)
+
+
+def test_rerun_keeps_a_skipped_rollback_skipped() -> None:
+    migrate, rollback, unlock, announce = chain(C, S, C, F)
+    rollback, unlock = (
+        replace(rollback, condition=Condition.FAILURE),
+        replace(unlock, condition=Condition.ALWAYS),
+    )
+
+    assert plan_rerun([migrate, rollback, unlock, announce], failed=True) == {announce.step_id}
+
+
+def test_refusing_a_repeated_approval_does_not_repeat_the_payment_below_it() -> None:
+    gate, pay, ship = chain(F, C, S)
+    gate, pay = replace(gate, tool_id="approval"), replace(pay, copied_from=UUID(int=1))
+
+    assert plan_rerun([gate, pay, ship], failed=True) == {"a", "c"}
+    assert plan_rerun([gate, pay, ship], "a") == {"a", "b", "c"}
+
+
+def test_skipped_approval_stops_the_steps_behind_a_clean_up_step() -> None:
+    gate, join, pay = chain(S, C, W)
+    join = replace(join, condition=Condition.ALWAYS)
+
+    assert unreachable_steps([replace(gate, tool_id="approval"), join, pay]) == [pay]
+    assert ready_steps([gate, join, pay]) == [pay]
+
+
+def test_rerun_repeats_an_undone_branch_only_if_it_can_complete() -> None:
+    steps = [Step("hotel", "task", C), undo("hotel", C), Step("car", "task", F)]
+
+    assert plan_rerun(steps, "car") == {"hotel", "undo_hotel", "car"}
+    assert plan_rerun([*steps, Step("boat", "task", F)], "car") == {"car"}
+
+
+def test_run_with_an_undone_step_finishes_undoing_and_does_not_complete() -> None:
+    steps = [*chain(C, C), undo("b", C)]
+
+    assert ready_steps([*steps, undo("a", W)]) == [undo("a", W)]
+    assert decide_run_end([*steps, undo("a", C)]) is RunVerb.CANCEL
+
+
+def test_step_whose_only_job_failed_within_its_tolerance_is_not_undone() -> None:
+    book, car = chain(C, F)
+
+    assert unreachable_steps([replace(book, tolerance="100%"), car, undo("a", W)]) == [undo("a", W)]
+
+
+@pytest.mark.parametrize(("status", "is_too_late"), [(C, True), (F, False)])
+def test_run_with_only_clean_up_left_cannot_be_kept_from_completing(
+    status: StepStatus, is_too_late: bool
+) -> None:
+    deploy, unlock = chain(status, R)
+
+    plan = plan_cancellation([deploy, replace(unlock, condition=Condition.ALWAYS)])
+
+    assert (plan.cancelled, plan.clean_up, plan.is_too_late) == ([], ["b"], is_too_late)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from tests.support.registry.step_cases import Case, ModelEngine
 @given(st.randoms(use_true_random=True))
 def test_run_means_the_same_when_it_fails_is_cancelled_or_is_rerun(rng: Random) -> None:
     """`Case` asserts the properties after each event."""
-    asyncio.run(Case(rng, has_partial_results=True).play(ModelEngine()))
+    asyncio.run(Case(rng, has_all_faults=True).play(ModelEngine()))
 
 
 @st.composite
