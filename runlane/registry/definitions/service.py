@@ -153,12 +153,14 @@ async def configure_definition(
 async def is_saved_as(
     conn: Connection, workspace_id: UUID, definition_id: UUID | None, definition: Definition
 ) -> bool:
-    """Return whether a run's steps are those of the current saved version, apart from scan options."""
+    """Return whether a run's definition is the current saved version, apart from `on` and scan options."""
     statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, id=definition_id)
     if not (row := await query.fetch_optional(conn, statement, SavedDefinition)):
         return False
     saved, given = (
-        {step.step_id: replace(step, config={}) if step.is_scan else step for step in each.steps}
+        replace(
+            each, on=(), steps=tuple(replace(s, config={}) if s.is_scan else s for s in each.steps)
+        ).as_json()
         for each in (await read_definition(conn, workspace_id, row.body), definition)
     )
     return saved == given

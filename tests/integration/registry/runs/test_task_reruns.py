@@ -75,8 +75,9 @@ async def test_analyst_reruns_only_the_current_saved_definition(runs: Runs, anal
     for _ in range(2):
         saved = (await analyst.http.post(f"/v1/runs/{saved}/rerun")).json()["run_id"]
         await runs.post(f"runs/{saved}/cancel")
-    await save(runs.caller, RELEASE | {"jobs": {"gate": {"run": "approval"}, "ship": echo("gate", value=1)}})
-    assert_problem(await analyst.http.post(f"/v1/runs/{saved}/rerun"), 403, "run.tasks")
+    for change in ({"jobs": {"gate": {"run": "approval"}, "ship": echo("gate", value=1)}}, {"timeout": "1h"}):
+        assert (await save(runs.caller, RELEASE | change)).is_success
+        assert_problem(await analyst.http.post(f"/v1/runs/{saved}/rerun"), 403, "run.tasks")
     await runs.post(f"runs/{saved}/rerun")
 
 

@@ -17,7 +17,6 @@ from runlane.registry.lifecycle.step_graph import (
     decide_step_end,
     find_resumed,
     min_batch_size,
-    plan_rerun,
     plan_cancellation,
     plan_rerun,
     ready_steps,
