@@ -39,6 +39,7 @@ from runlane.inventory.observations import (
 from runlane.inventory.planner_statistics import of_asset_sql
 from runlane.inventory.sightings import CheckJob
 from runlane.inventory.transitions import apply_causes
+from runlane.inventory.triage import IS_OPEN
 from runlane.scanning.catalog import PROBE_NAMES
 from runlane.scanning.tools.checks import select_checks
 from runlane.scanning.tools.outcomes import DENIED, FINDING_KEY_PREFIX, JobReason, finding_key
@@ -47,7 +48,7 @@ _MAX_REASON_LENGTH: Final = 1_000
 
 # No scan could reopen a finding that a person entered. Matching locks exposures in another order, so one that
 # it holds is left to the next scan.
-IS_TRACKED: Final = f"""l.status <> 'resolved' AND v.ended_at IS NULL
+IS_TRACKED: Final = f"""(v.{IS_OPEN} OR l.status <> 'resolved' AND v.ended_at IS NULL)
   AND v.tool_id IS DISTINCT FROM '{MANUAL_TOOL}' AND (v.verdict IS NULL OR EXISTS (
     SELECT FROM vulnerabilities WHERE id = v.id FOR NO KEY UPDATE SKIP LOCKED))"""
 """The SQL condition that the location `l` of the finding `v` needs evidence."""
@@ -92,8 +93,8 @@ class _Finding:
     location_id: UUID
     is_of_service: bool
     """Whether the weakness depends on no name."""
-    lost_address: str | None
-    """The location's address, if it has left the host and the job's address did not take its place."""
+    has_lost_address: bool
+    """Whether the location's address has left the host, and the job's address did not take its place."""
     service_id: UUID | None
     check_id: str
     port: int | None
@@ -127,11 +128,11 @@ SELECT job.id AS job_id, v.id, l.id AS location_id, l.site = {ANY_NAME} AS is_of
     SELECT FROM ports p WHERE (p.workspace_id, p.asset_id, p.address) = (a.workspace_id, a.id, job.address)
       AND p.protocol = 'tcp' AND p.missed = 0 AND p.last_seen > job.observed_at - interval '2 days'
     {AS_LOOKUP}) AS has_other_service,
-  CASE WHEN l.address <> job.address AND coalesce(
+  (l.address <> job.address AND coalesce(
     (SELECT o.finding_id <> l.finding_id OR o.last_seen >= job.observed_at OR o.ended_at < l.last_seen IS TRUE
      FROM finding_locations o
      WHERE (o.workspace_id, o.asset_id, o.key, o.address) = (l.workspace_id, l.asset_id, l.key, job.address)),
-    job.address = ANY (l.siblings)) THEN host(l.address) END AS lost_address
+    job.address = ANY (l.siblings))) IS TRUE AS has_lost_address
 FROM unnest($1::uuid[], $2::uuid[], $3::text[]::inet[], $4::uuid[], $5::text[], $6::timestamptz[])
     AS job (id, asset_id, address, run_id, tool_id, observed_at),
   {lookup_sql("assets", "id = job.asset_id")} a,
@@ -169,7 +170,7 @@ async def apply_rechecks(conn: Connection, checks: Mapping[UUID, CheckJob], trac
         job, outcome = check.job, _judge(finding, check.job, check.coverage, options.get(finding.job_id, {}))
         if outcome is None or (check.is_site_only and finding.is_of_service):
             continue
-        if finding.lost_address:
+        if finding.has_lost_address:
             outcome = _LOST_ADDRESS, None
         source = (job.workspace_id, finding.id, finding.location_id, job.run_id, job.observed_at)
         evidence.append(Evidence(*source, scrub_text(outcome[0][:_MAX_REASON_LENGTH]), outcome[1]))
@@ -237,11 +238,12 @@ def _compare(finding: _Finding, job: MergeJob, coverage: CheckCoverage) -> str |
 
 # A port scan speaks for its own host, and for every other host on an address whose port it has missed.
 # A location without one of the host's addresses is missed if the port is open on none of them.
+# The other ports of a retest only show that the host is up.
 _MISSED_PORTS: Final = f"""
 WITH scan AS MATERIALIZED (
   SELECT s.workspace_id, s.asset_id, s.run_id, s.at, s.protocol, s.reached::inet[], s.silent::inet[],
     s.ports::int4multirange - s.untried::int4multirange AS ports, s.unsure::int4multirange,
-    least(h.created_at, s.at) AS since, h.rescan_of, found.*
+    least(h.created_at, s.at) AS since, h.rescan_of, h.port AS retested_port, found.*
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::text[], $6::text[], $7::text[],
               $8::text[], $9::text[], $10::text[])
       AS s (workspace_id, asset_id, run_id, at, protocol, reached, silent, ports, untried, unsure),
@@ -253,7 +255,7 @@ WITH scan AS MATERIALIZED (
 ), missed AS (
   SELECT s.*, l.id AS location_id
   FROM scan s, {lookup_sql("assets", "id = s.asset_id")} a, {of_host_sql("s.workspace_id", "s.asset_id")} l
-  WHERE s.ports @> l.port AND l.last_seen < s.at AND (l.status <> 'resolved' OR l.finding_id = s.rescan_of)
+  WHERE s.ports @> l.port AND l.last_seen < s.at
     AND CASE WHEN l.address = ANY (s.reached || s.silent) THEN NOT EXISTS (
         SELECT FROM ports WHERE (workspace_id, asset_id, address, port, protocol)
           = (s.workspace_id, s.asset_id, l.address, l.port, s.protocol) AND last_seen >= s.since {AS_LOOKUP})
@@ -279,7 +281,8 @@ SELECT s.workspace_id, v.id, l.id, s.run_id, s.at, l.port,
   s.reached <> '{{}}' AND coalesce(l.address = ANY (s.reached), true) AS is_reached,
   NOT s.unsure @> l.port AND coalesce(l.address, s.answering[1]) = ANY (s.answering) AS is_proved
 FROM missed s, {lookup_sql("finding_locations", "id = s.location_id")} l, {finding_sql("l")} v
-WHERE v.protocol = s.protocol AND ({IS_TRACKED} OR v.id = s.rescan_of)
+WHERE v.protocol = s.protocol AND l.port = coalesce(s.retested_port, l.port)
+  AND ({IS_TRACKED} OR v.id = s.rescan_of)
 """
 
 

@@ -17,6 +17,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.lifecycle import (
     Cause,
+    Duplicate,
     FindingState,
     FindingStatus,
     FixReported,
@@ -62,6 +63,15 @@ UPDATE vulnerabilities t SET (is_alerted, {", ".join(_FINDING_COLUMNS)}) = (
 WHERE id = ANY ($2::uuid[])
 RETURNING workspace_id, id, asset_id, check_id, effective_severity AS severity,
   verdict IS NULL OR old.is_alerted AND (verdict <> 'possible' OR ended_at IS NOT NULL) AS is_announced
+"""
+
+# A duplicate gives its locations away. This one, which no scan matches, keeps it in its host's projects.
+_KEEP_HOST: Final = """
+INSERT INTO finding_locations (workspace_id, finding_id, asset_id, observed_id, key, url, status, first_seen,
+                               last_seen, ended_at)
+SELECT workspace_id, id, asset_id, id, sha256(fingerprint), url, 'resolved', first_seen, last_seen, ended_at
+FROM vulnerabilities WHERE id = ANY ($1::uuid[])
+ON CONFLICT DO NOTHING
 """
 
 _ENTRY_COLUMNS: Final = """workspace_id, finding_id, actor, changes, comment, created_at, cause,
@@ -121,6 +131,8 @@ async def apply_causes(
         if key in noted or replace(state, locations=stored[key].locations) != stored[key]
     }
     saved = await _save(conn, _SAVE_FINDINGS, changed, _FINDING_COLUMNS)
+    if duplicates := [each.finding_id for each in causes if isinstance(each, Duplicate)]:
+        await conn.execute(_KEEP_HOST, duplicates)
     if changes:
         rows = {row["id"]: row for row in saved}
         entries = [_entry(each, rows[each.cause.finding_id], remarks) for each in changes]

@@ -449,7 +449,7 @@ def _build_events(
     request: _Update,
 ) -> Iterator[Envelope]:
     audit, comment, now, is_bulk = request.audit, request.comment, request.now, request.is_bulk
-    leaves, reason = EVENT_CATALOG.vulnerability, audit.clean_reason
+    leaves = EVENT_CATALOG.vulnerability
     shared: dict[str, Any] = {"workspace_id": workspace_id, "ordinal": now.isoformat(), "actor": audit.actor}
     statuses = []
     for row, changes in entries:
@@ -493,5 +493,7 @@ def _build_events(
             )
             yield envelope(leaves.updated, updated, **about)
     if is_bulk and statuses:
-        total = VulnerabilitiesUpdated(vulnerabilities=len(statuses), after=statuses[0], reason=reason)
+        total = VulnerabilitiesUpdated(
+            vulnerabilities=len(statuses), after=statuses[0], reason=audit.clean_reason
+        )
         yield envelope(leaves.bulk_updated, total, subject=names.workspace_subject(workspace_id), **shared)

@@ -138,7 +138,7 @@ class _Stored:
 
 @dataclass(frozen=True, slots=True)
 class _Active:
-    """An exposure that is open and more than `possible`, or one that has alerted and not ended."""
+    """An exposure that has alerted and not ended, or that is open, still seen and more than `possible`."""
 
     id: UUID
     asset_id: UUID
@@ -147,7 +147,7 @@ class _Active:
     service_id: UUID
     product: str
     is_alerted: bool
-    is_open: bool
+    is_seen: bool
 
 
 async def count_open(conn: Connection, workspace_id: UUID) -> int:
@@ -503,10 +503,10 @@ ORDER BY ended_at NULLS LAST
 _ACTIVE: Final = f"""
 SELECT * FROM (
   SELECT id, asset_id, service_id, product, check_id, effective_severity AS severity, is_alerted,
-    {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AS is_open
+    {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AND status_reason IS NULL AS is_seen
   FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
   ORDER BY severity_rank, risk, check_id) v
-WHERE is_open OR is_alerted
+WHERE is_seen OR is_alerted
 """
 
 _SET_ALERTED: Final = "UPDATE vulnerabilities SET is_alerted = true WHERE workspace_id = $1 AND id = ANY ($2)"
@@ -602,7 +602,7 @@ async def _alert(
     worst = {
         (each.service_id, each.product): each
         for each in active
-        if each.is_open and (each.id in news or (each.service_id, each.product) not in announced)
+        if each.is_seen and (each.id in news or (each.service_id, each.product) not in announced)
     }.values()
     await conn.execute(_SET_ALERTED, workspace_id, [each.id for each in worst])
     await outbox.insert(

@@ -90,3 +90,28 @@ async def test_port_closes_for_every_host_of_its_address(estate: Estate) -> None
 
     statuses = {each["check_id"]: (each["status"], each["host_count"]) for each in await estate.findings()}
     assert statuses == {ENV: ("resolved", 3), REDIS: ("open", 3)}
+
+
+async def test_retest_verifies_no_fix_on_the_ports_that_it_compares_with(estate: Estate) -> None:
+    estate.servers, estate.names = {DEMO: {ENV, REDIS}}, {"db.lab.test": [DEMO]}
+    await estate.scan("lab.test")
+    [redis] = await estate.findings(REDIS)
+    estate.closed = {(DEMO, 80)}
+
+    await estate.retest(redis["id"])
+
+    assert [each["status"] for each in await estate.findings()] == ["open", "open"]
+
+
+async def test_finding_ends_if_the_only_host_that_still_had_it_is_deleted(estate: Estate) -> None:
+    estate.servers, estate.names = {DEMO: {ENV}}, {"a.lab.test": [DEMO], "b.lab.test": [DEMO]}
+    await estate.scan("lab.test")
+    estate.fixed = {"a.lab.test"}
+    await estate.retest((await estate.findings())[0]["id"])
+    del estate.names["b.lab.test"]
+    [finding] = await estate.findings()
+    assert (await estate.caller.http.delete(f"/v1/hosts/{finding['host_id']}")).is_success
+
+    await estate.scan("lab.test")
+
+    assert [each["status"] for each in await estate.findings()] == ["resolved"]

@@ -357,6 +357,8 @@ async def test_name_reclaims_its_finding_from_a_range_that_could_not_resolve_it(
     [after] = await estate.findings(status="confirmed")
     assert (after["id"], await estate.findings(status="open")) == (before["id"], [])
     assert (after["hosts"], after["addresses"]) == (["127.3.0.2", "db.lab.test"], ["127.3.0.2"])
+    total = (await estate.caller.http.get("/v1/progress", params={"target": RANGE})).json()["total"]
+    assert (total["new"], total["dismissed"], total["no_longer_seen"]) == (2, 1, 0)
 
 
 @settings(max_examples=10, deadline=None, suppress_health_check=list(HealthCheck))

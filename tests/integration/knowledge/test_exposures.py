@@ -150,6 +150,21 @@ async def test_exposure_whose_version_stays_hidden_is_no_longer_seen(pipeline: P
     assert [verb for verb, _ in await pipeline.alerts()] == ["detected", "closed", "reopened"]
 
 
+async def test_exposure_that_is_not_seen_takes_over_no_alert(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    await pipeline.add_all({"a.json": osv(), "b.json": osv("OTHER-1", "low", aliases=[])})
+    before = await pipeline.alerts()
+    [worst] = [each.id for each in await pipeline.exposed() if each.check_id == CVE]
+    await pipeline.pool.execute("UPDATE vulnerabilities SET is_alerted = id = $1", worst)
+    async with pipeline.session() as session:
+        change: FindingChanges = {"status": FindingStatus.RESOLVED}
+        await update_findings(session.conn, pipeline.workspace_id, [worst], change, AuditContext())
+
+    await pipeline.rescan("server = 'nginx'")
+
+    assert (await pipeline.alerts())[len(before) :] == [("updated", CVE), ("closed", CVE)]
+
+
 async def test_corrected_advisory_is_no_fix(pipeline: Pipeline) -> None:
     await pipeline.add_service("a.test", "nginx/1.24.0")
     await pipeline.add("a.json", osv())

@@ -67,7 +67,7 @@ class Estate:
         """List the findings, except duplicates."""
         params = {"status": "any", **query, **({"check": check} if check else {})}
         items = (await self.caller.http.get("/v1/findings", params=params)).json()["items"]
-        return [each for each in items if each["host_count"]]
+        return [each for each in items if each["addresses"]]
 
     async def cancel_runs(self) -> None:
         """End the retests that no simulated worker takes."""

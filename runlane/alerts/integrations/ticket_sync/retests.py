@@ -68,6 +68,13 @@ FROM {WITH_FINDINGS}, LATERAL (SELECT CASE
 WHERE t.workspace_id = $workspace_id AND t.integration_id = $integration_id AND step IS NOT NULL
 """
 
+# The ticket of an exposure stands for all that the same upgrade closes on its service.
+_COVERED: Final = f"""
+SELECT $2::uuid UNION SELECT v.id FROM vulnerabilities own
+JOIN vulnerabilities v USING (workspace_id, service_id, upgrade)
+WHERE workspace_id = $1 AND own.id = $2 AND v.verdict IS NOT NULL AND v.{IS_OPEN}
+"""
+
 
 async def advance_retests(pool: Pool, integration: IntegrationRow) -> None:
     """Report a tracker's finished retests, and start those that its closed tickets need. Idempotent."""
@@ -129,7 +136,8 @@ async def _take_step(conn: Connection, integration: IntegrationRow, ticket: _Due
     handled: dict[str, object] = {"handled_closure": ticket.closed_at, "handled_end": None}
     if ticket.is_new_closure:
         now = await conn.fetchval("SELECT clock_timestamp()")
-        await apply_causes(conn, [FixReported(finding.id, CauseKind.TICKET, now, integration.name)])
+        ids = await query.fetch_values(conn, _COVERED, ref.workspace_id, finding.id)
+        await apply_causes(conn, [FixReported(each, CauseKind.TICKET, now, integration.name) for each in ids])
     error = await rescans.try_retest(conn, ref.workspace_id, finding.id, AuditContext(name=integration.name))
     if error is None:
         return handled | {"retest": "running"}

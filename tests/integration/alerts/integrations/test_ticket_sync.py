@@ -367,6 +367,21 @@ async def test_exposure_that_ends_and_returns_without_an_event_moves_its_ticket(
 
 
 @pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
+async def test_closed_ticket_of_an_exposure_reports_the_whole_upgrade(team: Team) -> None:
+    await team.request()
+    await team.harness.pool.execute(
+        """UPDATE vulnerabilities SET verdict = 'affected', upgrade = 'Upgrade nginx',
+           service_id = (SELECT id FROM asset_services LIMIT 1)"""
+    )
+    await team.tracker.close()
+
+    await team.sync()
+
+    reported = await team.harness.pool.fetchval("SELECT count(fix_reported_at) FROM vulnerabilities")
+    assert (reported, await team.retests()) == (2, 1)
+
+
+@pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
 async def test_sync_respects_retry_after_and_is_queued_once(team: Team) -> None:
     await team.request()
     await team.tracker.close()
