@@ -30,6 +30,7 @@ from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.config import ScanLimits
 from runlane.scanning.worker.programs import ProgramHost
 from runlane.scanning.worker.tool_runners import create_program_batch
+from tests.support.factories import insert_pending_run
 from tests.support.ports import free_port
 from tests.support.registry.merge_harness import MergeHarness, at
 from tests.support.scanner import program_batches
@@ -452,6 +453,13 @@ async def merge_run(
             name: getattr(done, name) for name in ("coverage", "complete", "reachable", "reason", "error")
         }
         fields |= {"tool_id": tool, "run_id": run_id, "service_id": services[0]["id"] if services else None}
+        if tool == "udpcheck":  # A check counts as tried only if the options of its job select it.
+            with_job = await insert_pending_run(inventory.pool, inventory.workspace_id, 1)
+            select = "UPDATE run_steps SET config = $2 WHERE run_id = $1"
+            await inventory.pool.execute(select, with_job, WEAKNESSES["UDP"].options)
+            fields["job_id"] = await inventory.pool.fetchval(
+                "SELECT id FROM jobs WHERE run_id = $1", with_job
+            )
         job = inventory.job(TOOLS[tool].category, *records, minute=minute, **fields)
         await inventory.merge(TOOLS[tool].category, job)
 
