@@ -111,7 +111,7 @@ SHARED_FINDINGS = [
     [f"legacy.{ZONE}", f"moved.{ZONE}", f"retired.{ZONE}", f"retired.{OPEN_ZONE}"],
 ]
 LOCATIONS = """
-SELECT check_id || ' ' || coalesce(l.url, concat_ws(':', a.value, port)),
+SELECT check_id || ' ' || coalesce(l.url, concat_ws(':', a.value, l.port)),
   CASE WHEN v.status = 'open' THEN l.status ELSE v.status END
 FROM vulnerabilities v JOIN finding_locations l ON l.finding_id = v.id JOIN assets a ON a.id = l.asset_id
 WHERE verdict IS NULL
