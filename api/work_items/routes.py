@@ -111,7 +111,10 @@ async def list_work_dead_letters(
 
 @router.post("/work-items/retry")
 async def retry_work_items(access: WriteWorkItems, body: RetryWorkItemsRequest) -> WorkItemsChanged:
-    """Retry the oldest 1,000 failed items that match a filter. Repeat the request for more."""
+    """Retry the oldest 1,000 failed items that match a filter. Repeat the request for more.
+
+    The items of a run's steps are left out. Rerun the run instead.
+    """
     audit = access.audit_context(body.reason)
     changed = await admin.retry_items(access.conn, access.workspace_id, body.selector, audit)
     return WorkItemsChanged(items=len(changed))

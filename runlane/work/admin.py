@@ -103,10 +103,15 @@ async def cancel_items(
     return [row["id"] for row in rows]
 
 
+# A step's item is repeated only by a rerun, which asks for the approvals and has one successor.
 _RESET: Final = f"""
 WITH chosen AS MATERIALIZED (
   SELECT w.workspace_id, w.id FROM work_items w
-  WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.RESET, "w")}
+  WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.RESET, "w")} AND coalesce(
+    (SELECT provenance FROM work_item_details WHERE (workspace_id, item_id) = (w.workspace_id, w.id)),
+    (SELECT details -> 'provenance' FROM work_item_archive
+     WHERE (workspace_id, item_id) = (w.workspace_id, w.id))
+  ) ->> 'job' IS NULL
   ORDER BY w.id LIMIT $limit FOR NO KEY UPDATE
 )
 UPDATE work_items w
@@ -136,11 +141,13 @@ async def retry_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit:
 
     Raises:
         NotFound: `work_item.not_found`.
-        Conflict: `work.not_failed` if the item has not failed.
+        Conflict: `work.not_failed` if the item has not failed; `work.step_item` if it ran a step of a run.
     """
     if await retry_items(conn, workspace_id, ItemSelector(ids=(item_id,)), audit):
         return
-    status = await _get_status(conn, workspace_id, item_id)
+    if (status := await _get_status(conn, workspace_id, item_id)) is WorkStatus.FAILED:
+        detail = f"Work item {item_id} is a step of the run in its label. Use `runlane run rerun --failed`."
+        raise Conflict(detail, code="work.step_item")
     raise Conflict(
         f"Work item {item_id} is {status}. Only failed items can be retried.", code="work.not_failed"
     )
@@ -152,7 +159,8 @@ async def retry_items(
     """Requeue up to `CHUNK_SIZE` failed work items that match `selector`, and return their ids.
 
     Call this repeatedly until the result is empty. Each item's lease, last error and attempt count are
-    cleared, and it is restored from the archive if necessary. Its dead letter is kept.
+    cleared, and it is restored from the archive if necessary. Its dead letter is kept. The items of a run's
+    steps are left out.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.

@@ -124,7 +124,7 @@ async def retry_items(context: Context) -> Form:
         result = await rest.retry_work_items(context.access, body)
         return report_bulk("Queued", result.items, len(ids), "work item", "failed")
 
-    text = f"Retry {plural(len(ids), 'work item')}? Only failed items run again."
+    text = f"Retry {plural(len(ids), 'work item')}? Only failed items run again, and no step of a run."
     return Form(text, submit, model=RetryWorkItemsRequest, fields=[IDS, REASON])
 
 

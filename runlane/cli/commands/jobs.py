@@ -176,8 +176,8 @@ def rerun(
 ) -> None:
     """Run a finished job again.
 
-    The job is repeated in its original run if its step is still in progress. Otherwise a new run is created
-    for it.
+    The job is repeated in its original run if its step is still in progress. Otherwise a scan job gets a new
+    run. For a task whose step has ended, use `runlane run rerun --from STEP`.
     """
     with open_client() as client:
         path = f"{PATH}/{client.resolve(PATH, job)}/rerun"

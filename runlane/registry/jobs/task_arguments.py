@@ -115,7 +115,8 @@ def _find_errors(step: StepDefinition, arguments: StepArguments) -> dict[str, st
                     hint = f"Give the task {kind.name} the parameter `{name}: runlane_sdk.{name.title()}`."
                     errors[f"{at}.for_each"] = hint
             elif name in payload and name not in step.config:
-                errors[f"input.{path}"] = f"{message} (task {kind.name})"
+                hint = f". `--input {name}:=VALUE` gives JSON" if isinstance(payload[name], str) else ""
+                errors[f"input.{path}"] = f"{message}{hint} (task {kind.name})"
             else:
                 hint = "" if name in payload or not name else ". Set it here, or in the run's input"
                 errors[f"{at}.config.{path}".rstrip(".")] = f"{message}{hint} (task {kind.name})"

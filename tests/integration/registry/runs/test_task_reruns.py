@@ -123,6 +123,24 @@ async def test_task_job_is_rerun_only_with_the_permission_and_until_it_completes
     assert_problem(await runs.caller.http.post(path), 409, "job.completed")
 
 
+@pytest.mark.parametrize("is_archived", [False, True])
+async def test_item_of_a_step_is_not_retried_outside_its_run(runs: Runs, is_archived: bool) -> None:
+    run_id, queue = await runs.start(RELEASE["jobs"]), QueueHarness(runs.api.pool, runs.caller.workspace_id)
+    (of_step,) = await claim(runs, run_id, "ship", 1)
+    item = await runs.harness.pool.fetchrow("SELECT kind, label FROM work_items")
+    assert item
+    await runs.post("work-items", items=[{**item, "payload": {"value": 1}}])
+    (own,) = await claim(runs, run_id, "ship", 1)
+    for ref in (of_step, own):
+        await queue.fail(ref)
+    if is_archived:
+        assert await queue.archive() == 2
+
+    assert_problem(await runs.caller.http.post(f"/v1/work-items/{of_step.id}/retry"), 409, "work.step_item")
+    assert await runs.post("work-items/retry", kind=item["kind"]) == {"items": 1}
+    assert await runs.harness.value("SELECT id FROM work_items WHERE status = 'failed'") == of_step.id
+
+
 async def test_concurrent_reruns_of_a_run_make_one_successor(runs: Runs) -> None:
     run_id = await start_and_cancel(runs, definition=RELEASE)
     bodies = [{}, {"failed": True}, {"failed": True}, {"from_step": "ship"}]
