@@ -80,15 +80,16 @@ SELECT workflow_id FROM run_shards WHERE run_id = $1 AND step_id = ANY ($2) AND 
 
 _START_ROUND: Final = f"""
 WITH scope AS (
-  SELECT min(scope_as_of) AS since FROM run_steps WHERE run_id = $1 AND step_id = ANY ($3)
+  SELECT min(scope_as_of) AS since FROM run_steps WHERE run_id = $run_id AND step_id = ANY ($of_hosts)
 )
 UPDATE run_steps s
 SET late_round = late_round + 1, late_since = since, scope_as_of = clock_timestamp(), admit_cursor = NULL,
-  admitted_at = NULL, is_flowing = EXISTS (SELECT FROM run_needs WHERE (run_id, step_id) = ($1, s.step_id))
+  admitted_at = NULL,
+  is_flowing = EXISTS (SELECT FROM run_needs WHERE (run_id, step_id) = ($run_id, s.step_id))
 FROM scope
-WHERE run_id = $1 AND step_id = ANY ($2) AND EXISTS (
-  SELECT FROM {run_ranges_sql("$1")} t, {contained_sql("t")} a
-  WHERE t.kind = 'domain' AND a.run_id = $1
+WHERE run_id = $run_id AND step_id = ANY ($step_ids) AND EXISTS (
+  SELECT FROM {run_ranges_sql("$run_id")} t, {contained_sql("t")} a
+  WHERE t.kind = 'domain' AND a.run_id = $run_id
     AND a.created_at > since AND a.value <> t.value)
 RETURNING true
 """
@@ -229,7 +230,8 @@ class _Pass:
     async def _start_round(self) -> bool:
         step_ids = [step.step_id for step in self._scans]
         of_hosts = [each for each in step_ids if self._tools[each]["fans_out"] != FanOut.TARGETS]
-        if is_started := bool(await self._conn.fetchval(_START_ROUND, self._run_id, step_ids, of_hosts)):
+        values = {"run_id": self._run_id, "step_ids": step_ids, "of_hosts": of_hosts}
+        if is_started := bool(await query.fetch_value(self._conn, _START_ROUND, **values)):
             await self._conn.execute("DELETE FROM step_hosts WHERE run_id = $1", self._run_id)
         return is_started
 

@@ -220,7 +220,8 @@ def plan_cancellation(steps: Sequence[Step]) -> CancelPlan:
         clean_up += (step.step_id for step in due)
         future |= {step.step_id: replace(step, status=StepStatus.COMPLETED) for step in due}
     cancelled = [step.step_id for step in stopped if not step.is_cancelling]
-    return CancelPlan(cancelled, clean_up, is_too_late=not stopped and _can_complete(steps))
+    is_too_late = not stopped and _can_complete(steps) and any(step.is_clean_up for step in steps)
+    return CancelPlan(cancelled, clean_up, is_too_late)
 
 
 def plan_rerun(steps: Sequence[Step], from_step: str | None = None, *, failed: bool = False) -> set[str]:

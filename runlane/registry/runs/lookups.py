@@ -14,6 +14,7 @@ from runlane.core.errors import Conflict
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import job_histories, jobs, run_needs, run_steps
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import Condition, Step
@@ -38,7 +39,7 @@ _HAS_RESULTS: Final = and_(
     run_steps.c.task.is_not(None),
     select(jobs)
     .filter_by(run_id=EXECUTED_IN, step_id=run_steps.c.step_id, status=query.inline(JobStatus.COMPLETED))
-    .offset(0)  # One lookup per step.
+    .suffix_with(AS_LOOKUP)
     .exists(),
 )
 _IS_ADMITTED: Final = run_steps.c.admitted_at.is_not(None)

@@ -234,30 +234,31 @@ ORDER BY s.position, j.status, j.reason, j.rank
 # Certificates and links reveal names after the port scan has selected its last hosts.
 _LATE_NAMES: Final = f"""
 SELECT s.step_id, '{_FOUND_LATE}' AS reason, count(DISTINCT a.id) AS jobs,
-  (array_agg(DISTINCT a.value ORDER BY a.value))[:$3] AS names
+  (array_agg(DISTINCT a.value ORDER BY a.value))[:$limit] AS names
 FROM run_steps s
 JOIN tools t ON t.id = s.tool_id AND t.category = '{Category.PORTS_SCANNER}'
 JOIN job_histories h ON h.id = s.run_id AND h.kind <> '{IMPORT_KIND}' AND NOT h.is_exact
-CROSS JOIN {run_ranges_sql("$2")} target
+CROSS JOIN {run_ranges_sql("$run_id")} target
 CROSS JOIN {contained_sql("target")} a
-WHERE s.workspace_id = $1 AND s.run_id = $2 AND a.run_id = $2 AND a.created_at > s.scope_as_of
-  AND NOT {is_optional_sql("s")}
+WHERE s.workspace_id = $workspace_id AND s.run_id = $run_id AND a.run_id = $run_id
+  AND a.created_at > s.scope_as_of AND NOT {is_optional_sql("s")}
 GROUP BY s.step_id, s.position
 ORDER BY s.position
 """
 
 _DEFERRED_SITES: Final = f"""
-SELECT step_id, '{_DEFERRED}' AS reason, count(DISTINCT site), (array_agg(DISTINCT site ORDER BY site))[:$3]
+SELECT step_id, '{_DEFERRED}' AS reason, count(DISTINCT site),
+  (array_agg(DISTINCT site ORDER BY site))[:$limit]
 FROM jobs j, jsonb_array_elements_text(j.spec -> 'deferred') address,
   format('%s:%s (%s)', j.spec ->> 'host', j.spec ->> 'port', address) site
-WHERE j.workspace_id = $1 AND j.run_id = $2 AND j.category = '{Category.VULNERABILITIES}'
+WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.category = '{Category.VULNERABILITIES}'
   AND j.spec ? 'deferred'
 GROUP BY step_id ORDER BY step_id
 """
 
 _UNCHANGED_SERVICES: Final = f"""
-SELECT step_id, '{UNCHANGED}', jobs_unchanged, ('{{}}'::text[])[:$3] FROM run_steps
-WHERE workspace_id = $1 AND run_id = $2 AND jobs_unchanged > 0 ORDER BY position
+SELECT step_id, '{UNCHANGED}', jobs_unchanged, ('{{}}'::text[])[:$limit] FROM run_steps
+WHERE workspace_id = $workspace_id AND run_id = $run_id AND jobs_unchanged > 0 ORDER BY position
 """
 
 
@@ -285,9 +286,8 @@ async def get_run_outcome(
         await conn.fetchrow(_RUN, workspace_id, run_id, list(WORKFLOW_TOOLS)), "run", run_id, RUN_HINT
     )
     gaps: dict[tuple[str, str, str], CoverageGap] = {}
-    for row in await query.fetch_records(
-        conn, _GAPS, workspace_id=workspace_id, run_id=run_id, limit=max_subjects
-    ):
+    values = {"workspace_id": workspace_id, "run_id": run_id, "limit": max_subjects}
+    for row in await query.fetch_records(conn, _GAPS, **values):
         key = (row["step_id"], row["status"], row["reason"])
         if key not in gaps:
             description = (
@@ -297,7 +297,7 @@ async def get_run_outcome(
         if row["job_id"] is not None:
             gaps[key].subjects.append(GapSubject(row["job_id"], _format_subject(row), row["detail"]))
     for statement in (_LATE_NAMES, _DEFERRED_SITES, _UNCHANGED_SERVICES):
-        for step_id, reason, jobs, names in await conn.fetch(statement, workspace_id, run_id, max_subjects):
+        for step_id, reason, jobs, names in await query.fetch_records(conn, statement, **values):
             key = (step_id, JobStatus.SKIPPED, reason)
             subjects = [GapSubject(None, name, None) for name in names]
             gaps[key] = CoverageGap(*key, REASON_DESCRIPTIONS[reason], jobs, subjects)

@@ -261,8 +261,15 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
     totals = {"jobs_total": counts.total, "jobs_failed": counts.failed}
     close = update(run_steps).values(status=status, closed_at=query.clock_timestamp(), **totals)
     await query.execute(conn, close.where(is_step(run_id, step_id)))
+    leaves = EVENT_CATALOG.workflow.step
+    endings = {
+        StepStatus.COMPLETED: leaves.completed,
+        StepStatus.FAILED: leaves.failed,
+        StepStatus.CANCELLED: leaves.cancelled,
+        StepStatus.SKIPPED: leaves.skipped,
+    }
     event = envelope(
-        getattr(EVENT_CATALOG.workflow.step, status),
+        endings[status],
         StepPayload(run_id=run_id, step_id=step_id, tool_id=step.tool_id, **totals),
         workspace_id=row["workspace_id"],
         subject=names.step_subject(run_id, step_id),

@@ -40,7 +40,7 @@ def test_lease_and_grace_period_match_the_specification() -> None:
 
 
 def test_state_diagram_shows_every_work_item_transition() -> None:
-    section = render_states().partition("## Work item\n")[2]
+    section = render_states().partition("## Work item\n")[2].partition("\n## ")[0]
 
     assert set(re.findall(r"^    (\w+) --> (\w+) : (\w+)$", section, re.MULTILINE)) == {
         (str(source), str(target), str(verb)) for (source, verb), target in WORK_ITEMS.transitions.items()

@@ -237,8 +237,14 @@ async def test_run_cancellation_is_immediate_and_idempotent(
     first = await caller.http.post(f"/v1/runs/{run_id}/cancel", json={"reason": "wrong target"})
     again = await caller.http.post(f"/v1/runs/{run_id}/cancel")
 
-    assert first.json() == {"run_id": run_id, "status": "cancelled", "jobs": 1, "clean_up": []}
-    assert again.json() == {"run_id": run_id, "status": "cancelled", "jobs": 0, "clean_up": []}
+    assert first.json() == {
+        "run_id": run_id,
+        "status": "cancelled",
+        "jobs": 1,
+        "finishing": [],
+        "clean_up": [],
+    }
+    assert again.json() == first.json() | {"jobs": 0}
     run = (await caller.http.get(f"/v1/runs/{run_id}")).json()
     assert (run["status"], run["jobs"]) == ("cancelled", {"cancelled": 1})
     assert await pool.fetchval("SELECT count(*) FROM outbox WHERE type = 'workflow.run.cancelled'") == 1
