@@ -202,7 +202,8 @@ async def test_run_end_reads_the_targets_only_if_a_trigger_matches(pool: Pool, r
     statement = ("run_targets", trigger_queue._QUEUE_RUN_END)
 
     assert await count_rows_read(pool, *statement, run_id=run_id, event="run.completed") == 0
-    assert await count_rows_read(pool, *statement, run_id=run_id, event="run.failed") == ROWS
+    # One more row tells whether the run has any targets.
+    assert await count_rows_read(pool, *statement, run_id=run_id, event="run.failed") == ROWS + 1
     assert await pool.fetchval("SELECT count(*) FROM pending_triggers WHERE run_id = $1", run_id) == ROWS
 
 
