@@ -6,9 +6,10 @@ reader can resume after the last position that it saw without missing any. The o
 each feed has only one writer, which holds a lock until it commits.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final
 from uuid import UUID
 
 import orjson
@@ -62,12 +63,12 @@ class FeedFilter:
         return [own[each] for each in await select_events(conn, self.workspace_id, self.events, own)]
 
 
-class Feed(Protocol):
+class Feed(ABC):
     """A sequence of events or notifications that can be read by sequence number (position)."""
 
-    @property
-    def name(self) -> str:
-        """The value of the `event:` field when this feed's entries are sent as server-sent events."""
+    name: str
+    """The value of the `event:` field when this feed's entries are sent as server-sent events."""
+    range_sql: str
 
     async def get_range(self, conn: Connection) -> FeedRange:
         """Return the range of sequence numbers of the events or notifications that are still stored.
@@ -75,7 +76,10 @@ class Feed(Protocol):
         All workspaces share one sequence, so row-level security must not restrict `conn` to a single
         workspace.
         """
+        (row,) = await conn.fetch(self.range_sql)
+        return FeedRange(*row)
 
+    @abstractmethod
     async def read(
         self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
@@ -111,15 +115,13 @@ ORDER BY seq
 """
 
 
-class BusFeed:
+class BusFeed(Feed):
     """The sequence of all published events, which clients can stream in order of sequence number."""
 
     # Uses the index outbox_by_sequence.
 
     name = "event"
-
-    async def get_range(self, conn: Connection) -> FeedRange:
-        return await _fetch_range(conn, _BUS_RANGE)
+    range_sql = _BUS_RANGE
 
     async def read(
         self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
@@ -128,7 +130,7 @@ class BusFeed:
         return [_event_item(row) for row in await conn.fetch(_BUS_EVENTS, first, last, workspace_id)]
 
 
-class NotificationFeed:
+class NotificationFeed(Feed):
     """The sequence of all notifications, which clients can stream in order of last change.
 
     A notification that summarizes several events is streamed again each time an event is added to it.
@@ -137,20 +139,13 @@ class NotificationFeed:
     # Uses the index notifications_changes.
 
     name = "notification"
-
-    async def get_range(self, conn: Connection) -> FeedRange:
-        return await _fetch_range(conn, _NOTIFICATIONS_RANGE)
+    range_sql = _NOTIFICATIONS_RANGE
 
     async def read(
         self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
         inbox = (subscriber.workspace_id, subscriber.recipient) if subscriber else (None, None)
         return [_notification_item(row) for row in await conn.fetch(_NOTIFICATIONS, first, last, *inbox)]
-
-
-async def _fetch_range(conn: Connection, query: str) -> FeedRange:
-    (row,) = await conn.fetch(query)
-    return FeedRange(*row.values())
 
 
 def _event_item(row: Record) -> FeedItem:

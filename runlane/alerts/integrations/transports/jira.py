@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Annotated, Final
 
 from httpx2 import AsyncClient
-from pydantic import AwareDatetime, BaseModel, Field, JsonValue, StringConstraints
+from pydantic import AliasPath, AwareDatetime, BaseModel, Field, JsonValue, StringConstraints
 
 from runlane.alerts.integrations.model import Ticket
 from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
@@ -43,16 +43,8 @@ class JiraSecrets(TransportConfig):
     token: Credential
 
 
-class _Category(BaseModel):
-    key: str
-
-
-class _Status(BaseModel):
-    category: _Category = Field(alias="statusCategory")
-
-
 class _Fields(BaseModel):
-    status: _Status
+    category: str = Field(validation_alias=AliasPath("status", "statusCategory", "key"))
     updated: AwareDatetime
     statuscategorychangedate: AwareDatetime
     description: JsonValue = None
@@ -74,7 +66,7 @@ class _CreatedIssue(BaseModel):
 
 class _Transition(BaseModel):
     id: str
-    to: _Status
+    category: str = Field(validation_alias=AliasPath("to", "statusCategory", "key"))
 
 
 class _Transitions(BaseModel):
@@ -148,7 +140,7 @@ class JiraTracker:
         url = f"{self._api}/issue/{ticket.key}/transitions"
         offered = await self._client.fetch("GET", url, None, _Transitions)
         for transition in offered.transitions:
-            if _is_done(transition.to) == is_done:
+            if (transition.category == DONE_CATEGORY) == is_done:
                 await self._client.request("POST", url, {"transition": {"id": transition.id}})
                 return
         state = "closed" if is_done else "open"
@@ -159,7 +151,7 @@ class JiraTracker:
 
     def _ticket(self, issue: _Issue) -> Ticket:
         fields, url = issue.fields, clean_url(f"{self._config.url}/browse/{issue.key}")
-        closed_at = fields.statuscategorychangedate if _is_done(fields.status) else None
+        closed_at = fields.statuscategorychangedate if fields.category == DONE_CATEGORY else None
         return Ticket(issue.key, url, fields.updated, closed_at, str(fields.description))
 
 
@@ -179,7 +171,3 @@ def _build_document(finding: TicketContent) -> dict[str, object]:
 
 def _text(text: str, **mark: object) -> dict[str, object]:
     return {"type": "text", "text": text, **({"marks": [mark]} if mark else {})}
-
-
-def _is_done(status: _Status) -> bool:
-    return status.category.key == DONE_CATEGORY

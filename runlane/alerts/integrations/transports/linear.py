@@ -10,11 +10,11 @@ import re
 from collections.abc import AsyncGenerator, Mapping
 from datetime import datetime
 from hashlib import sha256
-from typing import Final, Generic, TypeVar
+from typing import Final
 from uuid import UUID
 
 from httpx2 import AsyncClient
-from pydantic import AwareDatetime, BaseModel, Field, JsonValue, ValidationError
+from pydantic import AliasPath, AwareDatetime, BaseModel, Field, JsonValue, ValidationError
 
 from runlane.alerts.integrations.model import Ticket
 from runlane.alerts.integrations.transports.config import BaseUrl, Credential, TransportConfig
@@ -76,22 +76,11 @@ class LinearSecrets(TransportConfig):
     token: Credential
 
 
-NodeT = TypeVar("NodeT", bound=BaseModel)
-
-
-class _Nodes(BaseModel, Generic[NodeT]):
-    nodes: list[NodeT]
-
-
-class _State(BaseModel):
-    type: str
-
-
 class _Issue(BaseModel):
     id: UUID
     url: str
     description: str | None = None
-    state: _State
+    state: str = Field(validation_alias=AliasPath("state", "type"))
     created_at: AwareDatetime = Field(alias="createdAt")
     updated_at: AwareDatetime = Field(alias="updatedAt")
     completed_at: AwareDatetime | None = Field(None, alias="completedAt")
@@ -102,49 +91,30 @@ class _Id(BaseModel):
     id: str
 
 
-class _PageInfo(BaseModel):
-    has_next: bool = Field(alias="hasNextPage")
-    cursor: str | None = Field(alias="endCursor")
+class _IssuePage(BaseModel):
+    nodes: list[_Issue] = Field(validation_alias=AliasPath("data", "issues", "nodes"))
+    has_next: bool = Field(validation_alias=AliasPath("data", "issues", "pageInfo", "hasNextPage"))
+    cursor: str | None = Field(validation_alias=AliasPath("data", "issues", "pageInfo", "endCursor"))
 
 
-class _IssuePage(_Nodes[_Issue]):
-    info: _PageInfo = Field(alias="pageInfo")
-
-
-class _SearchResult(BaseModel):
-    issues: _IssuePage
-
-
-class _IssuePayload(BaseModel):
-    issue: _Issue
-
-
-class _CreateResult(BaseModel):
-    created: _IssuePayload = Field(alias="issueCreate")
+class _Created(BaseModel):
+    issue: _Issue = Field(validation_alias=AliasPath("data", "issueCreate", "issue"))
 
 
 class _Comments(BaseModel):
-    comments: _Nodes[_Id]
+    nodes: list[_Id] = Field(validation_alias=AliasPath("data", "comments", "nodes"))
 
 
 class _States(BaseModel):
-    states: _Nodes[_Id] = Field(alias="workflowStates")
-
-
-class _Ignored(BaseModel):
-    pass
-
-
-class _Extensions(BaseModel):
-    code: str = ""
-
-
-class _Error(BaseModel):
-    extensions: _Extensions = _Extensions()
+    nodes: list[_Id] = Field(validation_alias=AliasPath("data", "workflowStates", "nodes"))
 
 
 class _Reply(BaseModel):
     data: dict[str, JsonValue]
+
+
+class _Error(BaseModel):
+    code: str = Field("", validation_alias=AliasPath("extensions", "code"))
 
 
 class _Errors(BaseModel):
@@ -179,14 +149,14 @@ class LinearTracker:
         while True:
             page = await self._search({"updatedAt": {"gte": since.isoformat()}}, cursor)
             yield [_ticket(issue) for issue in page.nodes]
-            if not page.info.has_next:
+            if not page.has_next:
                 return
-            cursor = page.info.cursor
+            cursor = page.cursor
 
     async def _search(self, condition: Mapping[str, object], cursor: str | None = None) -> _IssuePage:
         conditions = [{"team": {"id": {"eq": str(self._config.team_id)}}}, condition]
         variables = {"filter": {"and": conditions}, "after": cursor}
-        return (await self._execute(_SEARCH, variables, _SearchResult)).issues
+        return await self._execute(_SEARCH, variables, _IssuePage)
 
     async def open(self, finding: TicketContent) -> Ticket:
         issue = {
@@ -195,15 +165,15 @@ class LinearTracker:
             "title": finding.title,
             "description": finding.markdown,
         }
-        return _ticket((await self._execute(_OPEN, {"input": issue}, _CreateResult)).created.issue)
+        return _ticket((await self._execute(_OPEN, {"input": issue}, _Created)).issue)
 
     async def has_comment(self, ticket: Ticket, finding: TicketContent) -> bool:
         variables = {"id": self._id(finding.event_marker)}
-        return bool((await self._execute(_COMMENTS, variables, _Comments)).comments.nodes)
+        return bool((await self._execute(_COMMENTS, variables, _Comments)).nodes)
 
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
         comment = {"id": self._id(finding.event_marker), "issueId": ticket.key, "body": finding.markdown}
-        await self._execute(_COMMENT, {"input": comment}, _Ignored)
+        await self._execute(_COMMENT, {"input": comment}, _Reply)
 
     async def reopen(self, ticket: Ticket) -> None:
         await self._move(ticket, "unstarted")
@@ -213,13 +183,13 @@ class LinearTracker:
 
     async def _move(self, ticket: Ticket, state_type: str) -> None:
         variables = {"team": str(self._config.team_id), "type": state_type}
-        states = (await self._execute(_STATES, variables, _States)).states.nodes
+        states = (await self._execute(_STATES, variables, _States)).nodes
         if not states:
             raise DeliveryRejected(
                 f"The Linear team has no workflow state of type '{state_type}'. Add such a state in the "
                 "team's settings in Linear."
             )
-        await self._execute(_MOVE, {"id": ticket.key, "state": states[0].id}, _Ignored)
+        await self._execute(_MOVE, {"id": ticket.key, "state": states[0].id}, _Reply)
 
     async def _execute(self, query: str, variables: Mapping[str, object], model: type[ModelT]) -> ModelT:
         response = await self._client.request(
@@ -227,7 +197,7 @@ class LinearTracker:
         )
         if _errors(response):
             raise TrackerError(_to_result(response, self._at))
-        return parse_response(model, parse_response(_Reply, response.body).data)
+        return parse_response(model, response.body)
 
     def _id(self, marker: str) -> str:
         """Derive a stable id for a Linear issue or comment, so that a retry cannot create a duplicate.
@@ -242,7 +212,7 @@ class LinearTracker:
 def _ticket(issue: _Issue) -> Ticket:
     url = re.sub(r"(/issue/[A-Z0-9_]+-[0-9]+)/.*", r"\1", issue.url)  # The rest changes with the title.
     ended_at = issue.completed_at or issue.canceled_at or issue.created_at
-    closed_at = ended_at if issue.state.type in CLOSED_STATES else None
+    closed_at = ended_at if issue.state in CLOSED_STATES else None
     return Ticket(str(issue.id), clean_url(url), issue.updated_at, closed_at, issue.description or "")
 
 
@@ -254,7 +224,7 @@ def _errors(response: OutboundResponse) -> list[_Error]:
 
 
 def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
-    codes = [error.extensions.code for error in _errors(response)]
+    codes = [error.code for error in _errors(response)]
     if not codes:
         return response.to_result(at)
     status = next((_STATUS[code] for code in codes if code in _STATUS), None)

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import orjson
 from httpx2 import AsyncClient
-from pydantic import BaseModel, Field, StringConstraints, ValidationError
+from pydantic import AliasPath, BaseModel, Field, StringConstraints, ValidationError
 
 from runlane.alerts.integrations.transports.config import BaseTransport, BaseUrl, TransportConfig
 from runlane.alerts.integrations.transports.formatting import LINK_TEXT
@@ -48,14 +48,12 @@ class TelegramSecrets(TransportConfig):
     token: Annotated[str, StringConstraints(pattern=r"^[0-9]{3,20}:[A-Za-z0-9_-]{20,100}$")]
 
 
-class _Parameters(BaseModel):
-    retry_after: Annotated[int, Field(ge=0)] | None = None
-
-
 class _Reply(BaseModel):
     ok: bool
     error_code: Annotated[int, Field(ge=200, le=599)] = 200
-    parameters: _Parameters = _Parameters()
+    retry_after: int | None = Field(
+        default=None, ge=0, validation_alias=AliasPath("parameters", "retry_after")
+    )
 
 
 class TelegramTransport(BaseTransport[TelegramConfig, TelegramSecrets]):
@@ -119,11 +117,9 @@ def _to_result(response: OutboundResponse, at: datetime) -> SendResult:
             excerpt=response.excerpt,
         )
     result = response.to_result(at, status=status)
-    if reply.parameters.retry_after is None:
+    if reply.retry_after is None:
         return result
-    return SendResult(
-        result.status, float(min(reply.parameters.retry_after, MAX_RETRY_AFTER_S)), result.excerpt
-    )
+    return SendResult(result.status, float(min(reply.retry_after, MAX_RETRY_AFTER_S)), result.excerpt)
 
 
 def _parse_reply(response: OutboundResponse) -> _Reply:

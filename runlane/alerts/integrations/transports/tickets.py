@@ -171,12 +171,10 @@ class TrackerClient:
         return response
 
 
-def parse_response(model: type[ModelT], response: bytes | Mapping[str, object]) -> ModelT:
+def parse_response(model: type[ModelT], body: bytes) -> ModelT:
     """Parse an issue tracker's response into `model`, or raise `EndpointUnreachable` if it does not fit."""
     try:
-        if isinstance(response, bytes):
-            return model.model_validate_json(response)
-        return model.model_validate(response)
+        return model.model_validate_json(body)
     except ValidationError:
         # The cause is dropped because it would include the response body.
         raise EndpointUnreachable(
