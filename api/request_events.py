@@ -21,20 +21,23 @@ from runlane.bridge.bus.audit import RequestAuditEntry, record_audit
 from runlane.bridge.events import Leaf
 from runlane.bridge.events.payloads.administration import RequestPayload
 from runlane.core.errors import Defect
+from runlane.core.read_models import to_json
 
 P = ParamSpec("P")
-ResponseT = TypeVar("ResponseT", bound=BaseModel)
+ResponseT = TypeVar("ResponseT")
 RequestT = TypeVar("RequestT", bound=RequestPayload)
 
 MAX_LIST_LENGTH: Final = 20
 """A longer list is replaced by its length in the event."""
 
-Extractor: TypeAlias = Callable[[Mapping[str, JsonValue], BaseModel], Mapping[str, JsonValue]]
+Extractor: TypeAlias = Callable[[Mapping[str, JsonValue], object], Mapping[str, JsonValue]]
 """Builds event fields from the response and the body fields that the caller set, except `reason`."""
 
 
 def response_fields(*fields: str) -> Extractor:
-    return lambda _body, response: response.model_dump(mode="json", include=set(fields))
+    return lambda _body, response: {
+        name: value for name, value in to_json(response).items() if name in fields
+    }
 
 
 def emits(
@@ -58,7 +61,7 @@ def emits(
 
     def decorate(route: Callable[P, Awaitable[ResponseT]]) -> Callable[P, Awaitable[ResponseT]]:
         signature = inspect.signature(route)
-        fields = getattr(signature.return_annotation, "model_fields", {})
+        fields = getattr(signature.return_annotation, "__pydantic_fields__", {})
         if "access" not in signature.parameters or not {"id", "version"} <= fields.keys():
             raise Defect(
                 f"Route {route.__name__} must take an `access` parameter and return a model with `id` and "
@@ -72,11 +75,11 @@ def emits(
             access, model = cast("Access", arguments["access"]), arguments.get("body")
             body = model.model_dump(mode="json", exclude_unset=True) if isinstance(model, BaseModel) else {}
             reason = cast("str | None", arguments.get("reason", body.pop("reason", None)))
-            resource = response.model_dump(include={"id", "version"})
+            resource = to_json(response)
             entry = RequestAuditEntry(
                 leaf,
                 access.workspace_id,
-                subject(resource["id"]),
+                subject(UUID(resource["id"])),
                 ordinal=str(resource["version"]),
                 changes=_summarize_lists(changes(body, response)),
                 metadata=_summarize_lists(metadata(body, response)),

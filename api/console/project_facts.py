@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 
 from api.console.components import Link
-from runlane.inventory.projects.service import ProjectRow
+from runlane.inventory.projects.service import Project
 
 
-def describe_projects(projects: Sequence[ProjectRow]) -> dict[str, object]:
+def describe_projects(projects: Sequence[Project]) -> dict[str, object]:
     """Return the cells for `Facts`. `projects` is sorted oldest first, and the first owner is in charge."""
     if not projects:
         return {"Project": Link("None (unowned)", "/projects")}

@@ -1,7 +1,7 @@
 """Routes for integrations and their deliveries."""
 
 from collections.abc import Mapping
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Annotated, Any
 from uuid import UUID
 
@@ -12,7 +12,6 @@ from api.dependencies import Access, AppResources, Paging, ReadIntegrations, Wri
 from api.etags import IfMatch, parse_if_match, with_etag
 from api.integrations.schemas import (
     BackfillRequest,
-    DeliveryDetail,
     Integration,
     IntegrationPatch,
     IntegrationWithKey,
@@ -24,7 +23,7 @@ from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
 from runlane.alerts.integrations import replay, service
 from runlane.alerts.integrations.model import IntegrationKind, list_presets
-from runlane.alerts.integrations.replay import Delivery, ReplayedDeliveries
+from runlane.alerts.integrations.replay import Delivery, DeliveryDetail, ReplayedDeliveries
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.transports.masking import mask_config
 from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
@@ -206,10 +205,11 @@ async def get_delivery(access: ReadIntegrations, delivery_id: DeliveryId) -> Del
     Excerpts of the receiver's responses are included only with the permission `integrations:write`.
     """
     delivery = await replay.get_delivery(access.conn, access.workspace_id, delivery_id)
-    attempts = await replay.list_attempts(access.conn, access.workspace_id, delivery_id)
-    if not access.principal.has(Permission.INTEGRATIONS_WRITE):
-        attempts = [replace(attempt, excerpt=None) for attempt in attempts]
-    return DeliveryDetail(**asdict(delivery), attempt_history=attempts)
+    if access.principal.has(Permission.INTEGRATIONS_WRITE):
+        return delivery
+    return replace(
+        delivery, attempt_history=[replace(each, excerpt=None) for each in delivery.attempt_history]
+    )
 
 
 @router.post("/deliveries/{delivery_id}/replay", status_code=202, responses=problems(NotFound, Conflict))

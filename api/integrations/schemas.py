@@ -16,8 +16,6 @@ from api.schemas import (
     Timestamp,
 )
 from runlane.alerts.integrations.model import DeliveryState, IntegrationKind, Preset
-from runlane.alerts.integrations.replay import Delivery, DeliveryAttemptLog
-from runlane.core.read_models import read_model
 
 MAX_SECRETS = 50
 MAX_SECRET = 8_192
@@ -120,11 +118,3 @@ class BackfillRequest(ReasonRequest, EventFilterRequest):
 
     since: Timestamp = Field(description="Deliver up to 1,000 events that occurred since this time.")
     until: Timestamp | None = Field(default=None, description="Defaults to the integration's creation time.")
-
-
-@read_model
-class DeliveryDetail(Delivery):
-    """A delivery, with its body and all attempts to send it."""
-
-    body: JsonObject
-    attempt_history: list[DeliveryAttemptLog]

@@ -9,12 +9,9 @@ from fastapi import BackgroundTasks, Path, Query, Response
 from api.dependencies import Access, AppResources, Paging, ReadInventory, WriteInventory
 from api.inventory.schemas import (
     BulkTriageRequest,
-    DeletedHost,
     EntryQuery,
-    FindingActivity,
     FindingDetail,
     FindingFilters,
-    FindingGroup,
     FindingQuery,
     InventoryQuery,
     ServiceDetail,
@@ -34,8 +31,11 @@ from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.core.read_models import get_values
 from runlane.db.project_limits import whole_workspace
 from runlane.inventory import deletion, finding_groups, queries, triage
+from runlane.inventory.deletion import DeletedHost
+from runlane.inventory.finding_groups import FindingGroup
 from runlane.inventory.lifecycle import FindingStatus
 from runlane.inventory.queries import Finding, Host, Screenshot, Service, Url
+from runlane.inventory.triage import FindingActivity
 from runlane.knowledge.coverage import describe_service
 from runlane.knowledge.queries import find_subjects
 from runlane.registry.runs import rescans
@@ -81,7 +81,7 @@ async def delete_host(
             log.warning("screenshots_left_for_sweep", host_id=str(host_id), error=error.detail)
 
     background.add_task(delete_images)
-    return DeletedHost.model_validate(deleted)
+    return deleted
 
 
 @router.get("/services", responses=problems(NotFound))

@@ -76,14 +76,6 @@ class TriageResponse(ResponseModel):
     changed: int = Field(description="The number of findings that changed or got a comment.")
 
 
-class DeletedHost(ResponseModel):
-    """A host that has been deleted."""
-
-    id: UUID
-    target_id: UUID
-    value: str
-
-
 class HttpRedirect(ResponseModel):
     """A URL that responded with a redirect."""
 
@@ -109,31 +101,6 @@ class ServiceDetail(Service):
 
     response: HttpResponse | None
     advisory_coverage: list[str] = described("What its products were matched with, in words.")
-
-
-class FindingGroup(ResponseModel):
-    """The matching findings of one check, or the exposures that one upgrade closes."""
-
-    key: str = Field(description="Pass as `group` to list or triage these findings.")
-    title: str
-    severity: Severity = Field(description="The highest severity in the group.")
-    findings: int
-    exploited: int
-    overdue: int
-    unassigned: int
-    worst: Finding
-
-
-class FindingActivity(ResponseModel):
-    """A change to a finding or a comment on it."""
-
-    id: UUID
-    actor: str | None = Field(description="The member or API key. Null for an automatic change.")
-    changes: dict[str, str | None] = Field(description="The new values, by field name.")
-    summary: str
-    comment: str | None
-    cause: str | None = Field(description="`scan`, `person`, `ticket`, `advisory`, `move` or `time`.")
-    created_at: datetime
 
 
 class TicketRequest(RequestModel):
@@ -177,18 +144,9 @@ class EntryFilters(ScopeParams):
 
     @property
     def filters(self) -> InventoryFilter:
-        return InventoryFilter(
-            self.scope,
-            self.host_id,
-            self.run,
-            port=self.port,
-            product=self.product,
-            technology=self.technology,
-            title=self.title,
-            mark=self.mark,
-            unowned=self.unowned,
-            search=self.search,
-        )
+        """The parameters that need no conversion have the names of the filter's fields."""
+        plain = {name: value for name, value in self if name in InventoryFilter.__match_args__}
+        return InventoryFilter(self.scope, self.host_id, self.run, **plain)
 
 
 class EntryQuery(EntryFilters, PageQuery):
@@ -246,20 +204,6 @@ class FindingFilters(EntryFilters):
     def resolve(self, caller: Principal) -> InventoryFilter:
         return replace(
             self.filters,
-            **self.model_dump(
-                include={
-                    "severity",
-                    "kind",
-                    "verdict",
-                    "exploited",
-                    "overdue",
-                    "undated",
-                    "postponed",
-                    "group",
-                    "check",
-                    "cve",
-                }
-            ),
             status=tuple(FindingStatus) if "any" in self.status else self.status or OPEN_STATUSES,
             assignee=self.assignee and _resolve_assignee(self.assignee, caller),
             since=_parse_since(self.since) if self.since else None,

@@ -14,7 +14,6 @@ from api.notifications.schemas import (
     Mute,
     NewMute,
     NewNotificationRule,
-    Notification,
     NotificationRule,
     UnreadCount,
 )
@@ -22,6 +21,7 @@ from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, PageOf, ReasonQuery
 from runlane.alerts.notifications import model, rules, service
+from runlane.alerts.notifications.service import Notification
 from runlane.core.errors import Conflict, NotFound
 
 router = create_router("notifications")

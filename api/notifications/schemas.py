@@ -17,32 +17,8 @@ from api.schemas import (
     ResponseModel,
     ScopeParams,
 )
-from runlane.alerts.messages.model import DigestEntry
-from runlane.bridge.events import Severity
 
 RuleName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
-
-
-class Notification(ResponseModel):
-    """A notification of one event, or a digest of several similar events."""
-
-    id: UUID
-    type: str
-    severity: Severity
-    text: str = Field(description="A one-line summary.")
-    subject: str = Field(description="The subject of the first event.")
-    run_id: UUID | None
-    target_id: UUID | None
-    data: dict[str, object] = Field(description="The payload of the first event.")
-    is_digest: bool
-    events: int = Field(description="The number of events covered.")
-    event_ids: list[UUID] = Field(description="The IDs of the first events, at most 10.")
-    entries: list[DigestEntry] = Field(description="The worst findings of a digest, worst first, at most 15.")
-    unlisted: str = Field(description="A summary of the findings that `entries` leaves out, if any.")
-    occurred_at: datetime = Field(description="The time of the latest event.")
-    created_at: datetime
-    updated_at: datetime
-    read_at: datetime | None
 
 
 class InboxQuery(ScopeParams, PageQuery):

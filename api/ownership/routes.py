@@ -11,7 +11,6 @@ from api.ownership.schemas import (
     DecidedDomains,
     DecideDomainsRequest,
     Origins,
-    RelatedDomain,
     RelatedDomainQuery,
 )
 from api.problems import problems
@@ -21,6 +20,7 @@ from api.targets.schemas import UpdateTagsRequest, UpdateTagsResult
 from runlane.core.errors import Conflict, NotFound
 from runlane.inventory import annotations, origins, related_domains
 from runlane.inventory.annotations import HostAnnotations
+from runlane.inventory.related_domains import RelatedDomain
 from runlane.inventory.targets.service import TagUpdate
 
 router = create_router("inventory")

@@ -1,6 +1,7 @@
 """Routes for projects, which are named sets of hosts selected by rules."""
 
-from typing import Annotated, Final, cast
+from dataclasses import replace
+from typing import Annotated, Any, Final, cast
 from uuid import UUID
 
 from fastapi import Path, Response
@@ -10,8 +11,6 @@ from api.etags import IfMatch, parse_if_match, with_etag
 from api.problems import problems
 from api.projects.schemas import (
     NewProject,
-    Project,
-    ProjectDetail,
     ProjectPatch,
     ProjectRule,
     ProjectSettings,
@@ -24,7 +23,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.inventory.projects import service
 from runlane.inventory.projects.model import MembershipRule
-from runlane.inventory.projects.service import ProjectHost
+from runlane.inventory.projects.service import Project, ProjectDetail, ProjectHost
 from runlane.workspaces.api_keys import Permission
 
 router = create_router("projects")
@@ -87,10 +86,9 @@ async def delete_project(
     access: WriteTargets, project_id: ProjectId, reason: ReasonQuery = None
 ) -> ProjectDetail:
     """Delete a project. Its hosts and runs are kept."""
-    row = await service.delete_project(
+    return await service.delete_project(
         access.conn, access.workspace_id, project_id, access.audit_context(reason)
     )
-    return ProjectDetail.model_validate(row)
 
 
 @router.get("/projects/{project_id}/hosts", responses=problems(NotFound))
@@ -103,9 +101,8 @@ async def list_project_hosts(
     return PageOf[ProjectHost].model_validate(page)
 
 
-async def _to_detail(access: Access, row: service.ProjectWithRules) -> ProjectDetail:
-    project = ProjectDetail.model_validate(row)
-    links = {
+async def _to_detail(access: Access, row: ProjectDetail) -> ProjectDetail:
+    links: dict[str, Any] = {
         name: await load(access.conn, access.workspace_id, row.id)
         for name, permission, load in (
             ("schedules", Permission.RUNS_READ, service.list_schedules),
@@ -113,7 +110,7 @@ async def _to_detail(access: Access, row: service.ProjectWithRules) -> ProjectDe
         )
         if access.principal.has(permission)
     }
-    return project.model_copy(update=links)
+    return replace(row, **links)
 
 
 def _to_settings(body: ProjectSettings) -> service.ProjectSettings:

@@ -1,15 +1,12 @@
 """Request and response models for projects."""
 
-from datetime import datetime
 from typing import Annotated
-from uuid import UUID
 
 from pydantic import Field, StringConstraints
 
-from api.schemas import Printable, RequestModel, ResponseModel
+from api.schemas import Printable, RequestModel
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.inventory.projects.model import MAX_DAYS_TO_FIX, MAX_RULES, RuleKind
-from runlane.inventory.projects.service import ProjectLink
 
 ProjectName = Annotated[Printable, StringConstraints(min_length=1, max_length=100, strip_whitespace=True)]
 
@@ -52,32 +49,3 @@ class ProjectPatch(ProjectSettings):
 
     name: ProjectName | None = None
     rules: Rules | None = None
-
-
-class NormalizedProjectRule(ResponseModel):
-    """A stored rule that selects hosts for a project. It refers to targets by ID."""
-
-    kind: RuleKind
-    value: str
-
-
-class Project(ResponseModel):
-    """A named set of hosts that are selected by rules."""
-
-    id: UUID
-    name: str
-    version: int = Field(description="Increases with every change. Also returned as the `ETag`.")
-    created_by: str | None
-    created_at: datetime
-    owner: str | None
-    days_to_fix: dict[str, int]
-    weekly_summary: bool
-
-
-class ProjectDetail(Project):
-    """A project with its rules and host count."""
-
-    rules: list[NormalizedProjectRule]
-    hosts: int = Field(description="The current number of hosts. It lags briefly after a rule change.")
-    schedules: list[ProjectLink] | None = Field(None, description="Null without `runs:read`.")
-    channels: list[ProjectLink] | None = Field(None, description="Null without `integrations:read`.")

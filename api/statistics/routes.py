@@ -1,6 +1,6 @@
 """Routes for statistics and for the summaries of targets and workspaces."""
 
-from dataclasses import asdict
+from dataclasses import replace
 from typing import Annotated
 from uuid import UUID
 
@@ -10,19 +10,12 @@ from api.dependencies import PlatformAdmin, ReadInventory
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, ScopeParams
-from api.statistics.schemas import (
-    LastRun,
-    OpenFindings,
-    ProgressQuery,
-    RebuildResult,
-    StatisticQuery,
-    TargetSummary,
-    WorkspaceSummary,
-)
+from api.statistics.schemas import ProgressQuery, RebuildResult, StatisticQuery
 from runlane.core.errors import NotFound
 from runlane.inventory.statistics import daily, progress, summaries
 from runlane.inventory.statistics.daily import StatisticPoint
 from runlane.inventory.statistics.model import select_metrics
+from runlane.inventory.statistics.summaries import TargetSummary, WorkspaceSummary
 from runlane.reports.statistics import count_series, count_summary
 
 router = create_router("statistics")
@@ -59,21 +52,17 @@ async def get_workspace_summary(
         row = await count_summary(access.conn, access.workspace_id, query.scope)
     else:
         row = await summaries.get_workspace_summary(access.conn, access.workspace_id)
-    today = {}
-    if not access.principal.is_limited:
-        points = await get_statistics(access, StatisticQuery(**dict(query), metric=["jobs"], days=1))
-        today = dict.fromkeys(select_metrics(["jobs"]), 0) | {
-            each.metric: each.value for each in points.items
-        }
-    return WorkspaceSummary(**asdict(row), findings=OpenFindings.model_validate(row), today=today)
+    if access.principal.is_limited:
+        return row
+    points = await get_statistics(access, StatisticQuery(**dict(query), metric=["jobs"], days=1))
+    counted = {each.metric: each.value for each in points.items}
+    return replace(row, today=dict.fromkeys(select_metrics(["jobs"]), 0) | counted)
 
 
 @router.get("/targets/{target_id}/summary", responses=problems(NotFound))
 async def get_target_summary(access: ReadInventory, target_id: TargetId) -> TargetSummary:
     """Summarize a target: current hosts, open findings and its latest run."""
-    row = await summaries.get_target_summary(access.conn, access.workspace_id, target_id)
-    last_run = LastRun.model_validate(row) if row.run_id else None
-    return TargetSummary(**asdict(row), findings=OpenFindings.model_validate(row), last_run=last_run)
+    return await summaries.get_target_summary(access.conn, access.workspace_id, target_id)
 
 
 @router.post("/platform/summaries/rebuild")

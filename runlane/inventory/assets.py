@@ -273,9 +273,7 @@ async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
         if row["is_back"]:
-            tracker.events.append(
-                events.asset_reappeared(query.to_row(row, events.AssetChange), row["run_id"])
-            )
+            tracker.events.append(events.asset_reappeared(row, row["run_id"]))
 
 
 async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
@@ -339,8 +337,7 @@ async def _upsert(
                     asset_discovered(job.workspace_id, job.run_id, row["id"], row["target_id"], row["value"])
                 )
             elif row["is_back"]:
-                change = query.to_row(row, events.AssetChange)
-                tracker.events.append(events.asset_reappeared(change, unique[key].newest.run_id))
+                tracker.events.append(events.asset_reappeared(row, unique[key].newest.run_id))
 
     tracker.defer(build_events)
     return {key: row["id"] for key, row in rows.items()}
@@ -366,7 +363,7 @@ async def _close(
     if rows:
         missing = await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
         gone = [row for row in missing if row["at"]]
-        tracker.events += [events.asset_disappeared(query.to_row(row, events.AssetChange)) for row in gone]
+        tracker.events += [events.asset_disappeared(row) for row in gone]
         await cascade_closures(conn, [(row["workspace_id"], row["id"]) for row in gone], tracker)
         await apply_deleted_names(conn, [DeletedName(*row[:5]) for row in missing], tracker)
 

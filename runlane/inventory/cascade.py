@@ -13,7 +13,6 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
-from runlane.db.query import to_row
 from runlane.inventory import events
 from runlane.inventory.observations import MergeTracker
 from runlane.inventory.planner_statistics import of_asset_sql
@@ -82,10 +81,9 @@ async def cascade_closures(
     if not affected:
         return
     keys = query.arrays(affected, *keys)
-    for row in await query.fetch_records(conn, _CLOSE_PORTS, **keys):
-        tracker.events.append(events.port_closed(to_row(row, events.PortChange)))
-    for row in await query.fetch_records(conn, _CLOSE_SERVICES, **keys):
-        tracker.events.append(events.service_closed(to_row(row, events.ServiceChange), row["value"]))
+    tracker.events += map(events.port_closed, await query.fetch_records(conn, _CLOSE_PORTS, **keys))
+    tracker.events += map(events.service_closed, await query.fetch_records(conn, _CLOSE_SERVICES, **keys))
     await query.execute(conn, _CLOSE_URLS, **keys)
-    for row in await query.fetch_records(conn, _REMOVE_TECHNOLOGIES, **keys):
-        tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
+    tracker.events += map(
+        events.technology_removed, await query.fetch_records(conn, _REMOVE_TECHNOLOGIES, **keys)
+    )

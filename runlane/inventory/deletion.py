@@ -1,6 +1,5 @@
 """Deletion of an asset and everything that was found on it."""
 
-from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
@@ -12,6 +11,7 @@ from runlane.bridge.events import EVENT_CATALOG, envelope
 from runlane.bridge.events.payloads.inventory import AssetDeleted
 from runlane.core import names
 from runlane.core.errors import Conflict
+from runlane.core.read_models import internal, read_model
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -24,17 +24,19 @@ from runlane.inventory.targets.service import lock_idle_target
 _HINT: Final = "List hosts with `runlane host list`."
 
 
-@dataclass(frozen=True, slots=True)
-class AssetDeletion:
+@read_model
+class DeletedHost:
+    """A host that has been deleted."""
+
     id: UUID
     target_id: UUID
     value: str
-    screenshot_keys: list[str]
+    screenshot_keys: list[str] = internal()
 
 
 async def delete_asset(
     conn: Connection, workspace_id: UUID, asset_id: UUID, audit: AuditContext
-) -> AssetDeletion:
+) -> DeletedHost:
     """Delete an asset with its ports, services, URLs, findings, exposures and screenshots. Its jobs are kept.
 
     The caller deletes the objects in `screenshot_keys` after committing. If it crashes first, the
@@ -73,4 +75,4 @@ async def delete_asset(
         actor=audit.actor,
     )
     await outbox.insert(conn, [event])
-    return AssetDeletion(asset_id, target_id, value, keys)
+    return DeletedHost(asset_id, target_id, value, keys)

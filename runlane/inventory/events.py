@@ -7,11 +7,14 @@ subject, such as an asset, and an "ordinal" that distinguishes repeated events a
 - For a closing or reopening, it is the time of the scan, because one run can close and reopen an entry.
 - An event about a port or technology has the asset or service as its subject. Its ordinal therefore also
   includes the port or technology.
+
+A `row` is the entry as its statement returns it, with `workspace_id` and the time of the change, `at`.
 """
 
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Mapping
 from datetime import datetime
+from typing import Any
 from uuid import UUID
 
 from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
@@ -30,60 +33,11 @@ from runlane.bridge.events.payloads.inventory import (
     AssetTechnologyRemoved,
     AssetUpdated,
     AssetUrlDiscovered,
-    VulnerabilityDetected,
 )
 from runlane.core import names
-from runlane.core.addresses import Address
 from runlane.db.connection import Record
-from runlane.db.query import to_row
 from runlane.inventory.observations import MergeJob, Observation, RecordT
-from runlane.scanning.tools.records import FindingRecord, Technology, UrlRecord
-
-
-@dataclass(frozen=True, slots=True)
-class AssetChange:
-    """An asset that disappeared, reappeared or became stale at the time `at`."""
-
-    workspace_id: UUID
-    id: UUID
-    target_id: UUID
-    value: str
-    at: datetime
-
-
-@dataclass(frozen=True, slots=True)
-class PortChange:
-    """A port that closed or reopened at the time `at`."""
-
-    workspace_id: UUID
-    asset_id: UUID
-    address: Address
-    port: int
-    protocol: str
-    at: datetime
-
-
-@dataclass(frozen=True, slots=True)
-class ServiceChange:
-    """A service whose state changed at the time `at`."""
-
-    workspace_id: UUID
-    id: UUID
-    asset_id: UUID
-    port: int
-    protocol: str
-    at: datetime
-
-
-@dataclass(frozen=True, slots=True)
-class TechnologyChange:
-    """A technology that was removed from a service at the time `at`."""
-
-    workspace_id: UUID
-    service_id: UUID
-    name: str
-    version: str | None
-    at: datetime
+from runlane.scanning.tools.records import Technology, UrlRecord
 
 
 def asset_discovered(
@@ -94,23 +48,27 @@ def asset_discovered(
     return _event(EVENT_CATALOG.asset.discovered, payload, workspace_id, subject, run_id)
 
 
-def asset_disappeared(row: AssetChange) -> Envelope:
-    payload = AssetPayload(asset_id=row.id, target_id=row.target_id, value=row.value)
-    subject = names.asset_subject(row.id)
-    return _event(EVENT_CATALOG.asset.disappeared, payload, row.workspace_id, subject, row.at)
+def asset_disappeared(row: Record) -> Envelope:
+    payload = AssetPayload(asset_id=row["id"], target_id=row["target_id"], value=row["value"])
+    subject = names.asset_subject(row["id"])
+    return _event(EVENT_CATALOG.asset.disappeared, payload, row["workspace_id"], subject, row["at"])
 
 
-def asset_reappeared(row: AssetChange, run_id: UUID) -> Envelope:
+def asset_reappeared(row: Record, run_id: UUID) -> Envelope:
     payload = AssetUpdated(
-        asset_id=row.id, target_id=row.target_id, value=row.value, changes=("reappeared",), run_id=run_id
+        asset_id=row["id"],
+        target_id=row["target_id"],
+        value=row["value"],
+        changes=("reappeared",),
+        run_id=run_id,
     )
-    subject = names.asset_subject(row.id)
+    subject = names.asset_subject(row["id"])
     # Importing one file twice repeats its observation times, so the time alone would repeat the event's ID.
     leaf = EVENT_CATALOG.asset.updated
-    return _event(leaf, payload, row.workspace_id, subject, "reappeared", row.at, run_id)
+    return _event(leaf, payload, row["workspace_id"], subject, "reappeared", row["at"], run_id)
 
 
-def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
+def asset_stale(row: Record, counts: Counter[str]) -> Envelope:
     """Build the `asset.stale` event for a host.
 
     The event reports that at least one entry has become stale, because no recent scan has seen it. The entry
@@ -119,38 +77,40 @@ def asset_stale(row: AssetChange, counts: Counter[str]) -> Envelope:
     `counts` maps each table name to the number of the host's rows that were just marked as stale.
     """
     payload = AssetStale(
-        asset_id=row.id,
-        target_id=row.target_id,
-        value=row.value,
+        asset_id=row["id"],
+        target_id=row["target_id"],
+        value=row["value"],
         includes_asset=bool(counts["assets"]),
         services=counts["asset_services"],
         urls=counts["urls"],
         findings=counts["vulnerabilities"],
     )
-    return _event(EVENT_CATALOG.asset.stale, payload, row.workspace_id, names.asset_subject(row.id), row.at)
+    return _event(
+        EVENT_CATALOG.asset.stale, payload, row["workspace_id"], names.asset_subject(row["id"]), row["at"]
+    )
 
 
-def port_opened(row: PortChange, run_id: UUID | None = None) -> Envelope:
+def port_opened(row: Record, run_id: UUID | None = None) -> Envelope:
     """Build the event for a port that was found open.
 
     `run_id` is the run that first discovered the port, or None if a closed port has reopened.
     """
-    address = str(row.address)
+    address = str(row["address"])
     payload = AssetPortOpened(
-        asset_id=row.asset_id, address=address, port=row.port, protocol=row.protocol, run_id=run_id
+        asset_id=row["asset_id"], address=address, port=row["port"], protocol=row["protocol"], run_id=run_id
     )
-    subject = names.asset_subject(row.asset_id)
-    ordinal = (run_id or row.at, address, row.port, row.protocol)
-    return _event(EVENT_CATALOG.asset.port.opened, payload, row.workspace_id, subject, *ordinal)
+    subject = names.asset_subject(row["asset_id"])
+    ordinal = (run_id or row["at"], address, row["port"], row["protocol"])
+    return _event(EVENT_CATALOG.asset.port.opened, payload, row["workspace_id"], subject, *ordinal)
 
 
-def port_closed(row: PortChange) -> Envelope:
+def port_closed(row: Record) -> Envelope:
     payload = AssetPortClosed(
-        asset_id=row.asset_id, address=str(row.address), port=row.port, protocol=row.protocol
+        asset_id=row["asset_id"], address=str(row["address"]), port=row["port"], protocol=row["protocol"]
     )
-    subject = names.asset_subject(row.asset_id)
-    ordinal = (row.at, row.address, row.port, row.protocol)
-    return _event(EVENT_CATALOG.asset.port.closed, payload, row.workspace_id, subject, *ordinal)
+    subject = names.asset_subject(row["asset_id"])
+    ordinal = (row["at"], row["address"], row["port"], row["protocol"])
+    return _event(EVENT_CATALOG.asset.port.closed, payload, row["workspace_id"], subject, *ordinal)
 
 
 def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
@@ -159,51 +119,35 @@ def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list
     `row` is the result of the service's upsert, whose flags `is_new`, `is_back` and `is_expired` identify
     these three cases. Returns an empty list if no flag is set.
     """
-    if not (row["is_new"] or row["is_back"] or row["is_expired"]):
-        return []
-    service, found = to_row(row, ServiceChange), []
+    leaves, subject, found = EVENT_CATALOG.asset, names.service_subject(row["id"]), []
     if row["is_new"] or row["is_back"]:
-        found.append(service_discovered(service, host, observed.oldest.run_id if row["is_new"] else None))
-    if row["is_expired"]:
-        name = row["certificate"] or ""
-        found.append(certificate_expired(service, name, row["not_after"], observed.newest.run_id))
+        run_id = observed.oldest.run_id if row["is_new"] else None
+        payload = AssetServiceDiscovered(**_identify_service(row), value=host, run_id=run_id)
+        found.append(
+            _event(leaves.service.discovered, payload, row["workspace_id"], subject, run_id or row["at"])
+        )
+    if row["is_expired"]:  # Emitted once per service and certificate.
+        expired = AssetCertificateExpired(
+            service_id=row["id"],
+            asset_id=row["asset_id"],
+            subject=row["certificate"] or "",
+            expired_at=row["not_after"],
+            run_id=observed.newest.run_id,
+        )
+        found.append(
+            _event(leaves.certificate.expired, expired, row["workspace_id"], subject, row["not_after"])
+        )
     return found
 
 
-def service_discovered(row: ServiceChange, host: str, run_id: UUID | None = None) -> Envelope:
-    """Build the event for a newly discovered service, or for a closed one that has reappeared.
-
-    `run_id` is the run that first discovered the service, or None if it has reappeared.
-    """
-    payload = AssetServiceDiscovered(
-        service_id=row.id,
-        asset_id=row.asset_id,
-        value=host,
-        port=row.port,
-        protocol=row.protocol,
-        run_id=run_id,
-    )
-    subject = names.service_subject(row.id)
-    return _event(
-        EVENT_CATALOG.asset.service.discovered, payload, row.workspace_id, subject, run_id or row.at
-    )
+def service_closed(row: Record) -> Envelope:
+    payload = AssetServicePayload(**_identify_service(row), value=row["value"])
+    subject = names.service_subject(row["id"])
+    return _event(EVENT_CATALOG.asset.service.closed, payload, row["workspace_id"], subject, row["at"])
 
 
-def service_closed(row: ServiceChange, host: str) -> Envelope:
-    payload = AssetServicePayload(
-        service_id=row.id, asset_id=row.asset_id, value=host, port=row.port, protocol=row.protocol
-    )
-    subject = names.service_subject(row.id)
-    return _event(EVENT_CATALOG.asset.service.closed, payload, row.workspace_id, subject, row.at)
-
-
-def certificate_expired(row: ServiceChange, name: str, not_after: str, run_id: UUID) -> Envelope:
-    """Build the event for an expired certificate, which is emitted once per service and certificate."""
-    payload = AssetCertificateExpired(
-        service_id=row.id, asset_id=row.asset_id, subject=name, expired_at=not_after, run_id=run_id
-    )
-    subject = names.service_subject(row.id)
-    return _event(EVENT_CATALOG.asset.certificate.expired, payload, row.workspace_id, subject, not_after)
+def _identify_service(row: Record) -> dict[str, Any]:
+    return {"service_id": row["id"], **{name: row[name] for name in ("asset_id", "port", "protocol")}}
 
 
 def technology_detected(job: MergeJob, service_id: UUID, technology: Technology) -> Envelope:
@@ -215,11 +159,11 @@ def technology_detected(job: MergeJob, service_id: UUID, technology: Technology)
     return _event(EVENT_CATALOG.asset.technology.detected, payload, job.workspace_id, subject, *ordinal)
 
 
-def technology_removed(row: TechnologyChange) -> Envelope:
-    payload = AssetTechnologyRemoved(service_id=row.service_id, name=row.name, version=row.version)
-    subject = names.service_subject(row.service_id)
+def technology_removed(row: Record) -> Envelope:
+    payload = AssetTechnologyRemoved(service_id=row["service_id"], name=row["name"], version=row["version"])
+    subject = names.service_subject(row["service_id"])
     return _event(
-        EVENT_CATALOG.asset.technology.removed, payload, row.workspace_id, subject, row.at, row.name
+        EVENT_CATALOG.asset.technology.removed, payload, row["workspace_id"], subject, row["at"], row["name"]
     )
 
 
@@ -238,30 +182,24 @@ def url_discovered(job: MergeJob, url_id: UUID, asset_id: UUID, record: UrlRecor
     return _event(EVENT_CATALOG.asset.url.discovered, payload, job.workspace_id, subject, job.run_id)
 
 
-def vulnerability_detected(
-    job: MergeJob, finding_id: UUID, asset_id: UUID, record: FindingRecord
+def vulnerability_detected(row: Record, run_id: UUID) -> Envelope:
+    """Build the event that announces a new finding, or an open one again because its severity has risen."""
+    ordinal = str(run_id) if row["is_new"] else f"{run_id}/{row['at'].isoformat()}/{row['severity']}"
+    details = {"url": row["url"], "previous_severity": row["previous_severity"], "run_id": run_id}
+    return finding_event(EVENT_CATALOG.vulnerability.detected, row, details, ordinal=ordinal)
+
+
+def finding_event(
+    leaf: Leaf[Any], row: Record | Mapping[str, Any], details: Mapping[str, object], **attributes: Any
 ) -> Envelope:
-    payload = VulnerabilityDetected(
-        vulnerability_id=finding_id,
-        asset_id=asset_id,
-        check_id=record.check,
-        severity=record.severity.value,
-        url=record.url,
-        run_id=job.run_id,
-    )
-    subject = names.vulnerability_subject(finding_id)
-    return _event(EVENT_CATALOG.vulnerability.detected, payload, job.workspace_id, subject, job.run_id)
+    """Build an event about the finding with the `workspace_id`, `id` and other fields of `row`.
 
-
-def vulnerability_raised(row: Record, run_id: UUID) -> Envelope:
-    """Build the event that announces an open finding again, because its severity has risen."""
-    payload = VulnerabilityDetected(
-        **{name: row[name] for name in ("asset_id", "check_id", "severity", "previous_severity", "url")},
-        vulnerability_id=row["id"],
-        run_id=run_id,
-    )
-    subject, ordinal = names.vulnerability_subject(row["id"]), (run_id, row["at"], row["severity"])
-    return _event(EVENT_CATALOG.vulnerability.detected, payload, row["workspace_id"], subject, *ordinal)
+    `details` is the rest of its payload, and `attributes` are arguments of `envelope`.
+    """
+    finding = {name: row[name] for name in ("asset_id", "check_id", "severity")}
+    payload = leaf.payload(vulnerability_id=row["id"], **finding, **details)
+    subject = names.vulnerability_subject(row["id"])
+    return envelope(leaf, payload, workspace_id=row["workspace_id"], subject=subject, **attributes)
 
 
 def _event(

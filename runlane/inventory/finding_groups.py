@@ -5,9 +5,11 @@ from dataclasses import asdict, dataclass, replace
 from typing import Final
 from uuid import UUID
 
+from pydantic import computed_field
 from sqlalchemy import Integer, cast, func, select
 
 from runlane.core.errors import Invalid
+from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest, fetch_page
@@ -59,28 +61,30 @@ class FindingCounts:
     """Whether counting stopped at the limit, so that all numbers are lower bounds."""
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class _GroupTotals:
-    key: str
-    max_rank: int
+    key: str = described("Pass as `group` to list or triage these findings.")
+    max_rank: int = internal()
     findings: int
     exploited: int
     overdue: int
     unassigned: int
-    worst_id: UUID
+    worst_id: UUID = internal()
 
 
-@dataclass(frozen=True, slots=True)
-class GroupRow(_GroupTotals):
+@read_model
+class FindingGroup(_GroupTotals):
     """The matching findings of one check, or the exposures that one upgrade closes."""
 
     worst: Finding
 
+    @computed_field  # type: ignore[prop-decorator]
     @property
-    def severity(self) -> str:
+    def severity(self) -> RecordSeverity:
         """The highest severity. `worst` has a lower one if only that finding is exploited."""
-        return list(RecordSeverity)[self.max_rank - 1].value
+        return list(RecordSeverity)[self.max_rank - 1]
 
+    @computed_field  # type: ignore[prop-decorator]
     @property
     def title(self) -> str:
         return self.worst.upgrade or self.worst.name
@@ -159,7 +163,7 @@ async def count_by_severity(conn: Connection, workspace_id: UUID) -> dict[str, i
 
 async def list_groups(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
-) -> Page[GroupRow]:
+) -> Page[FindingGroup]:
     """List the groups of the matching findings. Sort by `risk`, that of their worst, or by `findings`."""
     filters = await resolve_filter(conn, workspace_id, filters)
     v, total = vulnerabilities.c, func.count()
@@ -186,7 +190,9 @@ async def list_groups(
     rows = {row.id: row for row in await query.fetch_all(conn, details, Finding)}
     # A finding may have been deleted between the two statements.
     items = [
-        GroupRow(**asdict(each), worst=rows[each.worst_id]) for each in found.items if each.worst_id in rows
+        FindingGroup(**asdict(each), worst=rows[each.worst_id])
+        for each in found.items
+        if each.worst_id in rows
     ]
     return Page(items, found.next)
 

@@ -250,12 +250,9 @@ async def _upsert(conn: Connection, seen: Sequence[Sighting], tracker: MergeTrac
             observed = unique[row["fingerprint"]]
             if row["is_new"]:
                 tracker.count_new(observed.oldest)
-                record = observed.record.record
-                tracker.events.append(
-                    events.vulnerability_detected(observed.oldest, row["id"], row["asset_id"], record)
-                )
+                tracker.events.append(events.vulnerability_detected(row, observed.oldest.run_id))
             elif row["is_raised"]:
-                tracker.events.append(events.vulnerability_raised(row, observed.newest.run_id))
+                tracker.events.append(events.vulnerability_detected(row, observed.newest.run_id))
 
     tracker.defer(build_events)
     return {row["fingerprint"]: row for row in rows}

@@ -12,7 +12,6 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.query import to_row
 from runlane.inventory import events, history
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.observations import (
@@ -108,7 +107,7 @@ async def clear_web_details(
     await query.execute(conn, _CLOSE_URLS, **keys)
     for row in await query.fetch_records(conn, _REMOVE_TECHNOLOGIES, **keys):
         if row["at"] is not None:
-            tracker.events.append(events.technology_removed(to_row(row, events.TechnologyChange)))
+            tracker.events.append(events.technology_removed(row))
     evidence = [
         Evidence.from_row(row, f"Port {row['port']} no longer speaks HTTP.")
         for row in await query.fetch_records(conn, _WEB_FINDINGS, **keys)

@@ -10,10 +10,12 @@ from datetime import datetime
 from typing import Final, NamedTuple, Self
 from uuid import UUID
 
+from pydantic import computed_field
 from sqlalchemy import select
 
 from runlane.bridge.bus import outbox
 from runlane.core.names import IMPORT_KIND
+from runlane.core.read_models import described, read_model
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
@@ -43,15 +45,18 @@ _DESCRIPTIONS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class Origin:
-    kind: str
-    first_via: str
-    last_via: str
+    """One way in which a host was found."""
+
+    kind: OriginKind
+    first_via: str = described("The target, host, zone, tool, file or source that first named it.")
+    last_via: str = described("The one that named it last.")
     first_seen: datetime
     last_seen: datetime
-    withdrawn_at: datetime | None
+    withdrawn_at: datetime | None = described("Set if the source no longer lists the host.")
 
+    @computed_field  # type: ignore[prop-decorator]
     @property
     def description(self) -> str:
         via = (
@@ -59,7 +64,7 @@ class Origin:
             if self.last_via == self.first_via
             else f"{self.first_via} (latest: {self.last_via})"
         )
-        return _DESCRIPTIONS[OriginKind(self.kind)].format(via)
+        return _DESCRIPTIONS[self.kind].format(via)
 
 
 class Sighting(NamedTuple):

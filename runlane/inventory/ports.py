@@ -10,7 +10,6 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.db.query import to_row
 from runlane.inventory import events, history
 from runlane.inventory.former_web import clear_web_details
 from runlane.inventory.observations import (
@@ -288,12 +287,11 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
 
     def build_events() -> None:
         for row in rows:
-            change = to_row(row, events.PortChange)
-            job = unique[change.asset_id, str(change.address), change.port, change.protocol].oldest
+            job = unique[row["asset_id"], str(row["address"]), row["port"], row["protocol"]].oldest
             if row["is_new"]:
                 tracker.count_new(job)
             if not row["has_moved"]:
-                tracker.events.append(events.port_opened(change, job.run_id if row["is_new"] else None))
+                tracker.events.append(events.port_opened(row, job.run_id if row["is_new"] else None))
 
     tracker.defer(build_events)
 
@@ -376,12 +374,10 @@ async def _close(
     if rows:
         names = "workspace_ids", "asset_ids", "addresses", "unscanned", "protocols", "ports", "inconclusive"
         scans = query.arrays(rows, *names, "times")
-        ports = await query.fetch_records(conn, _CLOSE_PORTS, **scans)
-        services = await query.fetch_records(conn, _CLOSE_SERVICES, **scans)
-        tracker.events += [events.port_closed(to_row(row, events.PortChange)) for row in ports]
-        tracker.events += [
-            events.service_closed(to_row(row, events.ServiceChange), row["value"]) for row in services
-        ]
+        tracker.events += map(events.port_closed, await query.fetch_records(conn, _CLOSE_PORTS, **scans))
+        tracker.events += map(
+            events.service_closed, await query.fetch_records(conn, _CLOSE_SERVICES, **scans)
+        )
 
 
 def _get_coverage(job: MergeJob) -> list[PortCoverage]:

@@ -6,25 +6,26 @@ A related domain is only a row of this list. Nothing scans it until somebody acc
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import Final
+from typing import Final, Literal
 from uuid import UUID
 
+from pydantic import computed_field
 from sqlalchemy import Integer, Text, case, cast, func, select, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.hosts import MalformedHost, normalize_name
+from runlane.core.read_models import described, internal, read_model
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import related_domains, targets
-from runlane.inventory.mentions import Doubt, Lead, OriginKind
+from runlane.inventory.mentions import Doubt, Lead
 from runlane.inventory.observations import MergeTracker
 from runlane.inventory.targets.overlaps import lock_for_addition
 from runlane.inventory.targets.service import create_target, find_target
@@ -46,34 +47,38 @@ class RelatedStatus(StrEnum):
     REJECTED = "rejected"
 
 
-@dataclass(frozen=True, slots=True)
+@read_model
 class RelatedDomain:
+    """A registrable domain outside the targets that a certificate or redirect of a host names."""
+
     id: UUID
     value: str
-    status: str
-    network_id: UUID | None
-    kind: str
-    host: str
-    name: str
-    doubt: str | None
-    domain_count: int
+    status: RelatedStatus
+    network_id: UUID | None = described("The internal network in which it was seen.")
+    kind: Literal["certificate", "redirect"]
+    host: str = described("The host whose certificate or redirect is the evidence.")
+    name: str = described("The name in that certificate or redirect.")
+    doubt: Doubt | None = described("A reason to think that somebody else owns the domain.")
+    domain_count: int = internal()
     first_seen: datetime
     last_seen: datetime
     decided_by: str | None
     decided_at: datetime | None
 
+    @computed_field  # type: ignore[prop-decorator]
     @property
     def evidence(self) -> str:
-        if self.kind == OriginKind.REDIRECT:
+        if self.kind == "redirect":
             return f"{self.host} redirects to {self.name}."
         total = f", among {self.domain_count:,} domains" if self.domain_count > 2 else ""
         limit = f" At most {MAX_PENDING_PER_HOST} of them wait here at a time."
         text = f"The certificate of {self.host} names {self.name}{total}."
         return text + limit if self.domain_count > MAX_PENDING_PER_HOST else text
 
+    @computed_field(description="`doubt` in words.")  # type: ignore[prop-decorator]
     @property
     def warning(self) -> str | None:
-        return _DOUBTS[Doubt(self.doubt)] if self.doubt else None
+        return _DOUBTS[self.doubt] if self.doubt else None
 
 
 def _is_covered_sql(network: str) -> str:

@@ -94,11 +94,11 @@ async def mark_stale(conn: Connection, asset_ids: Sequence[UUID], days: int) -> 
     Returns the IDs of the affected assets and emits one `asset.stale` event for each, in the caller's
     transaction. Idempotent.
     """
-    assets = await query.fetch_all(conn, _LOAD, events.AssetChange, asset_ids)
-    await locks.lock_inventory(conn, {asset.target_id for asset in assets})
+    assets = await conn.fetch(_LOAD, asset_ids)
+    await locks.lock_inventory(conn, {asset["target_id"] for asset in assets})
     counts: dict[UUID, Counter[str]] = defaultdict(Counter)
     for table, statement in _MARK.items():
         for asset_id, count in await query.fetch_records(conn, statement, days=days, ids=asset_ids):
             counts[asset_id][table] = count
-    await outbox.insert(conn, [events.asset_stale(a, counts[a.id]) for a in assets if a.id in counts])
+    await outbox.insert(conn, [events.asset_stale(a, counts[a["id"]]) for a in assets if a["id"] in counts])
     return list(counts)

@@ -8,13 +8,12 @@ from typing import Any, Final
 from uuid import UUID
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
-from runlane.bridge.events.payloads.inventory import VulnerabilityChanged, VulnerabilityStatusUpdated
-from runlane.core.names import vulnerability_subject
+from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import lookup_sql
+from runlane.inventory.events import finding_event
 from runlane.inventory.lifecycle import (
     Cause,
     Duplicate,
@@ -203,19 +202,10 @@ def _build_events(
     for change in changes:
         cause, before, after = change.cause, change.before.status, FindingStatus(change.after.status)
         row = rows[cause.finding_id]
-        finding = {name: row[name] for name in ("asset_id", "check_id", "severity")}
-        finding["vulnerability_id"] = row["id"]
-        about = {
-            "workspace_id": row["workspace_id"],
-            "subject": vulnerability_subject(row["id"]),
-            "ordinal": cause.at.isoformat(),
-            **remarks.attributes,
-        }
+        about = {"ordinal": cause.at.isoformat(), **remarks.attributes}
         if isinstance(cause, Triaged):
-            decided = VulnerabilityStatusUpdated(**finding, before=before, after=after, reason=cause.reason)
-            yield envelope(leaves.status.updated, decided, **about)
+            decided = {"before": before, "after": after, "reason": cause.reason}
+            yield finding_event(leaves.status.updated, row, decided, **about)
         elif after != before and row["is_announced"]:
-            payload = VulnerabilityChanged(
-                **finding, run_id=cause.run_id, cause=cause.kind, reason=change.explanation
-            )
-            yield envelope(by_status.get(after, leaves.reopened), payload, **about)
+            details = {"run_id": cause.run_id, "cause": cause.kind, "reason": change.explanation}
+            yield finding_event(by_status.get(after, leaves.reopened), row, details, **about)

@@ -11,6 +11,7 @@ from datetime import date, datetime
 from typing import Any, Final, Literal, TypedDict
 from uuid import UUID
 
+from pydantic import computed_field
 from sqlalchemy import ColumnElement, Date, FromClause, case, cast, func, select, update
 
 from runlane.bridge.bus import outbox
@@ -18,15 +19,12 @@ from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, reco
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads.inventory import (
     VulnerabilitiesUpdated,
-    VulnerabilityAssignment,
-    VulnerabilityDetected,
-    VulnerabilityMention,
-    VulnerabilityUpdated,
 )
 from runlane.bridge.events.policy import CAUSE_BULK
 from runlane.core import names
 from runlane.core.errors import Invalid, NotFound
 from runlane.core.offload import run_in_thread
+from runlane.core.read_models import described, read_model
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Record
@@ -35,6 +33,7 @@ from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, members, vulnerabilities
 from runlane.db.tables.inventory import OPEN_RISK
+from runlane.inventory.events import finding_event
 from runlane.inventory.lifecycle import (
     DISMISSED_STATUSES,
     OPEN_STATUSES,
@@ -124,17 +123,18 @@ _WORDING: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class ActivityRow:
-    """An entry in a finding's timeline. `actor` is None for an automatic change."""
+@read_model
+class FindingActivity:
+    """A change to a finding or a comment on it."""
 
     id: UUID
-    actor: str | None
-    changes: dict[str, str | None]
+    actor: str | None = described("The member or API key. Null for an automatic change.")
+    changes: dict[str, str | None] = described("The new values, by field name.")
     comment: str | None
-    cause: str | None
+    cause: str | None = described("`scan`, `person`, `ticket`, `advisory`, `move` or `time`.")
     created_at: datetime
 
+    @computed_field  # type: ignore[prop-decorator]
     @property
     def summary(self) -> str:
         return " ".join(_describe(self.changes)) or "Commented."
@@ -316,10 +316,10 @@ async def _require_visible(
 
 async def list_activity(
     conn: Connection, workspace_id: UUID, finding_id: UUID, page: PageRequest
-) -> Page[ActivityRow]:
+) -> Page[FindingActivity]:
     """List a finding's timeline, by default newest first."""
     statement = select(finding_activity).filter_by(workspace_id=workspace_id, finding_id=finding_id)
-    return await fetch_page(conn, statement, {"created_at": (finding_activity.c.id,)}, page, ActivityRow)
+    return await fetch_page(conn, statement, {"created_at": (finding_activity.c.id,)}, page, FindingActivity)
 
 
 _IS_EXPIRED: Final = (vulnerabilities.c.accepted_until < TODAY) & (
@@ -421,26 +421,11 @@ def _describe(changes: Mapping[str, object]) -> tuple[str, ...]:
     )
 
 
-def _identify(row: Mapping[str, object]) -> dict[str, Any]:
-    """Return the fields of `VulnerabilityPayload`."""
-    return {
-        "vulnerability_id": row["id"],
-        "asset_id": row["asset_id"],
-        "check_id": row["check_id"],
-        "severity": row["severity_override"] or row["severity"],
-    }
-
-
 def _is_raised(row: Record, changes: Mapping[str, object]) -> bool:
     """Return whether the changes leave a finding open, and more severe than it last was."""
     after, rank = dict(row) | dict(changes), list(RecordSeverity).index
-    severity = _identify(after)["severity"]
+    severity = after["severity_override"] or after["severity"]
     return after["status"] in OPEN_STATUSES and rank(severity) > rank(row["previous_severity"])
-
-
-def _describe_rise(before: Record, after: Mapping[str, object]) -> VulnerabilityDetected:
-    details = {name: before[name] for name in ("url", "previous_severity")}
-    return VulnerabilityDetected(**_identify(after), **details)
 
 
 def _build_events(
@@ -450,50 +435,35 @@ def _build_events(
 ) -> Iterator[Envelope]:
     audit, comment, now, is_bulk = request.audit, request.comment, request.now, request.is_bulk
     leaves = EVENT_CATALOG.vulnerability
-    shared: dict[str, Any] = {"workspace_id": workspace_id, "ordinal": now.isoformat(), "actor": audit.actor}
-    statuses = []
+    shared: dict[str, Any] = {"ordinal": now.isoformat(), "actor": audit.actor}
+    about, statuses = shared | {"cause": CAUSE_BULK if is_bulk else None}, []
     for row, changes in entries:
-        finding = _identify(dict(row) | changes)
-        about = shared | {
-            "subject": names.vulnerability_subject(row["id"]),
-            "cause": CAUSE_BULK if is_bulk else None,
-        }
+        finding = {**row, **changes, "workspace_id": workspace_id}
+        finding["severity"] = finding["severity_override"] or row["severity"]
         others = dict(changes)
         if status := others.pop("status", None):
             statuses.append(status)
         if _is_raised(row, changes):
             others.pop("severity_override", None)
-            yield envelope(leaves.detected, _describe_rise(row, dict(row) | changes), **about)
+            details = {name: row[name] for name in ("url", "previous_severity")}
+            yield finding_event(leaves.detected, finding, details, **about)
         if assignee := changes.get("assignee"):
-            due_on = changes.get("due_on", row["due_on"])
-            assignment = VulnerabilityAssignment(
-                **finding,
-                member_id=request.assignee_id,
-                assignee=assignee,
-                due_on=due_on and str(due_on),
-                comment=comment,
-            )
-            yield envelope(leaves.assigned, assignment, **about)
+            details = {"member_id": request.assignee_id, "assignee": assignee, "comment": comment}
+            details["due_on"] = finding["due_on"] and str(finding["due_on"])
+            yield finding_event(leaves.assigned, finding, details, **about)
         for member_id, name in request.mentioned.items():
-            mention = VulnerabilityMention(
-                **finding,
-                member_id=member_id,
-                member=name,
-                mentioned_by=audit.name or "Someone",
-                comment=comment or "",
-            )
-            yield envelope(leaves.mentioned, mention, **about | {"ordinal": f"{now.isoformat()}/{member_id}"})
+            details = {"member_id": member_id, "member": name, "comment": comment or ""}
+            details["mentioned_by"] = audit.name or "Someone"
+            own = about | {"ordinal": f"{now.isoformat()}/{member_id}"}
+            yield finding_event(leaves.mentioned, finding, details, **own)
         if others or comment:
             is_told = "assignee" in changes or row["assignee_id"] in request.mentioned
-            updated = VulnerabilityUpdated(
-                **finding,
-                changes=_describe(others),
-                comment=comment,
-                member_id=None if is_told else row["assignee_id"],
-            )
-            yield envelope(leaves.updated, updated, **about)
+            details = {"changes": _describe(others), "comment": comment}
+            details["member_id"] = None if is_told else row["assignee_id"]
+            yield finding_event(leaves.updated, finding, details, **about)
     if is_bulk and statuses:
         total = VulnerabilitiesUpdated(
             vulnerabilities=len(statuses), after=statuses[0], reason=audit.clean_reason
         )
-        yield envelope(leaves.bulk_updated, total, subject=names.workspace_subject(workspace_id), **shared)
+        subject = names.workspace_subject(workspace_id)
+        yield envelope(leaves.bulk_updated, total, workspace_id=workspace_id, subject=subject, **shared)

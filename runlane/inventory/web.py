@@ -11,7 +11,6 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
-from runlane.db.query import to_row
 from runlane.inventory import events, history
 from runlane.inventory.former_web import merge_former_web_services
 from runlane.inventory.mentions import list_mentions
@@ -196,7 +195,7 @@ async def _remove_technologies(
     ]
     if rows:
         removed = await conn.fetch(_REMOVE_TECHNOLOGIES, *columns(rows), MISSES_TO_CLOSE)
-        tracker.events += [events.technology_removed(to_row(row, events.TechnologyChange)) for row in removed]
+        tracker.events += [events.technology_removed(row) for row in removed]
 
 
 async def _upsert(

@@ -10,7 +10,7 @@ owner, has them, and all are their locations.
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
 from datetime import datetime
 from secrets import token_hex
 from typing import Any, Final
@@ -19,11 +19,9 @@ from uuid import UUID, uuid4
 from sqlalchemy import ColumnElement, any_, func, literal_column, select, union
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
+from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.payloads.base import FindingSeverity
-from runlane.bridge.events.payloads.inventory import VulnerabilityChanged, VulnerabilityDetected
 from runlane.core.addresses import Address
-from runlane.core.names import vulnerability_subject
 from runlane.core.offload import run_in_thread
 from runlane.db import containment, query
 from runlane.db.connection import Connection
@@ -42,6 +40,7 @@ from runlane.db.tables import (
 from runlane.db.tables import asset_services as services
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
+from runlane.inventory.events import finding_event
 from runlane.inventory.lifecycle import Cause, CauseKind, Duplicate, NotSeen, Proof, Seen
 from runlane.inventory.locations import place_exposures
 from runlane.inventory.projects.assignment import assign_findings
@@ -611,12 +610,7 @@ async def _alert(
 
 
 def _event(workspace_id: UUID, exposure: _Active, *, has_returned: bool) -> Envelope:
-    leaves = EVENT_CATALOG.vulnerability
-    finding = {name: getattr(exposure, name) for name in ("asset_id", "check_id", "severity")}
-    finding["vulnerability_id"] = exposure.id
-    about: dict[str, Any] = {"subject": vulnerability_subject(exposure.id), "ordinal": str(uuid4())}
+    leaves, row = EVENT_CATALOG.vulnerability, {**asdict(exposure), "workspace_id": workspace_id}
     if has_returned:
-        payload = VulnerabilityChanged(**finding, cause=CauseKind.ADVISORY)
-        return envelope(leaves.reopened, payload, workspace_id=workspace_id, **about)
-    detected = VulnerabilityDetected(**finding, url=None)
-    return envelope(leaves.detected, detected, workspace_id=workspace_id, **about)
+        return finding_event(leaves.reopened, row, {"cause": CauseKind.ADVISORY}, ordinal=str(uuid4()))
+    return finding_event(leaves.detected, row, {"url": None}, ordinal=str(uuid4()))

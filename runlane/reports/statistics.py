@@ -20,7 +20,7 @@ from runlane.inventory.queries import InventoryFilter, select_assets, select_ser
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.statistics.daily import SeriesQuery, StatisticPoint
 from runlane.inventory.statistics.model import StatisticKind
-from runlane.inventory.statistics.summaries import WorkspaceSummaryRow
+from runlane.inventory.statistics.summaries import WorkspaceSummary
 from runlane.inventory.targets.selection import hosts_in, targets_in
 from runlane.registry.runs.queries import jobs_in, runs_in
 from runlane.reports.overview import SEVERITIES
@@ -46,7 +46,7 @@ _COUNTERS: Final[Mapping[str, tuple[Column[Any], *tuple[query.Condition, ...]]]]
 """By metric, the time at which a row counts, and any condition that it must meet."""
 
 
-async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> WorkspaceSummaryRow:
+async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> WorkspaceSummary:
     """Like `get_workspace_summary`, for a scope or for a member who is limited to projects and sees no runs.
 
     Raises the errors of `resolve_scope`.
@@ -64,9 +64,9 @@ async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> W
         "services": select_services(workspace_id, filters),
         "ports": open_ports.where(ports.c.asset_id.in_(hosts)).distinct(),
     }
-    totals = {name: await query.count(conn, each.subquery()) for name, each in rows.items()}
+    totals: dict[str, Any] = {name: await query.count(conn, each.subquery()) for name, each in rows.items()}
     found = (await count_findings(conn, workspace_id, filters)).severity
-    totals |= {name: found.get(name, 0) for name in SEVERITIES}
+    totals["findings"] = {name: found.get(name, 0) for name in reversed(SEVERITIES)}
     scanned_at, runs_open = None, 0
     if not is_limited(conn):
         statement = select(
@@ -74,7 +74,7 @@ async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> W
             func.count().filter(runs.closed_at.is_(None)),
         ).where(runs.workspace_id == workspace_id, runs_in(workspace_id, scope))
         [(scanned_at, runs_open)] = await query.fetch_records(conn, statement)
-    return WorkspaceSummaryRow(**totals, scanned_at=scanned_at, stale_since=None, runs_open=runs_open)
+    return WorkspaceSummary(**totals, scanned_at=scanned_at, stale_since=None, runs_open=runs_open)
 
 
 async def count_series(

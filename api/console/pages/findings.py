@@ -32,10 +32,10 @@ from api.console.project_facts import describe_projects
 from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.inventory import routes as rest
-from api.inventory.schemas import FindingFilters, FindingGroup, FindingQuery
+from api.inventory.schemas import FindingFilters, FindingQuery
 from runlane.core.names import MANUAL_TOOL
 from runlane.db.pagination import MAX_LIMIT, PageRequest
-from runlane.inventory.finding_groups import FindingCounts, count_findings
+from runlane.inventory.finding_groups import FindingCounts, FindingGroup, count_findings
 from runlane.inventory.lifecycle import OPEN_STATUSES, FindingStatus
 from runlane.inventory.projects.service import list_finding_projects, list_projects
 from runlane.inventory.queries import UNASSIGNED, Finding

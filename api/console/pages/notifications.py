@@ -9,11 +9,12 @@ from api.console.formatting import humanize, plural
 from api.console.forms import IDS, Field, Form, get_selection
 from api.console.routing import Context, action, page
 from api.notifications import routes as rest
-from api.notifications.schemas import InboxQuery, MarkRequest, Notification
+from api.notifications.schemas import InboxQuery, MarkRequest
 from api.schemas import RequestModel, ScopeParams
 from runlane.alerts.messages.model import EventSummary, get_event_path, get_subject_path
 from runlane.alerts.notifications import rules
 from runlane.alerts.notifications.model import NOTIFYING_TYPES, Preferences
+from runlane.alerts.notifications.service import Notification
 from runlane.bridge import events
 from runlane.bridge.events.filters import describe_type, list_patterns
 from runlane.workspaces.api_keys import Permission

@@ -32,12 +32,13 @@ from api.integrations.routes import get_integration
 from api.inventory.routes import count_findings, list_hosts
 from api.inventory.schemas import FindingFilters, InventoryQuery
 from api.projects import routes as rest
-from api.projects.schemas import Days, NewProject, Owner, Project, ProjectDetail, ProjectName, ProjectPatch
+from api.projects.schemas import Days, NewProject, Owner, ProjectName, ProjectPatch
 from api.schedules.routes import get_schedule
 from api.schemas import ReasonRequest, ShortValue
 from runlane.alerts.integrations.model import IntegrationKind
 from runlane.alerts.integrations.service import list_all_integrations
 from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
+from runlane.inventory.projects.service import Project, ProjectDetail
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import list_members
 

@@ -28,12 +28,11 @@ from api.console.pages.policies import load_network_field, load_networks
 from api.console.pages.surface import load_surface
 from api.console.routing import Context, action, page
 from api.statistics.routes import get_target_summary
-from api.statistics.schemas import TargetSummary, WorkspaceSummary
 from api.targets import routes as rest
 from api.targets.schemas import TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
 from runlane.inventory import scopes
-from runlane.inventory.statistics.summaries import get_target_summaries
+from runlane.inventory.statistics.summaries import TargetSummary, WorkspaceSummary, get_target_summaries
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import Target, count_assets, get_target_values
 from runlane.scanning.tools.targets import FileFormat
@@ -52,12 +51,8 @@ def _scan_path(target: Target) -> str:
 def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
     """Build the dashboard tiles that count open findings (per severity above info), hosts and services."""
     findings = [
-        Stat(
-            Severity(name),
-            count,
-            with_query("/findings", severity=name, target=target),
-        )
-        for name, count in reversed(list(summary.findings))
+        Stat(Severity(name), summary.findings[name], with_query("/findings", severity=name, target=target))
+        for name in SEVERITIES
         if name != "info"
     ]
     hosts = Stat("Hosts", summary.hosts, with_query("/inventory", target=target))
@@ -77,16 +72,13 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
     )
 
     def count_findings(target: Target) -> SeverityCounts:
-        counts = {name: getattr(summaries.get(target.id), name, 0) for name in SEVERITIES}
+        counts = summaries[target.id].findings if target.id in summaries else {}
         return SeverityCounts(counts, f"/findings?target={target.id}")
 
     def describe_last_scan(target: Target) -> Lines:
-        last = summaries.get(target.id)
-        if last is None or last.run_status is None:
+        if not (run := summaries[target.id].last_run if target.id in summaries else None):
             return Lines("Never", None)
-        return Lines(
-            Status(last.run_status), Link(last.run_closed_at or last.run_created_at, f"/runs/{last.run_id}")
-        )
+        return Lines(Status(run.status), Link(run.closed_at or run.created_at, f"/runs/{run.run_id}"))
 
     return [
         *columns,

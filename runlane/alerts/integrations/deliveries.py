@@ -125,17 +125,18 @@ class Subscriber:
     created_at: datetime
 
 
-@dataclass(frozen=True, slots=True)
-class _Draft:
+@dataclass(slots=True)
+class Draft:
     """A message that becomes one row of the `deliveries` table per subscriber.
 
-    `digest` and `due_at` are set only for a summary of several events, which is sent after a delay.
+    `digest`, `due_at` and `entries` are set only for a summary of several events, which is sent later.
     """
 
     subscribers: list[Subscriber]
     events: list[OutboundEvent]
     digest: str | None = None
     due_at: datetime | None = None
+    entries: Sequence[DigestEntry] = ()
 
 
 _LOCK_SUBSCRIBERS: Final = """
@@ -369,38 +370,42 @@ async def enqueue_deliveries(conn: Connection, events: Sequence[OutboundEvent]) 
     routes = await _lock_subscribers(conn, events)
     if not routes:
         return
-    matched = {each.id: each for found in routes.values() for each in found}
-    disabled = [each.id for each in matched.values() if each.status != "active"]
     windows = await _assign_digest_windows(conn, routes)
     existing = set()
     if windows:
         ids = map(set, zip(*windows, strict=True))
         existing = set(map(tuple, await conn.fetch(EXISTING_DELIVERIES, *ids)))
     individual = []
-    digests: dict[tuple[UUID, str], _Draft] = {}
+    digests: dict[tuple[UUID, str], Draft] = {}
     for event, subscribers in routes.items():
         if direct := [each for each in subscribers if (each.id, event.event_id) not in windows]:
-            individual.append(_to_values(_Draft(direct, [event])))
+            individual.append(Draft(direct, [event]))
         for subscriber in subscribers:
             pair = (subscriber.id, event.event_id)
             if (started_at := windows.get(pair)) and pair not in existing:
                 # The version keeps new events out of a digest that was skipped by disabling.
                 key = f"{event.type}/{event.group_id}/{started_at.isoformat()}/{subscriber.version}"
-                empty = _Draft([subscriber], [], key, started_at + DIGEST_WINDOW + DIGEST_MARGIN)
+                empty = Draft([subscriber], [], key, started_at + DIGEST_WINDOW + DIGEST_MARGIN)
                 digests.setdefault((subscriber.id, key), empty).events.append(event)
-    combined = []
     for draft in digests.values():
         first = draft.events[0]
         scope = await get_receiver_scope(
             conn, first.workspace_id, draft.subscribers[0].filter.scope, first.recipient
         )
         limited = await limit_envelopes(conn, scope, [each.envelope for each in draft.events])
-        combined.append(_to_values(draft, *await load_entries(conn, [limited])))
-    for statement, rows in ((_INSERT_INDIVIDUAL, individual), (_UPSERT_DIGESTS, combined)):
-        if rows:
-            arrays = query.arrays(rows, *_INSERT_ARRAYS)
-            await query.execute(conn, statement, **arrays, disabled_ids=disabled, reason=DISABLED_REASON)
-    await schedule_senders(conn, sorted(matched))
+        [draft.entries] = await load_entries(conn, [limited])
+    await insert_deliveries(conn, individual)
+    await insert_deliveries(conn, list(digests.values()))
+    await schedule_senders(conn, sorted({each.id for found in routes.values() for each in found}))
+
+
+async def insert_deliveries(conn: Connection, drafts: Sequence[Draft]) -> None:
+    """Store either single events or digests. Those for a disabled integration are logged as skipped."""
+    if drafts:
+        statement = _UPSERT_DIGESTS if drafts[0].digest else _INSERT_INDIVIDUAL
+        disabled = {each.id for draft in drafts for each in draft.subscribers if each.status != "active"}
+        arrays = query.arrays(map(_to_values, drafts), *_INSERT_ARRAYS)
+        await query.execute(conn, statement, **arrays, disabled_ids=disabled, reason=DISABLED_REASON)
 
 
 async def skip_pending_deliveries(
@@ -545,7 +550,7 @@ async def _assign_digest_windows(
     return windows
 
 
-def _to_values(draft: _Draft, entries: Sequence[DigestEntry] = ()) -> tuple[object, ...]:
+def _to_values(draft: Draft) -> tuple[object, ...]:
     first = draft.events[0]
     most_severe = max(draft.events, key=lambda event: SEVERITY_ORDER.index(event.severity))
     return (
@@ -560,5 +565,5 @@ def _to_values(draft: _Draft, entries: Sequence[DigestEntry] = ()) -> tuple[obje
         draft.digest,
         len(draft.events),
         draft.due_at,
-        encode_json(entries),
+        encode_json(draft.entries),
     )

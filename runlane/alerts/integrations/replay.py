@@ -17,8 +17,10 @@ from sqlalchemy import select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.alerts.integrations.deliveries import (
+    Draft,
     OutboundEvent,
     Subscriber,
+    insert_deliveries,
     record_tickets,
     route_events,
     schedule_senders,
@@ -84,11 +86,6 @@ class Delivery:
     ended_at: datetime | None
 
 
-@dataclass(frozen=True, slots=True)
-class DeliveryWithBody(Delivery):
-    body: dict[str, object]
-
-
 @read_model
 class DeliveryAttemptLog:
     """One attempt to send a delivery."""
@@ -100,6 +97,14 @@ class DeliveryAttemptLog:
     error: str | None
     duration_ms: int
     ended_at: datetime
+
+
+@read_model
+class DeliveryDetail(Delivery):
+    """A delivery, with its body and all attempts to send it."""
+
+    body: dict[str, object]
+    attempt_history: list[DeliveryAttemptLog]
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,14 +183,6 @@ SELECT * FROM (
 ORDER BY bus_seq LIMIT $limit
 """
 
-_INSERT_PAST_EVENTS: Final = """
-INSERT INTO deliveries (workspace_id, integration_id, event_id, type, severity, subject, sequence, body)
-SELECT $1, $2, r.event_id, r.type, r.severity, r.subject, r.sequence, r.body::jsonb
-FROM unnest($3::uuid[], $4::text[], $5::text[], $6::text[], $7::bigint[], $8::text[])
-  AS r (event_id, type, severity, subject, sequence, body)
-ON CONFLICT (integration_id, event_id, replay) DO NOTHING
-"""
-
 
 async def list_deliveries(conn: Connection, ref: IntegrationRef, page: PageRequest) -> Page[Delivery]:
     """List the deliveries of an integration, even if the integration was deleted."""
@@ -196,18 +193,16 @@ async def list_deliveries(conn: Connection, ref: IntegrationRef, page: PageReque
     return await fetch_page(conn, statement, ORDERS, page, Delivery)
 
 
-async def get_delivery(conn: Connection, workspace_id: UUID, delivery_id: UUID) -> DeliveryWithBody:
+async def get_delivery(conn: Connection, workspace_id: UUID, delivery_id: UUID) -> DeliveryDetail:
     """Return a delivery, or raise `delivery.not_found`."""
-    statement = select(deliveries).filter_by(workspace_id=workspace_id, id=delivery_id)
-    delivery = await query.fetch_optional(conn, statement, DeliveryWithBody)
-    return require_found(
-        delivery, "delivery", delivery_id, "See `runlane api GET integrations/ID/deliveries`."
+    statement = select(*_DELIVERY_COLUMNS, deliveries.c.body).filter_by(
+        workspace_id=workspace_id, id=delivery_id
     )
-
-
-async def list_attempts(conn: Connection, workspace_id: UUID, delivery_id: UUID) -> list[DeliveryAttemptLog]:
-    statement = select(delivery_attempts).filter_by(workspace_id=workspace_id, delivery_id=delivery_id)
-    return await query.fetch_all(conn, statement.order_by(delivery_attempts.c.attempt), DeliveryAttemptLog)
+    hint = "See `runlane api GET integrations/ID/deliveries`."
+    row = require_found(await query.fetch_record(conn, statement), "delivery", delivery_id, hint)
+    attempts = select(delivery_attempts).filter_by(workspace_id=workspace_id, delivery_id=delivery_id)
+    history = await query.fetch_all(conn, attempts.order_by("attempt"), DeliveryAttemptLog)
+    return DeliveryDetail(**row, attempt_history=history)
 
 
 async def replay_delivery(
@@ -290,13 +285,11 @@ async def backfill(
         await record_tickets(conn, subscriber, selected)
         found += [events[each] for each in selected]
     await _lock_active(conn, ref)
-    values = [(e.event_id, e.type, e.severity, e.subject, e.sequence, e.body) for e in found[: filters.limit]]
-    if values:
-        columns = zip(*values, strict=True)
-        await conn.execute(_INSERT_PAST_EVENTS, ref.workspace_id, ref.integration_id, *columns)
-        summary = f"{len(values)} backfilled since {filters.since.isoformat()}"
+    if chosen := found[: filters.limit]:
+        await insert_deliveries(conn, [Draft([subscriber], [each]) for each in chosen])
+        summary = f"{len(chosen)} backfilled since {filters.since.isoformat()}"
         await _schedule_and_audit(conn, ref, audit, AuditAction.DELIVERIES_REPLAY, summary)
-    return ReplayedDeliveries(len(values), len(found) > filters.limit)
+    return ReplayedDeliveries(len(chosen), len(found) > filters.limit)
 
 
 async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> Delivery:

@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+from pydantic import computed_field
 from sqlalchemy import and_, delete, select, update
 
 from runlane.alerts.messages.model import DigestEntry, add_count, describe_unlisted
@@ -46,6 +47,7 @@ from runlane.bridge.events.digests import (
 from runlane.bridge.events.filters import EventFacts, matches
 from runlane.bridge.events.payloads.delivery import NotificationPayload
 from runlane.core import names
+from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
@@ -68,29 +70,33 @@ ORDERS: Final[Orders] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class NotificationRow:
+@read_model
+class Notification:
+    """A notification of one event, or a digest of several similar events."""
+
     id: UUID
     type: str
     severity: Severity
-    subject: str
+    subject: str = described("The subject of the first event.")
     run_id: UUID | None
     target_id: UUID | None
-    data: dict[str, object]
-    title: str
+    data: dict[str, object] = described("The payload of the first event.")
+    title: str = internal()
     is_digest: bool
-    events: int
-    event_ids: list[UUID]
-    entries: list[DigestEntry]
-    occurred_at: datetime
+    events: int = described("The number of events covered.")
+    event_ids: list[UUID] = described("The IDs of the first events, at most 10.")
+    entries: list[DigestEntry] = described("The worst findings of a digest, worst first, at most 15.")
+    occurred_at: datetime = described("The time of the latest event.")
     created_at: datetime
     updated_at: datetime
     read_at: datetime | None
 
+    @computed_field(description="A one-line summary.")  # type: ignore[prop-decorator]
     @property
     def text(self) -> str:
         return add_count(self.title, self.events)
 
+    @computed_field(description="The findings that are not in `entries`.")  # type: ignore[prop-decorator]
     @property
     def unlisted(self) -> str:
         return describe_unlisted(self.entries, self.events)
@@ -195,7 +201,7 @@ async def list_inbox(
     page: PageRequest,
     *,
     only_unread: bool,
-) -> Page[NotificationRow]:
+) -> Page[Notification]:
     """List a recipient's notifications about the hosts of a scope, or raise the errors of `resolve_scope`."""
     wanted = EventFilter(scope=await resolve_scope(conn, workspace_id, scope, discovered=True))
     # Uses the indexes notifications_list and notifications_unread.
@@ -208,7 +214,7 @@ async def list_inbox(
             ids = {to_facts(row): row["id"] for row in await query.fetch_records(conn, newest)}
             found = [ids[each] for each in await select_events(conn, workspace_id, wanted, ids)]
             statement = statement.where(query.any_of(notifications.c.id, found))
-        return await fetch_page(conn, statement, ORDERS, page, NotificationRow)
+        return await fetch_page(conn, statement, ORDERS, page, Notification)
 
 
 def to_facts(row: Record) -> EventFacts:

@@ -14,13 +14,13 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, Leaf, envelope
+from runlane.bridge.events import EVENT_CATALOG, Leaf
 from runlane.bridge.events.payloads.inventory import VulnerabilityAssignment
 from runlane.bridge.events.policy import CAUSE_BULK
-from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.inventory.events import finding_event
 from runlane.inventory.locations import of_host_sql
 from runlane.inventory.triage import TODAY_SQL, counted_sql, projects_of_sql
 
@@ -33,7 +33,7 @@ def owner_sql(finding: str) -> str:
 
 def assignment_columns_sql(finding: str) -> str:
     """Build the columns of the finding with this alias that `emit_assignments` needs, besides `member_id`."""
-    own = ("workspace_id", "id", "asset_id", "check_id", "effective_severity", "due_on")
+    own = ("workspace_id", "id", "asset_id", "check_id", "effective_severity AS severity", "due_on")
     return f"""{", ".join(f"{finding}.{name}" for name in own)},
   (SELECT subject FROM members WHERE id = {finding}.assignee_id) AS assignee, clock_timestamp() AS at"""
 
@@ -120,16 +120,14 @@ async def emit_assignments(
     """Emit an event for each row of `assignment_columns_sql`. Several for one member become a digest."""
     counts = Counter(row["member_id"] for row in rows)
     events = [
-        envelope(
+        finding_event(
             leaf,
-            VulnerabilityAssignment(
-                **{name: row[name] for name in ("asset_id", "check_id", "member_id", "assignee")},
-                vulnerability_id=row["id"],
-                severity=row["effective_severity"],
-                due_on=row["due_on"] and str(row["due_on"]),
-            ),
-            workspace_id=row["workspace_id"],
-            subject=names.vulnerability_subject(row["id"]),
+            row,
+            {
+                "member_id": row["member_id"],
+                "assignee": row["assignee"],
+                "due_on": row["due_on"] and str(row["due_on"]),
+            },
             ordinal=row["at"].isoformat(),
             cause=CAUSE_BULK if counts[row["member_id"]] > 1 else None,
         )

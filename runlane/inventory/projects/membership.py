@@ -23,7 +23,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql
 from runlane.db.lookups import lookup_sql
-from runlane.db.tables import project_assets, projects
+from runlane.db.tables import project_assets
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.projects.assignment import assign_findings_of_hosts
 from runlane.inventory.triage import IS_OPEN
@@ -256,7 +256,7 @@ async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Seq
         triggers = await query.fetch_records(
             conn, _QUEUE_FINDING_TRIGGERS, workspace_id=workspace_id, event=cause, ids=findings
         )
-        await _emit_trigger_matches(conn, workspace_id, cause, triggers)
+        await _emit_trigger_matches(conn, workspace_id, project_names, cause, triggers)
 
 
 async def request_reevaluation(
@@ -336,18 +336,18 @@ async def _sync_membership(
         triggers = await query.fetch_records(
             conn, _QUEUE_ASSET_TRIGGERS, workspace_id=workspace_id, event=cause, **arrays
         )
-        await _emit_trigger_matches(conn, workspace_id, cause, triggers)
+        await _emit_trigger_matches(conn, workspace_id, project_names, cause, triggers)
     return [row["asset_id"] for row in changes]
 
 
 async def _emit_trigger_matches(
-    conn: Connection, workspace_id: UUID, cause: str, triggers: Sequence[Record]
+    conn: Connection,
+    workspace_id: UUID,
+    project_names: Mapping[UUID, str],
+    cause: str,
+    triggers: Sequence[Record],
 ) -> None:
     pairs = sorted({(row["project_id"], row["definition_id"]) for row in triggers if row["hops"] <= MAX_HOPS})
-    if not pairs:
-        return
-    statement = select(projects).where(query.any_of(projects.c.id, (project_id for project_id, _ in pairs)))
-    project_names = {row["id"]: row["name"] for row in await query.fetch_records(conn, statement)}
     events = [
         envelope(
             EVENT_CATALOG.project.trigger.matched,

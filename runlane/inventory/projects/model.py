@@ -45,7 +45,7 @@ class RuleKind(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class MembershipRule:
-    """A rule that selects assets for a project."""
+    """A rule that selects hosts for a project. It refers to targets by ID."""
 
     kind: RuleKind
     value: str

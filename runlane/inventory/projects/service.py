@@ -23,7 +23,7 @@ from runlane.bridge.events.payloads.automation import ProjectPayload
 from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.names import validate_resource_name
-from runlane.core.read_models import read_model
+from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
@@ -85,12 +85,14 @@ class ProjectUpdate:
     settings: ProjectSettings = field(default_factory=ProjectSettings)
 
 
-@dataclass(frozen=True, slots=True)
-class ProjectRow:
+@read_model
+class Project:
+    """A named set of hosts that are selected by rules."""
+
     id: UUID
-    workspace_id: UUID
+    workspace_id: UUID = internal()
     name: str
-    version: int
+    version: int = described("Increases with every change. Also returned as the `ETag`.")
     created_by: str | None
     created_at: datetime
     owner: str | None
@@ -98,13 +100,7 @@ class ProjectRow:
     weekly_summary: bool
 
 
-_COLUMNS: Final = query.columns(projects, ProjectRow, owner=_OWNER)
-
-
-@dataclass(frozen=True, slots=True)
-class ProjectWithRules(ProjectRow):
-    rules: list[MembershipRule]
-    hosts: int
+_COLUMNS: Final = query.columns(projects, Project, owner=_OWNER)
 
 
 @read_model
@@ -113,6 +109,16 @@ class ProjectLink:
 
     id: UUID
     name: str
+
+
+@read_model
+class ProjectDetail(Project):
+    """A project with its rules and host count."""
+
+    rules: list[MembershipRule]
+    hosts: int = described("The current number of hosts. It lags briefly after a rule change.")
+    schedules: list[ProjectLink] | None = described("Null without `runs:read`.", default=None)
+    channels: list[ProjectLink] | None = described("Null without `integrations:read`.", default=None)
 
 
 @read_model
@@ -132,7 +138,7 @@ async def create_project(
     rules: Sequence[MembershipRule],
     audit: AuditContext,
     settings: ProjectSettings | None = None,
-) -> ProjectWithRules:
+) -> ProjectDetail:
     """Create a project and schedule the background task that adds its assets.
 
     Raises:
@@ -146,7 +152,7 @@ async def create_project(
     await QUOTA.reserve_name(conn, workspace_id, name, _IS_LIVE)
     values = await _to_columns(conn, workspace_id, None, settings or {})
     statement = insert(projects).values(workspace_id=workspace_id, name=name, created_by=audit.name, **values)
-    project = await query.fetch_one(conn, statement.returning(*_COLUMNS), ProjectRow)
+    project = await query.fetch_one(conn, statement.returning(*_COLUMNS), Project)
     await _insert_rules(conn, project, rules)
     await _emit(conn, EVENT_CATALOG.project.created, project, audit)
     return await _load_details(conn, project)
@@ -154,7 +160,7 @@ async def create_project(
 
 async def update_project(
     conn: Connection, workspace_id: UUID, project_id: UUID, changes: ProjectUpdate, audit: AuditContext
-) -> ProjectWithRules:
+) -> ProjectDetail:
     """Change a project's name, rules or settings. Its hosts and findings follow in the background.
 
     Raises:
@@ -181,7 +187,7 @@ async def update_project(
 
 async def delete_project(
     conn: Connection, workspace_id: UUID, project_id: UUID, audit: AuditContext
-) -> ProjectWithRules:
+) -> ProjectDetail:
     """Delete a project, but keep its assets and runs.
 
     Scans that the project has triggered but that have not started yet are discarded.
@@ -199,29 +205,29 @@ async def delete_project(
     return deleted
 
 
-async def get_project(conn: Connection, workspace_id: UUID, project_id: UUID) -> ProjectWithRules:
+async def get_project(conn: Connection, workspace_id: UUID, project_id: UUID) -> ProjectDetail:
     return await _load_details(conn, await _fetch_project(conn, workspace_id, project_id))
 
 
-async def list_projects(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[ProjectRow]:
+async def list_projects(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[Project]:
     statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, _IS_LIVE)
-    return await fetch_page(conn, statement, ORDERS, page, ProjectRow)
+    return await fetch_page(conn, statement, ORDERS, page, Project)
 
 
-async def list_host_projects(conn: Connection, workspace_id: UUID, asset_id: UUID) -> list[ProjectRow]:
+async def list_host_projects(conn: Connection, workspace_id: UUID, asset_id: UUID) -> list[Project]:
     """List the projects that a host is in, oldest first."""
     ids = select(project_assets.c.project_id).filter_by(workspace_id=workspace_id, asset_id=asset_id)
     statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, projects.c.id.in_(ids))
-    return await query.fetch_all(conn, statement.order_by(projects.c.id), ProjectRow)
+    return await query.fetch_all(conn, statement.order_by(projects.c.id), Project)
 
 
-async def list_finding_projects(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[ProjectRow]:
+async def list_finding_projects(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[Project]:
     """List the projects that a finding is in, oldest first."""
     ids = select(literal_column(f"unnest(ARRAY({projects_of_sql('vulnerabilities')}))", Uuid)).where(
         vulnerabilities.c.workspace_id == workspace_id, vulnerabilities.c.id == finding_id
     )
     statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, projects.c.id.in_(ids))
-    return await query.fetch_all(conn, statement.order_by(projects.c.id), ProjectRow)
+    return await query.fetch_all(conn, statement.order_by(projects.c.id), Project)
 
 
 _OTHER_TEAMS: Final = """
@@ -314,7 +320,7 @@ async def _resolve_rules(
     return sorted(set(parsed.values()))
 
 
-async def _insert_rules(conn: Connection, project: ProjectRow, rules: Sequence[MembershipRule]) -> None:
+async def _insert_rules(conn: Connection, project: Project, rules: Sequence[MembershipRule]) -> None:
     owner = {"workspace_id": project.workspace_id, "project_id": project.id}
     await query.execute(conn, insert(project_rules).values([owner | asdict(rule) for rule in rules]))
 
@@ -323,35 +329,33 @@ def _is_project(workspace_id: UUID, project_id: UUID) -> Condition:
     return and_(projects.c.workspace_id == workspace_id, projects.c.id == project_id, _IS_LIVE)
 
 
-def _in_project(table: Table, project: ProjectRow) -> Condition:
+def _in_project(table: Table, project: Project) -> Condition:
     return and_(table.c.workspace_id == project.workspace_id, table.c.project_id == project.id)
 
 
 async def _fetch_project(
     conn: Connection, workspace_id: UUID, project_id: UUID, *, lock: bool = False
-) -> ProjectRow:
+) -> Project:
     statement = select(*_COLUMNS).where(_is_project(workspace_id, project_id))
     if lock:
         statement = statement.with_for_update(key_share=True, of=projects)
-    project = await query.fetch_optional(conn, statement, ProjectRow)
+    project = await query.fetch_optional(conn, statement, Project)
     return require_found(project, "project", project_id, "List projects with `runlane project list`.")
 
 
-async def _save_next_version(conn: Connection, project: ProjectRow, **values: object) -> ProjectRow:
+async def _save_next_version(conn: Connection, project: Project, **values: object) -> Project:
     statement = update(projects).where(_is_project(project.workspace_id, project.id)).returning(*_COLUMNS)
-    return await query.fetch_one(conn, statement.values(version=project.version + 1, **values), ProjectRow)
+    return await query.fetch_one(conn, statement.values(version=project.version + 1, **values), Project)
 
 
-async def _load_details(conn: Connection, project: ProjectRow) -> ProjectWithRules:
+async def _load_details(conn: Connection, project: Project) -> ProjectDetail:
     statement = select(project_rules).where(_in_project(project_rules, project)).order_by("kind", "value")
     rules = await query.fetch_all(conn, statement, MembershipRule)
     asset_count = await query.count(conn, project_assets, _in_project(project_assets, project))
-    return ProjectWithRules(**asdict(project), rules=rules, hosts=asset_count)
+    return ProjectDetail(**asdict(project), rules=rules, hosts=asset_count)
 
 
-async def _emit(
-    conn: Connection, leaf: Leaf[ProjectPayload], project: ProjectRow, audit: AuditContext
-) -> None:
+async def _emit(conn: Connection, leaf: Leaf[ProjectPayload], project: Project, audit: AuditContext) -> None:
     event = envelope(
         leaf,
         ProjectPayload(project_id=project.id, name=project.name),

@@ -9,11 +9,11 @@ targets.
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+from runlane.core.read_models import described, from_json, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
@@ -24,46 +24,53 @@ from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.statistics.model import AffectedResources
 from runlane.inventory.targets.overlaps import request_recount
 from runlane.inventory.triage import counted_sql
+from runlane.scanning.tools.records import RecordSeverity
 
 RUNS_PER_CHUNK: Final = 10
 TARGETS_PER_RUN: Final = 1_000
 """Targets of one run per chunk. A larger run then moves to the end of the queue."""
 
 
-@dataclass(frozen=True, slots=True)
-class SummaryRow:
-    """Counts of the current inventory, and of open findings by severity."""
-
-    hosts: int
-    ports: int
-    services: int
-    info: int
-    low: int
-    medium: int
-    high: int
-    critical: int
-    scanned_at: datetime | None
-    stale_since: datetime | None
+@read_model
+class _Summary:
+    hosts: int = described("The number of live hosts.")
+    ports: int = described("Open ports of live hosts, counted once per address.")
+    services: int = described("Open services of live hosts. HTTP and TLS count once per name.")
+    findings: dict[str, int] = described("Open findings of each severity, without `possible` exposures.")
+    scanned_at: datetime | None = described("The time the last successful run finished.")
+    stale_since: datetime | None = described("The time of the oldest change not yet counted.")
 
 
-@dataclass(frozen=True, slots=True)
-class TargetSummaryRow(SummaryRow):
-    """A target's summary. The `run_` fields describe its latest run, if any."""
+@read_model
+class LastRun:
+    """The most recent run that included a target."""
+
+    run_id: UUID
+    name: str
+    status: str
+    created_at: datetime
+    closed_at: datetime | None
+
+
+@read_model
+class TargetSummary(_Summary):
+    """A target's inventory counts and latest run."""
 
     target_id: UUID
     value: str
-    refreshed_at: datetime | None
-    run_id: UUID | None
-    run_name: str | None
-    run_status: str | None
-    run_created_at: datetime | None
-    run_closed_at: datetime | None
+    last_run: LastRun | None
+    refreshed_at: datetime | None = described("The time of the last recount.")
 
 
-@dataclass(frozen=True, slots=True)
-class WorkspaceSummaryRow(SummaryRow):
+@read_model
+class WorkspaceSummary(_Summary):
+    """A workspace's inventory counts and current activity."""
+
     targets: int
-    runs_open: int
+    runs_open: int = described("The number of unfinished runs.")
+    today: dict[str, int] = described(
+        "Job counters since midnight UTC, by metric name.", default_factory=dict
+    )
 
 
 # A run that is already queued restarts from its first target.
@@ -92,7 +99,7 @@ async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> N
 
     `runs` holds `(workspace id, run id)` pairs. `apply_queued_runs` performs the update in the background.
     """
-    await conn.execute(_QUEUE_RUNS, *_unzip(runs))
+    await conn.execute(_QUEUE_RUNS, *zip(*runs, strict=True))
 
 
 # Skips the runs that the lane is queueing right now instead of waiting for it.
@@ -172,7 +179,7 @@ async def apply_queued_runs(conn: Connection) -> int:
         rows = await conn.fetch(_RECORD_RUNS, *zip(*targets, strict=True))
         await request_recount(conn, [(row[0], row[1]) for row in rows if row["needs_recount"]])
     if finished:
-        await conn.execute(_DEQUEUE_RUNS, *_unzip(finished))
+        await conn.execute(_DEQUEUE_RUNS, *zip(*finished, strict=True))
     if unfinished:
         await conn.execute(_ADVANCE_RUNS, *zip(*unfinished, strict=True))
     return len(targets)
@@ -278,18 +285,13 @@ async def rebuild_all(conn: Connection) -> int:
     return await query.execute(conn, _REBUILD)
 
 
-_COLUMNS: Final = """
-  coalesce(s.assets, 0) AS hosts, coalesce(s.ports, 0) AS ports, coalesce(s.services, 0) AS services,
-  coalesce(s.findings_info, 0) AS info, coalesce(s.findings_low, 0) AS low,
-  coalesce(s.findings_medium, 0) AS medium, coalesce(s.findings_high, 0) AS high,
-  coalesce(s.findings_critical, 0) AS critical
-"""
+_FINDINGS: Final = ", ".join(f"'{name}', coalesce(s.findings_{name}, 0)" for name in RecordSeverity)
 
 _TARGET_SUMMARY: Final = f"""
-SELECT t.id AS target_id, t.value, {_COLUMNS}, s.scanned_at, s.refreshed_at,
+SELECT t.id AS target_id, t.value, jsonb_build_object({_FINDINGS}) AS findings, s.scanned_at, s.refreshed_at,
+       coalesce(s.assets, 0) AS hosts, coalesce(s.ports, 0) AS ports, coalesce(s.services, 0) AS services,
        coalesce(s.stale_since, CASE WHEN s.target_id IS NULL THEN t.created_at END) AS stale_since,
-       h.id AS run_id, h.name AS run_name, h.status AS run_status, h.created_at AS run_created_at,
-       h.closed_at AS run_closed_at
+       h.id AS run_id, h.name, h.status, h.created_at, h.closed_at
 FROM targets t
 LEFT JOIN target_summaries s ON s.workspace_id = t.workspace_id AND s.target_id = t.id
 LEFT JOIN job_histories h ON h.workspace_id = s.workspace_id AND h.id = s.last_run_id
@@ -312,7 +314,7 @@ WHERE t.workspace_id = $1
 """
 
 
-async def get_target_summary(conn: Connection, workspace_id: UUID, target_id: UUID) -> TargetSummaryRow:
+async def get_target_summary(conn: Connection, workspace_id: UUID, target_id: UUID) -> TargetSummary:
     """Return a target's summary, or raise `target.not_found`."""
     summary = (await get_target_summaries(conn, workspace_id, [target_id])).get(target_id)
     return require_found(summary, "target", target_id, "List targets with `runlane target list`.")
@@ -320,21 +322,19 @@ async def get_target_summary(conn: Connection, workspace_id: UUID, target_id: UU
 
 async def get_target_summaries(
     conn: Connection, workspace_id: UUID, target_ids: Collection[UUID]
-) -> dict[UUID, TargetSummaryRow]:
+) -> dict[UUID, TargetSummary]:
     """Return summaries by target id. Deleted and unknown targets are omitted."""
-    rows = await query.fetch_all(conn, _TARGET_SUMMARY, TargetSummaryRow, workspace_id, target_ids)
-    return {row.target_id: row for row in rows}
+    return {
+        row["target_id"]: from_json(TargetSummary, {**row, "last_run": row["run_id"] and dict(row)})
+        for row in await conn.fetch(_TARGET_SUMMARY, workspace_id, target_ids)
+    }
 
 
-async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> WorkspaceSummaryRow:
+async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> WorkspaceSummary:
     """Return a workspace's inventory totals, by adding up the precomputed summaries of its targets.
 
     Findings are counted separately, because a name's target and its address's target share them.
     """
     # Uses the index job_histories_open_by_workspace.
     [totals] = await conn.fetch(_WORKSPACE_SUMMARY, workspace_id)
-    return WorkspaceSummaryRow(**dict(totals) | await count_by_severity(conn, workspace_id))
-
-
-def _unzip(pairs: Collection[tuple[UUID, UUID]]) -> tuple[list[UUID], list[UUID]]:
-    return [first for first, _ in pairs], [second for _, second in pairs]
+    return WorkspaceSummary(**totals, findings=await count_by_severity(conn, workspace_id))

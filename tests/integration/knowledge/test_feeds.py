@@ -297,7 +297,7 @@ async def test_severity_totals_omit_possible_exposures(pipeline: Pipeline, pool:
     assert totals[hosts["possible"]] == {}
     assert [each.hosts for each in worst] == [["a.test"]]
     [(severity, count)] = totals[hosts["affected"]].items()
-    assert (summary.hosts, getattr(summary, severity), count) == (2, 1, 1)
+    assert (summary.hosts, summary.findings[severity], count) == (2, 1, 1)
 
 
 async def test_corrections_and_rejections_close_exposures(pipeline: Pipeline) -> None:
