@@ -95,7 +95,7 @@ ON CONFLICT (run_id, entry_id) DO UPDATE SET
 """
 
 # An entry is missing if it, its service or its asset has been missed, and for a finding no other host
-# still has it. Being seen in the same run wins.
+# still has it. So is a web finding whose port no longer speaks HTTP. Being seen in the same run wins.
 _RECORD_ABSENCES: Final = f"""
 INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
 SELECT job.workspace_id, job.run_id, entry.id, a.id, entry.kind, false, job.observed_at
@@ -118,7 +118,10 @@ CROSS JOIN LATERAL (
   UNION ALL
   SELECT v.id, 'finding' FROM {of_host_sql("job.workspace_id", "a.id")} l CROSS JOIN {finding_sql("l")} v
   WHERE v.missed > 0 OR v.ended_at IS NOT NULL AND v.rechecked_at IS NOT NULL
-    OR (a.is_missing OR (SELECT missed > 0 FROM asset_services WHERE id = l.service_id)) AND NOT EXISTS (
+    OR (a.is_missing OR (
+      SELECT missed > 0 OR l.url IS NOT NULL AND l.rechecked_at > l.last_seen AND web_seen_at IS NULL
+        AND service IS DISTINCT FROM 'http'
+      FROM asset_services WHERE id = l.service_id)) AND NOT EXISTS (
       SELECT FROM finding_locations o WHERE o.finding_id = v.id AND o.asset_id <> a.id AND o.status = 'open'
         AND (a.is_missing OR o.address <> l.address) {AS_LOOKUP}) {AS_LOOKUP}
 ) entry
