@@ -89,7 +89,7 @@ WHERE {event_types_sql("o.entry")} ? e.event
 # single target, and would otherwise look for triggers once per target.
 _QUEUE_RUN_END: Final = f"""
 WITH matching AS MATERIALIZED (
-  SELECT d.workspace_id, d.id, h.hops, o.rule, o.entry ? 'scope' AS has_scope
+  SELECT d.workspace_id, d.id, h.id AS run_id, h.hops, o.rule, o.entry ? 'scope' AS has_scope
   FROM job_histories h
   JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
   CROSS JOIN {triggers_sql("d")} o (entry, rule)
@@ -97,8 +97,8 @@ WITH matching AS MATERIALIZED (
     AND {_accepts_sql("o.entry", "definitions", "(h.definition ->> 'name')")}
 ), without_targets AS (
   INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, run_id, input)
-  SELECT DISTINCT workspace_id, id, hops + 1, $event::text, $run_id::uuid, '{{}}'::jsonb FROM matching
-  WHERE NOT has_scope AND NOT EXISTS (SELECT FROM run_targets WHERE run_id = $run_id)
+  SELECT DISTINCT workspace_id, id, hops + 1, $event::text, run_id, '{{}}'::jsonb FROM matching m
+  WHERE NOT has_scope AND NOT EXISTS (SELECT FROM run_targets WHERE run_id = m.run_id {AS_LOOKUP})
 )
 INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)
 SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $event, m.rule, $run_id, t.id, x.host
