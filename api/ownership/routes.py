@@ -8,18 +8,17 @@ from fastapi import Path, Query
 from api.dependencies import ReadInventory, WriteTargets
 from api.ownership.schemas import (
     AnnotateHostRequest,
-    DecidedDomains,
     DecideDomainsRequest,
-    Origins,
     RelatedDomainQuery,
 )
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import PageOf
+from api.schemas import Items, PageOf
 from api.targets.schemas import UpdateTagsRequest, UpdateTagsResult
 from runlane.core.errors import Conflict, NotFound
 from runlane.inventory import annotations, origins, related_domains
 from runlane.inventory.annotations import HostAnnotations
+from runlane.inventory.origins import Origin
 from runlane.inventory.related_domains import RelatedDomain
 from runlane.inventory.targets.service import TagUpdate
 
@@ -29,11 +28,9 @@ HostId = Annotated[UUID, Path(description="The host's ID.")]
 
 
 @router.get("/hosts/{host_id}/origins", responses=problems(NotFound))
-async def list_host_origins(access: ReadInventory, host_id: HostId) -> Origins:
+async def list_host_origins(access: ReadInventory, host_id: HostId) -> Items[Origin]:
     """List how and when a host was found."""
-    return Origins.model_validate(
-        {"items": await origins.list_origins(access.conn, access.workspace_id, host_id)}
-    )
+    return Items(items=await origins.list_origins(access.conn, access.workspace_id, host_id))
 
 
 @router.post("/hosts/tags", responses=problems(NotFound))
@@ -66,16 +63,16 @@ async def list_related_domains(
 
 
 @router.post("/related-domains/accept", responses=problems(NotFound, Conflict))
-async def accept_related_domains(access: WriteTargets, body: DecideDomainsRequest) -> DecidedDomains:
+async def accept_related_domains(access: WriteTargets, body: DecideDomainsRequest) -> Items[RelatedDomain]:
     """Make related domains targets, so that they can be scanned. Either all change or none. Idempotent."""
     audit = access.audit_context(body.reason)
     domains = await related_domains.accept_domains(access.conn, access.workspace_id, body.domains, audit)
-    return DecidedDomains.model_validate({"items": domains})
+    return Items(items=domains)
 
 
 @router.post("/related-domains/reject", responses=problems(NotFound, Conflict))
-async def reject_related_domains(access: WriteTargets, body: DecideDomainsRequest) -> DecidedDomains:
+async def reject_related_domains(access: WriteTargets, body: DecideDomainsRequest) -> Items[RelatedDomain]:
     """Never suggest these domains again. Either all change or none. Idempotent."""
     audit = access.audit_context(body.reason)
     domains = await related_domains.reject_domains(access.conn, access.workspace_id, body.domains, audit)
-    return DecidedDomains.model_validate({"items": domains})
+    return Items(items=domains)

@@ -5,17 +5,10 @@ from typing import Annotated
 from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
-from api.schemas import ReasonRequest, ResponseModel, ShortValue, TagName
-from runlane.inventory.origins import Origin
-from runlane.inventory.related_domains import RelatedDomain, RelatedStatus
+from api.schemas import ReasonRequest, ShortValue, TagName
+from runlane.inventory.related_domains import RelatedStatus
 
 Note = Annotated[str, StringConstraints(max_length=2000, strip_whitespace=True, pattern=r"^[^\x00]*$")]
-
-
-class Origins(ResponseModel):
-    """All origins of a host, oldest first."""
-
-    items: list[Origin]
 
 
 class AnnotateHostRequest(ReasonRequest):
@@ -35,9 +28,3 @@ class DecideDomainsRequest(ReasonRequest):
     """The related domains to accept or reject."""
 
     domains: list[ShortValue] = Field(min_length=1, max_length=200, description="Names or IDs.")
-
-
-class DecidedDomains(ResponseModel):
-    """Related domains after a decision."""
-
-    items: list[RelatedDomain]

@@ -55,17 +55,19 @@ FROM unnest($2::uuid[]) AS a (id)
 
 async def count_open(conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID]) -> Counts:
     """Count the open findings of assets, both by asset id and by the id of each of their services."""
-    return await _fetch(conn, _OPEN, workspace_id=workspace_id, ids=asset_ids, keys=asset_ids)
+    return await fetch_counts(conn, _OPEN, workspace_id=workspace_id, ids=asset_ids, keys=asset_ids)
 
 
 async def count_seen(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> Counts:
     """Count the findings that each run reported, before triage: up to `MAX_COUNTED` of each severity."""
-    return await _fetch(conn, _SEEN, workspace_id=workspace_id, ids=run_ids, severities=list(RecordSeverity))
+    return await fetch_counts(
+        conn, _SEEN, workspace_id=workspace_id, ids=run_ids, severities=list(RecordSeverity)
+    )
 
 
 async def count_new(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
     """Count, by severity, the findings that a run was the first to report."""
-    return (await _fetch(conn, _NEW, workspace_id=workspace_id, run_id=run_id))[run_id]
+    return (await fetch_counts(conn, _NEW, workspace_id=workspace_id, run_id=run_id))[run_id]
 
 
 async def list_worst_machines(conn: Connection, workspace_id: UUID, limit: int) -> list[Machine]:
@@ -76,7 +78,7 @@ async def list_worst_machines(conn: Connection, workspace_id: UUID, limit: int) 
     risks = {key: Risk(*risk) for key, *risk in await query.fetch_records(conn, riskiest.limit(MAX_COUNTED))}
     worst = rank_machines(await load_hosts(conn, workspace_id, risks, 5 * MAX_COUNTED), risks)[:limit]
     pairs = [(key, each.host_ids[0]) for each in worst for key in each.host_ids]
-    totals = await _fetch(conn, _OPEN, workspace_id=workspace_id, **query.arrays(pairs, "ids", "keys"))
+    totals = await fetch_counts(conn, _OPEN, workspace_id=workspace_id, **query.arrays(pairs, "ids", "keys"))
     return [replace(each, severities=totals[each.host_ids[0]]) for each in worst]
 
 
@@ -86,7 +88,7 @@ async def get_open_ports(
     return {row[0]: row[1] for row in await conn.fetch(_PORTS, workspace_id, asset_ids)}
 
 
-async def _fetch(conn: Connection, statement: str, **params: object) -> Counts:
+async def fetch_counts(conn: Connection, statement: str, **params: object) -> Counts:
     counts: Counts = defaultdict(dict)
     for key, severity, count in await query.fetch_records(conn, statement, **params):
         counts[key][severity] = count

@@ -8,7 +8,6 @@ Source: `docs/adr/0040-share-findings-between-names-and-addresses.md`.
 """
 
 from collections.abc import Collection
-from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
@@ -85,11 +84,6 @@ WHERE id = ANY (ARRAY(
   SELECT (SELECT finding_id FROM finding_locations WHERE id = wanted) FROM unnest($1::uuid[]) wanted))
 ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
 """
-
-
-async def get_run_starts(conn: Connection, run_ids: Collection[UUID]) -> dict[UUID, datetime]:
-    rows = await conn.fetch("SELECT id, created_at FROM job_histories WHERE id = ANY ($1)", set(run_ids))
-    return {row["id"]: row["created_at"] for row in rows}
 
 
 # A name is easier to recognize than an address, and says more than its aliases.

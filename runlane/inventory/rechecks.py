@@ -38,6 +38,7 @@ from runlane.inventory.observations import (
 )
 from runlane.inventory.planner_statistics import of_asset_sql
 from runlane.inventory.sightings import CheckJob
+from runlane.inventory.subjects import fetch_runs
 from runlane.inventory.transitions import apply_causes
 from runlane.inventory.triage import IS_OPEN
 from runlane.scanning.catalog import PROBE_NAMES
@@ -343,8 +344,6 @@ async def apply_deleted_names(conn: Connection, names: Sequence[DeletedName], tr
     await apply_evidence(conn, evidence, tracker)
 
 
-_RUNS: Final = "SELECT id, created_at, rescan_of FROM job_histories WHERE id = ANY ($1::uuid[])"
-
 _RECORD_PASSED: Final = """
 INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, attributes,
                               observed_at)
@@ -359,7 +358,7 @@ async def apply_evidence(conn: Connection, evidence: Sequence[Evidence], tracker
     if not evidence:
         return
     await locks.lock_findings(conn, [each.workspace_id for each in evidence])
-    runs = {row["id"]: row for row in await conn.fetch(_RUNS, {each.run_id for each in evidence})}
+    runs = await fetch_runs(conn, (each.run_id for each in evidence))
     grouped: dict[tuple[UUID, UUID, datetime, str, Proof | None], set[UUID]] = defaultdict(set)
     for each in evidence:
         grouped[each.finding_id, each.run_id, each.at, each.reason, each.proof].add(each.location_id)

@@ -28,11 +28,10 @@ from runlane.inventory.locations import (
     choose_hosts,
     drop_locations,
     finding_sql,
-    get_run_starts,
     has_left_sql,
 )
 from runlane.inventory.observations import CheckCoverage, MergeJob, MergeTracker, check_coverage, columns
-from runlane.inventory.subjects import PinnedAsset, fetch_sharing_assets
+from runlane.inventory.subjects import PinnedAsset, fetch_runs, fetch_sharing_assets
 from runlane.inventory.transitions import apply_causes
 from runlane.inventory.triage import IS_DISMISSED, MANUAL_VALUES
 from runlane.scanning.tools.checks import builtin_checks
@@ -154,7 +153,7 @@ async def describe_jobs(
     keys = columns(list({(job.workspace_id, asset_id) for job, asset_id in scanned}))
     for service in await query.fetch_all(conn, _SERVICES, _Service, *keys):
         services[service.asset_id][service.port] = service
-    starts = await get_run_starts(conn, [job.run_id for job in jobs])
+    runs = await fetch_runs(conn, [job.run_id for job in jobs])
     described = {}
     for job, asset_id in scanned:
         asset, spec, coverage = assets[asset_id], specs.get(job.job_id, {}), check_coverage(job.coverage)
@@ -167,7 +166,7 @@ async def describe_jobs(
             asset.network_id,
             normalize_host(address) if parse_address(address) else None,
             coverage if coverage and coverage.host in asset.hosts else None,
-            starts[job.run_id],
+            runs[job.run_id]["created_at"],
             shared[job.job_id],
             is_site_only="site_only" in spec,
             services=services[asset_id],

@@ -59,7 +59,7 @@ JOIN unnest($1::uuid[], $2::uuid[]) AS a (workspace_id, id)
 WHERE s.protocol = 'tcp'
 """
 
-_RESCANS: Final = "SELECT id FROM job_histories WHERE id = ANY ($1::uuid[]) AND rescan_of IS NOT NULL"
+_RUNS: Final = "SELECT id, created_at, rescan_of FROM job_histories WHERE id = ANY ($1::uuid[])"
 
 ServiceIds: TypeAlias = Mapping[tuple[UUID, int], UUID]
 """Service IDs by asset ID and TCP port."""
@@ -161,12 +161,18 @@ async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dic
     return {row["id"]: row["address"] and normalize_host(row["address"]) for row in rows}
 
 
+async def fetch_runs(conn: Connection, run_ids: Iterable[UUID]) -> dict[UUID, Record]:
+    """Return the `created_at` and `rescan_of` of runs by their IDs."""
+    return {row["id"]: row for row in await conn.fetch(_RUNS, set(run_ids))}
+
+
 async def find_rescans(conn: Connection, jobs: Sequence[MergeJob]) -> set[UUID]:
     """Return the IDs of the jobs' runs that are rescans or retests.
 
     Somebody is waiting to learn whether a fix worked, so one miss in such a run counts as `MISSES_TO_CLOSE`.
     """
-    return {row["id"] for row in await conn.fetch(_RESCANS, list({job.run_id for job in jobs}))}
+    runs = await fetch_runs(conn, (job.run_id for job in jobs))
+    return {key for key, run in runs.items() if run["rescan_of"]}
 
 
 def filter_own_records(

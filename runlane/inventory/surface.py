@@ -1,7 +1,6 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Queries for the shape of the inventory: a target's tree of hosts, where services listen, and changes."""
 
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -16,7 +15,7 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_addresses, asset_services, assets, targets
-from runlane.inventory.counts import Counts
+from runlane.inventory.counts import Counts, fetch_counts
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.queries import Host, InventoryFilter, resolve_filter, select_assets
 from runlane.inventory.triage import counted_sql
@@ -148,10 +147,8 @@ async def summarize_address(
     """
     listeners = await list_listeners(conn, workspace_id, host_ids)
     here = {each.id: each for each in listeners if address in map(str, each.addresses)}
-    findings: Counts = defaultdict(dict)
-    params = {"workspace_id": workspace_id, "host_ids": host_ids, "address": address, "service_ids": [*here]}
-    for key, severity, count in await query.fetch_records(conn, _OPEN_ON_ADDRESS, **params):
-        findings[key][severity] = count
+    params = {"host_ids": host_ids, "address": address, "service_ids": [*here]}
+    findings = await fetch_counts(conn, _OPEN_ON_ADDRESS, workspace_id=workspace_id, **params)
     return findings, {
         key: sorted({each.port for each in here.values() if each.host_id == key}) for key in host_ids
     }

@@ -281,19 +281,15 @@ async def _read_all(
     limit = MAX_HOSTS if noun == "hosts" else MAX_ENTRIES
     page = await list_entries(conn, workspace_id, filters, PageRequest(limit))
     if page.next is not None:
-        raise _too_large(noun, limit)
+        detail = (
+            f"The report has more than {limit} {noun}. "
+            "Narrow it with a filter, or use list commands such as `runlane finding list`."
+        )
+        raise Invalid(detail, code="report.too_large")
     if filters.run_id is None:
         return page.items
     seen = await history.get_attributes(conn, workspace_id, filters.run_id, [row.id for row in page.items])
     return [replace(row, **seen.get(row.id, {})) for row in page.items]
-
-
-def _too_large(noun: str, limit: int) -> Invalid:
-    detail = (
-        f"The report has more than {limit} {noun}. "
-        "Narrow it with a filter, or use list commands such as `runlane finding list`."
-    )
-    return Invalid(detail, code="report.too_large")
 
 
 def _is_in_scope(workspace_id: UUID, filters: InventoryFilter) -> query.Condition:

@@ -100,10 +100,8 @@ class OutboundEvent:
     @cached_property
     def group_id(self) -> UUID | None:
         """The run or the recipient that the events of a digest have in common."""
-        try:
-            return UUID(str(self.envelope.data["member_id" if self.recipient else "run_id"]))
-        except (KeyError, ValueError):
-            return None
+        text = str(self.envelope.data.get("member_id" if self.recipient else "run_id"))
+        return UUID(text) if names.is_uuid(text) else None
 
     @cached_property
     def body(self) -> str:

@@ -20,6 +20,7 @@ from runlane.alerts.messages.model import (
 from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_severity, severity_rank_sql
 from runlane.core.hosts import format_endpoint
+from runlane.core.names import is_uuid
 from runlane.core.redaction.scrub import scrub, scrub_excerpt
 from runlane.db.connection import Connection
 from runlane.inventory.locations import affected_sql
@@ -133,10 +134,8 @@ def merge_entries_sql(stored: str, added: str) -> str:
 
 
 def _get_id(event: EventSummary, kind: str) -> UUID | None:
-    try:
-        return UUID(str(event.data.get(f"{kind}_id") or event.subject.removeprefix(f"{kind}/")))
-    except ValueError:
-        return None
+    text = str(event.data.get(f"{kind}_id") or event.subject.removeprefix(f"{kind}/"))
+    return UUID(text) if is_uuid(text) else None
 
 
 def _replace_names(text: str, names: Collection[str], own: str) -> str:

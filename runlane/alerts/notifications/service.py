@@ -420,8 +420,5 @@ async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
 
 
 def _read_id(event: Envelope, field: str) -> UUID | None:
-    value = event.data.get(field)
-    try:
-        return UUID(str(value)) if value else None
-    except ValueError:
-        return None
+    text = str(event.data.get(field))
+    return UUID(text) if names.is_uuid(text) else None
