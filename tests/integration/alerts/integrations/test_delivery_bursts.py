@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from uuid import UUID, uuid4
 
 import orjson
@@ -9,6 +10,7 @@ import pytest
 
 from lanes.sinks.integrations import IntegrationsSink
 from runlane.alerts.integrations.replay import BackfillFilter, backfill
+from runlane.alerts.integrations.service import QUOTA
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
@@ -86,8 +88,9 @@ async def test_webhook_receives_each_finding_of_a_run_and_each_event_of_a_bulk_a
 
 
 async def test_quota_and_batch_size_bound_the_rows_of_a_burst(
-    delivery_harness: DeliveryHarness, pool: Pool
+    delivery_harness: DeliveryHarness, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("runlane.alerts.integrations.service.QUOTA", replace(QUOTA, maximum=10))
     disabled, *active = [await delivery_harness.add_webhook(UNREACHABLE_URL) for _ in range(10)]
     await pool.execute(
         "UPDATE integrations SET status = 'disabled', disabled_reason = 'manual' WHERE id = $1", disabled
