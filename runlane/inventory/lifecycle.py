@@ -103,6 +103,7 @@ class Proof(StrEnum):
 
     CHECK = "check"  # the check passed on the same application, or its DNS record was deleted
     PORT = "port"  # the port is closed or filtered, while another service of the address answers
+    NAME = "name"  # the zone's own server no longer has the name, which says nothing about its address
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,9 +160,14 @@ class FindingState:
         return [each for each in self.locations if each.status == FindingStatus.OPEN]
 
     @property
+    def verified_servers(self) -> set[tuple[str | None, int | None]]:
+        """The addresses and ports on which the fix is verified under some name."""
+        return {(e.address, e.port) for e in self.locations if e.status == FindingStatus.RESOLVED}
+
+    @property
     def is_verified(self) -> bool:
         """Whether every server has proof. A name that has gone does not hide another name's proof."""
-        clear = {(e.address, e.port) for e in self.locations if e.status == FindingStatus.RESOLVED}
+        clear = self.verified_servers
         return bool(clear) and all(
             each.status == FindingStatus.RESOLVED
             or (each.status == FindingStatus.CLOSED and each.address and (each.address, each.port) in clear)
@@ -241,8 +247,7 @@ def decide(finding: FindingState, cause: Cause) -> Decision:
         case Seen():
             return _see(finding, cause)
         case NotSeen():
-            is_reported = finding.fix_reported_at is not None and finding.fix_reported_at < cause.at
-            locations = [_add_evidence(each, cause, is_reported=is_reported) for each in finding.locations]
+            locations = [_add_evidence(finding, each, cause) for each in finding.locations]
             if cause.kind is CauseKind.SCAN and locations != list(finding.locations):
                 finding = replace(finding, rechecked_at=max(cause.at, finding.rechecked_at or cause.at))
             return _follow_locations(replace(finding, locations=locations), cause.at)
@@ -260,20 +265,25 @@ def decide(finding: FindingState, cause: Cause) -> Decision:
     return Decision(finding)
 
 
-def _add_evidence(location: Location, cause: NotSeen, *, is_reported: bool) -> Location:
+def _add_evidence(finding: FindingState, location: Location, cause: NotSeen) -> Location:
     is_covered = cause.location_ids is None or location.id in cause.location_ids
     if not is_covered or cause.at <= location.last_seen:
         return location
     tried = location if cause.kind is CauseKind.ADVISORY else _count_try(location, cause.at)
     if location.status == FindingStatus.RESOLVED:
         return tried
+    is_reported = finding.fix_reported_at is not None and finding.fix_reported_at < cause.at
+    is_final = is_reported or cause.kind is not CauseKind.SCAN or tried.unseen_days >= UNSEEN_DAYS
+    if cause.proof is Proof.NAME and location.port is not None:
+        is_final |= (location.address, location.port) in finding.verified_servers
+        cause = replace(cause, proof=None)
     if cause.proof:
         first = location.missed_at if location.missed else None
         # Several jobs of one run can check the same service under different names.
         is_second = (
             first is not None
             and first < (cause.run_started_at or cause.at)
-            and (cause.proof is Proof.CHECK or cause.at - first >= PORT_PROOF_SPACING)
+            and (cause.proof is not Proof.PORT or cause.at - first >= PORT_PROOF_SPACING)
         )
         if is_second or cause.is_retest or is_reported:
             proved = replace(tried, missed=tried.missed + 1, status_reason=cause.reason)
@@ -281,7 +291,7 @@ def _add_evidence(location: Location, cause: NotSeen, *, is_reported: bool) -> L
         tried = replace(tried, missed=1, missed_at=first or cause.at)
     if location.status == FindingStatus.CLOSED:
         return tried
-    if is_reported or cause.kind is not CauseKind.SCAN or tried.unseen_days >= UNSEEN_DAYS:
+    if is_final:
         return replace(tried, status=FindingStatus.CLOSED, status_reason=cause.reason, ended_at=cause.at)
     if cause.proof:
         return replace(tried, status_reason=f"{cause.reason} A retest or a later scan can verify the fix.")

@@ -322,7 +322,7 @@ async def apply_port_scans(conn: Connection, scans: Sequence[PortScan], tracker:
 
 
 _OF_DELETED_NAMES: Final = f"""
-SELECT n.workspace_id, v.id, l.id, n.run_id, n.at, n.is_confirmed AND l.port IS NULL AS is_proved
+SELECT n.workspace_id, v.id, l.id, n.run_id, n.at, n.is_confirmed
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::boolean[])
     AS n (workspace_id, asset_id, run_id, at, is_confirmed),
   {of_host_sql("n.workspace_id", "n.asset_id")} l, {finding_sql("l")} v
@@ -336,8 +336,8 @@ async def apply_deleted_names(conn: Connection, names: Sequence[DeletedName], tr
     This verifies only those about DNS records. A server keeps its weakness when it loses a name.
     """
     evidence = [
-        Evidence.from_row(row, "The zone's own server no longer has the name.", Proof.CHECK)
-        if row["is_proved"]
+        Evidence.from_row(row, "The zone's own server no longer has the name.", Proof.NAME)
+        if row["is_confirmed"]
         else Evidence.from_row(row, "The name no longer resolves.")
         for row in (await conn.fetch(_OF_DELETED_NAMES, *columns(names)) if names else ())
     ]

@@ -89,6 +89,7 @@ TOOL_ROUTES = {
 }
 REFERENCES = {
     "base": "run_id",
+    "caused_by": "item_id",
     "domains": "related_id",
     "findings": "finding_id",
     "network": "network_id",

@@ -121,6 +121,10 @@ def test_status_after_causes(case: str) -> None:
         (SECOND, DAILY, "closed"),
         (SECOND, [miss(3, Proof.CHECK), miss(4, Proof.CHECK)], "resolved"),
         (replace(SECOND, address=FIRST.address), DAILY, "resolved"),
+        (replace(SECOND, address=FIRST.address), DAILY[:3], "open"),
+        (replace(SECOND, address=FIRST.address), [miss(1, Proof.NAME)], "resolved"),
+        (SECOND, [miss(1, Proof.NAME), miss(2, Proof.NAME)], "open"),
+        (replace(SECOND, address=None, port=None), [miss(1, Proof.NAME), miss(2, Proof.NAME)], "resolved"),
         (replace(SECOND, address=FIRST.address, port=443), DAILY, "closed"),
     ],
 )
