@@ -94,9 +94,12 @@ async def test_forged_requests_are_refused_and_audited(
         (own, {"Sec-Fetch-Site": "cross-site"}),
     ]
     actions = [route.path for route in ROUTES if route.is_action]
+    await caller.http.post(f"/v1/runs/{ids['open_run_id']}/cancel")
+    cancelled = ids | {"run_id": ids["open_run_id"]}
     before = await api.pool.fetchrow(_CHANGES, caller.workspace_id)
     for action in actions:
-        path, values = fill_path(action, ids), selection(action, ids)
+        path = fill_path(action, cancelled if action.endswith("/rerun-failed") else ids)
+        values = selection(action, ids)
         assert select(await console.http.get(path, params={**values, **own}), "#action"), action
         for csrf, headers in forgeries:
             response = await console.http.post(path, data={**values, **csrf}, headers=headers)
