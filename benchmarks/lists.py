@@ -47,6 +47,8 @@ LISTS: Final = {
     "/jobs?run={run_id}": "-created_at",
     "/jobs?status=failed": "-created_at",
     "/jobs?status=pending": "-created_at",
+    "/findings?view=groups": "-risk",
+    "/findings?view=groups&assignee=me": "-risk",
     "/findings?view=list": "-risk",
     "/findings?group=Upgrade": "-risk",
     **{
