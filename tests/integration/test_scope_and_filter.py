@@ -239,7 +239,8 @@ async def fire_trigger(
     async with site.pool.acquire() as conn, conn.transaction():
         await queue(conn)
         await start_triggered_run(conn, {"definition": saved["id"], "hops": 1})
-        run_id = await conn.fetchval("SELECT id FROM job_histories WHERE definition_id = $1", saved["id"])
+        latest = "SELECT id FROM job_histories WHERE definition_id = $1 ORDER BY created_at DESC"
+        run_id = await conn.fetchval(latest, saved["id"])
     return await list_scanned(site, run_id)
 
 

@@ -29,6 +29,7 @@ from tests.support.knowledge import advisories
 from tests.support.scanner.fake_projectdiscovery import install
 from tests.support.scanner.probe_servers import Reply, serve_dns, serve_http
 from tests.support.scanner.worker_harness import WorkerHarness
+from tests.support.time_travel import pass_days
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -141,7 +142,7 @@ async def test_running_worker_gets_fingerprints_and_reports_its_templates(
 
 
 @pytest.mark.skipif(shutil.which("nmap") is None, reason="nmap is not installed")
-async def test_definition_with_all_programs_finds_and_resolves_findings(
+async def test_definition_with_all_programs_finds_and_ends_findings(
     full_deployment: WorkerHarness, programs: Path
 ) -> None:
     pool, workspace_id = full_deployment.pool, full_deployment.workspace_id
@@ -176,10 +177,13 @@ async def test_definition_with_all_programs_finds_and_resolves_findings(
         install(programs, templates=[*templates, tls | {"port": 9100}])  # The proxy now blocks it.
         kept = {"ports", "http", "httpx", "nuclei"}
         steps = [replace(s, needs=tuple(kept & {*s.needs})) for s in definition.steps if s.step_id in kept]
-        after = [await scan(replace(definition, steps=tuple(steps))) for _ in range(2)]
+        after = []
+        for _ in range(3):
+            after.append(await scan(replace(definition, steps=tuple(steps))))
+            await pass_days(pool, 7)
 
     assert before == dict.fromkeys(("fixed", "kept", "flaky", "tls"), "open")
-    assert after == [before, before | {"fixed": "resolved"}]
+    assert after == [before, before, dict.fromkeys(before, "closed") | {"kept": "open"}]
     (service,) = await pool.fetch(
         "SELECT host(address), product, version, cpe[1], status FROM asset_services"
     )
