@@ -68,12 +68,18 @@ async def cancel_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit
 
 
 async def cancel_items(
-    conn: Connection, workspace_id: UUID, selector: ItemSelector, audit: AuditContext
+    conn: Connection,
+    workspace_id: UUID,
+    selector: ItemSelector,
+    audit: AuditContext,
+    *,
+    is_audited: bool = True,
 ) -> list[UUID]:
     """Cancel up to `CHUNK_SIZE` unfinished work items that match `selector`, and return their ids.
 
     Call this repeatedly until the result is empty. If a cancelled item is running, its worker is told to stop
     it, and the item's result is rejected. Items that depend on a cancelled item stay pending.
+    `is_audited` is False where this is part of an action that has its own audit event.
 
     Raises:
         Invalid: `filter.empty` if the filter has no condition.
@@ -99,7 +105,8 @@ async def cancel_items(
     await notify_runs(conn, rows)
     cause = CAUSE_BULK if len(rows) > 1 else None
     item_events = [events.item_cancelled(row, audit, cause) for row in rows]
-    await outbox.insert(conn, [*item_events, events.operator_acted(rows, AuditAction.WORK_CANCEL, audit)])
+    acted = [events.operator_acted(rows, AuditAction.WORK_CANCEL, audit)] if is_audited else []
+    await outbox.insert(conn, [*item_events, *acted])
     return [row["id"] for row in rows]
 
 

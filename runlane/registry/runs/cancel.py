@@ -385,7 +385,9 @@ async def _record_cancellations(
 ) -> None:
     """End the open attempts and the work items of cancelled jobs, and emit one event per job."""
     if items := tuple(row["work_item_id"] for row in rows if row["work_item_id"]):
-        while await cancel_items(conn, rows[0]["workspace_id"], ItemSelector(ids=items), audit):
+        while await cancel_items(
+            conn, rows[0]["workspace_id"], ItemSelector(ids=items), audit, is_audited=False
+        ):
             pass
     if running := [row["id"] for row in rows if row["worker_id"]]:
         await query.execute(

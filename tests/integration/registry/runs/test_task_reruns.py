@@ -141,6 +141,17 @@ async def test_item_of_a_step_is_not_retried_outside_its_run(runs: Runs, is_arch
     assert await runs.harness.value("SELECT id FROM work_items WHERE status = 'failed'") == of_step.id
 
 
+async def test_cancelling_a_run_is_not_audited_again_for_its_items(runs: Runs) -> None:
+    run_id = await runs.start(RELEASE["jobs"])
+    await claim(runs, run_id, "ship", 1)
+
+    await runs.post(f"runs/{run_id}/cancel")
+
+    assert await runs.harness.value("SELECT status FROM work_items") == "cancelled"
+    actions = "SELECT array_agg(data ->> 'action') FROM outbox WHERE data ->> 'action' LIKE '%.cancel'"
+    assert await runs.harness.value(actions) == ["run.cancel"]
+
+
 async def test_concurrent_reruns_of_a_run_make_one_successor(runs: Runs) -> None:
     run_id = await start_and_cancel(runs, definition=RELEASE)
     bodies = [{}, {"failed": True}, {"failed": True}, {"from_step": "ship"}]
