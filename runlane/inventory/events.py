@@ -119,7 +119,8 @@ def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list
     `row` is the result of the service's upsert, whose flags `is_new`, `is_back` and `is_expired` identify
     these three cases. Returns an empty list if no flag is set.
     """
-    leaves, subject, found = EVENT_CATALOG.asset, names.service_subject(row["id"]), []
+    leaves = EVENT_CATALOG.asset
+    subject, found = names.service_subject(row["id"]), []
     if row["is_new"] or row["is_back"]:
         run_id = observed.oldest.run_id if row["is_new"] else None
         payload = AssetServiceDiscovered(**_identify_service(row), value=host, run_id=run_id)

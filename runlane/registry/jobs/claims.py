@@ -169,7 +169,7 @@ WHERE j.workspace_id = $1
 GROUP BY j.id
 HAVING NOT bool_or(pg_input_is_valid(a.value, 'inet') OR j.retry_of IS NULL AND a.missed = 0 AND (
   a.addresses = '{{}}' AND a.records ? 'CNAME'
-  OR a.last_seen >= greatest(h.created_at, now() - interval '1 day')
+  OR a.last_seen >= greatest(h.created_at, statement_timestamp() - interval '1 day')
     AND (j.spec ->> 'address')::inet = ANY (a.addresses)))
 """
 
