@@ -38,8 +38,10 @@ from tests.support.reruns import checking_invariants
 from tests.support.servers.sources import WHEELS
 from tests.support.temporal_namespaces import TemporalNamespaces
 
-# Disable time limits, which fail on a busy machine.
-hypothesis_settings.register_profile("runlane", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# Time limits fail on a busy machine. With `CI` set, Hypothesis would also ignore `--hypothesis-seed`.
+hypothesis_settings.register_profile(
+    "runlane", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow]
+)
 hypothesis_settings.load_profile("runlane")
 
 TEMPLATE = "runlane_template"
