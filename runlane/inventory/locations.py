@@ -140,12 +140,16 @@ async def release_hosts(conn: Connection, workspace_id: UUID, owner_id: UUID) ->
 _PLACES: Final = """unnest($service_ids::uuid[], $asset_ids::uuid[], $addresses::inet[], $sites::text[],
   $owner_ids::uuid[]) AS r (service_id, asset_id, address, site, owner_id)"""
 
+# An exposure keeps its last locations, or it would drop out of its projects' history.
 _DROP_EXPOSED: Final = f"""
+WITH outdated AS MATERIALIZED (
+  SELECT l.id, l.finding_id FROM {_PLACES},
+    {lookup_sql("finding_locations", "observed_id = r.service_id")} l, {finding_sql("l")} v
+  WHERE (l.address, v.service_id) IS DISTINCT FROM (r.address, r.owner_id))
 DELETE FROM finding_locations WHERE workspace_id = $workspace_id AND id = ANY (ARRAY(
-  SELECT l.id FROM {_PLACES},
-    {lookup_sql("finding_locations", "observed_id = r.service_id")} l,
-    {finding_sql("l")} v
-  WHERE (l.address, v.service_id) IS DISTINCT FROM (r.address, r.owner_id)))
+  SELECT l.id FROM outdated l WHERE EXISTS (
+    SELECT FROM finding_locations WHERE finding_id = l.finding_id AND id NOT IN (SELECT id FROM outdated)
+    {AS_LOOKUP})))
 """
 
 _ADD_EXPOSED: Final = f"""
@@ -181,7 +185,7 @@ async def place_exposures(
     The locations of the exposures `matched_ids` open again, unless a scan has missed their service since.
     """
     arrays = query.arrays(places, "service_ids", "asset_ids", "addresses", "sites", "owner_ids")
-    for statement in (_DROP_EXPOSED, _ADD_EXPOSED) if places else ():
+    for statement in (_ADD_EXPOSED, _DROP_EXPOSED) if places else ():
         await query.execute(conn, statement, workspace_id=workspace_id, **arrays)
     if matched_ids:
         await conn.execute(_SEE_EXPOSED, matched_ids)

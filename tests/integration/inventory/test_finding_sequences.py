@@ -215,12 +215,24 @@ class Findings(RuleBasedStateMachine):
             self._run(self._stack.aclose())
 
 
-async def test_live_weaknesses_are_open_and_all_figures_agree_with_the_events(api: ApiHarness) -> None:
+def prepare_machine(api: ApiHarness) -> Any:
+    """Return a factory for use in another thread."""
     loop = asyncio.get_running_loop()
+    return lambda: Findings(api, lambda action: asyncio.run_coroutine_threadsafe(action, loop).result())
 
-    def run(action: Coroutine[Any, Any, Any]) -> Any:
-        return asyncio.run_coroutine_threadsafe(action, loop).result()
 
+async def test_an_ended_exposure_stays_in_the_summary_when_its_name_moves(api: ApiHarness) -> None:
+    def play(factory: Callable[[], Findings]) -> None:
+        state = factory()
+        state.toggle_advisory()
+        state.move(name="pay.lab.test", address=ADDRESSES[0])
+        state.toggle_advisory()
+        state.teardown()
+
+    await asyncio.to_thread(play, prepare_machine(api))
+
+
+async def test_live_weaknesses_are_open_and_all_figures_agree_with_the_events(api: ApiHarness) -> None:
     chosen = settings(
         max_examples=EXAMPLES,
         stateful_step_count=12,
@@ -228,5 +240,4 @@ async def test_live_weaknesses_are_open_and_all_figures_agree_with_the_events(ap
         phases=[Phase.generate],
         suppress_health_check=list(HealthCheck),
     )
-    factory: Any = lambda: Findings(api, run)  # noqa: E731
-    await asyncio.to_thread(run_state_machine_as_test, factory, settings=chosen)
+    await asyncio.to_thread(run_state_machine_as_test, prepare_machine(api), settings=chosen)
