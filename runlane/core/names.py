@@ -92,6 +92,7 @@ TASKS_KIND: Final = "tasks"
 """The kind of a run that has no scan step."""
 IMPORT_KIND: Final = "import"
 """The kind of a run that imports a file. It never scans, fires triggers or counts as a target's scan."""
+END_OF_LIFE: Final = "end-of-life"  # The check ID of software that is out of support.
 MANUAL_TOOL: Final = "manual"
 """The tool ID of findings that were entered by hand or imported from CSV. No scan can check them."""
 IMPORTS_PATH: Final = "/v1/imports"

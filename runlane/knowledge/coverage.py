@@ -22,10 +22,11 @@ _HOW_TO_LOAD: Final = "An operator can load it in the console, under Settings â€
 
 
 class ProductCoverage(TypedDict):
-    """A product on a service, its version or empty text, and the number of advisories about the product."""
+    """A product on a service, its `Software.version` and `release`, and the number of advisories about it."""
 
     product: str
     version: str
+    release: str
     advisories: int
 
 

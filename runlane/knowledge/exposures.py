@@ -10,7 +10,7 @@ owner, has them, and all are their locations.
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import datetime
 from secrets import token_hex
 from typing import Any, Final
@@ -22,6 +22,7 @@ from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.core.addresses import Address
+from runlane.core.names import END_OF_LIFE
 from runlane.core.offload import run_in_thread
 from runlane.db import containment, query
 from runlane.db.connection import Connection
@@ -50,11 +51,12 @@ from runlane.inventory.upserts import to_json
 from runlane.knowledge import cvss, matching
 from runlane.knowledge.advisories import Advisory, load_advisories, load_exploited, load_statements
 from runlane.knowledge.coverage import ProductCoverage
-from runlane.knowledge.matching import Assessment, Citation, Verdict
+from runlane.knowledge.matching import Assessment, Citation, Statement, Verdict
 from runlane.knowledge.model import digest
 from runlane.knowledge.session import Session, find_settings, write_session
 from runlane.knowledge.software import Fingerprint, Software, identify
-from runlane.knowledge.upgrades import Upgrade, plan_upgrade
+from runlane.knowledge.upgrades import Upgrade, is_retired, list_lines, plan_upgrade
+from runlane.knowledge.versions import natural_key
 
 SERVICES_PER_WRITE: Final = 50
 
@@ -75,18 +77,18 @@ class _Exposure:
     product: str
     version: str
     verdict: Verdict
-    fixed_in: str | None
-    citations: list[Citation]
+    severity: str
     evidence: str
     upgrade: str
     remediation: str
-    reference_urls: list[str]
-    cve: list[str]
-    severity: str
-    cvss_vector: str | None
-    cvss_score: float | None
-    is_exploited: bool
-    epss_score: float | None
+    reference_urls: Sequence[str]
+    fixed_in: str | None = None
+    citations: Sequence[Citation] = ()
+    cve: Sequence[str] = ()
+    cvss_vector: str | None = None
+    cvss_score: float | None = None
+    is_exploited: bool = False
+    epss_score: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +180,7 @@ async def match(session: Session, *conditions: Condition) -> int:
     found = await _load_services(session, conditions)
     await _apply_scanner_findings(session, found)
     await _choose_owners(session, found)
+    _omit_repeated_releases(found)
     results = await _assess(session, {each for service in found for each in service.software})
     unsettled = select(slots.c.subject).where(session.owns(slots), slots.c.is_pending)
     pending = set(await query.fetch_values(session.conn, unsettled))
@@ -324,6 +327,17 @@ async def _move_exposures(session: Session, holders: Sequence[_Service], owner: 
     return True
 
 
+def _omit_repeated_releases(found: Sequence[_Service]) -> None:
+    """Leave each `release` to one service of a host, so that a retired one is not reported per port."""
+    seen: dict[tuple[str, str], set[UUID]] = defaultdict(set)
+    for service in sorted(found, key=lambda each: (not each.standing, each.id)):
+        hosts = {each.asset_id for each in (service, *service.members)}
+        for each in service.software if service.owner is None else ():
+            if hosts <= seen[each.product, each.release]:
+                service.software = [replace(e, release="") if e is each else e for e in service.software]
+            seen[each.product, each.release] |= hosts
+
+
 _SCANNER_FINDINGS: Final = """
 SELECT id, service_id, cve, is_exploited, epss_score FROM vulnerabilities
 WHERE workspace_id = $1 AND asset_id = ANY ($2) AND verdict IS NULL AND cve <> '{}'
@@ -355,7 +369,7 @@ async def _apply_scanner_findings(session: Session, found: Sequence[_Service]) -
 
 async def _assess(session: Session, software: set[Software]) -> dict[Software, _Result]:
     statements = await load_statements(
-        session, {name for each in software if each.version for name in each.search_names}
+        session, {name for each in software if each.version or each.release for name in each.search_names}
     )
     advisories = await load_advisories(
         session, {each.subject for group in statements.values() for each in group}
@@ -371,12 +385,17 @@ async def _assess(session: Session, software: set[Software]) -> dict[Software, _
             each
             for name in sorted(item.search_names)
             for each in statements.get(name, ())
-            if item.version and not advisories[each.subject].is_rejected
+            if not advisories[each.subject].is_rejected
         ]
-        assessed = matching.assess(item, own, scheme)
-        coverage = ProductCoverage(product=item.product, version=item.version, advisories=len(assessed))
+        assessed = matching.assess(item, own, scheme) if item.version else {}
+        coverage = ProductCoverage(
+            product=item.product, version=item.version, release=item.release, advisories=len(assessed)
+        )
         found = {key: each for key, each in assessed.items() if each}
-        exposures = list(_describe(item, found, advisories, plan_upgrade(item, found, own, scheme)))
+        plan = plan_upgrade(item, found, own, scheme)
+        exposures = list(_describe(item, found, advisories, plan))
+        if item.release and is_retired(item.release, list_lines(item, own)):
+            exposures.append(_describe_retirement(item, own, plan))
         named = {
             each.subject
             for each in exploited
@@ -398,19 +417,33 @@ def _describe_exploited_product(product: str, subjects: Sequence[str]) -> _Expos
         product=product,
         version="",
         verdict="possible",
-        fixed_in=None,
-        citations=[],
         evidence=f"The service runs {product}, but shows no version that advisories can be compared with. "
         f"Known to be exploited: {', '.join(subjects)}.",
         upgrade=f"Check the version of {product}",
         remediation="Check on the host that the listed CVEs are fixed, and limit who can reach the service.",
         reference_urls=[_KEV_URL],
-        cve=[],
         severity="low",
-        cvss_vector=None,
-        cvss_score=None,
-        is_exploited=False,
-        epss_score=None,
+    )
+
+
+def _describe_retirement(software: Software, statements: Sequence[Statement], plan: Upgrade) -> _Exposure:
+    """Describe a release whose line is out of support. A distribution may still maintain its package."""
+    product, builder = software.product, matching.find_builder(software, statements)
+    lines = {each.versions for each in list_lines(software, statements) if each.status == "supported"}
+    supported = ", ".join(sorted(lines, key=natural_key)) or "none, so replace the product"
+    target = f" to {plan.target}" if plan.target else ""
+    return _Exposure(
+        check_id=END_OF_LIFE,
+        name=f"{product} {software.release} is out of support",
+        product=product,
+        version=software.release,
+        verdict="possible" if builder else "affected",
+        severity="info" if builder else "medium",
+        evidence=f"The service reports {product} {software.release}, whose vendor publishes no more fixes."
+        + (f" The {builder} package may still get them." if builder else ""),
+        upgrade=f"Upgrade {product} {_format_version(software) or software.release}{target}",
+        remediation=f"Upgrade to a supported release line: {supported}.",
+        reference_urls=["https://endoflife.date/"],
     )
 
 
@@ -442,8 +475,6 @@ def _describe(
                 f"Fixed in {each.fixed_in}." if each.fixed_in else "No publisher names the first fix."
             )
             remediation += advice if plan.target else ""
-        if plan.retired_line:
-            remediation += f" {product} {plan.retired_line} has reached its end of life."
         upgrade = f"Upgrade {product} {version}"
         if plan.target and (each.fixed_in or not each.is_packaged):
             upgrade += f" to {plan.target}"
@@ -577,7 +608,10 @@ async def _write(
 def _explain_mismatch(exposure: _Stored, service: _Service, now: datetime) -> NotSeen:
     """Say why an exposure no longer matches its service. Only another version of its product proves a fix."""
     product = exposure.product
-    versions = {_format_version(each) for each in service.software if each.product == product}
+    own = [each for each in service.software if each.product == product]
+    versions = {_format_version(each) for each in own}
+    if exposure.check_id == END_OF_LIFE:  # `8` proves an upgrade from `7.4.3`, but `7` does not.
+        versions = {"" if exposure.version.startswith(f"{e.release}.") else e.release for e in own}
     is_rescanned = service.last_seen > exposure.last_seen
     if exposure.version in versions or not (versions or is_rescanned):
         return NotSeen(exposure.id, CauseKind.ADVISORY, now, _NOT_AFFECTED)

@@ -87,16 +87,10 @@ def assess(
 ) -> dict[str, Assessment | None]:
     """Return an entry for each advisory about the product. It is None if the version was never affected."""
     upstream = _group_upstream(software, statements)
-    packaged = [each for each in statements if each.range.release and each.range.product in software.names]
     by_subject: dict[str, list[Statement]] = defaultdict(list)
-    for each in (packaged := _select_release(software, packaged)):
+    for each in _select_release(software, statements):
         by_subject[each.subject].append(each)
-    builder = software.build.distribution or " or ".join(sorted({each.range.vendor for each in packaged}))
-    for name, builds in _UNNAMED_BUILDS.items() if software.system in ("", "linux") else ():
-        if software.version in builds.get(software.product, ()):
-            builder = builder or name
-
-    found = {}
+    builder, found = find_builder(software, statements), {}
     for subject in sorted({*upstream, *by_subject}):
         result = _assess_upstream(software, upstream[subject], scheme)
         if builder and not any(_is_pinned(software, each, scheme) for each in upstream[subject]):
@@ -104,6 +98,16 @@ def assess(
             result = _assess_package(software, builder, by_subject[subject] if has_say else [], result)
         found[subject] = result
     return found
+
+
+def find_builder(software: Software, statements: Sequence[Statement]) -> str:
+    """Return the distribution that has or may have built the software, or empty text for its vendor."""
+    vendors = {each.range.vendor for each in _select_release(software, statements)}
+    builder = software.build.distribution or " or ".join(sorted(vendors))
+    for name, builds in _UNNAMED_BUILDS.items() if software.system in ("", "linux") else ():
+        if software.version in builds.get(software.product, ()):
+            builder = builder or name
+    return builder
 
 
 def assess_release(
@@ -142,8 +146,10 @@ def _cite(statement: Statement, text: str, is_affected: bool) -> Citation:
 
 def _runs_on(software: Software, platforms: str) -> bool | None:
     """Return whether a service runs on one of the platforms, or None if a scan cannot tell."""
-    wanted = set(platforms.split())
-    if not wanted or software.system in wanted or wanted >= {"windows", "linux"}:
+    if not (wanted := set(platforms.split())):
+        # Microsoft's OpenSSH is a fork, which has the original's version numbers but not all of its code.
+        return None if (software.product, software.system) == ("openssh", "windows") else True
+    if software.system in wanted or wanted >= {"windows", "linux"}:
         return True
     if not software.system or not wanted <= SYSTEMS.keys():
         return None
@@ -217,7 +223,10 @@ def _assess_upstream(software: Software, statements: list[Statement], scheme: Sc
         if fits == {False}:
             return None
         if hits and True not in fits:
-            doubt = f"It applies only on or with: {hits[0].range.platforms}."
+            platforms = hits[0].range.platforms
+            doubt = (
+                f"It applies only on or with: {platforms}." if platforms else "It may not affect this fork."
+            )
         first = (hits or group)[0]
         citations.append(_cite(first, f"{'not ' * (first in denials)}{first.range.versions}", bool(hits)))
     if not any(each.method or is_same_product(software, each.range) for each in affirming):
@@ -240,11 +249,12 @@ def _assess_upstream(software: Software, statements: list[Statement], scheme: Sc
     return Assessment("possible" if doubt else "affected" if is_agreed else "disputed", citations, fix, doubt)
 
 
-def _select_release(software: Software, statements: list[Statement]) -> list[Statement]:
+def _select_release(software: Software, statements: Sequence[Statement]) -> list[Statement]:
     """Keep the statements about the distribution releases that the service's package may come from."""
     distribution, revision = software.build
     if not distribution and software.system not in ("", "linux"):
         return []
+    statements = [each for each in statements if each.range.release and each.range.product in software.names]
     statements = [each for each in statements if distribution in ("", each.range.vendor)]
     numbered = re.search(r"deb(\d+)u|ubuntu0\.(\d\d\.\d\d)\.", revision)
     if numbered and (release := numbered[2] or _DEBIAN_RELEASES.get(numbered[1])):
@@ -308,7 +318,8 @@ def _assess_package(
         else entry.status in ("affected", "unimportant")
         for entry in (each.range for each in statements)
     )
-    is_certain = software.build.distribution and upstream and upstream.verdict != "possible"
+    is_open = not fix and (software.build.distribution or not upstream)
+    is_certain = is_open or (upstream and upstream.verdict != "possible")
     if not revision and statements and is_unfixable and is_certain:
         reason = f"No {builder} package of version {software.version} has the fix."
         return replace(result, verdict="affected", reason=reason)

@@ -36,7 +36,8 @@ from runlane.knowledge.model import (
 )
 from runlane.knowledge.pack import Pack, normalize_product
 from runlane.knowledge.software import describe_product, name_system
-from runlane.knowledge.versions import Scheme, VersionRange, next_branch, parse_version
+from runlane.knowledge.versions import WILDCARD, Scheme, VersionRange, next_branch, parse_version
+from runlane.scanning.tools.products import Cpe, parse_cpe
 
 T = TypeVar("T")
 
@@ -47,6 +48,12 @@ MAX_NODE_TEXT: Final = 100_000
 CVE_ID: Final = re.compile(r"CVE-\d{4}-\d{4,19}", re.ASCII)
 _RECORD_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}")
 _UNSPECIFIED: Final = frozenset({"", "-", "*", "n/a", "unspecified", "unknown"})
+_BOUNDS: Final = {
+    "versionStartIncluding": ">=",
+    "versionStartExcluding": ">",
+    "versionEndIncluding": "<=",
+    "versionEndExcluding": "<",
+}
 _PACKAGE_ECOSYSTEM: Final = re.compile(
     "almalinux|alpaquita|alpine|android|azure|bellsoft|bioconductor|chainguard|cran|crates|debian|echo|github"
     "|go$|hackage|hex|julia|mageia|maven|minimos|npm|nuget|openeuler|opensuse|packagist|photon|pub$|pypi"
@@ -320,7 +327,8 @@ def read_cve(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> No
         out = _Statements(pack, bundle, metadata.record_id or "", metadata.title, publisher, rank)
         for affected in container["affected"]:
             _read_cve_product(affected, out)
-        out.add_ranges(container["affected"])
+        _read_applicability(container["cpeApplicability"], out)
+        out.add_ranges(container["affected"] or container["cpeApplicability"])
         labels, scores = [], []
         for metric in container["metrics"]:
             scores += [metric[key] for key in ("cvssV4_0", "cvssV3_1", "cvssV3_0", "cvssV2_0") if metric[key]]
@@ -337,6 +345,41 @@ def read_cve(record: Json, metadata: Metadata, pack: Pack, bundle: Bundle) -> No
         out.add_severity(labels, [score["vectorString"] for score in scores if score["vectorString"]])
 
 
+def find_vulnerable(configurations: Json) -> Iterator[tuple[Cpe, list[str], str]]:
+    """Yield each vulnerable CPE, its version bounds and the platforms that it must run on or with."""
+    for configuration in configurations:
+        nodes = [
+            node for node in configuration["nodes"] if not node["negate"] and not configuration["negate"]
+        ]
+        matches = [(parse_cpe(each["criteria"].text), each) for node in nodes for each in node["cpeMatch"]]
+        is_joint = any(each["operator"].text == "AND" for each in (configuration, *nodes))
+        required = [cpe for cpe, match in matches if is_joint and not match["vulnerable"]]
+        names = {(each.part == "o" and name_system(each.product)) or each.product for each in required}
+        platforms = " ".join(sorted(names)[:20])
+        is_hardware = all(each.part == "h" for each in required)
+        for cpe, match in matches:
+            if match["vulnerable"]:
+                # Firmware implies its hardware.
+                own = "" if is_hardware and cpe.part == "o" else platforms
+                bounds = [sign + match[key].text for key, sign in _BOUNDS.items() if match.value.get(key)]
+                bounds = bounds or [f"={cpe.release}" if cpe.version else ">=0"]
+                yield cpe, bounds, own or (cpe.target_sw and name_system(cpe.target_sw))
+
+
+def _read_applicability(configurations: Json, out: _Statements) -> None:
+    """Read the CPE ranges of the products to which a record's `affected` list has given none."""
+    listed = {product for product, ranges in out.ranges.items() if any(each.intervals for each in ranges)}
+    for cpe, bounds, platforms in find_vulnerable(configurations):
+        if (product := _name_product(cpe.vendor, cpe.product, out.pack)) in listed:
+            continue
+        try:
+            out.ranges[product].append(VersionRange.parse(" ".join(bounds), out.pack.scheme(product)))
+        except ValueError as error:
+            out.reject_range(product, configurations, error)
+        out.fixes[product] += [replace(configurations, value=e[1:]) for e in bounds if re.match(r"<\d", e)]
+        out.platforms[product].add(platforms)
+
+
 def _read_cve_product(affected: Json, out: _Statements) -> None:
     names = [affected[key].text for key in ("product", "packageName")]
     name = next((name for name in names if name.lower() not in _UNSPECIFIED), None)
@@ -344,7 +387,7 @@ def _read_cve_product(affected: Json, out: _Statements) -> None:
         out.bundle.warnings.append(f"{affected.pointer} names no product, so it cannot be matched.")
         return
     pack = out.pack
-    product = _name_product(affected, name, pack)
+    product = _name_product(_find_vendor(affected, name), name, pack)
     scheme = pack.scheme(product)
     covered, is_complete, has_affected = VersionRange(scheme), True, False
     for entry in _separate_branches(_join_split_ranges(affected["versions"]), scheme):
@@ -380,11 +423,21 @@ def _read_cve_product(affected: Json, out: _Statements) -> None:
         out.platforms[product] |= {name_system(each.text) for each in affected["platforms"]} - {""} or {""}
 
 
-def _name_product(affected: Json, name: str, pack: Pack) -> str:
+def _find_vendor(affected: Json, name: str) -> str:
+    """Return whose product a name means. A package's name holds only in its index or its owner's account."""
+    index = affected["collectionURL"].text or affected["packageURL"].text
+    if registry := re.search("pypi|npm|rubygems|crates|nuget|packagist", index):
+        return registry[0]
+    owner = re.match(r"(?:\w+://git(?:hub|lab)[^/]*|pkg:git\w+)/?([^/]*)|\w+:/*([^/]+)", index)
+    is_package = name.lower() == affected["packageName"].text.lower() and not name_system(index)
+    if is_package and owner and any(owner.groups()):
+        return (owner[1] or owner[2]).replace(".", "-")
+    return affected["vendor"].text
+
+
+def _name_product(vendor: str, name: str, pack: Pack) -> str:
     """Return the pack's name for a product, or else `vendor/name`. Other vendors may use the same name."""
-    registry = re.search("pypi|npm|rubygems|crates|nuget|packagist", affected["collectionURL"].text)
-    vendor = registry[0] if registry else normalize_product(affected["vendor"].text)
-    known = pack.find_product(name)
+    vendor, known = normalize_product(vendor), pack.find_product(name)
     if vendor in _UNSPECIFIED or (known and describe_product(known, pack).is_made_by(vendor)):
         return known or normalize_product(name)
     qualified = normalize_product(f"{vendor.replace('/', '-')}/{name}")
@@ -460,7 +513,7 @@ def _read_cve_versions(
         return whole, whole, [replace(entry["version"], value=prose[1])]
     if "/netscaler" in f"/{product}" and re.fullmatch(r"\d+\.\d+\S* \d+\.\d+", f"{text} {end.text}"):
         end = replace(end, value=f"{text}-{end.text}")  # Its records give a release, and then a build of it.
-    is_fix = bool(entry["lessThan"]) and not end.text.endswith(("*", ".x"))
+    is_fix = bool(entry["lessThan"]) and not (end.text.endswith("*") or WILDCARD.search(end.text))
     if end.text:
         is_open = text.lower() in _UNSPECIFIED or (is_fix and text == end.text)
         text = ">=0" if is_open else f">={text.split()[-1]}"  # Drops a label, such as a branch's name.

@@ -15,14 +15,15 @@ SYSTEMS: Final = {
     "windows": r"windows|win32|win64|microsoft-iis",
     "macos": r"mac.?os|darwin",
     "bsd": r"(?:free|net|open)bsd",
-    "linux": r"linux|debian|ubuntu|fedora|red ?hat|centos|suse|amazon",
+    "linux": r"linux|debian|ubuntu|fedora|red ?hat|centos|suse|amazon|glibc|musl",
     "unix": r"unix",
 }
 """Operating system families, and patterns for their names."""
 
 # Drops a distribution's suffix, as in `8.2.7-1ubuntu2` or `9.6p1 Debian 4`.
 _UPSTREAM: Final = re.compile(
-    r"(?:\d+:)?v?(\d+(?:\.\d+)*(?:[.-]?(?:rc|alpha|beta|m)\.?\d+|[a-z]{1,2}\d*\b)?)", re.I | re.ASCII
+    r"(?:\d+:)?v?(\d+(?:\.\d+)*(?:[.-]?(?:rc|alpha|beta|milestone|m)\.?\d+|[a-z]{1,2}\d*\b)?)",
+    re.I | re.ASCII,
 )
 # A vendor's own build or hotfix after that, as in `10.2.9-h1`, `13.1-48.47`, `21.4R3-S2` or `11.3.4_26`.
 _VENDOR_BUILD: Final = re.compile(r"(?:[._-][a-z]{0,2}\d{1,9}[a-z]{0,2})+(?![^\s(])", re.I | re.ASCII)
@@ -41,6 +42,8 @@ class Software:
     version: str = ""
     build: Build = Build()  # noqa: RUF009  # immutable
     system: str = ""
+    release: str = ""
+    """As much of the version as the service reveals, such as Drupal's `7`."""
 
     @property
     def edition(self) -> str | None:
@@ -160,9 +163,10 @@ def identify(fingerprint: Fingerprint, pack: Pack, aliases: Mapping[str, str]) -
         is_vendor_build = not build.distribution and new.product not in pack.products
         version = _read_version(text or "", is_vendor_build=is_vendor_build)
         parts = pack.products[new.product].version_parts if new.product in pack.products else 2
-        new = replace(new, version=version if version.count(".") + 1 >= parts else "", build=build)
+        is_whole = version.count(".") + 1 >= parts
+        new = replace(new, version=version if is_whole else "", release=version, build=build)
         old = found.get(new.product) or next((each for each in found.values() if each.cpes & new.cpes), new)
-        first = old if old.version else new
+        first = old if old.version or (old.release and not new.version) else new
         best = max(each.build for each in (old, new) if each.version == first.version)
         found[old.product] = replace(
             first,

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from runlane.knowledge import matching
+from runlane.knowledge.feeds.model import Range
 from runlane.knowledge.matching import Assessment, Statement
 from runlane.knowledge.software import Software, find_edition
 from runlane.knowledge.versions import Scheme, is_prerelease, parse_version
@@ -22,8 +23,20 @@ class Upgrade:
     """The subjects of the exposures that it closes."""
     remaining: int = 0
     """The number of advisories that affect the target."""
-    retired_line: str | None = None
-    """The installed version's release line, if that has reached its end of life."""
+
+
+def list_lines(software: Software, statements: Sequence[Statement]) -> list[Range]:
+    """Return the release lines of a product, such as PHP's 7.4 and 8.3."""
+    lines = (each.range for each in statements if each.range.status in matching.LIFECYCLE)
+    return [each for each in lines if matching.is_same_product(software, each)]
+
+
+def is_retired(release: str, lines: Sequence[Range]) -> bool:
+    """Return whether a version's line is out of support. A part of one, such as `9`, may mean several."""
+    own = [each for each in lines if re.match(rf"{re.escape(each.versions)}(?!\d)", release)]
+    meant = [each for each in lines if each.versions.startswith(f"{release}.")]
+    meant += sorted(own, key=lambda each: len(each.versions))[-1:]
+    return {each.status for each in meant} == {"retired"}
 
 
 def plan_upgrade(
@@ -34,16 +47,7 @@ def plan_upgrade(
     if any(each.is_packaged for each in assessed.values()):
         fixes = {subject: each.fixed_in for subject, each in exposed.items() if each.fixed_in}
         return Upgrade(max(fixes.values(), key=matching.package_key, default=None), set(fixes))
-    lines = [
-        each.range
-        for each in statements
-        if each.range.status in matching.LIFECYCLE and matching.is_same_product(software, each.range)
-    ]
-
-    def find_retired_line(version: str) -> str | None:
-        own = (each for each in lines if re.match(rf"{re.escape(each.versions)}(?!\d)", version))
-        line = max(own, key=lambda each: len(each.versions), default=None)
-        return line.versions if line and line.status == "retired" else None
+    lines = list_lines(software, statements)
 
     def order(version: str) -> Any:
         return parse_version(version, scheme)
@@ -62,8 +66,8 @@ def plan_upgrade(
             if not later or step == _MAX_STEPS:
                 break
             version = max(later, key=order)  # noqa: PLW2901
-        if exposed.keys() - found.keys() and not find_retired_line(version):
+        if exposed.keys() - found.keys() and not is_retired(version, lines):
             certain = sum(each.verdict != "possible" for each in found.values())
             options.append((certain, order(version), version, exposed.keys() - found.keys()))
     remaining, _, target, closed = min(options, default=(0, None, None, set[str]()))
-    return Upgrade(target, closed, remaining, find_retired_line(software.version))
+    return Upgrade(target, closed, remaining)

@@ -15,9 +15,14 @@ Scheme = Literal["server", "openssh", "semver", "pypi", "maven", "gem"]
 MAX_INTERVALS: Final = 2_000
 
 _SYNTAX: Final = re.compile(r"v?(\d+(?:\.\d+)*)([A-Za-z0-9.+~_-]*)", re.ASCII)
-_NOT_A_RELEASE: Final = re.compile(r".*\.x|\d+\.[\d.]+-\d+\.\d+.*|(?=.*[a-f])[0-9a-f]{7,}", re.IGNORECASE)
+_NOT_A_RELEASE: Final = re.compile(r".*\.x+|\d+\.[\d.]+-\d+\.\d+.*|(?=.*[a-f])[0-9a-f]{7,}", re.IGNORECASE)
 _RELEASE_AND_BUILD: Final = re.compile(r"(\d+)\.\d+-(?!\1\.)\d+\.\d+")  # As in NetScaler's 13.1-49.15.
-_PRERELEASE: Final = re.compile(r"^[._-]?(?=alpha|beta|rc|pre|dev|m\d)")
+_PRERELEASE: Final = (
+    r"[._~-]?(?:(a)(?:lpha|(?=\d))|(b)(?:eta|(?=\d))|(m)(?:ilestone|(?=\d))|(rc|pre|dev))[._-]?"
+)
+"""The stage of a pre-release. Its groups give one spelling to `milestone9`, `-milestone.9` and `.M9`."""
+WILDCARD: Final = re.compile(r"(?:\.[x*]+)+$", re.IGNORECASE)
+"""The end of a release line, such as `7.4.x` or `7.*.*`."""
 _BUILD_LABEL: Final = re.compile(r"^\.(?:v\d{8}|final|release|ga)$")  # 9.4.44.v20210927 is release 9.4.44.
 _CONSTRAINT: Final = re.compile(r"(<=|>=|==|<|>|=)\s*([^\s,<>=]+)[\s,]*(?:and )?")
 
@@ -63,7 +68,8 @@ def parse_version(text: str, scheme: Scheme) -> Any:
             "gem": versions.RubygemsVersion,
         }[scheme](text)
     # Debian's ordering handles 2.4.10, 9.3p2 and 1.1.1w. It sorts `~` before the release itself.
-    suffix = re.sub("[_-]", "+", _PRERELEASE.sub("~", _BUILD_LABEL.sub("", match[2].lower())))
+    suffix = re.sub(f"^{_PRERELEASE}", r"~\1\2\3\4", _BUILD_LABEL.sub("", match[2].lower()))
+    suffix = re.sub("[_-]", "+", suffix)
     suffix = re.sub(r"^\+(?=[a-z]{1,2}\d)", "", suffix)  # A CPE writes 10.2.9-h1 without the hyphen.
     if scheme == "openssh" and suffix == "p1":  # The portable edition of the same release.
         suffix = ""
@@ -73,7 +79,7 @@ def parse_version(text: str, scheme: Scheme) -> Any:
 
 def is_prerelease(version: str) -> bool:
     """Return whether a version is an alpha, beta, milestone or release candidate, such as 3.15.0a6."""
-    return re.search(r"\d[._~-]?(?:alpha|beta|rc|pre|dev|[abm]\d)", version, re.IGNORECASE) is not None
+    return re.search(rf"\d{_PRERELEASE}", version, re.IGNORECASE) is not None
 
 
 def debian_key(text: str) -> tuple[int, ...]:
@@ -122,8 +128,8 @@ _MAX: Final = _Bound(1)
 
 def _bound(text: str, scheme: Scheme, *, is_after: bool) -> _Bound:
     text = text.removeprefix("v")
-    if text.endswith((".*", ".x")):  # A whole branch.
-        text, is_after = f"{next_release(text[:-2]) if is_after else text[:-2]}.0", False
+    if (line := WILDCARD.sub("", text)) != text:
+        text, is_after = f"{next_release(line) if is_after else line}.0", False
     if text == "0" and not is_after:
         return _MIN
     return _Bound(0, parse_version(text, scheme), is_after, text)

@@ -16,17 +16,10 @@ from runlane.knowledge.feeds.model import Range, RangeStatus, Record, split_prod
 from runlane.knowledge.model import Bundle, DocumentFormat, PublisherRank, one_line
 from runlane.knowledge.pack import load_pack, normalize_product
 from runlane.knowledge.readers import CVE_ID, Json
-from runlane.knowledge.software import name_system
 from runlane.knowledge.versions import VersionRange
 from runlane.scanning.tools.fingerprints import recog
-from runlane.scanning.tools.products import Cpe, parse_cpe
+from runlane.scanning.tools.products import parse_cpe
 
-_BOUNDS: Final = {
-    "versionStartIncluding": ">=",
-    "versionStartExcluding": ">",
-    "versionEndIncluding": "<=",
-    "versionEndExcluding": "<",
-}
 _UBUNTU_RELEASE: Final = re.compile(r"Ubuntu:(?:Pro:)?(\d\d\.\d\d)(?::LTS)?")
 _KERNEL: Final = re.compile(r"linux(?:-.*)?")  # Most of the distributions' data, and no service reveals it.
 
@@ -42,9 +35,7 @@ def _read_nvd(entry: Json, time: datetime) -> Iterator[Record]:
     metrics = [each for name in ("V31", "V40", "V30", "V2") for each in cve["metrics"][f"cvssMetric{name}"]]
     metric = metrics[0] if metrics else Json(None)
     versions: dict[Range, list[str]] = defaultdict(list)
-    for cpe, match, platforms in _find_vulnerable(cve["configurations"]):
-        bounds = [sign + match[key].text for key, sign in _BOUNDS.items() if match.value.get(key)]
-        bounds = bounds or [f"={cpe.release}" if cpe.version else ">=0"]
+    for cpe, bounds, platforms in readers.find_vulnerable(cve["configurations"]):
         text = " ".join(bounds)
         status: RangeStatus = "affected"
         if not _is_range(text):
@@ -80,25 +71,6 @@ def _find_fixes(versions: str) -> str:
     """Return the excluded upper bounds, except those that are also listed, as in `<9.3 | =9.3p1`."""
     listed = re.findall(r"(?<!<)=([\d.]+)(?:p\d+)?(?!\S)", versions)
     return " ".join(fix for fix in re.findall(r"<(\d\S*)", versions) if fix not in listed)
-
-
-def _find_vulnerable(configurations: Json) -> Iterator[tuple[Cpe, Json, str]]:
-    """Yield each vulnerable CPE, its match and the platforms that it must run on or with."""
-    for configuration in configurations:
-        nodes = [
-            node for node in configuration["nodes"] if not node["negate"] and not configuration["negate"]
-        ]
-        matches = [(parse_cpe(each["criteria"].text), each) for node in nodes for each in node["cpeMatch"]]
-        is_joint = any(each["operator"].text == "AND" for each in (configuration, *nodes))
-        required = [cpe for cpe, match in matches if is_joint and not match["vulnerable"]]
-        names = {(each.part == "o" and name_system(each.product)) or each.product for each in required}
-        platforms = " ".join(sorted(names)[:20])
-        is_hardware = all(each.part == "h" for each in required)
-        for cpe, match in matches:
-            if match["vulnerable"]:
-                # Firmware implies its hardware.
-                own = "" if is_hardware and cpe.part == "o" else platforms
-                yield cpe, match, own or (cpe.target_sw and name_system(cpe.target_sw))
 
 
 def _read_document(entry: Json, time: datetime) -> Iterator[Record]:

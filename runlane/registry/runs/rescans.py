@@ -18,7 +18,7 @@ from uuid import UUID
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Conflict, Invalid, Refused
-from runlane.core.names import IMPORT_KIND, MANUAL_TOOL
+from runlane.core.names import END_OF_LIFE, IMPORT_KIND, MANUAL_TOOL
 from runlane.core.read_models import described, read_model
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
@@ -141,8 +141,8 @@ WHERE v.workspace_id = $1 AND v.id = $2
 """
 
 _VERSION: Final = """
-SELECT max(p.version) FROM service_coverage, jsonb_to_recordset(products) AS p (product text, version text)
-WHERE workspace_id = $1 AND service_id = $2 AND p.product = $3
+SELECT max(p ->> $4) FROM service_coverage, jsonb_array_elements(products) AS p
+WHERE workspace_id = $1 AND service_id = $2 AND p ->> 'product' = $3
 """
 
 
@@ -349,7 +349,8 @@ async def _get_retest(conn: Connection, workspace_id: UUID, finding: Finding) ->
     problems = await _list_problems(conn, workspace_id, run.run_id, with_programs=not finding.verdict)
     version = None
     if finding.verdict and evidence["is_port_open"] and not problems:
-        version = await conn.fetchval(_VERSION, workspace_id, finding.service_id, finding.product)
+        key = "release" if finding.check_id == END_OF_LIFE else "version"
+        version = await conn.fetchval(_VERSION, workspace_id, finding.service_id, finding.product, key)
         problems = [f"The service does not reveal a version of {finding.product}."]
     if run.closed_at is None:
         result, detail = RetestResult.RUNNING, "The retest has not finished."

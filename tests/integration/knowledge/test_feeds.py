@@ -137,12 +137,11 @@ async def test_the_schedule_fetches_deltas_of_requested_feeds(
         "releases",
         f"{TODAY}_delta_CVEs_at_0200Z.zip",
     ]
-    (exposure,) = await pipeline.exposed()
+    exposure, retirement = sorted(await pipeline.exposed(), key=lambda each: each.check_id)
+    assert exposure.upgrade == retirement.upgrade == "Upgrade nginx 1.24.0 to 1.26.3"
     assert (exposure.verdict, exposure.is_exploited, exposure.epss_score) == ("affected", True, 0.25)
     assert f"NVD: <1.25.0 https://nvd.nist.gov/vuln/detail/{CVE}" in str(exposure.evidence)
-    assert exposure.remediation == (
-        "Fixed in 1.25.0. Upgrade to 1.26.3: closes 1, 1 exploited. nginx 1.24 has reached its end of life."
-    )
+    assert exposure.remediation == "Fixed in 1.25.0. Upgrade to 1.26.3: closes 1, 1 exploited."
     async with pipeline.session() as session:
         await service.stop_updates(session.conn, urls)
     assert await fetched_after(100) == []
@@ -388,3 +387,56 @@ async def test_coverage_tells_unchecked_from_safe(pipeline: Pipeline) -> None:
             ["product unknown"],
             ["webmin 1.890: no data for this product"],
         ]
+
+
+RELEASES = eol("php:php", {"8.3": "8.3.9"}, {"7.3": "", "7.4": "", "8.0": ""})
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "status"),
+    [
+        ("7.4.3", "8.3.1", "resolved"),
+        ("7", "8", "resolved"),
+        ("7.4.3", "7.4.33", "open"),
+        ("7.4.3", "8.0.1", "open"),
+        ("8.0.1", "8", "open"),
+    ],
+)
+async def test_only_another_release_line_verifies_the_upgrade_of_a_retired_one(
+    pipeline: Pipeline, before: str, after: str, status: str
+) -> None:
+    await pipeline.add_service("a.test", f"PHP/{before}")
+    await load(pipeline, eol=RELEASES)
+    assert [(each.name, each.severity) for each in await pipeline.exposed()] == [
+        (f"php {before} is out of support", "medium")
+    ]
+
+    await pipeline.rescan(f"server = 'PHP/{after}'")
+
+    assert await pipeline.rows("check_id, status", "vulnerabilities") == [("end-of-life", status)]
+
+
+async def test_a_retired_release_is_one_finding_per_host(pipeline: Pipeline) -> None:
+    for host, server in {"a.test": "PHP/7.4.3", "b.test": "PHP/7.4.3", "new.test": "PHP/8.3.1"}.items():
+        await pipeline.add_service(host, server)
+    await load(pipeline, eol=RELEASES)
+    await pipeline.pool.execute(
+        """INSERT INTO asset_services (workspace_id, asset_id, port, protocol, server, first_seen, last_seen)
+           SELECT workspace_id, asset_id, 79, protocol, server, first_seen, last_seen FROM asset_services"""
+    )
+
+    await pipeline.rescan()
+    assert sorted(each.location for each in await pipeline.exposed()) == ["a.test:80", "b.test:80"]
+
+    await pipeline.rescan("server = CASE port WHEN 80 THEN 'PHP/8.3.1' ELSE server END")
+    assert sorted(each.location for each in await pipeline.exposed()) == ["a.test:79", "b.test:79"]
+
+
+async def test_a_distribution_may_still_support_a_retired_release(pipeline: Pipeline) -> None:
+    await pipeline.add_service("named.test", "PHP/7.4.3-4ubuntu2.19")
+    await pipeline.add_service("unnamed.test", "PHP/8.0.30")
+
+    await load(pipeline, eol=RELEASES)
+
+    assert [(each.verdict, each.severity) for each in await pipeline.exposed()] == [("possible", "info")] * 2
+    assert not await pipeline.alerts()

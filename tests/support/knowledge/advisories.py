@@ -75,6 +75,16 @@ def nvd(*matches: dict[str, object], on: str = "", entries: int = 1, day: int = 
     return json.dumps({"format": "NVD_CVE", "vulnerabilities": rows}).encode()
 
 
+def cve_with_cpes(*matches: dict[str, object], on: str = "", versions: Any = ()) -> bytes:
+    """Build a CVE 5.1 record with `cpeApplicability`, which has an `affected` list only with `versions`."""
+    record = json.loads(cve(*versions))
+    cna = record["containers"]["cna"]
+    cna["cpeApplicability"] = json.loads(nvd(*matches, on=on))["vulnerabilities"][0]["cve"]["configurations"]
+    if not versions:
+        del cna["affected"]
+    return json.dumps(record).encode()
+
+
 def debian(package: str, **releases: tuple[str, str]) -> bytes:
     """Build Debian's tracker data from each release's current and fixed versions."""
     states = {

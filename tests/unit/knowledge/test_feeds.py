@@ -15,10 +15,21 @@ from runlane.knowledge.matching import Statement, assess
 from runlane.knowledge.model import MalformedDocument
 from runlane.knowledge.pack import load_pack
 from runlane.knowledge.software import Fingerprint, identify
-from runlane.knowledge.upgrades import Upgrade, plan_upgrade
+from runlane.knowledge.upgrades import Upgrade, is_retired, list_lines, plan_upgrade
 from runlane.scanning.tools.adapters.nmap_xml import read_port
 from runlane.scanning.tools.records import parse_port_record
-from tests.support.knowledge.advisories import cpe, cve, debian, eol, nvd, osv, tarred, ubuntu, zipped
+from tests.support.knowledge.advisories import (
+    cpe,
+    cve,
+    cve_with_cpes,
+    debian,
+    eol,
+    nvd,
+    osv,
+    tarred,
+    ubuntu,
+    zipped,
+)
 
 
 def read(folder: Path, content: bytes, name: str = "data.json") -> list[Record]:
@@ -44,6 +55,10 @@ def nmap(product: str, version: str, name: str = "", extrainfo: str = "") -> Fin
     ).text = name
     record = parse_port_record(read_port(port, "192.0.2.1"))
     return Fingerprint(record.product, record.version, record.cpe)
+
+
+def windows_ssh(version: str) -> Fingerprint:
+    return Fingerprint("OpenSSH", version, banner=f"SSH-2.0-OpenSSH_for_Windows_{version}")
 
 
 MARIADB = nmap("MySQL", "5.5.5-10.11.19-MariaDB-0+deb12u1", "cpe:/a:mysql:mysql:5.5.5-10.11.19-mariadb")
@@ -116,7 +131,81 @@ CASES: dict[str, tuple[list[bytes], dict[str | Fingerprint, str]]] = {
     ),
     "only the distribution knows": (
         [debian("openssh", bookworm=("1:9.2p1-2", ""))],
-        {f"{SSH}9.2p1 Debian-2+deb12u10": "affected", f"{SSH}9.2p1": "possible", f"{SSH}9.7": ""},
+        {f"{SSH}9.2p1 Debian-2+deb12u10": "affected", f"{SSH}9.2p1": "affected", f"{SSH}9.7": ""},
+    ),
+    "the distribution has no fix": (
+        [nvd(cpe(fixed="1.23.0")), debian("nginx", bookworm=("1.22.1-9", ""))],
+        {"nginx/1.22.1": "affected", "nginx/1.22.1 (Ubuntu)": "possible", "nginx/1.23.0": ""},
+    ),
+    "one of two releases has a fix": (
+        [nvd(cpe(fixed="1.23.0")), debian("nginx", bookworm=("1.22.1-9", ""), trixie=("1.22.1-12",) * 2)],
+        {"nginx/1.22.1": "possible"},
+    ),
+    "no fix, on a platform that the scan cannot see": (
+        [nvd(cpe(fixed="1.23.0"), on="a:acme:module"), debian("nginx", bookworm=("1.22.1-9", ""))],
+        {"nginx/1.22.1": "possible", "nginx/1.22.1 (Debian)": "affected"},
+    ),
+    **{
+        f"the release line {line}": (
+            [cve(version, product="PHP")],
+            {"PHP/7.3.9": "", "PHP/7.4.0": "affected", "PHP/7.4.33": "affected", "PHP/8.2.12": ""},
+        )
+        for line, version in {
+            **{each: {"version": each} for each in ("7.4.X", "7.4.*", "v7.4.xx", "PHP 7.4.X", "7.4.x.x")},
+            "as a bound": {"version": "7.4.0", "lessThanOrEqual": "7.4.X"},
+        }.items()
+    },
+    "spellings of a pre-release": (
+        [nvd(*(cpe(f"a:apache:tomcat:{each}") for each in ("9.0.0:milestone9", "8.0.0:rc_5", "7.0.0:b2")))],
+        {
+            **{nmap("Apache Tomcat", each): "affected" for each in ("9.0.0.M9", "8.0.0-RC5", "7.0.0-beta.2")},
+            **{nmap("Apache Tomcat", each): "" for each in ("9.0.0.M10", "9.0.0", "8.0.0-RC1", "7.0.0")},
+        },
+    ),
+    "a letter is a later release": (
+        [nvd(cpe("a:openssl:openssl", "1.1.1", "1.1.1b"))],
+        {"OpenSSL/1.1.1": "affected", "OpenSSL/1.1.1a": "affected", "OpenSSL/1.1.1m": ""},
+    ),
+    "only CPEs": (
+        [cve_with_cpes(cpe(start="1.20.0", fixed="1.25.0"), cpe("a:f5:nginx:1.2.3"), cpe("a:acme:php"))],
+        {"nginx/1.24.0": "affected", "nginx/1.2.3": "affected", "nginx/1.25.0": "", "PHP/8.2.1": ""},
+    ),
+    "only CPEs, with a platform": (
+        [cve_with_cpes(cpe("a:apache:http_server", fixed="2.4.62"), on="o:microsoft:windows")],
+        WINDOWS_ONLY,
+    ),
+    "CPEs beside a range": (
+        [cve_with_cpes(cpe(), versions=[{"version": "1.20.0", "lessThan": "1.25.0"}])],
+        {"nginx/1.24.0": "affected", "nginx/1.25.0": ""},
+    ),
+    **{
+        f"a package in {index}": (
+            [cve({"version": "0", "lessThan": "9.0"}, product="", packageName="nginx", **{field: index})],
+            {"nginx/1.24.0": verdict},
+        )
+        for field, index, verdict in (
+            ("collectionURL", "https://registry.npmjs.org", ""),
+            ("collectionURL", "https://hex.pm/packages/nginx", ""),
+            ("collectionURL", "https://repo.maven.apache.org/maven2", ""),
+            ("collectionURL", "https://github.com/stranger/nginx", ""),
+            ("packageURL", "pkg:cpan/nginx", ""),
+            ("collectionURL", "https://github.com/nginx/nginx", "affected"),
+            ("collectionURL", "https://github.com", "affected"),
+            ("collectionURL", "https://www.nginx.org/", "affected"),
+            ("collectionURL", "https://packages.fedoraproject.org/", "affected"),
+        )
+    },
+    "a fork for Windows": (
+        [nvd(cpe("a:openbsd:openssh", "8.5", "9.8"))],
+        {windows_ssh("9.5"): "possible", windows_ssh("9.8"): "", f"{SSH}9.5": "affected"},
+    ),
+    "an advisory about that fork": (
+        [nvd(cpe("a:openbsd:openssh", "8.5", "9.8"), on="o:microsoft:windows")],
+        {windows_ssh("9.5"): "affected"},
+    ),
+    "glibc as a platform": (
+        [cve({"version": "2.4.0", "lessThan": "2.4.62"}, platforms=["glibc"], **APACHE)],
+        {"Apache/2.4.58 (Win64)": "", "Apache/2.4.58": "possible"},
     ),
     "no revision": (
         [
@@ -342,7 +431,7 @@ FIRST = {"CVE-2099-1000"}
         (
             "OpenSSL/1.1.1g",
             [*OPENSSL, eol("openssl:openssl", {"3.4": "3.4.1", "3.5": "3.5.0"}, {"1.1.1": "", "3.1": ""})],
-            Upgrade("3.4.2", FIRST, retired_line="1.1.1"),
+            Upgrade("3.4.2", FIRST),
         ),
         ("Python/2.7.18", flaws("python", ("2.0", "3.9.1"), ("2.0", "3.15.0a6")), Upgrade("3.9.1", FIRST, 1)),
         ("Jenkins/2.430.1", [JENKINS_RECORD], Upgrade("2.440.1", FIRST)),
@@ -359,6 +448,22 @@ def test_upgrade_advice(server: str, contents: list[bytes], expected: Upgrade, t
     found = {subject: each for subject, each in assess(software, statements, scheme).items() if each}
 
     assert plan_upgrade(software, found, statements, scheme) == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    {"7": True, "7.98": True, "9": True, "10.1.8": True, "10": False, "10.10.1": False, "70": False}.items(),
+)
+def test_a_release_is_retired_if_every_line_that_it_may_mean_is(
+    version: str, expected: bool, tmp_path: Path
+) -> None:
+    feeds = [
+        eol("drupal:drupal", {"10.10": ""}, dict.fromkeys(("7", "9.4", "9.5", "10.1"), "")),
+        eol("namesake:drupal", {"7": ""}, {"70": ""}),
+    ]
+    (software,) = identify(Fingerprint(technologies={"Drupal": version}), load_pack(), {})
+
+    assert is_retired(software.release, list_lines(software, read_statements(tmp_path, feeds))) is expected
 
 
 @pytest.mark.parametrize(

@@ -110,6 +110,7 @@ Grafana:
   cpe: grafana:grafana grafana_labs:grafana
   markers:
     - {in: title, match: '^Grafana$', source: recog/html_title}
+    - {in: body, match: 'window\.grafanaBootData = \{.*"buildInfo":\s*\{[^{}]*"version":\s*"{version}', example: 'window.grafanaBootData = { settings: {"buildInfo":{"hideVersion":false,"version":"«10.2.3»"}}', source: 'https://github.com/grafana/grafana/blob/v10.2.3/public/views/index-template.html'}
   version: {path: api/health, match: '"database":.{0,200}"version":\s*"{version}', example: '{"database": "ok", "version": "«10.2.3»"}', source: nerva/fingerprinters/grafana}
 Hugo:
   cpe: gohugo:hugo gohugoio:hugo
