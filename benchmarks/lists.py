@@ -143,7 +143,6 @@ INSERT INTO urls (workspace_id, asset_id, url, url_sha256, first_seen, last_seen
 SELECT workspace, id, 'https://' || host, digest, at, at FROM rows;
 INSERT INTO projects (id, workspace_id, name) SELECT id, workspace, 'bench' FROM rows WHERE n = 1;
 INSERT INTO project_assets (workspace_id, project_id, asset_id) SELECT workspace, first, id FROM rows;
-ALTER TABLE vulnerabilities ENABLE ALWAYS TRIGGER count_on_insert, ENABLE ALWAYS TRIGGER record_new;
 INSERT INTO vulnerabilities (id, workspace_id, asset_id, service_id, check_id, name, severity, fingerprint,
                              status, upgrade, verdict, is_exploited, assignee_id, due_on, first_seen,
                              last_seen)

@@ -96,7 +96,10 @@ COMMENT ON COLUMN vulnerabilities.last_reminder IS 'The kind, due date and assig
 CREATE INDEX vulnerabilities_asset ON vulnerabilities (workspace_id, asset_id);
 CREATE INDEX vulnerabilities_by_risk ON vulnerabilities (workspace_id, risk, id, severity_rank);
 CREATE INDEX vulnerabilities_by_severity ON vulnerabilities (workspace_id, severity_rank, risk, id);
-CREATE INDEX vulnerabilities_by_group ON vulnerabilities (group_key, workspace_id, risk, id);
+-- The totals of groups read only this index.
+CREATE INDEX vulnerabilities_by_group ON vulnerabilities (
+  group_key, workspace_id, risk, id, status, severity_rank, is_exploited, assignee_id, due_on, project_due_on,
+  asset_id);
 CREATE INDEX vulnerabilities_exposures ON vulnerabilities (service_id) WHERE verdict IS NOT NULL;
 CREATE INDEX vulnerabilities_exploited ON vulnerabilities (workspace_id, risk, id) WHERE is_exploited;
 CREATE INDEX vulnerabilities_first_seen ON vulnerabilities (first_seen);

@@ -48,9 +48,9 @@ async def read_as_team(conn: Connection, project_ids: Collection[UUID] | None) -
         await conn.execute(_LIFT)
 
 
-def is_limited(conn: Connection | None = None) -> bool:
-    """Return whether a connection, or else any of the current task, is limited to projects."""
-    return _limited.get() is conn if conn else _limited.get() is not None
+def is_limited(conn: Connection) -> bool:
+    """Return whether the current task has limited a connection to projects."""
+    return _limited.get() is conn
 
 
 @asynccontextmanager

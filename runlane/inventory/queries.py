@@ -19,7 +19,6 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
-from runlane.db.project_limits import is_limited
 from runlane.db.tables import (
     asset_services,
     assets,
@@ -356,7 +355,8 @@ async def list_assets(
     """
     statement = select_assets(workspace_id, filters := await resolve_filter(conn, workspace_id, filters))
     v, place = vulnerabilities.c, finding_locations.c
-    is_ranked = place.asset_id == v.asset_id
+    # The planner would expect a plain comparison to leave one row, and would sort all findings.
+    is_ranked: query.Condition = func.coalesce(place.asset_id == v.asset_id, False)
     if filters.names:
         named = statement.with_only_columns(assets.c.id).where(assets.c.id == v.asset_id)
         is_ranked |= ~named.correlate(vulnerabilities).suffix_with(AS_LOOKUP).exists()
@@ -487,7 +487,10 @@ def select_findings(
         conditions.append(v.risk >= OPEN_RISK)
     elif filters.status and set(filters.status).isdisjoint(OPEN_STATUSES):
         conditions.append(v.risk < OPEN_RISK)
-    return (statement.with_only_columns(*columns) if columns else statement).where(*conditions)
+    if columns:  # PostgreSQL skips an outer join that nothing uses.
+        host = _references(vulnerabilities, "asset_id", assets)
+        statement = select(*columns).outerjoin_from(vulnerabilities, assets, host)
+    return statement.where(*conditions)
 
 
 def facet_conditions(
@@ -656,15 +659,14 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
     The query must include the `assets` table. Rows of deleted targets are excluded.
     """
     deleted = select(targets.c.id).where(
-        _references(assets, "target_id", targets), targets.c.deleted_at.is_not(None)
+        targets.c.workspace_id == workspace_id, targets.c.deleted_at.is_not(None)
     )
-    if is_limited():
-        # With few targets, the planner expects an anti join to leave one host. It would then pair each host
-        # with each finding, because the member's view of the findings has no index by host.
-        deleted = deleted.suffix_with(AS_LOOKUP)
+    is_listed = ~deleted.where(targets.c.id == assets.c.target_id).exists()
     at_address = [_listens_in] if table is asset_services or table is screenshots else []
-    if table is vulnerabilities:
-        at_address = [_is_found_in]
+    if table is vulnerabilities:  # Without deleted targets, counting findings reads no hosts.
+        host, at_address = assets.alias(), [_is_found_in]
+        is_kept = select(host.c.target_id.not_in(deleted)).where(host.c.id == table.c.asset_id)
+        is_listed = ~deleted.exists() | is_kept.scalar_subquery()
     conditions = [hosts_in(workspace_id, filters.scope, *at_address)]
     if filters.asset_id is not None:
         conditions.append(assets.c.id == filters.asset_id)
@@ -689,7 +691,7 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
         conditions.append(_is_seen_by(table, workspace_id, filters.run_id))
     return [
         table.c.workspace_id == workspace_id,
-        ~deleted.exists(),
+        is_listed,
         *conditions,
         *_service_conditions(table, filters),
     ]

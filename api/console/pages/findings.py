@@ -109,8 +109,8 @@ async def list_findings(context: Context) -> View:
     }
     context.values = {"status": OPEN_STATUSES, **context.values}
     access, query = context.access, context.query(QueueQuery)
-    limit = None if query.view == "groups" else MAX_COUNTED
-    counts = await count_findings(access.conn, access.workspace_id, query.resolve(access.principal), limit)
+    filters = query.resolve(access.principal)
+    counts = await count_findings(access.conn, access.workspace_id, filters, MAX_COUNTED)
     if query.view != "groups":
         found = await rest.list_findings(access, query)
         bulk = ["/findings/triage", "/findings/assign", "/findings/comment"]

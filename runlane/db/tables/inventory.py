@@ -334,7 +334,11 @@ vulnerabilities = table(
     tenant_fk("assignee_id", "members", ondelete="SET NULL"),
     index("vulnerabilities_by_risk", "workspace_id, risk, id, severity_rank"),
     index("vulnerabilities_by_severity", "workspace_id, severity_rank, risk, id"),
-    index("vulnerabilities_by_group", "group_key, workspace_id, risk, id"),
+    index(
+        "vulnerabilities_by_group",
+        "group_key, workspace_id, risk, id, status, severity_rank, is_exploited, assignee_id, due_on, "
+        "project_due_on, asset_id",
+    ),
     index("vulnerabilities_exposures", "service_id", where="verdict IS NOT NULL"),
     index("vulnerabilities_exploited", "workspace_id, risk, id", where="is_exploited"),
     index("vulnerabilities_first_seen", "first_seen"),
