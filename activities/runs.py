@@ -93,6 +93,7 @@ class RunView:
     cancel_reason: str = ""
     ended_rows: list[str] = field(default_factory=list)
     """The steps whose `run_step` activity now shows their outcome."""
+    needs_exposures: bool = False
 
 
 @dataclass
@@ -175,6 +176,7 @@ class RunActivities:
             self.resync_run,
             self.admit_rest,
             self.pass_hosts_on,
+            self.match_exposures,
             self.cancel_run,
             self.cancel_workflow,
             self.report,
@@ -212,11 +214,6 @@ class RunActivities:
                     batches = _to_batches_view(
                         *await run_service.find_late_batches(conn, run_id, workflow_id)
                     )
-        if run.needs_exposures:
-            async with self._transaction() as conn:
-                await exposures.refresh_run(conn, run_id)
-            async with self._transaction() as conn:
-                run = await advance.advance_run(conn, request, has_exposures=True)
         view = await self._to_run_view(call, run, batches)
         ended = [step for step in view.steps if step.status in STEPS.terminal and step.step_id in call.rows]
         view.ended_rows = [step.step_id for step in ended if await _end_row(step, view.counts)]
@@ -228,7 +225,7 @@ class RunActivities:
         steps = [
             s for s in run.steps if s.status is StepStatus.RUNNING or s.status != call.known.get(s.step_id)
         ]
-        view = RunView(run.status, steps, batches=batches, is_superseded=run.is_superseded)
+        view = RunView(run.status, steps, batches=batches, needs_exposures=run.needs_exposures)
         view.deadline = min(run.deadlines, key=lambda deadline: deadline.seconds, default=None)
         view.blocked_reasons = [_to_plain_text(reason) for reason in run.blocked_reasons]
         counted = run.steps if call.started_at else [s for s in steps if s.status in STEPS.terminal]
@@ -286,6 +283,17 @@ class RunActivities:
                         sorted(flow.drained),
                         list(map(str, slow)),
                     )
+
+    @activity.defn
+    async def match_exposures(self, ref: RunRef) -> None:
+        """Match the run's changed hosts with advisories, for about `ADMIT_TIME_SLICE_S`."""
+        clock = asyncio.get_running_loop().time
+        until, has_more = clock() + ADMIT_TIME_SLICE_S, True
+        async with send_heartbeats():
+            while has_more and clock() < until:
+                async with self._transaction() as conn:
+                    page = await advance.find_pending_matches(conn, UUID(ref.run_id), exposures.PAGE_SIZE)
+                    has_more = bool(await exposures.match_pending(conn, page))
 
     @activity.defn
     async def cancel_run(self, ref: RunRef) -> None:

@@ -8,7 +8,7 @@ row that still fails is left for the next sweep.
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
 from typing import Any, Final, TypeAlias, TypeVar
@@ -33,6 +33,7 @@ from runlane.db.errors import is_unavailable
 from runlane.inventory import staleness, triage
 from runlane.inventory.projects import reminders
 from runlane.inventory.sources import service as sources
+from runlane.knowledge import exposures
 from runlane.knowledge import maintenance as knowledge
 from runlane.knowledge.feeds import service as feeds
 from runlane.maintenance import compaction, purge, recovery, retention, workers, workflow_health
@@ -47,6 +48,8 @@ log = structlog.get_logger(__name__)
 
 PAGE_SIZE: Final = 1_000  # Rows per transaction.
 TIME_BUDGET_S: Final = 20.0  # A call starts no new page after this long.
+BUSY_WAIT_S: Final = 5.0  # How long a call waits for an earlier one of the same part.
+HANGS_AFTER_S: Final = 150.0  # If that one has run this long, the call fails so that somebody learns of it.
 PURGE_PAGE_S: Final = 1.0  # The pages of a purge grow until one takes this long.
 FINALIZE_BATCH_SIZE: Final = 16  # The same number that a run workflow finalizes at once.
 
@@ -55,7 +58,7 @@ PageFinder: TypeAlias = Callable[[Connection, UUID, int], Awaitable[list[UUID]]]
 """Returns up to `limit` ids after a given id, in order."""
 PageAction: TypeAlias = Callable[[Connection, Sequence[UUID]], Awaitable[Sequence[ResultT]]]
 """Changes the given rows in one transaction and returns one value per changed row."""
-PartRunner: TypeAlias = Callable[[str], Awaitable["SweepPartResult"]]
+PartRunner: TypeAlias = Callable[[str], Awaitable[SweepCounts]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,19 +80,6 @@ class SweepPartInput:
     cursor: str = ""
 
 
-@dataclass
-class SweepPartResult:
-    """How many rows one call of a sweep part examined, changed and failed to change.
-
-    `cursor` is the position at which the next call should continue, or empty if the part is finished.
-    """
-
-    examined: int = 0
-    changed: int = 0
-    failed: int = 0
-    cursor: str = ""
-
-
 class SweepActivities:
     """The activities for sweeps, such as deleting old data and recovering lost jobs."""
 
@@ -100,23 +90,26 @@ class SweepActivities:
         self._archive = buckets.archive
         self._screenshots = buckets.results.screenshot_bucket()
         self._results = ResultActivities(pool, buckets.results)
+        self._running: dict[SweepPart, tuple[float, asyncio.Future[SweepCounts]]] = {}
         self._periods = periods = config.retention
 
         def paged(find: Callable[..., Any], action: Callable[..., Any], **options: object) -> PartRunner:
             return partial(self._process_pages, partial(find, **options), partial(action, **options))
 
-        def per_run(find: Callable[..., Any], action: PageAction[UUID], days: int) -> PartRunner:
-            return partial(self._process_pages, partial(find, days=days), action, page_size=1)
+        def singly(find: PageFinder, action: PageAction[UUID]) -> PartRunner:
+            return partial(self._process_pages, find, action, page_size=1)
 
         self._parts: Mapping[SweepPart, PartRunner] = {
             SweepPart.SILENT_WORKERS: paged(workers.find_silent, workers.mark_offline),
             SweepPart.MISSING_POLLS: paged(
                 workers.find_not_polling, workers.handle_not_polling, poll_s=config.poll_s
             ),
-            SweepPart.LATE_NUDGES: partial(self._nudge, recovery.repeat_nudges),
+            SweepPart.LATE_NUDGES: partial(self._once, partial(recovery.repeat_nudges, limit=PAGE_SIZE)),
             SweepPart.LOST_WORKFLOWS: self._restart_lost_workflows,
             SweepPart.ORPHANED_JOBS: self._recover_orphans,
-            SweepPart.SLOW_BATCHES: partial(self._nudge, finalization.nudge_slow_batches),
+            SweepPart.SLOW_BATCHES: partial(
+                self._once, partial(finalization.nudge_slow_batches, limit=PAGE_SIZE)
+            ),
             SweepPart.FAILED_MERGES: paged(recovery.find_failed_merges, recovery.rerun_failed_merges),
             SweepPart.FAR_FUTURE: self._reschedule_far_future,
             SweepPart.STALLED_RUNS: self._advance_stalled,
@@ -130,35 +123,36 @@ class SweepActivities:
             SweepPart.REMINDERS: paged(reminders.find_due_findings, reminders.send_reminders),
             SweepPart.PROJECT_SUMMARIES: paged(reminders.find_due_summaries, reminders.send_summaries),
             SweepPart.OLD_JOBS: paged(retention.find_old_jobs, retention.prune_jobs, days=periods.jobs_days),
-            SweepPart.OLD_RUNS: per_run(
-                compaction.find_expired_runs, compaction.prune_runs, periods.jobs_days
+            SweepPart.OLD_RUNS: singly(
+                partial(compaction.find_expired_runs, days=periods.jobs_days), compaction.prune_runs
             ),
-            SweepPart.RUN_OUTCOMES: per_run(
-                compaction.find_finished_runs, compaction.save_outcomes, periods.routine_jobs_days
-            ),
-            SweepPart.ROUTINE_JOBS: partial(
-                self._process_pages,
-                partial(compaction.find_routine_jobs, days=periods.routine_jobs_days),
-                compaction.compact_jobs,
+            SweepPart.RUN_OUTCOMES: singly(compaction.find_finished_runs, compaction.save_outcomes),
+            SweepPart.ROUTINE_JOBS: paged(
+                compaction.find_routine_jobs, compaction.compact_jobs, days=periods.routine_jobs_days
             ),
             SweepPart.REPLACED_RESPONSES: paged(
                 compaction.find_replaced_responses, compaction.delete_responses
             ),
             SweepPart.STAGED_RESULTS: self._remove_results,
-            SweepPart.STAGED_OBJECTS: self._remove_objects,
+            SweepPart.STAGED_OBJECTS: partial(self._remove_objects, self._storage, parse_workspace_id),
             SweepPart.UPLOADS: self._remove_uploads,
-            SweepPart.SCREENSHOTS: self._remove_screenshots,
+            SweepPart.SCREENSHOTS: partial(self._remove_objects, self._screenshots, names.is_screenshot_key),
             SweepPart.AUDIT_EVENTS: self._archive_audit,
             SweepPart.OUTBOX_DAYS: self._prune_outbox,
             SweepPart.OLD_ROWS: self._prune_rows,
             SweepPart.DELETED_WORKSPACES: self._purge_workspaces,
-            SweepPart.SCHEDULED_WORK: self._enqueue_scheduled,
+            SweepPart.SCHEDULED_WORK: partial(self._once, _enqueue_scheduled),
             SweepPart.WAITING_WORK: paged(
                 sweeps.find_overdue, sweeps.raise_priorities, step_s=config.aging_interval_s
             ),
-            SweepPart.EXPOSURES: partial(self._each_knowledge_base, knowledge.refresh_exposures),
-            SweepPart.ADVISORIES: partial(self._each_knowledge_base, knowledge.start_sweeps),
-            SweepPart.FEEDS: self._update_feeds,
+            SweepPart.EXPOSURES: partial(
+                self._process_pages,
+                exposures.find_pending,
+                exposures.match_pending,
+                page_size=exposures.PAGE_SIZE,
+            ),
+            SweepPart.ADVISORIES: singly(knowledge.find_workspaces, knowledge.start_sweeps),
+            SweepPart.FEEDS: partial(self._once, feeds.request_due),
             SweepPart.SOURCES: paged(sources.find_due, sources.advance),
             SweepPart.TICKETS: paged(tickets.find_trackers, tickets.queue_syncs),
             SweepPart.ENDED_WORK: paged(
@@ -167,17 +161,30 @@ class SweepActivities:
         }
 
     @activity.defn
-    async def sweep(self, request: SweepPartInput) -> SweepPartResult:
+    async def sweep(self, request: SweepPartInput) -> SweepCounts:
         """Run a sweep part for a limited time, and return a cursor from which to continue.
 
         Idempotent and safe to run concurrently, because each row is checked again when it is changed.
+        A slow part is left to the call that has it, or each new sweep would occupy another slot with it.
         """
+        part, clock = SweepPart(request.part), asyncio.get_running_loop().time
         async with send_heartbeats(), translate_errors():
-            return await self._parts[SweepPart(request.part)](request.cursor)
+            if part in self._running:
+                started_at, task = self._running[part]
+                if clock() - started_at > HANGS_AFTER_S:
+                    raise Unavailable(
+                        f"It has not returned for {HANGS_AFTER_S:g} s. Look for database locks."
+                    )
+                await asyncio.wait([task], timeout=BUSY_WAIT_S)
+            if part in self._running:
+                return SweepCounts()
+            self._running[part] = clock(), asyncio.ensure_future(self._parts[part](request.cursor))
+            self._running[part][1].add_done_callback(lambda _: self._running.pop(part))
+            return await self._running[part][1]
 
     async def _process_pages(
         self, find: PageFinder, action: PageAction[ResultT], cursor: str, page_size: int | None = None
-    ) -> SweepPartResult:
+    ) -> SweepCounts:
         """Find rows and apply an action to them, page by page, until none are left or the time is up."""
         clock, page_size = asyncio.get_running_loop().time, page_size or PAGE_SIZE
         started_at, counts, after = clock(), SweepCounts(), _parse_cursor(cursor)
@@ -187,71 +194,47 @@ class SweepActivities:
             done, failed = await self._apply(found, action)
             counts += SweepCounts(len(found), len(done), failed)
             if len(found) < page_size:
-                return _to_result(counts)
+                return counts
             after = found[-1]
             if clock() - started_at > TIME_BUDGET_S:
-                return _to_result(counts, str(after))
+                return replace(counts, cursor=str(after))
 
     async def _apply(self, found: Sequence[UUID], action: PageAction[ResultT]) -> tuple[list[ResultT], int]:
         """Apply an action to all rows in one transaction. If that fails, retry with one transaction per row.
 
         Returns the action's results and the number of rows for which it failed.
         """
-        if not found:
-            return [], 0
         try:
-            return list(await self._in_transaction(found, action)), 0
+            return list(await self._in_transaction(found, action)) if found else [], 0
         except (asyncpg.PostgresError, RunlaneError) as error:
             if _is_outage(error):
                 raise
-            log.warning("sweep_page_failed", rows=len(found), error=_summarize(error))
-        done: list[ResultT] = []
-        failed = 0
-        for row_id in found:
-            try:
-                done += await self._in_transaction([row_id], action)
-            except (asyncpg.PostgresError, RunlaneError) as error:
-                if _is_outage(error):
-                    raise
-                failed += 1
-                log.warning("sweep_row_failed", row=str(row_id), error=_summarize(error))
-        return done, failed
+            log.warning("sweep_rows_failed", first=str(found[0]), rows=len(found), error=_summarize(error))
+        if len(found) == 1:
+            return [], 1
+        singly = [await self._apply([row_id], action) for row_id in found]
+        return [each for done, _ in singly for each in done], sum(failed for _, failed in singly)
 
     async def _in_transaction(self, found: Sequence[UUID], action: PageAction[ResultT]) -> Sequence[ResultT]:
         async with self._pool.acquire() as conn, conn.transaction():
             return await action(conn, found)
 
-    async def _each_knowledge_base(self, action: PageAction[UUID], cursor: str) -> SweepPartResult:
-        """Apply `action` to each workspace's advisory store, using one transaction per workspace."""
-        return await self._process_pages(knowledge.find_workspaces, action, cursor, page_size=1)
-
-    async def _update_feeds(self, _cursor: str) -> SweepPartResult:
+    async def _once(self, change: Callable[[Connection], Awaitable[int]], _cursor: str) -> SweepCounts:
         async with self._pool.acquire() as conn, conn.transaction():
-            queued = await feeds.request_due(conn)
-        return SweepPartResult(queued, queued)
+            count = await change(conn)
+        return SweepCounts(count, count)
 
-    async def _nudge(self, nudge: Callable[[Connection, int], Awaitable[int]], _: str) -> SweepPartResult:
-        async with self._pool.acquire() as conn, conn.transaction():
-            nudged = await nudge(conn, PAGE_SIZE)
-        return SweepPartResult(nudged, nudged)
-
-    async def _enqueue_scheduled(self, _cursor: str) -> SweepPartResult:
-        async with self._pool.acquire() as conn, conn.transaction():
-            count = await triggers.enqueue_scheduled(conn, await conn.fetchval("SELECT clock_timestamp()"))
-        return SweepPartResult(count, count)
-
-    async def _reschedule_far_future(self, cursor: str) -> SweepPartResult:
+    async def _reschedule_far_future(self, cursor: str) -> SweepCounts:
         """Make scan jobs and commands due now if their due time is implausibly far away.
 
         This can happen after the database's clock jumps.
         """
-        async with self._pool.acquire() as conn, conn.transaction():
-            count = await recovery.reschedule_commands(conn, PAGE_SIZE)
-        result = await self._process_pages(recovery.find_far_future_runs, recovery.reschedule_jobs, cursor)
-        result.examined, result.changed = result.examined + count, result.changed + count
-        return result
+        counts = await self._once(partial(recovery.reschedule_commands, limit=PAGE_SIZE), cursor)
+        return counts + await self._process_pages(
+            recovery.find_far_future_runs, recovery.reschedule_jobs, cursor
+        )
 
-    async def _restart_lost_workflows(self, cursor: str) -> SweepPartResult:
+    async def _restart_lost_workflows(self, cursor: str) -> SweepCounts:
         """Start a new Temporal workflow for each unfinished scan run whose workflow is missing or stuck.
 
         The run keeps its existing jobs.
@@ -278,7 +261,7 @@ class SweepActivities:
                 if (run_id := UUID(workflow.id.removeprefix(names.RUN_PREFIX))) not in except_for:
                     await workflow_health.terminate_if_stuck(self._temporal, run_id)
 
-    async def _recover_orphans(self, cursor: str) -> SweepPartResult:
+    async def _recover_orphans(self, cursor: str) -> SweepCounts:
         """Recover batches of scan jobs whose scan worker or Temporal workflow is gone.
 
         If the worker is gone, this signals the workflow to recover the jobs. If the workflow is gone, this
@@ -305,13 +288,13 @@ class SweepActivities:
         left = len(finalized.retry)
         return SweepCounts(len(batches), len(batches) - left, left)
 
-    async def _advance_stalled(self, _cursor: str) -> SweepPartResult:
+    async def _advance_stalled(self, _cursor: str) -> SweepCounts:
         async with self._pool.acquire() as conn:
             found = await recovery.find_stalled(conn)
         nudged, failed = await self._apply(found, recovery.nudge_runs)
-        return SweepPartResult(len(found), len(nudged), failed)
+        return SweepCounts(len(found), len(nudged), failed)
 
-    async def _remove_results(self, cursor: str) -> SweepPartResult:
+    async def _remove_results(self, cursor: str) -> SweepCounts:
         """Delete raw job results that are old and no longer needed.
 
         The database rows are deleted first, then the files in object storage. If the process crashes in
@@ -324,24 +307,7 @@ class SweepActivities:
         await self._storage.discard([key for key in keys if key])
         return _page_result(found, SweepCounts(len(found), len(keys), failed))
 
-    async def _remove_objects(self, cursor: str) -> SweepPartResult:
-        """Delete old files from the job results bucket if no database row refers to them.
-
-        A file is kept if its age is unknown or its key has an unrecognized format.
-        """
-        objects = await self._storage.list_page(cursor, PAGE_SIZE)
-        async with self._pool.acquire() as conn, conn.transaction():
-            cutoff = await retention.days_ago(conn, self._periods.results_days)
-            owners = {
-                key: owner for key in keys_older_than(objects, cutoff) if (owner := parse_workspace_id(key))
-            }
-            orphans = await staging.find_unreferenced_keys(conn, list(owners))
-            await retention.emit_objects_cleaned(conn, {key: owners[key] for key in orphans})
-        await self._storage.discard(orphans)
-        next_key = objects[-1].key if len(objects) == PAGE_SIZE else ""
-        return SweepPartResult(len(objects), len(orphans), cursor=next_key)
-
-    async def _remove_uploads(self, cursor: str) -> SweepPartResult:
+    async def _remove_uploads(self, cursor: str) -> SweepCounts:
         """Delete expired result uploads: first the database rows, then their objects in object storage."""
         async with self._pool.acquire() as conn:
             found = await staging.find_expired_uploads(conn, _parse_cursor(cursor), PAGE_SIZE)
@@ -349,27 +315,30 @@ class SweepActivities:
         await self._storage.discard(keys)
         return _page_result(found, SweepCounts(len(found), len(found) - failed, failed))
 
-    async def _remove_screenshots(self, cursor: str) -> SweepPartResult:
-        """Delete old screenshots from object storage if no database row refers to them.
+    async def _remove_objects(
+        self, bucket: Storage, is_own: Callable[[str], object], cursor: str
+    ) -> SweepCounts:
+        """Delete the old objects that no database row refers to. The rows of recent ones may be yet to come.
 
-        Recent screenshots are kept, because their rows may not have been written yet.
+        An object is kept if its age is unknown, or if `is_own` says that another application stored it.
         """
-        objects = await self._screenshots.list_page(cursor, PAGE_SIZE)
-        async with self._pool.acquire() as conn:
+        objects = await bucket.list_page(cursor, PAGE_SIZE)
+        async with self._pool.acquire() as conn, conn.transaction():
             cutoff = await retention.days_ago(conn, self._periods.results_days)
-            # The bucket may also hold objects of other applications.
-            own = [key for key in keys_older_than(objects, cutoff) if names.is_screenshot_key(key)]
-            orphans = await staging.find_unreferenced_keys(conn, own)
-        await self._screenshots.discard(orphans)
+            old = list(filter(is_own, keys_older_than(objects, cutoff)))
+            orphans = await staging.find_unreferenced_keys(conn, old)
+            owners = {key: owner for key in orphans if (owner := parse_workspace_id(key))}
+            await retention.emit_objects_cleaned(conn, owners if bucket is self._storage else {})
+        await bucket.discard(orphans)
         next_key = objects[-1].key if len(objects) == PAGE_SIZE else ""
-        return SweepPartResult(len(objects), len(orphans), cursor=next_key)
+        return SweepCounts(len(objects), len(orphans), cursor=next_key)
 
-    async def _archive_audit(self, _cursor: str) -> SweepPartResult:
+    async def _archive_audit(self, _cursor: str) -> SweepCounts:
         """Archive the oldest audit events, verify the archive, and only then delete the rows."""
         async with self._pool.acquire() as conn:
             rows = await retention.find_old_audit_events(conn, MAX_ARCHIVE_EVENTS, self._periods.audit_days)
         if not rows:
-            return SweepPartResult()
+            return SweepCounts()
         archive = await asyncio.to_thread(build_archive, rows)
         await self._archive.ensure_bucket()
         for key, body in ((archive.key, archive.body), (archive.manifest_key, archive.manifest)):
@@ -377,10 +346,10 @@ class SweepActivities:
         await self._archive.load(archive.key, size_bytes=len(archive.body), sha256=archive.sha256)
         async with self._pool.acquire() as conn, conn.transaction():
             await retention.delete_audit_events(conn, archive, len(rows))
-        counts = SweepCounts(len(rows), len(rows))
-        return _to_result(counts, str(archive.last_id) if len(rows) == MAX_ARCHIVE_EVENTS else "")
+        cursor = str(archive.last_id) if len(rows) == MAX_ARCHIVE_EVENTS else ""
+        return SweepCounts(len(rows), len(rows), cursor=cursor)
 
-    async def _prune_outbox(self, cursor: str) -> SweepPartResult:
+    async def _prune_outbox(self, cursor: str) -> SweepCounts:
         """Drop old partitions of the event outbox, and delete old rows from its default partition.
 
         A partition that cannot be locked is left for the next sweep.
@@ -393,26 +362,25 @@ class SweepActivities:
                 if is_dropped is None:
                     break  # Every attempt to get the lock blocks event writers.
             pruned = await retention.prune_default_partition(conn, PAGE_SIZE)
-        return _to_result(
-            counts + SweepCounts(pruned, pruned), "default_partition" if pruned == PAGE_SIZE else ""
-        )
+        return counts + SweepCounts(pruned, pruned, cursor="default_partition" if pruned == PAGE_SIZE else "")
 
-    async def _prune_rows(self, cursor: str) -> SweepPartResult:
+    async def _prune_rows(self, cursor: str) -> SweepCounts:
         """Delete one page of expired rows from one table. If that fails, move on to the next table."""
         rules = retention.build_prune_rules(self._periods)
         index, pruned, failed = int(cursor or 0), 0, 0
+        limit = rules[index].page_size or PAGE_SIZE
         try:
             async with self._pool.acquire() as conn, conn.transaction():
-                pruned = await retention.prune_rows(conn, rules[index], PAGE_SIZE)
+                pruned = await retention.prune_rows(conn, rules[index], limit)
         except asyncpg.PostgresError as error:
             if _is_outage(error):
                 raise
             log.warning("sweep_table_failed", table=rules[index].table, error=_summarize(error))
             failed = 1
-        next_index = index if pruned == PAGE_SIZE else index + 1
-        return SweepPartResult(pruned, pruned, failed, str(next_index) if next_index < len(rules) else "")
+        next_index = index if pruned == limit else index + 1
+        return SweepCounts(pruned, pruned, failed, str(next_index) if next_index < len(rules) else "")
 
-    async def _purge_workspaces(self, _cursor: str) -> SweepPartResult:
+    async def _purge_workspaces(self, _cursor: str) -> SweepCounts:
         """Stop the work of all deleted workspaces, then remove their data. One that fails is skipped."""
         clock = asyncio.get_running_loop().time
         started_at, counts = clock(), SweepCounts()
@@ -424,13 +392,13 @@ class SweepActivities:
                     async for changed in pages:
                         counts += SweepCounts(changed, changed)
                         if clock() - started_at > TIME_BUDGET_S:
-                            return _to_result(counts, str(workspace_id))
+                            return replace(counts, cursor=str(workspace_id))
             except (asyncpg.PostgresError, RunlaneError) as error:
                 if _is_outage(error):
                     raise
                 counts += SweepCounts(failed=1)
-                log.warning("sweep_row_failed", row=str(workspace_id), error=_summarize(error))
-        return _to_result(counts)
+                log.warning("sweep_rows_failed", first=str(workspace_id), error=_summarize(error))
+        return counts
 
     async def _stop_workspace(self, workspace_id: UUID) -> AsyncGenerator[int, None]:
         while True:
@@ -485,12 +453,12 @@ class SweepActivities:
                     raise
 
 
-def _to_result(counts: SweepCounts, cursor: str = "") -> SweepPartResult:
-    return SweepPartResult(counts.examined, counts.changed, counts.failed, cursor)
+async def _enqueue_scheduled(conn: Connection) -> int:
+    return await triggers.enqueue_scheduled(conn, await conn.fetchval("SELECT clock_timestamp()"))
 
 
-def _page_result(found: Sequence[UUID], counts: SweepCounts) -> SweepPartResult:
-    return _to_result(counts, str(found[-1]) if len(found) == PAGE_SIZE else "")
+def _page_result(found: Sequence[UUID], counts: SweepCounts) -> SweepCounts:
+    return replace(counts, cursor=str(found[-1]) if len(found) == PAGE_SIZE else "")
 
 
 def _parse_cursor(cursor: str) -> UUID:

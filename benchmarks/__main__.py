@@ -20,6 +20,7 @@ from benchmarks import (
     scaling,
     slow_lane,
     task_step,
+    unchanged,
 )
 from benchmarks.cost import wait_until_drained
 from benchmarks.installation import announce, open_installation
@@ -85,6 +86,10 @@ async def _task_step(session: Session) -> list[Bound]:
     return await task_step.measure(session.platform, session.pool, session.client)
 
 
+async def _unchanged(session: Session) -> list[Bound]:
+    return await unchanged.measure(session.platform, session.pool)
+
+
 PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "growth": _growth,
     "idle": _idle,
@@ -94,6 +99,7 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "slow-lane": _slow_lane,
     "large": _large,
     "task-step": _task_step,
+    "unchanged": _unchanged,
 }
 
 

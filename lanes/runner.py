@@ -26,7 +26,7 @@ from lanes.tasks.summaries import run_summaries
 from lanes.tasks.triggers import run_triggers
 from runlane.bridge.bus import stream
 from runlane.core.errors import Refused
-from runlane.core.tasks import poll, run_supervised
+from runlane.core.tasks import run_supervised
 from runlane.db.connection import open_pool
 from runlane.settings import Settings
 from runlane.telemetry import health
@@ -78,7 +78,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         "triggers": partial(run_triggers, pool),
         "operations": partial(backlogs.run_operations, pool),
         "task_steps": partial(backlogs.run_task_steps, pool),
-        "project_membership": partial(poll, partial(backlogs.evaluate_projects, pool)),
+        "project_membership": partial(backlogs.run_projects, pool),
         "scan_events": partial(backlogs.run_scan_events, pool),
         "summaries": partial(run_summaries, pool),
         "reports": partial(run_reports, pool, config),

@@ -169,6 +169,8 @@ class RunWorkflow:
         return self._dispatcher.is_idle and not self._shards
 
     async def _iterate(self) -> None:
+        if self._view.needs_exposures:
+            await self._match_exposures()
         if self._needs_advance():
             await self._advance()
         if self._is_closed or not self._is_owner:
@@ -190,6 +192,7 @@ class RunWorkflow:
 
     def _needs_advance(self) -> bool:
         may_end = not self._running() and self._is_idle and not self._was_idle
+        may_end |= self._view.needs_exposures
         return self._nudged or not self._is_owner or may_end or bool(self._find_unadmitted())
 
     async def _advance(self, finished: Sequence[str] = ()) -> None:
@@ -226,6 +229,16 @@ class RunWorkflow:
             self._admit_rest(step_id)
         self._set_timer(view.deadline)
         self._show_steps(view)
+
+    async def _match_exposures(self) -> None:
+        await workflow.execute_activity_method(
+            RunActivities.match_exposures,
+            self._ref(),
+            start_to_close_timeout=policies.FINALIZE_START_TO_CLOSE,
+            heartbeat_timeout=policies.FINALIZE_HEARTBEAT,
+            retry_policy=policies.FINALIZE_RETRY,
+            summary="Match changed services with advisories",
+        )
 
     def _give_up_ownership(self) -> None:
         """The workflow was reset to an earlier point, so it adopts the run again in its current state."""

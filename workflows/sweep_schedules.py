@@ -7,6 +7,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Final
 
 import structlog
@@ -23,6 +24,7 @@ from temporalio.client import (
     ScheduleSpec,
     ScheduleUpdate,
     ScheduleUpdateInput,
+    WorkflowExecutionDescription,
     WorkflowExecutionStatus,
 )
 from temporalio.service import RPCError, RPCStatusCode
@@ -38,6 +40,8 @@ JITTER: Final = timedelta(minutes=10)
 
 EXECUTION_TIMEOUT: Final = timedelta(hours=2)
 """The time limit of one sweep. Remaining work is left for the next one."""
+OVERLAPPING_TIMEOUT: Final = timedelta(minutes=10)
+"""Limits how many executions of a concurrent sweep pile up while no worker runs them."""
 
 START_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.1
@@ -45,13 +49,13 @@ POLL_INTERVAL_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class SweepState:
-    """The state of a sweep's schedule. `last` is the workflow id of its latest execution."""
+    """The state of a sweep's schedule. `recent` has the workflow ids of its latest executions, in order."""
 
     sweep: Sweep
     exists: bool
     is_paused: bool = False
     note: str = ""
-    last: str = ""
+    recent: tuple[str, ...] = ()
     last_at: datetime | None = None
     next_at: datetime | None = None
 
@@ -61,8 +65,9 @@ async def ensure_schedules(client: Client) -> None:
 
     Safe to repeat and to call concurrently.
     """
+    await create_missing_schedules(client)
     for sweep in SWEEPS.values():
-        await _ensure(client, sweep)
+        await client.get_schedule_handle(names.sweep_schedule_id(sweep.name)).update(partial(_update, sweep))
     await _delete_obsolete(client)
 
 
@@ -81,15 +86,14 @@ async def read_schedule(client: Client, sweep: Sweep) -> SweepState:
             return SweepState(sweep, exists=False)
         raise
     state, info = found.schedule.state, found.info
-    last = info.recent_actions[-1] if info.recent_actions else None
-    started = last.action if last is not None else None
+    actions = [each.action for each in info.recent_actions]
     return SweepState(
         sweep,
         exists=True,
         is_paused=state.paused,
         note=state.note or "",
-        last=started.workflow_id if isinstance(started, ScheduleActionExecutionStartWorkflow) else "",
-        last_at=last.started_at if last is not None else None,
+        recent=tuple(e.workflow_id for e in actions if isinstance(e, ScheduleActionExecutionStartWorkflow)),
+        last_at=info.recent_actions[-1].started_at if actions else None,
         next_at=info.next_action_times[0] if info.next_action_times else None,
     )
 
@@ -97,21 +101,19 @@ async def read_schedule(client: Client, sweep: Sweep) -> SweepState:
 async def run_now(client: Client, sweep: Sweep) -> str:
     """Start a sweep now, even if its schedule is paused, and return its workflow id.
 
-    If the sweep is already running, the new execution starts when that one ends.
+    If the sweep is already running and not concurrent, the new execution starts when that one ends.
 
     Raises:
         TimeoutError: The sweep did not start within `START_TIMEOUT_S`.
     """
     handle = client.get_schedule_handle(names.sweep_schedule_id(sweep.name))
-    before = (await handle.describe()).info.num_actions
-    await handle.trigger(overlap=ScheduleOverlapPolicy.BUFFER_ONE)
+    before = state = await read_schedule(client, sweep)
+    await handle.trigger(overlap=None if sweep.is_concurrent else ScheduleOverlapPolicy.BUFFER_ONE)
     async with asyncio.timeout(START_TIMEOUT_S):
-        while True:
-            info = (await handle.describe()).info
-            action = info.recent_actions[-1].action if info.recent_actions else None
-            if info.num_actions > before and isinstance(action, ScheduleActionExecutionStartWorkflow):
-                return action.workflow_id
+        while state.last_at == before.last_at:
             await asyncio.sleep(POLL_INTERVAL_S)
+            state = await read_schedule(client, sweep)
+    return state.recent[-1]
 
 
 async def wait_for_result(client: Client, workflow_id: str) -> SweepResult:
@@ -120,55 +122,48 @@ async def wait_for_result(client: Client, workflow_id: str) -> SweepResult:
 
 
 async def has_failed(client: Client, state: SweepState) -> bool:
-    """Return whether the latest execution of a sweep ended without completing."""
-    if not state.last:
-        return False
-    try:
-        described = await client.get_workflow_handle(state.last).describe()
-    except RPCError as error:
-        if error.status is RPCStatusCode.NOT_FOUND:
-            return False
-        raise
-    return described.status not in (WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.COMPLETED)
+    """Return whether the latest execution of a sweep that has ended did not complete."""
+    ended = await _find_ended(client, state)
+    return ended is not None and ended.status is not WorkflowExecutionStatus.COMPLETED
 
 
 async def get_latest_result(client: Client, state: SweepState) -> SweepResult | None:
-    """Return the result of a sweep's latest execution.
+    """Return the result of the latest execution that has ended, or None if that did not complete."""
+    ended = await _find_ended(client, state)
+    is_complete = ended and ended.status is WorkflowExecutionStatus.COMPLETED
+    return await wait_for_result(client, ended.id) if ended and is_complete else None
 
-    Returns None if that execution is still running, did not complete, or has been deleted from Temporal.
-    """
-    handle = client.get_workflow_handle_for(SweepWorkflow.run, state.last)
-    try:
-        if (await handle.describe()).status is not WorkflowExecutionStatus.COMPLETED:
-            return None
-        return await handle.result()
-    except RPCError as error:
-        if error.status is RPCStatusCode.NOT_FOUND:
-            return None
-        raise
+
+async def _find_ended(client: Client, state: SweepState) -> WorkflowExecutionDescription | None:
+    for workflow_id in reversed(state.recent):
+        try:
+            described = await client.get_workflow_handle(workflow_id).describe()
+        except RPCError as error:
+            if error.status is RPCStatusCode.NOT_FOUND:
+                return None
+            raise
+        if described.status is not WorkflowExecutionStatus.RUNNING:
+            return described
+    return None
 
 
 def build_schedule(sweep: Sweep) -> Schedule:
-    """Build the Temporal schedule of a sweep.
-
-    Executions never overlap, and after an outage only one missed execution is made up.
-    """
+    """Build the Temporal schedule of a sweep. After an outage, only one missed execution is made up."""
+    overlap = ScheduleOverlapPolicy.ALLOW_ALL if sweep.is_concurrent else ScheduleOverlapPolicy.SKIP
     return Schedule(
         action=ScheduleActionStartWorkflow(
             SweepWorkflow.run,
-            SweepInput(sweep.name, [str(part) for part in sweep.parts]),
+            SweepInput(sweep.name, [str(part) for part in sweep.parts], sweep.is_concurrent),
             id=names.sweep_schedule_id(sweep.name),
             task_queue=names.CORE_QUEUE,
-            execution_timeout=EXECUTION_TIMEOUT,
+            execution_timeout=OVERLAPPING_TIMEOUT if sweep.is_concurrent else EXECUTION_TIMEOUT,
             static_summary=f"Sweep: {sweep.description}",
         ),
         spec=ScheduleSpec(
             intervals=[ScheduleIntervalSpec(every=sweep.every, offset=sweep.at)],
             jitter=JITTER if sweep.every >= DAY else None,
         ),
-        policy=SchedulePolicy(
-            overlap=ScheduleOverlapPolicy.SKIP, catchup_window=sweep.every, pause_on_failure=False
-        ),
+        policy=SchedulePolicy(overlap=overlap, catchup_window=sweep.every, pause_on_failure=False),
     )
 
 
@@ -192,14 +187,5 @@ async def _delete_obsolete(client: Client) -> None:
                 log.info("obsolete_sweep_deleted", schedule=entry.id)
 
 
-async def _ensure(client: Client, sweep: Sweep) -> None:
-    schedule = build_schedule(sweep)
-    schedule_id = names.sweep_schedule_id(sweep.name)
-
-    def update(found: ScheduleUpdateInput) -> ScheduleUpdate:
-        return ScheduleUpdate(schedule=replace(schedule, state=found.description.schedule.state))
-
-    try:
-        await client.create_schedule(schedule_id, schedule)
-    except ScheduleAlreadyRunningError:
-        await client.get_schedule_handle(schedule_id).update(update)
+def _update(sweep: Sweep, found: ScheduleUpdateInput) -> ScheduleUpdate:
+    return ScheduleUpdate(replace(build_schedule(sweep), state=found.description.schedule.state))

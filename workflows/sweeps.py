@@ -1,8 +1,9 @@
-"""The workflow of a sweep, which runs its parts in order.
+"""The workflow of a sweep, which runs its parts in order or at once.
 
 A failing part does not block the others. The workflow fails at the end so that the failure is visible.
 """
 
+import asyncio
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final
@@ -12,7 +13,7 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError, is_cancelled_exception
 
 with workflow.unsafe.imports_passed_through():
-    from activities.sweeps import SweepActivities, SweepPartInput, SweepPartResult
+    from activities.sweeps import SweepActivities, SweepPartInput
     from runlane.core import names
 
 MAX_ITERATIONS: Final = 500
@@ -36,6 +37,7 @@ class SweepInput:
 
     name: str
     parts: list[str]
+    is_concurrent: bool = False
 
 
 @dataclass
@@ -63,27 +65,29 @@ class SweepWorkflow:
 
     @workflow.run
     async def run(self, request: SweepInput) -> SweepResult:
-        """Run the sweep's parts in order, then raise `sweep.incomplete` if any of them failed."""
-        for part in request.parts:
-            self._result.parts[part] = PartReport()
-            try:
-                await self._sweep(part)
-            except ActivityError as error:
-                if is_cancelled_exception(error):
-                    raise
-                self._result.parts[part].error = str(error.cause or error)[:500]
-            self._show()
+        """Run the sweep's parts, then raise `sweep.incomplete` if any of them failed."""
+        for parts in [request.parts] if request.is_concurrent else [[part] for part in request.parts]:
+            await asyncio.gather(*map(self._try_part, parts))
         errors = {part: report.error for part, report in self._result.parts.items() if report.error}
         if errors:
             message = "; ".join(f"{part}: {error}" for part, error in errors.items())
             raise ApplicationError(message, self._result, type="sweep.incomplete", non_retryable=True)
         return self._result
 
-    async def _sweep(self, part: str) -> None:
-        report = self._result.parts[part]
+    async def _try_part(self, part: str) -> None:
+        report = self._result.parts[part] = PartReport()
+        try:
+            await self._sweep(part, report)
+        except ActivityError as error:
+            if is_cancelled_exception(error):
+                raise
+            report.error = str(error.cause or error)[:500]
+        self._show()
+
+    async def _sweep(self, part: str, report: PartReport) -> None:
         request = SweepPartInput(part)
         while report.iterations < MAX_ITERATIONS:
-            result: SweepPartResult = await workflow.execute_activity_method(
+            result = await workflow.execute_activity_method(
                 SweepActivities.sweep,
                 request,
                 task_queue=names.SWEEP_QUEUE,

@@ -21,7 +21,7 @@ from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.listener import listen_forever
 from runlane.maintenance.workers import record_replica_health
 from runlane.registry.fleet import presence
-from runlane.registry.fleet.service import Worker, stale_incarnation
+from runlane.registry.fleet.service import Worker, notify_gateways, stale_incarnation
 
 RECONNECT_GRACE_S: Final = 2.0
 """How long a scan worker has to reconnect its control stream."""
@@ -214,12 +214,12 @@ class ControlHub:
             await self._confirm_own(conn)
             if self._healthy_since is None:
                 self._healthy_since = now
-            await record_replica_health(conn, self._replica, now - self._healthy_since)
-            if now - self._healthy_since > SILENT_S:
-                async with conn.transaction():
-                    silent = await presence.disconnect_silent(conn, SILENT_S)
-                for worker_id in silent:
-                    log.warning("worker_silent", worker_id=str(worker_id))
+            async with conn.transaction():
+                await record_replica_health(conn, self._replica, now - self._healthy_since)
+                if now - self._healthy_since > SILENT_S:
+                    for worker_id in await presence.disconnect_silent(conn, SILENT_S):
+                        await notify_gateways(conn, worker_id)
+                        log.warning("worker_silent", worker_id=str(worker_id))
 
     async def _confirm_own(self, conn: Connection) -> None:
         streams = self._list_streams()

@@ -55,6 +55,8 @@ MIN_SPLIT_SIZE: Final = 100
 
 IDLE_WAIT: Final = timedelta(seconds=2)
 """How long an idle lane waits for entries. It waits outside a transaction so as not to hold back vacuum."""
+WAITS_PER_CHECK: Final = 3
+"""After this many waits in vain, a lane writes its heartbeat and looks for missed events and redrives."""
 
 STANDBY_INTERVAL: Final = timedelta(seconds=1)
 """Poll interval while the lane is paused or another instance holds its lock."""
@@ -113,7 +115,7 @@ class LaneConsumer(ABC):
         self._dead_letters = DeadLetterWriter(conn, self._reader, sink.lane, counters)
         self._redriver = Redriver(sink, conn, self._reader, FailureTracker(redis, sink.lane, "redrives"))
         self._sink_call = SinkCall()
-        self._is_idle = False
+        self._is_idle = self._has_requests = False
         self._is_behind = False  # Whether published events were left over after the latest batch.
         self._isolate_until = 0  # Events up to this sequence number are handled one at a time.
         self._needs_recovery = True  # Set on start, after a failure and after another instance held the lock.
@@ -134,10 +136,12 @@ class LaneConsumer(ABC):
         """
         backoff = new_backoff()
         while not stop.is_set():
-            await self._redriver.poll()
+            if self._has_requests:
+                await self._redriver.poll()
             try:
-                if self._is_idle:
-                    await self._reader.wait(IDLE_WAIT)
+                for _ in range(WAITS_PER_CHECK if self._is_idle else 0):
+                    if await self._reader.wait(IDLE_WAIT) or self._has_requests or stop.is_set():
+                        break
                 if not self._is_behind:  # Otherwise a busy relay would keep the lane from catching up.
                     await self._cache.wait_until_settled()
                 is_active = await self.run_once()
@@ -165,6 +169,7 @@ class LaneConsumer(ABC):
                     self._needs_recovery = True
                     self._counters.counts["lock_conflicts"] += 1
                     return False
+                self._has_requests = position.has_requests
                 if position.is_paused:
                     return False
                 if self._needs_recovery:

@@ -5,7 +5,6 @@ runs in its own transaction, which also records the outcome.
 """
 
 import asyncio
-from datetime import timedelta
 from typing import Final
 
 import structlog
@@ -20,8 +19,6 @@ from runlane.bridge.events.wire import decode
 from runlane.db.connection import Connection
 
 log = structlog.get_logger(__name__)
-
-POLL_INTERVAL: Final = timedelta(seconds=1)
 
 BATCH_SIZE: Final = 20
 """Redrives between two iterations of the lane, limited so that they do not delay new events."""
@@ -38,18 +35,13 @@ class Redriver:
         self._reader = reader
         self._failures = failures
         self._lane: str = sink.lane
-        self._next_poll_at = 0.0
 
     async def poll(self) -> None:
         """Carry out one batch of requests to redrive or purge dead letters.
 
-        Does nothing until the next poll is due. Temporary PostgreSQL and Redis errors are raised. Other
-        errors are only logged, so that one bad event cannot block the lane.
+        Temporary PostgreSQL and Redis errors are raised. Other errors are only logged, so that one bad event
+        cannot block the lane.
         """
-        now = asyncio.get_running_loop().time()
-        if now < self._next_poll_at:
-            return
-        self._next_poll_at = now + POLL_INTERVAL.total_seconds()
         try:
             await self._purge()
             for _ in range(BATCH_SIZE):
@@ -59,8 +51,6 @@ class Redriver:
             if is_transient(error):
                 raise
             log.exception("redrive_poll_failed", lane=self._lane)
-        else:
-            self._next_poll_at = now
 
     async def _redrive_next(self) -> bool:
         """Redrive the oldest dead letter that an operator has marked for it.

@@ -7,7 +7,7 @@ retried with back-off and does not block the others.
 
 import asyncio
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final, assert_never
 from uuid import UUID
@@ -23,10 +23,11 @@ from runlane.core import names, tracing
 from runlane.core.config import DispatchLimits
 from runlane.core.redaction.scrub import scrub_text
 from runlane.core.tasks import StoppedDuringStartup, unless_stopped
-from runlane.db import commands
+from runlane.db import commands, query
 from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Pool, open_pool
 from runlane.db.listener import run_on_notify
+from runlane.db.tables import commands as table
 from runlane.maintenance.workflow_health import terminate_if_stuck
 from runlane.registry.automation import schedules
 from runlane.settings import Settings
@@ -38,6 +39,8 @@ log = structlog.get_logger(__name__)
 
 BATCH_SIZE: Final = 100
 POLL_INTERVAL: Final = timedelta(seconds=1)
+IDLE_POLL_INTERVAL: Final = timedelta(seconds=10)
+"""Applies while no command waits for a retry. New commands are announced."""
 MAX_BACKOFF_S: Final = 60.0
 CALL_TIMEOUT_S: Final = 10.0
 
@@ -54,6 +57,7 @@ RELAYED_KINDS: Final = (
 class RelayResult:
     done: int
     failed: int
+    has_open: bool = field(default=False, compare=False)
 
 
 async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
@@ -82,12 +86,12 @@ async def _connect(settings: Settings) -> Client:
 
 
 async def _relay(pool: Pool, client: Client, settings: Settings, stop: asyncio.Event) -> None:
-    async def step() -> bool:
+    async def step() -> bool | timedelta:
         result = await relay_once(pool, client, settings.dispatch_limits, settings.browser_url)
         health.report_progress("commands")
-        return result.done > 0
+        return result.done > 0 or (result.has_open and POLL_INTERVAL)
 
-    await run_on_notify(pool, names.COMMANDS_CHANNEL, step, POLL_INTERVAL, stop)
+    await run_on_notify(pool, names.COMMANDS_CHANNEL, step, IDLE_POLL_INTERVAL, stop)
 
 
 async def relay_once(
@@ -107,7 +111,8 @@ async def relay_once(
         unexpected = {key: error.text for key, error in failed.items() if not error.is_expected}
         await commands.postpone(conn, expected, MAX_BACKOFF_S)
         await commands.park(conn, unexpected)
-    return RelayResult(len(due) - len(failed), len(failed))
+        has_open = await query.exists(conn, table, table.c.done_at.is_(None), table.c.kind.in_(RELAYED_KINDS))
+    return RelayResult(len(due) - len(failed), len(failed), has_open)
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,7 @@ from runlane.bridge.bus import checkpoints, dead_letters, leadership, outbox, st
 from runlane.bridge.events import BusEvent, find_leaf
 from runlane.bridge.events.wire import to_fields, validate
 from runlane.core import names
-from runlane.core.backoff import pause
+from runlane.core.backoff import Backoff, pause
 from runlane.core.errors import Defect
 from runlane.db.connection import Connection, open_pool
 from runlane.db.listener import listening
@@ -42,6 +42,8 @@ READ_LIMIT: Final = 3_000
 RENEWALS_PER_LEASE: Final = 4
 PUBLISH_CHUNK_SIZE: Final = 500
 POLL_INTERVAL: Final = timedelta(milliseconds=500)
+MAX_POLL_FACTOR: Final = 8
+"""Polling finds the events that follow others without a notification. It slows down while none arrive."""
 
 LINGER_PER_EVENT: Final = timedelta(milliseconds=15)
 MAX_LINGER: Final = timedelta(milliseconds=150)
@@ -135,6 +137,7 @@ class OutboxRelay:
         self._chunk_size = PUBLISH_CHUNK_SIZE
         self._id = uuid4()
         self._renew_at = 0.0
+        self._polls = Backoff(POLL_INTERVAL, MAX_POLL_FACTOR * POLL_INTERVAL, jitter=(1, 1))
 
     async def run(self, stop: asyncio.Event) -> None:
         """Publish events until `stop` is set. While another process is the relay, wait to take over."""
@@ -193,6 +196,8 @@ class OutboxRelay:
                     self._chunk_size //= 2  # The request itself counts toward the limit.
                 continue
             health.report_progress("relay")
+            if published:
+                self._polls.reset()
             if not self._has_backlog:
                 await self._wait_for_events(stop, self._linger(published, clock() - started))
 
@@ -354,7 +359,7 @@ class OutboxRelay:
 
     async def _wait_for_events(self, stop: asyncio.Event, linger: timedelta) -> None:
         await pause(linger, self._batch_ready, stop)
-        if not await pause(POLL_INTERVAL, self._wake, stop):
+        if not await pause(self._polls.next(), self._wake, stop):
             self._position = None  # Use the idle time to check that the stream still exists.
 
 

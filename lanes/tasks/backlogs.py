@@ -15,6 +15,7 @@ import structlog
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
+from runlane.core.backoff import pause
 from runlane.db.connection import Connection, Pool
 from runlane.db.listener import run_on_notify
 from runlane.inventory.projects import membership
@@ -26,9 +27,10 @@ log = structlog.get_logger(__name__)
 
 _ITEM_CANCELLED: Final = AuditContext(reason="Its work item was cancelled.")
 
-SCAN_EVENTS_POLL_INTERVAL: Final = timedelta(seconds=1)
-OPERATION_POLL_INTERVAL: Final = timedelta(seconds=10)
-"""Polling picks up bulk operations that a crashed process left unfinished."""
+POLL_INTERVAL: Final = timedelta(seconds=10)
+"""New work is announced. Polling picks up what a crashed process left unfinished."""
+SCAN_EVENTS_DELAY: Final = timedelta(milliseconds=250)
+"""Keeps the start events of a run from delaying its first jobs."""
 TASK_POLL_INTERVAL: Final = timedelta(milliseconds=500)
 """New jobs of task steps and the ends of their attempts are announced. Polling finds starts and warnings."""
 CHANGED_STEP_DELAY: Final = timedelta(milliseconds=100)
@@ -42,7 +44,7 @@ async def run_operations(pool: Pool, stop: asyncio.Event) -> None:
             log.info("bulk_operations_advanced", chunks=chunks)
         return False
 
-    await run_on_notify(pool, names.OPERATIONS_CHANNEL, step, OPERATION_POLL_INTERVAL, stop)
+    await run_on_notify(pool, names.OPERATIONS_CHANNEL, step, POLL_INTERVAL, stop)
 
 
 async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
@@ -75,7 +77,7 @@ async def run_task_steps(pool: Pool, stop: asyncio.Event) -> None:
             return LOCKED_STEP_DELAY
         return CHANGED_STEP_DELAY if steps else TASK_POLL_INTERVAL
 
-    await run_on_notify(pool, names.TASK_STEPS_CHANNEL, step, OPERATION_POLL_INTERVAL, stop)
+    await run_on_notify(pool, names.TASK_STEPS_CHANNEL, step, POLL_INTERVAL, stop)
 
 
 async def _advance_task_step(conn: Connection, run_id: UUID, step_id: str) -> bool:
@@ -85,6 +87,10 @@ async def _advance_task_step(conn: Connection, run_id: UUID, step_id: str) -> bo
         for workspace_id, job_ids in (cancelled or {}).items():
             await cancel.cancel_jobs(conn, workspace_id, job_ids, _ITEM_CANCELLED)
     return cancelled is not None
+
+
+async def run_projects(pool: Pool, stop: asyncio.Event) -> None:
+    await run_on_notify(pool, names.PROJECTS_CHANNEL, partial(evaluate_projects, pool), POLL_INTERVAL, stop)
 
 
 async def evaluate_projects(pool: Pool) -> bool:
@@ -97,8 +103,13 @@ async def evaluate_projects(pool: Pool) -> bool:
 
 
 async def run_scan_events(pool: Pool, stop: asyncio.Event) -> None:
-    step = partial(emit_scan_events, pool)
-    await run_on_notify(pool, names.SCAN_EVENTS_CHANNEL, step, SCAN_EVENTS_POLL_INTERVAL, stop)
+    async def step() -> bool:
+        await pause(SCAN_EVENTS_DELAY, stop)
+        while await emit_scan_events(pool) and not stop.is_set():
+            pass
+        return False
+
+    await run_on_notify(pool, names.SCAN_EVENTS_CHANNEL, step, POLL_INTERVAL, stop)
 
 
 async def emit_scan_events(pool: Pool) -> bool:

@@ -13,7 +13,7 @@ from runlane.inventory.statistics import daily, summaries
 
 log = structlog.get_logger(__name__)
 
-POLL_INTERVAL: Final = timedelta(seconds=2)
+POLL_INTERVAL: Final = timedelta(seconds=4)
 
 SLEEP_RATIO: Final = 4
 """Ratio of sleep time to work time, which bounds the load caused by a large, constantly changing target."""

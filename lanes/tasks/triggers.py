@@ -5,14 +5,15 @@ an unexpected error.
 """
 
 import asyncio
+from datetime import timedelta
 from typing import Final
 
 import structlog
 
 from lanes.consumer.dead_letters import describe_error
 from lanes.outages import is_outage
+from runlane.core.backoff import pause
 from runlane.core.errors import Conflict
-from runlane.core.tasks import poll
 from runlane.db import commands
 from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Connection, Pool
@@ -22,6 +23,10 @@ log = structlog.get_logger(__name__)
 
 BATCH_SIZE: Final = 100
 MAX_BACKOFF_S: Final = 60.0
+POLL_INTERVAL: Final = timedelta(seconds=1)
+
+_HAS_WORK: Final = """SELECT EXISTS (SELECT FROM pending_triggers)
+  OR EXISTS (SELECT FROM commands WHERE done_at IS NULL AND due_at <= statement_timestamp())"""
 
 _HANDLERS: Final = {
     CommandKind.TRIGGER: triggers.start_triggered_run,
@@ -31,10 +36,9 @@ _HANDLERS: Final = {
 
 
 async def run_triggers(pool: Pool, stop: asyncio.Event) -> None:
-    async def step() -> bool:
-        return await start_triggered(pool) > 0
-
-    await poll(step, stop)
+    while not stop.is_set():
+        if not (await pool.fetchval(_HAS_WORK) and await start_triggered(pool)):
+            await pause(POLL_INTERVAL, stop)
 
 
 async def start_triggered(pool: Pool) -> int:

@@ -59,6 +59,7 @@ COMMENT ON COLUMN job_histories.nudged_at IS 'Set by a nudge; cleared when the w
 COMMENT ON COLUMN job_histories.owner IS 'Temporal run ID of the current workflow; fences older ones.';
 COMMENT ON COLUMN job_histories.jobs_pruned_at IS 'Pruned runs are not listed but stay readable by ID.';
 CREATE INDEX job_histories_list ON job_histories (workspace_id, created_at DESC, id DESC);
+CREATE INDEX job_histories_scans ON job_histories (id) WHERE jobs_pruned_at IS NULL AND kind <> 'tasks';
 CREATE INDEX job_histories_open ON job_histories (created_at) WHERE closed_at IS NULL;
 CREATE INDEX job_histories_open_by_workspace ON job_histories (workspace_id) WHERE closed_at IS NULL;
 CREATE UNIQUE INDEX job_histories_key ON job_histories (workspace_id, key)

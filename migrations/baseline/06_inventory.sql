@@ -357,6 +357,7 @@ CREATE TABLE run_observations (
   FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE
 );
 COMMENT ON TABLE run_observations IS 'An asset, service or finding that a run saw, or was the first to miss.';
+CREATE INDEX run_observations_asset ON run_observations (asset_id);
 CREATE INDEX run_observations_entry ON run_observations (entry_id, observed_at);
 CREATE INDEX run_observations_severity ON run_observations (workspace_id, run_id, severity, observed_at)
   WHERE severity IS NOT NULL;

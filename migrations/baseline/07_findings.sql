@@ -100,8 +100,9 @@ CREATE INDEX vulnerabilities_by_severity ON vulnerabilities (workspace_id, sever
 CREATE INDEX vulnerabilities_by_group ON vulnerabilities (
   group_key, workspace_id, risk, id, status, severity_rank, is_exploited, assignee_id, due_on, project_due_on,
   asset_id);
-CREATE INDEX vulnerabilities_exposures ON vulnerabilities (service_id) WHERE verdict IS NOT NULL;
+CREATE INDEX vulnerabilities_service ON vulnerabilities (service_id);
 CREATE INDEX vulnerabilities_exploited ON vulnerabilities (workspace_id, risk, id) WHERE is_exploited;
+CREATE INDEX vulnerabilities_run ON vulnerabilities (run_id);
 CREATE INDEX vulnerabilities_first_seen ON vulnerabilities (first_seen);
 CREATE INDEX vulnerabilities_assigned ON vulnerabilities (assignee_id, risk, id) WHERE assignee_id IS NOT NULL;
 CREATE INDEX vulnerabilities_due ON vulnerabilities (workspace_id, risk, id)
@@ -173,4 +174,5 @@ CREATE TABLE finding_activity (
 );
 COMMENT ON TABLE finding_activity IS 'The timeline of a finding. Progress counts the entries that have a `status`.';
 COMMENT ON COLUMN finding_activity.opened_at IS 'When the finding was first seen, or last returned.';
+CREATE INDEX finding_activity_reopened ON finding_activity (workspace_id, finding_id) WHERE status = 'open' AND cause = 'scan';
 CREATE INDEX finding_activity_finding ON finding_activity (finding_id, id);

@@ -87,6 +87,7 @@ CREATE INDEX jobs_retryable ON jobs (completed_at) WHERE retryable;
 CREATE INDEX jobs_workspace_workers_only ON jobs (run_id, step_id) WHERE completed_at IS NULL AND workspace_workers_only;
 CREATE INDEX jobs_suspect ON jobs (workspace_id, toolset) WHERE completed_at IS NULL AND losses >= 2;
 -- Deleting an asset checks this foreign key per row.
+CREATE INDEX jobs_asset ON jobs (asset_id) WHERE asset_id IS NOT NULL;
 CREATE INDEX jobs_service ON jobs (service_id) WHERE service_id IS NOT NULL;
 
 CREATE TABLE job_results (
@@ -195,7 +196,7 @@ CREATE TABLE run_outcomes (
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE,
   UNIQUE (workspace_id, run_id)
 );
-COMMENT ON TABLE run_outcomes IS 'What a run did not scan, saved before its routine jobs are compacted.';
+COMMENT ON TABLE run_outcomes IS 'What a run did not scan, saved within a minute of its end.';
 
 CREATE TABLE compacted_jobs (
   id uuid PRIMARY KEY DEFAULT uuidv7(),

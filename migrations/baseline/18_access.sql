@@ -64,7 +64,8 @@ DECLARE
     integrations, integration_secrets, deliveries, delivery_attempts, delivery_windows, tickets,
     work_items, work_item_edges, work_item_details, work_attempts, work_starts, work_dead_letters, work_item_archive,
     knowledge_settings, knowledge_publications, knowledge_docs, knowledge_revisions, knowledge_nodes, knowledge_artifacts,
-    knowledge_subjects, knowledge_names, knowledge_slots, knowledge_claims, knowledge_articles, service_coverage}';
+    knowledge_subjects, knowledge_names, knowledge_slots, knowledge_claims, knowledge_articles, service_coverage,
+    pending_matches}';
   -- It also reads the platform's rows, which have no workspace.
   shared text[] := '{tools, connectors, workflow_definitions, rates, pauses, exclusions}';
   -- It only reads its workspace's rows.

@@ -50,6 +50,7 @@ TAILS_CHANNEL: Final = "runlane_tails"  # Output of running jobs, for API replic
 COMMANDS_CHANNEL: Final = "runlane_commands"  # Wakes the command relay.
 TASK_STEPS_CHANNEL: Final = "runlane_task_steps"
 OPERATIONS_CHANNEL: Final = "runlane_operations"  # Wakes the runner of bulk job operations.
+PROJECTS_CHANNEL: Final = "runlane_projects"  # Wakes the evaluation of project rules.
 SCAN_EVENTS_CHANNEL: Final = "runlane_scan_events"  # Wakes the emitter of `target.scan.*` events.
 WORK_CHANNEL: Final = "runlane_work"  # Wakes idle queue workers.
 WORK_STOPS_CHANNEL: Final = "runlane_work_stops"  # Makes queue workers recheck their leases.

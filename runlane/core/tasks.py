@@ -1,4 +1,4 @@
-"""Supervision and polling for long-running background tasks."""
+"""Supervision of long-running background tasks."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -71,10 +71,3 @@ async def run_supervised(
         if clock() - started > STABLE_AFTER_S:
             backoff.reset()
         await pause(backoff.next(), stop)
-
-
-async def poll(step: Callable[[], Awaitable[bool]], stop: asyncio.Event) -> None:
-    """Call `step` repeatedly until `stop` is set. Whenever it returns False, sleep for one second."""
-    while not stop.is_set():
-        if not await step():
-            await pause(timedelta(seconds=1), stop)

@@ -305,7 +305,9 @@ _SEEN_BEFORE: Final = """(
 
 _REOPENED: Final = f"""
 SELECT count(*) FROM run_observations o
-WHERE o.workspace_id = $workspace_id AND o.run_id = $run_id AND o.severity IS NOT NULL
+WHERE o.workspace_id = $workspace_id AND o.run_id = $run_id AND o.entry_id = ANY (ARRAY(
+    SELECT finding_id FROM finding_activity WHERE workspace_id = $workspace_id AND cause = 'scan'
+      AND status = 'open' AND previous_status IN ('resolved', 'closed')))
   AND {_is_reopened_sql("o", _SEEN_BEFORE)}
 """
 

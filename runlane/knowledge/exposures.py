@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Exposures: findings that come from comparing a service's software version with advisories.
 
-Each is a row of `vulnerabilities` that has a `verdict`. They are updated when advisories change, at the end
-of each scan run, and periodically.
+Each is a row of `vulnerabilities` that has a `verdict`. They are updated when advisories change, and for
+the hosts in `pending_matches`: before their run ends, or else by a sweep.
 
 Hosts that reach the same software on one address and port share its exposures. One of their services, the
 owner, has them, and all are their locations.
@@ -11,12 +11,12 @@ owner, has them, and all are their locations.
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from secrets import token_hex
 from typing import Any, Final
 from uuid import UUID, uuid4
 
-from sqlalchemy import ColumnElement, any_, func, literal_column, select, union
+from sqlalchemy import ColumnElement, any_, func, insert, literal, literal_column, select, union
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Envelope
@@ -24,15 +24,14 @@ from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.core.addresses import Address
 from runlane.core.names import END_OF_LIFE
 from runlane.core.offload import run_in_thread
-from runlane.db import containment, query
+from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.lookups import AS_LOOKUP
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.query import Condition
 from runlane.db.tables import (
     asset_addresses,
     assets,
-    feeds,
-    job_histories,
+    pending_matches,
     ports,
     service_coverage,
     targets,
@@ -53,12 +52,14 @@ from runlane.knowledge.advisories import Advisory, load_advisories, load_exploit
 from runlane.knowledge.coverage import ProductCoverage
 from runlane.knowledge.matching import Assessment, Citation, Statement, Verdict
 from runlane.knowledge.model import digest
-from runlane.knowledge.session import Session, find_settings, write_session
+from runlane.knowledge.session import Session, write_session
 from runlane.knowledge.software import Fingerprint, Software, identify
 from runlane.knowledge.upgrades import Upgrade, is_retired, list_lines, plan_upgrade
 from runlane.knowledge.versions import natural_key
 
 SERVICES_PER_WRITE: Final = 50
+PAGE_SIZE: Final = 500  # Pending matches per transaction.
+RETRY_DELAY: Final = timedelta(minutes=1)
 
 _KEV_URL: Final = "https://www.cisa.gov/known-exploited-vulnerabilities-catalog"
 
@@ -156,19 +157,44 @@ async def count_open(conn: Connection, workspace_id: UUID) -> int:
     return int(await conn.fetchval(statement, workspace_id))
 
 
-async def refresh(conn: Connection, workspace_id: UUID, *conditions: Condition) -> int:
-    """Call `match` for a workspace, unless it has no advisories."""
-    if await find_settings(conn, workspace_id) is None and not await query.exists(conn, feeds):
-        return 0
-    return await match(await write_session(conn, workspace_id), *conditions)
+async def request_matches(
+    conn: Connection, workspace_id: UUID, *conditions: Condition, delay: timedelta = timedelta(0)
+) -> None:
+    """Have the hosts that meet `conditions` matched again. Their runs wait only if there is no `delay`."""
+    values = assets.c.workspace_id, assets.c.id, literal(not delay), query.clock_timestamp() + delay
+    hosts = select(*values).filter_by(workspace_id=workspace_id, deleted_at=None).where(*conditions)
+    await query.execute(conn, insert(pending_matches).from_select(list(pending_matches.c)[1:], hosts))
 
 
-async def refresh_run(conn: Connection, run_id: UUID) -> None:
-    """Update the exposures of a scan run's targets."""
-    if workspace_id := await query.fetch_value(
-        conn, select(job_histories.c.workspace_id).filter_by(id=run_id)
-    ):
-        await refresh(conn, workspace_id, containment.of_run_targets(run_id))
+async def find_pending(conn: Connection, after: UUID, limit: int) -> list[UUID]:
+    """Return a page of the IDs of the pending matches that are due, across all workspaces."""
+    due = "SELECT id FROM pending_matches WHERE id > $1 AND due_at <= clock_timestamp() ORDER BY id LIMIT $2"
+    return await query.fetch_values(conn, due, after, limit)
+
+
+# Hosts that share an address are loaded together, so later pages need not load them again.
+_TAKE_PENDING: Final = f"""
+WITH page AS (SELECT asset_id FROM pending_matches WHERE id = ANY ($2))
+DELETE FROM pending_matches WHERE asset_id = ANY (ARRAY(
+  TABLE page UNION
+  SELECT peer.asset_id
+  FROM (SELECT DISTINCT address FROM page, {lookup_sql("asset_addresses", "asset_id = page.asset_id")} a) own,
+    LATERAL (SELECT * FROM asset_addresses WHERE workspace_id = $1 AND address = own.address {AS_LOOKUP}) peer
+))
+RETURNING asset_id
+"""
+
+
+async def match_pending(conn: Connection, ids: Sequence[UUID]) -> Sequence[UUID]:
+    """Match the hosts of these pending matches and remove those. Idempotent."""
+    workspaces = (
+        "SELECT workspace_id, array_agg(id) FROM pending_matches WHERE id = ANY ($1) GROUP BY 1 ORDER BY 1"
+    )
+    for workspace_id, own in await conn.fetch(workspaces, ids):
+        session = await write_session(conn, workspace_id)
+        hosts = set(await query.fetch_values(conn, _TAKE_PENDING, workspace_id, own))
+        await match(session, query.any_of(assets.c.id, hosts))
+    return ids
 
 
 async def match(session: Session, *conditions: Condition) -> int:
@@ -188,7 +214,9 @@ async def match(session: Session, *conditions: Condition) -> int:
     for service in found:
         assessed = [results[each].digest for each in service.software]
         members = sorted(each.id for each in service.members)
-        current = digest(service.last_seen, sorted(service.confirmed), assessed, members)
+        is_exposed = service.standing or any(results[each].exposures for each in service.software)
+        place = is_exposed and (service.last_seen, str(service.address), service.site)
+        current = digest(place, sorted(service.confirmed), assessed, members)
         if current != service.digest:
             service.digest = "" if pending else current
             changed.append(service)
@@ -246,7 +274,12 @@ async def _load_services(session: Session, conditions: Sequence[Condition]) -> l
     aliases = {row[0]: row[1] for row in await query.fetch_records(session.conn, bound)}
     statement = _SERVICES.where(session.owns(services))
     rows = list(await query.fetch_records(session.conn, statement.where(*conditions)))
-    if conditions and (addresses := {row["address"] for row in rows} - {None}):
+    searched = {None}
+    # Every loaded service needs all others on its address, and on the one that it has left.
+    while conditions and (
+        addresses := {a for row in rows for a in (row["address"], *row["exposed_at"])} - searched
+    ):
+        searched |= addresses
         hosts = union(
             *(
                 select(table.c.asset_id)
@@ -546,8 +579,7 @@ INSERT INTO service_coverage (workspace_id, service_id, products, digest) VALUES
 ON CONFLICT (workspace_id, service_id) DO UPDATE SET products = $3, digest = $4
 """
 
-# Omits the assets that were deleted after loading, or are being deleted or moved. Waiting could deadlock, and
-# the sweep matches those that remain.
+# Omits the assets that were deleted after loading, or are being deleted or moved. Waiting could deadlock.
 _LOCK_ASSETS: Final = """
 SELECT a.id FROM unnest($1::uuid[]) AS wanted (id)
 CROSS JOIN LATERAL (SELECT id FROM assets WHERE id = wanted.id FOR KEY SHARE SKIP LOCKED) a
@@ -560,6 +592,8 @@ async def _write(
     conn, workspace_id, rows = session.conn, session.workspace_id, {}
     related = [each for service in page for each in (service, *service.members)]
     locked = {row["id"] for row in await conn.fetch(_LOCK_ASSETS, {each.asset_id for each in related})}
+    if unfinished := {each.asset_id for each in related if pending or each.asset_id not in locked}:
+        await request_matches(conn, workspace_id, query.any_of(assets.c.id, unfinished), delay=RETRY_DELAY)
     page = [each for each in page if each.asset_id in locked]
     owners = [each for each in page if each.owner is None]
     service_ids = [each.id for each in owners]

@@ -87,6 +87,7 @@ async def request_sweep(session: Session) -> UUID:
 
 async def request_reprocessing(session: Session) -> UUID:
     """Start reprocessing all documents in the advisory store, and return the ID of the first work item."""
+    await exposures.request_matches(session.conn, session.workspace_id)  # The feeds use the same names.
     job_id = await session.stage(ArtifactType.REPROCESS_JOB, {"after": UUID(int=0)})
     job = payloads.ReprocessJob(reprocess_job_id=str(job_id))
     return (await session.enqueue(kinds.EXECUTE_REPROCESS_JOB, [job]))[0]
@@ -128,9 +129,7 @@ async def find_workspaces(conn: Connection, after: UUID, limit: int) -> list[UUI
 
 
 async def start_sweeps(conn: Connection, workspace_ids: Sequence[UUID]) -> list[UUID]:
+    """Queue the nightly sweeps, and match all hosts again, because a release's end of life is a date."""
+    for each in workspace_ids:
+        await exposures.request_matches(conn, each, delay=exposures.RETRY_DELAY)
     return [await request_sweep(await write_session(conn, each)) for each in workspace_ids]
-
-
-async def refresh_exposures(conn: Connection, workspace_ids: Sequence[UUID]) -> list[UUID]:
-    """Check again which services run vulnerable versions. Return the workspaces where that changed."""
-    return [each for each in workspace_ids if await exposures.refresh(conn, each)]

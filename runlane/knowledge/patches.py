@@ -19,7 +19,7 @@ from runlane.db import query
 from runlane.db.crud import not_found
 from runlane.db.tables import knowledge_claims, knowledge_names
 from runlane.db.tables import knowledge_slots as slots
-from runlane.knowledge import claims, maintenance, truth
+from runlane.knowledge import claims, exposures, maintenance, truth
 from runlane.knowledge.model import MAX_NAME_LENGTH, ClaimStatus
 from runlane.knowledge.pack import normalize_product
 from runlane.knowledge.policies import Claim
@@ -216,5 +216,6 @@ async def _bind(session: Session, patch: BindPatch) -> set[UUID]:
         )
     # The target's articles list the new name, and services may report the product under it.
     of_target = select(slots.c.id).where(session.owns(slots), slots.c[kind] == target)
+    await exposures.request_matches(session.conn, session.workspace_id)
     moved = await claims.bind_name(session, kind, name, target)
     return moved | set(await query.fetch_values(session.conn, of_target))

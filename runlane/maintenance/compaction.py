@@ -26,46 +26,44 @@ _IS_ROUTINE: Final = f"""j.status = '{JobStatus.COMPLETED}' AND j.toolset <> '{W
        FROM job_attempts WHERE job_id = j.id AND attempt = 1)"""
 """Whether `j` is a scan job that completed at once, found nothing new and had no rejected record."""
 
-# The verdict of a retest, the summary of an import and the pending scan events are read from the jobs.
 _FINISHED_RUNS: Final = f"""
 SELECT id FROM job_histories h
-WHERE id > $1 AND closed_at < clock_timestamp() - make_interval(days => $3) AND jobs_pruned_at IS NULL
-  AND kind NOT IN ('{IMPORT_KIND}', '{TASKS_KIND}') AND rescan_of IS NULL
+WHERE id > $1 AND closed_at IS NOT NULL AND jobs_pruned_at IS NULL AND kind <> '{TASKS_KIND}'
   AND NOT EXISTS (SELECT FROM run_outcomes WHERE run_id = h.id)
-  AND NOT EXISTS (SELECT FROM pending_scan_events WHERE run_id = h.id)
-  AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id AND completed_at IS NULL {AS_LOOKUP})
-  AND EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND {_IS_ROUTINE} {AS_LOOKUP})
 ORDER BY id LIMIT $2
 """
 
 
-async def find_finished_runs(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find scans that ended more than `days` days ago and have routine jobs, but no saved outcome."""
-    return await query.fetch_values(conn, _FINISHED_RUNS, after, limit, days)
+async def find_finished_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
+    """Find the scans and imports that have ended but have no saved outcome."""
+    return await query.fetch_values(conn, _FINISHED_RUNS, after, limit)
 
 
 async def save_outcomes(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Save the outcomes of finished runs, which allows their routine jobs to be compacted."""
+    """Save the outcomes of finished runs, so that neither pages nor compaction need their jobs."""
     runs = await conn.fetch("SELECT workspace_id, id FROM job_histories WHERE id = ANY ($1)", run_ids)
     for workspace_id, run_id in runs:
         await save_run_outcome(conn, workspace_id, run_id)
     return [run["id"] for run in runs]
 
 
-_CAN_COMPACT: Final = (
-    f"EXISTS (SELECT FROM run_outcomes WHERE run_id = j.run_id {AS_LOOKUP}) AND {_IS_ROUTINE}"
-)
+# The verdict of a retest, the summary of an import and the pending scan events are read from the jobs.
+_CAN_COMPACT: Final = f"""EXISTS (
+  SELECT FROM run_outcomes o JOIN job_histories h ON h.id = o.run_id
+  WHERE o.run_id = j.run_id AND h.closed_at < clock_timestamp() - make_interval(days => $days)
+    AND h.kind <> '{IMPORT_KIND}' AND h.rescan_of IS NULL
+    AND NOT EXISTS (SELECT FROM pending_scan_events WHERE run_id = h.id) {AS_LOOKUP}) AND {_IS_ROUTINE}"""
 
 # Ids sort by creation time, so the bound skips the jobs of recent runs.
 _ROUTINE_JOBS: Final = f"""
 SELECT id FROM jobs j
-WHERE id > $1 AND id < (SELECT uuidv7(make_interval(days => -$3::int))) AND {_CAN_COMPACT}
-ORDER BY id LIMIT $2
+WHERE id > $after AND id < (SELECT uuidv7(make_interval(days => -$days::int))) AND {_CAN_COMPACT}
+ORDER BY id LIMIT $limit
 """
 
 _COMPACT: Final = f"""
 WITH gone AS (
-  DELETE FROM jobs j WHERE id = ANY ($1) AND {_CAN_COMPACT} RETURNING j.*
+  DELETE FROM jobs j WHERE id = ANY ($ids) AND {_CAN_COMPACT} RETURNING j.*
 ), counted AS (
   INSERT INTO compacted_jobs (workspace_id, run_id, step_id, tool_id, checks, port, shared_with, job_count,
                               completed_at, subject_ids)
@@ -84,12 +82,12 @@ SELECT id FROM gone
 
 async def find_routine_jobs(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
     """Find the routine jobs, older than `days` days, of runs whose outcome is saved."""
-    return await query.fetch_values(conn, _ROUTINE_JOBS, after, limit, days)
+    return await query.fetch_values(conn, _ROUTINE_JOBS, after=after, limit=limit, days=days)
 
 
-async def compact_jobs(conn: Connection, job_ids: Sequence[UUID]) -> list[UUID]:
+async def compact_jobs(conn: Connection, job_ids: Sequence[UUID], days: int) -> list[UUID]:
     """Replace routine jobs with one row for each step and list of checks, and return their ids."""
-    return await query.fetch_values(conn, _COMPACT, job_ids)
+    return await query.fetch_values(conn, _COMPACT, ids=job_ids, days=days)
 
 
 # An open run reads its own responses to decide which services have changed.
@@ -120,7 +118,7 @@ ORDER BY id LIMIT $2
 _REPETITIONS: Final = {
     "run_observations": (
         "entry_id",
-        f"""r.kind <> 'finding' AND (
+        f"""(
           SELECT (is_present, attributes) = (r.is_present, r.attributes) FROM run_observations
           WHERE entry_id = r.entry_id AND observed_at < r.observed_at ORDER BY observed_at DESC LIMIT 1)
         AND EXISTS (
@@ -150,7 +148,7 @@ async def find_expired_runs(conn: Connection, after: UUID, limit: int, days: int
 
 
 async def prune_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Reduce expired runs to their findings and changes, and hide them from lists of runs."""
+    """Reduce expired runs to their changes, and hide them from lists of runs."""
     mark = """UPDATE job_histories SET jobs_pruned_at = clock_timestamp()
               WHERE id = ANY ($1) AND jobs_pruned_at IS NULL RETURNING id"""
     marked: list[UUID] = await query.fetch_values(conn, mark, run_ids)

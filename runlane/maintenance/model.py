@@ -12,7 +12,7 @@ from typing import Final
 
 
 class SweepPart(StrEnum):
-    """One part of a sweep, such as deleting old jobs. A sweep runs several in order."""
+    """One part of a sweep, such as deleting old jobs. A sweep runs one or more."""
 
     SILENT_WORKERS = "silent_workers"
     MISSING_POLLS = "missing_polls"
@@ -63,6 +63,8 @@ class Sweep:
     description: str
     at: timedelta = timedelta(0)
     """Offset from the start of each interval. For a daily sweep, the approximate UTC time."""
+    is_concurrent: bool = False
+    """Whether the parts run at once and executions may overlap, so that a slow part delays no other."""
 
 
 MINUTE: Final = timedelta(minutes=1)
@@ -71,35 +73,31 @@ DAY: Final = timedelta(days=1)
 
 _ALL: Final = (
     Sweep(
-        "workers",
-        MINUTE,
-        (SweepPart.SILENT_WORKERS, SweepPart.MISSING_POLLS),
-        "Mark silent or non-polling scan workers as offline and release their jobs.",
-    ),
-    Sweep(
-        "stuck",
+        "frequent",
         MINUTE,
         (
+            SweepPart.SILENT_WORKERS,
+            SweepPart.MISSING_POLLS,
+            SweepPart.SCHEDULED_WORK,
             SweepPart.LATE_NUDGES,
             SweepPart.LOST_WORKFLOWS,
             SweepPart.ORPHANED_JOBS,
             SweepPart.SLOW_BATCHES,
             SweepPart.FAILED_MERGES,
             SweepPart.LATE_DELIVERIES,
+            SweepPart.FAR_FUTURE,
+            SweepPart.STALLED_RUNS,
+            SweepPart.MISSED_FIRINGS,
+            SweepPart.WAITING_WORK,
+            SweepPart.SOURCES,
+            SweepPart.EXPOSURES,
+            SweepPart.RUN_OUTCOMES,
+            SweepPart.DELETED_WORKSPACES,
         ),
-        "Recover lost workflows, orphaned jobs, slow batches, failed merges and overdue deliveries.",
+        "Recover lost workers, workflows and jobs, queue work that is due, and match changed services.",
+        at=timedelta(seconds=1),  # For periodic tasks, in case the database's clock is behind Temporal's.
+        is_concurrent=True,
     ),
-    Sweep(
-        "stalled",
-        2 * MINUTE,
-        (SweepPart.FAR_FUTURE, SweepPart.STALLED_RUNS),
-        "Reschedule work delayed by a clock jump, and nudge open runs that have no unfinished jobs.",
-    ),
-    Sweep("firings", 2 * MINUTE, (SweepPart.MISSED_FIRINGS,), "Record missed firings and resync schedules."),
-    Sweep("workspaces", MINUTE, (SweepPart.DELETED_WORKSPACES,), "Stop and purge deleted workspaces."),
-    # The offset allows for a database clock that is slightly behind Temporal's.
-    Sweep("cron", MINUTE, (SweepPart.SCHEDULED_WORK,), "Enqueue periodic tasks.", at=timedelta(seconds=1)),
-    Sweep("aging", MINUTE, (SweepPart.WAITING_WORK,), "Raise the priority of waiting work items."),
     Sweep("work", HOUR, (SweepPart.ENDED_WORK,), "Archive old work items.", at=30 * MINUTE),
     Sweep("outbox", HOUR, (SweepPart.OUTBOX_DAYS,), "Drop outbox partitions that all lanes have read."),
     Sweep("uploads", 10 * MINUTE, (SweepPart.UPLOADS,), "Delete expired uploads that were never staged."),
@@ -115,19 +113,9 @@ _ALL: Final = (
         "Reopen expired accepted risks, mark unconfirmed entries as stale, and send reminders and summaries.",
         at=2 * HOUR,
     ),
-    Sweep("exposures", 10 * MINUTE, (SweepPart.EXPOSURES,), "Match changed services with advisories."),
     Sweep("feeds", 10 * MINUTE, (SweepPart.FEEDS,), "Update the public feeds that an operator has loaded."),
     Sweep(
-        "sources",
-        MINUTE,
-        (SweepPart.SOURCES,),
-        "Sync the sources of hosts that are due, and report failures.",
-    ),
-    Sweep(
-        "tickets",
-        2 * MINUTE,
-        (SweepPart.TICKETS, SweepPart.REPORTED_FIXES),
-        "Sync the tickets of issue trackers, and retest reported fixes.",
+        "tickets", 2 * MINUTE, (SweepPart.TICKETS, SweepPart.REPORTED_FIXES), "Sync tickets and retest fixes."
     ),
     Sweep(
         "advisories", DAY, (SweepPart.ADVISORIES,), "Flag stale facts and refetch publications.", at=2 * HOUR
@@ -138,7 +126,6 @@ _ALL: Final = (
         (
             SweepPart.OLD_JOBS,
             SweepPart.OLD_RUNS,
-            SweepPart.RUN_OUTCOMES,
             SweepPart.ROUTINE_JOBS,
             SweepPart.REPLACED_RESPONSES,
         ),
@@ -173,10 +160,15 @@ class SweepCounts:
     examined: int = 0
     changed: int = 0
     failed: int = 0
+    cursor: str = ""
+    """The position at which the next call should continue, or empty if the part is finished."""
 
     def __add__(self, other: "SweepCounts") -> "SweepCounts":
         return SweepCounts(
-            self.examined + other.examined, self.changed + other.changed, self.failed + other.failed
+            self.examined + other.examined,
+            self.changed + other.changed,
+            self.failed + other.failed,
+            other.cursor,
         )
 
 

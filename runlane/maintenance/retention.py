@@ -29,6 +29,7 @@ from runlane.registry.jobs.rotation import MAX_AGE_DAYS
 OUTBOX_DAYS: Final = 7
 """The database function that drops partitions enforces the same minimum age."""
 STATISTICS_DAYS: Final = 800
+DELETED_TARGET_DAYS: Final = 30
 
 _OLD_PARTITIONS: Final = f"""
 SELECT c.relname FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
@@ -142,6 +143,7 @@ class PruneRule:
     table: str
     condition: str
     watermark_sql: str = ""  # Runs before the deletion, to record how far it reaches.
+    page_size: int | None = None  # For rows that take many others with them.
 
 
 def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
@@ -157,7 +159,12 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
     unshared = """NOT EXISTS (SELECT FROM job_attempts a WHERE a.job_id = r.job_id AND a.attempt = r.attempt
         AND (a.ended_at IS NULL OR a.ended_at > clock_timestamp() - interval '1 day'))"""
     unused = "NOT EXISTS (SELECT FROM jobs j WHERE j.dispatch_id = r.id AND j.completed_at IS NULL)"
-    compacted = "r.closed_at IS NOT NULL AND r.run_id IN (SELECT run_id FROM run_outcomes)"
+    compacted = (
+        f"{older('closed_at', periods.routine_jobs_days)} AND r.run_id IN (SELECT run_id FROM run_outcomes)"
+    )
+    # Callers' idempotency keys never expire, and a failed dependency stays a barrier.
+    unneeded = """(r.key IS NULL OR r.key ^@ 'cron/' AND r.key ^@ r.label) AND NOT EXISTS (
+        SELECT FROM work_item_edges e WHERE e.workspace_id = r.workspace_id AND e.dep_id = r.id)"""
     old_notification = older("updated_at", 30)
     # A stream subscriber whose position is below `pruned_seq` has missed notifications.
     watermark = f"""
@@ -183,6 +190,8 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
         PruneRule("rate_waiters", older("checked_at", 1)),
         PruneRule("api_replicas", older("seen_at", 1)),
         PruneRule("gateway_replicas", older("seen_at", 1)),
+        PruneRule("work_items", f"{older('ended_at', periods.jobs_days)} AND {unneeded}"),
+        PruneRule("assets", older("deleted_at", DELETED_TARGET_DAYS), page_size=100),
     )
 
 

@@ -50,7 +50,7 @@ ConnectedT = TypeVar("ConnectedT")
 
 CORE_SLOTS = 32
 RESULT_SLOTS = 8
-SWEEP_SLOTS = 4
+SWEEP_SLOTS = 8
 DELIVERY_SLOTS = 300 + MAX_WAITING
 """Integrations that are sending or waiting to send. This exceeds one workspace's integration quota."""
 BATCH_HEARTBEAT_TIMEOUT_S = 30.0

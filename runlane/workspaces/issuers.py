@@ -57,7 +57,7 @@ async def revoke_workers(
 ) -> list[UUID]:
     """Revoke and disconnect the scan workers that meet `condition`, and return their ids.
 
-    Unless the caller requeues their jobs, the next `stuck` sweep does.
+    Unless the caller requeues their jobs, the next `frequent` sweep does.
     """
     statement = update(workers).filter_by(workspace_id=workspace_id, deleted_at=None).where(condition)
     statement = statement.where(workers.c.status != "revoked").values(status="revoked", stream_seen_at=None)

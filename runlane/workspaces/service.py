@@ -115,7 +115,7 @@ async def list_workspaces(
 async def delete_workspace(conn: Connection, workspace_id: UUID, audit: AuditContext) -> WorkspaceRow:
     """End all access to a workspace and free its name, or raise `workspace.not_found`.
 
-    The `workspaces` sweep then stops its work and removes its data; see `runlane.maintenance.purge`.
+    The `frequent` sweep then stops its work and removes its data; see `runlane.maintenance.purge`.
     """
     await MEMBER_QUOTA.lock(conn, workspace_id)
     mark = update(workspaces).filter_by(id=workspace_id, deleted_at=None).returning(workspaces.c.name)

@@ -1,11 +1,12 @@
 """The console page that searches all lists at once."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from api.advisories.routes import list_subjects
 from api.advisories.schemas import SubjectQuery
-from api.console.components import Filters, Link, Notice, Table, View
+from api.console.components import Block, Filters, Link, Notice, Table, View
 from api.console.formatting import with_query
 from api.console.forms import validate
 from api.console.pages.advisories import ADVISORY_COLUMNS
@@ -14,57 +15,46 @@ from api.console.pages.inventory import load_host_columns, load_service_columns
 from api.console.pages.runs import load_run_columns
 from api.console.pages.targets import load_target_columns
 from api.console.routing import Context, page
-from api.inventory.routes import list_findings, list_hosts, list_services
-from api.inventory.schemas import FindingQuery, InventoryQuery, ServiceQuery
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
 from api.schemas import Name, RequestModel
 from api.targets.routes import list_targets
 from api.targets.schemas import TargetQuery
+from runlane.db import query
+from runlane.db.pagination import PageRequest
+from runlane.inventory import queries
+from runlane.inventory.lifecycle import OPEN_STATUSES
+from runlane.inventory.queries import InventoryFilter
 from runlane.workspaces.api_keys import Permission
 
+NEWEST_HOSTS: Final = 1_000
+NAMED_HOSTS: Final = 100
+
+_HOSTS: Final = """
+(SELECT id FROM assets WHERE workspace_id = $1 ORDER BY id DESC LIMIT $3)
+UNION (SELECT id FROM assets WHERE workspace_id = $1 AND value >= lower($2) ORDER BY value LIMIT $4)
+"""
+
+_INVENTORY: Final[Sequence[tuple[Any, ...]]] = (
+    ("Hosts", "/inventory", queries.list_assets, load_host_columns, ()),
+    ("Open findings", "/findings", queries.list_findings, FINDING_COLUMNS, OPEN_STATUSES),
+    ("Services", "/inventory/services", queries.list_services, load_service_columns, ()),
+)
 _LISTS: Final[Sequence[tuple[Any, ...]]] = (
     (
-        "Hosts",
-        Permission.INVENTORY_READ,
-        "/inventory",
-        "search",
-        InventoryQuery,
-        list_hosts,
-        load_host_columns,
-    ),
-    (
-        "Open findings",
-        Permission.INVENTORY_READ,
-        "/findings",
-        "search",
-        FindingQuery,
-        list_findings,
-        FINDING_COLUMNS,
-    ),
-    (
-        "Services",
-        Permission.INVENTORY_READ,
-        "/inventory/services",
-        "search",
-        ServiceQuery,
-        list_services,
-        load_service_columns,
-    ),
-    (
         "Targets",
-        Permission.TARGETS_READ,
         "/targets",
+        Permission.TARGETS_READ,
         "search",
         TargetQuery,
         list_targets,
         load_target_columns,
     ),
-    ("Runs", Permission.RUNS_READ, "/runs", "name", RunQuery, list_runs, load_run_columns),
+    ("Runs", "/runs", Permission.RUNS_READ, "name", RunQuery, list_runs, load_run_columns),
     (
         "Advisories",
-        Permission.ADVISORIES_READ,
         "/advisories",
+        Permission.ADVISORIES_READ,
         "q",
         SubjectQuery,
         list_subjects,
@@ -75,23 +65,43 @@ _LISTS: Final[Sequence[tuple[Any, ...]]] = (
 
 class SearchQuery(RequestModel):
     q: Name | None = None
+    all: bool = False
 
 
 @page("/search", Permission.INVENTORY_READ)
 async def search(context: Context) -> View:
-    text, tables = context.query(SearchQuery).q, []
-    for title, permission, path, parameter, model, list_rows, columns in _LISTS:
-        if text and context.can(permission):
-            found = await list_rows(context.access, validate(model, {parameter: text, "limit": 5}))
-            more = Link("More matches" if found.next else "Open list", with_query(path, **{parameter: text}))
+    asked, notice = context.query(SearchQuery), None
+    tables: list[Block] = []
+
+    async def add(title: str, path: str, parameter: str, found: Any, columns: Any) -> None:
+        more = Link("More matches" if found.next else "Open list", with_query(path, **{parameter: text}))
+        if found.items:
             shown = await columns(context, found.items) if callable(columns) else columns
-            tables += [Table(found.items, shown, title=title, more=more)] if found.items else []
+            tables.append(Table(found.items, shown, title=title, more=more))
+
+    if text := asked.q:
+        conn, workspace_id = context.access.conn, context.access.workspace_id
+        filters = InventoryFilter(search=text)
+        hosts = await query.fetch_values(conn, _HOSTS, workspace_id, text, NEWEST_HOSTS + 1, NAMED_HOSTS)
+        is_text = isinstance((await queries.resolve_filter(conn, workspace_id, filters)).search, str)
+        if is_text and len(hosts) > NEWEST_HOSTS and not asked.all:  # No index finds a part of a text.
+            filters = replace(filters, asset_ids=hosts)
+            searched = (
+                f"Only the {NEWEST_HOSTS:,} newest hosts and names that begin with this text were searched."
+            )
+            notice = Notice(
+                [searched, Link("Search all hosts", with_query("/search", q=text, all="true"))], "warn"
+            )
+        for title, path, list_rows, columns, status in _INVENTORY:
+            found = await list_rows(conn, workspace_id, replace(filters, status=status), PageRequest(5))
+            await add(title, path, "search", found, columns)
+        for title, path, permission, parameter, model, list_rows, columns in _LISTS:
+            if context.can(permission):
+                found = await list_rows(context.access, validate(model, {parameter: text, "limit": 5}))
+                await add(title, path, parameter, found, columns)
     hint = Notice(
         f"{'Nothing matches. ' if text else ''}Try a host, address, range, port, product, finding or CVE ID."
     )
     # A search can read whole tables, which is too costly to repeat on every event.
-    return View(
-        "Search",
-        [Filters(SearchQuery, ["q"], {"q": "Search for"}), *tables, None if tables else hint],
-        is_live=False,
-    )
+    form = Filters(SearchQuery, ["q"], {"q": "Search for"})
+    return View("Search", [form, notice, *(tables or [hint])], is_live=False)

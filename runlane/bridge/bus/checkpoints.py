@@ -215,7 +215,8 @@ ON CONFLICT (lane) DO NOTHING
 # previous lock holder left it, even though this statement's snapshot predates the advisory lock.
 _LOCK_LANE: Final = f"""
 SELECT lane.last_seq, lane.read_seq, least(lane.last_seq, greatest(lane.start_seq, bus.pruned_seq)),
-  bus.published_seq, lane.paused_at IS NOT NULL AS is_paused
+  bus.published_seq, lane.paused_at IS NOT NULL AS is_paused,
+  EXISTS (SELECT FROM dead_letters WHERE lane = $lane AND status IN ('redrive_requested', 'purging'))
 FROM lane_checkpoints lane CROSS JOIN bus_state bus
 WHERE lane.lane = $lane AND {try_lock_sql("$consumer")}
 FOR UPDATE OF lane
@@ -262,6 +263,8 @@ class LanePosition:
     """The newest event that has been published to the stream."""
     is_paused: bool = False
     """A paused lane handles no events and writes no heartbeat."""
+    has_requests: bool = False
+    """Whether an operator has asked to redrive or purge one of its dead letters."""
 
 
 async def ensure(conn: Connection, lane: str, *, from_oldest: bool) -> None:

@@ -149,20 +149,6 @@ end
 return 0
 """
 
-_DELETE_IDLE_CONSUMERS: Final = """
-local groups = redis.pcall('XINFO', 'CONSUMERS', KEYS[1], ARGV[1])
-if groups.err then return 0 end
-local dropped = 0
-for _, consumer in ipairs(groups) do
-  local name, pending, idle = consumer[2], consumer[4], consumer[6]
-  if name ~= ARGV[3] and pending == 0 and idle >= tonumber(ARGV[2]) then
-    redis.call('XGROUP', 'DELCONSUMER', KEYS[1], ARGV[1], name)
-    dropped = dropped + 1
-  end
-end
-return dropped
-"""
-
 
 @dataclass(frozen=True, slots=True)
 class NewestEntry:
@@ -492,15 +478,16 @@ class LaneReader:
         """
         return await self._read(after, count)
 
-    async def wait(self, max_wait: timedelta) -> None:
+    async def wait(self, max_wait: timedelta) -> bool:
         """Wait until the Redis event stream has grown since the previous call, or for at most `max_wait`.
 
-        This consumes no entries, so it is safe to call without holding the lane's lock.
+        Returns whether it has. This consumes no entries, so it is safe to call without the lane's lock.
         """
         block_ms = int(max_wait.total_seconds() * 1000)
         await self._redis.xread({names.EVENT_STREAM: self._last_seen_id}, count=1, block=block_ms)
         last = _parse_entries(await self._redis.xrevrange(names.EVENT_STREAM, count=1))
-        self._last_seen_id = last[0].id if last else "0-0"
+        previous, self._last_seen_id = self._last_seen_id, last[0].id if last else "0-0"
+        return self._last_seen_id != previous
 
     async def read_new(self, count: int) -> list[StreamEntry]:
         """Read stream entries that Redis has not yet delivered to this consumer group, without blocking."""
@@ -632,17 +619,6 @@ async def get_pending_summary(redis: Redis, lane: str) -> tuple[int | None, floa
 async def get_oldest_entry_age_s(redis: Redis) -> float | None:
     page = _parse_entries(await redis.xrange(names.EVENT_STREAM, count=1))
     return _age_s(page[0].id) if page else None
-
-
-async def delete_idle_consumers(redis: Redis, lane: str, idle: timedelta) -> int:
-    """Delete unused consumers from a Redis consumer group, and return how many were deleted.
-
-    A consumer is unused if it has no unacknowledged entries and has been inactive for at least `idle`. The
-    consumer that Runlane itself uses is never deleted.
-    """
-    # The script checks and deletes atomically, because deleting a consumer discards its pending entries.
-    script = redis.register_script(_DELETE_IDLE_CONSUMERS)
-    return int(await script(keys=[names.EVENT_STREAM], args=[lane, int(idle.total_seconds() * 1000), lane]))
 
 
 def _age_s(entry_id: str) -> float:

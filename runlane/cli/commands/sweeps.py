@@ -70,7 +70,7 @@ async def _row(client: "Client", sweep: "Sweep") -> dict[str, object]:
     from workflows.sweep_schedules import get_latest_result, read_schedule
 
     state = await read_schedule(client, sweep)
-    result = await get_latest_result(client, state) if state.last else None
+    result = await get_latest_result(client, state)
     return {
         "name": sweep.name,
         "description": sweep.description,
@@ -79,7 +79,7 @@ async def _row(client: "Client", sweep: "Sweep") -> dict[str, object]:
         "exists": state.exists,
         "is_paused": state.is_paused,
         "note": state.note,
-        "workflow_id": state.last,
+        "workflow_id": state.recent[-1] if state.recent else "",
         "last_at": state.last_at.isoformat() if state.last_at else None,
         "next_at": state.next_at.isoformat() if state.next_at else None,
         "parts": _parts(result) if result is not None else None,
@@ -123,10 +123,7 @@ async def _run(name: str) -> list[dict[str, object]]:
 
 
 def _parts(result: "SweepResult") -> list[dict[str, object]]:
-    from runlane.maintenance.model import SweepPart
-
-    order = list(SweepPart)  # Results are keyed by name; show them in execution order.
-    return [{"part": part, **asdict(result.parts[part])} for part in order if part in result.parts]
+    return [{"part": part, **asdict(report)} for part, report in result.parts.items()]
 
 
 def _format_interval(seconds: int) -> str:

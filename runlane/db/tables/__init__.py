@@ -80,6 +80,7 @@ from runlane.db.tables.knowledge import (
     knowledge_settings,
     knowledge_slots,
     knowledge_subjects,
+    pending_matches,
     service_coverage,
 )
 from runlane.db.tables.outbound import (

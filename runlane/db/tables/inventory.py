@@ -339,8 +339,9 @@ vulnerabilities = table(
         "group_key, workspace_id, risk, id, status, severity_rank, is_exploited, assignee_id, due_on, "
         "project_due_on, asset_id",
     ),
-    index("vulnerabilities_exposures", "service_id", where="verdict IS NOT NULL"),
+    index("vulnerabilities_service", "service_id"),
     index("vulnerabilities_exploited", "workspace_id, risk, id", where="is_exploited"),
+    index("vulnerabilities_run", "run_id"),
     index("vulnerabilities_first_seen", "first_seen"),
     index("vulnerabilities_assigned", "assignee_id, risk, id", where="assignee_id IS NOT NULL"),
     index(
@@ -404,6 +405,9 @@ finding_activity = table(
     nullable("opened_at", Timestamp),  # When the finding was first seen, or last returned.
     nullable("due_on", sa.Date),
     tenant_fk("finding_id", "vulnerabilities", ondelete="CASCADE"),
+    index(
+        "finding_activity_reopened", "workspace_id, finding_id", where="status = 'open' AND cause = 'scan'"
+    ),
     index("finding_activity_finding", "finding_id, id"),
 )
 
@@ -427,6 +431,7 @@ run_observations = table(
     ),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
+    index("run_observations_asset", "asset_id"),
     index("run_observations_entry", "entry_id, observed_at"),
 )
 

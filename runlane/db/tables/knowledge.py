@@ -220,6 +220,18 @@ service_coverage = table(
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),
 )
 
+# A host whose services must be matched again. Triggers add most rows.
+pending_matches = table(
+    "pending_matches",
+    uuid_pk(),
+    workspace_id(),
+    required("asset_id", sa.Uuid),
+    required("is_urgent", sa.Boolean),
+    required("due_at", Timestamp, default=NOW),
+    index("pending_matches_asset", "asset_id"),
+    index("pending_matches_urgent", "workspace_id, due_at", where="is_urgent"),
+)
+
 # A public feed that an operator has loaded. All workspaces share this table and the next two.
 feeds = table(
     "feeds",

@@ -66,6 +66,7 @@ job_histories = table(
         "job_histories_key", "workspace_id, key", where="key IS NOT NULL AND closed_at IS NULL", unique=True
     ),
     index("job_histories_rescans", "rescan_of, id", where="rescan_of IS NOT NULL"),
+    index("job_histories_scans", "id", where="jobs_pruned_at IS NULL AND kind <> 'tasks'"),
     index("job_histories_open", "created_at", where="closed_at IS NULL"),
     index("job_histories_open_by_workspace", "workspace_id", where="closed_at IS NULL"),
 )

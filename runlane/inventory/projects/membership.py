@@ -41,7 +41,7 @@ CHUNK_SIZE: Final = 1_000
 EVENT_SAMPLE_SIZE: Final = 100
 """The maximum number of asset ids in a membership event."""
 
-REEVALUATION_INTERVAL_H: Final = 1
+REEVALUATION_INTERVAL_H: Final = 24
 """Hours between full evaluations, which pick up changes that have no event."""
 
 
@@ -189,12 +189,13 @@ WHERE id = $1
 
 # An evaluation in progress finishes first. If every change restarted it, it might never reach the last
 # assets.
-_REQUEST_REEVALUATION: Final = """
+_REQUEST_REEVALUATION: Final = f"""
 UPDATE projects p SET due_at = least(due_at, clock_timestamp()),
   needs_reevaluation = evaluation_cursor IS NOT NULL
 WHERE p.workspace_id = $1 AND p.deleted_at IS NULL
   AND (p.id = ANY($2::uuid[])
        OR EXISTS (SELECT FROM project_rules s WHERE s.project_id = p.id AND s.kind = ANY($3::text[])))
+RETURNING pg_notify('{names.PROJECTS_CHANNEL}', '')
 """
 
 

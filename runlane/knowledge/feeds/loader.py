@@ -8,6 +8,7 @@ import asyncio
 import hashlib
 import re
 import shutil
+import sys
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
@@ -138,12 +139,14 @@ class FeedLoader:
             await conn.execute("ANALYZE advisories, advisory_ranges", timeout=TIMEOUT_S)
             async with conn.transaction():
                 await _activate_staged(conn, await _lock_feed(conn, call.item_id))
+                # Matching after each feed would repeat alerts. The delay ends early after the last one.
+                is_last = not await query.exists(conn, feeds, feeds.c.status == "queued")
+                for each in await maintenance.find_workspaces(conn, UUID(int=0), sys.maxsize):
+                    await exposures.request_matches(conn, each, delay=timedelta(minutes=0 if is_last else 10))
             page = [UUID(int=0)]
-            # Matching after each feed would repeat alerts. If the last one fails, the sweep catches up.
-            is_last = not await query.exists(conn, feeds, feeds.c.status == "queued")
-            while is_last and (page := await maintenance.find_workspaces(conn, page[0], 1)):
+            while is_last and (page := await exposures.find_pending(conn, page[-1], exposures.PAGE_SIZE)):
                 async with conn.transaction():
-                    await exposures.refresh(conn, page[0])
+                    await exposures.match_pending(conn, page)
         await asyncio.to_thread(self._remove_downloads)
 
 

@@ -29,6 +29,8 @@ from runlane.workspaces.api_keys import hash_secret
 log = structlog.get_logger(__name__)
 
 REFRESH_INTERVAL_S: Final = 1.0
+PRESENT_REFRESH_S: Final = 5.0
+"""The interval for a worker that is present. Its loss is announced, but not always its return."""
 
 MAX_POLLS: Final = 64
 """Open polls per worker: those of its queues, plus those left behind by broken connections."""
@@ -89,6 +91,11 @@ class _CacheEntry:
     polls: set[OpenPoll] = field(default_factory=set)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     reload_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @property
+    def is_due(self) -> bool:
+        is_fresh = self.state and self.state.is_present and _now_s() - self.read_at_s < PRESENT_REFRESH_S
+        return bool(self.polls) and not is_fresh
 
     def update(self, state: WorkerState | None, began_s: float) -> None:
         """Cache a scan worker's database row, and abort the worker's polls if it may no longer take tasks.
@@ -271,9 +278,7 @@ class WorkerCache:
         while True:
             try:
                 self._evict_idle()
-                await self._refresh_many(
-                    [worker_id for worker_id, entry in self._entries.items() if entry.polls]
-                )
+                await self._refresh_many(key for key, entry in self._entries.items() if entry.is_due)
             except Exception as error:  # noqa: BLE001  # This loop must survive to abort lost workers' polls.
                 log.warning("worker_cache_refresh_failed", error=repr(error))
             await asyncio.sleep(REFRESH_INTERVAL_S)

@@ -211,7 +211,8 @@ async def touch_streams(conn: Connection, replica: str, streams: Sequence[tuple[
     """
     worker_ids, incarnations = [worker for worker, _ in streams], [incarnation for _, incarnation in streams]
     rows = await conn.fetch(_TOUCH_STREAMS, replica, worker_ids, incarnations)
-    await routing.nudge_blocked_workflows(conn, [row["id"] for row in rows if row["is_back"]])
+    if returned := [row["id"] for row in rows if row["is_back"]]:
+        await routing.nudge_blocked_workflows(conn, returned)
     return {row["id"] for row in rows}
 
 

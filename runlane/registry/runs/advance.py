@@ -10,8 +10,11 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
+from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.containment import containing_sql
 from runlane.db.crud import require_found
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.jobs import admission, dispatch
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, advance_control_job
 from runlane.registry.lifecycle.states import RUNS, RunStatus, StepStatus
@@ -31,6 +34,16 @@ _LOCK_RUN: Final = f"""
 SELECT h.id, h.workspace_id, h.status, h.owner, h.blocked_reason,
   {is_paused_sql("h.workspace_id", "h.id", f"'{WORKFLOW_TOOLSET}'")} AS is_paused
 FROM job_histories h WHERE h.id = $1 FOR NO KEY UPDATE
+"""
+
+# The time bound keeps other runs of the same hosts from holding this one open.
+_PENDING_MATCHES: Final = f"""
+SELECT p.id FROM pending_matches p, {lookup_sql("assets", "id = p.asset_id")} a
+WHERE p.workspace_id = (SELECT workspace_id FROM job_histories WHERE id = $1) AND p.is_urgent
+  AND p.due_at <= (SELECT max(closed_at) FROM run_steps WHERE run_id = $1) AND EXISTS (
+    SELECT FROM {containing_sql("a")} t, run_targets r
+    WHERE r.run_id = $1 AND r.target_id = t.id {AS_LOOKUP})
+ORDER BY p.due_at LIMIT $2
 """
 
 _WARNING: Final = "SELECT warning FROM run_steps WHERE run_id = $1 AND step_id = $2"
@@ -65,22 +78,24 @@ class AdvanceResult:
     is_superseded: bool = False
     """Another workflow execution controls the run, so nothing was changed."""
     needs_exposures: bool = False
-    """The next change is waiting for a call with `has_exposures`."""
+    """The next change is waiting for the matches of `find_pending_matches`."""
     deadlines: list[Deadline] = field(default_factory=list)
     blocked_reasons: list[str] = field(default_factory=list)
     """Why task, wait and approval steps are waiting. `dispatch` finds the reasons of scan steps."""
 
 
-async def advance_run(
-    conn: Connection, request: AdvanceRequest, *, has_exposures: bool = False
-) -> AdvanceResult:
+async def find_pending_matches(conn: Connection, run_id: UUID, limit: int) -> list[UUID]:
+    """Return the urgent matches of a run's hosts that were due when its latest step ended."""
+    return await query.fetch_values(conn, _PENDING_MATCHES, run_id, limit)
+
+
+async def advance_run(conn: Connection, request: AdvanceRequest) -> AdvanceResult:
     """Make every change to a run's steps that is possible now, and return the new state. Idempotent.
 
     A step that starts gets its first chunk of jobs. If `is_admitted` stays False, the caller adds the rest.
 
     Tasks and the report of an ended run must see the exposures of the scans before them. So in a run that
-    scans, no task starts and the run does not end unless the caller has just refreshed the exposures and
-    passes `has_exposures`.
+    scans, no task starts and the run does not end while a changed host waits to be matched.
 
     Raises:
         NotFound: `run.not_found`.
@@ -92,26 +107,17 @@ async def advance_run(
         run["workspace_id"], RunStatus(run["status"]), steps, run["owner"] != request.owner
     )
     if not result.is_superseded and result.status not in RUNS.terminal:
-        await _Advance(conn, request, run, result, has_exposures=has_exposures).run()
+        await _Advance(conn, request, run, result).run()
     return result
 
 
 class _Advance:
-    def __init__(
-        self,
-        conn: Connection,
-        request: AdvanceRequest,
-        run: Record,
-        result: AdvanceResult,
-        *,
-        has_exposures: bool,
-    ) -> None:
+    def __init__(self, conn: Connection, request: AdvanceRequest, run: Record, result: AdvanceResult) -> None:
         self._conn = conn
         self._request = request
         self._run_id = request.run_id
         self._run = run
         self._result = result
-        self._lacks_exposures = not has_exposures and any(step.is_scan for step in result.steps)
         self._checked: set[str] = set()
         self._jobs_left = admission.CHUNK_SIZE
         """How many more jobs may be created while the run is locked."""
@@ -120,11 +126,10 @@ class _Advance:
         result = self._result
         while await self._end_steps() or await self._skip_or_start() or await self._admit(self._running):
             result.steps = await load_steps(self._conn, self._run_id)
-        if (verb := decide_run_end(result.steps)) and self._request.is_idle:
-            if self._lacks_exposures:
-                result.needs_exposures = True
-            else:  # It stays open while a cancelled step has live jobs. The bulk operation then nudges it.
-                result.status = await service.close_run(self._conn, self._run_id, verb)
+        verb = decide_run_end(result.steps)
+        if verb and self._request.is_idle and not await self._lacks_exposures():
+            # It stays open while a cancelled step has live jobs. The bulk operation then nudges it.
+            result.status = await service.close_run(self._conn, self._run_id, verb)
         reason = dispatch.join_reasons(result.blocked_reasons)
         if reason != self._run["blocked_reason"] and not any(step.is_scan for step in self._running):
             await dispatch.set_blocked_reason(self._conn, self._run_id, reason)
@@ -133,13 +138,17 @@ class _Advance:
     def _running(self) -> Sequence[Step]:
         return [step for step in self._result.steps if step.status is StepStatus.RUNNING]
 
+    async def _lacks_exposures(self) -> bool:
+        if any(step.is_scan for step in self._result.steps):
+            self._result.needs_exposures = bool(await find_pending_matches(self._conn, self._run_id, 1))
+        return self._result.needs_exposures
+
     async def _skip_or_start(self) -> bool:
         if unreachable := unreachable_steps(self._result.steps):
             await service.skip_steps(self._conn, self._run_id, [step.step_id for step in unreachable])
             return True
         ready = ready_steps(self._result.steps)
-        if self._lacks_exposures and any(step.task for step in ready):
-            self._result.needs_exposures = True
+        if any(step.task for step in ready) and await self._lacks_exposures():
             return False
         for step in ready:
             await admission.open_step(self._conn, self._run_id, step.step_id)

@@ -51,10 +51,6 @@ _NEXT_TARGETS: Final = """
 SELECT target_id FROM run_targets WHERE run_id = $1 AND target_id > $2 ORDER BY target_id LIMIT $3
 """
 
-_HAS_MORE_TARGETS: Final = (
-    "SELECT true FROM run_targets WHERE run_id = $1 ORDER BY target_id OFFSET $2 LIMIT 1"
-)
-
 # There is no join with the targets: statistics rarely know a new run, and a nested loop would be quadratic.
 _JOB_COUNTS_BY_TARGET: Final = f"""
 SELECT j.target_id, count(*)::int AS jobs,
@@ -108,9 +104,7 @@ async def queue_scan_events(
         workspace_id=workspace_id, run_id=run_id, is_start=is_start
     )
     await query.execute(conn, statement.on_conflict_do_nothing())
-    # A small run's start events wait for the next poll, so that they do not delay its first jobs.
-    if not is_start or await conn.fetchval(_HAS_MORE_TARGETS, run_id, TARGETS_PER_CHUNK):
-        await query.execute(conn, select(func.pg_notify(names.SCAN_EVENTS_CHANNEL, "")))
+    await query.execute(conn, select(func.pg_notify(names.SCAN_EVENTS_CHANNEL, "")))
 
 
 async def emit_scan_events(conn: Connection) -> bool:

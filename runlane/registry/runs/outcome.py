@@ -5,7 +5,6 @@ The run's status alone does not reveal such gaps: a run can be `completed` witho
 """
 
 import re
-from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
@@ -136,6 +135,7 @@ _OUTCOME: Final = TypeAdapter(RunOutcome)
 """The format of `run_outcomes.outcome`. New fields need defaults, because saved outcomes lack them."""
 
 _SAVED: Final = "FROM run_outcomes WHERE workspace_id = $1 AND run_id = $2"
+_IS_COMPACTED: Final = "EXISTS (SELECT FROM compacted_jobs WHERE workspace_id = $1 AND run_id = $2)"
 _SAVE: Final = """
 INSERT INTO run_outcomes (workspace_id, run_id, outcome, filtered_addresses) VALUES ($1, $2, $3, $4)
 ON CONFLICT DO NOTHING
@@ -277,11 +277,19 @@ async def get_run_outcome(
     Raises:
         NotFound: `run.not_found`.
     """
-    if saved := await conn.fetchval(f"SELECT outcome {_SAVED}", workspace_id, run_id):
-        outcome = _OUTCOME.validate_python(saved)
-        return replace(
-            outcome, gaps=[replace(gap, subjects=gap.subjects[:max_subjects]) for gap in outcome.gaps]
-        )
+    for saved, is_compacted in await conn.fetch(
+        f"SELECT outcome, {_IS_COMPACTED} {_SAVED}", workspace_id, run_id
+    ):
+        for gap in saved["gaps"]:
+            del gap["subjects"][max_subjects:]
+        subjects = [
+            e for gap in saved["gaps"] if gap["status"] == JobStatus.COMPLETED for e in gap["subjects"]
+        ]
+        deleted = {each["job_id"] for each in subjects if is_compacted}
+        for each in subjects + saved["causes"]:
+            if each["job_id"] in deleted:
+                each["job_id"] = None
+        return _OUTCOME.validate_python(saved)
     run = require_found(
         await conn.fetchrow(_RUN, workspace_id, run_id, list(WORKFLOW_TOOLS)), "run", run_id, RUN_HINT
     )
@@ -310,13 +318,6 @@ async def save_run_outcome(conn: Connection, workspace_id: UUID, run_id: UUID) -
     """Store a finished run's outcome, so that it no longer depends on the completed jobs. Idempotent."""
     outcome = await get_run_outcome(conn, workspace_id, run_id, MAX_SAVED_SUBJECTS)
     saved = _OUTCOME.dump_python(outcome, mode="json")
-    subjects = [
-        each for gap in saved["gaps"] if gap["status"] == JobStatus.COMPLETED for each in gap["subjects"]
-    ]
-    completed = {each["job_id"] for each in subjects}
-    for each in subjects + saved["causes"]:
-        if each["job_id"] in completed:
-            each["job_id"] = None
     filtered = await count_filtered_addresses(conn, workspace_id, run_id)
     await conn.execute(_SAVE, workspace_id, run_id, saved, filtered)
 
@@ -384,6 +385,6 @@ def _warning(run: Record) -> str | None:
     if run["is_pruned"]:
         return (
             "The run's jobs are past their retention period, so its coverage is unknown. "
-            "Hosts, services and URLs that had not changed are no longer listed."
+            "Hosts, services, URLs and findings that had not changed are no longer listed."
         )
     return None if run["has_reached"] else "No host was reached, so nothing was scanned."

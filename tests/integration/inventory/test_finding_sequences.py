@@ -147,7 +147,7 @@ class World:
     async def _match(self) -> None:
         await self.count_events()
         async with self.pool.acquire() as conn, conn.transaction():
-            await exposures.refresh(conn, self.workspace_id)
+            await exposures.match_pending(conn, await exposures.find_pending(conn, UUID(int=0), 1_000))
 
     async def _pick(self, number: int) -> Any:
         findings = [each for each in await self.estate.findings(sort="created_at") if not each["ended_at"]]

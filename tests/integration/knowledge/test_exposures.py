@@ -1,10 +1,13 @@
+# ruff: noqa: S608
 """Exposures follow both the advisories and the inventory."""
 
 from itertools import permutations
 from typing import Any
 
 import pytest
+from temporalio.testing import ActivityEnvironment
 
+from activities.runs import AdvanceInput, RunActivities, RunRef
 from lanes.tasks.backlogs import evaluate_projects
 from runlane.bridge.bus.audit import AuditContext
 from runlane.inventory.lifecycle import FindingStatus
@@ -15,6 +18,7 @@ from runlane.inventory.statistics.progress import read_progress
 from runlane.inventory.triage import FindingChanges, update_findings
 from runlane.knowledge import exposures
 from runlane.maintenance.model import SweepPart
+from runlane.registry.runs.advance import AdvanceRequest, find_pending_matches
 from runlane.scanning.tools.records import RecordSeverity
 from tests.support.factories import insert_pending_run, insert_run_target, insert_workspace
 from tests.support.knowledge.advisories import CVE, LAB_ADVISORIES, cve, kev, osv
@@ -23,6 +27,8 @@ from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.time_travel import pass_days
 
 pytestmark = pytest.mark.integration
+
+_END_STEPS = "UPDATE run_steps SET status = 'completed', closed_at = clock_timestamp()"
 
 
 async def test_events_report_an_exposure_its_exploitation_and_its_end(pipeline: Pipeline) -> None:
@@ -212,8 +218,9 @@ async def test_a_run_updates_the_exposures_of_its_targets(pipeline: Pipeline) ->
         ("server = 'nginx'", True),
     ):
         async with pipeline.pool.acquire() as conn, conn.transaction():
-            await conn.execute(f"UPDATE asset_services SET last_seen = now(), {change}")  # noqa: S608
-            await exposures.refresh_run(conn, run_id)
+            await conn.execute(f"UPDATE asset_services SET last_seen = now(), {change}")
+            await conn.execute(_END_STEPS)
+            await exposures.match_pending(conn, await find_pending_matches(conn, run_id, 100))
 
         assert (
             sorted(each.host for each in await pipeline.exposed())
@@ -318,3 +325,70 @@ async def test_exposures_that_turn_out_to_be_one_keep_the_triage(pipeline: Pipel
 
     statuses = dict(await pipeline.rows("id, status", "vulnerabilities"))
     assert statuses == {triaged.id: "false_positive", duplicate.id: "closed"}
+
+
+SEEN = "UPDATE asset_services SET last_seen = clock_timestamp()"
+FINDING = """
+WITH added AS (
+  INSERT INTO vulnerabilities (workspace_id, asset_id, service_id, run_id, check_id, name, severity,
+                               fingerprint, cve, first_seen, last_seen)
+  SELECT workspace_id, asset_id, id, (SELECT id FROM job_histories), 'c', 'n', 'low', sha256(id::text::bytea),
+    '{%s}', now(), now()
+  FROM asset_services RETURNING *)
+INSERT INTO run_observations (workspace_id, run_id, entry_id, asset_id, kind, is_present, observed_at)
+SELECT workspace_id, run_id, id, asset_id, 'finding', true, now() FROM added"""
+TECHNOLOGY = """INSERT INTO technologies (workspace_id, service_id, name, first_seen, last_seen)
+                SELECT workspace_id, id, 'PHP', now(), now() FROM asset_services"""
+
+
+async def test_only_changes_that_matching_reads_request_a_match(
+    pipeline: Pipeline, sweeps: SweepHarness
+) -> None:
+    both = {("exposed.test", True), ("safe.test", True)}
+    await pipeline.add_service("exposed.test", "nginx/1.24.0")
+    await pipeline.add_service("safe.test", "nginx/1.25.0")
+    assert not await pipeline.rows("id", "pending_matches"), "There are no advisories yet."
+    await pipeline.add("a.json", osv())
+    await insert_pending_run(pipeline.pool, pipeline.workspace_id, 0)
+
+    for statements, expected in (
+        (SEEN, {("exposed.test", False)}),
+        ("UPDATE assets SET last_seen = now(), note = 'x'", set()),
+        (FINDING % "", set()),
+        (f"DELETE FROM vulnerabilities WHERE verdict IS NULL; {FINDING % CVE}", both),
+        (f"UPDATE vulnerabilities SET fix_reported_at = now(); {SEEN}", {("exposed.test", True)}),
+        (TECHNOLOGY, both),
+        ("UPDATE technologies SET last_seen = now()", set()),
+        ("UPDATE technologies SET version = '8.1'", both),
+        ("UPDATE assets SET addresses = '{192.0.2.1}' WHERE value = 'safe.test'", {("safe.test", True)}),
+        ("UPDATE asset_services SET closed_at = now()", both),
+    ):
+        await pipeline.pool.execute(statements)
+
+        pending = "SELECT a.value, p.is_urgent FROM pending_matches p JOIN assets a ON a.id = p.asset_id"
+        assert {tuple(row) for row in await pipeline.pool.fetch(pending)} == expected, statements
+        await sweeps.sweep(SweepPart.EXPOSURES)
+    assert not await pipeline.rows("id", "pending_matches")
+
+
+async def test_run_ends_only_after_its_changed_hosts_are_matched_page_by_page(
+    pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exposures, "PAGE_SIZE", 1)
+    pool, workspace_id = pipeline.pool, pipeline.workspace_id
+    await pipeline.add("a.json", osv())
+    run_id = await insert_pending_run(pool, workspace_id, 0)
+    for host in ("a.test", "b.test"):
+        await insert_run_target(pool, workspace_id, run_id, await pipeline.add_service(host, "nginx/1.24.0"))
+    await pipeline.add_service("other.test", "nginx/1.24.0")
+    await pool.execute(f"{_END_STEPS}; UPDATE job_histories SET owner = 'test'")
+    activities, call = RunActivities(pool, heartbeat_s=30), AdvanceInput(AdvanceRequest(run_id, "test"))
+
+    waiting = await activities.advance_run(call)
+    await ActivityEnvironment().run(activities.match_exposures, RunRef(str(run_id), ""))
+    await pool.execute("UPDATE asset_services SET title = 'Changed by a later run'")
+    ended = await activities.advance_run(call)
+
+    assert (waiting.status, waiting.needs_exposures) == ("running", True)
+    assert (ended.status, ended.needs_exposures) == ("completed", False)
+    assert sorted(each.host for each in await pipeline.exposed()) == ["a.test", "b.test"]

@@ -5,6 +5,7 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict, replace
+from datetime import UTC, datetime, timedelta
 from typing import cast
 
 import pytest
@@ -12,6 +13,7 @@ import pytest_asyncio
 from temporalio.client import (
     Client,
     ScheduleActionStartWorkflow,
+    ScheduleBackfill,
     ScheduleOverlapPolicy,
     ScheduleUpdate,
     WorkflowFailureError,
@@ -24,7 +26,7 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.local.doctor.results import CheckLevel
 from runlane.local.doctor.temporal import check_sweeps
-from runlane.maintenance.model import SWEEPS, Retention, SweepPart
+from runlane.maintenance.model import SWEEPS, Retention, SweepCounts, SweepPart
 from runlane.maintenance.retention import build_prune_rules
 from runlane.processes.temporal_workers import RUNNER, maintain_schedules
 from runlane.settings import Settings
@@ -35,8 +37,10 @@ from workflows.sweep_schedules import (
     build_schedule,
     create_missing_schedules,
     ensure_schedules,
+    has_failed,
     read_schedule,
     run_now,
+    wait_for_result,
 )
 from workflows.sweeps import PartReport, SweepWorkflow
 
@@ -71,11 +75,11 @@ async def test_only_missing_schedules_are_recreated(sweeps: SweepHarness) -> Non
     client = sweeps.temporal
     await ensure_schedules(client)
     await client.get_schedule_handle(names.sweep_schedule_id("jobs")).pause(note="maintenance")
-    await client.get_schedule_handle(names.sweep_schedule_id("stuck")).delete()
+    await client.get_schedule_handle(names.sweep_schedule_id("frequent")).delete()
 
     await create_missing_schedules(client)
 
-    assert (await read_schedule(client, SWEEPS["stuck"])).exists
+    assert (await read_schedule(client, SWEEPS["frequent"])).exists
     assert (await read_schedule(client, SWEEPS["jobs"])).is_paused
 
 
@@ -189,3 +193,35 @@ async def test_failed_part_fails_the_sweep_after_the_others_have_run(
     done = [e for e in history.events if e.HasField("activity_task_completed_event_attributes")]
     assert len(done) == len(RULES)
     assert check.detail == "Last run failed: rows."
+
+
+@pytest.mark.slow
+async def test_hanging_part_delays_neither_other_parts_nor_the_next_sweep(
+    sweeps: SweepHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("activities.sweeps.BUSY_WAIT_S", 0.01)
+    client, frequent, calls, release = sweeps.temporal, SWEEPS["frequent"], [], asyncio.Event()
+
+    async def hang(cursor: str) -> SweepCounts:
+        calls.append(cursor)
+        await release.wait()
+        return SweepCounts()
+
+    monkeypatch.setitem(vars(sweeps.activities)["_parts"], frequent.parts[0], hang)
+    await ensure_schedules(client)
+    async with sweep_workers(client, sweeps.activities):
+        schedule = client.get_schedule_handle(names.sweep_schedule_id("frequent"))
+        await schedule.pause()
+        minute = datetime(2026, 1, 1, tzinfo=UTC)
+        await schedule.backfill(ScheduleBackfill(minute, minute + timedelta(seconds=30)))
+        await until(lambda: len(calls))
+        beside = await wait_for_result(client, await run_now(client, frequent))
+        monkeypatch.setattr("activities.sweeps.HANGS_AFTER_S", 0)
+        with pytest.raises(WorkflowFailureError) as failure:
+            await wait_for_result(client, await run_now(client, frequent))
+        is_reported = await has_failed(client, await read_schedule(client, frequent))
+        release.set()
+
+    assert (len(calls), set(beside.parts), is_reported) == (1, set(frequent.parts), True)
+    assert str(failure.value.cause).count("has not returned") == 1
+    assert (await schedule.describe()).schedule.policy.overlap is ScheduleOverlapPolicy.ALLOW_ALL

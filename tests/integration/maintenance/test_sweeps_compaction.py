@@ -72,7 +72,8 @@ async def report(estate: Estate, **params: Any) -> Any:
 
 
 async def sweep_jobs(sweeps: SweepHarness) -> SweepCounts:
-    total = sum([await sweeps.sweep(part) for part in SWEEPS["jobs"].parts], SweepCounts())
+    parts = SweepPart.RUN_OUTCOMES, *SWEEPS["jobs"].parts
+    total = sum([await sweeps.sweep(part) for part in parts], SweepCounts())
     assert total.failed == 0
     return total
 
@@ -97,6 +98,8 @@ async def test_compacted_run_has_the_same_counts_and_reports(
         return [replace(run, compacted_jobs=0), *[await report(estate, **each) for each in filters]]
 
     before = await read()
+    await sweeps.sweep(SweepPart.RUN_OUTCOMES)
+    assert await read() == before
     await sweep_jobs(sweeps)
 
     assert await list_jobs(pool, run_id) == []
@@ -135,7 +138,7 @@ async def test_only_routine_jobs_of_old_scans_are_compacted(
 
 
 @pytest.mark.slow
-async def test_pruned_runs_keep_their_findings_and_changes(
+async def test_pruned_runs_keep_their_changes(
     estate: Estate, sweeps: SweepHarness, pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "ROWS_PER_STATEMENT", 2)
@@ -149,7 +152,7 @@ async def test_pruned_runs_keep_their_findings_and_changes(
     async def read() -> list[Any]:
         diffs = [await get(estate, f"runs/{runs[3]}/diff", base=runs[1])]
         diffs += [await get(estate, f"runs/{run_id}/diff") for run_id in runs]
-        return [diffs, await get(estate, "findings", run=runs[3]), await get(estate, "hosts", run=runs[4])]
+        return [diffs, await get(estate, "findings", run=runs[4]), await get(estate, "hosts", run=runs[4])]
 
     before = await read()
     await sweep_jobs(sweeps)
@@ -157,11 +160,7 @@ async def test_pruned_runs_keep_their_findings_and_changes(
     assert [each["detail"] for each in before[0][0]["changes"]] == ["title: Old → New"]
     assert await read() == before
     kinds = "SELECT array_agg(kind ORDER BY kind) FROM run_observations WHERE run_id = $1"
-    assert [await pool.fetchval(kinds, run_id) for run_id in runs[1:4]] == [
-        ["finding"],
-        ["finding", "service"],
-        ["finding"],
-    ]
+    assert [await pool.fetchval(kinds, run_id) for run_id in runs[1:4]] == [None, ["service"], None]
     assert "no longer listed" in (await get(estate, f"runs/{runs[3]}"))["summary"]["warning"]
     assert await pool.fetchval("SELECT count(*) FROM compacted_jobs") == 0
     assert [row[0] for row in await pool.fetch("SELECT run_id FROM http_responses")] == [runs[4]] * 3

@@ -20,6 +20,7 @@ from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
 from tests.support.api_harness import open_api
 from tests.support.databases import Database
+from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.scanner.scan_host import FakeResult, enroll
@@ -319,3 +320,40 @@ async def test_prune_rules_delete_only_expired_rows(
     assert await pool.fetchval("SELECT kind FROM commands") == "nudge"
     assert await pool.fetchval("SELECT id FROM dispatches") == run.dispatches[0]
     assert await pool.fetchval("SELECT key FROM idempotency_keys") == "new"
+
+
+async def test_hosts_of_a_deleted_target_are_deleted_after_thirty_days(
+    sweeps: SweepHarness, pool: Pool, workspace_id: UUID
+) -> None:
+    for name, days in (("kept.test", None), ("recent.test", 29), ("old.test", 31)):
+        await Pipeline(pool, workspace_id).add_service(name, "nginx")
+        for table in ("targets", "assets"):
+            hide = f"UPDATE {table} SET deleted_at = now() - make_interval(days => $2) WHERE value = $1"  # noqa: S608
+            await pool.execute(hide, name, days)
+
+    await sweeps.sweep(SweepPart.OLD_ROWS)
+
+    assert await pool.fetchval("SELECT array_agg(value ORDER BY value) FROM assets") == [
+        "kept.test",
+        "recent.test",
+    ]
+    assert await pool.fetchval("SELECT count(*) FROM asset_services") == 2
+
+
+async def test_old_work_items_are_deleted_unless_they_hold_a_callers_key(
+    sweeps: SweepHarness, pool: Pool, workspace_id: UUID
+) -> None:
+    await pool.execute(
+        """INSERT INTO work_items (workspace_id, kind, lane, status, priority, label, key, body_hash,
+                                   ended_at, archived_at)
+           SELECT $1, 'k', 'default', 'done', 0, label, key, sha256(key::bytea), at, at
+           FROM (VALUES ('old', NULL, 181), ('recent', NULL, 179), ('keyed', 'order-7', 181),
+                        ('cron/k', 'cron/k/2026-01-01T00:00Z', 181)) item (label, key, days),
+             LATERAL (SELECT now() - make_interval(days => days) AS at) ended""",
+        workspace_id,
+    )
+
+    await sweeps.sweep(SweepPart.OLD_ROWS)
+
+    left = await pool.fetch("DELETE FROM work_items RETURNING label")  # They lack what the invariants expect.
+    assert sorted(row["label"] for row in left) == ["keyed", "recent"]

@@ -27,7 +27,9 @@ def test_every_part_belongs_to_exactly_one_sweep() -> None:
 def test_intervals_and_retention_match_the_specification() -> None:
     minutes = {name: sweep.every / timedelta(minutes=1) for name, sweep in SWEEPS.items()}
 
-    assert (minutes["workers"], minutes["stuck"], minutes["stalled"]) == (1, 1, 2)
+    specified = {SweepPart.SILENT_WORKERS, SweepPart.ORPHANED_JOBS, SweepPart.STALLED_RUNS}
+    assert (minutes["frequent"], specified - set(SWEEPS["frequent"].parts)) == (1, set())
+    assert sum(1 / every for every in minutes.values()) < 2, "Add a part to the frequent sweep instead."
     assert minutes["jobs"] == minutes["results"] == minutes["audit"] == 24 * 60
     assert Settings.model_validate({}).sweep_config.retention == Retention(180, 7, 90, 30)
 

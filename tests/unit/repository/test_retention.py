@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from sqlalchemy import PrimaryKeyConstraint, UniqueConstraint
 
 import runlane
 from runlane.db.tables import metadata
@@ -16,6 +17,7 @@ PRUNED_BY = {
     "bridge/bus/checkpoints.py": "lane_inbox",
     "bridge/bus/dead_letters.py": "dead_letters",
     "inventory/statistics/summaries.py": "pending_summary_runs",
+    "knowledge/exposures.py": "pending_matches",
     "knowledge/maintenance.py": "knowledge_docs knowledge_artifacts",
     "registry/automation/triggers.py": "pending_triggers",
     "registry/fleet/presence.py": "outages worker_losses",
@@ -35,6 +37,9 @@ DELETED_WITH = {
     "delivery_attempts": "deliveries",
     "knowledge_revisions": "knowledge_docs",
     "knowledge_nodes": "knowledge_revisions",
+    "work_item_edges": "work_items",
+    "work_item_archive": "work_items",
+    "work_dead_letters": "work_items",
 }
 
 KEPT_BECAUSE = {
@@ -46,7 +51,7 @@ KEPT_BECAUSE = {
     "They have one row for each worker, lane or installation.": """
         workers worker_polls lane_checkpoints lane_reports bus_state notification_state""",
     "They hold the inventory, which grows with discoveries and not with scans.": """
-        assets asset_addresses asset_origins host_marks related_domains project_assets source_records ports
+        asset_addresses asset_origins host_marks related_domains project_assets source_records ports
         asset_services urls technologies service_coverage target_summaries vulnerabilities finding_locations
         finding_activity tickets""",
     "They hold the current knowledge about advisories.": """
@@ -55,8 +60,7 @@ KEPT_BECAUSE = {
     "The specification keeps runs, because findings refer to them.": """
         job_histories run_targets run_hosts run_steps run_needs""",
     "A trigger deletes them when their step ends.": "step_hosts",
-    "They are archives, or the work items that those refer to.": """
-        audit_archives work_items work_item_edges work_item_archive work_dead_letters""",
+    "They name the archived objects.": "audit_archives",
 }
 
 
@@ -80,3 +84,20 @@ def test_rows_are_deleted_with_their_parent(child: str, parent: str) -> None:
     keys = metadata.tables[child].foreign_key_constraints
 
     assert (parent, "CASCADE") in {(key.referred_table.name, key.ondelete) for key in keys}
+
+
+def test_deleting_a_host_reads_no_whole_table() -> None:
+    inventory = {"assets", "asset_services", "urls", "vulnerabilities"}
+    unindexed = []
+    for table in metadata.tables.values():
+        keys = [
+            each for each in table.constraints if isinstance(each, PrimaryKeyConstraint | UniqueConstraint)
+        ]
+        indexed = [
+            [c.name for c in each.columns if c.name != "workspace_id"][:1] for each in (*keys, *table.indexes)
+        ]
+        for key in table.foreign_key_constraints:
+            if key.referred_table.name in inventory and key.column_keys[-1:] not in indexed:
+                unindexed.append((table.name, key.column_keys[-1]))
+
+    assert unindexed == []

@@ -180,3 +180,20 @@ async def test_cve_data_says_when_it_is_missing_failed_or_loaded(
     assert "No CVE data" not in loaded + text_of(await console.open("/findings"))
     await console.submit("/advisories/sync", {"feeds": "nvd"})
     assert await api.pool.fetchval("SELECT uri FROM feeds") == "https://mirror.test"
+
+
+@pytest.mark.usefixtures("ids")
+async def test_search_of_many_hosts_says_what_it_left_out(
+    console: ConsoleClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "Search all hosts" not in text_of(await console.open("/search?q=jetty"))
+    monkeypatch.setattr("api.console.pages.search.NEWEST_HOSTS", 0)
+    monkeypatch.setattr("api.console.pages.search.NAMED_HOSTS", 1)
+
+    named, limited = await console.open("/search?q=ci.acme"), await console.open("/search?q=acme.test:443")
+    [link] = [each for each in links_of(limited) if "all=true" in each]
+    complete = text_of(await console.open(link))
+
+    assert "ci.acme.test:443" in text_of(named)
+    assert "Search all hosts" in text_of(limited)
+    assert ("ci.acme.test:443" in complete, "Search all hosts" in complete) == (True, False)

@@ -8,7 +8,6 @@ import asyncpg
 import pytest
 from redis.asyncio import Redis
 
-from lanes.consumer import redrive
 from lanes.consumer.base import MAX_ATTEMPTS
 from lanes.sinks.audit import AuditSink
 from runlane.bridge.bus import dead_letters
@@ -38,7 +37,6 @@ AUDIT = AuditContext(Actor("key-1", "api_key"), "ops", "fixed")
 
 @pytest.fixture(autouse=True)
 def _quick_lane(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(redrive, "POLL_INTERVAL", timedelta(0))
     with quick_lanes(monkeypatch, idle=timedelta(milliseconds=50)):
         yield
 

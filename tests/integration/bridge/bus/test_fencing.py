@@ -16,7 +16,7 @@ from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.sinks.audit import AuditSink
 from lanes.tasks.lane_reports import write_reports
 from runlane.bridge.bus import checkpoints
-from runlane.bridge.bus.stream import delete_idle_consumers, get_pending_summary
+from runlane.bridge.bus.stream import get_pending_summary
 from runlane.bridge.events import BusEvent
 from runlane.core import names
 from runlane.db.connection import Connection, Pool
@@ -215,21 +215,10 @@ async def test_slow_sink_is_not_run_twice_after_the_retry_delay(
     assert await audited(pool) == [1, 2, 3, 4, 5]
 
 
-async def test_idle_consumers_are_deleted_unless_they_have_pending_entries(
-    redis: Redis,
-) -> None:
+async def test_pending_entries_are_counted_if_the_group_exists(redis: Redis) -> None:
     await redis.xgroup_create(names.EVENT_STREAM, "audit", "0", mkstream=True)
     await redis.xadd(names.EVENT_STREAM, {"sequence": "1"})
-    for consumer in ("audit", "old-version", "left-behind"):
-        await redis.xgroup_createconsumer(names.EVENT_STREAM, "audit", consumer)
-    await redis.xreadgroup("audit", "left-behind", {names.EVENT_STREAM: ">"}, count=1)
+    await redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"}, count=1)
 
-    early = await delete_idle_consumers(redis, "audit", timedelta(hours=1))
-    dropped = await delete_idle_consumers(redis, "audit", timedelta(0))
-
-    left = {row["name"] for row in await redis.xinfo_consumers(names.EVENT_STREAM, "audit")}
-    assert (early, dropped) == (0, 1)
-    assert left == {b"audit", b"left-behind"}
-    assert await delete_idle_consumers(redis, "missing", timedelta(0)) == 0
     assert await get_pending_summary(redis, "missing") == (None, None)
     assert (await get_pending_summary(redis, "audit"))[0] == 1

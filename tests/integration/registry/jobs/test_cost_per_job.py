@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 
 from benchmarks.registry import make_targets
-from lanes.consumer import redrive, unordered
+from lanes.consumer import unordered
 from lanes.runner import SINKS
 from runlane.bridge.bus import checkpoints
 from runlane.clients.storage import Storage
@@ -77,8 +77,7 @@ def check_budget(name: str, counts: Counter[str], limit: float) -> None:
 async def test_noop_job_stays_within_its_database_budget(
     stack: Stack, pool: Pool, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Each of these polls runs once. Repeats would depend on the elapsed time, not on the jobs.
-    monkeypatch.setattr(redrive, "POLL_INTERVAL", timedelta(hours=1))
+    # This poll runs once. Repeats would depend on the elapsed time, not on the jobs.
     monkeypatch.setattr(unordered, "RETRY_POLL_INTERVAL", timedelta(hours=1))
     targets = await make_targets(pool, workspace_id, JOBS)
     # The observer connects before the recording starts, so its polling is not counted.

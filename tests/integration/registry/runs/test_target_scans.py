@@ -8,9 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from lanes.tasks import backlogs
-from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.db.listener import listening
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs.service import adopt_run, close_run
@@ -141,23 +139,6 @@ async def test_run_with_many_jobs_gets_larger_chunks_up_to_a_limit(
     assert chunks == [3, 6, 7]
 
 
-@pytest.mark.parametrize(("chunk_size", "expected"), [(1, ["", "marker"]), (2, ["marker"])])
-async def test_only_the_start_of_a_large_run_wakes_the_emitter(
-    pool: Pool, monkeypatch: pytest.MonkeyPatch, chunk_size: int, expected: list[str]
-) -> None:
-    monkeypatch.setattr(run_events, "TARGETS_PER_CHUNK", chunk_size)
-    harness = await MergeHarness.create(pool)
-    await add_scanned_targets(harness, {"a.test": [("completed", None)], "b.test": [("completed", None)]})
-    received: list[str | None] = []
-
-    async with pool.acquire() as conn, listening(conn, names.SCAN_EVENTS_CHANNEL, received.append):
-        await run_events.queue_scan_events(conn, harness.workspace_id, harness.run_id, is_start=True)
-        await conn.execute(f"NOTIFY {names.SCAN_EVENTS_CHANNEL}, 'marker'")
-        await until(lambda: "marker" in received)
-
-    assert received == expected
-
-
 async def test_only_one_process_emits_events_for_a_run(pool: Pool) -> None:
     harness = await MergeHarness.create(pool)
     await add_scanned_targets(harness, {"a.test": [("completed", None)]})
@@ -171,7 +152,7 @@ async def test_only_one_process_emits_events_for_a_run(pool: Pool) -> None:
 
 
 async def test_end_of_a_run_wakes_the_emitter(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlogs, "SCAN_EVENTS_POLL_INTERVAL", timedelta(hours=1))
+    monkeypatch.setattr(backlogs, "POLL_INTERVAL", timedelta(hours=1))
     harness = await MergeHarness.create(pool)
     await add_scanned_targets(harness, {"a.test": [("completed", None)]})
     emit, has_polled, stop = backlogs.emit_scan_events, asyncio.Event(), asyncio.Event()

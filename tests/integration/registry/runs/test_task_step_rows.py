@@ -186,7 +186,7 @@ async def test_summary_links_to_the_console_and_the_input_only_names_the_run(
 async def test_job_gets_its_item_and_its_outcome_without_a_poll(
     idle_harness: RunHarness, monkeypatch: pytest.MonkeyPatch, status: str
 ) -> None:
-    for name in ("TASK_POLL_INTERVAL", "CHANGED_STEP_DELAY", "OPERATION_POLL_INTERVAL"):
+    for name in ("TASK_POLL_INTERVAL", "CHANGED_STEP_DELAY", "POLL_INTERVAL"):
         monkeypatch.setattr(backlogs, name, timedelta(hours=1))
     queue = QueueHarness(idle_harness.pool, idle_harness.workspace_id)
     await register_tasks(idle_harness)
