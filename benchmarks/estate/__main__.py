@@ -64,7 +64,8 @@ def main() -> int:
 
     results: Results = {}
     if other:
-        results["against"] = run_isolated(str(other), sites)["first"]
+        against = run_isolated(str(other), sites, parts=["changes"] if "changes" in parts else ())
+        results["against"] = against["first"] | {"changes": against.get("changes")}
         results["against"]["commit"] = publishing.describe_commit(options.against)
     results |= run_isolated(RUNLANE, sites, parts=parts)
     if "slow" in parts:

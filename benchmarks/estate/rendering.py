@@ -95,19 +95,15 @@ def list_bounds(results: Document) -> Iterator[Bound]:
     scans += [results["retest"]["scan"]] if "retest" in results else []
     missed = {tuple(weakness) for scan in scans for weakness in scan["missed"]}
     yield Bound("planted weaknesses that were missed or found late", len(missed), 0, False, "")
-    yield Bound("requests per site in the first scan", first["requests"] / first["sites"], 220, False, "")
+    yield Bound("requests per site in the first scan", first["requests"] / first["sites"], 263, False, "")
     if other := results.get("against"):
-        yield Bound(
-            "its CPU ÷ the other checkout's", first["cpu_s"] / other["cpu_s"], 0.5, False, "×", is_timed=True
-        )
-        yield Bound(
-            "its time ÷ the other checkout's",
-            first["wall_s"] / other["wall_s"],
-            0.33,
-            False,
-            "×",
-            is_timed=True,
-        )
+        pairs = {"first scan": ({"scans": [first]}, {"scans": [other]})}
+        if results.get("changes") and other.get("changes"):
+            pairs["`--changed`"] = (results["changes"], other["changes"])
+        for title, (own, theirs) in pairs.items():
+            requests, cpu = (_total(own, key) / _total(theirs, key) for key in ("requests", "cpu_s"))
+            yield Bound(f"{title}: requests ÷ the other checkout's", requests, 1.2, False, "×")
+            yield Bound(f"{title}: CPU ÷ the other checkout's", cpu, 1.3, False, "×", is_timed=True)
     if week := results.get("changes"):
         sites, growth_kb = _total(week, "sites"), sum(week["growth_bytes_by_table"].values()) / 1000
         yield Bound("requests per site and `--changed` scan", _total(week, "requests") / sites, 55, False, "")

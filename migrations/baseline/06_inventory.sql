@@ -279,23 +279,27 @@ CREATE INDEX asset_services_closed ON asset_services (workspace_id, closed_at) W
 
 CREATE TABLE service_checks (
   workspace_id uuid NOT NULL,
-  service_id uuid NOT NULL,
+  service_id uuid,
+  asset_id uuid,
   tool_id text NOT NULL,
   options text NOT NULL,
   address inet,
   network_id uuid,
-  port integer NOT NULL,
+  port integer,
   state text,
   tried_at timestamptz NOT NULL,
   settled_at timestamptz,
   checked_at timestamptz,
-  UNIQUE NULLS NOT DISTINCT (service_id, tool_id, options, address),
+  UNIQUE NULLS NOT DISTINCT (service_id, tool_id, options, address, asset_id),
+  FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id) ON DELETE CASCADE
 );
+COMMENT ON COLUMN service_checks.asset_id IS 'Set instead of service_id and port for a scan of the default ports.';
 COMMENT ON COLUMN service_checks.options IS 'A digest of the options of the step.';
 COMMENT ON COLUMN service_checks.state IS 'A digest of the service at settled_at. Empty if a later job was inconclusive.';
 COMMENT ON COLUMN service_checks.settled_at IS 'The last job that a repetition would not have improved.';
 COMMENT ON COLUMN service_checks.checked_at IS 'The last job that completed its checks.';
+CREATE INDEX service_checks_by_asset ON service_checks (asset_id) WHERE asset_id IS NOT NULL;
 CREATE INDEX service_checks_by_address ON service_checks (workspace_id, address, port);
 
 CREATE TABLE urls (

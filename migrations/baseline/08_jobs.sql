@@ -192,7 +192,7 @@ CREATE TABLE run_outcomes (
   run_id uuid PRIMARY KEY,
   workspace_id uuid NOT NULL,
   outcome jsonb NOT NULL,
-  filtered_addresses integer NOT NULL,
+  port_scan jsonb NOT NULL,
   FOREIGN KEY (workspace_id, run_id) REFERENCES job_histories (workspace_id, id) ON DELETE CASCADE,
   UNIQUE (workspace_id, run_id)
 );

@@ -45,7 +45,7 @@ def run_trial(name: str, service: str, *, default_logins: bool, intrusive: bool)
             target.address = str(min(socket.getaddrinfo(url.host, url.port))[4][0])
         values["start_urls"] = [str(url)]
         job = ProbeJob(
-            check.id, target, ProbeOptions(TOOLS[check.tool].timeout_s, ALL_NETWORKS, values=values)
+            check.id, target, ProbeOptions(TOOLS[check.tool].timeout_s, allow=ALL_NETWORKS, values=values)
         )
         result = asyncio.run(
             asyncio.wait_for(PROBES[check.tool].run_job(job, collect), job.options.timeout_s)

@@ -16,12 +16,12 @@ from runlane.reports.formats import ReportFormat
 
 MAX_RESULTS: Final = 20
 MAX_SUBJECTS: Final = 10
-"""Hosts to print per reason for not being scanned."""
+"""Hosts to print per step and reason for not being scanned."""
 
 MAX_ROWS: Final = 50
 """Changes or findings to print."""
 MAX_DETAIL_ROWS: Final = 20
-"""Services, or lines about coverage, to print."""
+"""Services to print."""
 
 REPORT_TIMEOUT_S: Final = 600
 """The server sends nothing until it has read all of a run's results."""
@@ -107,19 +107,22 @@ def describe_results(client: ApiClient, run: Json) -> Iterator[str]:
             yield f"{name} has {completed} results. See `runlane job list --run {run['id']} --step {name}`."
 
 
-def describe_summary(run: Json) -> Iterator[str]:
+def describe_summary(run: Json, *, is_detailed: bool = False) -> Iterator[str]:
     """Yield the lines that explain what a finished run did not scan or complete."""
     if not run.get("summary"):
         return
     summary = get_field(run, "summary", Json)
-    yield from _describe_programs(summary)
+    gaps = get_field(summary, "gaps", list[Json])
+    yield from _describe_programs(summary, is_detailed=is_detailed)
     if run.get("kind") == TASKS_KIND:
         # The causes already have the jobs that are a whole step.
         each = {step["step_id"] for step in get_field(run, "steps", list[Json]) if step["for_each"]}
-        gaps = [gap for gap in get_field(summary, "gaps", list[Json]) if gap["step_id"] in each]
-        yield from _describe_gaps({"gaps": gaps}, f"runlane job list --run {run['id']}", "Not completed")
+        gaps = [gap for gap in gaps if gap["step_id"] in each]
+        yield from _describe_gaps(gaps, f"runlane job list --run {run['id']}", "Not completed")
     else:
-        yield from _describe_gaps(summary, f"runlane report --run {run['id']}")
+        yield from _describe_gaps(gaps, f"runlane report --run {run['id']}" if is_detailed else None)
+    if gaps and not is_detailed and run.get("kind") != TASKS_KIND:
+        yield f"For details, use `runlane run show {run['id']}`."
     if rejected := summary["rejected_records"]:
         yield (
             f"warning: Records rejected from the tools' output: {rejected}. `runlane job show` lists the "
@@ -129,43 +132,40 @@ def describe_summary(run: Json) -> Iterator[str]:
         yield f"warning: {summary['warning']}"
 
 
-def _describe_programs(summary: Json) -> Iterator[str]:
-    programs = get_field(summary, "programs", list[Json])
-    if programs:
-        yield "External programs"
-    for each in programs:
-        yield escape_controls(
-            f"  {each['name']:9} {each['status']:9}{each['remedy'] or each['version'] or ''}".rstrip()
+def _describe_programs(summary: Json, *, is_detailed: bool = False) -> Iterator[str]:
+    if programs := get_field(summary, "programs", list[Json]):
+        states = (
+            " ".join(str(each[key]) for key in ("name", "version", "status") if each[key])
+            for each in programs
         )
-    if any(each["remedy"] for each in programs):
-        yield "  To add one, install it on the scan worker's PATH and restart the worker if it is running."
+        yield escape_controls(f"External programs: {', '.join(states)}.")
+    for each in programs:
+        if is_detailed and each["remedy"]:
+            yield f"  To add {each['name']}, run this on the scan worker and restart it: {each['remedy']}"
 
 
 def _describe_gaps(
-    summary: Json, full_list: str, heading: str = "Not scanned, or scanned in part"
+    gaps: list[Json], full_list: str | None = None, heading: str = "Not scanned, or scanned in part"
 ) -> Iterator[str]:
-    # One faulty server affects several steps in the same way, and is listed only once.
-    groups: dict[tuple[object, ...], list[Json]] = defaultdict(list)
-    for gap in get_field(summary, "gaps", list[Json]):
-        names = frozenset(each["subject"] for each in get_field(gap, "subjects", list[Json]))
-        groups[gap["status"], gap["description"], gap["jobs"], names].append(gap)
+    """Yield a line for each reason. With `full_list`, a command that lists all subjects, add the first."""
+    groups: dict[tuple[object, object], list[Json]] = defaultdict(list)
+    for gap in gaps:
+        groups[gap["status"], gap["description"]].append(gap)
     if groups:
         yield heading
-    for gap, *others in groups.values():
-        jobs = get_field(gap, "jobs", int)
-        status = "" if gap["status"] == "completed" else f" {gap['status']}"
-        extent = f"{_count(jobs, 'job')}{status}" if jobs else "not run"
-        if others:
-            steps = ", ".join(str(each["step_id"]) for each in (gap, *others))
-            yield f"  {gap['description']} (steps {steps}; each {extent})"
-        else:
-            yield f"  {gap['description']} (step {gap['step_id']}, {extent})"
-        subjects = get_field(gap, "subjects", list[Json])[:MAX_SUBJECTS]
-        for each in subjects:
-            detail = str(each["detail"] or "").partition("\n  ")[0]  # `runlane job show` has the traceback.
-            yield escape_controls(f"    {each['subject']}" + (f": {detail}" if detail else ""))
-        if subjects and jobs > len(subjects):
-            yield f"    and {jobs - len(subjects)} more, listed by `{full_list}`"
+    for (status, description), group in groups.items():
+        jobs = sum(get_field(gap, "jobs", int) for gap in group)
+        extent = f"{_count(jobs, 'job')} {status}".removesuffix(" completed") if jobs else "not run"
+        yield f"  {description} ({extent} in {', '.join(str(gap['step_id']) for gap in group)})"
+        subjects = [each for gap in group for each in get_field(gap, "subjects", list[Json])[:MAX_SUBJECTS]]
+        if full_list and subjects:
+            # `runlane job show` has the traceback.
+            lines = (
+                f"    {each['subject']}: {each['detail'] or ''}".partition("\n  ")[0] for each in subjects
+            )
+            yield from dict.fromkeys(escape_controls(line.removesuffix(": ")) for line in lines)
+            if jobs > len(subjects):
+                yield f"    and {jobs - len(subjects)} more, listed by `{full_list}`"
 
 
 def print_report(report: Json, totals: Json) -> None:
@@ -179,11 +179,7 @@ def print_report(report: Json, totals: Json) -> None:
     else:
         print(f"\nChanges: `runlane run diff {run_id}`\nFindings: `runlane finding list --run {run_id}`")
     summary = get_field(report, "summary", Json)
-    full_list = "--report FILE.html" if is_whole else f"runlane job list --run {run_id}"
-    for section in (_describe_programs(summary), _describe_gaps(summary, full_list)):
-        if lines := list(section):
-            print("", *lines, sep="\n")
-    print()
+    print("", *_describe_gaps(get_field(summary, "gaps", list[Json])), *_describe_programs(summary), sep="\n")
     severities = Counter[object]()
     for group in get_field(totals, "findings", list[Json]):
         severities[group["severity"] if group["is_counted"] else None] += get_field(group, "count", int)
@@ -198,6 +194,7 @@ def print_report(report: Json, totals: Json) -> None:
             print(*_describe_coverage(report), sep="\n")
     if is_whole and (suppressed := get_field(report, "suppressed", list[Json])):
         print(f"Not shown: {_count(len(suppressed), 'finding')} triaged as accepted or false positive.")
+    print("For evidence, fixes and the details of each gap, add --report report.html.")
     for warning in get_field(report, "warnings", list[str]):
         print(f"warning: {escape_controls(warning)}")
 
@@ -235,16 +232,17 @@ def _print_table(heading: str, rows: Sequence[Json], columns: Sequence[Column]) 
 
 
 def _describe_coverage(report: Json) -> Iterator[str]:
-    yield from _describe_checks(get_field(report, "checks", Json))
+    checks = get_field(report, "checks", Json)
+    distinct, total = (get_field(checks, name, int) for name in ("distinct", "total"))
+    yield f"{_count(distinct, 'check')} ran, {_count(total, 'time')} in all."
+    if unchecked := get_field(checks, "unchecked", list[str]):
+        yield escape_controls(f"No check ran on {_count(len(unchecked), 'service')}, such as {unchecked[0]}.")
     if exposures := sum(bool(row["verdict"]) for row in get_field(report, "findings", list[Json])):
         yield (
             f"{_count(exposures, 'exposure')} to known vulnerabilities. Services were matched with "
             "advisories by software version, and were not tested."
         )
-    coverage = get_field(report, "coverage", list[str])
-    yield from map(escape_controls, coverage[:MAX_DETAIL_ROWS])
-    if hidden := coverage[MAX_DETAIL_ROWS:]:
-        yield f"  and {len(hidden)} more, listed by `--report FILE.html`"
+    yield from (escape_controls(line) for line in get_field(report, "coverage", list[str]) if line[0] != " ")
     if not (diff := get_field(report, "diff", Json))["previous_run_id"]:
         yield "This is the first run."
     elif not diff["changes"]:
@@ -310,15 +308,6 @@ def _group_equal(rows: Sequence[Json], columns: Sequence[Column], location: str)
             first = ", ".join(str(each[location]) for each in groups[key][:MAX_EQUAL_ROWS])
             shown.append(row | {location: f"{first} and {others} more"})
     return shown
-
-
-def _describe_checks(checks: Json) -> Iterator[str]:
-    distinct, total = (get_field(checks, name, int) for name in ("distinct", "total"))
-    yield f"{_count(distinct, 'check')} ran, {_count(total, 'time')} in all."
-    if unchecked := get_field(checks, "unchecked", list[str]):
-        more = ", and others that --report FILE.html lists" if len(unchecked) > MAX_SUBJECTS else ""
-        names = ", ".join(unchecked[:MAX_SUBJECTS])
-        yield escape_controls(f"No check ran on {_count(len(unchecked), 'service')}: {names}{more}.")
 
 
 def _count(number: int, noun: str) -> str:

@@ -88,8 +88,6 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
         note(f"To include the private addresses, run: {_allow_command(networks)}")
     if written := [str(path) for path in request.reports if path not in errors]:
         note(f"Wrote {', '.join(written)}.")
-    elif report.get("findings") and not (as_json or errors):
-        note("To get each finding's evidence and how to fix it, add --report report.html.")
     for error in errors.values():
         note(f"error: {error.message}")
     totals = result.totals

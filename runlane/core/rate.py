@@ -115,9 +115,9 @@ class AddressSpacer:
     def __init__(self) -> None:
         self._next = memoryview(mmap.mmap(-1, 8 * self._SLOTS)).cast("d")
 
-    def wait_s(self, address: str, per_second: float, now: float) -> float:
-        """Reserve a time slot and return the seconds to wait for it. `now` is from the monotonic clock."""
+    def wait_s(self, address: str, per_second: float, now: float, count: int = 1) -> float:
+        """Reserve `count` time slots and return the seconds to wait. `now` is from the monotonic clock."""
         slot = hash((address, per_second)) % self._SLOTS
         at = max(now - self.BURST_S, self._next[slot])
-        self._next[slot] = at + 1 / per_second
+        self._next[slot] = at + count / per_second
         return max(0.0, at - now)

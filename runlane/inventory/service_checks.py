@@ -1,5 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The record of when each tool last examined a service, from which `registry.jobs.rotation` selects."""
+"""The record of when each tool last examined a service or scanned a host's default ports.
+
+`registry.jobs.rotation` selects from it.
+"""
 
 from collections.abc import Sequence
 from typing import Final
@@ -24,23 +27,26 @@ _LASTING_OBSTACLES: Final = (
 )
 
 _HARMLESS_REASONS: Final = (None, JobReason.WITHHELD, JobReason.INCOMPLETE, JobReason.NO_APPLICATION)
+_PORT_RESULTS: Final = (None, JobReason.WITHHELD, JobReason.UNREACHABLE, JobReason.ALL_PORTS_OPEN)
 
-# A job with `only` repeats a few checks, so it just takes its address's turn.
+# A job without a digest of the state does only part of the work, so it just takes its address's turn.
 _RECORD: Final = f"""
-INSERT INTO service_checks AS c (workspace_id, service_id, tool_id, options, address, network_id, port, state,
-                                 tried_at, settled_at, checked_at)
-SELECT DISTINCT ON (2, 3, 4, 5) j.workspace_id, s.id, j.tool_id, j.spec #>> '{{digests,0}}',
+INSERT INTO service_checks AS c (workspace_id, service_id, asset_id, tool_id, options, address, network_id,
+                                 port, state, tried_at, settled_at, checked_at)
+SELECT DISTINCT ON (2, 3, 4, 5, 6) j.workspace_id, s.id, a.id, j.tool_id, j.spec #>> '{{digests,0}}',
   (j.spec ->> 'address')::inet, j.network_id, s.port,
-  CASE WHEN j.spec ? 'only' THEN NULL WHEN r.is_settled THEN j.spec #>> '{{digests,1}}' ELSE '' END, r.at,
-  CASE WHEN r.is_settled AND NOT j.spec ? 'only' THEN r.at END,
-  CASE WHEN r.is_checked AND NOT j.spec ? 'only' THEN r.at END
-FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::boolean[], $5::boolean[])
-    AS r (workspace_id, id, at, is_settled, is_checked),
-  {lookup_sql("jobs", "(workspace_id, id) = (r.workspace_id, r.id)")} j,
-  {lookup_sql("asset_services", "id = j.service_id")} s
-WHERE j.spec ? 'digests'
-ORDER BY 2, 3, 4, 5, r.at DESC
-ON CONFLICT (service_id, tool_id, options, address) DO UPDATE SET
+  CASE WHEN r.is_settled OR digest IS NULL THEN digest ELSE '' END, r.at,
+  CASE WHEN r.is_settled AND digest IS NOT NULL THEN r.at END,
+  CASE WHEN r.is_checked AND digest IS NOT NULL THEN r.at END
+FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::boolean[], $6::boolean[])
+    AS r (workspace_id, id, asset_id, at, is_settled, is_checked),
+  {lookup_sql("jobs", "(workspace_id, id) = (r.workspace_id, r.id)")} j
+  CROSS JOIN jsonb_extract_path_text(j.spec, 'digests', '1') digest
+  LEFT JOIN {lookup_sql("asset_services", "id = j.service_id")} s ON true
+  LEFT JOIN {lookup_sql("assets", "id = r.asset_id AND j.service_id IS NULL")} a ON true
+WHERE j.spec ? 'digests' AND coalesce(s.id, a.id) IS NOT NULL
+ORDER BY 2, 3, 4, 5, 6, r.at DESC
+ON CONFLICT (service_id, tool_id, options, address, asset_id) DO UPDATE SET
   state = coalesce(excluded.state, c.state), tried_at = excluded.tried_at,
   settled_at = coalesce(excluded.settled_at, c.settled_at),
   checked_at = coalesce(excluded.checked_at, c.checked_at)
@@ -51,25 +57,21 @@ WHERE excluded.tried_at >= c.tried_at
 async def record_checks(conn: Connection, category: Category, jobs: Sequence[MergeJob]) -> None:
     """Store that these jobs have examined their services. The caller has locked their targets and hosts."""
     rows = [
-        (job.workspace_id, job.job_id, job.observed_at, _is_settled(category, job), _has_checked(job))
+        (job.workspace_id, job.job_id, job.asset_id, job.observed_at, *_judge(category, job))
         for job in jobs
-        if job.service_id and category in ROTATING_CATEGORIES
+        if category in (*ROTATING_CATEGORIES, Category.PORTS_SCANNER)
     ]
     if rows:
         await conn.execute(_RECORD, *columns(rows))
 
 
-def _is_settled(category: Category, job: MergeJob) -> bool:
-    """Return whether repeating the job on an unchanged service would find nothing more."""
+def _judge(category: Category, job: MergeJob) -> tuple[bool, bool]:
+    """Return whether a repetition would find nothing more, and whether the job has completed its checks."""
+    if category is Category.PORTS_SCANNER:
+        is_settled = job.is_exhaustive and job.reason in _PORT_RESULTS and "timed_out" not in job.coverage
+        return is_settled, is_settled and job.reachable
     is_at_limit = category is Category.URL_DISCOVERY and job.reason is JobReason.INCOMPLETE
-    return job.reachable and (_is_whole(job) or is_at_limit or job.reason in _LASTING_OBSTACLES)
-
-
-def _is_whole(job: MergeJob) -> bool:
-    return job.is_exhaustive and job.reason in _HARMLESS_REASONS
-
-
-def _has_checked(job: MergeJob) -> bool:
-    if not (job.reachable and _is_whole(job) and (coverage := check_coverage(job.coverage))):
-        return False
-    return bool(coverage.profile or set(coverage.checks) - {OPEN_PROXY_CHECK})
+    is_whole = job.is_exhaustive and job.reason in _HARMLESS_REASONS
+    is_settled = job.reachable and (is_whole or is_at_limit or job.reason in _LASTING_OBSTACLES)
+    coverage = check_coverage(job.coverage) if job.reachable and is_whole else None
+    return is_settled, bool(coverage and (coverage.profile or set(coverage.checks) - {OPEN_PROXY_CHECK}))

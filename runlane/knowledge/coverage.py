@@ -16,6 +16,7 @@ from runlane.knowledge.feeds.model import FEEDS
 from runlane.knowledge.feeds.service import list_statuses
 from runlane.knowledge.model import EXPLOITATION
 
+MATCHED: Final = "matched against"
 NOT_MATCHED: Final = "not matched with advisories"
 NO_CVE_DATA: Final = "No CVE data is loaded, so versions were not checked against public advisories."
 _HOW_TO_LOAD: Final = "An operator can load it in the console, under Settings › Advisories."
@@ -34,7 +35,7 @@ def _describe_product(entry: ProductCoverage) -> str:
     if not entry["version"]:
         return f"{entry['product']}: version unknown"
     count = entry["advisories"]
-    matched = f"matched against {count} {'advisory' if count == 1 else 'advisories'}"
+    matched = f"{MATCHED} {count} {'advisory' if count == 1 else 'advisories'}"
     return f"{entry['product']} {entry['version']}: {matched if count else 'no data for this product'}"
 
 

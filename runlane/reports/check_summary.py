@@ -20,8 +20,8 @@ from runlane.scanning.tools import Category
 from runlane.scanning.tools.checks import builtin_checks, list_classes
 
 _NEVER_COVERED: Final = (
-    "No built-in check covers exploits of single CVEs, most flaws in an application's own code, "
-    "or revoked certificates. A site that only redirects gets only some checks, unless all_paths is set."
+    "No built-in check covers exploits of single CVEs, or most flaws in an application's own code.",
+    "  Nor revoked certificates. A site that only redirects gets only some checks, unless all_paths is set.",
 )
 _CHECK_JOBS: Final = f"""
 SELECT j.run_id, j.tool_id, a.coverage -> 'checks' AS checks, (j.spec ->> 'port')::int AS port,
@@ -74,9 +74,9 @@ class CheckSummary:
         # These pass on every IP address, which says nothing about their class.
         vacuous = {check.id for check in builtin_checks().values() if check.http and check.http.names_only}
         completed = set(self.names) - vacuous
-        classes = ", ".join(name for name, ids in list_classes().items() if ids.isdisjoint(completed))
-        uncovered = f"Classes in which no check applied or was completed: {classes}."
-        return [uncovered, _NEVER_COVERED] if classes else [_NEVER_COVERED]
+        classes = [name for name, ids in list_classes().items() if ids.isdisjoint(completed)]
+        uncovered = f"Classes in which no check applied or was completed: {len(classes)}."
+        return [uncovered, f"  {', '.join(classes)}", *_NEVER_COVERED] if classes else [*_NEVER_COVERED]
 
 
 async def summarize_checks(

@@ -28,11 +28,10 @@ from runlane.inventory.targets.selection import targets_in
 from runlane.knowledge import coverage
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.optional_steps import ProgramStatus
-from runlane.registry.runs.outcome import RunOutcome, count_filtered_addresses, get_run_outcome
+from runlane.registry.runs.outcome import RunOutcome, describe_port_scan, get_run_outcome
 from runlane.registry.runs.queries import Run, get_run_summary
 from runlane.reports.check_summary import CheckSummary, summarize_checks
 from runlane.reports.overview import SEVERITIES, Overview, build_overview, risk_order
-from runlane.scanning.tools.outcomes import JobReason
 
 MAX_ENTRIES: Final = 50_000
 """Services or findings per report, which is built in memory."""
@@ -65,7 +64,7 @@ class Report:
     overview: Overview
     checks: CheckSummary
     coverage: list[str]
-    """Further sentences about what was checked."""
+    """Further sentences about what was checked. Indented ones are details, which the terminal leaves out."""
     warnings: list[str]
     """Reasons not to take the absence of findings as a clean result."""
     severities: dict[str, int]
@@ -130,11 +129,6 @@ async def _build_run_report(
         report.warnings[:0] = [*causes, summary.warning]
     elif not report.services and not report.findings:
         report.warnings.append("The run found no open ports, so it has no results about services.")
-    for gap in summary.gaps:
-        if gap.reason in (JobReason.SILENT_PORTS, JobReason.ALL_PORTS_OPEN):
-            hosts = sorted({each.subject for each in gap.subjects})
-            others = f" and {len(hosts) - 3} other hosts" if len(hosts) > 3 else ""
-            report.warnings.append(f"{gap.description}: {', '.join(hosts[:3])}{others}.")
     if unchecked := await history.count_unchecked_findings(conn, workspace_id, run_id):
         report.warnings.append(
             f"Open findings from earlier runs that this run did not recheck: {sum(unchecked.values())}."
@@ -148,8 +142,7 @@ async def _build_run_report(
         report.warnings.append(
             f"Rejected tool records: {summary.rejected_records}. Their jobs list the reasons."
         )
-    if filtered := await count_filtered_addresses(conn, workspace_id, run_id):
-        report.coverage.insert(0, f"Addresses with filtered ports, which did not respond: {filtered}.")
+    report.coverage[:0] = await describe_port_scan(conn, workspace_id, run_id)
     diff = await history.diff_run(conn, workspace_id, run_id)
     return replace(report, not_rechecked=unchecked, run=run, summary=summary, diff=diff)
 
@@ -229,7 +222,9 @@ async def _describe_advisories(conn: Connection, workspace_id: UUID, services: l
     for row in services if phrases else ():
         for phrase in phrases.get(row.id, [coverage.NOT_MATCHED]):
             places.setdefault(phrase, []).append(f"{row.host}:{row.port}")
-    return [await coverage.describe_data(conn)] + [
+    unmatched = sum(not any(coverage.MATCHED in each for each in phrases.get(row.id, ())) for row in services)
+    counts = [f"Services whose software was not matched with advisories: {unmatched}."] if phrases else []
+    return [await coverage.describe_data(conn), *counts] + [
         f"  {phrase} ({', '.join(found[:3])}{f' and {len(found) - 3} more' if found[3:] else ''})"
         for phrase, found in sorted(places.items())
     ]

@@ -235,7 +235,7 @@ async def test_synced_feeds_fail_the_scan_of_an_exploited_version(tmp_path: Path
     assert (synced.code, scanned.code) == (ExitCode.CHECK_FAILED,) * 2, (synced, scanned)
     assert "debian.json cannot be read" in synced.err
     assert [each["records"] for each in json.loads(synced.out)["items"]] == [0, 1, 1]
-    assert f"matched against 1 advisory ({SITE}:{port})" in scanned.out
+    assert "Services whose software was not matched with advisories: 0." in scanned.out
     assert "Age of the advisory data: KEV under a day" in scanned.out
     assert find_processes(state) == []
 

@@ -218,8 +218,8 @@ def _explain_gaps(run: RunDetail, outcome: RunOutcome) -> Table:
         Column(
             "Examples",
             lambda gap: [
-                Link(each.subject, f"/jobs/{each.job_id}") if each.job_id else each.subject
-                for each in gap.subjects
+                Link(subject, f"/jobs/{job_id}") if job_id else subject
+                for subject, job_id in {each.subject: each.job_id for each in gap.subjects}.items()
             ],
         ),
         Column(

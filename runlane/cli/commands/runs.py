@@ -170,7 +170,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
         if (step["tool_id"], step["status"]) == ("approval", "running"):
             print("\n" + escape_controls(f"Step {name} awaits approval. {step['message'] or ''}".rstrip()))
             note(f"Next: runlane run step approve {found['id']} {name}")
-    if lines := list(describe_summary(found)):
+    if lines := list(describe_summary(found, is_detailed=True)):
         print("", *lines, sep="\n")
 
 

@@ -35,7 +35,7 @@ def scan(
     allow: Allow = None,
     ports: Annotated[
         list[str] | None,
-        typer.Option("--ports", metavar="LIST", help="Ports, as in 22,8000-8100. Defaults to common ports."),
+        typer.Option("--ports", metavar="LIST", help="Ports, as in 22,8000-8100. Defaults to about 1,000."),
     ] = None,
     exact: Annotated[bool, typer.Option("--exact", help="Leave out the targets' subdomains.")] = False,
     changed: Changed = None,

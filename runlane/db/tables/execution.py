@@ -205,7 +205,7 @@ run_outcomes = table(
     required("run_id", sa.Uuid),
     required("workspace_id", sa.Uuid),
     required("outcome", JSONB),
-    required("filtered_addresses", sa.Integer),
+    required("port_scan", JSONB),
     sa.PrimaryKeyConstraint("run_id"),
     unique("workspace_id", "run_id"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),

@@ -49,6 +49,7 @@ from runlane.scanning.tools.harmless import may_send_to
 from runlane.scanning.tools.portlists import PRINTER_PORTS
 from runlane.scanning.tools.products import NON_WEB_SERVICES
 from runlane.scanning.tools.targets import TargetKind
+from runlane.scanning.tools.workloads import scans_port_list
 
 CHUNK_SIZE: Final = 1_000
 """The number of targets, assets or services that one transaction creates assets or jobs for."""
@@ -498,6 +499,8 @@ async def _select_subjects(
     """Return the jobs that a tool gets for these targets, assets or services."""
     if _is_port_scan(step):
         subjects = await port_jobs.plan_port_jobs(conn, step, tool, subjects)
+        if scans_port_list(tool) and step["config"].get("ports") is None:
+            await rotation.select_ports(conn, step, subjects)
     elif tool.category is Category.HTTP_PROBE:
         # Only this run's identification counts, because a web server may have taken over the port.
         subjects = [each for each in subjects if each.get("confirmed_service") not in NON_WEB_SERVICES]

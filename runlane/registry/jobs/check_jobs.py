@@ -1,5 +1,4 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-# SQL interpolates only constants; values are bound parameters.
 """The division of a step's checks into jobs: one per service, and one per site and address.
 
 Only HTTP and TLS tell a server which name was used. All other checks run once per address and port, in a job

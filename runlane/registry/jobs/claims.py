@@ -39,6 +39,7 @@ from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb
 from runlane.registry.policies import blackouts, exclusions, fair_share, pauses, rate_limits
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
+from runlane.scanning.tools.connectors.manifest import read_manifest
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.targets import TargetKind
 from runlane.workspaces.secrets import decrypt_secrets
@@ -307,7 +308,9 @@ async def _build_result(
     unconfirmed = dict(
         map(tuple, await conn.fetch(_UNCONFIRMED, context["workspace_id"], named) if named else ())
     )
-    web = await get_web_context(conn, context["workspace_id"], tool_id, [row["id"] for row in rows])
+    manifest = None if tool_id in TOOLS else await connectors.get_manifest(conn, tool_id)
+    tool = TOOLS.get(tool_id) or read_manifest(manifest).tool()
+    web = await get_web_context(conn, context["workspace_id"], tool, [row["id"] for row in rows])
     jobs = []
     for row in rows:
         spec = row["spec"] | web.get(row["id"], {})
@@ -326,7 +329,6 @@ async def _build_result(
         if row["id"] in shares:
             spec["rate_per_s"] = shares[row["id"]]
         jobs.append(ClaimedJobRow(row["id"], row["attempt"], spec))
-    manifest = None if tool_id in TOOLS else await connectors.get_manifest(conn, tool_id)
     return ClaimResult(dispatch_id, tool_id, rows[0]["category"], rows[0]["run_id"], options, manifest, jobs)
 
 

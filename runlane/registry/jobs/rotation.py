@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Scanning by change: which services get a job, and which keep their last result.
+"""Scanning by change: which services get a job, and which addresses get all default ports scanned.
 
 Every job gets `spec.digests`, of its options and of the service's state. `inventory.service_checks` stores
 them when the job ends, and a run with `max_age_days` leaves out the jobs whose digests are the same.
@@ -21,6 +21,7 @@ from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
 from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.portlists import builtin_ports, format_ports, parse_ports
 from runlane.scanning.tools.records import digest
 
 DEFAULT_MAX_AGE_DAYS: Final = 7
@@ -29,6 +30,7 @@ MAX_AGE_DAYS: Final = 30
 _JITTER: Final = timedelta(hours=1)
 """How much later than on the days before a scan may start, without bringing a check forward."""
 _PHASES: Final = 1_024
+_MAX_KNOWN_PORTS: Final = 1_000
 
 # Only the steps that this one waits for count, because the others may or may not have reported yet.
 # A weak ETag usually hashes a dynamic page.
@@ -67,6 +69,21 @@ WHERE NOT EXISTS (SELECT FROM run_observations
                   WHERE entry_id = s.id AND observed_at > c.settled_at AND NOT is_present {AS_LOOKUP})
 """
 
+# The known ports are those of every host that shares the job, also closed ones.
+_PORT_SCANS: Final = f"""
+SELECT s.*, a.first_seen, c.tried_at AS seen_before, c.settled_at, c.checked_at, statement_timestamp() AS now
+FROM unnest($asset_id::uuid[], $spec::jsonb[]) WITH ORDINALITY j (asset_id, spec, position)
+CROSS JOIN {lookup_sql("assets", "id = j.asset_id")} a
+CROSS JOIN LATERAL (
+  SELECT array_agg(DISTINCT port) AS ports, max(s.first_seen) FILTER (WHERE closed_at IS NULL) AS opened_at
+  FROM jsonb_array_elements_text(coalesce(j.spec -> 'shared_with', '[]') || to_jsonb(a.id)) host,
+    {lookup_sql("asset_services", "workspace_id = $workspace_id AND asset_id = host::uuid")} s
+  WHERE protocol = 'tcp') s
+LEFT JOIN {lookup_sql("service_checks", "asset_id = a.id")} c ON (c.tool_id, c.options) = ($tool_id, $options)
+  AND host(c.address) IS NOT DISTINCT FROM j.spec ->> 'address'
+ORDER BY j.position
+"""
+
 _COUNT: Final = """
 UPDATE run_steps SET jobs_unchanged = jobs_unchanged + $3 WHERE run_id = $1 AND step_id = $2
 """
@@ -103,12 +120,38 @@ async def select_due(conn: Connection, step: Record, tool: Tool, jobs: list[Subj
         else:
             unchanged += 1
             if only := _keep_selected(last["open_checks"], step["config"]):
-                due.append(each | {"spec": each["spec"] | {"only": only}})
+                due.append(each | {"spec": each["spec"] | {"only": only, "digests": [options]}})
     await conn.execute(_COUNT, step["run_id"], step["step_id"], unchanged)
     return due
 
 
-def _has_turn(last: Record, asset_id: UUID, max_age: timedelta) -> bool:
+async def select_ports(conn: Connection, step: Record, jobs: list[Subject]) -> None:
+    """Add `spec.digests` to jobs that scan the default ports, and `spec.ports` if they need another list.
+
+    An address always gets the common and its known ports. A scan by change adds the others only if the
+    address's turn has come, or if no scan of them has reached it since its newest service appeared.
+    """
+    values = {name: [each[name] for each in jobs] for name in ("asset_id", "spec")}
+    values |= {name: step[name] for name in ("workspace_id", "tool_id")}
+    options, default, narrowed = _hash(step["config"]), set(parse_ports(None)), 0
+    max_age = timedelta(days=step["max_age_days"] or 0)
+    rows = await query.fetch_records(conn, _PORT_SCANS, options=options, **values)
+    for each, last in zip(jobs, rows, strict=True):
+        known = set(last["ports"] or ())
+        unusual = sorted(known - default)[:_MAX_KNOWN_PORTS]
+        at = last["checked_at" if last["opened_at"] else "settled_at"]
+        is_current = max_age and at and at >= (last["opened_at"] or at)
+        each["spec"] = each["spec"] | {"digests": [options, "default"]}
+        if is_current and not _has_turn({**last, "settled_at": at}, each["asset_id"], max_age):
+            ports = builtin_ports("common").union(known & default, unusual)
+            each["spec"] |= {"ports": format_ports(sorted(ports)), "digests": [options]}
+            narrowed += 1
+        elif unusual:
+            each["spec"]["ports"] = format_ports(sorted(default.union(unusual)))
+    await conn.execute(_COUNT, step["run_id"], step["step_id"], narrowed)
+
+
+def _has_turn(last: Record | Mapping[str, Any], asset_id: UUID, max_age: timedelta) -> bool:
     """Return whether a result would be too old at the next scan, or its host's place in the cycle has come.
 
     The next scan is expected after the same interval as this one. The places spread the load over the days.

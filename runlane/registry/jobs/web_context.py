@@ -1,4 +1,5 @@
-"""Inventory details that are passed to web scanners when a worker claims their jobs."""
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Inventory details that are passed to scanners when a worker claims their jobs."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -6,11 +7,12 @@ from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.scanning.catalog import TOOLS
+from runlane.db.lookups import AS_LOOKUP
+from runlane.scanning.tools import Tool
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
-from runlane.scanning.tools.records import MAX_ZONES
+from runlane.scanning.tools.records import MAX_REVERSE_LOOKUPS, MAX_ZONES
 
-_CONTEXT: Final = """
+_CONTEXT: Final = f"""
 SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
   'domain', CASE WHEN 'domain' = ANY ($keys) AND t.kind = 'domain' THEN t.value END,
   'url', CASE WHEN 'url' = ANY ($keys) AND s.web_seen_at IS NOT NULL THEN s.url END,
@@ -22,14 +24,20 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
       AND l.tool_id = j.tool_id
       AND (v.ended_at IS NULL
            OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
-    ORDER BY 1 LIMIT $limit
+    ORDER BY 1 LIMIT {MAX_KNOWN_FINDINGS}
   ) END,
   'zones', CASE WHEN 'zones' = ANY ($keys) AND (s.port = 53 OR s.service = 'domain') THEN ARRAY(
     SELECT z.value FROM targets z
     WHERE z.workspace_id = $workspace_id AND z.kind = 'domain' AND z.deleted_at IS NULL
       AND z.network_id IS NOT DISTINCT FROM t.network_id
     ORDER BY NOT EXISTS (SELECT FROM run_targets r WHERE r.run_id = j.run_id AND r.target_id = z.id), 1
-    LIMIT $max_zones
+    LIMIT {MAX_ZONES + 1}
+  ) END,
+  'ranges', CASE WHEN 'ranges' = ANY ($keys) AND t.kind = 'domain' THEN ARRAY(
+    SELECT z.value FROM targets z, concat(t.network_id) root
+    WHERE z.workspace_id = $workspace_id AND z.path > root || ':' AND z.path < root || ';'
+      AND EXISTS (SELECT FROM run_targets WHERE (run_id, target_id) = (j.run_id, z.id) {AS_LOOKUP})
+    ORDER BY z.path LIMIT {MAX_REVERSE_LOOKUPS + 1}
   ) END
 )) AS context
 FROM jobs j
@@ -40,7 +48,7 @@ WHERE j.workspace_id = $workspace_id AND j.id = ANY ($job_ids)
 
 
 async def get_web_context(
-    conn: Connection, workspace_id: UUID, tool_id: str, job_ids: Sequence[UUID]
+    conn: Connection, workspace_id: UUID, tool: Tool, job_ids: Sequence[UUID]
 ) -> dict[UUID, dict[str, object]]:
     """Return, by job id, the inventory's details about the service that each web scan job will scan.
 
@@ -52,16 +60,9 @@ async def get_web_context(
     - `known_findings`: the open findings of the service, or of the name if the job has no port, each
       as `CHECK` or `CHECK URL`.
     - `zones`: for a DNS server, the domain targets of its network, with the run's own first.
+    - `ranges`: for a domain, the run's address and CIDR targets in its network.
     """
-    if not (keys := TOOLS[tool_id].web_context if tool_id in TOOLS else ()):
+    if not (keys := tool.web_context):
         return {}
-    rows = await query.fetch_records(
-        conn,
-        _CONTEXT,
-        workspace_id=workspace_id,
-        job_ids=job_ids,
-        keys=keys,
-        limit=MAX_KNOWN_FINDINGS,
-        max_zones=MAX_ZONES + 1,
-    )
+    rows = await query.fetch_records(conn, _CONTEXT, workspace_id=workspace_id, job_ids=job_ids, keys=keys)
     return {row["id"]: row["context"] for row in rows}

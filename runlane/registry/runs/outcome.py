@@ -5,6 +5,7 @@ The run's status alone does not reveal such gaps: a run can be `completed` witho
 """
 
 import re
+from contextlib import suppress
 from typing import Final
 from uuid import UUID
 
@@ -38,6 +39,7 @@ from runlane.registry.runs.lookups import RUN_HINT
 from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.portlists import MAX_PORT, MalformedPorts, parse_ports
 
 MAX_SUBJECTS: Final = 20
 MAX_SAVED_SUBJECTS: Final = 50_000
@@ -45,7 +47,8 @@ MAX_CAUSE_CHARS: Final = 400
 _OWN_PREFIX: Final = re.compile(r"\A(runlane_sdk\.errors\.\w+|work\.[a-z_]+): ")
 _FOUND_LATE: Final = "found_late"
 _DEFERRED: Final = "deferred"
-UNCHANGED: Final = "unchanged"
+_UNCHANGED: Final = "unchanged"
+_COMMON_PORTS: Final = "common_ports"
 
 REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.UNREACHABLE: "The host did not respond",
@@ -80,7 +83,8 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     "upstream_failed": "An earlier step did not complete",
     _FOUND_LATE: "Found too late for this run. Scan again to include it",
     _DEFERRED: f"A site is checked on {MAX_SITE_ADDRESSES} addresses per run. Later runs check these in turn",
-    UNCHANGED: "Unchanged and recently checked, so only open findings were checked again",
+    _UNCHANGED: "Unchanged and recently checked, so only open findings were checked again",
+    _COMMON_PORTS: "Only the common and known ports were scanned, because the others were recently",
 }
 
 
@@ -137,7 +141,7 @@ _OUTCOME: Final = TypeAdapter(RunOutcome)
 _SAVED: Final = "FROM run_outcomes WHERE workspace_id = $1 AND run_id = $2"
 _IS_COMPACTED: Final = "EXISTS (SELECT FROM compacted_jobs WHERE workspace_id = $1 AND run_id = $2)"
 _SAVE: Final = """
-INSERT INTO run_outcomes (workspace_id, run_id, outcome, filtered_addresses) VALUES ($1, $2, $3, $4)
+INSERT INTO run_outcomes (workspace_id, run_id, outcome, port_scan) VALUES ($1, $2, $3, $4)
 ON CONFLICT DO NOTHING
 """
 
@@ -182,17 +186,20 @@ _IS_SILENT_RANGE: Final = f"""j.status = '{JobStatus.COMPLETED}'
       AND part.reason IS DISTINCT FROM j.reason)"""
 """Whether job `j` got no response from a range of ports, although its host responded in another range."""
 
-_FILTERED: Final = f"""
-SELECT count(DISTINCT coalesce(j.spec ->> 'address', j.spec ->> 'host'))
+_PORT_SCAN: Final = f"""
+SELECT a.coverage -> 'ports' AS ports, array_agg(coalesce(j.spec ->> 'address', j.spec ->> 'host'))
+  FILTER (WHERE a.coverage ? 'inconclusive' OR {_IS_SILENT_RANGE}) AS filtered
 FROM jobs j LEFT JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
 WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.category = '{Category.PORTS_SCANNER}'
-  AND NOT {is_rerun("j")} AND (a.coverage ? 'inconclusive' OR {_IS_SILENT_RANGE})
+  AND NOT {is_rerun("j")} AND a.coverage ->> 'protocol' IS DISTINCT FROM 'udp'
+GROUP BY 1
 """
 
 # The reason of a cancelled job is free text, so it becomes the detail.
 # A service that this run found closed still gets jobs, but their failure to connect is not a gap.
 # A task's decision to skip is no gap, and a missing element is one of the earlier step.
 # A silent range is filtered, which is no gap either, unless its job ran out of time.
+# Every subject is listed before any is repeated, as for another range of its ports.
 _GAPS: Final = f"""
 WITH ended AS (
   SELECT j.id, j.attempt, j.step_id, j.status, j.spec,
@@ -201,7 +208,8 @@ WITH ended AS (
         SELECT '{JobReason.INCOMPLETE}' FROM job_attempts a
         WHERE a.job_id = j.id AND a.attempt = j.attempt AND a.coverage ? 'timed_out')
       ELSE coalesce(j.reason, j.status) END AS reason,
-    CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.reason END AS detail
+    CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.reason END AS detail,
+    row_number() OVER (PARTITION BY j.step_id, j.status, j.reason, j.subject_id ORDER BY j.id) AS repetition
   FROM jobs j
   WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.completed_at IS NOT NULL
     AND (j.status <> '{JobStatus.COMPLETED}' OR j.reason IS NOT NULL) AND NOT {is_rerun("j")}
@@ -211,7 +219,7 @@ WITH ended AS (
       WHERE j.status = '{JobStatus.COMPLETED}' AND o.run_id = $run_id AND o.entry_id = j.service_id
         AND NOT o.is_present)
 ), ranked AS (
-  SELECT *, count(*) OVER gap AS jobs, row_number() OVER (gap ORDER BY id) AS rank
+  SELECT *, count(*) OVER gap AS jobs, row_number() OVER (gap ORDER BY repetition, id) AS rank
   FROM ended WHERE reason IS NOT NULL WINDOW gap AS (PARTITION BY step_id, status, reason)
 )
 SELECT s.step_id, coalesce(j.status, s.status) AS status, coalesce(j.jobs, 0) AS jobs, j.id AS job_id,
@@ -257,8 +265,9 @@ GROUP BY step_id ORDER BY step_id
 """
 
 _UNCHANGED_SERVICES: Final = f"""
-SELECT step_id, '{UNCHANGED}', jobs_unchanged, ('{{}}'::text[])[:$limit] FROM run_steps
-WHERE workspace_id = $workspace_id AND run_id = $run_id AND jobs_unchanged > 0 ORDER BY position
+SELECT step_id, CASE category WHEN '{Category.PORTS_SCANNER}' THEN '{_COMMON_PORTS}' ELSE '{_UNCHANGED}' END,
+  jobs_unchanged, ('{{}}'::text[])[:$limit] FROM run_steps s JOIN tools t ON t.id = s.tool_id
+WHERE s.workspace_id = $workspace_id AND run_id = $run_id AND jobs_unchanged > 0 ORDER BY position
 """
 
 
@@ -318,8 +327,8 @@ async def save_run_outcome(conn: Connection, workspace_id: UUID, run_id: UUID) -
     """Store a finished run's outcome, so that it no longer depends on the completed jobs. Idempotent."""
     outcome = await get_run_outcome(conn, workspace_id, run_id, MAX_SAVED_SUBJECTS)
     saved = _OUTCOME.dump_python(outcome, mode="json")
-    filtered = await count_filtered_addresses(conn, workspace_id, run_id)
-    await conn.execute(_SAVE, workspace_id, run_id, saved, filtered)
+    port_scan = await describe_port_scan(conn, workspace_id, run_id)
+    await conn.execute(_SAVE, workspace_id, run_id, saved, port_scan)
 
 
 def _find_causes(run: Record, gaps: list[CoverageGap]) -> list[Cause]:
@@ -356,12 +365,20 @@ def summarize_error(error: str) -> str:
     return text if len(text) <= MAX_CAUSE_CHARS else f"{text[: MAX_CAUSE_CHARS - 1]}…"
 
 
-async def count_filtered_addresses(conn: Connection, workspace_id: UUID, run_id: UUID) -> int:
-    """Count the addresses that responded to a run's port scan, but not on every port."""
-    saved = await conn.fetchval(f"SELECT filtered_addresses {_SAVED}", workspace_id, run_id)
-    if saved is not None:
-        return int(saved)
-    return int(await query.fetch_value(conn, _FILTERED, workspace_id=workspace_id, run_id=run_id))
+async def describe_port_scan(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[str]:
+    """Return sentences that count a run's scanned ports, and the addresses that ignored some of them."""
+    if (saved := await conn.fetchval(f"SELECT port_scan {_SAVED}", workspace_id, run_id)) is not None:
+        return list(saved)
+    ports, filtered = set[int](), set[str]()
+    for row in await query.fetch_records(conn, _PORT_SCAN, workspace_id=workspace_id, run_id=run_id):
+        filtered.update(row["filtered"] or ())
+        with suppress(MalformedPorts):
+            ports |= set(parse_ports(row["ports"] or ""))
+    sentences = {
+        f"TCP ports scanned: {len(ports):,} of {MAX_PORT:,}.": ports,
+        f"Addresses with filtered ports, which did not respond: {len(filtered)}.": filtered,
+    }
+    return [text for text, counted in sentences.items() if counted]
 
 
 def _format_subject(row: Record) -> str:

@@ -1,11 +1,13 @@
-"""Subdomain discovery by zone transfer, falling back to a word list."""
+"""Subdomain discovery by zone transfer, falling back to a word list and reverse DNS."""
 
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Annotated, Final
+from ipaddress import ip_network
+from itertools import chain, islice
+from typing import Annotated, Final, cast
 
 from pydantic import AfterValidator, Field
 
@@ -25,9 +27,9 @@ from runlane.scanning.probes.resolver import (
 )
 from runlane.scanning.probes.wildcards import Records, Wildcard, detect_wildcard, flatten
 from runlane.scanning.tools import LAB_HOST, Category, Expectation, FanOut, Probe, Tool
-from runlane.scanning.tools.adapters.options import integer, strict
+from runlane.scanning.tools.adapters.options import integer, schema_errors, strict
 from runlane.scanning.tools.outcomes import JobReason
-from runlane.scanning.tools.records import MAX_DNS_VALUES, MAX_KNOWN_NAMES, RECORD_TYPES
+from runlane.scanning.tools.records import MAX_DNS_VALUES, MAX_KNOWN_NAMES, MAX_REVERSE_LOOKUPS, RECORD_TYPES
 
 _WORD_LIST: Final = """
 access account accounts ad adfs admin alertmanager alerts alpha analytics android api api1 api2 app apps
@@ -104,21 +106,30 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 
 async def _report_addresses(job: ProbeJob, emit: Emit) -> None:
     """Resolve the known names. A failure costs no coverage, only the link to a name's earlier findings."""
-    resolver, names = Resolver(job.options.resolver), iter(job.target.known_names)
+    resolver = Resolver(job.options.resolver)
 
-    async def report() -> None:
-        for name in names:
+    async def report(name: str) -> None:
+        found = (await resolver.addresses(name))[:MAX_DNS_VALUES]
+        records = {"A": [a for a in found if ":" not in a], "AAAA": [a for a in found if ":" in a]}
+        if found:
+            await emit({"name": name, "records": records, "method": "known"})
+
+    await _try_each(report, job.target.known_names, job.options.timeout_s * _QUERY_SHARE_OF_TIMEOUT)
+
+
+async def _try_each(look_up: Callable[[str], Awaitable[None]], names: Sequence[str], left_s: float) -> bool:
+    """Look up names whose failure is no omission. Return whether the time was enough to try all."""
+    pending = iter(names)
+
+    async def work() -> None:
+        for name in pending:
             with suppress(DnsLookupError):
-                found = (await resolver.addresses(name))[:MAX_DNS_VALUES]
-                records = {"A": [a for a in found if ":" not in a], "AAAA": [a for a in found if ":" in a]}
-                if found:
-                    await emit({"name": name, "records": records, "method": "known"})
+                await look_up(name)
 
     with suppress(TimeoutError):
-        async with asyncio.timeout(
-            min(_ADDRESSES_TIMEOUT_S, job.options.timeout_s * _QUERY_SHARE_OF_TIMEOUT)
-        ):
-            await asyncio.gather(*(report() for _ in job.target.known_names[:DEFAULT_CONCURRENCY]))
+        async with asyncio.timeout(min(_ADDRESSES_TIMEOUT_S, left_s)):
+            await asyncio.gather(*(work() for _ in names[:DEFAULT_CONCURRENCY]))
+    return next(pending, None) is None
 
 
 async def request_transfers(egress: Egress, resolver: Resolver, zone: str) -> dict[str, ZoneTransfer]:
@@ -168,7 +179,7 @@ class _ZoneScan:
         self.is_complete = True
         self._omissions = job.omissions
         self.has_names = False
-        self._zone = zone
+        self._zone, self._ranges = zone, job.target.ranges
         self._known = {name for name in job.target.known_names if is_under(name, zone)}
         self._resolver = Resolver(job.options.resolver)
         self._egress = Egress(job.options)
@@ -201,6 +212,7 @@ class _ZoneScan:
         # A known name that now matches the wildcard may still exist, so it is kept with its new records.
         await self._scan_names([self._zone, *self._known])
         await self._scan_names(await self._guess_names(words))
+        await self._scan_names(await self._find_reverse_names())
         return ["wordlist"] if copy is None else ["axfr", "wordlist"]
 
     async def resolve_apex(self) -> None:
@@ -285,6 +297,24 @@ class _ZoneScan:
             if records.keys() & {"A", "AAAA", "CNAME"} and await self._is_wildcard(name, records):
                 return [*hits, name]
         return list(hits)
+
+    async def _find_reverse_names(self) -> list[str]:
+        """Return the names in the PTR records of the reported addresses and of the run's ranges."""
+        found = (self._answers.get(name) or {} for name in sorted(self._reported))
+        own = (each for records in found for kind in ("A", "AAAA") for each in records.get(kind, ()))
+        addresses = chain.from_iterable(map(ip_network, dict.fromkeys((*own, *self._ranges))))
+        pointers = [each.reverse_pointer for each in islice(addresses, MAX_REVERSE_LOOKUPS)]
+        names: list[str] = []
+
+        async def look_up(pointer: str) -> None:
+            for value in await self._resolver.follow(pointer, "PTR"):
+                if (name := _target_name(value)) and is_under(name, self._zone):
+                    self._origins.setdefault(name, {"method": "dns_record", "via": pointer})
+                    names.append(name)
+
+        if not await _try_each(look_up, pointers, self._deadline - time.monotonic()) or next(addresses, None):
+            self._omissions.add("Some addresses got no reverse lookup. Scan the domain with smaller ranges.")
+        return names
 
     async def _is_wildcard(self, name: str, records: Records) -> bool:
         return (await self._get_wildcard(name.partition(".")[2])).matches(records)
@@ -407,15 +437,10 @@ def _parse_zone(job: ProbeJob) -> str:
 
 
 def _parse_wordlist(job: ProbeJob) -> Sequence[str]:
-    words = job.options.texts("wordlist")
-    if words is None:
-        return DEFAULT_WORDS
-    if len(words) > MAX_WORDS:
-        raise BadInput(f"Invalid option 'wordlist': Use at most {MAX_WORDS} words, not {len(words)}.")
-    try:
-        return [normalize_name(word, underscores=True) for word in words]
-    except MalformedHost as error:
-        raise BadInput(f"Invalid option 'wordlist': {error}") from error
+    words = job.options.values.get("wordlist")
+    if errors := schema_errors({"wordlist": _WORDS}, {"wordlist": words}):
+        raise BadInput(f"Invalid option 'wordlist': {errors['wordlist']}")
+    return DEFAULT_WORDS if words is None else cast("list[str]", _WORDS.validate_python(words))
 
 
 def _check_word(word: str) -> str:
@@ -425,15 +450,16 @@ def _check_word(word: str) -> str:
         raise ValueError(f"Word {word[:64]!r} in the wordlist is not a valid DNS name. {error}") from error
 
 
-_WORDS = Annotated[list[Annotated[str, AfterValidator(_check_word)]], Field(max_length=MAX_WORDS)]
+_WORDS = strict(Annotated[list[Annotated[str, AfterValidator(_check_word)]], Field(max_length=MAX_WORDS)])
 
 TOOL: Final = Tool(
     "dnsprobe",
     Category.SUBDOMAINS,
     FanOut.TARGETS,
-    Probe(run_job, {"wordlist": strict(_WORDS), "concurrency": integer(1, 100)}),
+    Probe(run_job, {"wordlist": _WORDS, "concurrency": integer(1, 100)}),
     lab=Expectation("a subdomain", {"name": LAB_HOST}, target={"host": "lab.test", "kind": "domain"}),
     timeout_s=600,
     parallelism=5,
     resolves_one_name=True,
+    web_context=("ranges",),
 )

@@ -18,8 +18,9 @@ from typing import Final, NoReturn
 from runlane.core.addresses import is_allowed, parse_address
 from runlane.core.hosts import MalformedHost, is_under, normalize_host
 from runlane.core.rate import ADDRESS_RATE_PER_S, AddressSpacer, RequestSpacer
-from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeOptions, ProbeTarget
+from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeTarget
 from runlane.scanning.probes.resolver import DnsLookupError, Resolver
+from runlane.scanning.tools.adapters.options import CommonOptions
 from runlane.scanning.tools.portlists import PRINTER_PORTS
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -40,7 +41,7 @@ class Egress:
     Jobs without a rate limit share `address_rate_per_s` with the worker's other jobs for the same address.
     """
 
-    def __init__(self, options: ProbeOptions, address_rate_per_s: int = ADDRESS_RATE_PER_S) -> None:
+    def __init__(self, options: CommonOptions, address_rate_per_s: int = ADDRESS_RATE_PER_S) -> None:
         self._address_rate_per_s = address_rate_per_s
         self._last_address: str | None = None
         self._checked: dict[str, str] = {}
@@ -128,14 +129,18 @@ class Egress:
         allowed = is_allowed(address, self._allow, is_bound=self._is_bound)
         return allowed and not self._denied.covers(address)
 
-    async def pace(self, address: str | None = None) -> None:
-        """Wait until the rate allows another connection or request to `address`, by default the last one."""
+    async def pace(self, address: str | None = None, count: int = 1) -> int:
+        """Wait until the rate allows connections or requests to `address`, by default the last one.
+
+        Returns how many may start: `count`, or 1 under a configured limit, which allows no burst.
+        """
         address = self._last_address = address or self._last_address
         now = time.monotonic()
         if self._spacing is not None:
-            await asyncio.sleep(self._spacing.wait_s(now))
-        elif address and (wait_s := _ADDRESS_SPACER.wait_s(address, self._address_rate_per_s, now)):
+            return await asyncio.sleep(self._spacing.wait_s(now), 1)
+        if address and (wait_s := _ADDRESS_SPACER.wait_s(address, self._address_rate_per_s, now, count)):
             await asyncio.sleep(wait_s)
+        return count
 
     async def connect(self, address: str, port: int, timeout_s: float = CONNECT_TIMEOUT_S) -> socket.socket:
         """Return a connected, non-blocking TCP socket.

@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
-from runlane.core.addresses import is_allowed, parse_address, parse_networks
 from runlane.core.json_values import JsonValue, clean_text, is_unstorable
+from runlane.scanning.tools.adapters.options import COMMON, BadOption, CommonOptions, read_options
 from runlane.scanning.tools.checks import Check, select_checks
-from runlane.scanning.tools.exclusions import DenyList, parse_denied, read_denied
-from runlane.scanning.tools.headers import MalformedHeaders, read_headers
+from runlane.scanning.tools.exclusions import read_denied
+from runlane.scanning.tools.headers import read_headers
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import PathExclusions, read_excluded_paths
 
@@ -23,6 +23,8 @@ MAX_ERROR_LENGTH: Final = 2_000
 
 _MAX_LISTED_NOTES: Final = 6
 _MAX_LISTED_SUBJECTS: Final = 3
+_TARGET_TEXTS: Final = ("address", "ports", "url", "service", "domain")
+_TARGET_LISTS: Final = ("products", "known_names", "unconfirmed", "known_findings", "zones", "ranges")
 
 
 class BadInput(ValueError):
@@ -165,37 +167,15 @@ class ProbeTarget:
     """The tool's open findings as `CHECK` or `CHECK URL`, which are to be checked again."""
     zones: tuple[str, ...] = ()
     """For a DNS server, the domain targets that it may serve."""
+    ranges: tuple[str, ...] = ()
+    """For subdomain jobs, the addresses and CIDRs whose PTR records may name subdomains."""
 
 
-@dataclass(slots=True)
-class ProbeOptions:
-    """A scan job's options.
-
-    Options that all scanners share, such as the timeout, are fields. Options of a particular scanner are in
-    `values`; the methods that read them raise `BadInput` for an invalid value.
-    """
+@dataclass(frozen=True, slots=True)
+class ProbeOptions(CommonOptions):
+    """A probe job's options. The methods that read `values` raise `BadInput` for an invalid one."""
 
     timeout_s: float
-    allow: tuple[str, ...] = ()
-    """CIDRs that may be contacted in addition to public addresses."""
-    resolver: tuple[str, int] | None = None
-    """The DNS server's address and port, or None for the system resolver."""
-    values: Mapping[str, JsonValue] = field(default_factory=dict)
-    deny: tuple[str, ...] = ()
-    """Excluded names, networks and ports. They take precedence over `allow`."""
-    rate_per_s: int | None = None
-    """The limit on connections and requests per second, if one applies."""
-    is_bound: bool = False
-    """Whether the worker is bound to an internal network and may contact only `allow`."""
-
-    @property
-    def denied(self) -> DenyList:
-        return parse_denied(self.deny)
-
-    @property
-    def is_intrusive(self) -> bool:
-        """Whether the probe may send what is not known to be harmless."""
-        return self.values.get("intrusive") is True
 
     def integer(self, name: str, default: int, low: int, high: int) -> int:
         value = self.values.get(name)
@@ -207,37 +187,34 @@ class ProbeOptions:
 
     def text(self, name: str) -> str | None:
         value = self.values.get(name)
-        if value is None:
-            return None
-        return value if value == "" else _expect_text(value, f"Option '{name}'")
+        return value if value is None or value == "" else _expect_text(value, f"Option '{name}'")
 
     def texts(self, name: str) -> tuple[str, ...] | None:
         value = self.values.get(name)
-        if value is None:
-            return None
-        if not isinstance(value, list):
-            raise BadInput(f"Invalid option '{name}': Use a list of strings.")
-        return tuple(_expect_text(item, f"Each item of option '{name}'") for item in value)
+        return None if value is None else _expect_texts(value, f"Option '{name}'")
 
     def checks(self, tool: str) -> list[Check]:
-        try:
+        with reading("checks"):
             return select_checks(tool, self.values)
-        except ValueError as error:
-            raise BadInput(f"Invalid checks: {error}.") from error
 
     def path_exclusions(self) -> PathExclusions:
-        try:
+        with reading("option 'exclude_paths'"):
             globs = read_excluded_paths(self.values.get("exclude_paths"))
-        except ValueError as error:
-            raise BadInput(f"Invalid option 'exclude_paths': {error}.") from error
         return PathExclusions(globs, allows_unsafe=self.values.get("unsafe_links") is True)
 
     def headers(self) -> dict[str, str]:
         """Return the custom HTTP headers to send to the service that the job scans."""
-        try:
+        with reading("option 'headers'"):
             return read_headers(self.values.get("headers"))
-        except MalformedHeaders as error:
-            raise BadInput(f"Invalid option 'headers': {error}.") from error
+
+
+@contextmanager
+def reading(subject: str) -> Iterator[None]:
+    """Turn a `ValueError` about a part of a job's input into `BadInput`."""
+    try:
+        yield
+    except ValueError as error:
+        raise BadInput(f"Invalid {subject}: {error}.") from error
 
 
 @dataclass(slots=True)
@@ -259,18 +236,14 @@ def parse_job(job_id: str, line: Mapping[str, JsonValue], default_timeout_s: flo
     """Parse one line of a probe's input, a JSON object that describes one job.
 
     Raises:
-        BadInput: A field is missing or invalid.
-        EgressDenied: The policy forbids the DNS server in the `resolver` option.
+        BadInput: A field is missing or invalid, or the policy forbids the DNS server in `resolver`.
     """
     target, options = line.get("target"), line.get("options", {})
     if not isinstance(target, dict) or not isinstance(options, dict):
         raise BadInput("The job's `target` and `options` fields must be JSON objects.")
     if "only" in target:  # A scan by change repeats only the checks of a service's open findings.
         options = {**options, "only": target["only"]}
-    parsed = _parse_options(options, target.get("deny"), default_timeout_s)
-    job = ProbeJob(job_id, _parse_target(target), parsed)
-    parsed.rate_per_s = _parse_rate(target)
-    return job
+    return ProbeJob(job_id, _parse_target(target), _parse_options(options, target, default_timeout_s))
 
 
 def _parse_rate(target: Mapping[str, JsonValue]) -> int | None:
@@ -282,79 +255,44 @@ def _parse_rate(target: Mapping[str, JsonValue]) -> int | None:
 
 def _parse_target(raw: Mapping[str, JsonValue]) -> ProbeTarget:
     port, tls = raw.get("port"), raw.get("tls")
-    address, url = raw.get("address"), raw.get("url")
     if port is not None and (isinstance(port, bool) or not isinstance(port, int) or not 1 <= port <= 65_535):
         raise BadInput(f"target.port must be an integer from 1 to 65535, not {port!r:.100}.")
     if tls is not None and not isinstance(tls, bool):
         raise BadInput(f"target.tls must be true, false or null, not {tls!r:.100}.")
-    return ProbeTarget(
-        host=_expect_text(raw.get("host"), "target.host"),
-        kind=_expect_text(raw.get("kind", "host"), "target.kind"),
-        address=None if address is None else _expect_text(address, "target.address"),
-        port=port,
-        ports=None if raw.get("ports") is None else _expect_text(raw["ports"], "target.ports"),
-        url=None if url is None else _expect_text(url, "target.url"),
-        tls=tls,
-        service=None if raw.get("service") is None else _expect_text(raw["service"], "target.service"),
-        products=_expect_texts(raw.get("products", []), "target.products"),
-        known_names=_expect_texts(raw.get("known_names", []), "target.known_names"),
-        unconfirmed=_expect_texts(raw.get("unconfirmed", []), "target.unconfirmed"),
-        is_exact=raw.get("is_exact") is True,
-        domain=None if raw.get("domain") is None else _expect_text(raw["domain"], "target.domain"),
-        site_only=raw.get("site_only") is True,
-        is_unchanged="only" in raw,
-        was_web=raw.get("was_web") is True,
-        known_findings=_expect_texts(raw.get("known_findings", []), "target.known_findings"),
-        zones=_expect_texts(raw.get("zones", []), "target.zones"),
+    optional: dict[str, Any] = {
+        name: (_expect_text if name in _TARGET_TEXTS else _expect_texts)(value, f"target.{name}")
+        for name, value in raw.items()
+        if name in _TARGET_LISTS or (name in _TARGET_TEXTS and value is not None)
+    }
+    optional |= {name: raw.get(name) is True for name in ("is_exact", "site_only", "was_web")}
+    host, kind = (
+        _expect_text(raw.get("host"), "target.host"),
+        _expect_text(raw.get("kind", "host"), "target.kind"),
     )
+    return ProbeTarget(host, kind, port=port, tls=tls, is_unchanged="only" in raw, **optional)
 
 
 def _parse_options(
-    raw: Mapping[str, JsonValue], target_deny: JsonValue, default_timeout_s: float
+    raw: Mapping[str, JsonValue], target: Mapping[str, JsonValue], default_timeout_s: float
 ) -> ProbeOptions:
-    timeout_s = raw.get("timeout_s", default_timeout_s)
-    if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float) or not 0 < timeout_s < 1e6:
-        raise BadInput("Invalid option 'timeout_s': Use a positive number below 1000000.")
-    options = ProbeOptions(float(timeout_s), values=raw, is_bound=raw.get("bound") is True)
-    allow = options.allow = options.texts("allow") or ()
+    with reading("option 'deny'"):
+        deny = [*read_denied(raw.get("deny")), *read_denied(target.get("deny"))]
     try:
-        parse_networks(allow)
-    except ValueError as error:
-        raise BadInput(f"Invalid option 'allow': {error}") from error
-    try:
-        deny = options.deny = (*read_denied(raw.get("deny")), *read_denied(target_deny))
-    except ValueError as error:
-        raise BadInput(f"Invalid option 'deny': {error}") from error
-    resolver = options.resolver = _parse_resolver(options.text("resolver"))
-    # The definition's author chooses the resolver, so it is subject to the same rules as any target.
-    if resolver is not None and not (
-        is_allowed(resolver[0], allow, is_bound=options.is_bound)
-        and not parse_denied(deny).covers(resolver[0])
-    ):
-        raise EgressDenied(
-            f"Invalid option 'resolver': {resolver[0]} may not be contacted. "
-            "Use a DNS server that is in an allowed network and not excluded."
-        )
-    return options
+        common = read_options({}, {name: raw.get(name) for name in COMMON} | {"deny": deny})
+    except BadOption as error:
+        raise BadInput(str(error)) from error
+    policy = {name: getattr(common, name) for name in ("allow", "deny", "resolver", "is_bound")}
+    timeout_s = float(cast("float | None", raw.get("timeout_s")) or default_timeout_s)
+    return ProbeOptions(timeout_s, values=raw, rate_per_s=_parse_rate(target), **policy)
 
 
-def _parse_resolver(text: str | None) -> tuple[str, int] | None:
-    if text is None:
-        return None
-    host, _, port = text.rpartition(":")
-    address = host.removeprefix("[").removesuffix("]")
-    if parse_address(address) is None or not port.isascii() or not port.isdigit() or int(port) > 65_535:
-        raise BadInput("Invalid option 'resolver': Use an IP address and a port, such as 192.0.2.53:53.")
-    return address, int(port)
-
-
-def _expect_texts(value: JsonValue, name: str) -> tuple[str, ...]:
+def _expect_texts(value: object, name: str) -> tuple[str, ...]:
     if not isinstance(value, list):
         raise BadInput(f"{name} must be a list of strings, not {value!r:.100}.")
     return tuple(_expect_text(item, f"Each of {name}") for item in value) if value else ()
 
 
-def _expect_text(value: JsonValue, name: str) -> str:
+def _expect_text(value: object, name: str) -> str:
     if not isinstance(value, str) or not value or is_unstorable(value):
         raise BadInput(f"{name} must be a non-empty string without NUL characters or invalid Unicode.")
     return value

@@ -6,12 +6,15 @@ more slowly each time, for as long as there is evidence that answers are being l
 
 import asyncio
 import errno
-import heapq
+import math
+import selectors
 import socket
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from runlane.core.rate import ADDRESS_PORT_RATE_PER_S
 from runlane.scanning.probes.egress import Egress, finish_connection
 
 INITIAL_TIMEOUT_S: Final = 0.9
@@ -27,9 +30,9 @@ SLOWDOWN: Final = 3
 EXHAUSTED_RETRY_S: Final = 0.1
 """The retry delay when the process is out of file descriptors or buffers."""
 
-_MAX_CATCH_UP_S: Final = 0.1
-_TIMER_SLACK_S: Final = 0.05
-"""How early an attempt may start, and how late it may time out. Waking up costs more than an attempt."""
+_BURST_S: Final = 0.05
+"""The attempts of this much time start together, because waking up costs several times as much as one."""
+_MAX_PATIENT_ROUNDS: Final = 4
 _EXHAUSTED_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS})
 
 
@@ -47,22 +50,27 @@ class PortDiscovery:
         self._concurrency = concurrency
         self._round_trip_s: float | None = None
         self._timeout_s = INITIAL_TIMEOUT_S
-        self._loop = asyncio.get_running_loop()
-        # A task and a timer for each port would cost several times as much as its system calls.
-        self._pending: dict[int, tuple[socket.socket, float]] = {}
-        """The socket and start time of each port being tried. The clock of a busy uvloop would lag."""
-        self._deadlines: list[tuple[float, int]] = []
-        """A heap of the ports of this pass."""
-        self._timer: asyncio.TimerHandle | None = None
         self._has_finished = asyncio.Event()
         self._last_answers: set[int] = set()
         """The ports that answered in this pass."""
 
     async def run(self) -> None:
-        await self._sweep(rate_per_s=float("inf"))
-        if self._round_trip_s is None and len(self.silent) <= self._concurrency:
+        # The event loop watches only the selector, which is epoll on Linux and kqueue on macOS. A callback
+        # and a timer for each port would cost more than its system calls.
+        loop = asyncio.get_running_loop()
+        with selectors.DefaultSelector() as self._selector:
+            loop.add_reader(self._selector.fileno(), self._collect)
+            try:
+                await self._scan()
+            finally:
+                loop.remove_reader(self._selector.fileno())
+                self._expire([key.data[0] for key in self._selector.get_map().values()])
+
+    async def _scan(self) -> None:
+        await self._sweep(rate_per_s=math.inf)
+        if self._round_trip_s is None and len(self.silent) <= _MAX_PATIENT_ROUNDS * self._concurrency:
             self._timeout_s = MAX_TIMEOUT_S  # The host may be distant, and waiting once costs little.
-        rate_per_s = float("inf")
+        rate_per_s = math.inf
         while tried := len(self.silent):
             rate_per_s = max(MIN_RATE_PER_S, min(rate_per_s / SLOWDOWN, tried / RETRY_SPREAD_S))
             # A port that is known to answer ends the pass. Its silence reveals a limiter behind a firewall.
@@ -76,72 +84,66 @@ class PortDiscovery:
     async def _sweep(self, rate_per_s: float, control: int | None = None) -> bool:
         """Try each silent port once, and then `control`. Return False if `control` did not answer."""
         self._last_answers.clear()
-        due = time.monotonic()
-        try:
-            for port in sorted(self.silent):
-                await self._wait_for_pending(self._concurrency - 1)
-                now = time.monotonic()
-                due = max(due + 1 / rate_per_s, now - _MAX_CATCH_UP_S)
-                if due > now + _TIMER_SLACK_S:
-                    await asyncio.sleep(due - now)
-                await self._start(port)
-            if control is not None:
-                await self._start(control)
-            await self._wait_for_pending(0)
-        finally:
-            for port in list(self._pending):
-                self._finish(port, is_ready=False)
-            self._deadlines.clear()
-            self._set_timer()
+        ports, due = deque(sorted(self.silent)), time.monotonic()
+        burst = math.ceil(min(rate_per_s, ADDRESS_PORT_RATE_PER_S) * _BURST_S)
+        while ports:
+            free = self._concurrency - await self._wait_for_pending(self._concurrency - 1)
+            await asyncio.sleep(due - time.monotonic())
+            count = await self._start(ports, min(len(ports), free, burst))
+            due = max(due, time.monotonic() - _BURST_S) + count / rate_per_s
+        ports.extend([control] if control else [])
+        while ports:
+            await self._start(ports, 1)
+        await self._wait_for_pending(0)
         return control is None or control in self._last_answers
 
-    async def _wait_for_pending(self, max_count: int) -> None:
-        while len(self._pending) > max_count:
+    async def _wait_for_pending(self, max_count: int) -> int:
+        while (count := len(self._selector.get_map())) > max_count:
             self._has_finished.clear()
             await self._has_finished.wait()
+        return count
 
-    async def _start(self, port: int) -> None:
-        async def start() -> socket.socket:
-            return self._egress.start_connection(self.address, port)
-
-        await self._egress.pace(self.address)
-        started = time.monotonic()
-        try:
-            sock = await retry_exhausted(start)
-        except OSError as error:
-            self._record(port, started, error)
-            return
-        self._pending[port] = sock, time.monotonic()
-        self._loop.add_writer(sock.fileno(), self._finish, port)
-        heapq.heappush(self._deadlines, (time.monotonic() + self._timeout_s, port))
-        if self._deadlines[0][1] == port:
-            self._set_timer()
-
-    def _set_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._deadlines:
-            delay_s = self._deadlines[0][0] + _TIMER_SLACK_S - time.monotonic()
-            self._timer = self._loop.call_later(delay_s, self._expire)
-
-    def _expire(self) -> None:
-        now = time.monotonic()
-        while self._deadlines and self._deadlines[0][0] <= now:
-            if (port := heapq.heappop(self._deadlines)[1]) in self._pending:
-                self._finish(port, is_ready=False)
-        self._set_timer()
-
-    def _finish(self, port: int, is_ready: bool = True) -> None:
-        sock, started = self._pending.pop(port)
-        self._has_finished.set()
-        with sock:
-            self._loop.remove_writer(sock.fileno())
+    async def _start(self, ports: deque[int], max_count: int) -> int:
+        """Take ports and begin to connect to them. Return how many attempts the rate limit has allowed."""
+        count = await self._egress.pace(self.address, max_count)
+        burst: list[socket.socket] = []
+        asyncio.get_running_loop().call_later(self._timeout_s + _BURST_S, self._expire, burst)
+        for _ in range(count):
+            started = time.monotonic()
             try:
-                finish_connection(sock, is_ready=is_ready)
+                burst.append(sock := self._egress.start_connection(self.address, ports[0]))
+            except OSError as error:
+                if error.errno in _EXHAUSTED_ERRNOS:
+                    return await asyncio.sleep(EXHAUSTED_RETRY_S, count)
+                self._record(ports.popleft(), started, error)
+            else:
+                self._selector.register(
+                    sock.fileno(), selectors.EVENT_WRITE, (sock, ports.popleft(), started)
+                )
+        return count
+
+    def _collect(self) -> None:
+        for key, _ in self._selector.select(0):
+            sock, port, started = key.data
+            try:
+                finish_connection(sock, is_ready=True)
             except OSError as error:
                 self._record(port, started, error)
             else:
                 self._record(port, started, None)
+            self._close(sock)
+
+    def _expire(self, burst: list[socket.socket]) -> None:
+        if any(sock.fileno() >= 0 for sock in burst):
+            self._collect()  # A busy process notices the answer and the timeout at the same moment.
+        for sock in burst:
+            if sock.fileno() >= 0:
+                self._close(sock)
+
+    def _close(self, sock: socket.socket) -> None:
+        self._selector.unregister(sock.fileno())
+        sock.close()
+        self._has_finished.set()
 
     def _record(self, port: int, started: float, error: OSError | None) -> None:
         if isinstance(error, ConnectionRefusedError):

@@ -10,13 +10,13 @@ from runlane.core.hosts import format_endpoint
 from runlane.core.rate import ADDRESS_PORT_RATE_PER_S
 from runlane.scanning.probes.egress import Egress, target_host
 from runlane.scanning.probes.identification import ServiceIdentifier
-from runlane.scanning.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
+from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob, ProbeResult, reading
 from runlane.scanning.probes.port_discovery import PortDiscovery, retry_exhausted
 from runlane.scanning.probes.tls import note_certificate_omissions
 from runlane.scanning.tools import OPEN_PORT, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import PORTS, integer
 from runlane.scanning.tools.outcomes import JobReason
-from runlane.scanning.tools.portlists import PRINTER_PORTS, MalformedPorts, format_ports, parse_ports
+from runlane.scanning.tools.portlists import PRINTER_PORTS, format_ports, parse_ports
 from runlane.scanning.tools.workloads import SEND_FRACTION
 
 MAX_ADDRESSES: Final = 16
@@ -147,10 +147,8 @@ def _conclude(
 
 
 def _select_ports(job: ProbeJob) -> list[int]:
-    try:
+    with reading("option 'ports'"):
         ports = parse_ports(job.target.ports or job.options.values.get("ports"))
-    except MalformedPorts as error:
-        raise BadInput(f"Invalid option 'ports': {error}.") from error
     # Excluded ports are left out of both the scan and its coverage.
     if allowed := sorted(set(ports).difference(job.options.denied.ports)):
         return allowed

@@ -92,21 +92,23 @@ class Resolver:
         """Return the hosts in a name's NS records, also if the DNS server only refers to them."""
         return read_name_servers(await self.query(dns.name.from_text(f"{name}."), "NS", may_refer=True), name)
 
+    async def follow(self, name: str, kind: str) -> list[str]:
+        """Return a name's sorted records in zone file notation, following CNAMEs."""
+        rrset = (await self.query(dns.name.from_text(f"{name}."), kind)).resolve_chaining().answer
+        return sorted(rdata.to_text() for rdata in rrset or ())
+
     async def addresses(self, host: str) -> tuple[str, ...]:
         """Return the sorted IPv4 and then IPv6 addresses of `host`, following CNAMEs."""
         try:
-            question = dns.name.from_text(f"{normalize_name(host, underscores=True)}.")
+            name = normalize_name(host, underscores=True)
         except MalformedHost:
             return ()
-        found: list[str] = []
-        for kind in ("A", "AAAA"):
-            try:
-                rrset = (await self.query(question, kind)).resolve_chaining().answer
-            except DnsLookupError:
-                if found:
-                    break  # Some servers fail only for AAAA (RFC 4074).
+        found = await self.follow(name, "A")
+        try:
+            found += await self.follow(name, "AAAA")
+        except DnsLookupError:
+            if not found:  # Some servers fail only for AAAA (RFC 4074).
                 raise
-            found += sorted(rdata.to_text() for rdata in rrset or ())
         return tuple(found)
 
     async def query(

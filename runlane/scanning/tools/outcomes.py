@@ -2,7 +2,9 @@
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Final
+from typing import Final, TypeGuard
+
+import orjson
 
 from runlane.core.json_values import clean_text
 
@@ -39,6 +41,17 @@ class JobReason(StrEnum):
     WITHHELD = "withheld"  # requests that are not known to be harmless were not sent
     INCOMPLETE = "incomplete"  # a limit was reached, or part of the result was lost
     PARTLY_FAILED = "partly_failed"  # one port, page or check raised an unexpected error
+
+
+def is_valid_coverage(coverage: object) -> TypeGuard[dict[str, object]]:
+    """Return whether a job's `coverage` value is a JSON object of acceptable size and depth.
+
+    The value describes the extent of the scan, such as the ports that were checked.
+    """
+    try:
+        return isinstance(coverage, dict) and len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
+    except orjson.JSONEncodeError:
+        return False
 
 
 def parse_reason(value: object) -> JobReason | None:

@@ -23,6 +23,7 @@ from runlane.scanning.tools.urls import MAX_URL_LENGTH, MalformedUrl, Url, parse
 
 T = TypeVar("T")
 
+MAX_REVERSE_LOOKUPS: Final = 1_024
 MAX_ZONES: Final = 100
 """The domains for whose transfer one DNS server is asked."""
 MAX_KNOWN_NAMES: Final = 3_000

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from typing import cast
 
 from runlane.scanning.probes.egress import Egress
-from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeOptions
+from runlane.scanning.probes.job import BadInput, EgressDenied
 from runlane.scanning.probes.resolver import DnsLookupError, DnsTimeout
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools.adapters.adapter import Adapter, BadTarget, ToolJob, read_job
@@ -43,7 +43,7 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
     try:
         tool_job = read_job(job.job_id, job.target)
         options = apply_job_options(options, job)
-        egress = create_egress(options)
+        egress = Egress(replace(options, rate_per_s=None))
         egress.check_exclusions(tool_job.host, tool_job.port)
         if adapter.schema.get("ports") is PORTS and not options.ports("ports"):
             return EarlyOutcome(Outcome.SKIPPED, "All requested ports are excluded from scanning.")
@@ -91,18 +91,3 @@ def get_job_rate(job: ClaimedJob) -> int | None:
     """Return the job's rate limit per second, or None if it has none."""
     rate = job.target.get("rate_per_s")
     return rate if isinstance(rate, int) and rate > 0 else None
-
-
-def create_egress(options: ToolOptions) -> Egress:
-    resolver = parse_resolver(options.resolver)
-    return Egress(
-        ProbeOptions(1, allow=options.allow, deny=options.deny, resolver=resolver, is_bound=options.is_bound)
-    )
-
-
-def parse_resolver(value: str | None) -> tuple[str, int] | None:
-    """Split a DNS server's `address:port` into `(address, port)`. Return None if `value` is None."""
-    if value is None:
-        return None
-    host, _, port = value.rpartition(":")
-    return host.removeprefix("[").removesuffix("]"), int(port)

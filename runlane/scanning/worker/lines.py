@@ -12,9 +12,9 @@ import orjson
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools.outcomes import (
     COVERAGE_DROPPED,
-    MAX_COVERAGE_BYTES,
     JobReason,
     Outcome,
+    is_valid_coverage,
     parse_reason,
     sum_rejections,
 )
@@ -92,17 +92,6 @@ def parse_line(line: bytes) -> ProbeLine:
         return _parse_message(orjson.loads(line))
     except (orjson.JSONDecodeError, orjson.JSONEncodeError):  # Encoding fails on deeply nested values.
         return InvalidLine()
-
-
-def is_valid_coverage(coverage: object) -> bool:
-    """Return whether a job's `coverage` value is a JSON object of acceptable size and depth.
-
-    The value describes the extent of the scan, such as the ports that were checked.
-    """
-    try:
-        return isinstance(coverage, dict) and len(orjson.dumps(coverage)) <= MAX_COVERAGE_BYTES
-    except orjson.JSONEncodeError:
-        return False
 
 
 def _parse_message(message: object) -> ProbeLine:

@@ -8,12 +8,13 @@ from typing import Final
 
 import dns.resolver
 
+from runlane.core.hosts import format_endpoint
+from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.proxy import EgressProxy
 from runlane.scanning.probes.resolver import DnsLookupError, Resolver
 from runlane.scanning.tools.adapters.adapter import Adapter, RawRecord, ToolContext, ToolJob, ToolOutcome
-from runlane.scanning.tools.adapters.options import ToolOptions
+from runlane.scanning.tools.adapters.options import ToolOptions, parse_resolver
 from runlane.scanning.tools.outcomes import JobReason
-from runlane.scanning.worker.address_pinning import create_egress, parse_resolver
 
 _MAX_LISTED: Final = 5
 
@@ -57,12 +58,12 @@ async def open_network(
 
     The proxy lets the program connect only to the IP addresses that `jobs` are meant to scan.
     """
-    resolver = options.resolver or _system_resolver()
+    resolver = format_endpoint(*options.resolver) if options.resolver else _system_resolver()
     if not adapter.needs_proxy:
         yield ProgramNetwork(resolver)
         return
     addresses = {host: job.address for job in jobs if job.address for host in (job.host, job.address)}
-    dns_server = parse_resolver(resolver)
+    dns_server = parse_resolver(resolver) if resolver else None
 
     async def add_other_addresses(host: str) -> None:
         # The programs resolve a name themselves for some connections, and may pick another of its addresses.
@@ -71,7 +72,8 @@ async def open_network(
                 addresses.setdefault(other, addresses[host])
 
     await asyncio.gather(*map(add_other_addresses, addresses.keys() - addresses.values()))
-    async with EgressProxy(create_egress(options), addresses, dns_server=dns_server) as proxy:
+    egress = Egress(replace(options, rate_per_s=None))  # The program keeps to the rate itself.
+    async with EgressProxy(egress, addresses, dns_server=dns_server) as proxy:
         yield ProgramNetwork(resolver, proxy)
 
 

@@ -89,6 +89,7 @@ async def test_long_output_is_cut_after_the_worst_rows(
     assert findings[52:] == [f"and 11 more rows, listed by `runlane finding list --run {run_id} --limit 61`"]
     assert services == [f"30 services, listed by `runlane host service list --run {run_id} --limit 30`"]
     assert "30 services, 61 findings (1 critical, 60 info)." in done.out
+    assert len(done.out.partition("30 services, 61 findings")[2].splitlines()) <= 12
 
 
 async def test_baseline_fails_only_on_findings_that_it_lacks(

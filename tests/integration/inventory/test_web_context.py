@@ -3,6 +3,7 @@
 import pytest
 
 from runlane.registry.jobs.web_context import get_web_context
+from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.scanner.scan_records import ORIGIN, finding
@@ -41,7 +42,7 @@ async def test_web_job_gets_its_domain_and_service_history(
 
     async with site.pool.acquire() as conn:
         job_id = await conn.fetchval(INSERT_JOB, site.workspace_id, site.run_id, tool, site.target_id)
-        context = await get_web_context(conn, site.workspace_id, tool, [job_id])
+        context = await get_web_context(conn, site.workspace_id, TOOLS[tool], [job_id])
 
     assert context == {job_id: {"domain": "lab.test", **fields}}
 
@@ -56,6 +57,21 @@ async def test_only_a_dns_server_gets_the_zones(
     async with site.pool.acquire() as conn:
         await conn.execute("UPDATE asset_services SET service = $1", service)
         job_id = await conn.fetchval(INSERT_JOB, site.workspace_id, site.run_id, "netcheck", site.target_id)
-        context = await get_web_context(conn, site.workspace_id, "netcheck", [job_id])
+        context = await get_web_context(conn, site.workspace_id, TOOLS["netcheck"], [job_id])
 
     assert context == {job_id: fields}
+
+
+async def test_subdomain_job_gets_only_the_ranges_of_its_run(merge_harness: MergeHarness) -> None:
+    site, web = merge_harness, Category.HTTP_PROBE
+    await site.merge(web, site.job(web, {"url": ORIGIN, "status": 200}))
+    selected = await site.add_target("cidr", "127.8.0.0/30")
+    await site.add_target("cidr", "127.8.1.0/30")
+
+    async with site.pool.acquire() as conn:
+        add = "INSERT INTO run_targets (workspace_id, run_id, target_id) VALUES ($1, $2, $3)"
+        await conn.execute(add, site.workspace_id, site.run_id, selected)
+        job_id = await conn.fetchval(INSERT_JOB, site.workspace_id, site.run_id, "dnsprobe", site.target_id)
+        context = await get_web_context(conn, site.workspace_id, TOOLS["dnsprobe"], [job_id])
+
+    assert context == {job_id: {"ranges": ["127.8.0.0/30"]}}

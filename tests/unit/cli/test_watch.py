@@ -104,32 +104,45 @@ def test_completed_run_reports_unscanned_jobs(capsys: pytest.CaptureFixture[str]
     with ScriptedApi(state) as client:
         watch_run(client, "x", timeout_s=30, is_json=False)
 
-    assert capsys.readouterr().err.splitlines()[-6:] == [
+    assert capsys.readouterr().err.splitlines()[-5:] == [
         "Why⟦ESC⟧",
         "Not scanned, or scanned in part",
-        f"  Reason (step ports, 3 jobs {status})",
-        "    a.test: No⟦ESC⟧[2J",
-        f"    and 2 more, listed by `runlane report --run {state['id']}`",
+        f"  Reason (3 jobs {status} in ports)",
+        f"For details, use `runlane run show {state['id']}`.",
         "warning: Nothing.",
     ]
 
 
-def test_steps_with_the_same_unscanned_hosts_are_listed_once() -> None:
+def test_each_kind_of_gap_is_one_line_and_its_hosts_come_on_request() -> None:
     gaps = [
-        {"step_id": step, "status": "completed", "description": "Reason", "jobs": 1}
-        | {"subjects": [{"subject": host, "detail": None}]}
-        for step, host in (("http", "a.test"), ("urls", "b.test"), ("findings", "a.test"))
+        {"step_id": step, "status": "completed", "description": "Reason", "jobs": jobs}
+        | {"subjects": [{"subject": host, "detail": detail}]}
+        for step, jobs, host, detail in (
+            ("http", 1, "a.test", "No\x1b[2J"),
+            ("urls", 3, "b.test", None),
+            ("findings", 1, "b.test", None),
+        )
     ]
+    programs = [
+        {"name": "httpx", "status": "missing", "version": None, "remedy": "go install httpx"},
+        {"name": "nmap", "status": "used", "version": "7.93", "remedy": None},
+    ]
+    summary = {"warning": None, "gaps": gaps, "rejected_records": 0, "programs": programs}
 
-    lines = describe_summary(
-        {"id": "x", "summary": {"warning": None, "gaps": gaps, "rejected_records": 0, "programs": []}}
-    )
+    brief = list(describe_summary({"id": "x", "summary": summary}))
+    detailed = list(describe_summary({"id": "x", "summary": summary}, is_detailed=True))
 
-    assert list(lines)[1:] == [
-        "  Reason (steps http, findings; each 1 job)",
-        "    a.test",
-        "  Reason (step urls, 1 job)",
+    assert brief == [
+        "External programs: httpx missing, nmap 7.93 used.",
+        "Not scanned, or scanned in part",
+        "  Reason (5 jobs in http, urls, findings)",
+        "For details, use `runlane run show x`.",
+    ]
+    assert [line for line in detailed if line not in brief] == [
+        "  To add httpx, run this on the scan worker and restart it: go install httpx",
+        "    a.test: No⟦ESC⟧[2J",
         "    b.test",
+        "    and 2 more, listed by `runlane report --run x`",
     ]
 
 

@@ -45,7 +45,7 @@ async def metrics_server() -> AsyncIterator[int]:
 
 @asynccontextmanager
 async def egress_proxy() -> AsyncIterator[int]:
-    async with EgressProxy(Egress(ProbeOptions(60.0, ())), {}) as proxy:
+    async with EgressProxy(Egress(ProbeOptions(60.0)), {}) as proxy:
         yield int(proxy.url.rpartition(":")[2])
 
 

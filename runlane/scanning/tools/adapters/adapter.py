@@ -46,6 +46,8 @@ class ToolJob:
     """The software detected on the port. The names come from the scanned host."""
     open_ports: tuple[int, ...] = ()
     """The address's open TCP ports, for a tool that examines the results of a port scan."""
+    domain: str | None = None
+    """The domain target in which the tool may follow links to other names."""
 
     @property
     def url_host(self) -> str:
@@ -263,6 +265,7 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
         names = tuple(map(normalize_host, fields.texts("known_names", 300, MAX_KNOWN_NAMES)))
         service, products = fields.excerpt("service", 100), fields.texts("products", 200, 100)
         open_ports = tuple(parse_ports(spec["open_ports"])) if "open_ports" in spec else ()
+        domain = fields.domain("domain") if spec.get("domain") else None
     except (MalformedRecord, MalformedHost, MalformedPorts) as error:
         raise BadTarget(f"The job's target is invalid. {error}") from error
     if url is not None and url.host != host:
@@ -278,6 +281,7 @@ def read_job(job_id: str, spec: Mapping[str, object]) -> ToolJob:
         service=service,
         products=products,
         open_ports=open_ports,
+        domain=domain,
     )
 
 

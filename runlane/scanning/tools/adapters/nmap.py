@@ -24,7 +24,6 @@ from runlane.scanning.tools.adapters.adapter import (
 )
 from runlane.scanning.tools.adapters.nmap_xml import ElementParser, attribute, read_address, read_port
 from runlane.scanning.tools.adapters.options import FLAG, PORTS, ToolOptions, integer
-from runlane.scanning.tools.exclusions import parse_denied
 from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS
 from runlane.scanning.tools.outcomes import JobReason, add_rejection
 from runlane.scanning.tools.portlists import MAX_PORT, format_ports
@@ -69,8 +68,7 @@ def detect_versions(
 
 
 def _allowed_ports(job: ToolJob, options: ToolOptions) -> list[int]:
-    denied = parse_denied(options.deny).ports
-    return [port for port in job.open_ports if port not in denied]
+    return sorted(set(job.open_ports).difference(options.denied.ports))
 
 
 def build_command(address: str, ports: str, options: ToolOptions, *arguments: str) -> Command:

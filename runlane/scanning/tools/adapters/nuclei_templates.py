@@ -19,7 +19,6 @@ from runlane.scanning.tools.adapters.options import (
     strict,
     word_list,
 )
-from runlane.scanning.tools.exclusions import parse_denied
 from runlane.scanning.tools.records import SEVERITIES, digest
 
 MAX_TEMPLATES: Final = 200
@@ -191,7 +190,7 @@ def select_templates(jobs: Sequence[ToolJob], options: ToolOptions) -> TemplateS
 
 
 def _omitted_types(options: ToolOptions, *, is_web: bool) -> Iterator[tuple[tuple[str, ...], str]]:
-    denied = parse_denied(options.deny)
+    denied = options.denied
     # These templates choose their own ports, and some of their connections bypass the proxy.
     if denied.ports or denied.networks:
         yield ("javascript", "tcp"), "JavaScript and TCP templates were not run: they ignore exclusions."

@@ -16,7 +16,7 @@ from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationE
 from runlane.core.addresses import is_allowed, parse_address, parse_networks
 from runlane.core.secret_refs import is_reference
 from runlane.core.validation import field_errors
-from runlane.scanning.tools.exclusions import parse_denied, read_denied
+from runlane.scanning.tools.exclusions import DenyList, parse_denied, read_denied
 from runlane.scanning.tools.headers import read_headers, validate_headers
 from runlane.scanning.tools.paths import MAX_START_URLS, read_excluded_paths
 from runlane.scanning.tools.portlists import parse_ports
@@ -118,12 +118,13 @@ def word_list(*allowed: str) -> OptionType:
     )
 
 
-def _resolver_address(text: str) -> str:
+def parse_resolver(text: str) -> tuple[str, int]:
+    """Split a DNS server's `address:port`, or raise `ValueError`."""
     host, _, port = text.rpartition(":")
     address = host.removeprefix("[").removesuffix("]")
     if parse_address(address) is None or not re.fullmatch("[0-9]{1,5}", port) or not 0 < int(port) <= 65_535:
         raise ValueError("Use an IP address and a port, such as 192.0.2.53:53")
-    return address
+    return address, int(port)
 
 
 FLAG: Final = strict(bool)
@@ -140,7 +141,7 @@ COMMON: Final[Schema] = {
     "bound": FLAG,
     "deny": strict(Annotated[object, AfterValidator(read_denied)]),
     "timeout_s": strict(Annotated[float, Field(gt=0, lt=1e6)]),
-    "resolver": strict(Annotated[str, AfterValidator(_resolver_address)]),
+    "resolver": strict(Annotated[str, AfterValidator(parse_resolver)]),
     "intrusive": FLAG,
 }
 """Options that every tool accepts. The platform sets all of them except `resolver` and `intrusive`."""
@@ -164,26 +165,34 @@ def schema_errors(
     return errors
 
 
-@dataclass(frozen=True, slots=True)
-class ToolOptions:
-    """The validated tool options that all jobs of a batch share."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CommonOptions:
+    """The validated options of every tool. Those of a particular tool are in `values`."""
 
     allow: tuple[str, ...] = ()
     """CIDRs that may be contacted in addition to public addresses."""
-    resolver: str | None = None
-    """The DNS server as `address:port`, or None for the system resolver."""
+    resolver: tuple[str, int] | None = None
+    """The DNS server's address and port, or None for the system resolver."""
     values: Mapping[str, object] = field(default_factory=dict)
     deny: tuple[str, ...] = ()
     """Excluded names, networks and ports. They take precedence over `allow`."""
     rate_per_s: int | None = None
-    """The rate limit in packets or requests per second, if one applies."""
+    """The rate limit in packets, connections or requests per second, if one applies."""
     is_bound: bool = False
     """Whether the worker is bound to an internal network and may contact only `allow`."""
 
     @property
     def is_intrusive(self) -> bool:
         """Whether the tool may send what is not known to be harmless."""
-        return self.flag("intrusive", default=False)
+        return self.values.get("intrusive") is True
+
+    @property
+    def denied(self) -> DenyList:
+        return parse_denied(self.deny)
+
+
+class ToolOptions(CommonOptions):
+    """The options that all jobs of a program's batch share."""
 
     def rate(self, name: str, default: int) -> int:
         """Return the value of the option `name`, a rate per second, capped at the job's rate limit if any."""
@@ -211,8 +220,7 @@ class ToolOptions:
 
         Ports that are excluded from scanning are left out.
         """
-        denied = parse_denied(self.deny).ports
-        return [port for port in parse_ports(self.values.get(name)) if port not in denied]
+        return sorted(set(parse_ports(self.values.get(name))).difference(self.denied.ports))
 
 
 def read_options(schema: Schema, raw: Mapping[str, object]) -> ToolOptions:
@@ -228,15 +236,14 @@ def read_options(schema: Schema, raw: Mapping[str, object]) -> ToolOptions:
     allow = raw.get("allow")
     allowed = tuple(str(network) for network in allow) if isinstance(allow, list) else ()
     deny = tuple(read_denied(raw.get("deny")))
-    resolver = raw.get("resolver")
+    resolver = parse_resolver(str(raw["resolver"])) if raw.get("resolver") else None
     is_bound = raw.get("bound") is True
-    if not isinstance(resolver, str):
-        return ToolOptions(allowed, None, raw, deny, is_bound=is_bound)
     # The definition's author chooses the resolver, so it is subject to the same rules as any target.
-    address = _resolver_address(resolver)
-    if not is_allowed(address, allowed, is_bound=is_bound) or parse_denied(deny).covers(address):
+    if resolver and (
+        not is_allowed(resolver[0], allowed, is_bound=is_bound) or parse_denied(deny).covers(resolver[0])
+    ):
         raise BadOption(
-            f"Invalid option 'resolver': {resolver} may not be contacted. "
+            f"Invalid option 'resolver': {raw['resolver']} may not be contacted. "
             "Use a DNS server that is in an allowed network and not excluded."
         )
-    return ToolOptions(allowed, resolver, raw, deny, is_bound=is_bound)
+    return ToolOptions(allow=allowed, resolver=resolver, values=raw, deny=deny, is_bound=is_bound)

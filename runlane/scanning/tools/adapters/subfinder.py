@@ -40,7 +40,6 @@ from runlane.scanning.tools.adapters.projectdiscovery import (
     text_list,
     text_or_none,
 )
-from runlane.scanning.tools.exclusions import parse_denied
 from runlane.scanning.tools.outcomes import JobReason, add_rejection
 from runlane.scanning.tools.records import RECORD_TYPES, Fields, MalformedRecord
 
@@ -79,8 +78,7 @@ def resolve_names(job: ToolJob, options: ToolOptions, context: ToolContext) -> t
     some random names: if those resolve, the domain has a wildcard DNS record.
     """
     found = dict.fromkeys((job.host, *job.known_names, *(str(r["name"]) for r in context.previous_records)))
-    denied = parse_denied(options.deny)
-    allowed = [name for name in found if not denied.has_name(name)]
+    allowed = [name for name in found if not options.denied.has_name(name)]
     names = sorted(allowed[:_MAX_NAMES])
     parents = sorted({_parent(name) for name in names if name != job.host}, key=len)
     samples = frozenset(

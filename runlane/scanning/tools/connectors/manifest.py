@@ -36,6 +36,7 @@ from runlane.scanning.tools.connectors.options import (
     require_printable,
 )
 from runlane.scanning.tools.connectors.records import RecordReader, job_line
+from runlane.scanning.tools.products import normalize_service
 
 MAX_SOURCE_BYTES: Final = 64 * 1024
 MAX_BATCH_S: Final = 86_400
@@ -130,6 +131,9 @@ class Manifest(StrictModel):
     version: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._+-]{0,49}$")
     category: Category = Field(strict=False, description="The kind of records that the tool produces.")
     fans_out: FanOut = Field(strict=False, description="A step creates one job for each of these.")
+    services: list[Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,49}$")]] = Field(
+        [], max_length=64, description="Only services with one of these protocols, such as ssh, get a job."
+    )
     network: ConnectorNetwork = Field(strict=False)
     read_only: bool = Field(
         default=False, description="Whether the tool cannot change a target. If not, its steps are intrusive."
@@ -140,6 +144,13 @@ class Manifest(StrictModel):
     input: Input = Field(strict=False)
     output: Output = Field(strict=False)
     limits: Limits = Field(default_factory=Limits)
+
+    @field_validator("services")
+    @classmethod
+    def _check_services(cls, services: list[str], info: ValidationInfo) -> list[str]:
+        if services and info.data.get("fans_out") not in {FanOut.SERVICES, None}:
+            raise ValueError("Remove 'services', or set 'fans_out' to 'services'")
+        return [normalize_service(name) or name for name in services]
 
     @field_validator("output")
     @classmethod
@@ -183,6 +194,8 @@ class Manifest(StrictModel):
             max_batch=self.limits.max_batch,
             large_max_batch=self.limits.max_batch,
             version=self.version,
+            accepts=lambda spec, _config: not self.services or spec["service"] in self.services,
+            web_context=("domain",) if self.fans_out in (FanOut.SERVICES, FanOut.WEB_SERVICES) else (),
         )
 
     def option_schema(self) -> Schema:

@@ -84,7 +84,7 @@ class FlagOption(StrictModel):
 
 
 class PortsOption(StrictModel):
-    """A connector option whose value is a list of ports. It defaults to the common ports."""
+    """A connector option whose value is a list of ports. It defaults to the ports of a default scan."""
 
     type: Literal["ports"]
 

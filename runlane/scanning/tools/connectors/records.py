@@ -6,7 +6,7 @@ runs only one job. If present, it must identify that job.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, cast
 
 import orjson
 
@@ -15,8 +15,8 @@ from runlane.scanning.tools.adapters.adapter import BadTarget, ProcessResult, Ra
 from runlane.scanning.tools.adapters.options import ToolOptions
 from runlane.scanning.tools.outcomes import (
     COVERAGE_DROPPED,
-    MAX_COVERAGE_BYTES,
     JobReason,
+    is_valid_coverage,
     parse_reason,
     sum_rejections,
 )
@@ -33,6 +33,8 @@ def job_line(job: ToolJob, options: Mapping[str, object], platform: ToolOptions)
         "port": job.port,
         "url": job.url,
         "tls": job.tls,
+        "service": job.service,
+        "domain": job.domain,
     }
     if job.known_names:
         target["known_names"] = job.known_names
@@ -58,7 +60,7 @@ class RecordReader:
             )
         match message:
             case {"record": dict(record)}:
-                return (_sanitize(record),)
+                return (cast("RawRecord", sanitize_json(record)),)
             case {"done": dict(done)}:
                 self._done = done
             case {"tick": int()}:
@@ -85,7 +87,8 @@ class RecordReader:
             return ToolOutcome(failure=error or f"The tool exited with code {result.code}.")
         if done.get("outcome") != "completed":
             return ToolOutcome(failure=error or "The tool exited without reporting completion.")
-        coverage = _read_coverage(done.get("coverage", {}))
+        reported = sanitize_json(done.get("coverage", {}))
+        coverage = reported if is_valid_coverage(reported) else None
         reason = parse_reason(done.get("reason"))
         if coverage is None:
             error, reason = f"{COVERAGE_DROPPED} {error or ''}".strip(), reason or JobReason.INCOMPLETE
@@ -97,20 +100,3 @@ class RecordReader:
             reason=reason,
             rejected=sum_rejections(done.get("rejected")),
         )
-
-
-def _read_coverage(coverage: object) -> Mapping[str, object] | None:
-    """Sanitize a connector's `coverage` value, which describes the extent of its scan, such as the ports.
-
-    Returns None if the value is invalid or too large.
-    """
-    if not isinstance(coverage, dict):
-        return None
-    cleaned = _sanitize(coverage)
-    return cleaned if len(orjson.dumps(cleaned)) <= MAX_COVERAGE_BYTES else None
-
-
-def _sanitize(message: dict[str, object]) -> Mapping[str, object]:
-    """Return a copy of a connector's JSON message that is safe to store, with its nesting depth limited."""
-    cleaned = sanitize_json(message)
-    return cleaned if isinstance(cleaned, dict) else {}

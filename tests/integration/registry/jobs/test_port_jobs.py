@@ -1,5 +1,6 @@
 """Port scans are shared by an address's names, split by port range, and inform the later steps."""
 
+import json
 from typing import Any
 from uuid import UUID
 
@@ -13,17 +14,22 @@ from runlane.inventory.queries import InventoryFilter
 from runlane.registry.definitions.connectors import NewConnector, save_connector
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs import admission, port_jobs
+from runlane.registry.jobs.web_context import get_web_context
+from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.rescans import plan_rescan, plan_retest
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.reports.model import build_report
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
+from runlane.scanning.tools.adapters.adapter import read_job
+from runlane.scanning.tools.adapters.options import ToolOptions
 from runlane.scanning.tools.connectors import read_manifest
+from runlane.scanning.tools.connectors.records import job_line
 from runlane.scanning.tools.portlists import parse_ports
 from runlane.scanning.tools.workloads import scans_port_list
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.registry.rate_limits import set_rate
-from tests.support.scanner.manifests import MANIFEST
+from tests.support.scanner.manifests import ECHO, MANIFEST
 from tests.support.scanner.program_jobs import tools_of
 from tests.support.scanner.scan_records import finding
 
@@ -33,6 +39,12 @@ PORT_SCANNERS = [name for name, tool in TOOLS.items() if scans_port_list(tool)]
 HTTP_PROBES = tools_of(Category.HTTP_PROBE)
 ADDRESS = "127.7.0.3"
 WEB = {"address": ADDRESS, "port": 443, "protocol": "tcp", "service": "http", "tls": True}
+COVER = """
+WITH job AS (UPDATE jobs SET attempt = 1 WHERE id = $1 RETURNING *)
+INSERT INTO job_attempts (workspace_id, job_id, attempt, dispatch_id, worker_id, incarnation, claim_key,
+                          coverage)
+SELECT workspace_id, id, 1, uuidv7(), uuidv7(), uuidv7(), 'k', $2 FROM job
+"""
 SERVICES = """
 SELECT a.value, s.* FROM asset_services s JOIN assets a ON a.id = s.asset_id
 WHERE s.workspace_id = $1 AND s.closed_at IS NULL ORDER BY 1, s.port
@@ -269,6 +281,61 @@ async def test_silent_range_of_a_responding_host_is_only_counted(merge_harness: 
     assert report.summary is not None
     assert report.summary.gaps == []
     assert "Addresses with filtered ports, which did not respond: 1." in report.coverage
+
+
+@pytest.mark.breaks_invariants  # Jobs are completed without an attempt.
+async def test_examples_of_a_gap_name_every_host_before_repeating_one(merge_harness: MergeHarness) -> None:
+    site = merge_harness
+    for number in (1, 2):
+        await site.add_asset(f"n{number}.lab.test", f"127.7.1.{number}")
+    jobs = await start(site, ports="1-65535")
+    complete = (
+        "UPDATE jobs SET status = 'completed', completed_at = now(), reason = 'incomplete' WHERE id = $1"
+    )
+    await site.pool.executemany(complete, [(job["id"],) for job in jobs])
+    hosts = {job["asset_id"] for job in jobs}
+
+    async with site.pool.acquire() as conn:
+        (gap,) = (await get_run_outcome(conn, site.workspace_id, site.run_id, len(hosts))).gaps
+
+    assert (gap.jobs, len({each.subject for each in gap.subjects})) == (len(jobs), len(hosts))
+
+
+async def test_connector_gets_only_its_protocols_and_learns_the_domain(merge_harness: MergeHarness) -> None:
+    site, ports = merge_harness, Category.PORTS_SCANNER
+    services = ((2222, "ssh"), (21, "ftp"), (22, "http"), (3003, None), (993, "imap"))
+    await site.merge(ports, site.job(ports, *(WEB | {"port": n, "service": name} for n, name in services)))
+    changes = {"category": "vulnerabilities", "services": ["ssh", "imaps"], "read_only": True}
+    manifest = read_manifest(ECHO | changes | {"fans_out": "services"})
+    async with site.pool.acquire() as conn, conn.transaction():
+        await save_connector(conn, NewConnector(site.workspace_id, manifest), AuditContext())
+
+    jobs = await start(site, manifest.slug)
+    async with site.pool.acquire() as conn:
+        context = await get_web_context(conn, site.workspace_id, manifest.tool(), [job["id"] for job in jobs])
+
+    lines = (job_line(read_job("j", job["spec"] | context[job["id"]]), {}, ToolOptions()) for job in jobs)
+    targets = [json.loads(line)["target"] for line in lines]
+    assert {(each["port"], each["service"], each["domain"]) for each in targets} == {
+        (2222, "ssh", "lab.test"),
+        (993, "imap", "lab.test"),
+    }
+    with pytest.raises(Invalid):
+        read_manifest(ECHO | changes | {"fans_out": "hosts"})
+
+
+@pytest.mark.breaks_invariants  # The attempts have no worker.
+async def test_report_counts_the_ports_that_jobs_have_covered(merge_harness: MergeHarness) -> None:
+    site = merge_harness
+    await site.add_asset("www.lab.test", ADDRESS)
+    *jobs, _ = await start(site, ports="1-10000")
+    for job, ports in zip(jobs, ("1-21,23-4096", "invalid"), strict=True):
+        await site.pool.execute(COVER, job["id"], {"ports": ports})
+
+    async with site.pool.acquire() as conn:
+        report = await build_report(conn, site.workspace_id, InventoryFilter(run_id=site.run_id))
+
+    assert report.coverage[0] == "TCP ports scanned: 4,095 of 65,535."
 
 
 async def test_later_steps_use_the_identified_protocol(merge_harness: MergeHarness) -> None:

@@ -14,7 +14,7 @@ import pytest
 from runlane.core.hosts import normalize_name
 from runlane.scanning.probes import dnsprobe, resolver
 from runlane.scanning.probes.dnsprobe import DEFAULT_WORDS
-from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeOutcome
+from runlane.scanning.probes.job import BadInput, ProbeOutcome
 from runlane.scanning.probes.resolver import DnsLookupError
 from tests.support.scanner.probe_servers import DnsServer, run_job, serve_dns
 
@@ -67,6 +67,35 @@ async def test_word_list_finds_names_and_follows_their_records() -> None:
     }
     assert (done.outcome, done.complete, done.reachable) == (ProbeOutcome.COMPLETED, True, True)
     assert done.coverage == {"zone": "lab.test", "method": ["wordlist"]}
+
+
+REVERSE = {
+    "3.0.0.127.in-addr.arpa": {"PTR": ["relay-x7.lab.test.", "mail.elsewhere.test.", "stale.lab.test."]},
+    "relay-x7.lab.test": {"A": ["127.0.0.3"]},
+    "4.0.0.127.in-addr.arpa": {"CNAME": ["4.0-25.0.0.127.in-addr.arpa."]},  # RFC 2317
+    "4.0-25.0.0.127.in-addr.arpa": {"PTR": ["hidden-x7.lab.test."]},
+}
+
+
+@pytest.mark.parametrize(
+    ("ranges", "names", "reason"),
+    [
+        ([], {"relay-x7.lab.test"}, None),
+        (["127.0.0.4/30"], {"relay-x7.lab.test", "hidden-x7.lab.test"}, None),
+        (["127.0.0.4", "fd00::/64"], {"relay-x7.lab.test", "hidden-x7.lab.test"}, "incomplete"),
+    ],
+)
+async def test_reverse_dns_finds_names_of_the_zone_that_resolve(
+    monkeypatch: pytest.MonkeyPatch, ranges: list[str], names: set[str], reason: str | None
+) -> None:
+    monkeypatch.setattr(dnsprobe, "MAX_REVERSE_LOOKUPS", 10)
+    target = {"host": "lab.test", "kind": "domain", "ranges": ranges}
+    async with serve_dns(ZONE | REVERSE) as server:
+        server.failing.add("1.0.0.127.in-addr.arpa")
+        records, done = await run_job(dnsprobe.run_job, target, resolver=server.address, wordlist=[])
+
+    assert {each["name"] for each in records if str(each.get("via")).endswith(".arpa")} == names
+    assert (done.complete, done.reason) == (True, reason)
 
 
 async def test_custom_word_list_replaces_the_default() -> None:
@@ -231,7 +260,7 @@ async def test_file_descriptor_of_a_complete_transfer_can_be_reused_at_once() ->
 
 async def test_forbidden_resolver_is_not_queried() -> None:
     async with serve_dns(ZONE) as server:
-        with pytest.raises(EgressDenied):
+        with pytest.raises(BadInput, match="may not be contacted"):
             await discover(server, allow=["127.0.0.77/32"])
 
     assert server.questions == {}

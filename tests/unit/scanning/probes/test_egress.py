@@ -26,7 +26,7 @@ def egress(dns: DnsServer | None = None, allow: list[str] | None = None) -> Egre
     if dns is not None:
         host, _, port = dns.address.rpartition(":")
         resolver = (host, int(port))
-    return Egress(ProbeOptions(60.0, tuple(LOOPBACK if allow is None else allow), resolver))
+    return Egress(ProbeOptions(60.0, allow=tuple(LOOPBACK if allow is None else allow), resolver=resolver))
 
 
 def target(host: str, address: str | None = None) -> ProbeTarget:
@@ -107,7 +107,7 @@ async def test_closed_port_raises_connection_refused() -> None:
 def test_custom_resolver_is_subject_to_the_policy(resolver: str) -> None:
     line: dict[str, JsonValue] = {"target": {"host": "a.test"}, "options": {"resolver": resolver}}
 
-    with pytest.raises(EgressDenied, match=r"option 'resolver': .* may not be contacted"):
+    with pytest.raises(BadInput, match=r"option 'resolver': .* may not be contacted"):
         parse_job("1", line, 60.0)
 
 
@@ -122,7 +122,7 @@ def test_resolver_in_an_allowed_network_is_accepted() -> None:
 async def test_every_method_enforces_exclusions() -> None:
     def denying(*deny: str) -> Egress:
         host, _, port = dns.address.rpartition(":")
-        return Egress(ProbeOptions(60.0, tuple(LOOPBACK), (host, int(port)), deny=deny))
+        return Egress(ProbeOptions(60.0, allow=tuple(LOOPBACK), resolver=(host, int(port)), deny=deny))
 
     async with serve_dns(ZONE) as dns:
         with pytest.raises(EgressDenied, match=r"is excluded"):
@@ -141,7 +141,7 @@ async def test_every_method_enforces_exclusions() -> None:
 def test_excluded_resolver_is_denied() -> None:
     options: JsonValue = {"resolver": "127.0.0.1:5353", "allow": ["127.0.0.0/8"], "deny": ["127.0.0.1/32"]}
 
-    with pytest.raises(EgressDenied):
+    with pytest.raises(BadInput, match="may not be contacted"):
         parse_job("1", {"target": {"host": "a.test"}, "options": options}, 60.0)
 
 

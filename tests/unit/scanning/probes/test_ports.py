@@ -15,8 +15,10 @@ from hypothesis import strategies as st
 from runlane.scanning.probes import banners, netcheck, portprobe
 from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeOptions
+from runlane.scanning.probes.port_discovery import PortDiscovery
 from runlane.scanning.probes.resolver import DnsLookupError
-from runlane.scanning.tools.portlists import MalformedPorts, format_ports, parse_ports
+from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS
+from runlane.scanning.tools.portlists import MalformedPorts, builtin_ports, format_ports, parse_ports
 from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import (
     page,
@@ -50,6 +52,14 @@ async def greeting(text: bytes, host: str = "127.0.0.1") -> AsyncIterator[int]:
 )
 def test_port_lists_are_parsed(value: Any, ports: list[int]) -> None:
     assert parse_ports(value) == ports
+
+
+def test_default_ports_include_usual_alternatives_but_no_fragile_devices() -> None:
+    default = set(parse_ports(None))
+
+    assert 950 <= len(default) <= 1_100
+    assert {2087, 3307, 4433, 5433, 7443, 8444, 10443, 22222} <= default
+    assert LISTEN_ONLY_PORTS.isdisjoint(default - builtin_ports("common"))
 
 
 async def test_excluded_port_is_neither_scanned_nor_covered() -> None:
@@ -163,6 +173,30 @@ async def test_concurrency_limits_open_connections(monkeypatch: pytest.MonkeyPat
 
     assert max_open == 7
     assert all(each.fileno() < 0 for each in sockets)
+
+
+async def test_cancelled_scan_closes_its_sockets() -> None:
+    sockets: list[socket.socket] = []
+
+    class CancellingEgress(Egress):
+        def start_connection(self, address: str, port: int) -> socket.socket:
+            sockets.append(super().start_connection(address, port))
+            task.cancel()
+            return sockets[-1]
+
+    egress = CancellingEgress(ProbeOptions(60, allow=("127.0.0.0/8",)))
+    scan = PortDiscovery(egress, "127.0.91.10", range(1, 100), concurrency=5)
+    task = asyncio.create_task(scan.run())
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+    assert [each.fileno() for each in sockets] == [-1] * 5
+    assert scan.silent >= set(range(6, 100))
+
+
+@pytest.mark.parametrize(("limit", "allowed"), [(None, 50), (1_000, 1)])
+async def test_configured_rate_limit_allows_no_burst(limit: int | None, allowed: int) -> None:
+    assert await Egress(ProbeOptions(60, rate_per_s=limit)).pace("192.0.2.77", 50) == allowed
 
 
 async def test_descriptor_exhaustion_is_retried(

@@ -28,7 +28,9 @@ async def test_proxy_connects_only_within_scope() -> None:
     zone = {"*": {"A": ["127.0.0.1"]}, "private.app.test": {"A": ["127.0.0.2"]}}
     async with serve_http(lambda _: Reply(body)) as server, serve_dns(zone) as dns:
         resolver = ("127.0.0.1", int(dns.address.rpartition(":")[2]))
-        egress = Egress(ProbeOptions(60, ("127.0.0.1/32",), resolver, deny=(":81", "hr.app.test")))
+        egress = Egress(
+            ProbeOptions(60, allow=("127.0.0.1/32",), resolver=resolver, deny=(":81", "hr.app.test"))
+        )
         hosts = ("other.test", "notapp.test", "127.0.0.1", "hr.app.test", "private.app.test")
         forbidden = {"app.test:81", "app.test:9100", *(f"{host}:{server.port}" for host in hosts)}
         async with EgressProxy(egress, {"app.test": "127.0.0.1"}, "app.test") as proxy:

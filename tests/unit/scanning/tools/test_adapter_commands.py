@@ -154,7 +154,10 @@ def test_wildcard_config_applies_only_to_steps_that_accept_it() -> None:
 def test_forbidden_resolver_is_rejected() -> None:
     with pytest.raises(BadOption, match="resolver"):
         read_options({}, {"resolver": "127.0.0.1:53"})
-    assert read_options({}, {"resolver": "127.0.0.1:53", "allow": ["127.0.0.0/8"]}).resolver == "127.0.0.1:53"
+    assert read_options({}, {"resolver": "127.0.0.1:53", "allow": ["127.0.0.0/8"]}).resolver == (
+        "127.0.0.1",
+        53,
+    )
 
 
 def test_excluded_ports_are_removed_from_the_port_list() -> None:

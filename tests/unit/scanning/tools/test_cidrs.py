@@ -61,7 +61,7 @@ def test_bound_worker_may_contact_only_its_network() -> None:
 
 
 async def test_probe_on_a_bound_host_refuses_a_public_address() -> None:
-    bound = Egress(ProbeOptions(60.0, tuple(SITE), is_bound=True))
+    bound = Egress(ProbeOptions(60.0, allow=tuple(SITE), is_bound=True))
 
     assert bound.check_address("10.1.2.3") == "10.1.2.3"
     with pytest.raises(EgressDenied):
