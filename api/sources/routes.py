@@ -1,5 +1,6 @@
 """Routes for sources of hosts."""
 
+from dataclasses import replace
 from typing import Annotated, Final
 from uuid import UUID
 
@@ -10,6 +11,7 @@ from api.problems import problems
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
 from api.sources.schemas import NewSource, RecordQuery, SourceUpload
+from runlane.alerts.integrations.transports.masking import mask_url
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.errors import Conflict, NotFound, TooLarge
 from runlane.inventory.sources import marks, service
@@ -28,7 +30,7 @@ _FILE: Final = {"content": {"application/octet-stream": {"schema": {"type": "str
 async def list_sources(access: ReadTargets, query: Paging) -> PageOf[Source]:
     """List the sources of hosts, sorted by `created_at` or `name`."""
     page = await service.list_sources(access.conn, access.workspace_id, query.page)
-    return PageOf[Source].model_validate(page)
+    return PageOf[Source].model_validate(replace(page, items=[_mask(access, each) for each in page.items]))
 
 
 @router.put("/sources", responses=problems(NotFound, Conflict))
@@ -70,7 +72,12 @@ async def save(
 @router.get("/sources/{source_id}", responses=problems(NotFound))
 async def get_source(access: ReadTargets, source_id: SourceId) -> Source:
     """Get a source and the result of its last sync."""
-    return await service.get_source(access.conn, access.workspace_id, source_id)
+    return _mask(access, await service.get_source(access.conn, access.workspace_id, source_id))
+
+
+def _mask(access: Access, source: Source) -> Source:
+    is_shown = not source.url or access.principal.has(Permission.TARGETS_WRITE)
+    return source if is_shown else replace(source, url=mask_url(str(source.url)))
 
 
 @router.get("/sources/{source_id}/records", responses=problems(NotFound))

@@ -63,7 +63,7 @@ class Source:
     workspace_id: UUID = internal()
     name: str
     kind: SourceKind
-    url: str | None
+    url: str | None = described("Without `targets:write`, its path and query are masked.")
     secret: str | None
     zones: list[str]
     regions: list[str]

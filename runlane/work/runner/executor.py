@@ -23,7 +23,7 @@ from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.json_values import clean_text
 from runlane.core.tasks import run_supervised
 from runlane.db.connection import Pool
-from runlane.db.errors import DRIVER_ERRORS
+from runlane.db.errors import DRIVER_ERRORS, is_unavailable
 from runlane.telemetry import health
 from runlane.work.chains import get_hops
 from runlane.work.claims import claim_items, time_until_due
@@ -65,7 +65,7 @@ from runlane.work.runner.prefetch import WINDOW_S, PrefetchLimit, WaitingItems
 from runlane.work.runner.process import HandlerProcess, Program, Submission
 from runlane.work.triggers import is_subscribed
 from runlane.work.usage import record_usage
-from runlane_sdk.errors import Error
+from runlane_sdk.errors import Error, TransientError
 from runlane_sdk.kinds import ClaimLane, KindSpec
 from runlane_sdk.protocol import (
     UNREADABLE,
@@ -635,6 +635,8 @@ class WorkExecutor:
             failure = build_failure(error).model_dump()
             if isinstance(error, RunlaneError | Error):
                 failure["message"] = clean_text(str(error) if isinstance(error, Error) else error.describe())
+            elif is_unavailable(error) and not isinstance(error, OSError):  # The SDK tells those apart.
+                failure = build_failure(TransientError("Runlane's database is unavailable.")).model_dump()
             child.reply(request.id, error=failure)
         else:
             child.reply(request.id, value=value)

@@ -42,9 +42,12 @@ def functions(monkeypatch: pytest.MonkeyPatch) -> WorkerFunctions:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     conflicts = [asyncpg.DeadlockDetectedError("deadlock detected")]
 
-    async def load(_: CallContext, args: Copy) -> Document:
+    async def load(call: CallContext, args: Copy) -> Document:
         if args.name == "missing":
             raise NotFound("There is no such document.")
+        if args.name == "disconnected":
+            async with call.pool.acquire() as conn, conn.transaction():
+                await conn.execute("SELECT pg_terminate_backend(pg_backend_pid())")
         if args.name == "busy":
             raise TransientError("Try later.", delay=timedelta(minutes=30))
         return Document(args.name, ALL_BYTES * (COPIES_IN_16_MIB if args.name == "large" else 1))
@@ -71,6 +74,7 @@ async def test_only_successful_attempts_have_effects(queue: QueueHarness, functi
         "missing": "failed",
         "handler_raises": "failed",
         "writer_raises": "failed",
+        "disconnected": "retried",
         "busy": "retried",
     }
     ids = await queue.add(*(new_item(COPY, Copy(name=name)) for name in expected))

@@ -214,6 +214,17 @@ async def test_sending_a_secret_needs_its_permission(sources: SourceHarness, api
         assert (await limited.http.put("/v1/sources", json=body)).status_code == 403
 
 
+async def test_only_editors_see_a_whole_url(api: ApiHarness, caller: Caller) -> None:
+    body = {"name": "git", "kind": "list", "url": "http://127.0.0.1/raw/hosts?private_token=hunter2hunter2"}
+    path = f"/v1/sources/{(await caller.http.put('/v1/sources', json=body)).json()['id']}"
+
+    assert (await caller.http.get(path)).json()["url"] == body["url"]
+    async with api.caller_in(caller.workspace_id, ["targets:read"]) as viewer:
+        for each in (path, "/v1/sources"):
+            text = (await viewer.http.get(each)).text
+            assert ("http://127.0.0.1/***" in text, "hunter2" in text) == (True, False)
+
+
 @pytest.mark.slow
 @pytest.mark.checks_route_event("POST /v1/sources/uploads")
 async def test_commands_and_console_sync_through_a_queue_worker(
