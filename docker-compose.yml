@@ -109,6 +109,12 @@ services:
     <<: *service
     image: valkey/valkey:9.1.1-alpine
     command:
+      - sh
+      - -c
+      # Cut a damaged stream file, or else delete the stream, which the relay rebuilds. The entry point drops root.
+      - >-
+        [ ! -d appendonlydir ] || echo y | valkey-check-aof --fix appendonlydir/appendonly.aof.manifest || rm -r appendonlydir;
+        exec $$(command -v docker-entrypoint.sh) "$$0" "$$@"
       - valkey-server
       - /run/secrets/valkey.conf
       - --appendonly

@@ -8,6 +8,7 @@ import os
 import shutil
 import time
 from collections import Counter
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
@@ -24,7 +25,6 @@ from runlane.cli.up import print_console_link
 from runlane.cli.watch import Show, open_view
 from runlane.db.connection import Connection, open_pool
 from runlane.local.embedded.shutdown import down
-from runlane.local.embedded.supervisor import stop_requested
 from runlane.local.lab.advisory_files import ADVISORIES, EXPECTED_EXPOSURES
 from runlane.local.lab.manifest import Inventory, LabManifest, compare
 from runlane.local.lab.network import parse_base
@@ -111,7 +111,8 @@ async def _run(options: DemoOptions) -> bool:
             if platform.profile.temporal_ui_url:
                 note(f"Temporal Web UI: {platform.profile.temporal_ui_url}")
             note(f"Running until Ctrl-C. To use the CLI, set RUNLANE_STATE_DIR={options.state_dir}")
-            await stop_requested()
+            with suppress(asyncio.CancelledError):  # Ctrl-C is now the normal end.
+                await asyncio.Event().wait()
     return result.succeeded
 
 

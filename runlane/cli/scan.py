@@ -319,16 +319,12 @@ async def _allow(state_dir: Path, workspace_id: UUID, networks: Sequence[str]) -
 
     This writes to the database directly, because the API has no route for this change.
     """
-    from runlane.db.connection import open_pool
+    from runlane.db.connection import open_transaction
     from runlane.workspaces.service import allow_networks
 
     url = running_environment(state_dir)["RUNLANE_DATABASE_SYSTEM_URL"]
-    pool = await open_pool(url, size=1, name="runlane-cli")
-    try:
-        async with pool.acquire() as conn, conn.transaction():
-            await allow_networks(conn, workspace_id, networks)
-    finally:
-        await pool.close()
+    async with open_transaction(url, "runlane-cli") as conn:
+        await allow_networks(conn, workspace_id, networks)
 
 
 def _refused_addresses(report: Json) -> list[str]:

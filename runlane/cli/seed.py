@@ -1,6 +1,7 @@
 """The default workspace, API keys and connectors of a new installation."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final
@@ -11,7 +12,7 @@ from runlane.cli.client import (
     ClientProfile,
 )
 from runlane.core.errors import Conflict, Invalid, NotFound, Unauthenticated
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import Connection, open_transaction
 from runlane.registry.definitions.connectors import NewConnector, save_connector
 from runlane.registry.fleet import service as fleet_service
 from runlane.scanning.tools.connectors import Manifest
@@ -41,18 +42,13 @@ async def seed_workspace(
     """Create the default workspace if it is missing, allow `networks`, and replace `known`'s invalid keys."""
     known = known or ClientProfile(settings.api_url, "")
     workspace_id = await create_default_workspace(settings, networks)
-    pool = await open_pool(settings.database_system_url, size=2, name="runlane-seed")
-    try:
-        async with pool.acquire() as conn, conn.transaction():
-            last_join = await fleet_service.get_last_join_time(conn, workspace_id)
-        pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
-        seeder = _Seeder(pool, workspace_id, pepper)
-        api_key = await seeder.key(known.api_key, "command line", [api_keys.ALL_PERMISSIONS])
-        enrollment_key = await seeder.key(
-            known.enrollment_key, "own scan worker", [api_keys.Permission.WORKER_JOIN]
-        )
-    finally:
-        await pool.close()
+    pepper = api_keys.check_pepper(settings.key_pepper.get_secret_value())
+    async with open_transaction(settings.database_system_url, "runlane-seed") as conn:
+        last_join = await fleet_service.get_last_join_time(conn, workspace_id)
+        new = api_keys.NewKey("command line", workspace_id, [api_keys.ALL_PERMISSIONS])
+        api_key = await _ensure_key(conn, known.api_key, new, pepper)
+        new = api_keys.NewKey("own scan worker", workspace_id, [api_keys.Permission.WORKER_JOIN])
+        enrollment_key = await _ensure_key(conn, known.enrollment_key, new, pepper)
     profile = replace(
         known,
         api_url=settings.api_url,
@@ -68,24 +64,17 @@ async def seed_workspace(
 async def register_connectors(settings: Settings, workspace_id: UUID, manifests: Iterable[Manifest]) -> None:
     """Register or update the connectors of a local installation's own scan worker, or raise `Invalid`."""
     audit = AuditContext(reason="Installed in RUNLANE_CONNECTOR_DIR.")
-    pool = await open_pool(settings.database_system_url, size=1, name="runlane-seed")
     try:
-        async with pool.acquire() as conn, conn.transaction():
+        async with open_transaction(settings.database_system_url, "runlane-seed") as conn:
             for manifest in manifests:
                 await save_connector(conn, NewConnector(workspace_id, manifest), audit)
     except Conflict as error:  # `runlane up` takes a conflict for a second installation.
         raise Invalid(error.detail, code=error.code) from error
-    finally:
-        await pool.close()
 
 
 async def create_default_workspace(settings: Settings, networks: tuple[str, ...]) -> UUID:
     """Create the default workspace if it is missing, allow `networks` in it, and return its ID."""
-    async with (
-        await open_pool(settings.database_system_url, size=1, name="runlane-seed") as pool,
-        pool.acquire() as conn,
-        conn.transaction(),
-    ):
+    async with open_transaction(settings.database_system_url, "runlane-seed") as conn:
         try:
             workspace_id = await workspace_service.find_workspace(conn, WORKSPACE)
         except NotFound:
@@ -94,20 +83,9 @@ async def create_default_workspace(settings: Settings, networks: tuple[str, ...]
         return workspace_id
 
 
-@dataclass(frozen=True, slots=True)
-class _Seeder:
-    pool: Pool
-    workspace_id: UUID
-    pepper: bytes
-
-    async def key(self, known: str, name: str, permissions: list[str]) -> str:
-        """Return a valid API key for this workspace: `known` if that key still works, or else a new one."""
-        async with self.pool.acquire() as conn, conn.transaction():
-            try:
-                principal = await api_keys.authenticate(conn, known, self.pepper)
-                if principal.workspace_id == self.workspace_id:
-                    return known
-            except Unauthenticated:
-                pass
-            new = api_keys.NewKey(name, self.workspace_id, permissions)
-            return (await api_keys.create_key(conn, new, self.pepper)).plaintext
+async def _ensure_key(conn: Connection, known: str, new: api_keys.NewKey, pepper: bytes) -> str:
+    """Return `known` if that key still works in the workspace of `new`, or else create `new`."""
+    with suppress(Unauthenticated):
+        if (await api_keys.authenticate(conn, known, pepper)).workspace_id == new.workspace_id:
+            return known
+    return (await api_keys.create_key(conn, new, pepper)).plaintext

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,9 +21,10 @@ from runlane.cli.interrupts import until_interrupted
 from runlane.cli.output import note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.errors import Conflict
-from runlane.db.connection import open_pool
+from runlane.db.connection import open_transaction
 from runlane.knowledge.feeds import service as feed_service
 from runlane.knowledge.feeds.model import FEEDS
+from runlane.local.embedded.processes import rotate_log
 from runlane.telemetry.logs import configure
 from runlane.workspaces.members import OPERATORS
 
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from runlane.local.embedded.process_monitor import ProcessStatus
 
 REFRESH_S: Final = 0.5
+ROTATE_INTERVAL_S: Final = 5.0
 _FEEDS_CHOSEN_FILE: Final = "feeds-chosen"
 _STYLES: Final = {"ready": "green", "starting": "yellow", "restarting": "red", "external": "blue"}
 
@@ -51,7 +54,28 @@ def _is_in_foreground() -> bool:
         return False
 
 
-async def run_up(options: PlatformOptions, *, is_detached: bool, load_feeds: bool | None) -> None:
+def fork_supervisor() -> int:
+    """Continue in a child, and return the pipe for `_detach`. The parent exits with the start's result."""
+    reader, writer = os.pipe()
+    if not (child := os.fork()):
+        os.close(reader)
+        return writer
+    os.close(writer)
+    for each in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(each, lambda signum, _: os.kill(child, signum))
+    raise SystemExit(0 if os.read(reader, 1) else os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+
+
+def _detach(parent: int, log_path: Path) -> None:
+    """Leave the terminal, and tell the parent process that the installation is ready."""
+    os.setsid()
+    with open(os.devnull) as null, log_path.open("a") as log_file:
+        for descriptor, source in enumerate((null, log_file, log_file)):
+            os.dup2(source.fileno(), descriptor)
+    os.write(parent, b".")
+
+
+async def run_up(options: PlatformOptions, *, parent: int | None, load_feeds: bool | None) -> None:
     """Start the local installation and run it until SIGINT or SIGTERM. A signal also aborts the start-up.
 
     Raises:
@@ -59,25 +83,30 @@ async def run_up(options: PlatformOptions, *, is_detached: bool, load_feeds: boo
     """
     configure("console", "warning")
     try:
-        await until_interrupted(_run(options, is_detached=is_detached, load_feeds=load_feeds))
+        await until_interrupted(_run(options, parent=parent, load_feeds=load_feeds))
     except Conflict as error:
         cause = Cause(error.code)
         raise CommandError(error.detail, ExitCode.REFUSED, cause=cause, hint="runlane down") from error
-    if not is_detached:
-        note("Stopped.")
+    note("Stopped.")
 
 
-async def _run(options: PlatformOptions, *, is_detached: bool, load_feeds: bool | None) -> None:
+async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool | None) -> None:
     note(f"Starting servers and processes in {options.state_dir}…")
     async with open_platform(options, os.environ) as platform:
         await _print_endpoints(platform)
         note(f"CVE data      {await _prepare_feeds(platform, load_feeds)}")
         command = "runlane work kinds" if platform.settings.work_apps else "runlane scan YOUR_DOMAIN"
         note(f"Next:         {command}")
-        if is_detached:
-            platform.stack.detach()
-        else:
-            await _show(platform)
+        if parent is not None:
+            _detach(parent, platform.stack.log_path("up"))
+        await asyncio.gather(_show(platform), _rotate_logs(platform.stack.folder / "logs"))
+
+
+async def _rotate_logs(folder: Path) -> None:
+    while True:
+        for path in await asyncio.to_thread(list, folder.glob("*.log")):
+            rotate_log(path)
+        await asyncio.sleep(ROTATE_INTERVAL_S)
 
 
 async def print_console_link(platform: Platform) -> None:
@@ -102,11 +131,7 @@ async def _prepare_feeds(platform: Platform, load: bool | None) -> str:
     """Start or stop the updates of the public feeds, unless `load` is None, and describe their state."""
     if load is not None:
         (platform.settings.state_dir / _FEEDS_CHOSEN_FILE).touch()
-    async with (
-        await open_pool(platform.settings.database_system_url, size=1, name="runlane-cli") as pool,
-        pool.acquire() as conn,
-        conn.transaction(),
-    ):
+    async with open_transaction(platform.settings.database_system_url, "runlane-cli") as conn:
         if load:
             await feed_service.request_update(conn, FEEDS)
         elif load is False:

@@ -158,6 +158,13 @@ async def open_pool(
 
 
 @asynccontextmanager
+async def open_transaction(url: str, name: str) -> AsyncIterator[Connection]:
+    """Connect for a single transaction, as a command does."""
+    async with await open_pool(url, size=1, name=name) as pool, pool.acquire() as conn, conn.transaction():
+        yield conn
+
+
+@asynccontextmanager
 async def workspace_transaction(pool: "Pool", workspace_id: UUID) -> AsyncIterator["Connection"]:
     """Open a transaction that can see only one workspace's rows.
 

@@ -36,7 +36,7 @@ key_app = typer.Typer(no_args_is_help=True, help="Create, rotate and revoke API 
 workspace_app = typer.Typer(no_args_is_help=True, help="Create, configure and delete workspaces (tenants).")
 
 ResultT = TypeVar("ResultT")
-_COLUMNS: Final = (
+KEY_COLUMNS: Final = (
     Column("ID", "id"), Column("WORKSPACE", "workspace"), Column("NAME", "name"),
     Column("PERMISSIONS", "permissions"), Column("NETWORK", "network"), Column("ISSUED BY", "issued_by"),
     Column("CREATED", "created_at"), Column("EXPIRES", "expires_at"), Column("LAST USED", "last_used_at"),
@@ -342,7 +342,7 @@ async def in_transaction(
         CommandError: No database is configured.
     """
     from runlane.cli.startup import require_database
-    from runlane.db.connection import open_pool
+    from runlane.db.connection import open_transaction
 
     if not settings.database_system_url:
         message = (
@@ -350,12 +350,8 @@ async def in_transaction(
         )
         raise CommandError(message, ExitCode.UNREACHABLE, hint="runlane up")
     await require_database(settings, "database_system_url")
-    pool = await open_pool(settings.database_system_url, size=1, name="runlane-cli")
-    try:
-        async with pool.acquire() as conn, conn.transaction():
-            return await operation(conn)
-    finally:
-        await pool.close()
+    async with open_transaction(settings.database_system_url, "runlane-cli") as conn:
+        return await operation(conn)
 
 
 @key_app.command("list")
@@ -369,7 +365,7 @@ def list_keys(as_json: JsonFlag = False) -> None:
 
         print_json({"items": to_jsonable_python(found)})
     else:
-        print_rows(found, _COLUMNS)
+        print_rows(found, KEY_COLUMNS)
 
 
 @key_app.command("rotate")

@@ -21,10 +21,7 @@ def up(
     allow: Allow = None,
     state: StateDir = None,
     detach: Annotated[
-        bool,
-        typer.Option(
-            "--detach", help="Run in the background until `runlane down`, without automatic restarts."
-        ),
+        bool, typer.Option("--detach", help="Run in the background until `runlane down`.")
     ] = False,
     feeds: Annotated[
         bool | None,
@@ -40,13 +37,13 @@ def up(
 ) -> None:
     """Run Runlane and its servers locally until Ctrl-C."""
     from runlane.cli.platform import PlatformOptions
-    from runlane.cli.up import offer_feeds, run_up
+    from runlane.cli.up import fork_supervisor, offer_feeds, run_up
 
     export_app_options(apps, app_dir)
     folder = state or state_dir()
     load_feeds = offer_feeds(folder) if feeds is None else feeds
     options = PlatformOptions(folder, tuple(allow or ()), python=python or "", reload=reload)
-    asyncio.run(run_up(options, is_detached=detach, load_feeds=load_feeds))
+    asyncio.run(run_up(options, parent=fork_supervisor() if detach else None, load_feeds=load_feeds))
 
 
 def down(state: StateDir = None, as_json: JsonFlag = False) -> None:

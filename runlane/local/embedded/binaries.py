@@ -105,6 +105,11 @@ def from_conda(server: str, env: Mapping[str, str]) -> Binary:
     return inspect(server, prefix / "bin" / _EXECUTABLES[server][0], Distributor.CONDA_FORGE)
 
 
+def has_wheels() -> bool:
+    """Return whether the `embedded` extra is installed."""
+    return _package_folder(NANIO) is not None
+
+
 def from_wheel_or_system(server: str, env: Mapping[str, str]) -> Binary:
     """Find a server's executable in its Python wheel, or else find a supported version on the system."""
     if server == "s3":

@@ -88,7 +88,7 @@ class ForkServer:
     def start(cls, modules: Sequence[str], env: Mapping[str, str], log_path: Path) -> Self:
         """Start a fork server in a new Python interpreter with the environment `env`."""
         control, remote = socket.socketpair()
-        with remote, log_path.open("wb") as log_file:
+        with remote, log_path.open("ab") as log_file:
             process = subprocess.Popen(
                 python_argv(__name__, *modules, unbuffered=True),
                 stdin=remote.fileno(),

@@ -80,7 +80,6 @@ class PostgresServer(EmbeddedServer):
         if not self.data.exists():
             await self._create_cluster()
         await asyncio.to_thread(self._identity.chown, self.data)
-        self._check_version()
 
     def spec(self) -> ProcessSpec:
         argv = [str(self._bin / "postgres"), "-D", str(self.data), "-h", LOOPBACK]
@@ -173,15 +172,6 @@ class PostgresServer(EmbeddedServer):
         finally:
             password.unlink()
         draft.rename(self.data)
-
-    def _check_version(self) -> None:
-        major = int((self.data / "PG_VERSION").read_text())
-        if major != self.binary.version[0]:
-            raise StackError(
-                f"The data in {self.data} was created by PostgreSQL {major} and cannot be used with "
-                f"{self.binary} at {self.binary.path}. Upgrade the data with pg_upgrade, or use a new "
-                "state folder."
-            )
 
 
 def _run(argv: list[str], env: dict[str, str], user: int | None = None, cwd: Path | None = None) -> None:

@@ -48,8 +48,6 @@ class ProcessStatus:
     pid: int | None
     restarts: int
     """Crashes since this supervisor started."""
-    adopted: bool
-    """Whether an earlier supervisor started the process."""
 
 
 class ProcessMonitor:
@@ -72,7 +70,6 @@ class ProcessMonitor:
         self._task: asyncio.Task[None] | None = None
         self._phase = ProcessState.STOPPED
         self._restarts = 0
-        self._adopted = False
         self._delay_s = FIRST_DELAY_S
         self._changed = asyncio.Event()
         self._lock = asyncio.Lock()
@@ -87,7 +84,7 @@ class ProcessMonitor:
     def status(self) -> ProcessStatus:
         alive = self._process is not None and self._process.exit_code() is None
         pid = self._process.pid if self._process is not None and alive else None
-        return ProcessStatus(self.name, self._phase, pid, self._restarts, self._adopted)
+        return ProcessStatus(self.name, self._phase, pid, self._restarts)
 
     async def adopt(self, timeout_s: float = 10.0) -> bool:
         """Start monitoring the process if it is still running from an earlier start of Runlane.
@@ -106,7 +103,7 @@ class ProcessMonitor:
         if process is None:
             await stop_leftover(self._state, self.name)
             return False
-        self._register(process, adopted=True)
+        self._register(process)
         try:
             await wait_ready(spec, process, self._log_path, timeout_s)
         except StackError as error:
@@ -151,13 +148,6 @@ class ProcessMonitor:
                 return self.pid
             await self._changed.wait()
 
-    async def detach(self) -> None:
-        """Stop monitoring and leave the process running."""
-        async with self._lock:
-            await self._stop_monitoring()
-            if self._process is not None:
-                self._process.detach()
-
     async def _start(self) -> None:
         try:
             await self._launch(READY_TIMEOUT_S)
@@ -171,13 +161,12 @@ class ProcessMonitor:
         self._set_phase(ProcessState.STARTING)
         can_fork = self._fork_server is not None and await self._fork_server.can_run(spec.argv, spec.env)
         process = launch(spec, self._log_path, self._fork_server if can_fork else None)
-        self._register(process, adopted=False)
+        self._register(process)
         await wait_ready(spec, process, self._log_path, timeout_s)
         self._set_phase(ProcessState.READY)
 
-    def _register(self, process: RunningProcess, *, adopted: bool) -> None:
+    def _register(self, process: RunningProcess) -> None:
         self._process = process
-        self._adopted = adopted
         self._state.record(self.name, process.record)
 
     def _start_monitoring(self) -> None:

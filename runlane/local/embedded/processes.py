@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import signal
 import subprocess
 from collections.abc import Awaitable, Callable, Mapping
@@ -98,11 +99,6 @@ class RunningProcess:
             kill_group(self.pid)
         return await self.wait()
 
-    def detach(self) -> None:
-        """Give up this handle without stopping the process, which may then outlive the caller."""
-        if self._child is not None and self._child.returncode is None:
-            self._child.returncode = 0  # Suppresses Popen's ResourceWarning.
-
 
 def launch(spec: ProcessSpec, log_path: Path, fork_server: ForkServer | None = None) -> RunningProcess:
     """Start a process in its own session, appending its output to the log.
@@ -110,8 +106,7 @@ def launch(spec: ProcessSpec, log_path: Path, fork_server: ForkServer | None = N
     Raises:
         StackError: The program cannot be executed or exits immediately.
     """
-    if log_path.exists() and log_path.stat().st_size > LOG_ROTATE_BYTES:
-        log_path.replace(log_path.with_suffix(".log.1"))
+    rotate_log(log_path)
     if spec.before_start is not None:
         spec.before_start()
     argv = [*spec.prefix, *spec.argv]
@@ -141,6 +136,14 @@ def launch(spec: ProcessSpec, log_path: Path, fork_server: ForkServer | None = N
         code = child.wait() if isinstance(child, subprocess.Popen) else child.poll()
         raise ProcessDied(f"{spec.name} exited immediately with code {code}.\n{format_log_tail(log_path)}")
     return RunningProcess(spec.name, record, child)
+
+
+def rotate_log(path: Path) -> None:
+    """Copy a large log to NAME.log.1 and empty it, so that its writers can keep it open for appending."""
+    with suppress(OSError):  # A full disk must not stop the supervisor.
+        if path.stat().st_size > LOG_ROTATE_BYTES:
+            shutil.copy(path, path.with_suffix(".log.1"))
+            os.truncate(path, 0)
 
 
 def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:

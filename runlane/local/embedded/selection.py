@@ -2,11 +2,12 @@
 
 A path in an environment variable takes precedence. Otherwise, if a server already has data, its executable
 comes from the same distributor as before, such as conda-forge. The executable of a new server comes from
-conda-forge if possible, and otherwise from a Python wheel. The choices are recorded in `servers.json`.
+its Python wheel if that is installed, and otherwise from conda-forge. `servers.json` records the choices.
 """
 
 import asyncio
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,6 @@ from runlane.local.embedded import binaries, conda
 from runlane.local.embedded.binaries import PATH_VARIABLES, Binary, Distributor
 from runlane.local.embedded.conda import Report
 from runlane.local.embedded.errors import StackError
-from runlane.local.embedded.privileges import unprivileged_identity
 
 DISTRIBUTOR_VARIABLE: Final = "RUNLANE_SERVER_DISTRIBUTOR"
 AUTO: Final = "auto"
@@ -39,21 +39,16 @@ async def select_binaries(
     chosen = await _locate_all(
         folder, {name: Distributor.PATH for name in servers if _has_path(name, env)}, env
     )
-    others = [name for name in servers if name not in chosen]
-    kept = {name: distributor for name in others if (distributor := _existing_distributor(folder, name))}
-    if Distributor.CONDA_FORGE in kept.values():
+    default = _choose_distributor(env)
+    others = {name: _existing_distributor(folder, name) or default for name in servers if name not in chosen}
+    if Distributor.CONDA_FORGE in others.values():
         try:
             await conda.install(conda.PACKAGES, env, report)
         except StackError as error:
-            detail = (
-                f"The data in {folder} needs the servers from conda-forge, which are no longer installed."
-            )
-            raise StackError(f"{detail} {error.detail}") from error
-    if requested is not None and set(kept.values()) - {requested}:
+            raise StackError(f"{folder} needs the servers from conda-forge. {error.detail}") from error
+    if requested is not None and set(others.values()) - {requested}:
         report(f"{folder} keeps the servers that created it. {DISTRIBUTOR_VARIABLE} applies to new folders.")
-    chosen |= await _locate_all(folder, kept, env)
-    if new := [name for name in others if name not in kept]:
-        chosen |= await _select_new(folder, new, env, report)
+    chosen |= await _locate_all(folder, others, env)
     write_private(folder / _RECORD_FILE, _RECORDS.dump_json(records | chosen, indent=1))
     return chosen
 
@@ -66,50 +61,21 @@ def predict_binary(folder: Path, server: str, env: Mapping[str, str]) -> Binary 
     Raises:
         StackError: The start would fail.
     """
-    requested = _requested_distributor(env)
+    default = _choose_distributor(env)
     distributor = (
-        Distributor.PATH if _has_path(server, env) else _existing_distributor(folder, server) or requested
+        Distributor.PATH if _has_path(server, env) else _existing_distributor(folder, server) or default
     )
-    is_installed, installer = conda.is_installed(conda.PACKAGES, env), conda.find_installer(env)
-    if distributor is None:
-        distributor = Distributor.CONDA_FORGE if is_installed or installer else Distributor.WHEELS
-    if distributor is Distributor.CONDA_FORGE and not is_installed and installer:
+    can_install = not conda.is_installed(conda.PACKAGES, env) and conda.find_installer(env)
+    if distributor is Distributor.CONDA_FORGE and can_install:
         return None
     return _locate(folder, server, distributor, env)
 
 
-async def _select_new(
-    folder: Path, servers: Collection[str], env: Mapping[str, str], report: Report
-) -> dict[str, Binary]:
-    requested = _requested_distributor(env)
-    problem = None
-    if requested is not Distributor.WHEELS:
-        try:
-            await conda.install(conda.PACKAGES, env, report)
-            chosen = await _locate_all(folder, dict.fromkeys(servers, Distributor.CONDA_FORGE), env)
-            if "postgres" in chosen:
-                await asyncio.to_thread(unprivileged_identity, chosen["postgres"].path, folder)
-        except StackError as error:
-            if requested is Distributor.CONDA_FORGE:
-                raise StackError(
-                    f"{DISTRIBUTOR_VARIABLE} is {requested}, but the conda-forge builds of PostgreSQL and "
-                    f"the other servers could not be set up. {error.detail}"
-                ) from error
-            problem = error.detail
-        else:
-            report(f"Using {', '.join(map(str, chosen.values()))} from conda-forge.")
-            return chosen
-    if problem is not None:
-        report(f"The servers from conda-forge are not available. {problem}")
-    chosen = await _locate_all(folder, dict.fromkeys(servers, Distributor.WHEELS), env)
-    if problem is not None:
-        for distributor, origin in (
-            (Distributor.WHEELS, "third-party wheels"),
-            (Distributor.PATH, "the system"),
-        ):
-            if names := [str(binary) for binary in chosen.values() if binary.distributor is distributor]:
-                report(f"Using {', '.join(names)} from {origin} instead.")
-    return chosen
+def _choose_distributor(env: Mapping[str, str]) -> Distributor:
+    """Return the distributor of new servers."""
+    has_conda = conda.is_installed(conda.PACKAGES, env) or conda.find_installer(env)
+    default = Distributor.CONDA_FORGE if has_conda and not binaries.has_wheels() else Distributor.WHEELS
+    return _requested_distributor(env) or default
 
 
 async def _locate_all(
@@ -126,7 +92,7 @@ def _locate(folder: Path, server: str, distributor: Distributor, env: Mapping[st
     previous = _previous_binary(folder, server)
     remedy = "Use a new state folder."
     if variable := PATH_VARIABLES.get(server):
-        remedy = f"Set {variable} to a matching executable, or use a new state folder."
+        remedy = f"Set {variable} to a matching executable, or see docs/operations/embedded-servers.md."
     if (binary := binaries.from_variable(server, env)) is None:
         if distributor is Distributor.PATH and previous is not None:
             try:
@@ -165,6 +131,8 @@ def _previous_binary(folder: Path, server: str) -> Binary | None:
             f"{folder / _RECORD_FILE} does not say which program wrote {folder / server}. Restore that file "
             "from a backup, or use a new state folder."
         )
+    if (path := folder / server / "data/PG_VERSION").exists() and int(path.read_text()) != binary.version[0]:
+        return replace(binary, version=(int(path.read_text()),))  # The data has been through pg_upgrade.
     return binary
 
 

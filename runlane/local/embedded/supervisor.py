@@ -6,7 +6,6 @@ finally stops everything in reverse order. The data stays on disk for the next s
 
 import asyncio
 import json
-import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -31,10 +30,8 @@ from runlane.local.embedded.services import EmbeddedServer
 from runlane.local.embedded.shutdown import start_watchdog
 from runlane.local.embedded.state import StackState, hold_lock, is_port_free, prepare_folder
 from runlane.local.embedded.temporal import TemporalServer
-from runlane.local.embedded.urls import StackUrls, environment_file, is_external, running_environment
+from runlane.local.embedded.urls import StackUrls, environment_file, is_external
 from runlane.local.embedded.valkey import ValkeyServer
-
-__all__ = ["SERVERS", "Stack", "running_environment", "stop_requested"]
 
 SERVERS: Final[Mapping[str, type[EmbeddedServer]]] = {
     "postgres": PostgresServer,
@@ -62,7 +59,6 @@ class Stack:
         self._state = state
         self._monitors: dict[str, ProcessMonitor] = {}
         self._stopped_last: set[str] = set()
-        self._is_detached = False
         self.fork_server: ForkServer | None = None
         self._services: dict[str, EmbeddedServer] = {}
         for name, server in SERVERS.items():
@@ -218,15 +214,11 @@ class Stack:
     def status(self) -> list[ProcessStatus]:
         """Return the status of every server and process, in start order."""
         external = [
-            ProcessStatus(name, ProcessState.EXTERNAL, None, 0, adopted=False)
+            ProcessStatus(name, ProcessState.EXTERNAL, None, 0)
             for name in SERVERS
             if name not in self._services
         ]
         return external + [monitor.status() for monitor in self._monitors.values()]
-
-    def detach(self) -> None:
-        """Leave all processes running when the `async with Stack.open()` block exits."""
-        self._is_detached = True
 
     def _with_environment(self, spec: ProcessSpec) -> ProcessSpec:
         return replace(spec, env=self._env | self.environment() | dict(spec.env))
@@ -296,9 +288,6 @@ class Stack:
 
     async def _close(self) -> None:
         monitors = list(reversed(self._monitors.values()))
-        if self._is_detached:
-            await asyncio.gather(*(monitor.detach() for monitor in monitors))
-            return
         servers = [monitor for monitor in monitors if monitor.name in self._services]
         last = [monitor for monitor in monitors if monitor.name in self._stopped_last]
         clients = [monitor for monitor in monitors if monitor not in (*last, *servers)]
@@ -306,17 +295,3 @@ class Stack:
         # Stop the servers only after all of their clients have exited.
         for group in (clients, last, servers):
             await asyncio.gather(*(monitor.stop() for monitor in group))
-
-
-async def stop_requested() -> None:
-    """Wait for SIGINT or SIGTERM."""
-    loop = asyncio.get_running_loop()
-    received = asyncio.Event()
-    signals = (signal.SIGINT, signal.SIGTERM)
-    for signum in signals:
-        loop.add_signal_handler(signum, received.set)
-    try:
-        await received.wait()
-    finally:
-        for signum in signals:
-            loop.remove_signal_handler(signum)

@@ -1,14 +1,21 @@
 """The embedded Valkey server, which stores the event stream."""
 
 import asyncio
+import shutil
+from typing import Final
 
 import redis.asyncio
 import redis.exceptions
+import structlog
 
 from runlane.core import errors
 from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer
 from runlane.local.embedded.state import LOOPBACK
+
+MAX_FAILED_STARTS: Final = 2
+
+log = structlog.get_logger(__name__)
 
 
 class ValkeyServer(EmbeddedServer):
@@ -16,6 +23,7 @@ class ValkeyServer(EmbeddedServer):
 
     name = "valkey"
     port_names = ("redis",)
+    _failed_starts = 0
 
     @property
     def url(self) -> str:
@@ -48,12 +56,20 @@ class ValkeyServer(EmbeddedServer):
 
     def spec(self) -> ProcessSpec:
         argv = (str(self.binary.path), str(self.folder / "valkey.conf"))
-        return ProcessSpec(self.name, argv, self._process_env(), ready=self._ready)
+        return ProcessSpec(self.name, argv, self._process_env(), ready=self._ready, before_start=self._repair)
+
+    def _repair(self) -> None:
+        """Delete the stream's files if the server keeps failing to start. The relay rebuilds the stream."""
+        if self._failed_starts == MAX_FAILED_STARTS:
+            log.warning("valkey_files_deleted", folder=str(self.folder / "appendonlydir"))
+            shutil.rmtree(self.folder / "appendonlydir", ignore_errors=True)
+        self._failed_starts += 1
 
     async def _ready(self) -> None:
         client = redis.asyncio.Redis.from_url(self.url, socket_timeout=PROBE_TIMEOUT_S)
         try:
             await client.ping()
+            self._failed_starts = 0
         except (redis.exceptions.RedisError, OSError) as error:
             raise errors.Unavailable(f"The Valkey server is not ready: {error}") from error
         finally:

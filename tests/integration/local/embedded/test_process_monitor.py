@@ -88,9 +88,9 @@ async def test_a_stopped_process_stays_stopped_and_is_forgotten(
         _ = monitor.pid
 
 
-@pytest.mark.parametrize("is_detached", [False, True])
+@pytest.mark.parametrize("is_leftover", [False, True])
 async def test_a_process_that_ignores_the_stop_signal_is_killed_after_its_grace_period(
-    state: StackState, tmp_path: Path, is_detached: bool
+    state: StackState, tmp_path: Path, is_leftover: bool
 ) -> None:
     log_path = tmp_path / "stubborn.log"
 
@@ -104,11 +104,10 @@ async def test_a_process_that_ignores_the_stop_signal_is_killed_after_its_grace_
     record = state.processes["stubborn"]
 
     with capture_logs() as logs:
-        if is_detached:
-            await monitor.detach()
+        if is_leftover:
+            await monitor._stop_monitoring()
             await stop_leftover(StackState.load(tmp_path / "state"), "stubborn")
-        else:
-            await monitor.stop()
+        await monitor.stop()
 
     assert not record.is_alive()
     killed = [(log["name"], log["grace_s"]) for log in logs if log["event"] == "process_killed"]
@@ -181,7 +180,7 @@ async def test_adopted_process_is_supervised(
 ) -> None:
     await monitor.start()
     pid = monitor.pid
-    await monitor.detach()
+    await monitor._stop_monitoring()
     successor = ProcessMonitor(
         "sleeper", lambda: ProcessSpec("sleeper", SLEEPER), state, tmp_path / "sleeper.log"
     )
@@ -190,7 +189,6 @@ async def test_adopted_process_is_supervised(
 
     try:
         assert successor.pid == pid
-        assert successor.status().adopted
         killed = successor.kill()
         assert await successor.wait_for_restart(killed) != pid
     finally:

@@ -55,18 +55,17 @@ SUPERVISOR = """
 import asyncio, os, sys
 from pathlib import Path
 from runlane.local.embedded.processes import ProcessSpec
-from runlane.local.embedded.supervisor import Stack, stop_requested
+from runlane.local.embedded.supervisor import Stack
+from runlane.cli.interrupts import until_interrupted
 
 async def main():
     sleeper = ProcessSpec("sleeper", (sys.executable, "-c", "import signal; signal.pause()"))
     async with Stack.open(Path(sys.argv[1]), os.environ, guarded="guarded" in sys.argv) as stack:
         await stack.start_process(sleeper)
-        stopping = asyncio.create_task(stop_requested())
-        await asyncio.sleep(0)  # Let the signal handlers be installed.
         print("ready", flush=True)
-        await stopping
+        await asyncio.Event().wait()
 
-asyncio.run(main())
+asyncio.run(until_interrupted(main()))
 """
 
 
@@ -138,7 +137,6 @@ async def test_new_supervisor_adopts_servers_and_stops_other_processes(
 
     async with Stack.open(folder, clean_env, guarded=True) as stack:
         assert {name: stack.pid(name) for name in SERVERS} == {name: pids[name] for name in SERVERS}
-        assert all(item.adopted for item in stack.status())
         assert not _is_running(pids["sleeper"])
         await _check_data(urls, "adopted")
         killed = stack.kill("postgres")
@@ -155,7 +153,6 @@ async def test_data_survives_killing_all_processes(folder: Path, clean_env: dict
             os.kill(pid, signal.SIGKILL)
 
     async with Stack.open(folder, clean_env, guarded=True) as stack:
-        assert not any(item.adopted for item in stack.status())
         await _check_data(stack.urls, "everything")
 
 
@@ -289,17 +286,34 @@ async def test_processes_get_the_addresses_and_are_restarted(stack: Stack) -> No
     assert await stack.restart("printer")
 
 
-async def test_detached_stack_runs_until_down(folder: Path, clean_env: dict[str, str]) -> None:
-    async with Stack.open(folder, clean_env) as stack:
-        await stack.start_process(SLEEPER)
-        urls = stack.urls
-        stack.detach()
+async def test_down_stops_the_processes_of_a_killed_supervisor(
+    folder: Path, clean_env: dict[str, str]
+) -> None:
+    async with _supervisor(folder, clean_env) as supervisor:
+        supervisor.kill()
+        supervisor.wait()
+        await _check_data(StackUrls.from_environment(running_environment(folder)), "everything")
 
-    assert StackUrls.from_environment(running_environment(folder)) == urls
-    await _check_data(urls, "everything")
+        assert set(await down(folder)) == {*SERVERS, "sleeper"}
+        assert await down(folder) == []
 
-    assert set(await down(folder)) == {*SERVERS, "sleeper"}
-    assert await down(folder) == []
+
+@pytest.mark.parametrize("pattern", ["*.incr.aof", "*.base.rdb", "*.manifest"])
+async def test_valkey_starts_after_damage_to_its_files(
+    stack: Stack, clean_env: dict[str, str], tmp_path: Path, pattern: str
+) -> None:
+    others = {name: value for name, value in stack.environment().items() if name != "RUNLANE_REDIS_URL"}
+
+    def damage() -> None:
+        (path,) = (tmp_path / "valkey/appendonlydir").glob(pattern)
+        path.write_bytes(path.read_bytes()[:20] + bytes(512))
+
+    async with Stack.open(tmp_path, clean_env | others) as second:
+        damage()
+        await second.wait_for_restart("valkey", second.kill("valkey"))
+    damage()
+    async with Stack.open(tmp_path, clean_env | others) as second:
+        assert second.pid("valkey")
 
 
 async def test_down_stops_a_supervisor_in_another_process(folder: Path, clean_env: dict[str, str]) -> None:

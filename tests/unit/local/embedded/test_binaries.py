@@ -16,7 +16,6 @@ import pytest
 from runlane.local.embedded import binaries, conda
 from runlane.local.embedded.binaries import PATH_VARIABLES, Binary, Distributor
 from runlane.local.embedded.errors import ServerNotFound, StackError
-from runlane.local.embedded.privileges import RunAs
 from runlane.local.embedded.selection import DISTRIBUTOR_VARIABLE, predict_binary, select_binaries
 from runlane.local.embedded.urls import is_external
 from tests.support.waiting import WAIT_S, is_process_alive, until
@@ -75,8 +74,32 @@ class Machine:
 
 
 @pytest.fixture
-def machine(tmp_path: Path) -> Machine:
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
+    """A machine that prefers conda-forge, as one without the `embedded` extra does."""
+    monkeypatch.setattr(binaries, "has_wheels", lambda: False)
     return Machine(tmp_path)
+
+
+async def test_installed_wheels_are_used_unless_conda_forge_is_requested(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    machine.add_installer()
+
+    predicted = predict_binary(tmp_path / "state", "s3", machine.env)
+    assert await machine.start("s3") == predicted
+    assert (machine.installations, machine.messages) == ([], [])
+    assert str(await machine.start("s3", "second", **{DISTRIBUTOR_VARIABLE: "conda-forge"})) == "Garage 2.2.0"
+
+
+async def test_upgraded_postgres_data_needs_the_new_major_version(machine: Machine) -> None:
+    old = str(_programs(machine.root / "old", VERSIONS))
+    new = str(_programs(machine.root / "new", {"postgres": "postgres (PostgreSQL) 19.1"}))
+    await machine.start("postgres", RUNLANE_PG_BIN=old)
+    (machine.root / "state/postgres/data").mkdir()
+    (machine.root / "state/postgres/data/PG_VERSION").write_text("19\n")
+
+    with pytest.raises(StackError, match="was written by PostgreSQL 19"):
+        await machine.start("postgres", RUNLANE_PG_BIN=old)
+    assert str(await machine.start("postgres", RUNLANE_PG_BIN=new)) == "PostgreSQL 19.1"
 
 
 @pytest.mark.parametrize("server", PATH_VARIABLES)
@@ -134,7 +157,6 @@ async def test_concurrent_starts_share_one_installation(machine: Machine, instal
     }
     (command,) = machine.installations
     assert "--override-channels --channel conda-forge" in command
-    assert "Using Valkey 9.1.0 from conda-forge." in machine.messages
 
 
 async def test_new_state_gets_garage(machine: Machine) -> None:
@@ -143,33 +165,23 @@ async def test_new_state_gets_garage(machine: Machine) -> None:
     assert str(await machine.start("s3")) == "Garage 2.2.0"
 
 
-async def test_wheels_are_the_stated_fallback_without_an_installer(machine: Machine) -> None:
-    assert (await machine.start("s3")).distributor is Distributor.WHEELS
-    assert "Neither micromamba nor conda" in machine.messages[0]
-    assert "from third-party wheels" in machine.messages[1]
-
-
 @pytest.mark.parametrize(
     ("then", "problem"),
     [("exit 3", "micromamba exited with code 3"), ('rm "$4/bin/garage"', "`garage` package is missing")],
 )
-async def test_failed_installation_falls_back_unless_conda_forge_is_required(
-    machine: Machine, then: str, problem: str
-) -> None:
+async def test_failed_installation_is_an_error(machine: Machine, then: str, problem: str) -> None:
     machine.add_installer(then=then)
 
-    assert (await machine.start("s3")).distributor is Distributor.WHEELS
-    assert problem in machine.messages[-2]
     with pytest.raises(StackError, match=problem):
-        await machine.start("s3", "second", **{DISTRIBUTOR_VARIABLE: "conda-forge"})
+        await machine.start("s3")
 
 
-async def test_unwritable_cache_falls_back(machine: Machine) -> None:
+async def test_unwritable_cache_is_an_error(machine: Machine) -> None:
     machine.add_installer()
     (machine.root / "cache").touch()
 
-    assert (await machine.start("s3")).distributor is Distributor.WHEELS
-    assert "XDG_CACHE_HOME" in machine.messages[0]
+    with pytest.raises(StackError, match="XDG_CACHE_HOME"):
+        await machine.start("s3")
 
 
 @pytest.mark.parametrize("level", [0, 1], ids=["environment", "parent"])
@@ -188,7 +200,8 @@ async def test_cache_that_another_user_controls_is_never_run(
     else:
         pytest.skip("Only root can give a folder away.")
 
-    assert (await machine.start("s3", "second")).distributor is Distributor.WHEELS
+    with pytest.raises(StackError, match="Another user can modify"):
+        await machine.start("s3", "second")
     with pytest.raises(StackError, match="Another user can modify"):
         await machine.start("s3")
     with pytest.raises(StackError, match="Another user can modify"):
@@ -206,18 +219,6 @@ async def test_cache_of_an_ordinary_user_is_private(
     await conda.install(conda.PACKAGES, machine.env, machine.messages.append)
 
     assert conda.prefix(conda.PACKAGES, machine.env).parent.stat().st_mode & 0o777 == 0o700
-
-
-async def test_cache_that_postgres_cannot_enter_falls_back(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def refuse(program: Path, _folder: Path) -> RunAs:
-        raise StackError(f"{program} cannot run as nobody.")
-
-    machine.add_installer()
-    monkeypatch.setattr("runlane.local.embedded.selection.unprivileged_identity", refuse)
-
-    assert (await machine.start("postgres")).distributor is Distributor.WHEELS
 
 
 async def test_interrupted_installation_is_stopped_and_repeated(machine: Machine) -> None:
