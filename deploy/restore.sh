@@ -45,4 +45,8 @@ run_once volumes 'find postgres valkey s3 -mindepth 1 -delete; rm -rf scan/worke
 up postgres
 docker compose exec -T postgres pg_restore --username postgres --dbname runlane --single-transaction <"$folder/runlane.dump"
 docker compose exec -T postgres psql --username postgres --dbname runlane --quiet --command ANALYZE </dev/null
+up s3
+run_once admin admin migrate </dev/null
+run_once admin admin restored </dev/null
 start "$(get_setting RUNLANE_TAG)"
+say 'Tasks, intrusive scans and deliveries are paused. Review them, and then run: deploy/runlane admin restored --release'

@@ -2,7 +2,7 @@
 
 CREATE TABLE pauses (
   id uuid PRIMARY KEY DEFAULT uuidv7(),
-  level text NOT NULL CHECK (level IN ('run', 'toolset', 'workspace', 'platform')),
+  level text NOT NULL CHECK (level IN ('run', 'toolset', 'workspace', 'platform', 'restore')),
   workspace_id uuid REFERENCES workspaces ON DELETE CASCADE,
   run_id uuid,
   toolset text,

@@ -29,7 +29,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.work import events, limits
 from runlane.work.enqueue import NOTIFY_WORKERS
-from runlane.work.kinds import eligible_queues
+from runlane.work.kinds import BUILT_IN_KINDS, eligible_queues
 from runlane.work.model import AttemptOutcome, ClaimedItem, WorkClaimRequest
 from runlane.work.states import (
     GRACE,
@@ -40,6 +40,7 @@ from runlane.work.states import (
     WorkStatus,
     WorkVerb,
     has_no_predecessor_sql,
+    is_held_sql,
     row_allows_sql,
     runnable_sql,
     running_sql,
@@ -119,7 +120,9 @@ lost AS MATERIALIZED (
 
 
 def _is_eligible_sql(has_limits: bool) -> str:
+    built_in = ", ".join(f"'{kind.name}'" for kind in BUILT_IN_KINDS)
     return f"""w.kind = ANY($kinds::text[]) AND ($worker = ANY(w.refused_by)) IS NOT TRUE
+  AND ({is_held_sql("w.workspace_id")} AND w.kind NOT IN ({built_in})) IS NOT TRUE
   AND {limits.HAS_CAPACITY if has_limits else "true"} AND {has_no_predecessor_sql("w")}"""
 
 

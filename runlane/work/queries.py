@@ -9,6 +9,7 @@ from uuid import UUID
 
 from sqlalchemy import ColumnElement, FromClause, ScalarSelect, Table, Text, any_, case, exists, func, select
 from sqlalchemy.dialects.postgresql import array
+from sqlalchemy.sql import text
 
 from runlane.core.read_models import described, get_values, read_model
 from runlane.db import query
@@ -25,7 +26,7 @@ from runlane.db.tables import (
 from runlane.work.dead_letters import WorkDeadLetterSummary, list_item_dead_letters
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.registry import BUILT_IN, IS_LIVE
-from runlane.work.states import ENDED, WorkStatus, runnable_sql, running_sql
+from runlane.work.states import ENDED, WorkStatus, is_held_sql, runnable_sql, running_sql
 from runlane_sdk.effects import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
 
 MAX_LIST_LENGTH: Final = 1_000
@@ -232,6 +233,7 @@ _RELEASE_HINT: Final = " has stopped responding. If it is dead, run: runlane wor
 ITEM_WARNING: Final = case(
     (IS_STALLED, "Its worker" + _RELEASE_HINT + work_items.c.worker),
     ((work_items.c.status != WorkStatus.RUNNABLE) | query.any_of(work_items.c.kind, list(BUILT_IN)), None),
+    (text(is_held_sql("work_items.workspace_id")), "Paused after a restore. See: runlane policy pause list"),
     (
         ~_HAS_WORKER,
         "No running worker has this task and serves its queue. Start one with --app. If the task was renamed "

@@ -103,6 +103,12 @@ def has_no_predecessor_sql(item: str) -> str:
   WHERE p.workspace_id = {item}.workspace_id AND p.id = {item}.predecessor_id), true))"""
 
 
+def is_held_sql(workspace: str) -> str:
+    """Build the condition that a workspace has the pause of `runlane.maintenance.restore`."""
+    paused = "SELECT workspace_id FROM pauses WHERE resumed_at IS NULL AND level = 'restore'"
+    return f"{workspace} = ANY(ARRAY({paused}))"
+
+
 def runnable_sql(item: str) -> str:
     """Build the condition of the partial index work_items_runnable."""
     return f"{item}.ended_at IS NULL AND {item}.lease_expires_at IS NULL AND {item}.open_deps = 0"

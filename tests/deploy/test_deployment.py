@@ -202,6 +202,8 @@ def test_backup_restores_in_a_new_clone_without_the_volumes(site: Installation, 
 
     site.clone().run("deploy/restore.sh", backup)
 
+    assert "The database was restored" in site.run("deploy/runlane", "policy", "pause", "list")
+    site.run("deploy/runlane", "admin", "restored", "--release")
     assert _read_data(site) == data
     _scan_intranet(site)
 

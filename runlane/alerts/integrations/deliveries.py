@@ -52,6 +52,7 @@ from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection, encode_json
 from runlane.db.tables import deliveries, integrations, members
 from runlane.inventory.event_filters import locate_events
+from runlane.work.states import is_held_sql
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.scope import Scope
 
@@ -430,6 +431,7 @@ held AS (
      ORDER BY t.id LIMIT 1) AS test_at
   FROM integrations i
   WHERE id = ANY($ids::uuid[]) AND status = 'active' AND deleted_at IS NULL
+    AND NOT {is_held_sql("workspace_id")}
   ORDER BY id {lock}
 ), waiting AS (
   SELECT h.id, h.workspace_id, h.wakeup_at,

@@ -59,6 +59,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import integrations
 from runlane.inventory.projects.membership import AffectedAsset, apply_asset_changes
+from runlane.work.states import is_held_sql
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.scope import Scope
 
@@ -165,11 +166,12 @@ class _IntegrationHealth(IntegrationIdentity):
     now: datetime
 
 
-_BEGIN: Final = """
+_BEGIN: Final = f"""
 UPDATE integrations SET wakeup_at = clock_timestamp() WHERE id = $1
 RETURNING workspace_id, kind, config, is_ordered, failures, clock_timestamp() AS now,
   is_probing OR failures >= $2 AS is_half_open,
-  status = 'active' AND deleted_at IS NULL AND coalesce(paused_until < clock_timestamp(), true) AS is_open,
+  status = 'active' AND deleted_at IS NULL AND coalesce(paused_until < clock_timestamp(), true)
+    AND NOT {is_held_sql("workspace_id")} AS is_open,
   coalesce(held_until > clock_timestamp(), false) AS is_held, filter
 """
 

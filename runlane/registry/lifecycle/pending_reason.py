@@ -25,6 +25,7 @@ class PendingReason(StrEnum):
 
     CANCELLED = "cancelled"  # a large cancellation of its run or step has not reached it yet
     MAINTENANCE = "maintenance"  # the whole platform is paused
+    RESTORED = "restored"  # it has side effects, and the database was restored
     WORKSPACE_PAUSED = "workspace_paused"
     RUN_PAUSED = "run_paused"
     RUN_NOT_STARTED = "run_not_started"  # no workflow has adopted the run yet
@@ -50,6 +51,7 @@ class PauseLevel(StrEnum):
     WORKSPACE = "workspace"
     RUN = "run"
     TOOLSET = "toolset"
+    RESTORE = "restore"  # everything in a workspace that has side effects
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,6 +166,7 @@ class PendingExplanation:
 
 _PAUSES: Final = {
     PauseLevel.PLATFORM: (PendingReason.MAINTENANCE, "the platform"),
+    PauseLevel.RESTORE: (PendingReason.RESTORED, "work with side effects"),
     PauseLevel.WORKSPACE: (PendingReason.WORKSPACE_PAUSED, "the workspace"),
     PauseLevel.RUN: (PendingReason.RUN_PAUSED, "the run"),
     PauseLevel.TOOLSET: (PendingReason.TOOLSET_PAUSED, "the toolset"),
@@ -202,7 +205,7 @@ def format_time(time: datetime) -> str:
 def _run_checks(state: PendingState) -> Iterator[PendingCheck]:
     is_cancelled = state.step_status is StepStatus.CANCELLED
     yield _check(PendingReason.CANCELLED, is_cancelled, "its step is being cancelled", "not cancelled")
-    for level in (PauseLevel.PLATFORM, PauseLevel.WORKSPACE, PauseLevel.RUN):
+    for level in (PauseLevel.PLATFORM, PauseLevel.RESTORE, PauseLevel.WORKSPACE, PauseLevel.RUN):
         yield _check_pause(state, level)
     yield _check(
         PendingReason.RUN_NOT_STARTED,

@@ -1,4 +1,4 @@
-# SQL interpolates only constants; values are bound parameters.
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Pauses of scanning for a run, a toolset, a workspace or the whole platform.
 
 Running jobs finish, but no more are sent to workers. If a worker tries to claim a paused job that was sent
@@ -7,9 +7,10 @@ affected runs, so that it takes effect at once.
 
 A pause with a scope covers single jobs instead of whole steps, so `blackouts` applies it like a window.
 Tasks, waits and approvals scan nothing, so only a pause of their run or of their toolset holds them back.
+The pause after a restore holds them and intrusive scans. The work queue and the deliveries obey it too.
 """
 
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -36,6 +37,7 @@ from runlane.registry.lifecycle.pending_reason import PauseLevel
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
 from runlane.registry.policies import blackouts
 from runlane.registry.policies.coverage import resolve_coverage
+from runlane.work.enqueue import NOTIFY_WORKERS
 
 QUOTA: Final = Quota("pause", pauses, 100)
 """Active pauses with a scope. Each is compared with every job."""
@@ -49,11 +51,14 @@ class NewPause:
     run_id: UUID | None = None
     toolset: str | None = None
     scope: Scope = field(default_factory=Scope)
+    is_restore: bool = False
 
     @property
     def level(self) -> PauseLevel:
         if self.workspace_id is None:
             return PauseLevel.PLATFORM
+        if self.is_restore:
+            return PauseLevel.RESTORE
         if self.run_id is not None:
             return PauseLevel.RUN
         return PauseLevel.WORKSPACE if self.toolset is None else PauseLevel.TOOLSET
@@ -92,8 +97,11 @@ def covers_sql(pause: str, workspace: str, run: str, toolset: str) -> str:
     return f"""{pause}.resumed_at IS NULL
   AND ({pause}.workspace_id IS NULL OR {pause}.workspace_id = {workspace})
   AND {pause}.scope = jsonb_build_object() AND ({pause}.run_id IS NULL OR {pause}.run_id = {run})
-  AND coalesce({pause}.toolset = {toolset},
-               {pause}.run_id IS NOT NULL OR {toolset} <> '{WORKFLOW_TOOLSET}')"""
+  AND CASE WHEN {pause}.level = '{PauseLevel.RESTORE}' THEN {toolset} = '{WORKFLOW_TOOLSET}' OR (
+    SELECT bool_or('true' IN (own.config ->> 'intrusive', own.config ->> 'default_logins'))
+    FROM run_steps own WHERE own.run_id = {run})
+  ELSE coalesce({pause}.toolset = {toolset},
+                {pause}.run_id IS NOT NULL OR {toolset} <> '{WORKFLOW_TOOLSET}') END"""
 
 
 def is_paused_sql(workspace: str, run: str, toolset: str) -> str:
@@ -149,15 +157,14 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
         detail = f"Unknown toolset '{request.toolset}'. Use the toolset of a built-in tool or a connector."
         raise Invalid(detail, code="toolset.unknown", fields={"toolset": detail})
     scope, _ = await resolve_coverage(conn, request.workspace_id, request.scope, None)
-    key = asdict(request) | {"scope": scope.as_json()}
+    key = {name: getattr(request, name) for name in ("level", "workspace_id", "run_id", "toolset")}
+    key["scope"] = scope.as_json()
     await QUOTA.lock(conn, request.workspace_id)
     if row := await query.fetch_optional(conn, _ACTIVE.filter_by(**key), Pause):
         return PauseResult(row, is_changed=False)
     if scope:
         await QUOTA.reserve(conn, request.workspace_id, _IS_ACTIVE, pauses.c.scope != {})
-    statement = insert(pauses).values(
-        **key, level=request.level, reason=audit.clean_reason, created_by=audit.name
-    )
+    statement = insert(pauses).values(**key, reason=audit.clean_reason, created_by=audit.name)
     row = await query.fetch_one(conn, statement.returning(pauses), Pause)
     await _announce_change(conn, row, audit, AuditAction.PAUSE)
     return PauseResult(row, is_changed=True)
@@ -177,6 +184,7 @@ async def end_pause(
     )
     if row := await query.fetch_optional(conn, resume.where(is_pause, _IS_ACTIVE), Pause):
         await _announce_change(conn, row, audit, AuditAction.PAUSE_LIFT)
+        await conn.execute(NOTIFY_WORKERS)
         if row.scope and workspace_id:
             await blackouts.release_paused_jobs(conn, workspace_id, row.created_at)
         return PauseResult(row, is_changed=True)

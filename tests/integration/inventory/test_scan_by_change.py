@@ -7,6 +7,7 @@ from uuid import UUID
 
 import pytest
 
+from runlane.maintenance.restore import hold_work
 from runlane.registry.jobs import rotation
 from runlane.scanning.tools.outcomes import JobReason
 from tests.support.api_harness import ApiHarness, Caller
@@ -71,6 +72,15 @@ async def test_unchanged_services_are_counted_and_keep_their_last_check(estate: 
     assert {each["id"]: each["checked_at"] for each in (await get(estate, "services"))["items"]} == before
     await estate.scan("lab.test")
     assert len(estate.checked) == 6
+
+
+@pytest.mark.usefixtures("_no_turns")
+async def test_first_scan_after_a_restore_checks_everything(estate: Estate) -> None:
+    async with estate.api.pool.acquire() as conn, conn.transaction():
+        await hold_work(conn)
+
+    assert await rescan(estate) == sorted(all_checks(A) + all_checks(B))
+    assert await rescan(estate) == []
 
 
 @pytest.mark.usefixtures("_no_turns")

@@ -13,6 +13,7 @@ from runlane.alerts.integrations import tickets
 from runlane.alerts.integrations.model import IntegrationKind
 from runlane.alerts.integrations.ticket_sync.handlers import SYNC
 from runlane.alerts.integrations.ticket_sync.sync import TicketSyncer
+from runlane.maintenance import restore
 from runlane.maintenance.model import SweepPart
 from runlane.processes.queue_worker import run_queue_worker
 from runlane.registry.runs import rescans
@@ -394,6 +395,22 @@ async def test_sync_respects_retry_after_and_is_queued_once(team: Team) -> None:
     async with team.harness.pool.acquire() as conn, conn.transaction():
         queued = [await tickets.queue_syncs(conn, [team.integration_id]) for _ in range(2)]
     assert queued == [[team.integration_id], []]
+
+
+@pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
+async def test_ticket_that_was_created_after_a_backup_is_found_after_the_restore(team: Team) -> None:
+    await team.request()
+    async with team.harness.pool.acquire() as conn, conn.transaction():
+        await conn.execute("DELETE FROM tickets; DELETE FROM deliveries")
+    assert (await team.caller.http.post(f"/v1/findings/{team.finding_id}/tickets", json={})).is_success
+
+    async with team.harness.pool.acquire() as conn, conn.transaction():
+        await restore.hold_work(conn)
+        await restore.release_work(conn)
+    await team.deliver()
+
+    assert isinstance(team.tracker, FakeTracker)
+    assert ((await team.ticket())["state"], len(team.tracker.issues)) == ("open", 1)
 
 
 @pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)

@@ -76,6 +76,8 @@ def _without(state: PendingState, reason: PendingReason) -> PendingState:
     match reason:
         case PendingReason.MAINTENANCE:
             return _lifted(state, PauseLevel.PLATFORM)
+        case PendingReason.RESTORED:
+            return _lifted(state, PauseLevel.RESTORE)
         case PendingReason.WORKSPACE_PAUSED:
             return _lifted(state, PauseLevel.WORKSPACE)
         case PendingReason.RUN_PAUSED:
