@@ -111,10 +111,12 @@ services:
     command:
       - sh
       - -c
-      # Cut a damaged stream file, or else delete the stream, which the relay rebuilds. The entry point drops root.
-      - >-
-        [ ! -d appendonlydir ] || echo y | valkey-check-aof --fix appendonlydir/appendonly.aof.manifest || rm -r appendonlydir;
-        exec $$(command -v docker-entrypoint.sh) "$$0" "$$@"
+      # Valkey exits with code 1 if its files are damaged. The relay rebuilds the stream. The entry point drops root.
+      - |
+        set -- $$(command -v docker-entrypoint.sh) "$$0" "$$@"
+        trap 'kill $$!; wait $$!; exit $$?' TERM
+        "$$@" & wait $$!
+        [ $$? = 1 ] && rm -r appendonlydir && exec "$$@"
       - valkey-server
       - /run/secrets/valkey.conf
       - --appendonly

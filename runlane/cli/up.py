@@ -104,7 +104,7 @@ async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool
 
 async def _rotate_logs(folder: Path) -> None:
     while True:
-        for path in await asyncio.to_thread(list, folder.glob("*.log")):
+        for path in await asyncio.to_thread(lambda: list(folder.glob("*.log"))):
             rotate_log(path)
         await asyncio.sleep(ROTATE_INTERVAL_S)
 

@@ -175,9 +175,7 @@ async def test_nothing_with_side_effects_resumes_until_the_release(
         is_delayed = "SELECT status = 'runnable' AND run_after > now() FROM work_items WHERE id = $1"
         assert await site.pool.fetchval(is_delayed, delayed.id)
         doctor = await run_command(folder, "doctor", "--invariants", "--json")
-        assert not [
-            each for each in json.loads(doctor.out) if "invariant" in each["name"] and each["level"] != "ok"
-        ]
+        assert {each["name"]: each["level"] for each in json.loads(doctor.out)}["invariants"] == "ok"
 
 
 async def test_detached_installation_restarts_processes_and_rotates_logs(tmp_path: Path) -> None:

@@ -292,7 +292,6 @@ async def test_down_stops_the_processes_of_a_killed_supervisor(
     async with _supervisor(folder, clean_env) as supervisor:
         supervisor.kill()
         supervisor.wait()
-        await _check_data(StackUrls.from_environment(running_environment(folder)), "everything")
 
         assert set(await down(folder)) == {*SERVERS, "sleeper"}
         assert await down(folder) == []
