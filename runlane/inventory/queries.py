@@ -489,7 +489,7 @@ def select_findings(
         conditions.append(v.risk < OPEN_RISK)
     if columns:  # PostgreSQL skips an outer join that nothing uses.
         host = _references(vulnerabilities, "asset_id", assets)
-        statement = select(*columns).outerjoin_from(vulnerabilities, assets, host)
+        return select(*columns).outerjoin_from(vulnerabilities, assets, host).where(*conditions)
     return statement.where(*conditions)
 
 
