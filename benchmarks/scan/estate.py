@@ -264,6 +264,7 @@ def _start_stores(host: Host) -> None:
 def _start_file_servers(host: Host) -> None:
     host.write("share/salaries.csv", "Ada,1")
     host.make_folder("empty")
+    _sign_own_certificate(host, "ftp", "root")
     host.write(
         "vsftpd.conf",
         f"""
@@ -274,6 +275,9 @@ def _start_file_servers(host: Host) -> None:
         local_enable=YES
         anonymous_enable={host.choose("YES", "NO")}
         anon_root=$DIR/share
+        ssl_enable={host.choose("NO", "YES")}
+        rsa_cert_file=$DIR/ftp.crt
+        rsa_private_key_file=$DIR/ftp.key
         """,
     )
     host.serve("vsftpd vsftpd.conf", {21: "ftp"})

@@ -76,9 +76,9 @@ def list_missed(results: ScanResults) -> list[str]:
 
 def list_false(results: ScanResults, hosts: Sequence[Host]) -> list[str]:
     twins = {host.name for host in hosts if not host.is_weak}
-    return [
-        f"{each.host}: {each.text}" for each in results.findings if each.is_serious and each.host in twins
-    ]
+    serious = [each for each in results.findings if each.is_serious and each.host in twins]
+    # The twins of Jupyter and Django really do have a login form without TLS.
+    return [f"{each.host}: {each.text}" for each in serious if "cleartext-password-form" not in each.text]
 
 
 def count_protocols(results: ScanResults, hosts: Sequence[Host]) -> int:

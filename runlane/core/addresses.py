@@ -51,6 +51,7 @@ _NOT_GLOBAL_V4: Final = tuple(
         "240.0.0.0/4",
     )
 )
+_PRIVATE: Final = ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")
 _GLOBAL_UNICAST_V6: Final = IPv6Network("2000::/3")
 _NOT_GLOBAL_V6: Final = tuple(
     IPv6Network(text) for text in ("2001::/23", "2001:db8::/32", "2002::/16", "3fff::/20")
@@ -105,6 +106,11 @@ def is_allowed(address: str | Address, allow: Sequence[str] = (), *, is_bound: b
     if _is_in(effective, _ALWAYS_DENIED):
         return False
     return (_is_global(effective) and not is_bound) or _is_in(effective, parse_networks(tuple(allow)))
+
+
+def is_private(text: str) -> bool:
+    """Return whether a valid address is in one of the ranges for internal networks."""
+    return _is_in(unwrap(ip_address(text)), parse_networks(_PRIVATE))
 
 
 def is_network_allowed(network: Network, allow: Sequence[str] = (), *, is_bound: bool = False) -> bool:

@@ -17,9 +17,8 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.locations import ANY_NAME, MAX_LISTED, affected_locations_sql
-from runlane.scanning.tools.records import RecordSeverity
+from runlane.scanning.tools.records import SEVERITIES
 
-_SEVERITIES: Final = [severity.value for severity in reversed(RecordSeverity)]
 _GENERATED_NAME: Final = re.compile(r"\d+([-.]\d+){3}")
 
 
@@ -98,7 +97,7 @@ def rank_machines(hosts: Sequence[RankedHost], risks: Mapping[UUID, Risk]) -> li
                 Machine(
                     [host.value for host in group],
                     [host.id for host in group],
-                    {name: counts[name] for name in _SEVERITIES},
+                    {name: counts[name] for name in SEVERITIES},
                     sum(each.is_exploited for each in found),
                 )
             )

@@ -195,7 +195,7 @@ def _judge(
     if can_prove_absence(job) and finding.check_id in coverage.ruled_out:
         if finding.has_other_service:
             return _CLOSED_PORT.format(finding.port), Proof.PORT
-        return "The service or record has gone, or it refuses the scanner's address.", None
+        return "The service or record has gone, refuses the scanner's address or has a worse finding.", None
     has_run = (is_port and finding.check_id in coverage.checks) or (
         has_profile and (not coverage.tags or not set(coverage.tags).isdisjoint(finding.tags))
     )

@@ -5,15 +5,13 @@ Findings are matched by check and place instead of by ID, because a CI machine s
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 from urllib.parse import urlsplit
 
-from runlane.scanning.tools.records import RecordSeverity
+from runlane.scanning.tools.records import SEVERITIES
 
 Finding: TypeAlias = Mapping[str, Any]
 """An entry of `findings` in a JSON report."""
-
-_SEVERITIES: Final = [each.value for each in RecordSeverity]
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +22,7 @@ class _Risk:
 
     @classmethod
     def of(cls, finding: Finding) -> "_Risk":
-        return cls(_SEVERITIES.index(finding["severity"]), finding["is_exploited"], not is_possible(finding))
+        return cls(-SEVERITIES.index(finding["severity"]), finding["is_exploited"], not is_possible(finding))
 
     def covers(self, other: "_Risk") -> bool:
         return (

@@ -74,7 +74,7 @@ class CheckSummary:
         # These pass on every IP address, which says nothing about their class.
         vacuous = {check.id for check in builtin_checks().values() if check.http and check.http.names_only}
         completed = set(self.names) - vacuous
-        classes = [name for name, ids in list_classes().items() if ids.isdisjoint(completed)]
+        classes = [name for name, ids in list_classes().items() if completed.isdisjoint(ids)]
         uncovered = f"Classes in which no check applied or was completed: {len(classes)}."
         return [uncovered, f"  {', '.join(classes)}", *_NEVER_COVERED] if classes else [*_NEVER_COVERED]
 

@@ -31,7 +31,8 @@ from runlane.registry.runs.optional_steps import ProgramStatus
 from runlane.registry.runs.outcome import RunOutcome, describe_port_scan, get_run_outcome
 from runlane.registry.runs.queries import Run, get_run_summary
 from runlane.reports.check_summary import CheckSummary, summarize_checks
-from runlane.reports.overview import SEVERITIES, Overview, build_overview, risk_order
+from runlane.reports.overview import Overview, build_overview, risk_order
+from runlane.scanning.tools.records import SEVERITIES
 
 MAX_ENTRIES: Final = 50_000
 """Services or findings per report, which is built in memory."""
@@ -165,7 +166,7 @@ async def _read_inventory(
         others = await list_other_teams(conn, workspace_id, team)
     findings = [replace(row, assignee=OTHER_TEAM) if row.assignee in others else row for row in findings]
     findings = [replace(row, severity=row.severity_override or row.severity) for row in findings]
-    findings.sort(key=lambda row: (*risk_order(row), row.name, row.location))
+    findings.sort(key=lambda row: (*risk_order(row), -row.address_count, row.check_id, row.location))
     fixed = () if filters.run_id else (FindingStatus.RESOLVED,)
     gone = () if filters.run_id else (FindingStatus.CLOSED,)
     async with whole_workspace(conn):

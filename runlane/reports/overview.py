@@ -10,10 +10,11 @@ from runlane.db.connection import Connection
 from runlane.inventory.machines import Machine, Risk, load_hosts, rank_machines
 from runlane.inventory.queries import Finding, InventoryFilter
 from runlane.inventory.statistics.progress import Progress, read_progress
-from runlane.scanning.tools.records import RecordSeverity
+from runlane.scanning.tools.records import SEVERITIES
 
-SEVERITIES: Final = [severity.value for severity in reversed(RecordSeverity)]
 MAX_MACHINES: Final = 5
+_FIRST_CWES: Final = (1392, 306, 1336, 89, 22, 798, 538, 530, 527, 672, 668, 319, 489, 79, 290, 298)
+"""What to fix first within a severity. See "Severities" in `docs/guides/checks.md`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,13 +31,15 @@ class Overview:
     """None for a run, whose report lists its changes instead."""
 
 
-def risk_order(row: Finding) -> tuple[bool, bool, int, float]:
+def risk_order(row: Finding) -> tuple[bool, bool, int, bool, float, int]:
     """Return a sort key that puts the riskiest finding first, whatever its status."""
     return (
         not row.is_counted,
         not row.is_exploited,
         SEVERITIES.index(row.severity),
+        row.verdict not in (None, "confirmed"),
         -(row.epss_score or 0),
+        next((rank for rank, cwe in enumerate(_FIRST_CWES) if f"CWE-{cwe}" in row.cwe), len(_FIRST_CWES)),
     )
 
 

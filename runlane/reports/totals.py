@@ -14,7 +14,7 @@ from runlane.inventory.queries import InventoryFilter, select_findings, select_s
 from runlane.inventory.triage import is_counted
 from runlane.knowledge.coverage import has_exploitation_data
 from runlane.registry.runs.queries import get_run_summary
-from runlane.reports.overview import SEVERITIES
+from runlane.scanning.tools.records import SEVERITIES
 
 
 @read_model

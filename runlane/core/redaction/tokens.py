@@ -75,6 +75,7 @@ _HASH_LABEL: Final = re.compile(
     re.IGNORECASE,
 )
 _LABEL_LENGTH: Final = 24
+_MAX_SHOWN_LENGTH: Final = 12
 
 _WORD: Final = re.compile(
     r"(?P<path>\b[A-Za-z][A-Za-z0-9+.-]{1,15}://[^\s\"'<>]+|(?<![A-Za-z0-9/_-])/[A-Za-z0-9/._-]+(?![A-Za-z0-9/_+=-]))"
@@ -187,7 +188,8 @@ def _mask_segment(match: re.Match[str], is_token: TokenPredicate) -> str:
 
 def _mask(match: re.Match[str], is_token: TokenPredicate, *, is_hash: bool) -> str:
     word, is_precise = match.group(), is_token is looks_random
-    if is_precise and _NAMED_HOST.match(match.string, match.start()):
+    is_cut = len(word) <= _MAX_SHOWN_LENGTH and match.string.startswith(MASK, match.end())  # `AKIAQ3EG***`
+    if is_precise and (is_cut or _NAMED_HOST.match(match.string, match.start())):
         return word
     if word.startswith(CREDENTIAL_PREFIXES) and not (is_precise and is_name_at(match.string, match.start())):
         return MASK

@@ -31,7 +31,7 @@ from runlane.db.tables import finding_activity, vulnerabilities
 from runlane.inventory.lifecycle import OPEN_STATUSES, CauseKind, FindingStatus
 from runlane.inventory.queries import InventoryFilter, resolve_filter, select_findings
 from runlane.inventory.triage import TODAY, is_counted, is_overdue, is_postponed
-from runlane.scanning.tools.records import RecordSeverity
+from runlane.scanning.tools.records import SEVERITIES
 
 DEFAULT_DAYS: Final = 30
 AGE_BANDS: Final = {
@@ -40,7 +40,6 @@ AGE_BANDS: Final = {
     "30 to 89 days": (30, 90),
     "90 days or more": (90, float("inf")),
 }
-_SEVERITIES: Final = [severity.value for severity in reversed(RecordSeverity)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,18 +183,18 @@ async def read_progress(
             day = min(change.day, today)
             changes.update({(day, name, change.severity): n for name, n in change.effects.items()})
 
-    series, running = [], {each: before[each] for each in _SEVERITIES}
+    series, running = [], {each: before[each] for each in SEVERITIES}
     for day in dates:
-        running = {each: running[each] + changes[day, "open", each] for each in _SEVERITIES}
-        opened = {each: changes[day, "new", each] + changes[day, "reopened", each] for each in _SEVERITIES}
+        running = {each: running[each] + changes[day, "open", each] for each in SEVERITIES}
+        opened = {each: changes[day, "new", each] + changes[day, "reopened", each] for each in SEVERITIES}
         series.append(
-            ProgressDay(day, running, opened, {each: changes[day, "fixed", each] for each in _SEVERITIES})
+            ProgressDay(day, running, opened, {each: changes[day, "fixed", each] for each in SEVERITIES})
         )
     ages = await _read_ages(conn, findings)
     fixes = await _read_fixes(conn, workspace_id, findings, dates[0])
 
     def summarize(severity: str | None) -> ProgressFigures:
-        chosen = [severity] if severity else _SEVERITIES
+        chosen = [severity] if severity else SEVERITIES
         age, fix = ages.get(severity, {}), fixes.get(severity, {})
         on_time, late, overdue = fix.get("on_time", 0), fix.get("late", 0), age.get("overdue", 0)
         return ProgressFigures(
@@ -215,7 +214,7 @@ async def read_progress(
             on_time_share=on_time / due if (due := on_time + late + overdue) else None,
         )
 
-    return Progress(summarize(None), {each: summarize(each) for each in _SEVERITIES}, series)
+    return Progress(summarize(None), {each: summarize(each) for each in SEVERITIES}, series)
 
 
 async def _read_changes(

@@ -20,7 +20,7 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
-from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.checks import builtin_checks, list_classes
 from runlane.scanning.tools.portlists import builtin_ports, format_ports, parse_ports
 from runlane.scanning.tools.records import digest
 
@@ -119,7 +119,7 @@ async def select_due(conn: Connection, step: Record, tool: Tool, jobs: list[Subj
             due.append(each)
         else:
             unchanged += 1
-            if only := _keep_selected(last["open_checks"], step["config"]):
+            if only := _keep_selected(last["open_checks"], each["spec"]["service"], step["config"]):
                 due.append(each | {"spec": each["spec"] | {"only": only, "digests": [options]}})
     await conn.execute(_COUNT, step["run_id"], step["step_id"], unchanged)
     return due
@@ -164,7 +164,10 @@ def _has_turn(last: Record | Mapping[str, Any], asset_id: UUID, max_age: timedel
     return bool((now - start) // max_age > (settled_at - start) // max_age)
 
 
-def _keep_selected(check_ids: list[str], config: Mapping[str, Any]) -> list[str]:
+def _keep_selected(check_ids: list[str], service: str | None, config: Mapping[str, Any]) -> list[str]:
+    if check_ids:  # A service that has got a password may still face the internet.
+        table = list_classes()["exposed-services"].values()
+        check_ids = sorted({*check_ids, *(each.id for each in table if service in each.services)})
     known = config.get("only") or {*builtin_checks(), *(each["id"] for each in config.get("checks") or ())}
     return [each for each in check_ids if each in known and each not in (config.get("skip") or ())]
 

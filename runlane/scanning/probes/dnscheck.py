@@ -5,12 +5,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from ipaddress import ip_address
 from typing import Final
 
 import dns.message
 
-from runlane.core.addresses import is_allowed, parse_address, parse_networks
+from runlane.core.addresses import is_allowed, is_private, parse_address
 from runlane.scanning.probes import dns_targets, mail_policies
 from runlane.scanning.probes.dnsprobe import request_transfers
 from runlane.scanning.probes.egress import Egress, target_host
@@ -24,7 +23,6 @@ from runlane.scanning.tools.checks.model import Proof
 from runlane.scanning.tools.outcomes import finding_key
 
 _SINKHOLES: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  # Filtering resolvers answer with these.
-_PRIVATE_NETWORKS: Final = parse_networks(("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"))
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -145,12 +143,7 @@ class _NameChecker:
         ]
         if options.is_bound or _SINKHOLES.issuperset(texts):
             return None
-        internal = [
-            text
-            for text in texts
-            if any(ip_address(text) in each for each in _PRIVATE_NETWORKS)
-            and not is_allowed(text, options.allow)
-        ]
+        internal = [text for text in texts if is_private(text) and not is_allowed(text, options.allow)]
         return {"dns-internal-address": f"{self._host} has {', '.join(internal)}." if internal else None}
 
     async def check_name_servers(self, ids: list[str]) -> CheckResults | None:

@@ -9,8 +9,10 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache, partial
+from ipaddress import ip_address
 from typing import Final
 
+from runlane.core.addresses import is_private
 from runlane.core.hosts import format_endpoint
 from runlane.scanning.probes import exchanges
 from runlane.scanning.probes.banners import decode_banner, identify, read_banner
@@ -27,7 +29,7 @@ from runlane.scanning.probes.handshakes import (
 from runlane.scanning.probes.job import BadInput, EgressDenied, Emit, ProbeJob, ProbeResult
 from runlane.scanning.probes.network_checks import CheckResults, emit_findings
 from runlane.scanning.probes.options import CHECK_OPTIONS
-from runlane.scanning.probes.proofs import Endpoint, prove_certificate, prove_handshake
+from runlane.scanning.probes.proofs import Endpoint, join_command, prove_certificate, prove_handshake
 from runlane.scanning.probes.protocol_detectors import DETECTORS
 from runlane.scanning.probes.tls import TlsSession, find_key_type
 from runlane.scanning.probes.web import TIME_BUDGET
@@ -86,6 +88,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     checks = [
         each for each in job.options.checks("netcheck") if each.detector == "tls" or not job.target.site_only
     ]
+    if job.options.is_bound or is_private(address) or ip_address(address).is_loopback:
+        checks = [each for each in checks if each.detector != "exposure"]
     checker = _ServiceChecker(egress, job, address, port, checks)
     reason = note = None
     with job.omissions.isolate(f"Port {port}"):
@@ -104,6 +108,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         job.omissions.add("The service gave no usable answer. Check it by hand.", *unanswered)
     if reason is None and checker.is_withheld:
         reason, note = JobReason.WITHHELD, "The protocol is unknown, so only the port's usual checks ran."
+    checker.judge_exposure()
     coverage = await emit_findings(
         checks, checker.results, checker.proofs, {"host": host, "port": port}, emit
     )
@@ -141,7 +146,8 @@ class _ServiceChecker:
         self._endpoint = (address, port)
         self._service = job.target.service
         self._tls_checks = {check.id for check in checks if check.detector == "tls"}
-        self._checks = [check for check in checks if check.detector != "tls"]
+        self._exposure_checks = [check for check in checks if check.detector == "exposure"]
+        self._checks = [check for check in checks if check.detector not in ("tls", "exposure")]
         self._starttls: tuple[tuple[bytes, bytes], ...] = ()
         self._uses_tls = False
 
@@ -161,6 +167,21 @@ class _ServiceChecker:
             await self._check_encryption(handshake)
             raise
         await self._check_encryption(handshake)
+        if not self.has_responded and any(self._service in each.services for each in self._exposure_checks):
+            with await self._egress.connect(*self._endpoint):
+                self.has_responded = True
+
+    def judge_exposure(self) -> None:
+        """Report a protocol that should not face the internet, unless it is reported as open to anyone."""
+        (address, port), failed = self._endpoint, [each for each in self._checks if self.results.get(each.id)]
+        is_open = any(each.default_login or "CWE-306" in each.cwe for each in failed)
+        for check in self._exposure_checks if self.has_responded else ():
+            if self._service in check.services and not is_open:
+                self.results[check.id] = f"The protocol {self._service} answers on a public address."
+                command = join_command("nmap", "-n", "-Pn", *["-6"] * (":" in address), "-p", port, address)
+                self.proofs[check.id] = Proof(f"> Connection to port {port}\n< {self._service}", command)
+            else:
+                self.ruled_out.add(check.id)
 
     async def _greet(self) -> tuple[str | None, Handshake]:
         """Find out whether the service speaks first or uses TLS, unless the port scan already has."""

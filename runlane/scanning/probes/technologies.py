@@ -1,6 +1,6 @@
 """Recognition of the software behind HTTP responses, such as nginx or Jenkins, by its fingerprints."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from runlane.scanning.probes.job import EgressDenied
@@ -9,26 +9,17 @@ from runlane.scanning.probes.web import NoHttpResponse, WebClient
 from runlane.scanning.tools.fingerprints import builtin_products, markers_by_place, recog
 
 
-def find_technologies(responses: Iterable[WebResponse]) -> list[dict[str, str | None]]:
-    """Return the detected technologies as unique `{"name", "version"}` objects, sorted by name."""
-    found: dict[str, str | None] = {}
-    for response in responses:
-        for name, version in _recognize(response):
-            found[name] = found.get(name) or version or None
-    return [{"name": name, "version": version} for name, version in sorted(found.items())]
-
-
 async def identify_technologies(
     client: WebClient, responses: Sequence[WebResponse]
 ) -> list[dict[str, str | None]]:
-    """Return what `find_technologies` does, after asking each recognized product for its missing version.
+    """Return the detected technologies as unique `{"name", "version"}` objects, sorted by name.
 
-    That takes one request for each product that has a version path, and none on any other site.
+    A missing version takes one request for each product that has a version path, and none on any other site.
     """
     found: dict[str, str | None] = {}
     pages = {}
     for response in responses:
-        for name, version in _recognize(response):
+        for name, version in recognize(response):
             found[name] = found.get(name) or version or None
             if response.url.port == client.start.port:
                 pages[name] = response.url
@@ -41,7 +32,7 @@ async def identify_technologies(
     return [{"name": name, "version": version} for name, version in sorted(found.items())]
 
 
-def _recognize(response: WebResponse) -> Iterator[tuple[str, str | None]]:
+def recognize(response: WebResponse) -> Iterator[tuple[str, str | None]]:
     for place, text in _list_texts(response):
         is_matched = False
         for product, marker in markers_by_place().get(place, ()):

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 from runlane.core.addresses import parse_address
 from runlane.scanning.probes.responses import WebResponse, resolve_link
 from runlane.scanning.tools.checks import builtin_checks
-from runlane.scanning.tools.checks.model import Check, HttpRule, compile_set, format_evidence, search
+from runlane.scanning.tools.checks.model import Check, HttpRule, compile_set, find, format_evidence, search
 from runlane.scanning.tools.urls import Url
 
 # These read the body, because servers often give an unknown file the content type of HTML.
@@ -69,6 +69,10 @@ def find_match(rule: HttpRule, response: WebResponse) -> str | None:
         groups |= found
     if search(rule.absent, response.body) is not None:
         return None
+    if kind := next((name.partition("_")[2] for name in groups if name.startswith("secret_")), None):
+        match = find(rule.match[0], response.body, rule.ignore)
+        line = response.body.count(b"\n", 0, match.start() if match else 0) + 1
+        return f"{format_evidence(kind.replace('_', ' '), groups)}*** on line {line}"
     return format_evidence(f"The {rule.method} request returned HTTP {response.status} and matched", groups)
 
 

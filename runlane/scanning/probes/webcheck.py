@@ -724,7 +724,8 @@ class _Checker:
         for check, rule in self._page_rules.items():
             with self._job.omissions.isolate(check.id):
                 evidence = find_match(rule, page) if rule.applies_to == "pages" else None
-                # Text in a site's template is reported only for the first page.
+                # Text in a site's template is reported only for the first page, whatever its line.
+                evidence = evidence and evidence.partition(" on line ")[0]
                 if evidence and not (page.is_html and (check, evidence) in self._page_findings):
                     self._page_findings.add((check, evidence))
                     await self._report(check, page)

@@ -7,7 +7,7 @@ import base64
 import hashlib
 import re
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -151,7 +151,7 @@ class Fields:
             raise MalformedRecord(f"Field {name!r} must be true or false.")
         return value
 
-    def one_of(self, name: str, allowed: frozenset[str]) -> str:
+    def one_of(self, name: str, allowed: Collection[str]) -> str:
         value = self.values.get(name)
         if not isinstance(value, str) or value not in allowed:
             raise MalformedRecord(f"Field {name!r} must be one of: {', '.join(sorted(allowed))}.")
@@ -505,7 +505,7 @@ class RecordSeverity(StrEnum):
     CRITICAL = "critical"
 
 
-SEVERITIES: Final = frozenset(severity.value for severity in RecordSeverity)
+SEVERITIES: Final = tuple(severity.value for severity in reversed(RecordSeverity))  # The worst is first.
 
 
 @dataclass(frozen=True, slots=True)

@@ -167,3 +167,14 @@ def test_turns_are_spread_and_no_result_gets_too_old(interval: float) -> None:
 
     if interval <= 1:
         assert max(load.values()) <= 1.2 * len(settled) * interval / 7
+
+
+@pytest.mark.usefixtures("_no_turns")
+async def test_an_open_database_is_also_checked_for_facing_the_internet(estate: Estate) -> None:
+    estate.servers[A] = {REDIS}
+    await estate.scan("lab.test")
+
+    run_id = await estate.scan("lab.test", changed=True)
+
+    statement = "SELECT spec -> 'only' FROM jobs WHERE run_id = $1 AND spec ? 'only'"
+    assert [row[0] for row in await estate.api.pool.fetch(statement, run_id)] == [["database-exposed", REDIS]]

@@ -345,3 +345,13 @@ def test_check_that_passes_on_any_address_does_not_cover_its_class(check: str, i
     _, uncovered, *_ = CheckSummary(1, 1, [], [check]).describe_uncovered()
 
     assert (" dns," in uncovered) is is_listed
+
+
+async def test_ways_in_come_first_within_a_severity(merge_harness: MergeHarness, owner: Caller) -> None:
+    weaknesses = {"d-open": ["CWE-306"], "c-secret": ["CWE-798"], "b-cleartext": ["CWE-319"], "a-other": []}
+    records = [finding(name, ENV, name=name, severity="high", cwe=cwe) for name, cwe in weaknesses.items()]
+    await scan(merge_harness, 1, *records, EXPOSED_ENV)
+
+    report = await get(owner, "report")
+
+    assert [each["check_id"] for each in report["findings"]] == ["exposed-env", *weaknesses]

@@ -14,13 +14,14 @@ import orjson
 from runlane.core.redaction.scrub import scrub_text
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.probes.web_detectors import find_match
-from runlane.scanning.tools.checks import Check, builtin_checks
+from runlane.scanning.tools.checks import Check, builtin_checks, list_classes
 from runlane.scanning.tools.checks.model import PATH_DETECTORS, search
 from runlane.scanning.tools.redaction import mask_command, redact_record
 from runlane.scanning.tools.urls import parse_url
 
 CLIENTS = ("curl", "dig", "ldapsearch", "nmap", "openssl", "smbclient", "socat", "ssh-keyscan")
 SIGNS = {
+    **dict.fromkeys(list_classes()["exposed-services"], r"/tcp +open "),
     "ldap-anonymous": r"(?m)^dn: \w",
     "open-zone-transfer": r"XFR size: \d+",
     "rsync-no-auth": "@RSYNCD: OK",

@@ -59,6 +59,9 @@ async def scan(
     async def check_port(port: int) -> None:
         if (record := earlier and earlier["ports"].get(port)) is None:
             [record], _ = await run_job(portprobe.run_job, target, ports=port, timeout_s=300)
+            async with asyncio.timeout(START_TIMEOUT_S):  # A Java debugger stops listening for each client.
+                while port not in list_listening():  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
         results["ports"][port] = record
         await check(netcheck.run_job, port=port, tls=record["tls"], service=record.get("service"))
         if record.get("service") == "http":
@@ -75,6 +78,10 @@ async def scan(
     return results
 
 
+def list_listening() -> set[int]:
+    return {each.laddr.port for each in psutil.net_connections() if each.laddr and not each.raddr}
+
+
 def start(host: Host, server: dict[str, Any]) -> None:
     environment = (
         f"export PATH={SEARCH_PATH} PYTHON={sys.executable} JAVA_TOOL_OPTIONS=-XX:TieredStopAtLevel=1 "
@@ -86,11 +93,7 @@ def start(host: Host, server: dict[str, Any]) -> None:
     host.serve("sh run.sh", {})
     deadline = time.monotonic() + START_TIMEOUT_S
     while time.monotonic() < deadline and host.servers[0].poll() is None:
-        sockets = [each for each in psutil.net_connections() if not each.raddr]
-        if {each.laddr.port for each in sockets if each.laddr} >= {
-            *server.get("ports", ()),
-            *server.get("udp", ()),
-        }:
+        if list_listening() >= {*server.get("ports", ()), *server.get("udp", ())}:
             with suppress(RuntimeError):
                 host.run("sh ready.sh")
                 return
@@ -103,7 +106,8 @@ def scan_server(server: dict[str, Any]) -> list[Any]:
     results: list[Any] = []
     for setting in ("ip_unprivileged_port_start", "tcp_max_tw_buckets"):
         Path("/proc/sys/net/ipv4", setting).write_text("0")
-    for address in ("127.20.0.10", "127.20.0.110")[: 1 + ("weak" in server)]:
+    network = "11.20.0" if "exposed" in server else "127.20.0"  # The namespace has no route to the real one.
+    for address in (f"{network}.10", f"{network}.110")[: 1 + ("weak" in server)]:
         host = Host(address, address, FOLDER / address, is_weak=not results)
         start(host, server)
         options = {"has_udp": "udp" in server, "intrusive": "intrusive" in server}

@@ -34,80 +34,44 @@ class _Rule:
 
     The optional groups `path` and `product` tell apart several findings of one script.
     """
-    name: str
-    severity: str
-    remediation: str
+    name: str = "Guessable credentials"
+    """The equivalent built-in check, if there is one, replaces this and the following fields."""
+    severity: str = "critical"
+    remediation: str = "Set a strong, unique password."
 
 
-_LOGIN: Final = "Require authentication, and allow connections only from the hosts that need the service."
-_PASSWORD: Final = "Set a strong, unique password."  # noqa: S105
-_SIGNING: Final = ("SMB signing is not required", "medium", "Require message signing on the server.")
-_EMPTY: Final = ("Database account without a password", "critical", _PASSWORD)
-_GUESSED: Final = _Rule("Valid credentials", "Guessable credentials", "high", _PASSWORD)
+_GUESSED: Final = _Rule("Valid credentials")
 _RULES: Final = {
-    "couchdb-databases": _Rule("= _(users|replicator)", "CouchDB without authentication", "high", _LOGIN),
-    "docker-version": _Rule(r"ApiVersion: \S+", "Docker API without authentication", "critical", _LOGIN),
-    "epmd-info": _Rule(r"epmd_port: \d+", "Erlang port mapper is reachable", "low", _LOGIN),
-    "mqtt-subscribe": _Rule("Topics and their most recent payloads", "Open MQTT broker", "high", _LOGIN),
-    "ntp-monlist": _Rule(
-        r"(Clients|Servers|Peers) \(\d+\)", "NTP monlist is enabled", "medium", "Disable the monitor."
-    ),
-    "dns-recursion": _Rule(
-        "Recursion appears to be enabled",
-        "Open DNS resolver",
-        "medium",
-        "Limit recursion to your own clients.",
-    ),
-    "dns-zone-transfer": _Rule(
-        r"\sSOA\s.*", "DNS zone transfer is allowed", "medium", "Limit transfers to the secondary servers."
-    ),
-    "ftp-anon": _Rule("Anonymous FTP login allowed.*", "Anonymous FTP login", "medium", _LOGIN),
-    "http-config-backup": _Rule(
-        r"(?P<path>/\S{1,500}) HTTP/1\.[01] 200",
-        "Configuration backup is served",
-        "high",
-        "Delete the file and replace its secrets.",
-    ),
-    "http-default-accounts": _Rule(
-        r"\[(?P<product>.{1,100})\] at (?P<path>/\S*)", "Default credentials", "critical", _PASSWORD
-    ),
-    "http-git": _Rule(
-        r"(?P<path>/\S{1,500})\s+(Potential )?Git repository found",
-        "Git repository is served",
-        "high",
-        "Remove it from the web root.",
-    ),
-    "http-open-proxy": _Rule("Potentially OPEN proxy", "Open HTTP proxy", "high", _LOGIN),
-    "memcached-info": _Rule(r"Authentication:? +no", "memcached without authentication", "high", _LOGIN),
-    "mongodb-databases": _Rule(r"totalSize = \d+", "MongoDB without authentication", "high", _LOGIN),
-    "ms-sql-empty-password": _Rule("<empty> => Login Success", *_EMPTY),
-    "mysql-empty-password": _Rule("(root|anonymous) account has empty password", *_EMPTY),
-    "nfs-showmount": _Rule(r"/\S{0,500} +\*(?!\S)", "NFS export is open to every host", "high", _LOGIN),
-    "redis-info": _Rule(r"Version:? +\d\S*", "Redis without authentication", "high", _LOGIN),
-    "smb-enum-shares": _Rule(
-        r"(?s)Type: STYPE_DISKTREE(?:(?!Type:).){0,500}Anonymous access: READ",
-        "SMB share without authentication",
-        "high",
-        _LOGIN,
-    ),
-    "smb-protocols": _Rule(r"NT LM 0\.12 \(SMBv1\)", "SMB 1 is enabled", "medium", "Disable SMB 1."),
-    "smb-security-mode": _Rule("message_signing: (disabled|supported)", *_SIGNING),
-    "smb2-security-mode": _Rule("Message signing (enabled but|is disabled and) not required", *_SIGNING),
-    "smtp-open-relay": _Rule("Server is an open relay.*", "Open mail relay", "high", _LOGIN),
-    "socks-open-proxy": _Rule("status: open", "Open SOCKS proxy", "high", _LOGIN),
-    "ssh2-enum-algos": _Rule(
-        "diffie-hellman-group1-sha1|3des-cbc|arcfour|hmac-md5|ssh-dss",
-        "Weak SSH algorithms",
-        "medium",
-        "Use the default algorithms of a current SSH server.",
-    ),
-    "sshv1": _Rule("Server supports SSHv1", "SSH 1 is enabled", "high", "Allow only SSH 2."),
-    "ssl-enum-ciphers": _Rule(
-        r"(SSLv3|TLSv1\.[01]):\s+ciphers", "Obsolete TLS version", "medium", "Require TLS 1.2."
-    ),
+    "http-default-accounts": _Rule(r"\[(?P<product>.{1,100})\] at (?P<path>/\S*)", "Default credentials"),
+    "ms-sql-empty-password": _Rule("<empty> => Login Success", "Database account without a password"),
     "sslv2": _Rule("SSLv2 supported", "SSL 2 is enabled", "high", "Require TLS 1.2."),
-    "vnc-info": _Rule("Server does not require authentication", "VNC without a password", "critical", _LOGIN),
-    "x11-access": _Rule("X server access is granted", "X server without access control", "critical", _LOGIN),
+    "couchdb-databases": _Rule("= _(users|replicator)"),
+    "docker-version": _Rule(r"ApiVersion: \S+"),
+    "epmd-info": _Rule(r"epmd_port: \d+"),
+    "mqtt-subscribe": _Rule("Topics and their most recent payloads"),
+    "ntp-monlist": _Rule(r"(Clients|Servers|Peers) \(\d+\)"),
+    "dns-recursion": _Rule("Recursion appears to be enabled"),
+    "dns-zone-transfer": _Rule(r"\sSOA\s.*"),
+    "ftp-anon": _Rule("Anonymous FTP login allowed.*"),
+    "http-config-backup": _Rule(r"(?P<path>/\S{1,500}) HTTP/1\.[01] 200"),
+    "http-git": _Rule(r"(?P<path>/\S{1,500})\s+(Potential )?Git repository found"),
+    "http-open-proxy": _Rule("Potentially OPEN proxy"),
+    "memcached-info": _Rule(r"Authentication:? +no"),
+    "mongodb-databases": _Rule(r"totalSize = \d+"),
+    "mysql-empty-password": _Rule("(root|anonymous) account has empty password"),
+    "nfs-showmount": _Rule(r"/\S{0,500} +\*(?!\S)"),
+    "redis-info": _Rule(r"Version:? +\d\S*"),
+    "smb-enum-shares": _Rule(r"(?s)Type: STYPE_DISKTREE(?:(?!Type:).){0,500}Anonymous access: READ"),
+    "smb-protocols": _Rule(r"NT LM 0\.12 \(SMBv1\)"),
+    "smb-security-mode": _Rule("message_signing: (disabled|supported)"),
+    "smb2-security-mode": _Rule("Message signing (enabled but|is disabled and) not required"),
+    "smtp-open-relay": _Rule("Server is an open relay.*"),
+    "socks-open-proxy": _Rule("status: open"),
+    "ssh2-enum-algos": _Rule("diffie-hellman-group1-sha1|3des-cbc|arcfour|hmac-md5|ssh-dss"),
+    "sshv1": _Rule("Server supports SSHv1"),
+    "ssl-enum-ciphers": _Rule(r"(SSLv3|TLSv1\.[01]):\s+ciphers"),
+    "vnc-info": _Rule("Server does not require authentication"),
+    "x11-access": _Rule("X server access is granted"),
 }
 
 

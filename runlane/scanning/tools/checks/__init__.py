@@ -1,4 +1,4 @@
-"""The built-in checks, which are read from the package's files `catalog/CLASS/ID.yaml` on first use."""
+"""The built-in checks, which are read from the package's files `catalog/CLASS/*.yaml` on first use."""
 
 from collections.abc import Mapping
 from functools import cache
@@ -15,18 +15,18 @@ CATALOG: Final = Path(__file__).with_name("catalog")
 
 
 @cache
-def builtin_checks() -> Mapping[str, Check]:
-    """Return the checks by ID. A test validates their files, so workers do not."""
-    documents = (yaml.load(path.read_bytes(), yaml.CSafeLoader) for path in sorted(CATALOG.glob("*/*.yaml")))
-    return {document["id"]: Check.from_document(document) for document in documents}
+def list_classes() -> Mapping[str, Mapping[str, Check]]:
+    """Return the checks by class, which is their folder's name, and ID. Only a test validates the files."""
+    classes: dict[str, dict[str, Check]] = {}
+    for path in sorted(CATALOG.glob("*/*.yaml")):
+        for document in yaml.load_all(path.read_bytes(), yaml.CSafeLoader):
+            classes.setdefault(path.parent.name, {})[document["id"]] = Check.from_document(document)
+    return classes
 
 
 @cache
-def list_classes() -> Mapping[str, frozenset[str]]:
-    """Return the IDs of the built-in checks by class, which is the name of their folder."""
-    return {
-        each.name: frozenset(path.stem for path in each.glob("*.yaml")) for each in sorted(CATALOG.glob("*/"))
-    }
+def builtin_checks() -> Mapping[str, Check]:
+    return {check.id: check for checks in list_classes().values() for check in checks.values()}
 
 
 def find_equivalent(program: Literal["nmap", "nuclei"], rule_id: str) -> Check | None:

@@ -1,6 +1,6 @@
 """The generated list of built-in checks."""
 
-from runlane.scanning.tools.checks import CATALOG, builtin_checks
+from runlane.scanning.tools.checks import builtin_checks, list_classes
 
 
 def render_checks() -> str:
@@ -19,16 +19,17 @@ def render_checks() -> str:
         "All TCP and web checks are tested against a site that answers 200 to everything.",
         "See [Checks](../guides/checks.md) for how they run and how to add your own.",
     ]
-    for folder in sorted(CATALOG.glob("*/")):
+    for name, members in list_classes().items():
         lines += [
             "",
-            f"## {folder.name}",
+            f"## {name}",
             "",
-            "| Check | Severity | Finding | Ports | Tested with |",
+            "| Check | Severity | Finding | Runs on | Tested with |",
             "|-" * 5 + "|",
         ]
-        for check in (checks[path.stem] for path in sorted(folder.glob("*.yaml"))):
+        for check in members.values():
             ports = ", ".join(f"{port}/udp" if check.udp else str(port) for port in check.ports)
+            ports = ", ".join(check.services) if check.detector == "exposure" else ports
             tested = check.tested_with or "**not tested**"
             lines.append(f"| `{check.id}` | {check.severity} | {check.name} | {ports} | {tested} |")
     return "\n".join(lines) + "\n"

@@ -103,7 +103,9 @@ class Check(_Section):
     udp: Exchange | None = None
     control: Exchange | None = None
     """A request that a protected service still answers. Only then do silence and a disconnect prove a fix."""
-    detector: Literal["dns", "tls", "ldap", "rsync", "shell", "smb", "ssh", "transfer"] | None = None
+    detector: Literal["dns", "exposure", "tls", "ldap", "rsync", "shell", "smb", "ssh", "transfer"] | None = (
+        None
+    )
     """The built-in code that runs the check, if requests and patterns cannot express it."""
     values: Sequence[str] = ("",)
     """The replacements for `{{value}}`, which are tried in order until one matches."""

@@ -7,6 +7,7 @@
 #   jars:   the name under which .ci/install-check-servers has installed the Java class path
 #   ready:  a command that succeeds once the server has started, if listening is not enough
 #   weak:   the checks that must fail on the weak server and pass on the twin
+#   exposed: the checks of exposed protocols that must fail, unless `weak` ones do. The address is then public.
 #   always: the checks that must fail on both. A server without `weak` has no secure setting, and no twin.
 
 ActiveMQ:
@@ -85,7 +86,7 @@ BusyBox telnetd:
   needs: busybox
   ports: [23]
   weak: [shell-no-auth]
-  always: [telnet-enabled]
+  exposed: [cleartext-shell-exposed]
   run: busybox telnetd -F -l «/bin/sh¦/bin/login»
 
 Caddy:
@@ -270,7 +271,7 @@ GNU telnetd:
   needs: telnetd xinetd
   ports: [23]
   weak: [shell-no-auth]
-  always: [telnet-enabled]
+  exposed: [cleartext-shell-exposed]
   run: xinetd -dontfork -f xinetd.conf
   files:
     xinetd.conf: |
@@ -322,10 +323,16 @@ InfluxDB:
   weak: [influxdb-no-auth]
   run: INFLUXDB_HTTP_AUTH_ENABLED=«false¦true» influxd -config /dev/null
 
+Java, RMI:
+  needs: rmiregistry
+  ports: [1099]
+  exposed: [management-protocol-exposed]
+  run: rmiregistry
+
 Java:
   needs: rmiregistry
   ports: [1099, 5005]
-  always: [java-rmi-exposed, jdwp-no-auth]
+  always: [jdwp-no-auth]
   run: rmiregistry -J-agentlib:jdwp=transport=dt_socket,server=y,suspend=n,address=$ADDRESS:5005
 
 Kubernetes:
@@ -451,6 +458,7 @@ NATS:
   needs: nats-server
   ports: [4222, 8222]
   weak: [nats-no-auth]
+  exposed: [broker-exposed]
   always: [nats-monitoring-no-auth]
   run: nats-server -m 8222 «¦--auth $PASSWORD»
 
@@ -484,6 +492,7 @@ NFS-Ganesha:
   needs: ganesha.nfsd
   ports: [2049]
   weak: [nfs-no-auth]
+  exposed: [file-sharing-exposed]
   run: ganesha.nfsd -F -L STDERR -f ganesha.conf -p $DIR/pid
   ready: grep -q "SERVER INITIALIZED" log
   files:
@@ -720,6 +729,7 @@ Redis:
   needs: redis-server
   ports: [6379]
   weak: [redis-default-login]
+  exposed: [database-exposed]
   run: redis-server --requirepass «foobared¦$PASSWORD»
 
 rpcbind:
@@ -833,6 +843,7 @@ TigerVNC:
   needs: Xtigervnc
   ports: [5901, 6001]
   weak: [vnc-no-auth, x11-no-auth]
+  exposed: [remote-desktop-exposed]
   run: >-
     xauth -f cookies add :1 . $(mcookie) &&
     Xtigervnc :1 -nolock -nolisten unix -listen tcp -auth cookies «-ac -SecurityTypes None¦»
@@ -848,7 +859,7 @@ Tinyproxy:
 Tomcat:
   needs: /usr/share/tomcat10/bin/catalina.sh
   ports: [8009]
-  always: [ajp-exposed]
+  exposed: [management-protocol-exposed]
   run: CATALINA_BASE=$DIR /usr/share/tomcat10/bin/catalina.sh run
   ready: grep -q "Server startup" log
   files:

@@ -15,10 +15,11 @@ from benchmarks.scan.estate import find_missing_packages
 from benchmarks.scan.hosts import CACHE, ISOLATE, PASSWORD
 from runlane.knowledge.pack import load_pack
 from runlane.knowledge.software import Fingerprint, identify
-from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.checks import builtin_checks, list_classes
 from tests.support.servers import check_servers
 from tests.support.servers.check_servers import SEARCH_PATH, SERVERS
 
+KEYS = ("weak", "always", "exposed")
 ESTATE = {
     "www": {
         "Apache": "apache-server-status directory-listing exposed-env exposed-git exposed-php-source "
@@ -88,7 +89,10 @@ def scan(name: str) -> Any:
 
 
 def found(result: Any, *, above_low: bool = False) -> set[str]:
-    return {each["check"] for each in result["findings"] if not above_low or each["severity"] != "low"}
+    """Return the failed checks. `above_low` omits the login forms too, since few of the servers have TLS."""
+    minor = {each["check"] for each in result["findings"] if each["severity"] in ("info", "low")}
+    omitted = {*minor, "cleartext-password-form"} if above_low else set()
+    return {each["check"] for each in result["findings"]} - omitted
 
 
 def list_tested_servers() -> dict[str, str]:
@@ -96,7 +100,8 @@ def list_tested_servers() -> dict[str, str]:
         (name, ids.split()) for servers in (*ESTATE.values(), UNIT_TESTED) for name, ids in servers.items()
     ]
     groups += [
-        (name.split(",")[0], each.get("weak", []) + each.get("always", [])) for name, each in SERVERS.items()
+        (name.split(",")[0], [check for key in KEYS for check in each.get(key, ())])
+        for name, each in SERVERS.items()
     ]
     return {
         check: ", ".join(sorted({name for name, ids in groups if check in ids}))
@@ -119,14 +124,16 @@ def test_weak_server_fails_and_its_twin_passes(name: str) -> None:
     for program in SERVERS[name]["needs"].split():
         if not (Path(program).is_file() or shutil.which(program, path=SEARCH_PATH)):
             pytest.skip(f"{program} is not installed.")
-    fixable, always = (set(SERVERS[name].get(key, ())) for key in ("weak", "always"))
+    fixable, always, exposed = (set(SERVERS[name].get(key, ())) for key in KEYS)
 
     weak, *twins = scan(name)
 
-    assert found(weak, above_low=True) <= fixable | always <= found(weak)
+    assert found(weak, above_low=True) - exposed <= fixable | always <= found(weak)
+    assert found(weak) & list_classes()["exposed-services"].keys() == (set() if twins else exposed)
     assert not weak["unproven"]
     for twin in twins:
-        assert found(twin, above_low=True) <= always
+        assert found(twin, above_low=True) <= always | exposed
+        assert found(twin) & list_classes()["exposed-services"].keys() == exposed
         assert not fixable & found(twin)
         outcome = "ruled_out" if SERVERS[name].get("twin_refuses") else "covered"
         assert fixable <= set(twin[outcome]) or SERVERS[name].get("twin_blocks")

@@ -189,10 +189,12 @@ class Proxy:
         records, done = await run_job(webcheck.run_job, target, **options)
         # The cookie that a script sets has to be copied by hand.
         assert not await find_unproven(
-            each for each in records if each["severity"] != "low" and site != "script-cookie"
+            each for each in records if each["severity"] not in ("info", "low") and site != "script-cookie"
         )
         return {
-            f"{each['check']} {parse_url(each['url']).path}" for each in records if each["severity"] != "low"
+            f"{each['check']} {parse_url(each['url']).path}"
+            for each in records
+            if each["severity"] not in ("info", "low") and each["check"] != "cleartext-password-form"
         }, done
 
 

@@ -43,13 +43,14 @@ def billing(request: Request) -> Reply:
 
 
 def test_builtin_files_are_valid_and_give_valid_findings() -> None:
-    paths = list(CATALOG.glob("*/*"))
-    for path in paths:
-        check = validate_check(load_document(path.read_bytes(), path.name, MAX_FILE_BYTES))
+    texts = [(path, text) for path in CATALOG.glob("*/*") for text in path.read_bytes().split(b"\n---\n")]
+    for path, text in texts:
+        check = validate_check(load_document(text, path.name, MAX_FILE_BYTES))
         check.compile_patterns()
-        assert parse_finding_record(check.finding("e" * 9_000, None, host="a.test")).check == path.stem
+        assert parse_finding_record(check.finding("e" * 9_000, None, host="a.test")).check == check.id
+        assert path.stem in (check.id, "protocols")
 
-    assert len(paths) == len(builtin_checks())
+    assert len(texts) == len(builtin_checks())
 
 
 def test_default_ports_include_those_of_tcp_and_web_checks() -> None:
@@ -235,7 +236,7 @@ async def test_secret_at_the_end_of_a_large_script_is_found() -> None:
     async with serve_http(lambda request: replies.get(request.target, MISSING)) as server:
         [finding], _ = await scan(webcheck.run_job, {"port": server.port}, only=["token-in-page"])
 
-    assert finding["evidence"].endswith(": glpat-")
+    assert finding["evidence"] == "GitLab token: glpat-1111*** on line 1"
 
 
 @pytest.mark.parametrize(

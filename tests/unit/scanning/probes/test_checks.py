@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from runlane.scanning.probes import webcheck
 from runlane.scanning.probes.job import EgressDenied
 from runlane.scanning.probes.responses import WebResponse
-from runlane.scanning.probes.technologies import find_technologies
+from runlane.scanning.probes.technologies import recognize
 from runlane.scanning.probes.tls import TlsSession, describe_session
 from runlane.scanning.probes.web_detectors import (
     find_cleartext_password,
@@ -376,6 +376,6 @@ def test_technologies_are_detected_from_headers_cookies_and_markup(
         parse_url("http://a.test/"), 200, headers, cookies, f"<html>{markup}".encode(), False, 1, None
     )
 
-    found = find_technologies([sample])
+    found = {name: version or None for name, version in sorted(recognize(sample), key=lambda e: bool(e[1]))}
 
-    assert [(item["name"], item["version"]) for item in found] == expected
+    assert sorted(found.items()) == expected

@@ -7,9 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from runlane.scanning.probes import banners, webprobe
+from runlane.scanning.probes import banners, technologies, webprobe
 from runlane.scanning.probes.responses import WebResponse
-from runlane.scanning.probes.technologies import find_technologies
 from runlane.scanning.tools.fingerprints import Marker, builtin_products, recog
 from runlane.scanning.tools.products import normalize_product
 from runlane.scanning.tools.urls import parse_url
@@ -50,7 +49,8 @@ def recognize(place: str, text: str) -> dict[object, object]:
         found = banners.identify(text)
         assert found["service"] == place.partition(":")[2]
         return {found["product"]: found["version"]}
-    return {each["name"]: each["version"] for each in find_technologies([respond_with(place, text)])}
+    matches = sorted(technologies.recognize(respond_with(place, text)), key=lambda each: bool(each[1]))
+    return {name: version or None for name, version in matches}
 
 
 async def scan(front: WebResponse, pages: dict[str, str]) -> tuple[dict[str, str | None], list[str]]:

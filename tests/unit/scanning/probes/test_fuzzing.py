@@ -51,7 +51,7 @@ from runlane.scanning.probes.proofs import Endpoint, prove_http
 from runlane.scanning.probes.protocol_detectors import DETECTORS
 from runlane.scanning.probes.resolver import DnsLookupError, Resolver, transfer_zone
 from runlane.scanning.probes.responses import WebRequest, WebResponse
-from runlane.scanning.probes.technologies import find_technologies
+from runlane.scanning.probes.technologies import recognize
 from runlane.scanning.probes.tls import describe_session
 from runlane.scanning.probes.web_detectors import find_match
 from runlane.scanning.tools import RECORD_PARSERS, Category, adapters
@@ -265,7 +265,7 @@ async def read_http(head: bytes, body: bytes) -> None:
     record = {
         "title": response.page.title,
         "headers": response.headers,
-        "technologies": find_technologies([response]),
+        "technologies": [{"name": name, "version": version} for name, version in recognize(response)],
         "names": webcrawl.find_names([response], "app.test", Omissions()),
     }
     assert_storable(Category.HTTP_PROBE, {"url": str(url), "status": response.status, **record})

@@ -2,13 +2,16 @@
 
 import asyncio
 import itertools
+import socket
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from runlane.scanning.probes import banners, exchanges, handshakes, netcheck, portprobe
+from runlane.scanning.probes.egress import Egress
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.records import parse_finding_record
@@ -229,3 +232,50 @@ async def test_valkey_without_a_password_is_a_finding(
 
     assert list(found) == expected
     assert "redis-no-auth" in done.coverage["checks"]
+
+
+@pytest.mark.parametrize(
+    ("address", "service", "is_bound", "expected"),
+    [
+        ("203.0.113.5", "ms-sql-s", False, ["database-exposed"]),
+        ("2001:db8::5", "msrpc", False, ["management-protocol-exposed"]),
+        ("203.0.113.5", "sip", False, []),
+        ("203.0.113.5", "ms-sql-s", True, []),
+        *((each, "ms-sql-s", False, []) for each in ("10.0.0.5", "100.64.0.5", "fd00::5", "127.0.0.1")),
+    ],
+)
+async def test_only_listed_protocols_on_public_addresses_are_exposed(
+    address: str, service: str, is_bound: bool, expected: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+
+        async def connect(*_: object) -> socket.socket:
+            return socket.create_connection(listener.getsockname())
+
+        monkeypatch.setattr(Egress, "connect", connect)
+        target = {"host": address, "port": 4321, "service": service, "tls": False}
+        findings, _ = await run_job(netcheck.run_job, target, allow=[address], bound=is_bound)
+
+    assert [each["check"] for each in findings] == expected
+
+
+async def test_a_protocol_that_no_longer_answers_is_not_exposed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Egress, "connect", AsyncMock(side_effect=ConnectionRefusedError))
+    target = {"host": "203.0.113.5", "port": 1433, "service": "ms-sql-s", "tls": False}
+
+    findings, done = await run_job(netcheck.run_job, target, allow=["203.0.113.5"])
+
+    assert (findings, done.reason) == ([], JobReason.UNREACHABLE)
+
+
+@pytest.mark.parametrize(
+    ("greeting", "service"),
+    [
+        (b"Router 12\r\nUsername: ", "telnet"),
+        (b"\xff\xfb\x01Welcome\r\n", "telnet"),
+        (b"+OK login:", "pop3"),
+        (b"<p>Please login:", None),
+    ],
+)
+def test_telnet_is_recognized_by_its_prompt_or_options(greeting: bytes, service: str | None) -> None:
+    assert banners.identify(banners.decode_banner(greeting)).get("service") == service

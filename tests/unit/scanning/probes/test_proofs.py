@@ -153,6 +153,35 @@ async def test_finding_shows_the_request_and_response_but_not_the_secret(
     assert "hunter2" not in repr(finding)
 
 
+@pytest.mark.parametrize(
+    ("check", "secret", "shown"),
+    [
+        ("cloud-key-in-page", "AKIA" + "KT7VQ2LM" * 2, "AWS access key ID: AKIAKT7V"),
+        ("token-in-page", "sk-proj-" + "kT9vq2Lm" * 4, "OpenAI key: sk-proj-kT9v"),
+        ("token-in-page", "sk_live_" + "kT9vq2Lm" * 3, "Stripe key: sk_live_kT9v"),
+        ("token-in-page", "github_pat_" + "kT9vq2Lm" * 4, "GitHub token: github_pat_kT9v"),
+        ("database-password-in-page", "mysql://ana:kT9vq2Lm@db.corp.test", "Connection URL: mysql"),
+        (
+            "private-key-in-page",
+            "BEGIN PRIVATE KEY-----\n" + "kT9vq2Lm" * 8,
+            "Private key: BEGIN PRIVATE KEY",
+        ),
+    ],
+)
+async def test_evidence_of_a_secret_gives_its_kind_start_and_line(
+    check: str, secret: str, shown: str
+) -> None:
+    finding = await scan({"/": Reply(f'start();\n\nconnect("{secret}");'.encode())}, check)
+
+    stored = orjson.loads(redact_record(orjson.dumps(finding)))
+    assert scrub_text(stored["evidence"]) == f"{shown}*** on line 3"
+    assert "q2lm" not in repr(finding).lower()
+
+
+def test_only_a_short_start_of_a_key_escapes_masking() -> None:
+    assert scrub_text("Found AKIAKT7VQ2LMKT7V*** and AKIAKT7V here").count("AKIA") == 0
+
+
 async def test_command_leaves_out_the_scans_credentials() -> None:
     finding = await scan({"/.env": Reply(b"A=1")}, "exposed-env", headers={"X-Session": "hunter2"})
 

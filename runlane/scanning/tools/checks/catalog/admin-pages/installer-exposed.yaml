@@ -1,6 +1,6 @@
 id: installer-exposed
 name: Unfinished installation
-severity: high
+severity: critical
 description: The first visitor can complete the setup and become the administrator.
 remediation: >-
   Finish the setup from a private address, or remove the application. Delete the installer, such as Joomla's

@@ -1,6 +1,6 @@
 id: template-injection
 name: Parameter that is evaluated as a template
-severity: high
+severity: critical
 description: >-
   The application calculates an expression in a parameter, which usually lets a visitor run code on the
   server.

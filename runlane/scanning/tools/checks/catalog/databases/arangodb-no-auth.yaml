@@ -1,6 +1,6 @@
 id: arangodb-no-auth
 name: ArangoDB without authentication
-severity: high
+severity: critical
 description: Anyone who reaches the service can read and change every database.
 remediation: Set `authentication = true` under `[server]` in arangod.conf, and give root a password.
 cwe: [CWE-306]

@@ -1,6 +1,6 @@
 id: cassandra-no-auth
 name: Cassandra or ScyllaDB without authentication
-severity: high
+severity: critical
 description: Anyone who reaches the service can read and change every keyspace.
 remediation: >-
   Set `authenticator: PasswordAuthenticator` in cassandra.yaml, and replace the default superuser.

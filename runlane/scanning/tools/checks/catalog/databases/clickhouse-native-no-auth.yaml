@@ -1,6 +1,6 @@
 id: clickhouse-native-no-auth
 name: ClickHouse native protocol without authentication
-severity: high
+severity: critical
 description: Anyone who reaches the service can query the databases as the default user.
 remediation: >-
   In users.xml, give the user `default` a `password_sha256_hex`, or limit its `networks`. Bind `tcp_port` to a

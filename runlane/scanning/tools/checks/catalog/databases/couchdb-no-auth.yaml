@@ -1,6 +1,6 @@
 id: couchdb-no-auth
 name: CouchDB without authentication
-severity: high
+severity: critical
 description: Anyone who reaches the service can list the databases, and read those that have no members.
 remediation: Create an administrator under `[admins]`, and set `require_valid_user = true` under `[chttpd]`.
 cwe: [CWE-306]

@@ -1,6 +1,6 @@
 id: database-console-no-auth
 name: Database web console without authentication
-severity: high
+severity: critical
 description: Anyone who reaches the service can browse and change the connected database.
 remediation: >-
   Turn on the console's own login, such as `--auth-user` in pgweb or `--password` in sqlite-web, or bind it to

@@ -1,6 +1,6 @@
 id: elasticsearch-no-auth
 name: Elasticsearch or OpenSearch without authentication
-severity: high
+severity: critical
 description: Anyone who reaches the service can read and change every index.
 remediation: >-
   Set `xpack.security.enabled: true` and create users. In OpenSearch, remove `plugins.security.disabled`.

@@ -1,6 +1,6 @@
 id: etcd-no-auth
 name: etcd without authentication
-severity: high
+severity: critical
 description: >-
   Anyone who reaches the service can read and change every key, including the secrets of a cluster.
 remediation: >-

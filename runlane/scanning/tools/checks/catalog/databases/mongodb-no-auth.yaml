@@ -1,6 +1,6 @@
 id: mongodb-no-auth
 name: MongoDB without authentication
-severity: high
+severity: critical
 description: Anyone who reaches the service can read and change every database.
 remediation: >-
   Create users, set `security.authorization: enabled` in mongod.conf, and limit `net.bindIp`.

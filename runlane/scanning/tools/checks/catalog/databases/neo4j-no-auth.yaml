@@ -1,6 +1,6 @@
 id: neo4j-no-auth
 name: Neo4j without authentication
-severity: high
+severity: critical
 description: Anyone who reaches the service can read and change the graph.
 remediation: Set `dbms.security.auth_enabled=true` in neo4j.conf, and change the initial password.
 cwe: [CWE-306]

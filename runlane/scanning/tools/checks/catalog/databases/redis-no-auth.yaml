@@ -1,6 +1,6 @@
 id: redis-no-auth
 name: Redis or Valkey without a password
-severity: high
+severity: critical
 description: >-
   The server accepts commands without authentication, which by default allows full access to its data.
 remediation: Require a password with `requirepass` or an ACL, and restrict network access to the port.

@@ -1,6 +1,6 @@
 id: rethinkdb-no-auth
 name: RethinkDB without authentication
-severity: high
+severity: critical
 description: Anyone who reaches the service can use the database as admin.
 remediation: >-
   Set the password of admin in the system table `users`. Start new servers with `--initial-password`.

@@ -1,6 +1,6 @@
 id: api-description-exposed
 name: Public OpenAPI description
-severity: low
+severity: info
 description: >-
   Anyone can list the API's operations and their parameters. This is no weakness if the API is meant for the
   public.

@@ -1,6 +1,6 @@
 id: graphql-introspection
 name: GraphQL introspection
-severity: low
+severity: info
 description: The API describes all of its types and operations to anyone.
 remediation: >-
   Unless the API is public, turn off introspection, such as with `introspection: false` in Apollo Server.

@@ -1,6 +1,6 @@
 id: missing-security-headers
 name: Missing security headers
-severity: low
+severity: info
 description: The page lacks HTTP headers that protect users from attacks such as clickjacking and XSS.
 remediation: >-
   Send the headers that the evidence lists with every page, such as `X-Content-Type-Options: nosniff`. In

@@ -1,6 +1,6 @@
 id: nginx-status
 name: nginx status page
-severity: low
+severity: info
 description: The page shows the server's load.
 remediation: Add `allow 127.0.0.1; deny all;` to the location that has `stub_status`.
 cwe: [CWE-200]

@@ -1,6 +1,6 @@
 id: dns-internal-address
 name: Internal address in DNS
-severity: low
+severity: info
 description: >-
   The name has a private address outside the scan's allowed networks. In public DNS, this reveals the layout of
   an internal network.

@@ -1,6 +1,6 @@
 id: cleartext-password-form
 name: Password form without HTTPS
-severity: low
+severity: medium
 description: Anyone on the network path can read the passwords that users enter, or change the form.
 remediation: >-
   Serve the page and the form's `action` over HTTPS, redirect HTTP to it, and send

@@ -1,6 +1,6 @@
 id: ssh-sha1
 name: SSH with SHA-1 signatures
-severity: low
+severity: info
 description: The server offers a key exchange or host key algorithm that relies on SHA-1.
 remediation: >-
   In sshd_config, remove diffie-hellman-group14-sha1 from `KexAlgorithms` and ssh-rsa from

@@ -1,6 +1,6 @@
 id: api-data-no-auth
 name: API returns user records without authentication
-severity: medium
+severity: high
 description: >-
   A JSON API hands out user records with email addresses or passwords. The product is not verified.
 remediation: Answer `401` to requests without a login, and leave password fields out of all responses.

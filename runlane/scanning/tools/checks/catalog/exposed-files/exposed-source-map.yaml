@@ -1,6 +1,6 @@
 id: exposed-source-map
 name: Source map with the original code
-severity: low
+severity: info
 description: >-
   A script's source map contains the original files, with their comments.
 remediation: >-

@@ -1,6 +1,6 @@
 id: exposed-sql-dump
 name: Exposed database dump
-severity: high
+severity: critical
 description: The web server hands out an SQL dump.
 remediation: >-
   Delete the dump, deny `.sql` files in the web server, and reset the passwords and tokens in its tables.

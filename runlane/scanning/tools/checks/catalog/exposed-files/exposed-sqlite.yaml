@@ -1,6 +1,6 @@
 id: exposed-sqlite
 name: Exposed SQLite database
-severity: high
+severity: critical
 description: The web server hands out a whole database.
 remediation: >-
   Move the database and its `-wal` file out of the document root, and reset the passwords and tokens in its

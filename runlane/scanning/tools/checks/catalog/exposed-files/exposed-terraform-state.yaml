@@ -1,6 +1,6 @@
 id: exposed-terraform-state
 name: Exposed Terraform state
-severity: high
+severity: critical
 description: The web server hands out a description of the infrastructure, including its secrets.
 remediation: Delete the file, keep the state in a remote `backend`, and rotate every secret in it.
 cwe: [CWE-538]

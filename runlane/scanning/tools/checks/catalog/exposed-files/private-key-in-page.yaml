@@ -1,6 +1,6 @@
 id: private-key-in-page
 name: Private key in a page or script
-severity: high
+severity: critical
 description: A public page or script contains a private key.
 remediation: >-
   Replace the key and revoke the old one. Sign on the server, and keep `.pem` and `.key` files out of the
@@ -10,4 +10,4 @@ references: ['https://cheatsheetseries.owasp.org/cheatsheets/Key_Management_Chea
 tested_with: nginx
 http:
   applies_to: pages
-  match: ['(?P<evidence>BEGIN [A-Z ]*PRIVATE KEY)-----(\s|\\+[rn])+([A-Za-z0-9+/]{40}|Proc-Type)']
+  match: ['(?P<evidence>(?P<secret_Private_key>BEGIN) [A-Z ]*PRIVATE KEY)-----(\s|\\+[rn])+([A-Za-z0-9+/]{40}|Proc-Type)']

@@ -1,6 +1,6 @@
 id: token-in-page
 name: Secret token in a page or script
-severity: high
+severity: critical
 description: A public page or script contains a token for GitHub, GitLab, Slack, Stripe, an AI provider or the like.
 remediation: >-
   Revoke the token at its provider. Call the provider from your server, with a variable that lacks a public
@@ -11,6 +11,6 @@ tested_with: nginx
 http:
   applies_to: pages
   match:
-    - '\b(?P<evidence>gh[pousr]_|github_pat_|glpat-|xox[bp]-|[sr]k_live_|sk-ant-|sk-proj-|shpat_|dop_v1_|dckr_pat_|glrt-|gldt-)[\w-]{20,}'
+    - '\b(?P<evidence>((?P<secret_GitHub_token>gh[pousr]_|github_pat_)|(?P<secret_GitLab_token>glpat-|glrt-|gldt-)|(?P<secret_Slack_token>xox[bp]-)|(?P<secret_Stripe_key>[sr]k_live_)|(?P<secret_Anthropic_key>sk-ant-)|(?P<secret_OpenAI_key>sk-proj-)|(?P<secret_Shopify_token>shpat_)|(?P<secret_DigitalOcean_token>dop_v1_)|(?P<secret_Docker_token>dckr_pat_))[\w-]{4})[\w-]{16,}'
   # Placeholders, and names that consist of words.
   ignore: '(?i:xxxx|your|example|placeholder|redacted|dummy|sample|replace|[_-]here|0{12}|1234567890)|^[a-z]+([_-][a-z]+){3,}$'

@@ -1,6 +1,6 @@
 id: ftp-cleartext-login
 name: FTP login without encryption
-severity: low
+severity: medium
 description: >-
   The server asks for a password on a connection without TLS, so clients may send it in clear text, even if
   the login is then refused.

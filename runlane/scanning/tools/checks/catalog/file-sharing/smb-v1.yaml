@@ -1,6 +1,6 @@
 id: smb-v1
 name: SMB 1 enabled
-severity: medium
+severity: high
 description: >-
   The server accepts SMB 1, which lacks protection against tampering and has widely exploited flaws.
 remediation: >-

@@ -1,6 +1,6 @@
 id: dkim-testing
 name: DKIM key in testing mode
-severity: low
+severity: info
 description: The key's record tells receivers to treat signed mail like unsigned mail.
 remediation: Remove the flag `y` from the tag `t=` in the selector's TXT record.
 cwe: [CWE-290]

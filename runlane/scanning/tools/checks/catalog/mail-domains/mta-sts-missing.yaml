@@ -1,6 +1,6 @@
 id: mta-sts-missing
 name: No MTA-STS policy
-severity: low
+severity: info
 description: >-
   Senders fall back to plain text if someone on the network interferes with TLS to the domain's mail servers.
   DANE, which also prevents that, is not checked.

@@ -1,6 +1,6 @@
 id: mta-sts-not-enforced
 name: MTA-STS policy that is unusable or not enforced
-severity: low
+severity: info
 description: >-
   The domain announces an MTA-STS policy, but senders cannot get it, or it is not enforced, or it omits a mail
   server.

@@ -1,6 +1,6 @@
 id: proxy-internal-address
 name: Internal address in a redirect
-severity: low
+severity: info
 description: A redirect reveals the private address of a server behind the proxy.
 remediation: >-
   Pass the public name to the backend with `proxy_set_header Host $host`, or rewrite it with `proxy_redirect`.

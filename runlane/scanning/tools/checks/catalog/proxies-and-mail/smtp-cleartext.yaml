@@ -1,6 +1,6 @@
 id: smtp-cleartext
 name: SMTP without encryption
-severity: medium
+severity: low
 description: The server does not offer STARTTLS, so mail crosses the network in clear text.
 remediation: >-
   Install a certificate and offer STARTTLS: set `smtpd_tls_security_level = may` in Postfix, or

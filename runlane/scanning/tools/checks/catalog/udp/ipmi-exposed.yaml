@@ -1,6 +1,6 @@
 id: ipmi-exposed
 name: IPMI controller
-severity: medium
+severity: high
 description: IPMI 2.0 gives password hashes to anyone who asks, and controls the hardware.
 remediation: >-
   Move the controller to a management network, or turn off IPMI over LAN with `ipmitool lan set 1 access off`.

@@ -1,6 +1,6 @@
 id: memcached-udp
 name: memcached over UDP
-severity: high
+severity: medium
 description: >-
   The cache answers UDP requests without authentication. It can amplify denial-of-service attacks.
 remediation: Start memcached with `-U 0`, and block UDP port 11211 at the edge of the network.

@@ -1,6 +1,6 @@
 id: ntp-control-queries
 name: NTP answers control queries
-severity: medium
+severity: low
 description: The server reveals its version and peers (mode 6). It can amplify denial-of-service attacks.
 remediation: Add `noquery` to the `restrict default` lines in ntp.conf.
 cwe: [CWE-406]
