@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from functools import partial
 from itertools import product
 from typing import Any, Final, TypeAlias, TypeVar
@@ -112,7 +113,7 @@ class SweepActivities:
             ),
             SweepPart.FAILED_MERGES: paged(recovery.find_failed_merges, recovery.rerun_failed_merges),
             SweepPart.FAR_FUTURE: self._reschedule_far_future,
-            SweepPart.STALLED_RUNS: self._advance_stalled,
+            SweepPart.STALLED_RUNS: paged(lambda conn, *_: recovery.find_stalled(conn), recovery.nudge_runs),
             SweepPart.LATE_DELIVERIES: paged(deliveries.find_overdue, deliveries.reschedule_senders),
             SweepPart.MISSED_FIRINGS: paged(firings.find_overdue, firings.record_missed),
             SweepPart.EXPIRED_ACCEPTANCES: paged(triage.find_expired, triage.reopen_expired),
@@ -133,9 +134,15 @@ class SweepActivities:
             SweepPart.REPLACED_RESPONSES: paged(
                 compaction.find_replaced_responses, compaction.delete_responses
             ),
-            SweepPart.STAGED_RESULTS: self._remove_results,
+            SweepPart.STAGED_RESULTS: partial(
+                self._remove_stored,
+                partial(retention.find_orphaned_results, days=periods.results_days),
+                partial(retention.delete_results, days=periods.results_days),
+            ),
             SweepPart.STAGED_OBJECTS: partial(self._remove_objects, self._storage, parse_workspace_id),
-            SweepPart.UPLOADS: self._remove_uploads,
+            SweepPart.UPLOADS: partial(
+                self._remove_stored, staging.find_expired_uploads, staging.delete_expired_uploads
+            ),
             SweepPart.SCREENSHOTS: partial(self._remove_objects, self._screenshots, names.is_screenshot_key),
             SweepPart.AUDIT_EVENTS: self._archive_audit,
             SweepPart.OUTBOX_DAYS: self._prune_outbox,
@@ -288,31 +295,15 @@ class SweepActivities:
         left = len(finalized.retry)
         return SweepCounts(len(batches), len(batches) - left, left)
 
-    async def _advance_stalled(self, _cursor: str) -> SweepCounts:
-        async with self._pool.acquire() as conn:
-            found = await recovery.find_stalled(conn)
-        nudged, failed = await self._apply(found, recovery.nudge_runs)
-        return SweepCounts(len(found), len(nudged), failed)
+    async def _remove_stored(self, find: PageFinder, delete: PageAction[str], cursor: str) -> SweepCounts:
+        """Delete a page of rows, and then the objects whose keys `delete` returns.
 
-    async def _remove_results(self, cursor: str) -> SweepCounts:
-        """Delete raw job results that are old and no longer needed.
-
-        The database rows are deleted first, then the files in object storage. If the process crashes in
-        between, `_remove_objects` deletes the files later.
+        If the process crashes in between, `_remove_objects` deletes the objects later.
         """
-        days = self._periods.results_days
         async with self._pool.acquire() as conn:
-            found = await retention.find_orphaned_results(conn, _parse_cursor(cursor), PAGE_SIZE, days)
-        keys, failed = await self._apply(found, partial(retention.delete_results, days=days))
+            found = await find(conn, _parse_cursor(cursor), PAGE_SIZE)
+        keys, failed = await self._apply(found, delete)
         await self._storage.discard([key for key in keys if key])
-        return _page_result(found, SweepCounts(len(found), len(keys), failed))
-
-    async def _remove_uploads(self, cursor: str) -> SweepCounts:
-        """Delete expired result uploads: first the database rows, then their objects in object storage."""
-        async with self._pool.acquire() as conn:
-            found = await staging.find_expired_uploads(conn, _parse_cursor(cursor), PAGE_SIZE)
-        keys, failed = await self._apply(found, staging.delete_expired_uploads)
-        await self._storage.discard(keys)
         return _page_result(found, SweepCounts(len(found), len(found) - failed, failed))
 
     async def _remove_objects(
@@ -324,7 +315,7 @@ class SweepActivities:
         """
         objects = await bucket.list_page(cursor, PAGE_SIZE)
         async with self._pool.acquire() as conn, conn.transaction():
-            cutoff = await retention.days_ago(conn, self._periods.results_days)
+            cutoff = await conn.fetchval("SELECT clock_timestamp()") - timedelta(self._periods.results_days)
             old = list(filter(is_own, keys_older_than(objects, cutoff)))
             orphans = await staging.find_unreferenced_keys(conn, old)
             owners = {key: owner for key in orphans if (owner := parse_workspace_id(key))}

@@ -132,12 +132,13 @@ class Estate:
             if (await advance_run(conn, AdvanceRequest(self.run_id, "bench"))).needs_exposures:
                 raise RuntimeError("The run waits for services that have not changed.")
 
-    async def measure_cpu_s(self, job: Callable[[], Awaitable[object]]) -> float:
-        """Return the CPU time that `job` takes in this process and in PostgreSQL."""
+    async def measure_cpu_s(self, job: Callable[[], Awaitable[object]], rounds: int) -> float:
+        """Return the mean CPU time that `job` takes in this process and in PostgreSQL."""
         pids = await self.pool.fetchval(_BACKENDS)
-        before = time.process_time() + cpu.spent_by(pids)
-        await job()
-        return max(0.0, time.process_time() + cpu.spent_by(pids) - before)
+        database_s, started_s = cpu.spent_by(pids), time.process_time()
+        for _ in range(rounds):
+            await job()
+        return (time.process_time() - started_s + max(0.0, cpu.spent_by(pids) - database_s)) / rounds
 
 
 async def measure(platform: Platform, pool: Pool) -> list[Bound]:
@@ -153,11 +154,12 @@ async def measure(platform: Platform, pool: Pool) -> list[Bound]:
         open_estate(*small_database) as small,
         open_estate(*large_database) as large,
     ):
+        compared = await compare(small, large)
         hour_s = empty_s + await measure_hour_s(large)
         return [
             Bound("idle transactions a minute", per_minute, MAX_TRANSACTIONS_PER_MINUTE, False, ""),
             Bound(f"CPU of an hour: {empty_s:.0f} s, then {hour_s:.0f} s", hour_s / empty_s, 1.5, False, "×"),
-            *await compare(small, large),
+            *compared,
         ]
 
 
@@ -169,10 +171,12 @@ async def measure_hour_s(estate: Estate) -> float:
         *((part, s.every, partial(estate.sweeps.sweep, part)) for s in SWEEPS.values() for part in s.parts),
         ("nightly matching", SWEEPS["advisories"].every, estate.match_all),
     ]
+    await estate.match_all()  # What the last scan has left.
     total_s = 0.0
     for name, every, job in jobs:
-        rounds = ROUNDS if every < HOUR else 1  # PostgreSQL's CPU time has steps of 10 ms.
-        once_s = sum([await estate.measure_cpu_s(job) for _ in range(rounds)]) / rounds
+        once_s = await estate.measure_cpu_s(
+            job, ROUNDS if every < HOUR else 1
+        )  # CPU time has steps of 10 ms.
         total_s += (hourly_s := once_s * (HOUR / every))
         announce(f"{name}: {once_s:.3f} CPU s, {hourly_s:.2f} an hour")
     return total_s

@@ -239,12 +239,6 @@ async def emit_objects_cleaned(conn: Connection, workspaces: Mapping[str, UUID])
     await outbox.insert(conn, [_cleaned_event(owner, key, None) for key, owner in workspaces.items()])
 
 
-async def days_ago(conn: Connection, days: int) -> datetime:
-    """Return the time `days` ago according to the database's clock."""
-    cutoff: datetime = await query.fetch_value(conn, select(_cutoff(days)))
-    return cutoff
-
-
 def _cutoff(days: int) -> ColumnElement[datetime]:
     return query.clock_timestamp() - timedelta(days=days)
 

@@ -81,11 +81,13 @@ async def search(context: Context) -> View:
 
     if text := asked.q:
         conn, workspace_id = context.access.conn, context.access.workspace_id
-        filters = InventoryFilter(search=text)
+        filters, first = InventoryFilter(search=text), PageRequest(5)
         hosts = await query.fetch_values(conn, _HOSTS, workspace_id, text, NEWEST_HOSTS + 1, NAMED_HOSTS)
         is_text = isinstance((await queries.resolve_filter(conn, workspace_id, filters)).search, str)
         if is_text and len(hosts) > NEWEST_HOSTS and not asked.all:  # No index finds a part of a text.
-            filters = replace(filters, asset_ids=hosts)
+            # With these settings and an order that no index has, PostgreSQL starts from the hosts.
+            await conn.execute("SET LOCAL enable_seqscan = off; SET LOCAL random_page_cost = 1")
+            filters, first = replace(filters, asset_ids=hosts), PageRequest(5, sort="-last_seen")
             searched = (
                 f"Only the {NEWEST_HOSTS:,} newest hosts and names that begin with this text were searched."
             )
@@ -93,7 +95,7 @@ async def search(context: Context) -> View:
                 [searched, Link("Search all hosts", with_query("/search", q=text, all="true"))], "warn"
             )
         for title, path, list_rows, columns, status in _INVENTORY:
-            found = await list_rows(conn, workspace_id, replace(filters, status=status), PageRequest(5))
+            found = await list_rows(conn, workspace_id, replace(filters, status=status), first)
             await add(title, path, "search", found, columns)
         for title, path, permission, parameter, model, list_rows, columns in _LISTS:
             if context.can(permission):

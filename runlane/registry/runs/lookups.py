@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import and_, bindparam, func, select
+from sqlalchemy import and_, bindparam, case, func, select
 
 from runlane.core.errors import Conflict
 from runlane.db import query
@@ -30,7 +30,10 @@ STEP_NEEDS: Final = func.array(
 )
 """The sorted dependencies of the current `run_steps` row."""
 
-EXECUTED_IN: Final = func.coalesce(run_steps.c.copied_from, run_steps.c.run_id)
+# Under row-level security, no index serves a comparison with `coalesce`.
+EXECUTED_IN: Final = case(
+    (run_steps.c.copied_from.is_(None), run_steps.c.run_id), else_=run_steps.c.copied_from
+)
 """The run that has the jobs of the current `run_steps` row."""
 
 _UNDOS: Final = run_steps.alias("undos")
