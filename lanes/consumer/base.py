@@ -55,7 +55,7 @@ MIN_SPLIT_SIZE: Final = 100
 
 IDLE_WAIT: Final = timedelta(seconds=2)
 """How long an idle lane waits for entries. It waits outside a transaction so as not to hold back vacuum."""
-WAITS_PER_CHECK: Final = 3
+WAITS_PER_CHECK: Final = 4
 """After this many waits in vain, a lane writes its heartbeat and looks for missed events and redrives."""
 
 STANDBY_INTERVAL: Final = timedelta(seconds=1)

@@ -29,6 +29,7 @@ _ITEM_CANCELLED: Final = AuditContext(reason="Its work item was cancelled.")
 
 POLL_INTERVAL: Final = timedelta(seconds=10)
 """New work is announced. Polling picks up what a crashed process left unfinished."""
+PROJECTS_POLL: Final = timedelta(seconds=30)
 SCAN_EVENTS_DELAY: Final = timedelta(milliseconds=250)
 """Keeps the start events of a run from delaying its first jobs."""
 TASK_POLL_INTERVAL: Final = timedelta(milliseconds=500)
@@ -90,7 +91,7 @@ async def _advance_task_step(conn: Connection, run_id: UUID, step_id: str) -> bo
 
 
 async def run_projects(pool: Pool, stop: asyncio.Event) -> None:
-    await run_on_notify(pool, names.PROJECTS_CHANNEL, partial(evaluate_projects, pool), POLL_INTERVAL, stop)
+    await run_on_notify(pool, names.PROJECTS_CHANNEL, partial(evaluate_projects, pool), PROJECTS_POLL, stop)
 
 
 async def evaluate_projects(pool: Pool) -> bool:
