@@ -114,7 +114,9 @@ def to_problem(error: Exception, path: str) -> Problem:
             return Problem(error.status_code, code, detail, headers=error.headers or {})
     if isinstance(error, DRIVER_ERRORS) and is_unavailable(error):
         log.warning("database_unavailable", path=path, error=type(error).__name__)
-        return _from_runlane_error(Unavailable("The database is unavailable. Try again shortly."))
+        return _from_runlane_error(
+            Unavailable("The database is unavailable. Try again, or run `runlane doctor`.")
+        )
     if is_missing_reference(error):
         # Writers normally lock the rows that they refer to. The foreign key catches any that do not.
         log.info("referenced_row_deleted", path=path)

@@ -9,6 +9,7 @@ from uuid import UUID
 
 from temporalio.client import Client
 
+from api.health.monitor import HealthMonitor
 from api.migration_check import MigrationCheck
 from api.rate_limits import RateLimits
 from api.runs.starter import RunStarter
@@ -63,6 +64,7 @@ class Resources:
     schema: MigrationCheck
     storage: Storage
     screenshots: Storage
+    health: HealthMonitor
     temporal: Client
     """Connects lazily, so that the API can serve while Temporal is down."""
     starter: RunStarter
@@ -165,6 +167,7 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             schema,
             storage,
             storage.screenshot_bucket(),
+            HealthMonitor(settings, temporal, pool),
             temporal,
             starter,
             control,

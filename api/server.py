@@ -1,5 +1,6 @@
 """The uvicorn server for the API."""
 
+import asyncio
 import gc
 import socket
 import sys
@@ -42,11 +43,16 @@ def serve(settings: Settings) -> None:
 
 
 class _Server(uvicorn.Server):
-    """A server that closes open streams at shutdown, since they would never finish by themselves."""
+    """A server that evaluates the health checks, and at shutdown closes open streams, which never end."""
 
     def __init__(self, config: uvicorn.Config, app: FastAPI) -> None:
         super().__init__(config)
         self._app = app
+
+    async def main_loop(self) -> None:
+        monitoring = asyncio.create_task(self._app.state.resources.health.run())
+        await super().main_loop()
+        monitoring.cancel()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         resources: Resources = self._app.state.resources

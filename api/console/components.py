@@ -24,7 +24,7 @@ _STATUSES: dict[Tone, str] = {
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
     "reopened unlisted dangling expiring unreachable moved needs_approval",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
-    "expired exploited",
+    "expired exploited outdated wrong_clock",
     "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
 }
 _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}

@@ -50,7 +50,7 @@ NAVIGATION: Final = {
         "/advisories",
         "/advisories/publications",
     ),
-    "System": ("/workers", "/jobs", "/backlog", "/work-items", "/lanes", "/dead-letters"),
+    "System": ("/workers", "/jobs", "/backlog", "/work-items", "/health", "/dead-letters"),
 }
 """The pages of each menu entry. The entry opens the first permitted one, and the others are its tabs."""
 

@@ -1,1 +1,1 @@
-"""The API for health checks and metrics."""
+"""The health checks, which feed `runlane doctor`, the console and the alert, and their routes."""

@@ -10,6 +10,7 @@ from fastapi import APIRouter, Response
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, Metric
 
 from api.dependencies import AppResources, caller_with
+from api.health.model import list_failures
 from api.health.schemas import Health, Readiness
 from api.resources import Resources
 from api.routers import create_router, get_operation_id
@@ -18,9 +19,7 @@ from runlane.bridge.bus.metrics import bus_metrics
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
-from runlane.db.watchdog import was_disk_full
 from runlane.maintenance.db_health import is_writable
-from runlane.maintenance.progress import get_progress
 from runlane.registry.lifecycle.metrics import initialize_run_metrics, registry_metrics
 from runlane.telemetry import health
 from runlane.telemetry.metrics import register_collector, render_metrics
@@ -42,8 +41,8 @@ async def check_liveness() -> Health:
 async def check_readiness(resources: AppResources, response: Response) -> Readiness:
     """Return 200 if the database is migrated and writable, and 503 otherwise.
 
-    Temporal is not checked, because the API can accept runs while Temporal is down. A full database disk or a
-    stalled background process only adds a warning to the response.
+    Temporal is not checked, because the API can accept runs while Temporal is down. A failing health check
+    only adds a warning to the response.
     """
     readiness = await _get_readiness(resources)
     if readiness.problems:
@@ -56,14 +55,11 @@ async def _get_readiness(resources: Resources) -> Readiness:
         _check_pool("api_pool", resources.api_pool), _check_pool("system_pool", resources.system_pool)
     )
     problems = [problem for problem in found if problem]
-    warnings = ["database.disk_full"] if was_disk_full() else []
+    warnings = list(list_failures(resources.health.results))
     if not problems:
         try:
             async with asyncio.timeout(READINESS_TIMEOUT_S):
                 await resources.schema.require()
-                if resources.settings.temporal_address:  # Otherwise there are no lanes.
-                    async with resources.system_pool.acquire() as conn:
-                        warnings += (await get_progress(conn)).warnings
         except Unavailable as error:
             problems.append(error.code)
         except DRIVER_ERRORS:
@@ -88,7 +84,8 @@ async def get_metrics(
 ) -> Response:
     """Return metrics in the Prometheus text format."""
     principal.require(Permission.PLATFORM_METRICS)
-    text = await asyncio.to_thread(render_metrics, await _collect_metrics(resources))
+    metrics = [*await _collect_metrics(resources), *await resources.health.collect_metrics()]
+    text = await asyncio.to_thread(render_metrics, metrics)
     return Response(text, media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
 
@@ -106,5 +103,9 @@ def monitor_api(resources: Resources) -> Iterator[None]:
         return (await _get_readiness(resources)).problems
 
     initialize_run_metrics()
-    with health.register_check("api", check), register_collector(partial(_collect_metrics, resources)):
+    with (
+        health.register_check("api", check),
+        register_collector(partial(_collect_metrics, resources)),
+        register_collector(resources.health.collect_metrics),
+    ):
         yield

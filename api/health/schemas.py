@@ -16,5 +16,5 @@ class Health(ResponseModel):
 class Readiness(Health):
     """The result of a readiness check, with any conditions that need an operator's attention."""
 
-    warnings: list[str] = Field(default=[], description="Warning codes, such as `lane.paused`.")
+    warnings: list[str] = Field(default=[], description="The failing health checks, such as `s3`.")
     problems: list[str] = Field(default=[], description="Causes of a failure, such as `api_pool.read_only`.")

@@ -1,4 +1,4 @@
-"""The private HTTP API that scan workers call. `WORKER_PROTOCOL` is its version.
+"""The private HTTP API that scan workers call.
 
 Workers are untrusted, so their input is sanitized or checked against the database. After registering, a
 worker sends two values with each request: its token and its incarnation. For speed, the routes parse request
@@ -19,7 +19,7 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.responses import Response, StreamingResponse
 from pydantic import BaseModel, ValidationError
 
-from api.authentication import Caller, get_worker
+from api.authentication import get_worker
 from api.dependencies import get_resources
 from api.resources import Resources
 from api.worker_protocol.control import ControlHub
@@ -27,9 +27,9 @@ from api.worker_protocol.schemas import (
     BulkClaimsBody,
     BulkResultsBody,
     ClaimBody,
+    ClockBody,
     HeartbeatBody,
     JoinBody,
-    JoinPreamble,
     ObjectBody,
     ResultsBody,
     TailBody,
@@ -45,7 +45,7 @@ from runlane.db.errors import is_unavailable
 from runlane.knowledge.feeds import service as feed_service
 from runlane.registry.fleet import credentials
 from runlane.registry.fleet import service as fleet_service
-from runlane.registry.fleet.service import DispatchContext, Worker
+from runlane.registry.fleet.service import DispatchContext, Refusal, Worker, WorkerProcess
 from runlane.registry.jobs import claims, logs, staging
 from runlane.registry.jobs.claims import attach_secrets
 from runlane.workspaces.api_keys import Permission, Principal, expire_if_single_use, lock_caller
@@ -72,12 +72,12 @@ async def join(request: Request) -> Response:
     if isinstance(caller, Principal):
         caller.require(Permission.WORKER_JOIN)
     resources.require_servers(Permission.WORKER_JOIN)
-    await _require_protocol(request, caller, await _read_body(request, JoinPreamble))
     body = await _read_body(request, JoinBody)
+    refusal = fleet_service.find_refusal(body.version, body.clock_s)
     async with resources.system_connection(caller.workspace_id) as conn:
         revision = await feed_service.get_fingerprints_revision(conn)
         if isinstance(caller, Worker):
-            worker = await _rejoin(request, conn, caller, body.process)
+            worker = await _rejoin(request, conn, caller, body.process, refusal)
             return _build_join_response(request, worker, None, revision)
         async with conn.transaction():
             await lock_caller(conn, caller)
@@ -87,28 +87,18 @@ async def join(request: Request) -> Response:
                 await fleet_service.reserve_enrollment(conn, caller.workspace_id, maximum)
             binding = fleet_service.WorkerBinding(caller.workspace_id, caller.network_id, caller.id)
             worker, token = await fleet_service.enroll(conn, binding, body.process, resources.pepper)
+            await fleet_service.set_refusal(conn, worker, refusal)
     return _build_join_response(request, worker, token, revision)
 
 
-async def _require_protocol(request: Request, caller: Caller, head: JoinPreamble) -> None:
-    """Raise `Conflict` unless the worker uses this protocol or, during a rolling upgrade, the last one."""
-    behind = names.WORKER_PROTOCOL - head.protocol
-    if behind in (0, 1):
-        return
-    advice = "Upgrade the worker." if behind > 0 else "Upgrade the API first."
-    detail = f"The API uses protocol {names.WORKER_PROTOCOL}, but the worker uses {head.protocol}. {advice}"
-    if isinstance(caller, Worker):
-        async with get_resources(request).system_connection(caller.workspace_id) as conn:
-            await _report_rejection(request, conn, caller, head.incarnation, detail)
-    raise Conflict(detail, code="worker.protocol")
-
-
 async def _rejoin(
-    request: Request, conn: Connection, worker: Worker, process: fleet_service.WorkerProcess
+    request: Request, conn: Connection, worker: Worker, process: WorkerProcess, refusal: Refusal | None
 ) -> Worker:
     try:
         async with conn.transaction():
-            return await fleet_service.rejoin(conn, worker, process)
+            worker = await fleet_service.rejoin(conn, worker, process)
+            await fleet_service.set_refusal(conn, worker, refusal)
+            return worker
     except Conflict as error:
         await _report_rejection(request, conn, worker, process.incarnation, error.detail)
         raise
@@ -137,7 +127,6 @@ def _build_join_response(request: Request, worker: Worker, token: str | None, re
             "queues": queues,
             "temporal": {"address": settings.gateway_address, "namespace": settings.temporal_namespace},
             "inline_bytes": settings.max_inline_result_bytes,
-            "protocol": names.WORKER_PROTOCOL,
             "fingerprints_revision": revision,
         }
     )
@@ -149,14 +138,27 @@ async def heartbeat(request: Request) -> Response:
     worker, resources = _require_worker(request), get_resources(request)
     body = await _read_body(request, HeartbeatBody)
     running = [(job.job_id, job.attempt) for job in body.running]
+    refusal = fleet_service.find_refusal(worker.version, body.clock_s)
     async with resources.system_connection(worker.workspace_id) as conn, conn.transaction():
+        await fleet_service.set_refusal(conn, worker, refusal)
         lost = await fleet_service.record_heartbeat(
             conn, worker, running, is_draining=body.draining, tools=body.tools
         )
         must_rotate = await credentials.is_rotation_due(conn, worker.worker_id)
         revision = await feed_service.get_fingerprints_revision(conn)
-    cancel = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in lost]
-    return _json({"cancel": cancel, "rotate": must_rotate, "fingerprints_revision": revision})
+    stopped = running if refusal is Refusal.WRONG_CLOCK else lost
+    cancel = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in stopped]
+    response = {"cancel": cancel, "rotate": must_rotate, "fingerprints_revision": revision}
+    return _json({**response, "refusal": refusal and refusal.describe(worker.version)})
+
+
+@router.post("/check")
+async def check(request: Request) -> Response:
+    """Raise the error for which a worker on the calling host gets no jobs. `runlane doctor` calls this."""
+    worker, body = get_worker(request), await _read_body(request, ClockBody)
+    if refusal := fleet_service.find_refusal(worker.version, body.clock_s):
+        raise Conflict(refusal.describe(worker.version), code=f"worker.{refusal}")
+    return _json({})
 
 
 @router.post("/fingerprints")
@@ -231,9 +233,9 @@ def _to_claim_request(worker: Worker, body: ClaimBody) -> claims.ClaimRequest:
             code="worker.offline",
         )
     incarnation, queues = worker.require_incarnation(), worker.queues.values()
-    return claims.ClaimRequest(
-        body.dispatch_id, body.claim_key, worker.worker_id, incarnation, body.slots, queues
-    )
+    # After an upgrade of the API, a claim can come before the heartbeat that records the refusal.
+    slots = 0 if fleet_service.find_refusal(worker.version, None) else body.slots
+    return claims.ClaimRequest(body.dispatch_id, body.claim_key, worker.worker_id, incarnation, slots, queues)
 
 
 async def _claim(

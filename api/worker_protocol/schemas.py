@@ -1,7 +1,7 @@
 """Request bodies of the scan worker API.
 
-A worker may be older than the API, but never newer. Unknown fields are therefore rejected. A new field needs
-a default, because older workers do not send it.
+A worker of another release must be able to join and send heartbeats, so that it shows as outdated. These two
+bodies therefore ignore unknown fields, and a new field needs a default.
 """
 
 from typing import Annotated, Final, Literal, Self
@@ -33,28 +33,21 @@ class _Body(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
-class JoinPreamble(BaseModel):
-    """The fields of a scan worker's registration request that are the same in all protocol versions.
+class ClockBody(_Body):
+    model_config = ConfigDict(extra="ignore")
 
-    The API parses these first, so that it can give a clear error if the worker's version is unsupported.
-    """
-
-    model_config = ConfigDict(extra="ignore", frozen=True)
-
-    protocol: int
-    incarnation: UUID
+    clock_s: float | None = Field(None, allow_inf_nan=False, description="The worker's Unix time.")
 
 
 _TOOLSET: Final = "|".join([*TOOLSETS, f"{names.COMMAND_TOOLSET_PREFIX}[a-z0-9-]{{2,64}}"])
 Toolset = Annotated[str, StringConstraints(pattern=f"^({_TOOLSET})$")]
 
 
-class JoinBody(_Body):
+class JoinBody(ClockBody):
     name: ShortText
     toolsets: list[Toolset] = Field(min_length=1, max_length=names.MAX_WORKER_TOOLSETS)
     slots: dict[Toolset, Slots]
     version: ShortText
-    protocol: int
     incarnation: UUID
     tools: dict[ShortText, ShortText] = Field({}, max_length=100)
 
@@ -70,13 +63,7 @@ class JoinBody(_Body):
     @property
     def process(self) -> fleet_service.WorkerProcess:
         return fleet_service.WorkerProcess(
-            self.name,
-            sorted(self.slots),
-            self.slots,
-            self.version,
-            self.protocol,
-            self.incarnation,
-            self.tools,
+            self.name, sorted(self.slots), self.slots, self.version, self.incarnation, self.tools
         )
 
 
@@ -85,8 +72,7 @@ class RunningJob(_Body):
     attempt: Attempt
 
 
-class HeartbeatBody(_Body):
-    slots_free: int = Field(ge=0, description="How many more batches the worker can accept.")
+class HeartbeatBody(ClockBody):
     draining: bool
     running: list[RunningJob] = Field(max_length=20_000)
     tools: dict[ShortText, ShortText] | None = Field(None, max_length=100)

@@ -1,38 +1,35 @@
-# Unit tests of the alert rules: promtool test rules alerts.test.yml
+# Unit tests of the alert: promtool test rules alerts.test.yml
 rule_files: [alerts.yml]
+evaluation_interval: 15s
 tests:
-  - name: Pending jobs are stalled only if nothing runs
+  - name: Replicas and a changing message give one alert, which ends with the repair
     interval: 1m
     input_series:
-      - {series: 'runlane_open_runs{state="running"}', values: 1x60}
-      - {series: 'runlane_open_jobs{status="pending"}', values: 5x60}
-      - {series: 'runlane_open_jobs{status="in_progress"}', values: 1x20 0x40}
-      - {series: runlane_job_attempts_total, values: 7x60}
-    promql_expr_test:
-      - {expr: ALERTS, eval_time: 20m, exp_samples: []}
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 40m
-        exp_samples: [{labels: '{alertname="RunlaneJobsStalled"}', value: 1}]
+      - {series: 'runlane_health_failing{instance="a", check="s3"}', values: 0 stale _ _ 0}
+      - {series: 'runlane_health_failing{instance="a", check="s3", detail="Down."}', values: _ 1 stale}
+      - {series: 'runlane_health_failing{instance="a", check="s3", detail="Slow."}', values: _ _ 1 1 stale}
+      - {series: 'runlane_health_failing{instance="b", check="s3", detail="Slow."}', values: _ _ 1 1 stale}
+    alert_rule_test:
+      - {alertname: RunlaneUnhealthy, eval_time: 0m}
+      - alertname: RunlaneUnhealthy
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical, check: s3}
+            exp_annotations: {summary: The health check s3 fails., description: Slow.}
+      - {alertname: RunlaneUnhealthy, eval_time: 4m}
 
-  - name: A paused lane is not reported as lagging
+  - name: A stopped API is reported, but not one that starts or restarts
     interval: 1m
     input_series:
-      - {series: 'bridge_lane_lag_seconds{lane="audit"}', values: 600x10}
-      - {series: 'bridge_lane_paused{lane="audit"}', values: 1x10}
-      - {series: 'bridge_lane_lag_seconds{lane="projects"}', values: 600x10}
-      - {series: 'bridge_lane_paused{lane="projects"}', values: 0x10}
-    promql_expr_test:
-      - expr: count by (alertname, lane) (ALERTS{alertstate="firing"})
-        eval_time: 10m
-        exp_samples: [{labels: '{alertname="RunlaneLaneLagging", lane="projects"}', value: 1}]
-
-  - name: A few failed attempts do not raise an alert
-    interval: 1m
-    input_series:
-      - {series: 'runlane_job_attempts_total{category="few", outcome="lost"}', values: 0+0.2x40}
-      - {series: 'runlane_job_attempts_total{category="many", outcome="lost"}', values: 0+5x40}
-      - {series: 'runlane_job_attempts_total{category="many", outcome="completed"}', values: 0+5x40}
-    promql_expr_test:
-      - expr: count by (alertname, category) (ALERTS{alertstate="firing"})
-        eval_time: 40m
-        exp_samples: [{labels: '{alertname="RunlaneJobAttemptsFailing", category="many"}', value: 1}]
+      - {series: 'runlane_health_failing{check="s3"}', values: _ _ 0 stale _ 0 stale _ _ _ 0}
+    alert_rule_test:
+      - {alertname: RunlaneUnhealthy, eval_time: 1m45s}
+      - {alertname: RunlaneUnhealthy, eval_time: 4m45s}
+      - alertname: RunlaneUnhealthy
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {severity: critical, check: api, source: prometheus}
+            exp_annotations:
+              summary: The health check api fails.
+              description: No API process reports its health checks. Start `runlane admin serve api`, or check its metrics port.
+      - {alertname: RunlaneUnhealthy, eval_time: 10m}

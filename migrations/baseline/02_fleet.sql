@@ -20,7 +20,7 @@ CREATE TABLE workers (
   tools jsonb NOT NULL DEFAULT '{}',
   container_mode boolean NOT NULL GENERATED ALWAYS AS ('container' = ANY (toolsets)) STORED,
   version text,
-  protocol integer,
+  refusal text CHECK (refusal IN ('outdated', 'wrong_clock')),
   heartbeat_at timestamptz,
   stream_seen_at timestamptz,
   stream_replica text,

@@ -7,6 +7,7 @@ from typing import Final
 
 from redis.exceptions import RedisError
 
+from api.health.model import CheckLevel, CheckResult, describe_error
 from runlane.bridge.bus import stream
 from runlane.cli.invitations import accept_invitation
 from runlane.db.connection import open_pool
@@ -14,14 +15,17 @@ from runlane.db.errors import DRIVER_ERRORS
 from runlane.local.doctor.checks import Diagnostic, run_checks
 from runlane.local.doctor.containers import check_containers
 from runlane.local.doctor.host import check_api, check_commands, check_toolsets, check_worker_host
-from runlane.local.doctor.processes import PROCESS_CHECKS
-from runlane.local.doctor.results import CheckLevel, CheckResult, describe_error
 from runlane.local.doctor.temporal import check_gateway
 from runlane.local.embedded.urls import adopt_running_stack
 from runlane.maintenance.invariants import INVARIANTS, check
 from runlane.settings import Settings
 
-STATUS_SYMBOLS: Final = {CheckLevel.OK: "✓", CheckLevel.WARN: "!", CheckLevel.FAIL: "✗"}
+STATUS_SYMBOLS: Final = {
+    CheckLevel.OK: "✓",
+    CheckLevel.WARN: "!",
+    CheckLevel.FAIL: "✗",
+    CheckLevel.UNKNOWN: "?",
+}
 
 
 async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> list[CheckResult]:
@@ -34,10 +38,9 @@ async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> lis
             worker = [check_worker_host] if settings.worker_enrollment_key.get_secret_value() else []
             gateway = [check_gateway] if settings.gateway_public_address else []
             return [each for run in (check_api, *gateway, *worker, *tools) for each in await run(settings)]
-    more: list[Diagnostic] = [*PROCESS_CHECKS, check_gateway, *tools]
     if invariants:
-        more.append(partial(_check_invariants, at_rest=at_rest))
-    return await run_checks(Settings.load(), more)
+        tools.append(partial(_check_invariants, at_rest=at_rest))
+    return await run_checks(Settings.load(), tools)
 
 
 async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[CheckResult]:

@@ -142,27 +142,17 @@ async def _find_database_problem(settings: Settings, name: str) -> str | None:
     import asyncpg
 
     from runlane.db.connection import open_connection
-    from runlane.maintenance.db_health import MINIMUM_POSTGRES, describe_role
+    from runlane.maintenance.db_health import find_role_problem
 
     try:
         async with open_connection(getattr(settings, name)) as conn:
-            role = await describe_role(conn)
+            return await find_role_problem(conn, name)
     except ssl.SSLCertVerificationError as error:
         return f"The server's certificate is not trusted ({error.verify_message}). {_CA_REMEDY}"
     except (OSError, ValueError, asyncpg.PostgresError) as error:
         if not _is_database_rejection(error):
             raise
         return f"Connecting failed ({error}). Check the role, password, database and TLS parameters."
-    if role.server_major < MINIMUM_POSTGRES:
-        return (
-            f"The server is PostgreSQL {role.server_major}. Use version {MINIMUM_POSTGRES} or later. "
-            "Runlane needs its uuidv7() and RETURNING old.*; see docs/operations/managed-services.md."
-        )
-    if name == "database_api_url" and role.bypasses_rls:
-        return "Its role bypasses the row-level security that separates workspaces. Use runlane_api."
-    if name in ("database_system_url", "database_direct_url") and not role.bypasses_rls:
-        return "Its role lacks BYPASSRLS. Use runlane_system."
-    return None
 
 
 def _is_database_rejection(error: Exception) -> bool:

@@ -102,8 +102,6 @@ MAX_IMPORT_BYTES: Final = 64 * 1024 * 1024
 CONSOLE_PATH: Final = "/console"
 MCP_PATH: Final = "/mcp/full"
 """The MCP endpoint. Source: work queue specification, "Inspect and retry failed work"."""
-WORKER_PROTOCOL: Final = 1
-"""Version of the protocol between scan workers and the API. A worker may be one version behind."""
 
 # Error codes that Runlane's own clients handle
 IN_FLIGHT_CODE: Final = "idempotency.in_flight"

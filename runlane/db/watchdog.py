@@ -6,8 +6,6 @@ second case, the watchdog opens a new connection and asks the server whether the
 """
 
 import asyncio
-import math
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -31,8 +29,6 @@ CLEANUP_TIMEOUT_S: Final = 3.0
 
 READ_ONLY_LIFETIME_S: Final = 1.0
 """Read-only connections serve reads for this long, so that not every request has to reconnect."""
-
-DISK_FULL_MEMORY_S: Final = 15.0
 
 # A pooler reports its own process ids ($2 then differs), so any busy session of the same name counts.
 _IS_WORKING: Final = """
@@ -62,11 +58,6 @@ def is_read_only(conn: "_Connection | asyncpg.pool.PoolConnectionProxy[asyncpg.R
     return any(
         getattr(reported, name, "off") == "on" for name in ("in_hot_standby", "default_transaction_read_only")
     )
-
-
-def was_disk_full() -> bool:
-    """Return whether this process recently got a "disk full" error from PostgreSQL."""
-    return time.monotonic() - WatchedConnection.disk_full_at < DISK_FULL_MEMORY_S
 
 
 class Watchdog:
@@ -143,7 +134,6 @@ class WatchedConnection(_Connection):
     cancellations.
     """
 
-    disk_full_at = -math.inf
     watchdog: Watchdog | None = None
     _transport: asyncio.WriteTransport
 
@@ -193,9 +183,6 @@ class WatchedConnection(_Connection):
             return await statement
         except asyncpg.ReadOnlySQLTransactionError:
             await watchdog.expire_pool()
-            raise
-        except asyncpg.DiskFullError:
-            WatchedConnection.disk_full_at = time.monotonic()
             raise
         finally:
             pending.cancel()

@@ -1,4 +1,4 @@
-"""PostgreSQL diagnostics for `runlane doctor`: long transactions, server version and role privileges."""
+"""PostgreSQL diagnostics for the health checks: long transactions, server version and role privileges."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -51,27 +51,24 @@ async def can_see_all_transactions(conn: Connection) -> bool:
 
 
 _DESCRIBE: Final = """
-SELECT current_setting('server_version_num')::int / 10000 AS major, version() AS version,
-       rolsuper OR rolbypassrls AS bypasses_rls
-FROM pg_roles
-WHERE rolname = current_user
+SELECT current_setting('server_version_num')::int / 10000, rolsuper OR rolbypassrls
+FROM pg_roles WHERE rolname = current_user
 """
 
 
-@dataclass(frozen=True, slots=True)
-class SessionRole:
-    """The PostgreSQL server's version, and the privileges of the role that a connection uses."""
-
-    server_major: int
-    server_version: str
-    """For example, `PostgreSQL 18.1`."""
-    bypasses_rls: bool
-    """Whether the role bypasses row-level security."""
-
-
-async def describe_role(conn: Connection) -> SessionRole:
-    (row,) = await conn.fetch(_DESCRIBE)
-    return SessionRole(row["major"], row["version"].partition(" on ")[0], row["bypasses_rls"])
+async def find_role_problem(conn: Connection, setting: str) -> str | None:
+    """Return why this server or role does not suit a setting such as `database_api_url`, with a remedy."""
+    ((major, bypasses_rls),) = await conn.fetch(_DESCRIBE)
+    if major < MINIMUM_POSTGRES:
+        return (
+            f"The server is PostgreSQL {major}. Use version {MINIMUM_POSTGRES} or later. "
+            "Runlane needs its uuidv7() and RETURNING old.*; see docs/operations/managed-services.md."
+        )
+    if setting == "database_api_url" and bypasses_rls:
+        return "Its role bypasses the row-level security that separates workspaces. Use runlane_api."
+    if setting in ("database_system_url", "database_direct_url") and not bypasses_rls:
+        return "Its role lacks BYPASSRLS. Use runlane_system."
+    return None
 
 
 async def is_writable(conn: Connection) -> bool:

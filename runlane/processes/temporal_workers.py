@@ -20,7 +20,6 @@ from temporalio.worker import PollerBehaviorAutoscaling, UnsandboxedWorkflowRunn
 
 from activities.deliveries import DeliveryActivities, SenderResources
 from activities.failures import DATA_CONVERTER
-from activities.ping import ping
 from activities.results import ResultActivities
 from activities.runs import RunActivities
 from activities.schedules import ScheduleActivities
@@ -110,7 +109,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
         client,
         task_queue=names.CORE_QUEUE,
         workflows=WORKFLOWS,
-        activities=[*activities.all(), ScheduleActivities(pool).decide_firing, ping],
+        activities=[*activities.all(), ScheduleActivities(pool).decide_firing],
         workflow_runner=RUNNER,
         max_concurrent_activities=CORE_SLOTS,
         workflow_task_poller_behavior=PollerBehaviorAutoscaling(),
@@ -165,7 +164,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
     worker = Worker(
         client,
         task_queue=names.RESULT_QUEUE,
-        activities=[ResultActivities(pool, Storage(settings.storage)).finalize_batches, ping],
+        activities=[ResultActivities(pool, Storage(settings.storage)).finalize_batches],
         max_concurrent_activities=RESULT_SLOTS,
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
         build_id=BUILD_ID,
@@ -186,7 +185,7 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
     worker = Worker(
         client,
         task_queue=names.SWEEP_QUEUE,
-        activities=[SweepActivities(pool, client, buckets, settings.sweep_config).sweep, ping],
+        activities=[SweepActivities(pool, client, buckets, settings.sweep_config).sweep],
         max_concurrent_activities=SWEEP_SLOTS,
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
         build_id=BUILD_ID,
@@ -214,7 +213,7 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
         worker = Worker(
             client,
             task_queue=names.DELIVERY_QUEUE,
-            activities=[DeliveryActivities(pool, outbound, watcher=DueWatcher(pool, stop)).deliver, ping],
+            activities=[DeliveryActivities(pool, outbound, watcher=DueWatcher(pool, stop)).deliver],
             max_concurrent_activities=DELIVERY_SLOTS,
             graceful_shutdown_timeout=SHUTDOWN_GRACE,
             build_id=BUILD_ID,

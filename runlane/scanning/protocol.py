@@ -64,7 +64,6 @@ class JoinRequest:
     slots: Mapping[str, int]
     """Concurrent batches per toolset."""
     version: str
-    protocol: int
     incarnation: str
     tools: Mapping[str, str] = field(default_factory=dict)
     """Versions of the installed external programs."""
@@ -95,17 +94,14 @@ class JoinResponse:
     temporal_namespace: Annotated[str, Field(validation_alias=AliasPath("temporal", "namespace"))]
     inline_bytes: StrictInt
     """Results up to this size are sent inline; larger ones are uploaded to the bucket."""
-    api_protocol: Annotated[StrictInt, Field(validation_alias="protocol")]
     fingerprints_revision: StrictInt
     """Changes with each load of the feed `recog`, and is 0 before the first."""
 
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatRequest:
-    """A scan worker's periodic report of its running jobs and free capacity."""
+    """A scan worker's periodic report of its running jobs."""
 
-    slots_free: int
-    """The number of additional batches that the worker can run."""
     is_draining: bool
     running: Sequence[tuple[str, int]]
     """The ID and attempt of each running job."""
@@ -130,6 +126,8 @@ class HeartbeatResponse:
     must_rotate: Annotated[StrictBool, Field(validation_alias="rotate")]
     """Whether the worker must request a new token."""
     fingerprints_revision: StrictInt
+    refusal: str | None = None
+    """Why the worker gets no jobs, and the remedy."""
 
 
 @dataclass(frozen=True, slots=True)

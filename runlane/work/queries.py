@@ -24,6 +24,7 @@ from runlane.db.tables import (
     work_kinds,
 )
 from runlane.work.dead_letters import WorkDeadLetterSummary, list_item_dead_letters
+from runlane.work.kinds import BUILT_IN_KINDS
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.registry import BUILT_IN, IS_LIVE
 from runlane.work.states import ENDED, WorkStatus, is_held_sql, runnable_sql, running_sql
@@ -391,20 +392,23 @@ def _min_uuid7(moment: datetime) -> UUID:
     return UUID(int=since_1970 // timedelta(milliseconds=1) << 80)
 
 
+# Workers register only an application's kinds, so for a built-in kind any running item counts as a worker.
 _UNCLAIMED_KINDS: Final = f"""
-SELECT w.kind FROM work_items w
-WHERE {runnable_sql("w")} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
-EXCEPT SELECT w.kind FROM work_items w WHERE {running_sql("w")} AND w.lease_expires_at > statement_timestamp()
-ORDER BY kind
+SELECT DISTINCT due.kind FROM (
+  SELECT DISTINCT w.kind, w.lane FROM work_items w
+  WHERE {runnable_sql("w")} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
+) due
+WHERE NOT EXISTS (SELECT FROM work_kinds k WHERE k.name = due.kind AND k.live_until > statement_timestamp()
+                    AND (k.lanes = '{{}}' OR due.lane = ANY (k.lanes)))
+  AND NOT (due.kind = ANY ($2::text[]) AND EXISTS (
+    SELECT FROM work_items w WHERE {running_sql("w")} AND w.lease_expires_at > statement_timestamp()))
+ORDER BY 1
 """
 
 
 async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[str]:
-    """Return the kinds of work item that no worker seems to handle.
-
-    A kind is returned if none of its items is running, although one has been due for longer than `due_for`.
-    """
-    return await query.fetch_values(conn, _UNCLAIMED_KINDS, due_for)
+    """Return the kinds that no live worker handles, although an item has been due for over `due_for`."""
+    return await query.fetch_values(conn, _UNCLAIMED_KINDS, due_for, [kind.name for kind in BUILT_IN_KINDS])
 
 
 def error_message(error: ColumnElement[str]) -> ColumnElement[str]:

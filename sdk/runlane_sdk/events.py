@@ -118,6 +118,11 @@ class AssetUrlDiscovered(EventPayload):
     run_id: UUID | None = None
 
 
+class HealthFailed(EventPayload):
+    check: str
+    description: str | None = None
+
+
 class IntegrationConnected(EventPayload):
     integration_id: UUID
     kind: str

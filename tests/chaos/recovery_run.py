@@ -14,23 +14,24 @@ import zoneinfo
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from uuid import UUID, uuid4
 
 import httpx2
 
+from api.health.checks import MAX_GAP_S
+from api.health.model import CheckLevel
 from runlane.bridge.bus import stream
 from runlane.core.processes import python_argv
-from runlane.local.doctor.checks import Diagnostic
-from runlane.local.doctor.processes import check_pollers, check_relay, check_schedules
-from runlane.local.doctor.results import CheckLevel
-from runlane.local.doctor.servers import check_postgres, check_redis
+from runlane.local.doctor.servers import check_redis
 from runlane.local.embedded.processes import ProcessSpec
 from tests.chaos import work_kinds
 from tests.e2e.installation import DATABASE_ERRORS, Installation, open_installation
 from tests.support.bus.event_bus import created, produce
 from tests.support.bus.receivers import Reply, receiver
+from tests.support.health import run_check
 from tests.support.paths import ROOT
 from tests.support.servers.postgres import PostgresCluster, open_cluster
 from tests.support.waiting import until
@@ -179,8 +180,7 @@ class _Scenario:
         os.kill(leader := self._stack.pid("lanes"), signal.SIGSTOP)
         try:
             async with self._timed(30):
-                await self._expect_readyz("relay.stalled")
-                await self._expect_doctor(check_relay, "relay")
+                await self._expect_doctor("lanes")
                 await self._round_trip()
         finally:
             os.kill(leader, signal.SIGCONT)
@@ -196,7 +196,7 @@ class _Scenario:
             await redis.config_set("maxmemory", (await redis.info())["used_memory"] + 100_000)
             async with self._timed(30):
                 await produce(self._pool, [created(workspace_id) for _ in range(3000)])
-                await self._expect_doctor(check_redis, "redis memory")
+                await self._expect("doctor: redis memory", partial(check_redis, self._settings))
                 await self._round_trip()
             await redis.config_set("maxmemory", 0)
 
@@ -242,7 +242,7 @@ class _Scenario:
         try:
             async with self._timed(15):
                 await asyncio.gather(*map(self._stack.stop_process, (*workers, "waiting")))
-            await self._expect_doctor(check_pollers, "core worker", "results worker")
+            await self._expect_doctor("core worker", "results worker", limit_s=MAX_GAP_S + 25)
         finally:
             await asyncio.gather(*map(self._stack.restart, workers))
         assert "stopped_during_startup" in self._stack.log_path("waiting").read_text(), "it had to be killed"
@@ -261,7 +261,7 @@ class _Scenario:
                 for path in (self._stack.folder / "temporal").glob("temporal.db*"):
                     path.unlink()
                 await self._installation.kill("temporal")
-                await self._expect_doctor(check_schedules, "schedules")
+                await self._expect_doctor("schedules")
             finally:
                 os.kill(core, signal.SIGCONT)
             await until(self._schedules_match, LIMIT_S, 2)
@@ -290,8 +290,7 @@ class _Scenario:
                 while file.write(bytes(4096)):
                     pass
             assert not await self._enqueue(300), "the disk is not full"
-            await self._expect_readyz("database.disk_full")
-            await self._expect_doctor(check_postgres, "postgres disk")
+            await self._expect_doctor("postgres")
             await asyncio.sleep(OUTAGE_S)
         finally:
             filler.unlink()
@@ -307,7 +306,7 @@ class _Scenario:
         await self._cluster.demote()
         try:
             await self._expect_readyz("api_pool.read_only")
-            await self._expect_doctor(check_postgres, "postgres as runlane_system")
+            await self._expect_doctor("postgres")
             await asyncio.sleep(OUTAGE_S)
         finally:
             await self._cluster.promote()
@@ -369,10 +368,10 @@ class _Scenario:
         return str(schedule["id"])
 
     async def _schedules_match(self) -> bool:
-        return [check.level for check in await check_schedules(self._settings)] == [CheckLevel.OK]
+        return (await run_check(self._settings, "schedules")).level is CheckLevel.OK
 
     async def _is_ready(self) -> bool:
-        return bool((await self._http.get("/readyz")).json() == {"status": "ok"})
+        return bool((await self._http.get("/readyz")).json()["status"] == "ok")
 
     async def _until_true(self, statement: str, *arguments: object) -> None:
         async def is_true() -> bool:
@@ -388,16 +387,17 @@ class _Scenario:
 
         await self._expect(f"/readyz: {code}", is_named)
 
-    async def _expect_doctor(self, diagnostic: Diagnostic, *checks: str) -> None:
+    async def _expect_doctor(self, *checks: str, limit_s: float = 25) -> None:
         async def is_named() -> bool:
-            results = await diagnostic(self._settings)
-            return {result.name for result in results if result.level is not CheckLevel.OK} >= set(checks)
+            return all([(await run_check(self._settings, name)).level is CheckLevel.FAIL for name in checks])
 
-        await self._expect(f"doctor: {', '.join(checks)}", is_named)
+        await self._expect(f"doctor: {', '.join(checks)}", is_named, limit_s)
 
-    async def _expect(self, check: str, is_named: Callable[[], Awaitable[bool]]) -> None:
+    async def _expect(
+        self, check: str, is_named: Callable[[], Awaitable[object]], limit_s: float = 25
+    ) -> None:
         try:
-            await until(is_named, 25, _POLL_S)
+            await until(is_named, limit_s, _POLL_S)
             self._result.named_by.append(check)
         except TimeoutError:
             self._result.error = f"expected {check}"

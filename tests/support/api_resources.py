@@ -6,8 +6,8 @@ from uuid import UUID, uuid4
 from fastapi.routing import APIRoute
 
 from api.worker_protocol import routes as worker_routes
-from runlane.core import names
 from runlane.db.connection import Pool
+from runlane.scanning.tools.checks import get_release
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.factories import LOCATE_FINDINGS, insert_related_domain, insert_session
 from tests.support.work.work_queue_harness import QueueHarness, item
@@ -15,7 +15,7 @@ from tests.support.work.work_queue_harness import QueueHarness, item
 MANIFEST = {
     "slug": "tenant-echo",
     "name": "Echo",
-    "version": "1",
+    "version": get_release(),
     "category": "bench",
     "fans_out": "targets",
     "image": "echo",
@@ -231,10 +231,11 @@ def worker_bodies(dispatch_id: str, job_id: str, incarnation: str) -> dict[str, 
     attempt = {"job_id": job_id, "attempt": 1}
     outcome = attempt | {"outcome": "completed", "error": None, "complete": True, "reachable": True}
     results = {"dispatch_id": dispatch_id, "incarnation": incarnation, "category": "bench"}
-    process = {"name": "host", "toolsets": ["probe"], "slots": {"probe": 2}, "version": "1"}
+    process: dict[str, object] = {"name": "host", "toolsets": ["probe"], "slots": {"probe": 2}}
     bodies: dict[str, dict[str, object]] = {
-        "/v1/worker/join": process | {"protocol": names.WORKER_PROTOCOL, "incarnation": incarnation},
-        "/v1/worker/heartbeat": {"slots_free": 1, "draining": False, "running": [attempt]},
+        "/v1/worker/join": process | {"version": get_release(), "incarnation": incarnation},
+        "/v1/worker/heartbeat": {"draining": False, "running": [attempt]},
+        "/v1/worker/check": {"clock_s": None},
         "/v1/worker/claims": {"dispatch_id": dispatch_id, "claim_key": "key", "slots": 1},
         "/v1/worker/uploads": {"dispatch_id": dispatch_id, "size": 10, "sha256": "0" * 64},
         "/v1/worker/tails": attempt | {"first": 0, "lines": ["line"]},

@@ -7,6 +7,7 @@ from uuid import uuid4
 import httpx2
 
 from runlane.core import names
+from runlane.scanning.tools.checks import get_release
 
 ATTRIBUTE_BOMB: Final = (
     b'<!DOCTYPE nmaprun [<!ATTLIST a x CDATA "%b">]><nmaprun><host>%b</host></nmaprun>'
@@ -39,7 +40,7 @@ def invented_results() -> dict[str, object]:
 
 
 async def enroll(http: httpx2.AsyncClient) -> httpx2.Response:
-    process = {"name": "host", "version": "1", "protocol": names.WORKER_PROTOCOL, "incarnation": str(uuid4())}
+    process = {"name": "host", "version": get_release(), "incarnation": str(uuid4())}
     return await http.post("/v1/worker/join", json=process | {"toolsets": ["probe"], "slots": {"probe": 1}})
 
 

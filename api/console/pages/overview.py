@@ -35,9 +35,9 @@ from api.console.pages.runs import is_blocked, load_run_columns
 from api.console.pages.steps import load_approvals
 from api.console.pages.targets import summarize
 from api.console.routing import Context, page
-from api.dependencies import PageQuery
 from api.events.routes import list_dead_letters
 from api.events.schemas import DeadLettersQuery
+from api.health.model import list_failures
 from api.inventory.routes import count_findings, list_findings, list_services
 from api.inventory.schemas import FindingFilters, FindingQuery, ServiceQuery
 from api.pauses.routes import list_pauses
@@ -47,7 +47,6 @@ from api.schemas import ScopeParams
 from api.statistics.routes import get_workspace_summary
 from api.work_items.routes import list_work_dead_letters
 from api.work_items.schemas import WorkDeadLetterQuery
-from api.workers.routes import list_workers
 from runlane.alerts.integrations.service import list_all_integrations
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory import counts, surface
@@ -195,6 +194,9 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         count = ("At least " if len(rows) == _MAX_COUNTED else "") + plural(len(rows), noun)
         return (Status(status), Link(f"{count} {text}", path)) if rows else None
 
+    if context.can(Permission.PLATFORM_ADMIN):
+        for name, detail in list_failures(context.resources.health.results).items():
+            yield Status("failing"), Link(f"{name}: {detail}", "/health")
     if context.can(Permission.INVENTORY_READ):
         for status, noun, text, filters in (
             ("affected", "finding", "exploited in the wild", {"exploited": "true"}),
@@ -214,10 +216,6 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         failed = await list_runs(access, validate(RunQuery, {**limit, "status": ["failed"], "since": since}))
         yield report(failed.items, "failed", "run", "failed in the last 24 hours", "/runs?status=failed")
         yield report((await list_pauses(access)).items, "paused", "pause", "in effect", "/backlog")
-    if context.can(Permission.WORKERS_READ):
-        workers = await list_workers(access, validate(PageQuery, limit))
-        offline = [worker for worker in workers.items if worker.status == "offline"]
-        yield report(offline, "offline", "scan worker", "offline", "/workers")
     if context.can(Permission.WORK_ITEMS_READ):
         items = await list_work_dead_letters(access, validate(WorkDeadLetterQuery, {**limit, "open": True}))
         yield report(items.items, "failed", "work item", "failed", "/work-items?status=failed")

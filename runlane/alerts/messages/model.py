@@ -85,6 +85,7 @@ TITLES: Final = {
     "integration.sync": "Sync with {name} {verb}",
     "integration.ticket": "Ticket {verb} in {name} for {finding}",
     "integration": "Integration {name} {verb}",
+    "health": "The health check “{check}” fails",
     "dead_letter.created": "The {lane} lane gave up on a {event_type} event",
     "dead_letter.redriven": "The {lane} lane retried a {event_type} event",
 }
@@ -152,6 +153,7 @@ _PAGES: Final = {
     "dead-letter": "/dead-letters/{}",
     "definition": "/definitions/{}",
     "exclusion": "/policies",
+    "health": "/health",
     "integration": "/integrations/{}",
     "job": "/jobs/{}",
     "member": "/members",

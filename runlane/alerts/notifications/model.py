@@ -99,6 +99,8 @@ class Audience:
     """The events that each recipient who is limited to projects may get."""
     invited: frozenset[str] = frozenset()
     """The members who have not signed in yet. They get only the personal events that are for them."""
+    operators: frozenset[str] = frozenset()
+    """The members who administer the installation. Nobody else is told about its health."""
 
     @property
     def filters(self) -> list[EventFilter]:
@@ -153,6 +155,8 @@ def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
             recipients |= set(rule.recipients) or (audience.approvers if is_approval else audience.eligible)
     if is_personal and facts.actor_id:
         recipients.discard(names.member_subject(facts.actor_id))
+    if facts.type == EVENT_CATALOG.health.failed.name:
+        recipients &= audience.operators
     selected = audience.eligible & recipients - (audience.invited - {inbox})
     personal = selected.intersection(audience.preferences)
     return selected - {inbox for inbox in personal if not audience.preferences[inbox].accepts(facts)}

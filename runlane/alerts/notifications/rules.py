@@ -90,12 +90,14 @@ JOIN workspaces w ON w.id = u.id AND w.deleted_at IS NULL
 CROSS JOIN LATERAL (
   SELECT m.subject AS name, '{names.member_subject("")}' || m.id AS inbox, m.min_severity, m.muted_types,
     m.project_ids, g.permissions && {_APPROVER_PERMISSIONS} AS may_approve,
-    m.invitation_expires_at IS NOT NULL AS is_invited
+    m.invitation_expires_at IS NOT NULL AS is_invited,
+    '{Permission.PLATFORM_ADMIN}' = ANY (g.permissions) AS is_operator
   FROM members m JOIN permission_groups g ON g.id = m.permission_group_id
   WHERE m.workspace_id = w.id AND m.removed_at IS NULL AND g.permissions && {_RECIPIENT_PERMISSIONS}
     AND (m.invitation_expires_at IS NULL OR m.invitation_expires_at > clock_timestamp())
   UNION
-  SELECT name, name, NULL, NULL, NULL, bool_or(permissions && {_APPROVER_PERMISSIONS}), false FROM api_keys
+  SELECT name, name, NULL, NULL, NULL, bool_or(permissions && {_APPROVER_PERMISSIONS}), false, false
+  FROM api_keys
   WHERE workspace_id = w.id AND permissions && {_RECIPIENT_PERMISSIONS} AND revoked_at IS NULL
     AND (expires_at IS NULL OR expires_at > clock_timestamp())
   GROUP BY name
@@ -114,6 +116,7 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
     eligible: dict[UUID, set[str]] = defaultdict(set)
     approvers: dict[UUID, set[str]] = defaultdict(set)
     invited: set[str] = set()
+    operators: set[str] = set()
     preferences: dict[str, Preferences] = {}
     limits: dict[UUID, dict[str, EventFilter]] = defaultdict(dict)
     member_inboxes: dict[tuple[UUID, str], str] = {}
@@ -127,6 +130,8 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
             limits[row["workspace_id"]][row["inbox"]] = EventFilter(types=TEAM_TYPES, scope=scope)
         if row["is_invited"]:
             invited.add(row["inbox"])
+        if row["is_operator"]:
+            operators.add(row["inbox"])
         if row["may_approve"]:
             approvers[row["workspace_id"]].add(row["inbox"])
         if row["min_severity"] is not None:
@@ -146,6 +151,7 @@ async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dic
             frozenset(approvers[key]),
             limits[key],
             frozenset(invited),
+            frozenset(operators),
         )
         for key in workspace_ids
     }

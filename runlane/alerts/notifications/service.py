@@ -2,7 +2,7 @@
 """Storage of each recipient's inbox.
 
 A recipient is a workspace member or the name of an API key (see `Principal.inbox`). Each row belongs to one
-recipient, and is either one event or a digest. Rows are created only by the notifications lane.
+recipient, and is either one event or a digest. Rows are created only under the notifications lane's lock.
 """
 
 from collections import defaultdict

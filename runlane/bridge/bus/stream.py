@@ -250,9 +250,8 @@ def memory_usage(info: Mapping[str, str | int]) -> float:
     )
 
 
-async def check_server(redis: Redis) -> None:
-    """Raise `Invalid` if the Redis server runs in cluster mode or is too old."""
-    info: Mapping[str, object] = await redis.info()
+def require_supported(info: Mapping[str, object]) -> None:
+    """Raise `Invalid` if an INFO reply is from a server that runs in cluster mode or is too old."""
     if int(str(info.get("cluster_enabled", 0))):
         raise Invalid(
             "The Redis server runs in cluster mode, which the event bus does not support. Use a single "
@@ -262,7 +261,12 @@ async def check_server(redis: Redis) -> None:
     version = str(info.get("redis_version", "0.0"))
     if tuple(int(part) for part in version.split(".")[:2]) < MIN_SERVER_VERSION:
         raise Invalid(f"Redis {version} is too old. Use Redis 7.0+ or Valkey 8+.", code="redis.version")
-    log.info("redis_connected", version=version, valkey=info.get("valkey_version"))
+
+
+async def check_server(redis: Redis) -> None:
+    """Apply `require_supported` to a server, and log its version."""
+    require_supported(info := await redis.info())
+    log.info("redis_connected", version=info["redis_version"], valkey=info.get("valkey_version"))
     if info.get("maxmemory_policy") != "noeviction":
         log.warning("redis_may_evict", policy=info.get("maxmemory_policy"))
 

@@ -35,6 +35,7 @@ class _Catalog(Branch):
     operator: Final = administration.OperatorEvents()
     report: Final = administration.ReportEvents()
     audit: Final = administration.AuditEvents()
+    health: Final = administration.HealthEvents()
     target: Final = inventory.TargetEvents()
     asset: Final = inventory.AssetEvents()
     vulnerability: Final = inventory.VulnerabilityEvents()

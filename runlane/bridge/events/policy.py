@@ -41,11 +41,11 @@ SUBSCRIPTIONS: Final[Mapping[Lane, frozenset[str] | None]] = {
     Lane.PROJECTION: frozenset({"target", "asset", "vulnerability", "job", "scan", "workflow", "statistic"}),
     Lane.NOTIFICATIONS: frozenset(
         {"target", "asset", "vulnerability", "network", "job", "scan", "workflow", "project"}
-        | {"worker", "integration", "dead_letter", "work_item", "application"}
+        | {"worker", "integration", "dead_letter", "work_item", "application", "health"}
     ),
     Lane.INTEGRATIONS: frozenset(
         {"target", "asset", "vulnerability", "job", "scan", "workflow", "project", "integration"}
-        | {"work_item", "application"}
+        | {"work_item", "application", "health"}
     ),
     Lane.PROJECTS: frozenset({"target", "asset", "vulnerability", "project"}),
 }

@@ -72,8 +72,8 @@ def doctor(
     as_json: JsonFlag = False,
 ) -> None:
     """Check servers, schema and settings. Exits with code 10 if a check fails."""
+    from api.health.model import list_failures
     from runlane.cli.doctor import STATUS_SYMBOLS, run_doctor
-    from runlane.local.doctor.results import CheckLevel, worst_level
 
     checks = asyncio.run(run_doctor(state or state_dir(), invariants=invariants, at_rest=at_rest))
     if as_json:
@@ -82,7 +82,7 @@ def doctor(
         for check in checks:
             symbol = STATUS_SYMBOLS[check.level]
             print(f"{symbol} {escape_controls(check.name):<20} {escape_lines(check.detail, indent=23)}")
-    if worst_level(checks) is CheckLevel.FAIL:
+    if list_failures(checks):
         raise typer.Exit(ExitCode.CHECK_FAILED)
 
 

@@ -24,7 +24,7 @@ app.command("scan")(processes.scan)
 COLUMNS: Final = (
     Column("ID", "id"), Column("WORKER", "name"), Column("STATUS", "status"), Column("NETWORK", "network_id"),
     Column("TOOLSETS", "toolsets"), Column("NOT POLLING", "not_polling"),
-    Column("HEARTBEAT", "heartbeat_at"),
+    Column("RELEASE", "version"), Column("HEARTBEAT", "heartbeat_at"),
 )  # fmt: skip
 
 WorkerRef = Annotated[str, typer.Argument(metavar="WORKER", help="Worker ID or ID suffix.")]

@@ -39,7 +39,7 @@ workers = table(
     required("tools", JSONB, default="'{}'"),  # Versions of the third-party tools on the host.
     required("container_mode", sa.Boolean, sa.Computed("'container' = ANY (toolsets)", persisted=True)),
     nullable("version", sa.Text),
-    nullable("protocol", sa.Integer),
+    nullable("refusal", sa.Text),  # Why it gets no jobs. While this is set, it is never `online`.
     nullable("heartbeat_at", Timestamp),
     nullable("stream_seen_at", Timestamp),  # Last control stream activity; NULL if disconnected.
     nullable("stream_replica", sa.Text),

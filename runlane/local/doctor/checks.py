@@ -1,55 +1,42 @@
-"""The entry point that runs all diagnostic checks."""
+"""The entry point that runs the health checks, and then checks the setup of what works."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
-from runlane.local.doctor.host import check_installation, check_machine
-from runlane.local.doctor.results import CheckLevel, CheckResult
-from runlane.local.doctor.servers import (
-    check_bus,
-    check_feeds,
-    check_postgres,
-    check_redis,
-    check_s3,
-    check_transactions,
-    check_work_queue,
-)
-from runlane.local.doctor.temporal import check_run_workflows, check_sweeps, check_temporal
+from api.health.checks import check_health
+from api.health.model import CheckLevel, CheckResult
+from runlane.clients import temporal
+from runlane.local.doctor.host import check_installation
+from runlane.local.doctor.servers import check_owner, check_postgres, check_redis
+from runlane.local.doctor.temporal import check_gateway, check_temporal
 from runlane.settings import Settings
 
 Diagnostic = Callable[[Settings], Awaitable[list[CheckResult]]]
-"""A diagnostic. It reports problems, including unreachable servers, as results instead of raising."""
+"""A check of settings or programs, which do not break by themselves and so are not monitored."""
 
-SERVER_CHECKS: tuple[Diagnostic, ...] = (
-    check_postgres,
-    check_transactions,
-    check_redis,
-    check_bus,
-    check_work_queue,
-    check_feeds,
-    check_s3,
-    check_temporal,
-    check_sweeps,
-    check_run_workflows,
+SETUP_CHECKS: Final[Sequence[tuple[str, Diagnostic]]] = (
+    ("postgres", check_owner),
+    ("postgres", check_postgres),
+    ("redis", check_redis),
+    ("temporal", check_temporal),
+    ("gateway", check_gateway),
 )
-
-
-async def _report_queue_only(_settings: Settings) -> list[CheckResult]:
-    detail = "Neither Temporal nor Redis is set, so only the work queue runs. Nothing else was checked."
-    return [CheckResult("servers", CheckLevel.WARN, detail)]
+"""Each runs only if the named health check has passed."""
 
 
 async def run_checks(settings: Settings, extra: Sequence[Diagnostic] = ()) -> list[CheckResult]:
-    """Run the standard checks and `extra` concurrently, returning the results in a fixed order.
+    """Run the health checks, the setup checks and `extra`, and return the results in that order.
 
-    The checks create and then delete one S3 object and a few Temporal workflows.
+    The checks create and then delete two S3 objects and a few Temporal workflows.
     """
-    diagnostics = (*SERVER_CHECKS, *extra)
-    if settings.database_api_url and not (settings.temporal_address or settings.redis_url):
-        diagnostics = (check_postgres, check_transactions, check_work_queue, _report_queue_only)
+    results = await check_health(settings, await temporal.connect(settings.temporal, lazy=True))
+    passed = {each.name for each in results if each.level is CheckLevel.OK}
+    if not (settings.temporal_address or settings.redis_url):
+        detail = "Neither Temporal nor Redis is set, so only the work queue runs. Nothing else was checked."
+        results.append(CheckResult("servers", CheckLevel.WARN, detail))
+    diagnostics = [*(diagnostic for needs, diagnostic in SETUP_CHECKS if needs in passed), *extra]
     groups = await asyncio.gather(
-        asyncio.to_thread(check_installation, settings),
-        asyncio.to_thread(check_machine, settings),
-        *(diagnostic(settings) for diagnostic in diagnostics),
+        asyncio.to_thread(check_installation, settings), *(diagnostic(settings) for diagnostic in diagnostics)
     )
-    return [check for group in groups for check in group]
+    return [*results, *(check for group in groups for check in group)]

@@ -3,8 +3,8 @@
 from collections.abc import Collection
 from typing import Final
 
+from api.health.model import CheckLevel, CheckResult
 from runlane.core.errors import Invalid, Unavailable
-from runlane.local.doctor.results import CheckLevel, CheckResult
 from runlane.scanning.worker.config import engine_url, parse_digests
 from runlane.scanning.worker.containers.engine import ContainerEngine
 from runlane.scanning.worker.containers.host import short_digest

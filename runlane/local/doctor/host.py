@@ -1,13 +1,20 @@
 """Checks of the local host: settings, secrets, disk space and executables."""
 
 import os
-import shutil
 import tempfile
+from functools import partial
 from pathlib import Path
-from typing import Final
 
-from runlane.core.errors import Invalid, Unavailable
-from runlane.local.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
+from api.health.checks import LOW_DISK_BYTES, check_disk
+from api.health.model import (
+    CHECK_TIMEOUT_S,
+    CheckLevel,
+    CheckResult,
+    HealthCheck,
+    describe_error,
+    evaluate,
+)
+from runlane.core.errors import Invalid, Refused, Unavailable
 from runlane.local.embedded.errors import ServerNotFound, StackError
 from runlane.local.embedded.selection import predict_binary
 from runlane.local.embedded.urls import EXTERNAL_VARIABLES
@@ -15,18 +22,16 @@ from runlane.scanning.catalog import PROGRAMS, TOOLS, required_programs
 from runlane.scanning.worker.children import Launcher
 from runlane.scanning.worker.client import WorkerApi
 from runlane.scanning.worker.commands import load_commands
-from runlane.scanning.worker.credentials import CREDENTIAL_FILE
+from runlane.scanning.worker.credentials import load_credential
 from runlane.scanning.worker.tool_detection import detect_tools
 from runlane.settings import Settings, describe_unknown_variables
 from runlane.workspaces.api_keys import MIN_PEPPER_LENGTH
 
-MIN_FREE_BYTES: Final = 1 << 30
-
 
 def check_installation(settings: Settings) -> list[CheckResult]:
-    """Check the environment variables' names and the server executables."""
+    """Check the environment variables' names, the key pepper and the server executables."""
     servers = [_check_embedded_server(name, settings) for name in EXTERNAL_VARIABLES]
-    return [_check_variables(), *servers]
+    return [_check_variables(), _check_pepper(settings), *servers]
 
 
 async def check_commands(settings: Settings) -> list[CheckResult]:
@@ -52,26 +57,27 @@ async def check_toolsets(_settings: Settings) -> list[CheckResult]:
     return [CheckResult(f"optional {toolset}", CheckLevel.OK, details[toolset]) for toolset in slots]
 
 
-def check_machine(settings: Settings) -> list[CheckResult]:
-    """Check free disk space and the length of `RUNLANE_KEY_PEPPER`."""
+def _check_pepper(settings: Settings) -> CheckResult:
     pepper = len(settings.key_pepper.get_secret_value())
     strong = pepper >= MIN_PEPPER_LENGTH
     detail = "set" if strong else f"RUNLANE_KEY_PEPPER has {pepper} characters but needs {MIN_PEPPER_LENGTH}."
-    return [
-        CheckResult("key pepper", CheckLevel.OK if strong else CheckLevel.FAIL, detail),
-        _check_disk_space(settings),
-    ]
+    return CheckResult("key pepper", CheckLevel.OK if strong else CheckLevel.FAIL, detail)
 
 
 async def check_worker_host(settings: Settings) -> list[CheckResult]:
-    """Check a scan worker's settings and disk space, and that it has enrolled."""
-    level, detail = CheckLevel.OK, "Done. `runlane worker list` shows whether the worker is polling."
-    if not any(settings.state_dir.glob(f"worker*/{CREDENTIAL_FILE}")):
-        level, detail = (
-            CheckLevel.WARN,
-            "No worker has enrolled here. Start `runlane worker scan` and read its log.",
-        )
-    return [_check_variables(), _check_disk_space(settings), CheckResult("enrollment", level, detail)]
+    """Check a scan worker's settings and disk space, and ask the API whether it would give it jobs."""
+    level, detail = CheckLevel.WARN, "No worker has enrolled here. Start `runlane worker scan`."
+    try:
+        for credential in filter(None, map(load_credential, settings.state_dir.glob("worker*/"))):
+            async with WorkerApi(settings.api_url) as api:
+                await api.check_worker(credential.token)
+            level, detail = CheckLevel.OK, "Done. `runlane worker list` shows whether the worker is polling."
+    except Refused as error:
+        level, detail = CheckLevel.FAIL, f"The worker gets no jobs. {error.detail}"
+    except Unavailable:
+        level, detail = CheckLevel.WARN, "Not checked, because the API did not answer."
+    disk = await evaluate([HealthCheck("disk reserve", partial(check_disk, LOW_DISK_BYTES))], settings)
+    return [_check_variables(), *disk, CheckResult("enrollment", level, detail)]
 
 
 async def check_api(settings: Settings) -> list[CheckResult]:
@@ -84,14 +90,6 @@ async def check_api(settings: Settings) -> list[CheckResult]:
         level = CheckLevel.FAIL
         detail = f"is not ready: {describe_error(error)} Check the server, HTTPS_PROXY and RUNLANE_CA_FILE."
     return [CheckResult("api", level, f"{settings.api_url} {detail}")]
-
-
-def _check_disk_space(settings: Settings) -> CheckResult:
-    state_dir = settings.state_dir.absolute()
-    folder = next(path for path in (state_dir, *state_dir.parents) if path.exists())
-    free = shutil.disk_usage(folder).free
-    level = CheckLevel.OK if free > MIN_FREE_BYTES else CheckLevel.WARN
-    return CheckResult("disk space", level, f"{free / (1 << 30):.1f} GiB free at {folder}")
 
 
 def _check_variables() -> CheckResult:

@@ -1,4 +1,4 @@
-"""Checks of Temporal's configuration, the sweeps' schedules and the gateway."""
+"""Checks of Temporal's configuration and of the gateway's public address."""
 
 import asyncio
 import re
@@ -14,7 +14,6 @@ from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice.v1 import (
     DeleteWorkflowExecutionRequest,
     DescribeNamespaceRequest,
-    GetSystemInfoRequest,
     ListTaskQueuePartitionsRequest,
     PollWorkflowTaskQueueRequest,
 )
@@ -22,19 +21,12 @@ from temporalio.client import Client
 from temporalio.common import Priority
 from temporalio.service import RPCError
 
+from api.health.model import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
 from runlane.clients import temporal
 from runlane.core.config import TemporalConfig
-from runlane.db.connection import open_connection
-from runlane.db.errors import DRIVER_ERRORS
-from runlane.local.doctor.results import CHECK_TIMEOUT_S, CheckLevel, CheckResult, describe_error
 from runlane.local.embedded.temporal_settings import SEARCH_ATTRIBUTES
-from runlane.maintenance import recovery, workflow_health
-from runlane.maintenance.model import SWEEPS
-from runlane.registry.lifecycle.states import RunStatus
 from runlane.settings import Settings
-from workflows.sweep_schedules import SweepState, has_failed, read_schedule
 
-CONNECT_TIMEOUT_S: Final = 10.0
 TEMPORAL_REMEDY: Final = "Check RUNLANE_TEMPORAL_ADDRESS, the other Temporal settings and the server."
 CAPABILITIES: Final[Mapping[str, str]] = {
     "worker_commands": (
@@ -51,44 +43,22 @@ BACKLOG_SIZE: Final = 12
 MAX_FAIR_POSITION: Final = 4
 """A fair server delivers the test task second; this allows some slack."""
 
-MAX_CHECKED_RUNS: Final = 500
-MAX_LISTED_RUNS: Final = 3
-
 _CERTIFICATE_ERROR: Final = re.compile(r"(CERTIFICATE_VERIFY_FAILED|Hostname Verification|Peer name)[^;()]*")
 _PROBE_METHOD: Final = "/temporal.api.workflowservice.v1.WorkflowService/GetSystemInfo"
 """Temporal serves this method to anyone, whereas the gateway requires a token."""
 
 
 async def check_temporal(settings: Settings) -> list[CheckResult]:
-    """Check Temporal's version, capabilities, search attributes, task queue partitions and fairness."""
-    if not settings.temporal_address:
-        return [
-            CheckResult(
-                "temporal",
-                CheckLevel.FAIL,
-                "RUNLANE_TEMPORAL_ADDRESS is not set. Set it or run `runlane up`.",
-            )
-        ]
+    """Check Temporal's capabilities, search attributes, task queue partitions and fairness."""
     try:
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
             client = await temporal.connect(settings.temporal)
-            checks = [
-                await _check_version(client),
-                *await _check_capabilities(client),
-                *await _check_search_attributes(client),
-            ]
+            checks = [*await _check_capabilities(client), *await _check_search_attributes(client)]
         partitions = await _count_partitions(client)
         return [*checks, _evaluate_partitions(partitions), await _check_fairness(client, partitions)]
     except (RPCError, RuntimeError, TimeoutError) as error:
         detail = f"{settings.temporal_address}: {describe_error(error)} {TEMPORAL_REMEDY}"
-        return [CheckResult("temporal", CheckLevel.FAIL, detail)]
-
-
-async def _check_version(client: Client) -> CheckResult:
-    info = await client.workflow_service.get_system_info(GetSystemInfoRequest())
-    return CheckResult(
-        "temporal", CheckLevel.OK, f"version {info.server_version}, namespace {client.namespace}"
-    )
+        return [CheckResult("temporal setup", CheckLevel.FAIL, detail)]
 
 
 async def _check_capabilities(client: Client) -> list[CheckResult]:
@@ -194,63 +164,6 @@ async def _delete(client: Client, ids: list[str]) -> None:
             return  # The server is unavailable. The remaining workflows will time out.
 
 
-async def check_sweeps(settings: Settings) -> list[CheckResult]:
-    """Check for missing, paused or failing sweep schedules. Skipped if Temporal is unreachable."""
-    if not settings.temporal_address:
-        return []
-    try:
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            client = await temporal.connect(settings.temporal)
-            states = await asyncio.gather(*(read_schedule(client, sweep) for sweep in SWEEPS.values()))
-            failed = await asyncio.gather(*(has_failed(client, state) for state in states))
-    except (RPCError, RuntimeError, TimeoutError):
-        return []  # Reported by check_temporal.
-    return [
-        _evaluate_sweeps(
-            states, [s.sweep.name for s, is_failed in zip(states, failed, strict=True) if is_failed]
-        )
-    ]
-
-
-def _evaluate_sweeps(states: list[SweepState], failed: list[str]) -> CheckResult:
-    missing = [state.sweep.name for state in states if not state.exists]
-    paused = [f"{s.sweep.name} ({s.note})" if s.note else s.sweep.name for s in states if s.is_paused]
-    problems = {
-        "Missing (start `runlane admin serve core`)": missing,
-        "Paused": paused,
-        "Last run failed": failed,
-    }
-    if detail := " ".join(f"{label}: {', '.join(sweeps)}." for label, sweeps in problems.items() if sweeps):
-        return CheckResult("sweeps", CheckLevel.WARN, detail)
-    return CheckResult("sweeps", CheckLevel.OK, f"{len(states)} schedules")
-
-
-async def check_run_workflows(settings: Settings) -> list[CheckResult]:
-    """Check that the workflows of the oldest open runs can progress."""
-    name = "run workflows"
-    if not (settings.temporal_address and settings.database_system_url):
-        return []
-    try:
-        async with open_connection(settings.database_system_url) as conn:
-            runs = await recovery.list_open_runs(conn, MAX_CHECKED_RUNS)
-    except (*DRIVER_ERRORS, ValueError):
-        return []  # Reported by check_postgres.
-    try:
-        async with asyncio.timeout(CHECK_TIMEOUT_S):
-            client = await temporal.connect(settings.temporal, lazy=True)
-            problems = await workflow_health.find_problems(client, list(runs))
-    except (RPCError, RuntimeError, TimeoutError) as error:
-        return [CheckResult(name, CheckLevel.WARN, f"Not checked: {describe_error(error)}")]
-    texts = [
-        f"{run_id}: {problem.describe(run_id)}"
-        for run_id, problem in problems.items()
-        if problem is not workflow_health.MISSING or runs[run_id] is not RunStatus.ACCEPTED
-    ]
-    checked = f"the oldest {len(runs)}" if len(runs) == MAX_CHECKED_RUNS else len(runs)
-    detail = " ".join([f"{len(texts)} of {checked} open runs cannot progress.", *texts[:MAX_LISTED_RUNS]])
-    return [CheckResult(name, CheckLevel.FAIL if texts else CheckLevel.OK, detail)]
-
-
 async def check_gateway(settings: Settings) -> list[CheckResult]:
     """Check that calls without a token are rejected at the address where scan workers reach Temporal.
 
@@ -260,21 +173,21 @@ async def check_gateway(settings: Settings) -> list[CheckResult]:
     address = settings.gateway_address
     code, reason = await _call_without_token(address)
     if code is StatusCode.UNAUTHENTICATED:
-        return [CheckResult("gateway", CheckLevel.OK, f"{address} requires authentication.")]
+        return [CheckResult("gateway address", CheckLevel.OK, f"{address} requires authentication.")]
     if code is StatusCode.OK:
         detail = f"{address} gives scan workers unrestricted access to Temporal. Use the gateway's address."
-        return [CheckResult("gateway", CheckLevel.FAIL, detail)]
+        return [CheckResult("gateway address", CheckLevel.FAIL, detail)]
     if problem := _CERTIFICATE_ERROR.search(reason):
         detail = (
             f"The certificate of {address} is not trusted ({problem[0]}). Check its host names and expiry, "
             "and set RUNLANE_CA_FILE if it is from a private authority."
         )
-        return [CheckResult("gateway", CheckLevel.FAIL, detail)]
+        return [CheckResult("gateway address", CheckLevel.FAIL, detail)]
     detail = (
         f"{address} returned {code.name} ({reason}), so scan workers cannot get jobs. "
         "Run `runlane admin serve gateway`, or check RUNLANE_GATEWAY_PUBLIC_ADDRESS and the TLS proxy."
     )
-    return [CheckResult("gateway", CheckLevel.WARN, detail)]
+    return [CheckResult("gateway address", CheckLevel.WARN, detail)]
 
 
 async def _call_without_token(address: str) -> tuple[StatusCode, str]:

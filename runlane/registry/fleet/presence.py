@@ -104,7 +104,8 @@ _TOUCH_STREAMS = """
 UPDATE workers w
 SET stream_seen_at = clock_timestamp(), stream_replica = $1,
     status = CASE WHEN w.status = 'offline' AND w.not_polling = '{}'
-                  THEN CASE WHEN drained_at IS NULL THEN 'online' ELSE 'draining' END ELSE w.status END
+                  THEN CASE WHEN drained_at IS NULL AND refusal IS NULL THEN 'online' ELSE 'draining' END
+                  ELSE w.status END
 FROM unnest($2::uuid[], $3::uuid[]) AS s (worker_id, incarnation)
 WHERE w.id = s.worker_id AND w.incarnation = s.incarnation AND w.status <> 'revoked' AND w.deleted_at IS NULL
 RETURNING w.id, old.status = 'offline' AND new.status = 'online' AS is_back

@@ -21,7 +21,7 @@ HEARTBEAT_TIMEOUT_S: Final = 15.0
 _IS_PRESENT: Final = and_(
     workers.c.stream_seen_at.is_not(None),
     status_in(workers, WorkerStatus.ONLINE, WorkerStatus.DRAINING),
-    workers.c.drained_at.is_(None),
+    fleet_service.MAY_GET_JOBS,
 )
 
 
@@ -33,7 +33,7 @@ class WorkerState:
     digests: tuple[bytes, ...] = field(repr=False)
     """Digest of the current token and, during a rotation, of the next or previous one."""
     is_present: bool
-    """True if its control stream is open, its heartbeats are recent and it has not been drained."""
+    """True if its control stream is open, its heartbeats are recent and it is neither drained nor refused."""
 
     @property
     def is_revoked(self) -> bool:

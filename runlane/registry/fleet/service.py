@@ -13,6 +13,7 @@ The caller owns the transaction. This module never changes jobs: it nudges their
 import hmac
 import re
 import secrets
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime, timedelta
@@ -20,7 +21,7 @@ from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import Update, bindparam, case, delete, func, or_, select, update
+from sqlalchemy import Update, and_, bindparam, case, delete, func, or_, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
@@ -46,11 +47,14 @@ from runlane.db.tables import worker_polls, workers
 from runlane.inventory.targets.networks import pin_network_by_id
 from runlane.registry.fleet import routing
 from runlane.registry.lifecycle.guards import IN_PROGRESS
+from runlane.scanning.tools.checks import get_release
 from runlane.workspaces.api_keys import hash_secret
 from runlane.workspaces.issuers import revoke_workers
 
 ALIVE_S: Final = 10.0
 """A new process cannot take over a worker's identity if the old process was seen within this interval."""
+
+MAX_CLOCK_ERROR_S: Final = 300
 
 TOKEN_PREFIX: Final = "rlw_"  # noqa: S105  # Not a secret.
 
@@ -74,6 +78,26 @@ class WorkerStatus(StrEnum):
     REVOKED = "revoked"  # An operator has invalidated its token.
 
 
+class Refusal(StrEnum):
+    """Why a worker gets no jobs. It stays connected as `draining`, and is online again once this ends."""
+
+    OUTDATED = "outdated"  # It has other checks than the ones that the server would record as done.
+    WRONG_CLOCK = "wrong_clock"  # It would misjudge the validity of certificates.
+
+    def describe(self, release: str | None) -> str:
+        """Give the cause and the remedy, for a worker of this release."""
+        if self is Refusal.OUTDATED:
+            return f"It runs release {release}. Install the server's release, {get_release()}, on its host."
+        return f"Its clock differs from the API's by over {MAX_CLOCK_ERROR_S // 60} minutes. Set both by NTP."
+
+
+def find_refusal(release: str | None, clock_s: float | None) -> Refusal | None:
+    """Compare a worker's release and its Unix time, if it sent one, with those of this process."""
+    if clock_s is not None and abs(clock_s - time.time()) > MAX_CLOCK_ERROR_S:
+        return Refusal.WRONG_CLOCK
+    return None if release == get_release() else Refusal.OUTDATED
+
+
 @dataclass(frozen=True, slots=True)
 class Worker:
     """An enrolled scan worker."""
@@ -87,6 +111,8 @@ class Worker:
     incarnation: UUID | None
     status: WorkerStatus
     token_generation: TokenGeneration = TokenGeneration.CURRENT
+    version: str | None = None
+    refusal: str | None = None
 
     def require_incarnation(self) -> UUID:
         """Return the id of the worker's current process, or raise `Conflict` if the worker has shut down."""
@@ -122,7 +148,6 @@ class WorkerProcess:
     toolsets: Sequence[str]
     slots: Mapping[str, int]
     version: str
-    protocol: int
     incarnation: UUID
     tools: Mapping[str, str] = field(default_factory=dict)
     """Versions of the third-party tools on the host."""
@@ -141,12 +166,16 @@ _NOW: Final = query.clock_timestamp()
 _NO_STREAM: Final[Mapping[str, object]] = {"stream_seen_at": None, "stream_replica": None}
 _NO_MISSED_POLLS: Final[Mapping[str, object]] = {"not_polling": [], "not_polling_since": None}
 
-CONNECTED_STATUS: Final = case((workers.c.drained_at.is_(None), "online"), else_="draining")
+MAY_GET_JOBS: Final = and_(workers.c.drained_at.is_(None), workers.c.refusal.is_(None))
+CONNECTED_STATUS: Final = case((MAY_GET_JOBS, "online"), else_="draining")
+SHOWN_STATUS: Final = func.coalesce(
+    case((workers.c.status == "draining", workers.c.refusal)), workers.c.status
+)
 
 SELECT_WITH_DIGESTS: Final = select(
     *workers.c["id", "workspace_id", "network_id", "name", "toolsets", "slots", "incarnation", "status"],
     workers.c.token_digest.label("current_digest"),
-    workers.c.next_digest,
+    *workers.c["next_digest", "version", "refusal"],
     case((workers.c.previous_expires_at > _NOW, workers.c.previous_digest)).label("previous_digest"),
 ).where(workers.c.deleted_at.is_(None))
 
@@ -294,6 +323,15 @@ async def rejoin(conn: Connection, worker: Worker, process: WorkerProcess) -> Wo
     return joined
 
 
+async def set_refusal(conn: Connection, worker: Worker, refusal: Refusal | None) -> None:
+    """Stop giving jobs to a scan worker, or start again if `refusal` is None. Idempotent."""
+    if refusal != worker.refusal:
+        await query.execute(
+            conn, update_worker(worker.workspace_id, worker.worker_id).values(refusal=refusal)
+        )
+        await _update_status(conn, worker.worker_id)
+
+
 async def publish_rejection(conn: Connection, worker: Worker, incarnation: UUID, reason: str) -> None:
     """Publish `worker.rejected` to report that the API refused a scan worker.
 
@@ -416,6 +454,8 @@ def to_worker(row: Record) -> Worker:
         slots=row["slots"],
         incarnation=row["incarnation"],
         status=WorkerStatus(row["status"]),
+        version=row["version"],
+        refusal=row["refusal"],
     )
 
 
@@ -521,20 +561,27 @@ async def _get_status(conn: Connection, workspace_id: UUID | None, worker_id: UU
 async def _set_drained(
     conn: Connection, workspace_id: UUID | None, worker_id: UUID, audit: AuditContext, *, drained: bool
 ) -> bool:
-    before, after = ("online", "draining") if drained else ("draining", "online")
     statement = (
         update_worker(workspace_id, worker_id)
         .where(workers.c.drained_at.is_(None) if drained else workers.c.drained_at.is_not(None))
         .values(drained_at=_NOW if drained else None)
-        .values(status=case((workers.c.status == before, after), else_=workers.c.status))
     )
     changed_at = await query.fetch_value(conn, statement.returning(_NOW))
     if changed_at is None:
         await require_active(conn, workspace_id, worker_id)
         return False
-    await notify_gateways(conn, worker_id)
-    nudge = routing.nudge_stranded_workflows if drained else routing.nudge_blocked_workflows
-    await nudge(conn, [worker_id])
+    await _update_status(conn, worker_id)
     action = AuditAction.WORKER_DRAIN if drained else AuditAction.WORKER_UNDRAIN
     await audit_change(conn, action, workspace_id, worker_id, audit, changed_at.isoformat())
     return True
+
+
+async def _update_status(conn: Connection, worker_id: UUID) -> None:
+    """Apply a change of `MAY_GET_JOBS` to a connected worker, and tell the gateways and waiting workflows."""
+    is_connected = status_in(workers, WorkerStatus.ONLINE, WorkerStatus.DRAINING)
+    statement = update(workers).where(workers.c.id == worker_id, is_connected).values(status=CONNECTED_STATUS)
+    is_online = await query.fetch_value(conn, statement.returning(workers.c.status)) == WorkerStatus.ONLINE
+    await notify_gateways(conn, worker_id)
+    await (routing.nudge_blocked_workflows if is_online else routing.nudge_stranded_workflows)(
+        conn, [worker_id]
+    )

@@ -118,7 +118,7 @@ WHERE d.id = $dispatch_id
 # Batch-wide conditions are evaluated once, so pauses and exclusions cost nothing per job unless some exist.
 _CLAIM = f"""
 WITH batch AS MATERIALIZED (
-  SELECT s.tool_id, w.network_id, w.workspace_id = d.workspace_id AS is_own,
+  SELECT s.tool_id, w.version, w.network_id, w.workspace_id = d.workspace_id AS is_own,
          w.tenancy = 'shared' AND ws.allow_shared AS is_shared,
          {pauses.exists_sql("d.workspace_id")} AS has_pauses,
          {exclusions.exists_sql("d.workspace_id", "d.run_id")} AS has_exclusions
@@ -130,7 +130,7 @@ WITH batch AS MATERIALIZED (
   WHERE d.id = $1 AND {_TOOLSET}
     AND NOT EXISTS (SELECT FROM job_attempts a WHERE a.dispatch_id = $1 AND a.claim_key = $5)
 ), eligible AS (
-  SELECT j.id
+  SELECT j.id, j.spec #>> '{{digests,2}}' <> b.version AS is_other_release
   FROM batch b
   JOIN jobs j ON j.tool_id = b.tool_id
   WHERE j.dispatch_id = $1 AND j.completed_at IS NULL AND {job_allows_sql(JobVerb.CLAIM, "j")}
@@ -146,7 +146,8 @@ WITH batch AS MATERIALIZED (
 ), claimed AS (
   UPDATE jobs
   SET status = '{JOBS.target_status(JobVerb.CLAIM)}', attempt = attempt + 1, worker_id = $2,
-      picked_at = clock_timestamp()
+      picked_at = clock_timestamp(),
+      spec = CASE WHEN is_other_release THEN jsonb_set(spec, '{{digests,1}}', to_jsonb(text '')) ELSE spec END
   FROM eligible
   WHERE jobs.id = eligible.id
   RETURNING jobs.id, jobs.workspace_id, jobs.run_id, jobs.step_id, jobs.tool_id, jobs.category, jobs.attempt,

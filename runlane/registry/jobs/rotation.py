@@ -2,15 +2,18 @@
 """Scanning by change: which services get a job, and which addresses get all default ports scanned.
 
 Every job gets `spec.digests`, of its options and of the service's state. `inventory.service_checks` stores
-them when the job ends, and a run with `max_age_days` leaves out the jobs whose digests are the same.
+them when the job ends, and a run with `max_age_days` leaves out the jobs whose digests are the same. The
+third entry is the release whose checks the state describes. A claim by any other release clears the state.
 
 Source: `docs/adr/0044-scan-by-change.md`.
 """
 
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from datetime import datetime, timedelta
-from functools import lru_cache
+from functools import cache, lru_cache
+from importlib.metadata import version
 from typing import Any, Final
 from uuid import UUID
 
@@ -20,7 +23,7 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
-from runlane.scanning.tools.checks import builtin_checks, list_classes
+from runlane.scanning.tools.checks import Check, builtin_checks, get_release, list_classes
 from runlane.scanning.tools.portlists import builtin_ports, format_ports, parse_ports
 from runlane.scanning.tools.records import digest
 
@@ -103,7 +106,7 @@ async def select_due(conn: Connection, step: Record, tool: Tool, jobs: list[Subj
         checks = _hash_checks(tool.name, spec["port"], spec["service"])
         facts = [spec.get(name) for name in ("service", "tls", "url", "shared_with", "site_only")]
         state = _hash([tool.version, checks, states.get(each["service_id"]), facts])
-        each["spec"] = spec | {"digests": [options, state]}
+        each["spec"] = spec | {"digests": [options, state, get_release()]}
     if step["max_age_days"] is None:
         return jobs
     rows = await query.fetch_records(conn, _SETTLED, tool_id=step["tool_id"], options=options, **context)
@@ -174,9 +177,17 @@ def _keep_selected(check_ids: list[str], service: str | None, config: Mapping[st
 
 @lru_cache(maxsize=4_096)
 def _hash_checks(tool: str, port: int, service: str | None) -> str:
-    """Hash the IDs of a tool's built-in checks that may apply to a service."""
+    """Hash a tool's built-in checks that may apply to a service."""
     own = (each for each in builtin_checks().values() if each.tool == tool)
-    return _hash([each.id for each in own if not each.tcp or port in each.ports or service in each.services])
+    applicable = (each for each in own if not each.tcp or port in each.ports or service in each.services)
+    return _hash([_hash_check(each) for each in applicable])
+
+
+@cache
+def _hash_check(check: Check) -> str:
+    """Hash what a check sends and matches, but not its wording. Any version may change a detector's code."""
+    rule = replace(check, name="", description="", remediation="", references=(), tested_with=None)
+    return _hash([repr(rule), check.detector and version("runlane")])
 
 
 def _hash(value: object) -> str:

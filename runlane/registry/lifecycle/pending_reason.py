@@ -102,6 +102,7 @@ class WorkerAvailability:
     """Online shared workers, if the workspace has disabled their use."""
     barred_shared: int = 0
     """Online shared workers, if only the workspace's own workers may contact the address."""
+    refused: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,6 +268,7 @@ def _check_workers(fleet: WorkerAvailability) -> PendingCheck:
         return PendingCheck(PendingReason.NO_WORKER, is_blocking=False, text="needs no scan worker")
     ineligible = {
         "draining": fleet.draining,
+        "outdated or with a wrong clock": fleet.refused,
         "offline": fleet.offline,
         "not polling": fleet.not_polling,
         "not in its network": fleet.other_network,

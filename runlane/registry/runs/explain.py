@@ -128,11 +128,11 @@ SELECT s.step_id, s.status AS step_status, t.toolset, t.enabled, h.status AS run
        (SELECT jsonb_agg(to_jsonb(f)) FROM (
           SELECT k.tenancy, k.network_id, k.status, count(*) AS workers,
                  sum(coalesce((k.slots ->> t.toolset)::int, 1)) AS slots,
-                 t.toolset = ANY(k.not_polling) AS is_not_polling
+                 t.toolset = ANY(k.not_polling) AS is_not_polling, k.refusal
           FROM workers k
           WHERE k.deleted_at IS NULL AND t.toolset = ANY(k.toolsets)
             AND (k.workspace_id = s.workspace_id OR k.tenancy = 'shared')
-          GROUP BY 1, 2, 3, is_not_polling) f) AS fleet
+          GROUP BY 1, 2, 3, refusal, is_not_polling) f) AS fleet
 FROM run_steps s
 JOIN job_histories h ON h.id = s.run_id
 JOIN workspaces w ON w.id = s.workspace_id
@@ -351,12 +351,14 @@ def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
     can run only on workers that are shared between workspaces.
     """
     network_id = row["network_id"]
-    own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = 0
+    own = shared = draining = offline = not_polling = elsewhere = forbidden = barred = refused = 0
     for group in row["fleet"] or ():
         workers, slots, status = int(group["workers"]), int(group["slots"]), group["status"]
         is_shared = group["tenancy"] == "shared"
         bound_to = UUID(group["network_id"]) if group["network_id"] else None
-        if status == "draining":
+        if status == "draining" and group["refusal"]:
+            refused += workers
+        elif status == "draining":
             draining += workers
         elif group["is_not_polling"] and status in {"online", "offline"}:
             not_polling += workers
@@ -372,7 +374,7 @@ def _count_workers(row: Record) -> tuple[WorkerAvailability, bool]:
             shared += slots
         else:
             own += slots
-    counts = (own + shared, draining, offline, not_polling, elsewhere, forbidden, barred)
+    counts = (own + shared, draining, offline, not_polling, elsewhere, forbidden, barred, refused)
     return WorkerAvailability(row["toolset"], row["network"], *counts), not own and shared > 0
 
 

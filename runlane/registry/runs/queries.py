@@ -27,6 +27,7 @@ from runlane.db.tables import (
 )
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.targets.selection import has_host_in, hosts_in, is_in_scope, targets_in
+from runlane.registry.fleet.service import SHOWN_STATUS
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import TASK_PREFIX, Condition, WorkflowTool
@@ -169,15 +170,14 @@ class Worker:
 
     id: UUID
     name: str
-    status: str
+    status: str = described("`online`, `draining`, `outdated`, `wrong_clock`, `offline` or `revoked`.")
     network_id: UUID | None = described("The internal network that the worker is bound to.")
     key_id: UUID | None = described("The enrollment key. Revoking it also revokes the worker.")
     drained_at: datetime | None = described("When an operator drained the worker.")
     toolsets: list[str]
     slots: dict[str, int]
     tools: dict[str, str] = described("Versions of the third-party tools on the host.")
-    version: str | None
-    protocol: int | None = described("The worker protocol version.")
+    version: str | None = described("The release, which must be the server's.")
     token_issued_at: datetime = described("When the worker's current token was issued.")
     rotation_requested_at: datetime | None = described("When a pending rotation was requested.")
     heartbeat_at: datetime | None
@@ -196,7 +196,9 @@ class WorkerDetail(Worker):
     deleted_at: datetime | None = described("When the worker was deleted.")
 
 
-_WORKERS: Final = select(*query.columns(workers, Worker))
+_WORKERS: Final = select(
+    *(each for each in query.columns(workers, Worker) if each.name != "status"), SHOWN_STATUS.label("status")
+)
 
 # The seemingly redundant conditions select the partial index `jobs_dispatched`.
 _COUNT_WORKER_JOBS: Final = f"""

@@ -9,8 +9,10 @@ import base64
 import hashlib
 import io
 import ssl
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import asdict
 from datetime import timedelta
 from functools import partial
 from typing import Final, Self, TypeVar
@@ -119,20 +121,17 @@ class WorkerApi:
         except (aiohttp.ClientError, TimeoutError) as error:
             raise Unavailable(_describe(error)) from error
 
+    async def check_worker(self, token: str) -> None:
+        """Raise `Refused` if the worker with this token is revoked or outdated, or this clock is wrong."""
+        self.use_token(token)
+        await self._post("/check", {"clock_s": time.time()})
+
     async def join(self, request: protocol.JoinRequest, credential: str) -> protocol.JoinResponse:
         """Register this worker with the API, using an enrollment key or a worker token as `credential`.
 
         Later calls are authenticated as that worker.
         """
-        body = {
-            "name": request.name,
-            "toolsets": list(request.toolsets),
-            "slots": dict(request.slots),
-            "tools": dict(request.tools),
-            "version": request.version,
-            "protocol": request.protocol,
-            "incarnation": request.incarnation,
-        }
+        body = {**asdict(request), "clock_s": time.time()}
         self.use_token(credential)
         joined = protocol.parse_response(protocol.JoinResponse, await self._post("/join", body))
         self.use_token(joined.token or credential)
@@ -141,8 +140,8 @@ class WorkerApi:
 
     async def heartbeat(self, request: protocol.HeartbeatRequest) -> protocol.HeartbeatResponse:
         running = [{"job_id": job_id, "attempt": attempt} for job_id, attempt in request.running]
-        body = {"slots_free": request.slots_free, "draining": request.is_draining, "running": running}
-        body |= {"tools": dict(request.tools)} if request.tools else {}
+        body = {"draining": request.is_draining, "running": running}
+        body |= {"tools": dict(request.tools) or None, "clock_s": time.time()}
         return protocol.parse_response(protocol.HeartbeatResponse, await self._post("/heartbeat", body))
 
     async def list_fingerprints(self) -> tuple[Mapping[str, object], ...]:

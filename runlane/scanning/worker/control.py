@@ -38,8 +38,6 @@ class ControlChannel:
     batches: ActiveBatches
     tails: TailBuffers
     rotator: TokenRotator
-    slots: int
-    """Concurrent batches across all toolsets."""
     drain: asyncio.Event
     """Set by the API or a signal to shut the worker down."""
     poller: QueuePoller
@@ -73,10 +71,11 @@ class ControlChannel:
 
     async def send_heartbeat(self) -> None:
         """Send a heartbeat and cancel the jobs that this worker no longer owns."""
-        free = max(0, self.slots - len(self.batches.executions))
-        request = HeartbeatRequest(free, self.drain.is_set(), self.batches.running(), self.versions)
+        request = HeartbeatRequest(self.drain.is_set(), self.batches.running(), self.versions)
         response = await self.api.heartbeat(request)
         health.report_progress("heartbeat")
+        if response.refusal:
+            log.error("worker_gets_no_jobs", detail=response.refusal)
         for job in response.cancels:
             self.batches.cancel_job(job.job_id, job.attempt)
         if response.must_rotate:

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +14,7 @@ import structlog
 from runlane.core import names
 from runlane.core.errors import Conflict, Refused, Unauthenticated, Unavailable
 from runlane.scanning.protocol import JoinRequest, JoinResponse
+from runlane.scanning.tools.checks import get_release
 from runlane.scanning.worker.client import WorkerApi, new_backoff
 from runlane.scanning.worker.config import ScanSettings
 from runlane.scanning.worker.credentials import SavedCredential, load_credential, save_credential
@@ -56,8 +56,6 @@ async def join(api: WorkerApi, settings: ScanSettings, incarnation: str) -> Join
         except Refused as error:
             credential = _handle_rejection(error, settings, credential)
         else:
-            if joined.api_protocol > names.WORKER_PROTOCOL:
-                log.warning("worker_outdated", detail="Upgrade this worker before the next API upgrade.")
             if joined.token is not None:
                 save_credential(settings.state_dir, SavedCredential(joined.worker_id, joined.token))
             return replace(joined, token=joined.token or secret)
@@ -94,8 +92,7 @@ def _build_request(settings: ScanSettings, incarnation: str) -> JoinRequest:
         toolsets=tuple(settings.toolsets),
         slots=settings.toolsets,
         tools=settings.tools,
-        version=version("runlane"),
-        protocol=names.WORKER_PROTOCOL,
+        version=get_release(),
         incarnation=incarnation,
     )
 

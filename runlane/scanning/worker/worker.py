@@ -216,13 +216,11 @@ class _WorkerSession:
         host = self._build_resources()
         # Do this first: an earlier incarnation's results are accepted only until its jobs are released.
         await host.deliverer.redeliver()
-        slots = sum(queue.slots for queue in self.joined.queues)
         rotator = TokenRotator(self.api, self.settings.state_dir, self.joined.worker_id, self.token)
-        poller = self._build_poller(host)
+        poller, versions = self._build_poller(host), self.tools.versions
         control = ControlChannel(
-            self.api, host.batches, host.tails, rotator, slots, self.stop, poller,
-            self.fingerprints, self.tools.versions,
-        )  # fmt: skip
+            self.api, host.batches, host.tails, rotator, self.stop, poller, self.fingerprints, versions
+        )
         async with asyncio.TaskGroup() as group:
             background = [
                 group.create_task(_stop_batches_on_rejection(host.batches, loop))

@@ -23,7 +23,7 @@ BODIES = {"malformed": b'{"a":', "of another form": b"[]", "huge": b"[" * TEN_MB
 
 @pytest_asyncio.fixture
 async def worker_token(api: ApiHarness, caller: Caller, pool: Pool) -> str:
-    process = WorkerProcess("host", ["probe"], {"probe": 2}, "1", 1, uuid4())
+    process = WorkerProcess("host", ["probe"], {"probe": 2}, "1", uuid4())
     async with pool.acquire() as conn:
         _, token = await enroll(
             conn, WorkerBinding(caller.workspace_id), process, api.app.state.resources.pepper

@@ -8,7 +8,6 @@ from uuid import UUID, uuid4
 import httpx2
 import pytest
 
-from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
@@ -41,7 +40,6 @@ IN_NETWORK: Final[dict[str, tuple[str, str, dict[str, object]]]] = {
             "toolsets": ["probe"],
             "slots": {"probe": 1},
             "version": "1",
-            "protocol": names.WORKER_PROTOCOL,
             "incarnation": str(uuid4()),
         },
     ),

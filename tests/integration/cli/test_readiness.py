@@ -21,7 +21,7 @@ FIRST, SECOND, THIRD = UUID(int=1), UUID(int=2), UUID(int=3)
 
 
 def make_process(incarnation: UUID) -> WorkerProcess:
-    return WorkerProcess("host", ["probe"], {"probe": 2}, "1", 1, incarnation)
+    return WorkerProcess("host", ["probe"], {"probe": 2}, "1", incarnation)
 
 
 @pytest_asyncio.fixture

@@ -1,6 +1,7 @@
 """A scan by change checks what is new, changed, open or due, and concludes nothing about the rest."""
 
 from collections import Counter
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID
@@ -9,6 +10,7 @@ import pytest
 
 from runlane.maintenance.restore import hold_work
 from runlane.registry.jobs import rotation
+from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.outcomes import JobReason
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.estate import ENV, REDIS, Estate
@@ -112,6 +114,21 @@ async def test_other_address_options_or_checks_need_a_new_result(
     monkeypatch.setattr(rotation, "builtin_checks", lambda: catalog)
     monkeypatch.setattr(rotation, "_hash_checks", rotation._hash_checks.__wrapped__)
     assert await rescan(estate) == [("netcheck", B, 6379), ("netcheck", C, 6379)]
+
+
+@pytest.mark.usefixtures("_no_turns")
+async def test_changed_check_is_repeated_unless_only_its_wording_changed(
+    estate: Estate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    catalog = dict(builtin_checks())
+    monkeypatch.setattr(rotation, "builtin_checks", lambda: catalog)
+    monkeypatch.setattr(rotation, "_hash_checks", rotation._hash_checks.__wrapped__)
+
+    catalog[REDIS] = replace(catalog[REDIS], description="In other words.")
+    assert await rescan(estate) == []
+
+    catalog[REDIS] = replace(catalog[REDIS], tcp=[replace(catalog[REDIS].tcp[0], expect="another")])
+    assert await rescan(estate) == [("netcheck", A, 6379), ("netcheck", B, 6379)]
 
 
 @pytest.mark.usefixtures("_no_turns")

@@ -32,6 +32,7 @@ from tests.support.bus.event_bus import (
 )
 from tests.support.cli import Terminal
 from tests.support.factories import INSERT_DEAD_LETTERS
+from tests.support.health import run_check
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -79,18 +80,17 @@ async def test_paused_lane_catches_up_in_order_after_resuming(
         await driver.restart()
         await until(lambda: _projection_has_all(pool))
         shown = {item["lane"]: item for item in (await ops.get("/v1/platform/lanes")).json()["lanes"]}
-        ready = (await ops.get("/readyz")).json()
+        found = await run_check(settings, "lanes")
         metrics = (await ops.get("/v1/platform/metrics")).text
         while_paused = await checkpoint(pool)
         resumed = [await ops.post(f"{path}/resume") for _ in range(2)]
         await until(lambda: _audit_has_all(pool))
-        ready_again = (await ops.get("/readyz")).json()
 
     assert [response.json()["changed"] for response in (*paused, *resumed)] == [True, False, True, False]
     assert while_paused == stopped_at
     assert (shown["audit"]["health"], shown["projection"]["health"]) == ("paused", "ok")
     assert (shown["audit"]["paused_by"], shown["audit"]["pause_reason"]) == ("ops", "maintenance")
-    assert (ready, ready_again) == ({"status": "ok", "warnings": ["lane.paused"]}, {"status": "ok"})
+    assert found.detail.startswith("The audit lane is paused.")
     assert 'bridge_lane_paused{lane="audit"} 1.0' in metrics
     rows = await audited(pool)
     assert (len(set(rows)), rows) == (len(rows), sorted(rows))

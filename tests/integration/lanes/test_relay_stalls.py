@@ -7,11 +7,10 @@ from uuid import UUID, uuid4
 import pytest
 from redis.asyncio import Redis
 
+from api.health.model import CheckLevel
 from lanes.relays import outbox
 from runlane.bridge.bus import leadership, stream
 from runlane.db.connection import Pool, open_connection
-from runlane.local.doctor.processes import check_relay
-from runlane.local.doctor.results import CheckLevel
 from runlane.local.doctor.servers import check_redis
 from runlane.settings import Settings
 from tests.support.bus.event_bus import (
@@ -29,6 +28,7 @@ from tests.support.bus.event_bus import (
     wait_for_checkpoint,
 )
 from tests.support.bus.redis_servers import run_server
+from tests.support.health import run_check
 from tests.support.servers.sources import valkey_server
 from tests.support.waiting import until
 
@@ -48,9 +48,9 @@ async def test_frozen_leader_is_reported_replaced_and_fenced(
         assert await standby.run_once() == 0
 
         await pool.execute("UPDATE bus_state SET leader_until = clock_timestamp()")
-        assert [check.level for check in await check_relay(settings)] == [CheckLevel.FAIL]
+        assert (await run_check(settings, "lanes")).level is CheckLevel.FAIL
         assert await standby.run_once() == 1
-        assert [check.level for check in await check_relay(settings)] == [CheckLevel.OK]
+        assert (await run_check(settings, "lanes")).level is CheckLevel.OK
 
         await produce(pool, [cancelled(workspace_id)])
         assert [await frozen.run_once() for _ in range(3)] == [0, 0, 0]

@@ -1,28 +1,24 @@
 """Health checks name partial failures, and processes stop while a server is unreachable."""
 
 import asyncio
-import math
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
+from functools import partial
 
-import asyncpg
 import pytest
-from temporalio.client import Client
-from temporalio.worker import Worker
 
-from activities.ping import ping
+from api.health import checks, snapshot
+from api.health.model import CheckLevel
 from runlane.cli.errors import ExitCode
-from runlane.core import names
 from runlane.core.tasks import StoppedDuringStartup
 from runlane.db.connection import Connection, Pool
-from runlane.db.watchdog import WatchedConnection
-from runlane.local.doctor import processes, servers
-from runlane.local.doctor.results import CheckLevel
 from runlane.processes.queue_worker import run_queue_worker
 from runlane.processes.temporal_workers import run_core, run_results
 from runlane.settings import Settings
-from tests.support.api_harness import ApiHarness, open_api
+from tests.support.api_harness import open_api
+from tests.support.bus.event_bus import running
+from tests.support.health import run_check
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -53,50 +49,70 @@ async def test_both_pools_are_checked(
 
     async with open_api(broken, pool) as api, api.client() as http:
         response = await http.get("/readyz")
-    failed = [check.name for check in await servers.check_postgres(broken) if check.level is CheckLevel.FAIL]
+    check = await run_check(broken, "postgres")
 
     assert response.status_code == 503
     assert f"{role}_pool.{problem}" in response.json()["problems"]
-    assert failed == [f"postgres as runlane_{role}"]
+    assert check.level is CheckLevel.FAIL
+    assert f"RUNLANE_DATABASE_{role.upper()}_URL" in check.detail
 
 
-async def test_full_disk_and_stalls_are_named(
-    api: ApiHarness, settings: Settings, pool: Pool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def fail_to_write(conn: Connection | Pool) -> None:  # `make chaos` fills a real file system.
+async def test_full_database_disk_is_named(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail_to_write(conn: Connection) -> None:  # `make chaos` fills a real file system.
         await conn.execute("DO $$ BEGIN RAISE disk_full; END $$")
 
-    monkeypatch.setattr(WatchedConnection, "disk_full_at", -math.inf)
-    monkeypatch.setattr(servers, "probe_disk", fail_to_write)
-    await pool.execute("UPDATE bus_state SET leader_until = now()")
-    await pool.execute("INSERT INTO commands (kind, workflow_id, due_at) VALUES ('nudge', 'x', '2020-01-01')")
-    with pytest.raises(asyncpg.DiskFullError):
-        await fail_to_write(pool)
+    monkeypatch.setattr(snapshot, "probe_disk", fail_to_write)
 
-    async with api.client() as http:
-        warnings = (await http.get("/readyz")).json()["warnings"]
-    levels = {check.name: check.level for check in await servers.check_postgres(settings)}
+    assert (await run_check(settings, "postgres")).detail.startswith("PostgreSQL's disk is full. Add space.")
 
-    assert warnings == ["database.disk_full", "relay.stalled", "commands.delayed"]
-    assert levels["postgres disk"] is CheckLevel.FAIL
+
+@pytest.mark.parametrize(
+    ("name", "fault", "cause"),
+    [
+        (
+            "queued commands",
+            "INSERT INTO commands (kind, workflow_id, due_at) VALUES ('nudge', 'x', '2020-01-01')",
+            "do not reach Temporal",
+        ),
+        (
+            "lanes",
+            "UPDATE bus_state SET leader_until = now()",
+            "relay, which publishes events, is not running",
+        ),
+        (
+            "lanes",
+            "INSERT INTO lane_checkpoints (lane, last_seq, read_seq, start_seq, heartbeat_at) "
+            "VALUES ('audit', 0, 0, 0, '2020-01-01')",
+            "The audit lane is down",
+        ),
+        ("api", "UPDATE api_replicas SET seen_at = '2020-01-01'", "No API process"),
+    ],
+)
+async def test_stalled_process_is_named(
+    settings: Settings, pool: Pool, name: str, fault: str, cause: str
+) -> None:
+    await pool.execute("UPDATE bus_state SET leader_until = now() + interval '1 hour'")
+    await pool.execute("INSERT INTO api_replicas (replica, healthy_since) VALUES ('a', now())")
+    before = await run_check(settings, name)
+
+    await pool.execute(fault)
+
+    assert before.level is CheckLevel.OK
+    assert cause in (await run_check(settings, name)).detail
 
 
 @pytest.mark.slow
-async def test_doctor_names_stopped_workers(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "PING_TIMEOUT_S", 2.0)
-    # Computing the default build ID would block the event loop that all checks share.
-    monkeypatch.delattr("temporalio.worker._worker.load_default_build_id")
+async def test_worker_that_has_stopped_polling_is_named(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_polling() -> bool:
+        return (await run_check(settings, "core worker")).level is CheckLevel.OK
 
-    async def has_levels(*expected: CheckLevel) -> bool:
-        levels = {check.name: check.level for check in await processes.check_pollers(settings)}
-        return (levels["core worker"], levels["results worker"]) == expected
-
-    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
-    async with Worker(client, task_queue=names.CORE_QUEUE, activities=[ping], build_id="test"):
-        await until(lambda: has_levels(CheckLevel.OK, CheckLevel.FAIL))
-
-    assert await has_levels(CheckLevel.FAIL, CheckLevel.FAIL)
-    assert [check.level for check in await processes.check_scan_workers(settings)] == [CheckLevel.WARN]
+    assert not await is_polling()
+    async with running(partial(run_core, settings)):
+        await until(is_polling)
+        monkeypatch.setattr(checks, "MAX_GAP_S", -1.0)
+        assert not await is_polling()
 
 
 @pytest.mark.parametrize("run", [run_core, run_results, run_queue_worker])

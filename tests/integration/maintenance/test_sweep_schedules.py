@@ -21,16 +21,16 @@ from temporalio.client import (
 from temporalio.worker import Worker
 
 from activities.sweeps import SweepActivities
+from api.health.model import CheckLevel
 from runlane.cli.errors import ExitCode
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.local.doctor.results import CheckLevel
-from runlane.local.doctor.temporal import check_sweeps
 from runlane.maintenance.model import SWEEPS, Retention, SweepCounts, SweepPart
 from runlane.maintenance.retention import build_prune_rules
 from runlane.processes.temporal_workers import RUNNER, maintain_schedules
 from runlane.settings import Settings
 from tests.support.cli import run_cli
+from tests.support.health import run_check
 from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 from tests.support.waiting import until
 from workflows.sweep_schedules import (
@@ -114,7 +114,7 @@ async def test_ensuring_schedules_preserves_an_operators_pause(
     sweeps: SweepHarness, settings: Settings
 ) -> None:
     client = sweeps.temporal
-    missing = await check_sweeps(settings)
+    missing = await run_check(settings, "sweeps")
     replicas = [asyncio.create_task(maintain_schedules(settings)) for _ in range(2)]
     await until(lambda: schedules_exist(client))
     for replica in replicas:
@@ -130,9 +130,9 @@ async def test_ensuring_schedules_preserves_an_operators_pause(
     described = (await paused.describe()).schedule
     assert described.policy.overlap is ScheduleOverlapPolicy.SKIP
     assert described.policy.catchup_window == SWEEPS["jobs"].every
-    (found,) = await check_sweeps(settings)
-    assert {result.level for result in missing} == {found.level} == {CheckLevel.WARN}
-    assert "Paused: jobs (maintenance)" in found.detail
+    found = await run_check(settings, "sweeps")
+    assert missing.level is found.level is CheckLevel.FAIL
+    assert "The sweep jobs is paused (maintenance)." in found.detail
 
 
 async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
@@ -185,14 +185,29 @@ async def test_failed_part_fails_the_sweep_after_the_others_have_run(
         handle = sweeps.temporal.get_workflow_handle(await run_now(sweeps.temporal, broken))
         with pytest.raises(WorkflowFailureError) as failure:
             await handle.result()
-        (check,) = await check_sweeps(settings)
+        check = await run_check(settings, "sweeps")
 
     assert "no_such_part" in str(failure.value.cause)
     assert "old_rows" not in str(failure.value.cause)
     history = await handle.fetch_history()
     done = [e for e in history.events if e.HasField("activity_task_completed_event_attributes")]
     assert len(done) == len(RULES)
-    assert check.detail == "Last run failed: rows."
+    assert check.detail.startswith("The sweep rows fails. `runlane admin sweep run")
+
+
+@pytest.mark.slow
+async def test_one_failure_of_a_sweep_that_is_soon_repeated_is_forgiven(
+    sweeps: SweepHarness, settings: Settings
+) -> None:
+    client, sweep = sweeps.temporal, SWEEPS["outbox"]
+    await ensure_schedules(client)
+    await client.get_workflow_handle(await run_now(client, sweep)).terminate()
+
+    once = await run_check(settings, "sweeps")
+    await client.get_workflow_handle(await run_now(client, sweep)).terminate()
+
+    assert once.level is CheckLevel.OK
+    assert "The sweep outbox fails." in (await run_check(settings, "sweeps")).detail
 
 
 @pytest.mark.slow

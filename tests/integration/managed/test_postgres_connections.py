@@ -8,14 +8,14 @@ from pathlib import Path
 import asyncpg
 import pytest
 
+from api.health.model import CheckLevel
 from runlane.db.connection import SESSION_SETTINGS, Pool, open_connection, open_pool
-from runlane.local.doctor.results import CheckLevel
-from runlane.local.doctor.servers import check_postgres
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance.migrate import upgrade
 from runlane.settings import Settings
 from tests.support.api_harness import open_api
 from tests.support.databases import Database
+from tests.support.health import run_check
 from tests.support.servers.pgbouncer import PgBouncer, run_pgbouncer
 from tests.support.servers.tls import Authority
 from tests.support.waiting import until
@@ -113,8 +113,8 @@ async def test_api_keeps_workspaces_apart_behind_a_transaction_pooler(
 
 async def test_doctor_asks_for_a_direct_url_behind_a_pooler(pooler: PgBouncer, settings: Settings) -> None:
     async def failures(**more: str) -> list[str]:
-        checks = await check_postgres(through(pooler, settings, **more))
-        return [check.detail for check in checks if check.level is CheckLevel.FAIL]
+        check = await run_check(through(pooler, settings, **more), "postgres")
+        return [check.detail] if check.level is CheckLevel.FAIL else []
 
     (detail,) = await failures()
 

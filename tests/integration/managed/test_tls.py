@@ -11,19 +11,19 @@ from pydantic import SecretStr
 from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.service import RPCError
 
+from api.health.model import CheckLevel
 from runlane.cli import startup
 from runlane.clients import temporal
 from runlane.clients.storage import Storage
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.local.doctor.results import CheckLevel
-from runlane.local.doctor.servers import check_redis, check_s3
 from runlane.local.doctor.temporal import check_gateway
 from runlane.local.embedded.supervisor import Stack
 from runlane.settings import Settings
 from runlane_sdk.errors import ApiError
 from runlane_sdk.rest import RestClient
 from tests.support.api_keys import operator
+from tests.support.health import run_check
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
 from tests.support.scanner.gateway_host import raw_host
@@ -141,11 +141,11 @@ async def test_redis_is_verified_with_the_authority(
     argv += ["--tls-cert-file", str(identity.cert_file), "--tls-key-file", str(identity.key_file)]
     settings = Settings.model_validate({"redis_url": f"rediss://{LOOPBACK}:{port}"})
     with run_daemon([*argv, "--tls-auth-clients", "no"], tmp_path, (LOOPBACK, port)):
-        assert CheckLevel.FAIL not in {check.level for check in await check_redis(settings)}
+        assert (await run_check(settings, "redis")).level is CheckLevel.OK
 
         monkeypatch.delenv("RUNLANE_CA_FILE")
 
-        assert "CERTIFICATE_VERIFY_FAILED" in (await check_redis(settings))[0].detail
+        assert "CERTIFICATE_VERIFY_FAILED" in (await run_check(settings, "redis")).detail
 
 
 def test_sdk_verifies_the_api_with_the_authority(
@@ -240,7 +240,7 @@ async def test_worker_scans_with_one_public_port_tls_everywhere_and_a_pooler(
 
         assert await deployment.wait_for_run(await deployment.start_run(3, {"records": 1})) == "completed"
         if route == "direct":
-            checks = [*await check_gateway(settings), *await check_s3(settings)]
+            checks = [*await check_gateway(settings), await run_check(settings, "s3")]
             assert {check.level for check in checks} == {CheckLevel.OK}
         storage = Storage(settings.storage)
         await storage.discard(await storage.keys())

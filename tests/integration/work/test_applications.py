@@ -15,7 +15,6 @@ from structlog.testing import capture_logs
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool, encode_json
-from runlane.local.doctor.servers import check_work_queue
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.kinds import ProcessLimits
@@ -24,6 +23,7 @@ from runlane.work.runner.programs import built_in_program, load_application
 from runlane_sdk import Payload, WorkKind
 from tests.support.api_harness import ApiHarness, served
 from tests.support.databases import Database
+from tests.support.health import run_check
 from tests.support.paths import ROOT
 from tests.support.waiting import is_process_alive, until
 from tests.support.work import ordinary_tasks
@@ -197,12 +197,31 @@ async def test_worker_recovers_from_running_out_of_file_descriptors(runner: Runn
 
 async def test_doctor_reports_due_work_that_nobody_claims(runner: RunnerHarness, settings: Settings) -> None:
     await runner.queue.add(item(kind="retain"))
-    assert (await check_work_queue(settings))[0].level == "ok"
+    assert (await run_check(settings, "work queue")).level == "ok"
 
     await runner.pool.execute("UPDATE work_items SET run_after = '2020-01-01', created_at = '2020-01-01'")
 
-    (check,) = await check_work_queue(settings)
-    assert (check.level, "retain" in check.detail) == ("warn", True)
+    check = await run_check(settings, "work queue")
+    assert (check.level, "retain" in check.detail) == ("fail", True)
+
+
+@pytest.mark.parametrize(
+    ("queues", "live_s", "level"),
+    [([], 60, "ok"), (["general"], 60, "ok"), (["mail"], 60, "fail"), ([], -1, "fail")],
+)
+async def test_backlog_is_healthy_while_a_worker_serves_its_kind_and_queue(
+    runner: RunnerHarness, settings: Settings, queues: list[str], live_s: int, level: str
+) -> None:
+    await runner.queue.add(item(kind="backlog"))
+    await runner.pool.execute("UPDATE work_items SET run_after = '2020-01-01', created_at = '2020-01-01'")
+    await runner.pool.execute(
+        """INSERT INTO work_kinds (name, spec, registered_at, worker, modules, lanes, live_until)
+           VALUES ('backlog', '{}', now(), 'busy', '{}', $1, now() + make_interval(secs => $2))""",
+        queues,
+        live_s,
+    )
+
+    assert (await run_check(settings, "work queue")).level == level
 
 
 async def test_logs_and_output_are_tagged_with_their_item(runner: RunnerHarness) -> None:

@@ -52,7 +52,7 @@ CONTENT: Final = {
     "/backlog": "nmap Firewall maintenance",
     "/work-items": "The PDF is encrypted.",
     "/work-items/{pending_item_id}": "Blocked by",
-    "/lanes": "projection",
+    "/health": "projection",
     "/dead-letters": "job.failed integrations ValueError: no",
     "/dead-letters/{letter_id}": "Attempts 5",
     "/integrations": "Active SIEM",

@@ -11,6 +11,7 @@ import orjson
 
 from runlane.core import names
 from runlane.scanning.protocol import AttemptResult, ClaimedBatch, HeartbeatRequest, JoinRequest, JoinResponse
+from runlane.scanning.tools.checks import get_release
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.client import WorkerApi
 from runlane.scanning.worker.delivery import ResultSender
@@ -18,7 +19,7 @@ from runlane.scanning.worker.spool import BatchIdentity, ResultPackage, Spool, p
 from tests.support.scanner.worker_harness import WorkerHarness
 from tests.support.waiting import WAIT_S
 
-IDLE_HEARTBEAT = HeartbeatRequest(slots_free=1, is_draining=False, running=())
+IDLE_HEARTBEAT = HeartbeatRequest(is_draining=False, running=())
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +29,8 @@ class JoinedWorker:
     incarnation: str
 
 
-def join_request(incarnation: str, protocol: int = names.WORKER_PROTOCOL) -> JoinRequest:
-    return JoinRequest("host", ("probe",), {"probe": 2}, "1", protocol, incarnation)
+def join_request(incarnation: str) -> JoinRequest:
+    return JoinRequest("host", ("probe",), {"probe": 2}, get_release(), incarnation)
 
 
 @asynccontextmanager

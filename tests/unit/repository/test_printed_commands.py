@@ -12,7 +12,6 @@ import pytest
 from typer.main import get_group
 
 from runlane.cli import app, client, help  # noqa: A004
-from runlane.local.doctor.processes import WORKER_QUEUES
 
 ROOT = Path(__file__).parents[3]
 FOLDERS = "activities api benchmarks connectors deploy docs examples lanes runlane sdk workflows"
@@ -37,7 +36,7 @@ COMPUTED = {
     "runlane/cli/client.py": [command for _, command in client._RESOURCES.values()],
     "runlane/cli/help.py": help.EXAMPLES,
     "runlane/cli/scan.py": ["scan"],
-    "runlane/local/doctor/processes.py": WORKER_QUEUES,
+    "api/health/checks.py": ["core", "results"],
     "runlane/registry/runs/bulk.py": ["run", "target"],
 }
 """The values that a file inserts as a command's name. Any other computed name fails the test."""

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from runlane.bridge.events.leaf import Branch, audited
+from runlane.bridge.events.leaf import Branch, audited, transient
 from runlane.bridge.events.payloads import administration as admin
 from runlane.bridge.events.policy import Severity
 
@@ -98,3 +98,7 @@ class AuditEvents(Branch):
     exported: Final = audited(
         "audit.exported", admin.AuditExported, Severity.LOW, "runlane.workspaces.audit_trail"
     )
+
+
+class HealthEvents(Branch):
+    failed: Final = transient("health.failed", admin.HealthFailed, Severity.HIGH, "api.health.monitor")

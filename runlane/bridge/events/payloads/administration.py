@@ -166,3 +166,10 @@ class OperatorActed(Payload):
     value: Text | None
     jobs: Count | None
     reason: Text | None
+
+
+class HealthFailed(Payload):
+    """A health check of the installation fails. Only operators' notifications have the `description`."""
+
+    check: Text
+    description: Text | None = None

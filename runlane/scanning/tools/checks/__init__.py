@@ -1,7 +1,9 @@
 """The built-in checks, which are read from the package's files `catalog/CLASS/*.yaml` on first use."""
 
+import hashlib
 from collections.abc import Mapping
 from functools import cache
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -9,9 +11,24 @@ import yaml
 
 from runlane.scanning.tools.checks.model import Check
 
-__all__ = ["CATALOG", "Check", "builtin_checks", "find_equivalent", "list_classes", "select_checks"]
+__all__ = [
+    "CATALOG",
+    "Check",
+    "builtin_checks",
+    "find_equivalent",
+    "get_release",
+    "list_classes",
+    "select_checks",
+]
 
 CATALOG: Final = Path(__file__).with_name("catalog")
+
+
+@cache
+def get_release() -> str:
+    """Return Runlane's version and a checksum of its built-in checks, such as `0.1.0+5f3a9c1e`."""
+    catalog = b"".join(path.read_bytes() for path in sorted(CATALOG.glob("*/*.yaml")))
+    return f"{version('runlane')}+{hashlib.sha256(catalog).hexdigest()[:8]}"
 
 
 @cache

@@ -129,7 +129,7 @@ async def test_unusable_filters_are_named(console: ConsoleClient) -> None:
     for path, name in cases.items():
         response = await console.http.get(path)
         assert (response.status_code, text_of(response, ".notice strong")) == (400, f"{name}:"), path
-    for path in ("/nowhere", "/runs/1", f"/audit/{10**30}", "/lanes/%00/pause", "/static/app.py"):
+    for path in ("/nowhere", "/runs/1", f"/audit/{10**30}", "/health/lanes/%00/pause", "/static/app.py"):
         response = await console.http.get(path)
         assert response.status_code == 404, path
         assert_safe(response)

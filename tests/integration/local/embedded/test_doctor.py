@@ -11,17 +11,18 @@ import redis.asyncio
 from temporalio.client import Client
 from temporalio.service import RPCError
 
+from api.health.model import CheckLevel, CheckResult, list_failures
 from runlane.cli.doctor import run_doctor
 from runlane.core.errors import Unavailable
+from runlane.db.connection import open_connection
 from runlane.local.doctor.checks import run_checks
-from runlane.local.doctor.results import CheckLevel, CheckResult, worst_level
-from runlane.local.doctor.servers import check_feeds, check_postgres, check_redis, check_s3, open_connection
 from runlane.local.doctor.temporal import check_temporal
 from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.services import check_listening
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance import migrate
 from runlane.settings import Settings
+from tests.support.health import run_check
 from tests.support.servers.sources import stack_environment, temporal_cli
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -56,21 +57,21 @@ def configure(stack: Stack) -> Iterator[Configure]:
         yield make
 
 
-async def test_fresh_stack_is_healthy(configure: Configure) -> None:
+async def test_servers_without_processes_fail_only_for_the_processes(configure: Configure) -> None:
     checks = await run_checks(configure())
 
-    # The first core worker creates the sweep schedules.
-    assert [check.name for check in checks if check.level is not CheckLevel.OK] == ["sweeps"]
-    assert {"schema", "redis", "s3", "temporal fairness"} <= {check.name for check in checks}
+    assert list(list_failures(checks)) == ["api", "core worker", "results worker", "lanes"]
+    assert [check.name for check in checks if check.level is CheckLevel.WARN] == ["gateway address"]
+    assert {"postgres", "redis", "s3", "temporal fairness"} <= {check.name for check in checks}
 
 
 async def test_doctor_leaves_no_workflow_and_no_object_behind(stack: Stack, configure: Configure) -> None:
     settings = configure()
     await run_checks(settings)
 
-    repeated = await asyncio.gather(check_s3(settings), check_temporal(settings))
+    repeated = [await run_check(settings, "s3"), *await check_temporal(settings)]
 
-    assert worst_level([check for group in repeated for check in group]) is CheckLevel.OK
+    assert {check.level for check in repeated} == {CheckLevel.OK}
     assert not list((stack.folder / "s3" / "data").rglob("doctor/*"))
 
 
@@ -81,14 +82,12 @@ async def test_extra_checks_come_last(configure: Configure) -> None:
     checks = await run_checks(configure(), [invariants])
 
     assert checks[-1] == CheckResult("invariants", CheckLevel.WARN, "default")
-    assert worst_level(checks) is CheckLevel.WARN
 
 
 async def test_schema_and_disk_are_checked_without_the_owners_url(configure: Configure) -> None:
-    checks = await check_postgres(configure(RUNLANE_DATABASE_URL=""))
+    check = await run_check(configure(RUNLANE_DATABASE_URL=""), "postgres")
 
-    assert worst_level(checks) is CheckLevel.OK
-    assert {"schema", "postgres disk"} <= _by_name(checks).keys()
+    assert check.detail == f"accepts new data, schema at {migrate.head()}"
 
 
 async def test_failed_feed_is_reported_with_its_reason(stack: Stack, configure: Configure) -> None:
@@ -97,10 +96,10 @@ async def test_failed_feed_is_reported_with_its_reason(stack: Stack, configure: 
             "INSERT INTO feeds (name, uri, is_scheduled, is_replacement, status, error, requested_at) "
             "VALUES ('kev', '/feeds', false, false, 'failed', 'No route.', now())"
         )
-        [check] = await check_feeds(configure())
+        check = await run_check(configure(), "feeds")
         await conn.execute("DELETE FROM feeds")
 
-    assert (check.level, check.detail) == (CheckLevel.WARN, "kev: No route.")
+    assert check.detail.startswith("The feed kev failed to load: No route.")
 
 
 @pytest.mark.parametrize(("key", "problems"), [("", ["api"]), ("unused", ["api", "enrollment"])])
@@ -121,39 +120,37 @@ async def test_outdated_schema_suggests_migration(stack: Stack, configure: Confi
     assert stack.database_admin is not None
     empty = stack.database_admin
 
-    checks = await check_postgres(configure(RUNLANE_DATABASE_URL=empty))
+    check = await run_check(configure(RUNLANE_DATABASE_SYSTEM_URL=empty), "postgres")
 
-    assert _by_name(checks)["schema"].level is CheckLevel.FAIL
-    assert "runlane admin migrate" in _by_name(checks)["schema"].detail
+    assert check.level is CheckLevel.FAIL
+    assert "runlane admin migrate" in check.detail
 
 
 async def test_swapped_database_roles_are_found(stack: Stack, configure: Configure) -> None:
     urls = stack.urls
-    swapped = configure(
-        RUNLANE_DATABASE_API_URL=urls.database_system, RUNLANE_DATABASE_SYSTEM_URL=urls.database_api
-    )
 
-    checks = _by_name(await check_postgres(swapped))
+    api = await run_check(configure(RUNLANE_DATABASE_API_URL=urls.database_system), "postgres")
+    system = await run_check(configure(RUNLANE_DATABASE_SYSTEM_URL=urls.database_api), "postgres")
 
-    assert "must not bypass row-level security" in checks["postgres as runlane_api"].detail
-    assert "must bypass row-level security" in checks["postgres as runlane_system"].detail
+    assert "RUNLANE_DATABASE_API_URL is not usable. Its role bypasses" in api.detail
+    assert "RUNLANE_DATABASE_SYSTEM_URL is not usable. Its role lacks BYPASSRLS" in system.detail
 
 
 async def test_a_redis_that_may_evict_events_fails(stack: Stack, configure: Configure) -> None:
     async with redis.asyncio.Redis.from_url(stack.urls.redis) as client:
         await client.config_set("maxmemory-policy", "allkeys-lru")
         try:
-            checks = await check_redis(configure())
+            check = await run_check(configure(), "redis")
         finally:
             await client.config_set("maxmemory-policy", "noeviction")
 
-    assert [(check.name, check.level) for check in checks] == [("redis memory", CheckLevel.FAIL)]
+    assert (check.level, "may evict events" in check.detail) == (CheckLevel.FAIL, True)
 
 
 async def test_wrong_s3_keys_are_reported(configure: Configure) -> None:
-    checks = await check_s3(configure(RUNLANE_S3_SECRET_KEY="x" * 40))
+    check = await run_check(configure(RUNLANE_S3_SECRET_KEY="x" * 40), "s3")
 
-    assert checks[0].level is CheckLevel.FAIL
+    assert check.level is CheckLevel.FAIL
 
 
 async def test_unreachable_servers_are_reported_without_raising(configure: Configure) -> None:
@@ -169,15 +166,7 @@ async def test_unreachable_servers_are_reported_without_raising(configure: Confi
 
     failed = {check.name for check in await run_checks(broken) if check.level is CheckLevel.FAIL}
 
-    assert failed == {
-        "key pepper",
-        "postgres as owner",
-        "postgres as runlane_api",
-        "schema",
-        "redis",
-        "s3",
-        "temporal",
-    }
+    assert failed == {"key pepper", "postgres", "redis", "s3"}
 
 
 async def test_misspelled_setting_is_reported(configure: Configure) -> None:

@@ -10,8 +10,8 @@ from temporalio import activity, workflow
 from temporalio.client import Client
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
+from api.health.model import CheckLevel
 from runlane.core import names
-from runlane.local.doctor.results import CheckLevel
 from runlane.local.doctor.temporal import check_gateway
 from tests.support.scanner.gateway_host import present_host
 from tests.support.scanner.tls_proxy import serve_tls_proxy

@@ -6,12 +6,12 @@ from uuid import UUID
 import pytest
 from temporalio.client import ScheduleHandle
 
+from api.health.model import CheckLevel
 from runlane.core import names
-from runlane.local.doctor.processes import check_schedules
-from runlane.local.doctor.results import CheckLevel
 from runlane.registry.automation import firings
 from runlane.registry.automation.schedules import list_all_schedules
 from runlane.settings import Settings
+from tests.support.health import run_check
 from tests.support.registry.schedule_harness import ScheduleHarness
 from tests.support.waiting import until
 from workflows.schedule_reconciliation import Drift, find_drift, reconcile_schedules
@@ -49,12 +49,12 @@ async def test_drift_is_reported_and_repaired(schedule_harness: ScheduleHarness,
         return all(drift.get(UUID(key)) == wanted.get(key) for key in (*expected, intact))
 
     await until(lambda: has_drift(expected), poll_s=0.2)
-    (check,) = await check_schedules(settings)
+    check = await run_check(settings, "schedules")
     await reconcile(harness)
     await until(lambda: has_drift({}), poll_s=0.2)
 
     assert check.level is CheckLevel.FAIL
-    assert f"1 missing from Temporal ({lost})" in check.detail
+    assert f"The schedule {lost} is missing from Temporal." in check.detail
 
 
 @pytest.mark.parametrize(("is_paused", "outcomes"), [(False, ["ran", "buffered"]), (True, ["missed"] * 2)])

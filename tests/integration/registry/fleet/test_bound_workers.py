@@ -127,7 +127,7 @@ async def test_worker_cannot_choose_its_network(deployment: WorkerHarness) -> No
     site = await create_network(deployment)
     body: Mapping[str, object] = {
         "name": "host", "toolsets": ["probe"], "slots": {"probe": 1}, "version": "1",
-        "protocol": names.WORKER_PROTOCOL, "incarnation": str(uuid4()),
+        "incarnation": str(uuid4()),
     }  # fmt: skip
     bearer = {"Authorization": f"Bearer {deployment.enrollment_key}"}
 
@@ -136,7 +136,8 @@ async def test_worker_cannot_choose_its_network(deployment: WorkerHarness) -> No
     async with joined_host(deployment) as host:
         queues = [queue.task_queue for queue in host.joined.queues]
 
-    assert [response.status_code for response in chosen] == [422, 422]
+    assert [response.status_code for response in chosen] == [200, 200]
+    assert await deployment.pool.fetchval("SELECT count(network_id) FROM workers") == 0
     assert queues == [names.scan_queue(deployment.workspace_id, "probe")]
     assert await deployment.pool.fetch(CONNECTED) == []
 

@@ -6,7 +6,6 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from runlane.core import names
 from runlane.core.invitation_tokens import InvitationToken
 from runlane.workspaces.api_keys import revoke_key
 from tests.support.api_harness import ApiHarness, Caller, served
@@ -24,7 +23,7 @@ async def join(caller: Caller, token: str) -> int:
     body = {"name": "w", "toolsets": ["probe"], "slots": {"probe": 1}, "version": "1"}
     response = await caller.http.post(
         "/v1/worker/join",
-        json={**body, "protocol": names.WORKER_PROTOCOL, "incarnation": str(uuid4())},
+        json={**body, "incarnation": str(uuid4())},
         headers={"Authorization": f"Bearer {InvitationToken.decode(token).key}"},
     )
     return response.status_code

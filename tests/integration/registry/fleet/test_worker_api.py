@@ -7,7 +7,6 @@ import pytest
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, TooLarge, Unauthenticated, Unavailable
 from runlane.scanning.protocol import HeartbeatRequest
-from runlane.scanning.worker.client import WorkerApi
 from runlane.scanning.worker.spool import Spool
 from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.scanner.worker_harness import WorkerHarness
@@ -18,7 +17,6 @@ from tests.support.scanner.worker_host import (
     column_is_null,
     deliverer,
     dispatch,
-    join_request,
     joined_host,
     open_stream,
     package,
@@ -66,22 +64,6 @@ class TestJoin:
             async with joined_host(deployment, secret):
                 pass
 
-    async def test_protocol_mismatch_error_names_both_versions(self, deployment: WorkerHarness) -> None:
-        async with WorkerApi(deployment.settings.api_url) as api:
-            with pytest.raises(Conflict, match="protocol 1, but the worker uses 2") as refused:
-                await api.join(join_request(str(uuid4()), protocol=2), deployment.enrollment_key)
-        assert refused.value.code == "worker.protocol"
-
-    async def test_protocol_rejection_of_enrolled_worker_is_published_once(
-        self, deployment: WorkerHarness
-    ) -> None:
-        async with joined_host(deployment) as host:
-            newer = join_request(str(uuid4()), protocol=2)
-            for _ in range(2):
-                with pytest.raises(Conflict):
-                    await host.api.join(newer, str(host.joined.token))
-        assert await count_rejections(deployment) == 1
-
     async def test_second_process_with_same_token_is_rejected(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host):
             with pytest.raises(Conflict) as refused:
@@ -121,13 +103,14 @@ class TestJoin:
         assert types == ["worker.joined", "worker.left"]
 
     @pytest.mark.parametrize(
-        "change", [{"slots": {}}, {"toolsets": []}, {"name": "a\x00b"}, {"incarnation": "x"}, {"more": 1}]
+        "change",
+        [{"slots": {}}, {"toolsets": []}, {"name": "a\x00b"}, {"incarnation": "x"}, {"clock_s": "x"}],
     )
     async def test_malformed_join_is_rejected(
         self, deployment: WorkerHarness, change: dict[str, object]
     ) -> None:
         body: dict[str, object] = {"name": "a", "toolsets": ["probe"], "slots": {"probe": 1}, "version": "1"}
-        body |= {"protocol": 1, "incarnation": str(uuid4())} | change
+        body |= {"incarnation": str(uuid4())} | change
         response = await post(deployment, "/join", body, Authorization=f"Bearer {deployment.enrollment_key}")
         assert response.status_code == 422
         assert response.json()["code"] == "request.invalid"
@@ -208,21 +191,21 @@ class TestHeartbeat:
     async def test_heartbeat_publishes_no_event(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             before = await deployment.pool.fetchval("SELECT count(*) FROM outbox")
-            for sequence in range(1, 4):
-                await host.api.heartbeat(HeartbeatRequest(sequence, is_draining=False, running=()))
+            for _ in range(1, 4):
+                await host.api.heartbeat(HeartbeatRequest(is_draining=False, running=()))
             assert await deployment.pool.fetchval("SELECT count(*) FROM outbox") == before
 
     async def test_heartbeat_cancels_jobs_the_worker_does_not_own(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, _, claimed):
             mine, other = claimed.jobs
             running = [(mine.job_id, mine.attempt), (other.job_id, other.attempt + 1), (str(uuid4()), 1)]
-            response = await host.api.heartbeat(HeartbeatRequest(1, is_draining=False, running=running))
+            response = await host.api.heartbeat(HeartbeatRequest(is_draining=False, running=running))
         assert {(job.job_id, job.attempt) for job in response.cancels} == set(running[1:])
 
     async def test_draining_worker_cannot_claim(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
             dispatch_id = await dispatch(deployment, await deployment.start_run(1))
-            await host.api.heartbeat(HeartbeatRequest(1, is_draining=True, running=()))
+            await host.api.heartbeat(HeartbeatRequest(is_draining=True, running=()))
             assert (await host.api.claim(dispatch_id, "key", 1)).jobs == ()
             assert await column(deployment, host, "status") == "draining"
 

@@ -12,13 +12,13 @@ import pytest
 from redis.asyncio import Redis
 
 from activities.job_events import build_job_events
+from api.health.model import CheckLevel
 from benchmarks import growth
 from benchmarks.growth import Dataset
 from lanes.consumer import base
 from lanes.relays.outbox import PLANNER_SETTINGS
 from runlane.bridge.bus import outbox
 from runlane.db.connection import IDLE_IN_TRANSACTION_S, Connection, Pool, open_pool
-from runlane.local.doctor.results import CheckLevel
 from runlane.local.doctor.servers import LONG_TRANSACTION_S, evaluate_transactions
 from runlane.local.embedded.supervisor import Stack
 from runlane.maintenance.db_health import OpenTransaction, can_see_all_transactions, oldest_transaction

@@ -9,16 +9,16 @@ from temporalio import workflow
 from temporalio.client import WorkflowExecutionStatus
 
 from activities.results import EndedBatch, FinalizeInput
+from api.health.model import CheckLevel
 from runlane.core import names
 from runlane.core.config import DispatchLimits
-from runlane.local.doctor.results import CheckLevel
-from runlane.local.doctor.temporal import check_run_workflows
 from runlane.maintenance import workflow_health
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.maintenance.workflow_health import find_problem
 from tests.replay.nondeterministic_workflows import ExtraCommandRunWorkflow, ExtraCommandShard
 from tests.support.api_harness import Caller
 from tests.support.cli import Terminal
+from tests.support.health import run_check
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.sweep_jobs import completed
@@ -60,7 +60,7 @@ async def test_nondeterminism_is_reported_and_resume_replaces_the_workflow(
         await until(lambda: find_problem(harness.temporal, run_id))
         shown = await terminal.run("run", "show", str(run_id))
         explained = await terminal.run("run", "explain", str(run_id))
-        (check,) = await check_run_workflows(terminal.settings)
+        check = await run_check(terminal.settings, "run workflows")
 
         await terminal.run("run", "resume", str(run_id))
         await harness.relay()

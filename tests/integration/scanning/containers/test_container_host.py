@@ -8,9 +8,9 @@ from pathlib import Path
 import docker
 import pytest
 
+from api.health.model import CheckLevel
 from runlane.core.errors import Invalid, Unavailable
 from runlane.local.doctor.containers import check_containers
-from runlane.local.doctor.results import CheckLevel
 from runlane.scanning.tools.connectors import ConnectorNetwork
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.config import ContainerSettings

@@ -34,11 +34,11 @@ LANES = {
     Lane.PROJECTION: ("inventory jobs workflows statistics", {"target", "scan"}),
     Lane.NOTIFICATIONS: (
         "inventory jobs workflows workers integrations",
-        {"target", "network", "scan", "project", "dead_letter", "work_item", "application"},
+        {"target", "network", "scan", "project", "dead_letter", "work_item", "application", "health"},
     ),
     Lane.INTEGRATIONS: (
         "inventory jobs workflows integrations",
-        {"target", "scan", "project", "work_item", "application"},
+        {"target", "scan", "project", "work_item", "application", "health"},
     ),
     Lane.PROJECTS: ("assets projects vulnerabilities", {"target"}),
 }

@@ -2,11 +2,13 @@
 
 import socket
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
-from runlane.local.doctor import servers, temporal
-from runlane.local.doctor.results import CheckLevel, describe_error
+from api.health import checks
+from api.health.model import CheckLevel, describe_error, evaluate
+from runlane.clients import temporal
 from runlane.settings import Settings
 
 TIMED_OUT = "The server did not respond in time."
@@ -32,32 +34,20 @@ def test_error_description_is_never_empty(error: Exception, expected: str) -> No
     assert describe_error(error) == expected
 
 
-async def test_postgres_timeout_names_the_setting(
-    silent_address: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("name", "setting"), [("postgres", "RUNLANE_DATABASE_API_URL"), ("temporal", "RUNLANE_TEMPORAL")]
+)
+async def test_timeout_names_the_setting(
+    silent_address: str, monkeypatch: pytest.MonkeyPatch, name: str, setting: str
 ) -> None:
-    monkeypatch.setattr(servers, "CHECK_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(checks, "CHECK_TIMEOUT_S", 0.05)
     url = f"postgresql://user:password@{silent_address}/runlane?sslmode=disable"
-    for name in ("RUNLANE_DATABASE_URL", "RUNLANE_DATABASE_API_URL", "RUNLANE_DATABASE_SYSTEM_URL"):
-        monkeypatch.setenv(name, url)
+    settings = Settings.model_validate({"database_api_url": url, "temporal_address": silent_address})
+    check = next(replace(each, needs=()) for each in checks.HEALTH_CHECKS if each.name == name)
+    client = await temporal.connect(settings.temporal, lazy=True)
 
-    checks = await servers.check_postgres(Settings.load())
+    (result,) = await evaluate([check], checks.Installation(settings, client))
 
-    assert {check.level for check in checks} == {CheckLevel.FAIL}
-    assert [check.detail for check in checks] == [
-        f"Cannot connect: {TIMED_OUT} Check RUNLANE_DATABASE_URL and the server.",
-        f"Cannot connect: {TIMED_OUT} Check RUNLANE_DATABASE_API_URL and the server.",
-        f"Cannot connect: {TIMED_OUT} Check RUNLANE_DATABASE_SYSTEM_URL and the server.",
-        f"Cannot read the revision: {TIMED_OUT} Check RUNLANE_DATABASE_URL and the server.",
-    ]
-
-
-async def test_temporal_timeout_names_the_setting(
-    silent_address: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(temporal, "CONNECT_TIMEOUT_S", 0.05)
-    monkeypatch.setenv("RUNLANE_TEMPORAL_ADDRESS", silent_address)
-
-    (check,) = await temporal.check_temporal(Settings.load())
-
-    assert check.level is CheckLevel.FAIL
-    assert check.detail.startswith(f"{silent_address}: {TIMED_OUT} Check RUNLANE_TEMPORAL_ADDRESS")
+    assert result.level is CheckLevel.FAIL
+    assert result.detail.startswith(TIMED_OUT)
+    assert setting in result.detail

@@ -20,7 +20,7 @@ from tests.support.tcp import serve_tcp
 TOKEN = "rlw_the-token"
 SIGNED = "/bucket/a%2Fb.ndjson?X-Amz-Signature=c%2Fd%7E+e~f"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-JOIN_REQUEST = protocol.JoinRequest("host", ("probe",), {"probe": 1}, "1", 1, "life")
+JOIN_REQUEST = protocol.JoinRequest("host", ("probe",), {"probe": 1}, "1", "life")
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""Console pages for lanes and dead letters."""
+"""Console pages for the installation's health, its lanes and dead letters."""
 
 from uuid import UUID
 
@@ -14,18 +14,38 @@ from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bul
 from api.console.routing import Context, action, page
 from api.events import routes as rest
 from api.events.schemas import DeadLetterSelection, DeadLettersQuery
+from api.health.model import CheckLevel
 from api.schemas import ReasonRequest
 from runlane.bridge.bus import dead_letters
 from runlane.db.crud import require_found
 from runlane.workspaces.api_keys import Permission
+
+_STATUSES = {
+    CheckLevel.FAIL: "failing",
+    CheckLevel.WARN: "unconfirmed",
+    CheckLevel.UNKNOWN: "not_checked",
+    CheckLevel.OK: "ok",
+}
 
 
 class MatchingLetters(DeadLettersQuery, ReasonRequest):
     pass
 
 
-@page("/lanes", Permission.PLATFORM_ADMIN, "Lanes")
-async def list_lanes(context: Context) -> View:
+@page("/health", Permission.PLATFORM_ADMIN, "Health")
+async def show_health(context: Context) -> View:
+    monitor = context.resources.health
+    checks = Table(
+        sorted(monitor.results, key=lambda each: list(_STATUSES).index(each.level)),
+        [
+            Column("Status", lambda each: Status(_STATUSES[each.level]), "s"),
+            Column("Check", "name", "m"),
+            Column("Details", "detail"),
+        ],
+        title="Checks",
+        empty="Not checked yet, because the API has just started.",
+        key="name",
+    )
     async with context.platform() as platform:
         bus = await rest.list_lanes(platform)
     columns = [
@@ -46,17 +66,18 @@ async def list_lanes(context: Context) -> View:
         title="Lanes of all workspaces",
         empty="No lane has started yet. Run “runlane admin serve lanes”.",
         key="lane",
-        actions=lambda lane: [f"/lanes/{lane.lane}/{'resume' if lane.paused_at else 'pause'}"],
+        actions=lambda lane: [f"/health/lanes/{lane.lane}/{'resume' if lane.paused_at else 'pause'}"],
     )
-    outbox = {
+    facts = {
+        "Last checked": monitor.checked_at,
         "Published events": bus.published_seq,
         "Waiting to be published": bus.unpublished,
         "Longest wait": duration(bus.oldest_unpublished_s),
     }
-    return View("Lanes", [table, Facts(outbox, "Outbox")])
+    return View("Health", [checks, table, Facts(facts)])
 
 
-@action("/lanes/{lane}/pause", Permission.PLATFORM_ADMIN, "Pause")
+@action("/health/lanes/{lane}/pause", Permission.PLATFORM_ADMIN, "Pause")
 async def pause_lane(context: Context, lane: str) -> Form:
     await _require_lane(context, lane)
 
@@ -68,7 +89,7 @@ async def pause_lane(context: Context, lane: str) -> Form:
     return Form(text, submit, "Lane paused.")
 
 
-@action("/lanes/{lane}/resume", Permission.PLATFORM_ADMIN, "Resume")
+@action("/health/lanes/{lane}/resume", Permission.PLATFORM_ADMIN, "Resume")
 async def resume_lane(context: Context, lane: str) -> Form:
     await _require_lane(context, lane)
 
