@@ -38,12 +38,12 @@ SELECT DISTINCT ON (2, 3, 4, 5, 6) j.workspace_id, s.id, a.id, j.tool_id, j.spec
   CASE WHEN r.is_settled OR digest IS NULL THEN digest ELSE '' END, r.at,
   CASE WHEN r.is_settled AND digest IS NOT NULL THEN r.at END,
   CASE WHEN r.is_checked AND digest IS NOT NULL THEN r.at END
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::boolean[], $6::boolean[])
-    AS r (workspace_id, id, asset_id, at, is_settled, is_checked),
+FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::boolean[], $5::boolean[])
+    AS r (workspace_id, id, at, is_settled, is_checked),
   {lookup_sql("jobs", "(workspace_id, id) = (r.workspace_id, r.id)")} j
   CROSS JOIN jsonb_extract_path_text(j.spec, 'digests', '1') digest
   LEFT JOIN {lookup_sql("asset_services", "id = j.service_id")} s ON true
-  LEFT JOIN {lookup_sql("assets", "id = r.asset_id AND j.service_id IS NULL")} a ON true
+  LEFT JOIN {lookup_sql("assets", "id = j.asset_id AND j.service_id IS NULL")} a ON true
 WHERE j.spec ? 'digests' AND coalesce(s.id, a.id) IS NOT NULL
 ORDER BY 2, 3, 4, 5, 6, r.at DESC
 ON CONFLICT (service_id, tool_id, options, address, asset_id) DO UPDATE SET
@@ -57,7 +57,7 @@ WHERE excluded.tried_at >= c.tried_at
 async def record_checks(conn: Connection, category: Category, jobs: Sequence[MergeJob]) -> None:
     """Store that these jobs have examined their services. The caller has locked their targets and hosts."""
     rows = [
-        (job.workspace_id, job.job_id, job.asset_id, job.observed_at, *_judge(category, job))
+        (job.workspace_id, job.job_id, job.observed_at, *_judge(category, job))
         for job in jobs
         if category in (*ROTATING_CATEGORIES, Category.PORTS_SCANNER)
     ]
