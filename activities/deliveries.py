@@ -27,7 +27,6 @@ from runlane.alerts.integrations.model import (
     MAX_BREAKER_DELAY,
     DeliveryOutcome,
     IntegrationKind,
-    KnownTicket,
     classify_status,
 )
 from runlane.alerts.integrations.sender import (
@@ -38,13 +37,7 @@ from runlane.alerts.integrations.sender import (
     finalize_attempts,
 )
 from runlane.alerts.integrations.transports.http_requests import attempt_timeout
-from runlane.alerts.integrations.transports.transport import (
-    MAX_EXCERPT,
-    Endpoint,
-    EndpointGone,
-    OutboundMessage,
-    Transport,
-)
+from runlane.alerts.integrations.transports.transport import MAX_EXCERPT, EndpointGone, Transport
 from runlane.alerts.messages.model import sanitize_text
 from runlane.bridge.bus import outbox
 from runlane.clients.egress_policy import DeliveryRejected
@@ -131,7 +124,8 @@ class DeliveryActivities:
                     ends_at = min(ends_at, clock() + TIME_BUDGET_S)
                     attempts = await self._send_due(owner, integration_id, ends_at)
                 result.attempts += attempts
-                has_more = attempts > 0 and clock() < ends_at and await self._wait_for_more(integration_id)
+                watcher = self._watcher if attempts > 0 and clock() < ends_at else None
+                has_more = watcher is not None and await watcher.wait(integration_id)
             async with self._transaction(owner) as conn:
                 await release_sender(conn, integration_id)
         return result
@@ -144,19 +138,16 @@ class DeliveryActivities:
 
     async def _send_due(self, owner: str, integration_id: UUID, ends_at: float) -> int:
         clock, attempts = asyncio.get_running_loop().time, 0
-        while clock() < ends_at and (batch := await self._claim(owner, integration_id)):
+        while clock() < ends_at:
+            async with self._transaction(owner) as conn:
+                batch = await claim_deliveries(
+                    conn, integration_id, self._resources.keyring, self._resources.browser_url
+                )
+            if batch is None:
+                break
             await self._send(owner, batch)
             attempts += len(batch.deliveries)
         return attempts
-
-    async def _wait_for_more(self, integration_id: UUID) -> bool:
-        return self._watcher is not None and await self._watcher.wait(integration_id)
-
-    async def _claim(self, owner: str, integration_id: UUID) -> DeliveryBatch | None:
-        async with self._transaction(owner) as conn:
-            return await claim_deliveries(
-                conn, integration_id, self._resources.keyring, self._resources.browser_url
-            )
 
     async def _send(self, owner: str, batch: DeliveryBatch) -> None:
         parents: dict[int, str] = {}
@@ -182,12 +173,12 @@ class DeliveryActivities:
         }
         with (
             tracing.resume_trace(traceparent),
-            tracing.start_span(f"deliver {batch.kind}", "client", attributes) as span,
+            tracing.start_span(f"deliver {batch.endpoint.kind}", "client", attributes) as span,
         ):
             attempt = await self._attempt(batch, delivery)
             if span is not None and attempt.outcome is not DeliveryOutcome.ACCEPTED:
                 tracing.mark_failed(span, attempt.outcome.value)
-        _ATTEMPT_SECONDS.labels(batch.kind, attempt.outcome).observe(attempt.duration_ms / 1_000)
+        _ATTEMPT_SECONDS.labels(batch.endpoint.kind, attempt.outcome).observe(attempt.duration_ms / 1_000)
         return attempt
 
     async def _attempt(self, batch: DeliveryBatch, delivery: ClaimedDelivery) -> DeliveryAttempt:
@@ -210,21 +201,10 @@ class DeliveryActivities:
                 f"The delivery was given up because the sending process stopped during {delivery.losses} "
                 "attempts.",
             )
-        credentials = batch.credentials
-        endpoint = Endpoint(batch.kind, batch.config, credentials.secrets, credentials.signing_keys)
-        message = OutboundMessage(
-            delivery.event_id,
-            delivery.type,
-            delivery.body,
-            delivery.sequence,
-            delivery.events,
-            delivery.text,
-            delivery.known or KnownTicket(),
-        )
         try:
-            transport = self._resources.transports[batch.kind]
+            transport = self._resources.transports[batch.endpoint.kind]
             async with attempt_timeout():
-                result = await transport.send(self._resources.client, endpoint, message, batch.at)
+                result = await transport.send(self._resources.client, batch.endpoint, delivery, batch.at)
         except EndpointGone as error:
             return finish(DeliveryOutcome.GONE, error.detail, excerpt=error.excerpt or None)
         except DeliveryRejected as error:
@@ -232,7 +212,7 @@ class DeliveryActivities:
         except RunlaneError as error:
             return finish(DeliveryOutcome.TRANSIENT_FAILURE, error.detail)
         except Exception as error:  # noqa: BLE001  # a transport bug must not block the other deliveries
-            _log_crash(error, batch.kind, delivery)
+            _log_crash(error, batch.endpoint.kind, delivery)
             return finish(DeliveryOutcome.TRANSIENT_FAILURE, type(error).__name__)
         outcome = classify_status(result.status)
         return finish(

@@ -20,7 +20,7 @@ from api.worker_protocol.control import ControlHub
 from runlane.alerts.integrations.model import IntegrationKind
 from runlane.alerts.integrations.transports.registry import build_transports
 from runlane.alerts.integrations.transports.transport import Transport
-from runlane.alerts.notifications.feeds import BusFeed, NotificationFeed
+from runlane.alerts.notifications.feeds import BUS_FEED, NOTIFICATION_FEED
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.clients.storage import Storage
 from runlane.clients.temporal import connect as connect_temporal
@@ -154,10 +154,10 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         stack.callback(startup.cancel)
         tails = TailHub(pool, listeners)
         stack.push_async_callback(tails.close)
-        events, notifications = FeedHub(pool, BusFeed()), FeedHub(pool, NotificationFeed())
+        events, notifications = FeedHub(pool, BUS_FEED), FeedHub(pool, NOTIFICATION_FEED)
         stack.push_async_callback(events.close)
         stack.push_async_callback(notifications.close)
-        console_events = FeedHub(pool, BusFeed())
+        console_events = FeedHub(pool, BUS_FEED)
         stack.push_async_callback(console_events.close)
         storage = Storage(settings.storage)
         yield Resources(

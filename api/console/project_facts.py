@@ -1,13 +1,15 @@
 """The projects and owners of a host or finding, as shown on its page."""
 
-from collections.abc import Sequence
+from uuid import UUID
 
 from api.console.components import Link
-from runlane.inventory.projects.service import Project
+from api.console.routing import Context
+from runlane.inventory.projects.service import list_projects_of
 
 
-def describe_projects(projects: Sequence[Project]) -> dict[str, object]:
-    """Return the cells for `Facts`. `projects` is sorted oldest first, and the first owner is in charge."""
+async def describe_projects(context: Context, entry_id: UUID) -> dict[str, object]:
+    """Return the cells for `Facts`. The owner of the oldest project that has one is in charge."""
+    projects = await list_projects_of(context.access.conn, context.access.workspace_id, entry_id)
     if not projects:
         return {"Project": Link("None (unowned)", "/projects")}
     return {

@@ -9,12 +9,7 @@ from fastapi import Path, Response
 from api.dependencies import Access, Paging, ReadTargets, WriteTargets
 from api.etags import IfMatch, parse_if_match, with_etag
 from api.problems import problems
-from api.projects.schemas import (
-    NewProject,
-    ProjectPatch,
-    ProjectRule,
-    ProjectSettings,
-)
+from api.projects.schemas import NewProject, ProjectPatch, ProjectSettings
 from api.request_events import emits, response_fields
 from api.routers import create_router
 from api.schemas import PageOf, ReasonQuery
@@ -23,7 +18,7 @@ from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.inventory.projects import service
 from runlane.inventory.projects.model import MembershipRule
-from runlane.inventory.projects.service import Project, ProjectDetail, ProjectHost
+from runlane.inventory.projects.service import Project, ProjectDetail
 from runlane.workspaces.api_keys import Permission
 
 router = create_router("projects")
@@ -48,7 +43,7 @@ async def create_project(access: WriteTargets, body: NewProject, response: Respo
     Existing and future hosts that match any of its rules are added to it in the background. Their open
     findings get its owner as their assignee, and a due date from its days to fix.
     """
-    rules = _to_rules(body.rules)
+    rules = [MembershipRule(**dict(each)) for each in body.rules]
     row = await service.create_project(
         access.conn, access.workspace_id, body.name, rules, access.audit_context(None), _to_settings(body)
     )
@@ -57,7 +52,10 @@ async def create_project(access: WriteTargets, body: NewProject, response: Respo
 
 @router.get("/projects/{project_id}", responses=problems(NotFound))
 async def get_project(access: ReadTargets, project_id: ProjectId, response: Response) -> ProjectDetail:
-    """Get a project with its rules, settings, host count, schedules and channels."""
+    """Get a project with its rules, settings, host count, schedules and channels.
+
+    `GET /hosts?project=` lists its hosts.
+    """
     row = await service.get_project(access.conn, access.workspace_id, project_id)
     return with_etag(response, await _to_detail(access, row))
 
@@ -72,7 +70,7 @@ async def update_project(
     if_match: IfMatch = None,
 ) -> ProjectDetail:
     """Change a project's name, rules or settings. Send its `ETag` in `If-Match`."""
-    rules = None if body.rules is None else _to_rules(body.rules)
+    rules = None if body.rules is None else [MembershipRule(**dict(each)) for each in body.rules]
     changes = service.ProjectUpdate(parse_if_match(if_match), body.name, rules, _to_settings(body))
     row = await service.update_project(
         access.conn, access.workspace_id, project_id, changes, access.audit_context(None)
@@ -91,22 +89,12 @@ async def delete_project(
     )
 
 
-@router.get("/projects/{project_id}/hosts", responses=problems(NotFound))
-async def list_project_hosts(
-    access: ReadTargets, project_id: ProjectId, query: Paging
-) -> PageOf[ProjectHost]:
-    """List a project's current hosts, sorted by `value` or `since`."""
-    await service.get_project(access.conn, access.workspace_id, project_id)
-    page = await service.list_project_assets(access.conn, access.workspace_id, project_id, query.page)
-    return PageOf[ProjectHost].model_validate(page)
-
-
 async def _to_detail(access: Access, row: ProjectDetail) -> ProjectDetail:
     links: dict[str, Any] = {
-        name: await load(access.conn, access.workspace_id, row.id)
-        for name, permission, load in (
-            ("schedules", Permission.RUNS_READ, service.list_schedules),
-            ("channels", Permission.INTEGRATIONS_READ, service.list_channels),
+        kind: await service.list_links(access.conn, access.workspace_id, row.id, kind)
+        for kind, permission in (
+            ("schedules", Permission.RUNS_READ),
+            ("channels", Permission.INTEGRATIONS_READ),
         )
         if access.principal.has(permission)
     }
@@ -116,7 +104,3 @@ async def _to_detail(access: Access, row: ProjectDetail) -> ProjectDetail:
 def _to_settings(body: ProjectSettings) -> service.ProjectSettings:
     given = body.model_dump(include=set(ProjectSettings.model_fields), exclude_unset=True)
     return cast("service.ProjectSettings", given)
-
-
-def _to_rules(rules: list[ProjectRule]) -> list[MembershipRule]:
-    return [MembershipRule(rule.kind, rule.value) for rule in rules]

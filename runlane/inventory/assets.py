@@ -9,7 +9,7 @@ from uuid import UUID
 
 import orjson
 
-from runlane.bridge.events import Envelope
+from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import is_under
 from runlane.core.offload import run_in_thread
@@ -17,9 +17,9 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql, domain_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.inventory import events, history
+from runlane.inventory import history
 from runlane.inventory.cascade import cascade_closures
-from runlane.inventory.events import asset_discovered
+from runlane.inventory.events import asset_discovered, entry_event
 from runlane.inventory.mentions import OriginKind
 from runlane.inventory.observations import (
     MISSES_TO_CLOSE,
@@ -33,9 +33,9 @@ from runlane.inventory.observations import (
     read_ahead,
     zone_coverage,
 )
-from runlane.inventory.origins import Sighting, record_origins
-from runlane.inventory.rechecks import DeletedName, apply_deleted_names
-from runlane.inventory.subjects import PinnedTarget, pin_targets
+from runlane.inventory.origins import ADD_HOSTS, Sighting, record_origins
+from runlane.inventory.rechecks import apply_deleted_names
+from runlane.inventory.subjects import pin_targets
 from runlane.inventory.targets.selection import targets_by_id_sql
 from runlane.inventory.upserts import (
     array_literal,
@@ -209,6 +209,7 @@ UPDATE assets a SET addresses = m.addresses,
 FROM moved m WHERE a.id = m.id
 """
 
+_REAPPEARED: Final = ("reappeared",)
 _Key: TypeAlias = tuple[UUID, UUID | None, str]
 """An asset's workspace, network and value."""
 
@@ -273,7 +274,7 @@ async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
         if row["is_back"]:
-            tracker.events.append(events.asset_reappeared(row, row["run_id"]))
+            tracker.events.append(entry_event(EVENT_CATALOG.asset.updated, row, changes=_REAPPEARED))
 
 
 async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
@@ -289,21 +290,21 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
         seen: list[tuple[_Key, MergeJob, SubdomainRecord]] = []
         moves: list[tuple[object, ...]] = []
         for job, record in chunk:
-            target = targets.get(job.target_id) if job.target_id is not None else None
-            if target and target.kind != TargetKind.DOMAIN and record.method == "known":
+            target = targets.get(job.target_id)
+            is_domain = target is not None and target["kind"] == TargetKind.DOMAIN
+            if target and not is_domain and record.method == "known":
                 tracker.count_accepted(job, record.name)
                 answer = (_addresses(record), orjson.dumps(record.records).decode(), job.observed_at)
-                moves.append((job.workspace_id, job.run_id, target.network_id, record.name, *answer))
+                moves.append((job.workspace_id, job.run_id, target["network_id"], record.name, *answer))
                 continue
-            is_inside = target and target.kind == TargetKind.DOMAIN and is_under(record.name, target.value)
-            if target is None or not is_inside:
+            if not (target and is_domain and is_under(record.name, target["value"])):
                 tracker.count_outside(job)
                 continue
             tracker.count_accepted(job, record.name)
             if record.absent:
                 absent[job.job_id][record.name] = record.authoritative
             else:
-                seen.append(((job.workspace_id, target.network_id, record.name), job, record))
+                seen.append(((job.workspace_id, target["network_id"], record.name), job, record))
         if moves:
             await conn.execute(_MOVE, *columns(moves))
         if seen:
@@ -316,8 +317,12 @@ async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: 
             ]
             await record_origins(conn, sightings)
             await tracker.flush()
-    for workspace_id, run_id, target_ids in _by_run(jobs, targets):
-        tracker.events += await ensure_primary_assets(conn, workspace_id, target_ids, run_id=run_id)
+    by_run: dict[tuple[UUID, UUID], set[UUID]] = defaultdict(set)
+    for job in jobs:
+        if target := targets.get(job.target_id):
+            by_run[job.workspace_id, job.run_id].add(target["id"])
+    for (workspace_id, run_id), target_ids in sorted(by_run.items()):
+        tracker.events += await ensure_primary_assets(conn, workspace_id, sorted(target_ids), run_id=run_id)
     await _close(conn, jobs, absent, tracker)
 
 
@@ -337,7 +342,8 @@ async def _upsert(
                     asset_discovered(job.workspace_id, job.run_id, row["id"], row["target_id"], row["value"])
                 )
             elif row["is_back"]:
-                tracker.events.append(events.asset_reappeared(row, unique[key].newest.run_id))
+                leaf, run_id = EVENT_CATALOG.asset.updated, unique[key].newest.run_id
+                tracker.events.append(entry_event(leaf, row, changes=_REAPPEARED, run_id=run_id))
 
     tracker.defer(build_events)
     return {key: row["id"] for key, row in rows.items()}
@@ -363,9 +369,9 @@ async def _close(
     if rows:
         missing = await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
         gone = [row for row in missing if row["at"]]
-        tracker.events += [events.asset_disappeared(row) for row in gone]
+        tracker.events += [entry_event(EVENT_CATALOG.asset.disappeared, row) for row in gone]
         await cascade_closures(conn, [(row["workspace_id"], row["id"]) for row in gone], tracker)
-        await apply_deleted_names(conn, [DeletedName(*row[:5]) for row in missing], tracker)
+        await apply_deleted_names(conn, missing, tracker)
 
 
 def _rank(record: SubdomainRecord) -> tuple[object, ...]:
@@ -393,35 +399,11 @@ def _addresses(record: SubdomainRecord) -> str:
     return array_literal(address for address in parsed if address is not None)
 
 
-def _by_run(
-    jobs: Sequence[MergeJob], targets: dict[UUID, PinnedTarget]
-) -> list[tuple[UUID, UUID, list[UUID]]]:
-    grouped: dict[tuple[UUID, UUID], set[UUID]] = {}
-    for job in jobs:
-        if job.target_id in targets:
-            grouped.setdefault((job.workspace_id, job.run_id), set()).add(job.target_id)
-    return [(workspace_id, run_id, sorted(ids)) for (workspace_id, run_id), ids in sorted(grouped.items())]
-
-
-# A name gets no address, because later scans would connect to it. `least` ignores NULL and future times.
-_INSERT_IMPORTED: Final = """
-INSERT INTO assets (workspace_id, run_id, target_id, value, network_id, addresses, first_seen, last_seen)
-SELECT $1, $2, t.id, u.host, t.network_id,
-       CASE WHEN t.kind = 'domain' THEN '{}' ELSE ARRAY[u.host::inet] END,
-       least(u.seen, statement_timestamp()), least(u.seen, statement_timestamp())
-FROM unnest($3::uuid[], $4::text[], $5::timestamptz[]) AS u (target_id, host, seen)
-JOIN targets t ON t.workspace_id = $1 AND t.id = u.target_id
-ORDER BY u.host
-ON CONFLICT (workspace_id, path) DO NOTHING
-RETURNING id, target_id, value
-"""
-
-
 async def insert_imported(
     conn: Connection, workspace_id: UUID, run_id: UUID, hosts: Sequence[tuple[UUID, str, datetime | None]]
 ) -> list[Envelope]:
     """Create the missing assets of `(target id, host, time seen)` entries, and return their events."""
-    rows = await conn.fetch(_INSERT_IMPORTED, workspace_id, run_id, *zip(*hosts, strict=True))
+    rows = await conn.fetch(ADD_HOSTS, workspace_id, run_id, *columns(hosts))
     sightings = [Sighting(workspace_id, run_id, *host, OriginKind.IMPORT) for host in hosts]
     await record_origins(conn, sightings)
     return await run_in_thread(

@@ -10,10 +10,11 @@ from collections.abc import Iterable
 from typing import Final
 from uuid import UUID
 
+from runlane.bridge.events import EVENT_CATALOG
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
-from runlane.inventory import events
+from runlane.inventory.events import entry_event
 from runlane.inventory.observations import MergeTracker
 from runlane.inventory.planner_statistics import of_asset_sql
 
@@ -36,7 +37,8 @@ UPDATE {table} o SET closed_at = a.gone_at
 FROM {_ASSETS}
 WHERE {_OF_ASSET} AND o.closed_at IS NULL
   AND o.last_seen < a.gone_at
-RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.closed_at AS at, a.value
+RETURNING o.workspace_id, o.id, o.asset_id, host(o.address) AS address, o.port, o.protocol,
+  o.closed_at AS at, a.value
 """
     for table in ("ports", "asset_services")
 )
@@ -81,9 +83,12 @@ async def cascade_closures(
     if not affected:
         return
     keys = query.arrays(affected, *keys)
-    tracker.events += map(events.port_closed, await query.fetch_records(conn, _CLOSE_PORTS, **keys))
-    tracker.events += map(events.service_closed, await query.fetch_records(conn, _CLOSE_SERVICES, **keys))
+    for leaf, statement in (
+        (EVENT_CATALOG.asset.port.closed, _CLOSE_PORTS),
+        (EVENT_CATALOG.asset.service.closed, _CLOSE_SERVICES),
+        (EVENT_CATALOG.asset.technology.removed, _REMOVE_TECHNOLOGIES),
+    ):
+        tracker.events += [
+            entry_event(leaf, row) for row in await query.fetch_records(conn, statement, **keys)
+        ]
     await query.execute(conn, _CLOSE_URLS, **keys)
-    tracker.events += map(
-        events.technology_removed, await query.fetch_records(conn, _REMOVE_TECHNOLOGIES, **keys)
-    )

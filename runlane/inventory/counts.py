@@ -28,7 +28,10 @@ _OPEN: Final = f"""
 SELECT owner_id, v.effective_severity, count(DISTINCT v.id)
 FROM unnest($ids::uuid[], $keys::uuid[]) AS a (id, key), {of_host_sql("$workspace_id", "a.id")} l,
   {finding_sql("l")} v, unnest(ARRAY[a.key, nullif(l.service_id, a.id)]) AS owner_id
-WHERE owner_id IS NOT NULL AND l.status = 'open' AND {counted_sql("v")} GROUP BY 1, 2
+WHERE owner_id IS NOT NULL AND l.status = 'open' AND {counted_sql("v")}
+  AND ($address::text IS NULL OR coalesce(
+    l.address = $address::inet, l.service_id IS NULL OR l.service_id = ANY ($service_ids::uuid[])))
+GROUP BY 1, 2
 """
 
 # Uses the index run_observations_severity.
@@ -45,29 +48,28 @@ JOIN vulnerabilities v ON v.workspace_id = $workspace_id AND v.id = o.entry_id A
 WHERE o.workspace_id = $workspace_id AND o.run_id = $run_id AND o.severity IS NOT NULL GROUP BY 1, 2
 """
 
-_PORTS: Final = """
-SELECT a.id, ARRAY(
-  SELECT DISTINCT port FROM asset_services
-  WHERE workspace_id = $1 AND asset_id = a.id AND closed_at IS NULL ORDER BY port)
-FROM unnest($2::uuid[]) AS a (id)
-"""
 
+async def count_open(
+    conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID], **place: object
+) -> Counts:
+    """Count the open findings of assets, both by asset id and by the id of each of their services.
 
-async def count_open(conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID]) -> Counts:
-    """Count the open findings of assets, both by asset id and by the id of each of their services."""
-    return await fetch_counts(conn, _OPEN, workspace_id=workspace_id, ids=asset_ids, keys=asset_ids)
+    `place` may give an `address` with its `service_ids`, and `keys` to count under instead of the ids.
+    """
+    params = {"keys": asset_ids, "address": None, "service_ids": [], **place}
+    return await _fetch_counts(conn, _OPEN, workspace_id=workspace_id, ids=asset_ids, **params)
 
 
 async def count_seen(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> Counts:
     """Count the findings that each run reported, before triage: up to `MAX_COUNTED` of each severity."""
-    return await fetch_counts(
+    return await _fetch_counts(
         conn, _SEEN, workspace_id=workspace_id, ids=run_ids, severities=list(RecordSeverity)
     )
 
 
 async def count_new(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
     """Count, by severity, the findings that a run was the first to report."""
-    return (await fetch_counts(conn, _NEW, workspace_id=workspace_id, run_id=run_id))[run_id]
+    return (await _fetch_counts(conn, _NEW, workspace_id=workspace_id, run_id=run_id))[run_id]
 
 
 async def list_worst_machines(conn: Connection, workspace_id: UUID, limit: int) -> list[Machine]:
@@ -77,18 +79,12 @@ async def list_worst_machines(conn: Connection, workspace_id: UUID, limit: int) 
     riskiest = riskiest.where(is_counted(vulnerabilities)).order_by(v.risk.desc(), v.id.desc())
     risks = {key: Risk(*risk) for key, *risk in await query.fetch_records(conn, riskiest.limit(MAX_COUNTED))}
     worst = rank_machines(await load_hosts(conn, workspace_id, risks, 5 * MAX_COUNTED), risks)[:limit]
-    pairs = [(key, each.host_ids[0]) for each in worst for key in each.host_ids]
-    totals = await fetch_counts(conn, _OPEN, workspace_id=workspace_id, **query.arrays(pairs, "ids", "keys"))
+    first = {key: each.host_ids[0] for each in worst for key in each.host_ids}
+    totals = await count_open(conn, workspace_id, list(first), keys=list(first.values()))
     return [replace(each, severities=totals[each.host_ids[0]]) for each in worst]
 
 
-async def get_open_ports(
-    conn: Connection, workspace_id: UUID, asset_ids: Sequence[UUID]
-) -> dict[UUID, list[int]]:
-    return {row[0]: row[1] for row in await conn.fetch(_PORTS, workspace_id, asset_ids)}
-
-
-async def fetch_counts(conn: Connection, statement: str, **params: object) -> Counts:
+async def _fetch_counts(conn: Connection, statement: str, **params: object) -> Counts:
     counts: Counts = defaultdict(dict)
     for key, severity, count in await query.fetch_records(conn, statement, **params):
         counts[key][severity] = count

@@ -23,6 +23,7 @@ from runlane.inventory.queries import (
     resolve_filter,
     select_findings,
 )
+from runlane.inventory.scopes import Scope
 from runlane.inventory.triage import get_deadline, is_counted, is_overdue
 from runlane.scanning.tools.records import RecordSeverity
 
@@ -152,10 +153,12 @@ async def _count(
     )
 
 
-async def count_by_severity(conn: Connection, workspace_id: UUID) -> dict[str, int]:
-    """Count a workspace's open findings of each severity, except `possible` exposures."""
+async def count_by_severity(conn: Connection, workspace_id: UUID, scope: Scope) -> dict[str, int]:
+    """Count a resolved scope's open findings of each severity, except `possible` exposures."""
     rank = vulnerabilities.c.severity_rank
-    statement = select_findings(workspace_id, InventoryFilter(status=OPEN_STATUSES), rank, func.count())
+    statement = select_findings(
+        workspace_id, InventoryFilter(scope, status=OPEN_STATUSES), rank, func.count()
+    )
     statement = statement.where(is_counted(vulnerabilities)).group_by(rank)
     found = {row[0]: row[1] for row in await query.fetch_records(conn, statement)}
     return {severity.value: found.get(rank, 0) for rank, severity in enumerate(RecordSeverity, 1)}

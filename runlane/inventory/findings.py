@@ -7,6 +7,7 @@ from dataclasses import fields, replace
 from typing import Final
 from uuid import UUID
 
+from runlane.bridge.events import EVENT_CATALOG
 from runlane.core.names import MANUAL_TOOL
 from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_text
@@ -14,7 +15,8 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import vulnerabilities
-from runlane.inventory import events, history, rechecks
+from runlane.inventory import history, rechecks
+from runlane.inventory.events import entry_event, finding_columns_sql
 from runlane.inventory.lifecycle import CauseKind, Seen
 from runlane.inventory.locations import ANY_NAME, choose_hosts, has_left_sql
 from runlane.inventory.observations import (
@@ -108,8 +110,8 @@ ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS), _IS_PREFERRED)},
   ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
   {entry_presence_sql("v")}
-RETURNING v.workspace_id, v.id, v.asset_id, v.check_id, v.effective_severity AS severity, v.fingerprint,
-          v.last_seen AS at, v.url, old.effective_severity AS previous_severity,
+RETURNING {finding_columns_sql("v")}, v.fingerprint,
+          v.last_seen AS at, old.effective_severity AS previous_severity,
           v.{IS_OPEN} AND v.severity_rank > old.severity_rank AS is_raised,
           old.id IS NULL AS is_new, NOT v.{IS_OPEN} OR v.status_reason IS NOT NULL AS needs_decision
 """
@@ -184,12 +186,9 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
     checks = await describe_jobs(conn, jobs, assets)
     crawls: dict[UUID, MergeJob] = {}
 
-    def add_crawl(job: MergeJob) -> None:
-        crawls[job.job_id] = job
-
     for tool_id in sorted({job.tool_id for job in jobs}):  # Separately, so that `_UPSERT` ranks the tools.
         of_tool = [job for job in jobs if job.tool_id == tool_id]
-        async for chunk in read_ahead(chunks(of_tool, FindingRecord, on_other=add_crawl)):
+        async for chunk in read_ahead(chunks(of_tool, FindingRecord, others=crawls)):
             own = filter_own_records(chunk, assets, tracker)
             if seen := [Sighting(checks[job.job_id], record) for _, job, record in own]:
                 await assign_findings(conn, seen, tracker)
@@ -248,11 +247,13 @@ async def _upsert(conn: Connection, seen: Sequence[Sighting], tracker: MergeTrac
     def build_events() -> None:
         for row in rows:
             observed = unique[row["fingerprint"]]
+            job = observed.oldest if row["is_new"] else observed.newest
             if row["is_new"]:
-                tracker.count_new(observed.oldest)
-                tracker.events.append(events.vulnerability_detected(row, observed.oldest.run_id))
-            elif row["is_raised"]:
-                tracker.events.append(events.vulnerability_detected(row, observed.newest.run_id))
+                tracker.count_new(job)
+            if row["is_new"] or row["is_raised"]:
+                tracker.events.append(
+                    entry_event(EVENT_CATALOG.vulnerability.detected, row, run_id=job.run_id)
+                )
 
     tracker.defer(build_events)
     return {row["fingerprint"]: row for row in rows}
@@ -292,12 +293,12 @@ def _rank(sighting: Sighting) -> tuple[object, ...]:
 
 def _finding_row(observed: Observation[Sighting]) -> dict[str, object]:
     record, check = observed.record.record, observed.record.check
-    service = check.services.get(record.port) if record.port and record.protocol == "tcp" else None
+    service = record.protocol == "tcp" and check.services.get((check.asset_id, record.port or 0))
     return {
         **_shared_columns(observed),
         **{name: getattr(record, name) for name in _RECORD_COLUMNS},
         "asset_id": check.asset_id,
-        "service_id": service and service.id,
+        "service_id": service["id"] if service else None,
         "run_id": observed.oldest.run_id,
         "check_id": record.check,
         "discriminator": record.discriminator and scrub_text(record.discriminator),

@@ -53,18 +53,12 @@ class FindingVerb(StrEnum):
     RETURN = "seen again"
     MOVE = "seen on another server"
     EXPIRE = "acceptance expired"
-    REOPEN = "reopen"
-    CONFIRM = "confirm"
-    ACCEPT = "accept"
-    REJECT = "reject"
+    # A person's choices are named after the status that they give.
+    OPEN = "reopen"
+    CONFIRMED = "confirm"
+    ACCEPTED = "accept"
+    FALSE_POSITIVE = "reject"
 
-
-_TRIAGE: Final = {
-    FindingStatus.OPEN: FindingVerb.REOPEN,
-    FindingStatus.CONFIRMED: FindingVerb.CONFIRM,
-    FindingStatus.ACCEPTED: FindingVerb.ACCEPT,
-    FindingStatus.FALSE_POSITIVE: FindingVerb.REJECT,
-}
 
 FINDINGS: Final = StateMachine(
     name="finding",
@@ -79,7 +73,7 @@ FINDINGS: Final = StateMachine(
             (FindingVerb.RETURN, ENDED_STATUSES, FindingStatus.OPEN),
             (FindingVerb.MOVE, DISMISSED_STATUSES, FindingStatus.OPEN),
             (FindingVerb.EXPIRE, (FindingStatus.ACCEPTED,), FindingStatus.OPEN),
-            *((verb, tuple(FindingStatus), status) for status, verb in _TRIAGE.items()),
+            *((FindingVerb[e.name], tuple(FindingStatus), e) for e in OPEN_STATUSES + DISMISSED_STATUSES),
         )
         for source in sources
         if source != target
@@ -371,7 +365,7 @@ def _triage(finding: FindingState, cause: Triaged) -> FindingState:
             for each in locations
         ]
     return replace(
-        _advance(finding, _TRIAGE[cause.status], cause.at),
+        _advance(finding, FindingVerb[cause.status.upper()], cause.at),
         locations=locations,
         status_reason=None,
         missed=0,

@@ -300,22 +300,22 @@ def chunks(
     jobs: Iterable[MergeJob],
     record_type: type[RecordT],
     size: int = CHUNK_SIZE,
-    on_other: Callable[[MergeJob], None] | None = None,
+    others: dict[UUID, MergeJob] | None = None,
 ) -> Iterator[list[tuple[MergeJob, RecordT]]]:
     """Yield `(job, scan record)` pairs for all jobs, in lists of at most `size` pairs.
 
     Some lists are empty. They let the caller do other work while a large result is being parsed.
 
     Raises:
-        Defect: A record is not a `record_type`. If `on_other` is given, it is called with the job instead.
+        Defect: A record is not a `record_type`. If `others` is given, its job is added there instead.
     """
     chunk: list[tuple[MergeJob, RecordT]] = []
     for job in jobs:
         for batch in job.records.batches() if isinstance(job.records, LazyRecords) else [job.records]:
             for record in batch:
                 if not isinstance(record, record_type):
-                    if on_other is not None:
-                        on_other(job)
+                    if others is not None:
+                        others[job.job_id] = job
                         continue
                     raise Defect(
                         f"Expected a {record_type.__name__} record to merge into the inventory, but got a "
@@ -421,11 +421,6 @@ def non_http_port(coverage: Mapping[str, object], hosts: Collection[str]) -> int
     return None
 
 
-def url_coverage(coverage: Mapping[str, object]) -> str | None:
-    """Return the URL prefix that a job crawled completely (`coverage["prefix"]`), or None."""
-    return _read_prefix(coverage.get("prefix"))
-
-
 def inconclusive_urls(coverage: Mapping[str, object]) -> list[str]:
     """Return the URL prefixes under which a web crawler could not tell whether pages still exist.
 
@@ -495,10 +490,11 @@ def check_coverage(coverage: Mapping[str, object]) -> CheckCoverage | None:
         url = fields.url("url")
     except MalformedRecord:
         return None
-    return CheckCoverage(url.host, url.port, url.path, *selection) if _read_prefix(str(url)) else None
+    return CheckCoverage(url.host, url.port, url.path, *selection) if read_prefix(str(url)) else None
 
 
-def _read_prefix(value: object) -> str | None:
+def read_prefix(value: object) -> str | None:
+    """Return the URL of a directory that a job covered, or None if `value` is not one."""
     if not isinstance(value, str):
         return None
     try:

@@ -162,13 +162,15 @@ FROM (SELECT $1::uuid AS workspace_id, value, runlane_path($2, value) COLLATE "C
 LEFT JOIN LATERAL (SELECT o.id, o.value FROM {containing_sql("h")} o ORDER BY o.path LIMIT 1) t ON true
 """
 
-# A name gets no address: a source does not prove what the name resolves to.
-_ADD_LISTED: Final = f"""
-INSERT INTO assets (workspace_id, network_id, target_id, value, addresses, first_seen, last_seen)
-SELECT $1, $2, t.id, u.value, CASE WHEN t.kind = 'domain' THEN '{{}}' ELSE ARRAY[u.value::inet] END, $3, $3
-FROM unnest($4::uuid[], $5::text[]) AS u (target_id, value),
-  LATERAL (SELECT id, kind FROM targets WHERE workspace_id = $1 AND id = u.target_id {AS_LOOKUP}) t
-ORDER BY u.value
+# For imports and sources. A name gets no address, because they do not prove what it resolves to.
+ADD_HOSTS: Final = f"""
+INSERT INTO assets (workspace_id, run_id, target_id, value, network_id, addresses, first_seen, last_seen)
+SELECT $1, $2, t.id, u.host, t.network_id,
+  CASE WHEN t.kind = 'domain' THEN '{{}}' ELSE ARRAY[u.host::inet] END,
+  least(u.seen, statement_timestamp()), least(u.seen, statement_timestamp())
+FROM unnest($3::uuid[], $4::text[], $5::timestamptz[]) AS u (target_id, host, seen),
+  {lookup_sql("targets", "workspace_id = $1 AND id = u.target_id")} t
+ORDER BY u.host
 ON CONFLICT (workspace_id, path) DO NOTHING
 RETURNING id, target_id, value
 """
@@ -225,10 +227,8 @@ async def record_listing(conn: Connection, workspace_id: UUID, listing: Listing)
     await locks.lock_inventory(conn, grown)
     listed = added = 0
     for chunk in chunks:
-        if new := [
-            (host["target_id"], host["value"]) for host in chunk if host["target_id"] and host["is_new"]
-        ]:
-            rows = await conn.fetch(_ADD_LISTED, workspace_id, network_id, now, *columns(new))
+        if new := [(e["target_id"], e["value"], now) for e in chunk if e["target_id"] and e["is_new"]]:
+            rows = await conn.fetch(ADD_HOSTS, workspace_id, None, *columns(new))
             events = [asset_discovered(workspace_id, None, *row) for row in rows]
             await outbox.insert(conn, events)
             await queue_discovery_triggers(conn, Discoverer(workspace_id, None), events)

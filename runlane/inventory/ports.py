@@ -7,10 +7,13 @@ from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from runlane.bridge.events import EVENT_CATALOG
+from runlane.core.hosts import normalize_host
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory import events, history
+from runlane.inventory.events import entry_event
 from runlane.inventory.former_web import clear_web_details
 from runlane.inventory.observations import (
     CHUNK_SIZE,
@@ -28,8 +31,8 @@ from runlane.inventory.observations import (
 from runlane.inventory.planner_statistics import of_asset_sql
 from runlane.inventory.rechecks import PortScan, apply_port_scans
 from runlane.inventory.subjects import (
-    fetch_job_addresses,
     fetch_sharing_assets,
+    fetch_specs,
     find_rescans,
     pin_assets,
 )
@@ -153,7 +156,8 @@ WITH scanned AS MATERIALIZED (
   UPDATE {table} o SET missed = m.missed, closed_at = CASE WHEN m.missed >= {MISSES_TO_CLOSE} THEN m.at END
   FROM missing m
   WHERE o.id = m.id AND o.missed < m.missed
-  RETURNING o.workspace_id, o.id, o.asset_id, o.address, o.port, o.protocol, o.closed_at AS at
+  RETURNING o.workspace_id, o.id, o.asset_id, host(o.address) AS address, o.port, o.protocol,
+    o.closed_at AS at
 )
 SELECT c.*, a.value FROM counted c JOIN assets a ON a.workspace_id = c.workspace_id AND a.id = c.asset_id
 WHERE c.at IS NOT NULL
@@ -266,12 +270,13 @@ def _scan_key(job: MergeJob) -> _ScanKey:
 
 async def _load_hosts(conn: Connection, jobs: Sequence[MergeJob]) -> dict[_ScanKey, _ScannedHost]:
     assets = await pin_assets(conn, jobs)
-    assigned = await fetch_job_addresses(conn, jobs)
+    specs = await fetch_specs(conn, jobs)
     hosts: dict[_ScanKey, _ScannedHost] = {}
     for job in jobs:
         if job.asset_id is not None and (asset := assets.get(job.asset_id)) is not None:
-            own = {address} if (address := assigned.get(job.job_id)) else set()
-            is_imported = job.job_id in assigned and not own
+            spec = specs.get(job.job_id, {})
+            own = {normalize_host(address)} if (address := spec.get("address")) else set()
+            is_imported = "imported" in spec and not own
             hosts[_scan_key(job)] = _ScannedHost(
                 job.asset_id, asset.value, asset.addresses | own, asset.domain, is_imported, asset.is_alias
             )
@@ -291,7 +296,8 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
             if row["is_new"]:
                 tracker.count_new(job)
             if not row["has_moved"]:
-                tracker.events.append(events.port_opened(row, job.run_id if row["is_new"] else None))
+                leaf, run_id = EVENT_CATALOG.asset.port.opened, job.run_id if row["is_new"] else None
+                tracker.events.append(entry_event(leaf, row, address=str(row["address"]), run_id=run_id))
 
     tracker.defer(build_events)
 
@@ -374,10 +380,11 @@ async def _close(
     if rows:
         names = "workspace_ids", "asset_ids", "addresses", "unscanned", "protocols", "ports", "inconclusive"
         scans = query.arrays(rows, *names, "times")
-        tracker.events += map(events.port_closed, await query.fetch_records(conn, _CLOSE_PORTS, **scans))
-        tracker.events += map(
-            events.service_closed, await query.fetch_records(conn, _CLOSE_SERVICES, **scans)
-        )
+        leaves = EVENT_CATALOG.asset
+        for leaf, sql in ((leaves.port.closed, _CLOSE_PORTS), (leaves.service.closed, _CLOSE_SERVICES)):
+            tracker.events += [
+                entry_event(leaf, row) for row in await query.fetch_records(conn, sql, **scans)
+            ]
 
 
 def _get_coverage(job: MergeJob) -> list[PortCoverage]:

@@ -75,16 +75,6 @@ class Evidence(NamedTuple):
         return cls._make((*row[:5], reason, proof))
 
 
-class DeletedName(NamedTuple):
-    """A name that a run found not to exist. It is confirmed if the zone's own server says so."""
-
-    workspace_id: UUID
-    asset_id: UUID
-    run_id: UUID
-    at: datetime
-    is_confirmed: bool
-
-
 @dataclass(frozen=True, slots=True)
 class _Finding:
     """A finding at one location."""
@@ -330,16 +320,19 @@ WHERE {IS_TRACKED} OR v.id = (SELECT rescan_of FROM job_histories WHERE id = n.r
 """
 
 
-async def apply_deleted_names(conn: Connection, names: Sequence[DeletedName], tracker: MergeTracker) -> None:
+async def apply_deleted_names(conn: Connection, names: Sequence[Record], tracker: MergeTracker) -> None:
     """Update the findings of names that do not exist.
 
+    Each row begins with the workspace, asset, run, time and whether the zone's own server says so.
     This verifies only those about DNS records. A server keeps its weakness when it loses a name.
     """
     evidence = [
         Evidence.from_row(row, "The zone's own server no longer has the name.", Proof.NAME)
         if row["is_confirmed"]
         else Evidence.from_row(row, "The name no longer resolves.")
-        for row in (await conn.fetch(_OF_DELETED_NAMES, *columns(names)) if names else ())
+        for row in (
+            await conn.fetch(_OF_DELETED_NAMES, *columns([each[:5] for each in names])) if names else ()
+        )
     ]
     await apply_evidence(conn, evidence, tracker)
 

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.events.payloads.inventory import AssetScreenshotCaptured
+from runlane.bridge.events import EVENT_CATALOG
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.inventory.events import screenshot_captured
+from runlane.inventory.events import entry_event
 from runlane.inventory.observations import MergeJob, MergeTracker, chunks
 from runlane.inventory.subjects import filter_own_records, find_services, pin_assets
 from runlane.scanning.tools.records import ScreenshotRecord
@@ -28,7 +28,7 @@ ON CONFLICT (run_id, service_id, job_id) DO UPDATE SET
   sha256 = excluded.sha256, width = excluded.width, height = excluded.height,
   observed_at = excluded.observed_at
 WHERE excluded.observed_at >= o.observed_at
-RETURNING o.job_id, old.id IS NULL AS is_new
+RETURNING o.workspace_id, o.run_id, o.service_id, o.job_id, old.id IS NULL AS is_new
 """
 
 
@@ -39,24 +39,23 @@ async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker:
     """
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
-    accepted: dict[UUID, tuple[MergeJob, AssetScreenshotCaptured, ScreenshotRecord]] = {}
+    accepted: dict[UUID, tuple[MergeJob, UUID, ScreenshotRecord]] = {}
     for chunk in chunks(jobs, ScreenshotRecord):
         for asset_id, job, record in filter_own_records(chunk, assets, tracker):
-            service_id = services.get((asset_id, record.port))
-            if service_id is None or job.job_id in accepted:
+            service = services.get((asset_id, record.port))
+            if service is None or job.job_id in accepted:
                 tracker.count_outside(job)
             else:
-                payload = AssetScreenshotCaptured(service_id=service_id, asset_id=asset_id, run_id=job.run_id)
-                accepted[job.job_id] = (job, payload, record)
+                accepted[job.job_id] = (job, service["id"], record)
     if not accepted:
         return
-    owners, payloads, records = zip(*accepted.values(), strict=True)
+    owners, service_ids, records = zip(*accepted.values(), strict=True)
     for row in await query.fetch_records(
         conn,
         _OBSERVE,
         workspace_id=[job.workspace_id for job in owners],
         run_id=[job.run_id for job in owners],
-        service_id=[payload.service_id for payload in payloads],
+        service_id=service_ids,
         job_id=list(accepted),
         url=[record.url for record in records],
         object_key=[names.screenshot_key(j.workspace_id, j.run_id, j.job_id, j.attempt) for j in owners],
@@ -67,6 +66,6 @@ async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker:
         observed_at=[job.observed_at for job in owners],
     ):
         if row["is_new"]:
-            job, payload, _ = accepted[row["job_id"]]
+            job, leaf = accepted[row["job_id"]][0], EVENT_CATALOG.asset.screenshot.captured
             tracker.count_new(job)
-            tracker.events.append(screenshot_captured(job, payload))
+            tracker.events.append(entry_event(leaf, row, {"ordinal": str(job.job_id)}, asset_id=job.asset_id))

@@ -21,7 +21,7 @@ from uuid import UUID
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import normalize_host
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.lifecycle import CauseKind, Duplicate
 from runlane.inventory.locations import (
@@ -31,7 +31,13 @@ from runlane.inventory.locations import (
     has_left_sql,
 )
 from runlane.inventory.observations import CheckCoverage, MergeJob, MergeTracker, check_coverage, columns
-from runlane.inventory.subjects import PinnedAsset, fetch_runs, fetch_sharing_assets
+from runlane.inventory.subjects import (
+    PinnedAsset,
+    fetch_runs,
+    fetch_sharing_assets,
+    fetch_specs,
+    find_services,
+)
 from runlane.inventory.transitions import apply_causes
 from runlane.inventory.triage import IS_DISMISSED, MANUAL_VALUES
 from runlane.scanning.tools.checks import builtin_checks
@@ -39,17 +45,6 @@ from runlane.scanning.tools.products import may_receive_name
 from runlane.scanning.tools.records import FindingRecord, digest
 
 _ORIGIN: Final = re.compile(r"https?://[^/\s]*")
-
-
-@dataclass(frozen=True, slots=True)
-class _Service:
-    asset_id: UUID
-    port: int
-    id: UUID
-    service: str | None
-    is_tls: bool | None
-    status: int | None
-    title: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +63,8 @@ class CheckJob:
     """The other hosts on the address, for which this job ran the checks that do not depend on a name."""
     is_site_only: bool
     """Whether another job ran those checks instead."""
-    services: Mapping[int, _Service]
+    services: Mapping[tuple[UUID, int], Record]
+    """Those of `find_services`."""
 
 
 @dataclass(slots=True)
@@ -125,34 +121,15 @@ class _Location:
     id: UUID | None = None
 
 
-_SPECS: Final = """
-SELECT j.id, j.spec - 'shared_with' AS spec
-FROM jobs j JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) USING (workspace_id, id)
-"""
-
-_SERVICES: Final = """
-SELECT s.* FROM asset_services s
-JOIN unnest($1::uuid[], $2::uuid[]) AS a (workspace_id, asset_id) USING (workspace_id, asset_id)
-WHERE s.protocol = 'tcp'
-"""
-
-
 async def describe_jobs(
     conn: Connection, jobs: Sequence[MergeJob], assets: Mapping[UUID, PinnedAsset]
 ) -> dict[UUID, CheckJob]:
     """Return what each job checked, by job ID. Jobs whose asset was deleted are omitted."""
     scanned = [(job, job.asset_id) for job in jobs if job.asset_id and job.asset_id in assets]
-    if not scanned:
-        return {}
-    rows = await conn.fetch(_SPECS, *columns([(job.workspace_id, job.job_id) for job in jobs]))
-    specs = {row["id"]: row["spec"] for row in rows}
     shared: dict[UUID, list[UUID]] = defaultdict(list)
     for row in await fetch_sharing_assets(conn, jobs):
         shared[row["job_id"]].append(row["id"])
-    services: dict[UUID, dict[int, _Service]] = defaultdict(dict)
-    keys = columns(list({(job.workspace_id, asset_id) for job, asset_id in scanned}))
-    for service in await query.fetch_all(conn, _SERVICES, _Service, *keys):
-        services[service.asset_id][service.port] = service
+    specs, services = await fetch_specs(conn, jobs), await find_services(conn, jobs)
     runs = await fetch_runs(conn, [job.run_id for job in jobs])
     described = {}
     for job, asset_id in scanned:
@@ -169,33 +146,34 @@ async def describe_jobs(
             runs[job.run_id]["created_at"],
             shared[job.job_id],
             is_site_only="site_only" in spec,
-            services=services[asset_id],
+            services=services,
         )
     return described
 
 
 def _identify_site(check: CheckJob, record: FindingRecord) -> bytes:
     """Hash what shows that two hosts reach the same site. Without such evidence, hash the host itself."""
-    own, service = digest(str(check.asset_id), record.key.hex()), check.services.get(record.port or 0)
+    own = digest(str(check.asset_id), record.key.hex())
     if record.port is None:
         return own
+    service = check.services.get((check.asset_id, record.port))
     if record.url is None:
         if known := builtin_checks().get(record.check):
             depends_on_name = known.detector == "tls"
         else:
             depends_on_name = record.protocol == "tcp" and not (
-                service and not may_receive_name(service.service, is_tls=service.is_tls)
+                service and not may_receive_name(service["service"], is_tls=service["is_tls"])
             )
         if not depends_on_name:
             return b""
         return digest(record.evidence, record.key.hex()) if record.evidence else own
     if not (front := check.coverage and check.coverage.witness.get("/")):
-        if service is None or service.status is None:
+        if service is None or service["status"] is None:
             return own
-        front = f"{service.status} {service.title}"
+        front = f"{service['status']} {service['title']}"
     evidence = (record.evidence or "").replace(check.host, "")
     # Many applications have no front page, so two ports need a title or an ETag in common.
-    port = "" if record.etag or (service and service.title) else record.port
+    port = "" if record.etag or (service and service["title"]) else record.port
     weakness = (record.check, urlsplit(record.url).path, record.discriminator or "", port)
     return digest(_ORIGIN.sub("", f"{front} {evidence}"), record.etag or "", *weakness)
 

@@ -11,10 +11,11 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bridge.bus import outbox
+from runlane.bridge.events import EVENT_CATALOG
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
-from runlane.inventory import events
+from runlane.inventory.events import entry_event
 from runlane.inventory.triage import IS_OPEN
 
 STALE_AFTER_DAYS: Final = 30
@@ -100,5 +101,17 @@ async def mark_stale(conn: Connection, asset_ids: Sequence[UUID], days: int) -> 
     for table, statement in _MARK.items():
         for asset_id, count in await query.fetch_records(conn, statement, days=days, ids=asset_ids):
             counts[asset_id][table] = count
-    await outbox.insert(conn, [events.asset_stale(a, counts[a["id"]]) for a in assets if a["id"] in counts])
+    events = [
+        entry_event(
+            EVENT_CATALOG.asset.stale,
+            asset,
+            includes_asset=bool(marked["assets"]),
+            services=marked["asset_services"],
+            urls=marked["urls"],
+            findings=marked["vulnerabilities"],
+        )
+        for asset in assets
+        if (marked := counts.get(asset["id"]))
+    ]
+    await outbox.insert(conn, events)
     return list(counts)

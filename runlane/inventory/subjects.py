@@ -8,7 +8,7 @@ target's other hosts. The subject's own row is locked only against deletion, wit
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 from uuid import UUID
 
 from runlane.core.hosts import normalize_host
@@ -36,11 +36,9 @@ ORDER BY a.id
 FOR KEY SHARE OF a
 """
 
-_JOB_ADDRESSES: Final = """
-SELECT j.id, j.spec ->> 'address' AS address
-FROM jobs j
-JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) ON j.workspace_id = s.workspace_id AND j.id = s.id
-WHERE j.spec ->> 'address' IS NOT NULL OR j.spec ? 'imported'
+_SPECS: Final = """
+SELECT j.id, j.spec - 'shared_with' AS spec
+FROM jobs j JOIN unnest($1::uuid[], $2::uuid[]) AS s (workspace_id, id) USING (workspace_id, id)
 """
 
 _SHARING_ASSETS: Final = f"""
@@ -52,26 +50,12 @@ CROSS JOIN {lookup_sql("assets", "workspace_id = j.workspace_id AND id = shared.
 """
 
 _SERVICES: Final = """
-SELECT s.asset_id, s.port, s.id
-FROM asset_services s
-JOIN unnest($1::uuid[], $2::uuid[]) AS a (workspace_id, id)
-  ON s.workspace_id = a.workspace_id AND s.asset_id = a.id
+SELECT asset_id, port, s.id, service, is_tls, status, title FROM asset_services s
+JOIN unnest($1::uuid[], $2::uuid[]) AS a (workspace_id, asset_id) USING (workspace_id, asset_id)
 WHERE s.protocol = 'tcp'
 """
 
 _RUNS: Final = "SELECT id, created_at, rescan_of FROM job_histories WHERE id = ANY ($1::uuid[])"
-
-ServiceIds: TypeAlias = Mapping[tuple[UUID, int], UUID]
-"""Service IDs by asset ID and TCP port."""
-
-
-@dataclass(frozen=True, slots=True)
-class PinnedTarget:
-    """A target whose row is locked against deletion until the transaction ends."""
-
-    kind: str
-    value: str
-    network_id: UUID | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,19 +114,17 @@ async def lock_subjects(conn: Connection, groups: Mapping[Category, Sequence[Has
 
 async def fetch_sharing_assets(conn: Connection, jobs: Sequence[HasSubject]) -> list[Record]:
     """Return the `job_id`, `id`, `target_id` and `value` of the other assets that these jobs serve."""
-    return await _fetch(conn, _SHARING_ASSETS, [(job.workspace_id, job.job_id) for job in jobs])
+    return await _fetch(conn, _SHARING_ASSETS, jobs, "job_id")
 
 
-async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedTarget]:
+async def pin_targets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID | None, Record]:
     """Lock the jobs' targets against deletion and return them by ID, omitting any that no longer exist."""
-    rows = await _fetch(conn, _PIN_TARGETS, _subjects(Category.SUBDOMAINS, jobs))
-    return {row["id"]: PinnedTarget(row["kind"], row["value"], row["network_id"]) for row in rows}
+    return {row["id"]: row for row in await _fetch(conn, _PIN_TARGETS, jobs, "target_id")}
 
 
 async def pin_assets(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, PinnedAsset]:
     """Lock the jobs' assets against deletion and return them by ID, omitting any that no longer exist."""
-    rows = await _fetch(conn, _PIN_ASSETS, _subjects(Category.PORTS_SCANNER, jobs))
-    return {row["id"]: _asset(row) for row in rows}
+    return {row["id"]: _asset(row) for row in await _fetch(conn, _PIN_ASSETS, jobs, "asset_id")}
 
 
 def _asset(row: Record) -> PinnedAsset:
@@ -151,14 +133,9 @@ def _asset(row: Record) -> PinnedAsset:
     return PinnedAsset(row["value"], row["network_id"], addresses, hosts, row["domain"], row["is_alias"])
 
 
-async def fetch_job_addresses(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, str | None]:
-    """Return, by job ID, the IP address that each job was told to scan.
-
-    The value is None for a job whose results were imported from a file. Any other job without an address is
-    omitted.
-    """
-    rows = await _fetch(conn, _JOB_ADDRESSES, [(job.workspace_id, job.job_id) for job in jobs])
-    return {row["id"]: row["address"] and normalize_host(row["address"]) for row in rows}
+async def fetch_specs(conn: Connection, jobs: Sequence[MergeJob]) -> dict[UUID, dict[str, Any]]:
+    """Return what each job was told to scan, by job ID."""
+    return {row["id"]: row["spec"] for row in await _fetch(conn, _SPECS, jobs, "job_id")}
 
 
 async def fetch_runs(conn: Connection, run_ids: Iterable[UUID]) -> dict[UUID, Record]:
@@ -191,17 +168,11 @@ def filter_own_records(
             tracker.mention(job, asset.domain if asset else None, [record.host])
 
 
-async def find_services(conn: Connection, jobs: Sequence[MergeJob]) -> ServiceIds:
-    """Return the TCP services of the jobs' assets, including closed ones."""
-    rows = await _fetch(conn, _SERVICES, _subjects(Category.PORTS_SCANNER, jobs))
-    return {(row["asset_id"], row["port"]): row["id"] for row in rows}
+async def find_services(conn: Connection, jobs: Sequence[MergeJob]) -> dict[tuple[UUID, int], Record]:
+    """Return the TCP services of the jobs' assets, including closed ones, by asset ID and port."""
+    return {(row["asset_id"], row["port"]): row for row in await _fetch(conn, _SERVICES, jobs, "asset_id")}
 
 
-def _subjects(category: Category, jobs: Iterable[HasSubject]) -> list[tuple[UUID, UUID]]:
-    is_target = category is Category.SUBDOMAINS
-    keys = {(job.workspace_id, job.target_id if is_target else job.asset_id) for job in jobs}
-    return sorted((workspace_id, subject_id) for workspace_id, subject_id in keys if subject_id is not None)
-
-
-async def _fetch(conn: Connection, sql: str, keys: Sequence[tuple[UUID, UUID]]) -> list[Record]:
+async def _fetch(conn: Connection, sql: str, jobs: Iterable[HasSubject], id_name: str) -> list[Record]:
+    keys = {(job.workspace_id, key) for job in jobs if (key := getattr(job, id_name))}
     return await conn.fetch(sql, [key[0] for key in keys], [key[1] for key in keys])

@@ -1,6 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Queries for the shape of the inventory: a target's tree of hosts, where services listen, and changes."""
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -15,10 +16,8 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import asset_addresses, asset_services, assets, targets
-from runlane.inventory.counts import Counts, fetch_counts
-from runlane.inventory.locations import finding_sql, of_host_sql
+from runlane.inventory.counts import Counts, count_open
 from runlane.inventory.queries import Host, InventoryFilter, resolve_filter, select_assets
-from runlane.inventory.triage import counted_sql
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,14 +78,6 @@ SELECT id, ARRAY(SELECT address FROM asset_addresses WHERE workspace_id = $1 AND
 FROM unnest($2::uuid[]) AS a (id)
 """
 
-_OPEN_ON_ADDRESS: Final = f"""
-SELECT a.id, v.effective_severity, count(DISTINCT v.id)
-FROM unnest($host_ids::uuid[]) AS a (id), {of_host_sql("$workspace_id", "a.id")} l, {finding_sql("l")} v
-WHERE l.status = 'open' AND {counted_sql("v")}
-  AND coalesce(l.address = $address::text::inet, l.service_id = ANY($service_ids::uuid[])
-    OR l.service_id IS NULL)
-GROUP BY 1, 2
-"""
 
 # Every address of a scanned range is a host, whether or not anything responds there.
 _IS_IN_USE: Final = ~func.pg_input_is_valid(assets.c.value, query.inline("inet")).is_(True) | (
@@ -138,20 +129,20 @@ async def list_listeners(conn: Connection, workspace_id: UUID, host_ids: Sequenc
     return [each for each in found if each.is_open]
 
 
-async def summarize_address(
-    conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID], address: str
-) -> tuple[Counts, dict[UUID, list[int]]]:
-    """Return the counts of open findings and the open ports that each host has on one address.
+async def summarize_hosts(
+    conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID], address: str | None
+) -> tuple[Counts, dict[UUID, set[int]]]:
+    """Return the counts of open findings and the open ports that each host has, on one address or on all.
 
     A finding without an address counts wherever its port is open, and everywhere if it has no port.
     """
-    listeners = await list_listeners(conn, workspace_id, host_ids)
-    here = {each.id: each for each in listeners if address in map(str, each.addresses)}
-    params = {"host_ids": host_ids, "address": address, "service_ids": [*here]}
-    findings = await fetch_counts(conn, _OPEN_ON_ADDRESS, workspace_id=workspace_id, **params)
-    return findings, {
-        key: sorted({each.port for each in here.values() if each.host_id == key}) for key in host_ids
-    }
+    listeners, ports = await list_listeners(conn, workspace_id, host_ids), defaultdict(set)
+    here = [each for each in listeners if address in (None, *map(str, each.addresses))]
+    for each in here:
+        ports[each.host_id].add(each.port)
+    return await count_open(
+        conn, workspace_id, host_ids, address=address, service_ids=[e.id for e in here]
+    ), ports
 
 
 async def get_listeners(

@@ -13,7 +13,7 @@ from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import lookup_sql
-from runlane.inventory.events import finding_event
+from runlane.inventory.events import entry_event, finding_columns_sql
 from runlane.inventory.lifecycle import (
     Cause,
     Duplicate,
@@ -60,7 +60,7 @@ UPDATE vulnerabilities t SET (is_alerted, {", ".join(_FINDING_COLUMNS)}) = (
   SELECT t.is_alerted AND ended_at IS NULL, {", ".join(_FINDING_COLUMNS)}
   FROM jsonb_populate_record(NULL::vulnerabilities, {_VALUES}))
 WHERE id = ANY ($2::uuid[])
-RETURNING workspace_id, id, asset_id, check_id, effective_severity AS severity,
+RETURNING {finding_columns_sql("t")},
   verdict IS NULL OR old.is_alerted AND (verdict <> 'possible' OR ended_at IS NOT NULL) AS is_announced
 """
 
@@ -204,8 +204,9 @@ def _build_events(
         row = rows[cause.finding_id]
         about = {"ordinal": cause.at.isoformat(), **remarks.attributes}
         if isinstance(cause, Triaged):
-            decided = {"before": before, "after": after, "reason": cause.reason}
-            yield finding_event(leaves.status.updated, row, decided, **about)
+            yield entry_event(
+                leaves.status.updated, row, about, before=before, after=after, reason=cause.reason
+            )
         elif after != before and row["is_announced"]:
             details = {"run_id": cause.run_id, "cause": cause.kind, "reason": change.explanation}
-            yield finding_event(by_status.get(after, leaves.reopened), row, details, **about)
+            yield entry_event(by_status.get(after, leaves.reopened), row, about, **details)

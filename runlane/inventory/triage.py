@@ -6,20 +6,17 @@ Later scans change only the status. `lifecycle` decides about that, also for a p
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from datetime import date, datetime
 from typing import Any, Final, Literal, TypedDict
 from uuid import UUID
 
 from pydantic import computed_field
-from sqlalchemy import ColumnElement, Date, FromClause, case, cast, func, select, update
+from sqlalchemy import ColumnElement, Date, FromClause, case, cast, func, literal_column, select, update
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
-from runlane.bridge.events.payloads.inventory import (
-    VulnerabilitiesUpdated,
-)
+from runlane.bridge.events.payloads.inventory import VulnerabilitiesUpdated
 from runlane.bridge.events.policy import CAUSE_BULK
 from runlane.core import names
 from runlane.core.errors import Invalid, NotFound
@@ -33,7 +30,7 @@ from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, members, vulnerabilities
 from runlane.db.tables.inventory import OPEN_RISK
-from runlane.inventory.events import finding_event
+from runlane.inventory.events import entry_event, finding_columns_sql
 from runlane.inventory.lifecycle import (
     DISMISSED_STATUSES,
     OPEN_STATUSES,
@@ -94,9 +91,8 @@ ASSIGNEE: Final = (
     )
     .scalar_subquery()
 )
-_LAST_OPEN_SEVERITY: Final = case(
-    (vulnerabilities.c.status.in_(OPEN_STATUSES), vulnerabilities.c.effective_severity),
-    else_=func.coalesce(vulnerabilities.c.last_open_severity, vulnerabilities.c.effective_severity),
+_LAST_OPEN_SEVERITY: Final = (
+    f"coalesce(CASE WHEN NOT {IS_OPEN} THEN last_open_severity END, effective_severity)"
 )
 """A closed finding does not alert when its severity rises, so it has to when a user reopens it."""
 
@@ -140,18 +136,6 @@ class FindingActivity:
         return " ".join(_describe(self.changes)) or "Commented."
 
 
-@dataclass(frozen=True, slots=True)
-class _Update:
-    """What one request does to all of its findings. `mentioned` has members' names by their IDs."""
-
-    audit: AuditContext
-    comment: str | None
-    now: datetime
-    assignee_id: Any
-    mentioned: Mapping[UUID, str]
-    is_bulk: bool
-
-
 def is_counted(table: FromClause) -> query.Condition:
     """Match the findings that totals include while they are open."""
     return table.c.verdict.is_distinct_from(UNCOUNTED_VERDICT)
@@ -192,10 +176,19 @@ INSERT INTO finding_activity (workspace_id, actor, comment, finding_id, changes,
 SELECT $1, $2, $3, key::uuid, value, 'person' FROM jsonb_each($4)
 """
 
-_COUNT_HIDDEN: Final = f"""
-SELECT count(*) FROM members m, unnest($2::uuid[]) AS wanted (finding_id), {finding_sql("wanted")} v
-WHERE m.workspace_id = $1 AND m.subject = $3 AND m.project_ids IS NOT NULL
-  AND NOT m.project_ids && ARRAY({projects_of_sql("v")})
+_ASSIGNEE_ACCESS: Final = f"""
+SELECT m.id, (SELECT count(*) FROM unnest($2::uuid[]) AS wanted (finding_id), {finding_sql("wanted")} v
+              WHERE m.project_ids IS NOT NULL AND NOT m.project_ids && ARRAY({projects_of_sql("v")}))
+FROM members m WHERE m.workspace_id = $1 AND m.subject = $3 AND m.removed_at IS NULL
+"""
+# In the order of merges, to avoid deadlocks.
+_LOCK: Final = f"""
+SELECT {finding_columns_sql("v")}, severity AS reported_severity, severity_override,
+  {_LAST_OPEN_SEVERITY} AS previous_severity, status, triage, accepted_until, assignee_id, due_on,
+  project_due_on, tool_id, upgrade, coalesce(fix_reported_at, ended_at) AS fix_reported,
+  (SELECT subject FROM members WHERE id = v.assignee_id) AS assignee
+FROM vulnerabilities v WHERE workspace_id = $1 AND id = ANY ($2::uuid[])
+ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
 """
 
 
@@ -235,15 +228,16 @@ async def _apply_changes(
     comment: str | None,
     mentioned: Mapping[UUID, str],
 ) -> int:
-    v, reason = vulnerabilities.c, audit.clean_reason
-    rows = await _lock(conn, v.workspace_id == workspace_id, query.any_of(v.id, ids))
+    v, reason, rows = vulnerabilities.c, audit.clean_reason, await conn.fetch(_LOCK, workspace_id, ids)
     _require_all(len(rows), ids)
     dated = (row["due_on"] for row in rows if row["due_on"] or row["project_due_on"])
     if not reason and (moved := sum(changes.get("due_on", each) != each for each in dated)):
         detail = f"Give a reason for moving or removing the due date of {moved} of these findings."
         raise Invalid(detail, code="finding.reason", fields={"reason": detail})
-    if assignee := changes.get("assignee"):
-        await _require_visible(conn, workspace_id, ids, assignee)
+    values = {name: value for name, value in changes.items() if name in ("due_on", "severity_override")}
+    if "assignee" in changes:
+        name = changes["assignee"]
+        values["assignee_id"] = await _find_assignee(conn, workspace_id, ids, name) if name else None
     now: datetime = await query.fetch_value(conn, select(query.clock_timestamp()))
     wanted: dict[str, Any] = dict(changes)
     if changes.get("status") == FindingStatus.RESOLVED:
@@ -251,42 +245,64 @@ async def _apply_changes(
         wanted["fix_reported"] = "true"
     elif "status" in changes:
         wanted.setdefault("accepted_until", None)
-    values = await _to_columns(conn, workspace_id, changes)
+
+    async def store(chosen: Collection[UUID], **columns: object) -> None:
+        if chosen and columns:
+            statement = update(vulnerabilities).where(
+                v.workspace_id == workspace_id, query.any_of(v.id, chosen)
+            )
+            await query.execute(conn, statement.values(columns))
+
     # A user who chooses the value that a project gave also takes it over.
-    for column in (column for name, column in _SET_BY.items() if name in changes):
-        statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, ids))
-        await query.execute(
-            conn, statement.where(v[column].is_distinct_from("user")).values({column: "user"})
-        )
+    await store(ids, **{column: "user" for name, column in _SET_BY.items() if name in changes})
     differences = {row["id"]: _compare(row, wanted, reason) for row in rows}
-    if changed := [key for key, difference in differences.items() if difference]:
-        statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, changed))
-        await query.execute(conn, statement.values(values | {"last_open_severity": _LAST_OPEN_SEVERITY}))
+    changed = [key for key, difference in differences.items() if difference]
+    await store(changed, **values, last_open_severity=literal_column(_LAST_OPEN_SEVERITY))
     entries = [(row, differences[row["id"]]) for row in rows if comment or differences[row["id"]]]
     # Only exposures that alerted report their end.
-    if raised := [row["id"] for row, difference in entries if row["upgrade"] and _is_raised(row, difference)]:
-        statement = update(vulnerabilities).where(v.workspace_id == workspace_id, query.any_of(v.id, raised))
-        await query.execute(conn, statement.values(is_alerted=True))
+    await store(
+        [row["id"] for row, each in entries if row["upgrade"] and _is_raised(row, each)], is_alerted=True
+    )
     text = "\n".join(filter(None, (reason, comment))) or None
     decided = [row for row, difference in entries if difference.keys() & _DECIDED]
-    attributes = {"actor": audit.actor, "cause": CAUSE_BULK if len(ids) > 1 else None}
+    shared: dict[str, Any] = {"ordinal": now.isoformat(), "actor": audit.actor}
+    about = shared | {"cause": CAUSE_BULK if len(ids) > 1 else None}
     causes = [cause for row in decided for cause in _list_causes(row, wanted, audit, now)]
-    await apply_causes(conn, causes, remarks=Remarks(text, differences, attributes))
+    await apply_causes(conn, causes, remarks=Remarks(text, differences, about))
     others = {str(row["id"]): each for row, each in entries if not each.keys() & _DECIDED}
     await conn.execute(_RECORD_ACTIVITY, workspace_id, audit.name, text, others)
-    context = _Update(audit, comment, now, values.get("assignee_id"), mentioned, is_bulk=len(ids) > 1)
-    events = _build_events(workspace_id, entries, context)
-    await outbox.insert(conn, await run_in_thread(workspace_id, lambda: list(events)))
+    request = {
+        "comment": comment,
+        "member_id": values.get("assignee_id"),
+        "mentioned_by": audit.name or "Someone",
+    }
+    pending = (event for entry in entries for event in _build_events(*entry, request, mentioned, about))
+    events, subject = (
+        await run_in_thread(workspace_id, lambda: list(pending)),
+        names.workspace_subject(workspace_id),
+    )
+    if len(ids) > 1 and (count := sum("status" in each for _, each in entries)):
+        total = VulnerabilitiesUpdated(vulnerabilities=count, after=wanted["status"], reason=reason)
+        leaf = EVENT_CATALOG.vulnerability.bulk_updated
+        events.append(envelope(leaf, total, workspace_id=workspace_id, subject=subject, **shared))
+    await outbox.insert(conn, events)
     audited = wanted if "fix_reported" in wanted else changes
     if changed and audited.keys() - {"status"}:  # Status events are audited themselves.
-        subject = (
-            names.workspace_subject(workspace_id) if changed[1:] else names.vulnerability_subject(changed[0])
-        )
+        subject = subject if changed[1:] else names.vulnerability_subject(changed[0])
         summary = f"{' '.join(_describe(audited))} Findings: {len(changed)}."
-        await record_audit(
-            conn, audit, AuditEntry(AuditAction.FINDING_UPDATE, workspace_id, subject, None, value=summary)
-        )
+        entry = AuditEntry(AuditAction.FINDING_UPDATE, workspace_id, subject, None, value=summary)
+        await record_audit(conn, audit, entry)
     return len(entries)
+
+
+async def _find_assignee(conn: Connection, workspace_id: UUID, ids: Collection[UUID], name: str) -> UUID:
+    detail = f"{name!r} is not a member of this workspace. See `runlane admin member list`."
+    for member_id, hidden in await conn.fetch(_ASSIGNEE_ACCESS, workspace_id, ids, name):
+        if not hidden:
+            return UUID(str(member_id))
+        detail = f"{name!r} is limited to other projects, and cannot see {hidden} of the findings. "
+        detail += "Choose another assignee."
+    raise Invalid(detail, code="finding.assignee", fields={"assignee": detail})
 
 
 def _list_causes(row: Record, wanted: Mapping[str, Any], audit: AuditContext, now: datetime) -> list[Cause]:
@@ -301,17 +317,6 @@ def _require_all(found: int, ids: Collection[UUID]) -> None:
     if found != len(ids):
         detail = f"Only {found} of {len(ids)} findings were found. Check the IDs."
         raise NotFound(detail, code="finding.not_found")
-
-
-async def _require_visible(
-    conn: Connection, workspace_id: UUID, ids: Collection[UUID], assignee: str
-) -> None:
-    if hidden := await conn.fetchval(_COUNT_HIDDEN, workspace_id, list(ids), assignee):
-        detail = (
-            f"{assignee!r} is limited to other projects, and cannot see {hidden} of the findings. "
-            "Choose another assignee."
-        )
-        raise Invalid(detail, code="finding.assignee", fields={"assignee": detail})
 
 
 async def list_activity(
@@ -340,37 +345,10 @@ async def reopen_expired(conn: Connection, finding_ids: Sequence[UUID]) -> list[
 
     A finding reopens, unless scans no longer see it.
     """
-    locked = await _lock(conn, _IS_EXPIRED, query.any_of(vulnerabilities.c.id, finding_ids))
     now = await query.fetch_value(conn, select(query.clock_timestamp()))
-    return list(await apply_causes(conn, [DayPassed(row["id"], CauseKind.TIME, now) for row in locked]))
-
-
-async def _lock(conn: Connection, *conditions: query.Condition) -> list[Record]:
-    """Lock findings in the same order as a merge, to avoid deadlocks."""
-    v = vulnerabilities.c
-    statement = (
-        select(v.id, v.asset_id, v.check_id, v.severity, v.triage, ASSIGNEE.label("assignee"))
-        .add_columns(
-            v.status, v.accepted_until, v.assignee_id, v.due_on, v.severity_override, v.project_due_on
-        )
-        .add_columns(v.tool_id, func.coalesce(v.fix_reported_at, v.ended_at).label("fix_reported"))
-        .add_columns(v.url, v.upgrade, _LAST_OPEN_SEVERITY.label("previous_severity"))
-        .where(*conditions)
-        .order_by(v.workspace_id, v.fingerprint)
-    )
-    return await query.fetch_records(conn, statement.with_for_update(key_share=True))
-
-
-async def _to_columns(conn: Connection, workspace_id: UUID, changes: FindingChanges) -> dict[str, object]:
-    values = {name: value for name, value in changes.items() if name not in ("status", "accepted_until")}
-    if "assignee" in values:
-        name = values.pop("assignee")
-        member = select(members.c.id).filter_by(workspace_id=workspace_id, subject=name, removed_at=None)
-        values["assignee_id"] = await query.fetch_value(conn, member)
-        if name and not values["assignee_id"]:
-            detail = f"{name!r} is not a member of this workspace. See `runlane admin member list`."
-            raise Invalid(detail, code="finding.assignee", fields={"assignee": detail})
-    return values
+    expired = select(vulnerabilities.c.id).where(_IS_EXPIRED, query.any_of(vulnerabilities.c.id, finding_ids))
+    causes = [DayPassed(each, CauseKind.TIME, now) for each in await query.fetch_values(conn, expired)]
+    return list(await apply_causes(conn, causes))
 
 
 async def _find_mentioned(conn: Connection, workspace_id: UUID, comment: str) -> dict[UUID, str]:
@@ -424,46 +402,31 @@ def _describe(changes: Mapping[str, object]) -> tuple[str, ...]:
 def _is_raised(row: Record, changes: Mapping[str, object]) -> bool:
     """Return whether the changes leave a finding open, and more severe than it last was."""
     after, rank = dict(row) | dict(changes), list(RecordSeverity).index
-    severity = after["severity_override"] or after["severity"]
+    severity = after["severity_override"] or after["reported_severity"]
     return after["status"] in OPEN_STATUSES and rank(severity) > rank(row["previous_severity"])
 
 
 def _build_events(
-    workspace_id: UUID,
-    entries: Sequence[tuple[Record, dict[str, Any]]],
-    request: _Update,
+    row: Record,
+    changes: Mapping[str, Any],
+    request: Mapping[str, Any],
+    mentioned: Mapping[UUID, str],
+    about: Mapping[str, Any],
 ) -> Iterator[Envelope]:
-    audit, comment, now, is_bulk = request.audit, request.comment, request.now, request.is_bulk
-    leaves = EVENT_CATALOG.vulnerability
-    shared: dict[str, Any] = {"ordinal": now.isoformat(), "actor": audit.actor}
-    about, statuses = shared | {"cause": CAUSE_BULK if is_bulk else None}, []
-    for row, changes in entries:
-        finding = {**row, **changes, "workspace_id": workspace_id}
-        finding["severity"] = finding["severity_override"] or row["severity"]
-        others = dict(changes)
-        if status := others.pop("status", None):
-            statuses.append(status)
-        if _is_raised(row, changes):
-            others.pop("severity_override", None)
-            details = {name: row[name] for name in ("url", "previous_severity")}
-            yield finding_event(leaves.detected, finding, details, **about)
-        if assignee := changes.get("assignee"):
-            details = {"member_id": request.assignee_id, "assignee": assignee, "comment": comment}
-            details["due_on"] = finding["due_on"] and str(finding["due_on"])
-            yield finding_event(leaves.assigned, finding, details, **about)
-        for member_id, name in request.mentioned.items():
-            details = {"member_id": member_id, "member": name, "comment": comment or ""}
-            details["mentioned_by"] = audit.name or "Someone"
-            own = about | {"ordinal": f"{now.isoformat()}/{member_id}"}
-            yield finding_event(leaves.mentioned, finding, details, **own)
-        if others or comment:
-            is_told = "assignee" in changes or row["assignee_id"] in request.mentioned
-            details = {"changes": _describe(others), "comment": comment}
-            details["member_id"] = None if is_told else row["assignee_id"]
-            yield finding_event(leaves.updated, finding, details, **about)
-    if is_bulk and statuses:
-        total = VulnerabilitiesUpdated(
-            vulnerabilities=len(statuses), after=statuses[0], reason=audit.clean_reason
+    """Yield a finding's events, but for its status. `request` has the fields that all findings share."""
+    leaves, finding = EVENT_CATALOG.vulnerability, {**row, **changes, **request}
+    finding["severity"] = finding["severity_override"] or row["reported_severity"]
+    others = {name: value for name, value in changes.items() if name != "status"}
+    if _is_raised(row, changes):
+        others.pop("severity_override", None)
+        yield entry_event(leaves.detected, finding, about)
+    if changes.get("assignee"):
+        yield entry_event(
+            leaves.assigned, finding, about, due_on=finding["due_on"] and str(finding["due_on"])
         )
-        subject = names.workspace_subject(workspace_id)
-        yield envelope(leaves.bulk_updated, total, workspace_id=workspace_id, subject=subject, **shared)
+    for member_id, name in mentioned.items():
+        own = {**about, "ordinal": f"{about['ordinal']}/{member_id}"}
+        yield entry_event(leaves.mentioned, finding, own, member_id=member_id, member=name)
+    if others or request["comment"]:
+        told = None if "assignee" in changes or row["assignee_id"] in mentioned else row["assignee_id"]
+        yield entry_event(leaves.updated, finding, about, changes=_describe(others), member_id=told)

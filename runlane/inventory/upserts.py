@@ -12,7 +12,7 @@ from runlane.scanning.tools.records import Certificate
 def certificate_columns_sql(service: str) -> str:
     """Build a service's RETURNING columns. `is_expired` is true when a certificate is first seen expired."""
     tls = f"{service}.tls"
-    return f"""{tls} ->> 'subject_cn' AS certificate, {tls} ->> 'not_after' AS not_after,
+    return f"""coalesce({tls} ->> 'subject_cn', '') AS subject, {tls} ->> 'not_after' AS expired_at,
   {tls} ->> 'expired' = 'true' AND {tls} ->> 'not_after' IS NOT NULL
     AND (old.tls -> 'not_after', old.tls -> 'expired')
         IS DISTINCT FROM ({tls} -> 'not_after', {tls} -> 'expired') AS is_expired"""

@@ -7,10 +7,11 @@ from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
+from runlane.bridge.events import EVENT_CATALOG
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
-from runlane.inventory.events import url_discovered
+from runlane.inventory.events import entry_event
 from runlane.inventory.mentions import OriginKind
 from runlane.inventory.observations import (
     INCONCLUSIVE_STATUSES,
@@ -24,10 +25,10 @@ from runlane.inventory.observations import (
     deduplicate,
     inconclusive_urls,
     read_ahead,
-    url_coverage,
+    read_prefix,
 )
 from runlane.inventory.planner_statistics import of_asset_sql
-from runlane.inventory.subjects import ServiceIds, filter_own_records, find_services, pin_assets
+from runlane.inventory.subjects import filter_own_records, find_services, pin_assets
 from runlane.inventory.upserts import (
     assign_sql,
     entry_presence_sql,
@@ -54,7 +55,7 @@ ON CONFLICT (workspace_id, asset_id, url_sha256) DO UPDATE SET
   service_id = coalesce(excluded.service_id, u.service_id),
   {assign_sql("u", ("status", "content_type", "found_in"), _IS_PREFERRED)},
   {entry_presence_sql("u", "gone_at")}
-RETURNING u.id, u.asset_id, u.url_sha256, old.id IS NULL AS is_new
+RETURNING u.workspace_id, u.id, u.asset_id, u.run_id, u.url, u.url_sha256, old.id IS NULL AS is_new
 """
 
 _OBSERVE: Final = """
@@ -102,7 +103,7 @@ async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeT
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     interrupted: set[UUID] = set()
-    async for chunk in read_ahead(chunks(jobs, UrlRecord, on_other=lambda _: None)):
+    async for chunk in read_ahead(chunks(jobs, UrlRecord, others={})):
         seen: list[_Seen] = [
             ((asset_id, record.key), job, record)
             for asset_id, job, record in filter_own_records(chunk, assets, tracker)
@@ -122,16 +123,17 @@ async def merge_urls(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeT
 async def _upsert(
     conn: Connection,
     unique: Mapping[_Url, Observation[UrlRecord]],
-    services: ServiceIds,
+    services: Mapping[tuple[UUID, int], Record],
     tracker: MergeTracker,
 ) -> dict[_Url, UUID]:
     found = unique.values()
+    owners = (services.get((asset_id, each.record.port)) for (asset_id, _), each in unique.items())
     rows = await query.fetch_records(
         conn,
         _UPSERT,
         workspace_id=[each.newest.workspace_id for each in found],
         asset_id=[asset_id for asset_id, _ in unique],
-        service_id=[services.get((asset_id, each.record.port)) for (asset_id, _), each in unique.items()],
+        service_id=[row and row["id"] for row in owners],
         run_id=[each.oldest.run_id for each in found],
         url=[each.record.url for each in found],
         url_sha256=[each.record.key for each in found],
@@ -145,11 +147,8 @@ async def _upsert(
     def build_events() -> None:
         for row in rows:
             if row["is_new"]:
-                observed = unique[row["asset_id"], row["url_sha256"]]
-                tracker.count_new(observed.oldest)
-                tracker.events.append(
-                    url_discovered(observed.oldest, row["id"], row["asset_id"], observed.record)
-                )
+                tracker.count_new(unique[row["asset_id"], row["url_sha256"]].oldest)
+                tracker.events.append(entry_event(EVENT_CATALOG.asset.url.discovered, row))
 
     tracker.defer(build_events)
     return {(row["asset_id"], row["url_sha256"]): row["id"] for row in rows}
@@ -168,7 +167,7 @@ async def _record_observations(conn: Connection, seen: Iterable[_Seen], ids: Map
 async def _close(conn: Connection, jobs: Sequence[MergeJob]) -> None:
     rows: list[tuple[UUID, UUID, str, datetime, str]] = []
     for job in jobs:
-        crawled = url_coverage(job.coverage) if can_prove_absence(job) else None
+        crawled = read_prefix(job.coverage.get("prefix")) if can_prove_absence(job) else None
         if crawled is not None and job.asset_id is not None:
             inconclusive = to_json(inconclusive_urls(job.coverage))
             # A port has one scheme, so the crawl also covers the URLs from before a switch to or from TLS.

@@ -10,17 +10,16 @@ owner, has them, and all are their locations.
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from secrets import token_hex
 from typing import Any, Final
-from uuid import UUID, uuid4
+from uuid import UUID
 
 from sqlalchemy import ColumnElement, any_, func, insert, literal, literal_column, select, union
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, Envelope
-from runlane.bridge.events.payloads.base import FindingSeverity
+from runlane.bridge.events import EVENT_CATALOG
 from runlane.core.addresses import Address
 from runlane.core.names import END_OF_LIFE
 from runlane.core.offload import run_in_thread
@@ -40,7 +39,7 @@ from runlane.db.tables import (
 from runlane.db.tables import asset_services as services
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
-from runlane.inventory.events import finding_event
+from runlane.inventory.events import entry_event, finding_columns_sql
 from runlane.inventory.lifecycle import Cause, CauseKind, Duplicate, NotSeen, Proof, Seen
 from runlane.inventory.locations import place_exposures
 from runlane.inventory.projects.assignment import assign_findings
@@ -136,20 +135,6 @@ class _Stored:
     has_ended: bool
     needs_decision: bool
     """Whether a match may change its status or reason."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Active:
-    """An exposure that has alerted and not ended, or that is open, still seen and more than `possible`."""
-
-    id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: FindingSeverity
-    service_id: UUID
-    product: str
-    is_alerted: bool
-    is_seen: bool
 
 
 async def count_open(conn: Connection, workspace_id: UUID) -> int:
@@ -563,11 +548,12 @@ ORDER BY ended_at NULLS LAST
 """
 
 # Severity comes before risk, because channels filter by it.
+# An exposure is active if it has alerted and not ended, or is open, still seen and more than `possible`.
 _ACTIVE: Final = f"""
 SELECT * FROM (
-  SELECT id, asset_id, service_id, product, check_id, effective_severity AS severity, is_alerted,
+  SELECT {finding_columns_sql("v")}, service_id, product, is_alerted, clock_timestamp() AS at,
     {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AND status_reason IS NULL AS is_seen
-  FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
+  FROM vulnerabilities v WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
   ORDER BY severity_rank, risk, check_id) v
 WHERE is_seen OR is_alerted
 """
@@ -664,21 +650,19 @@ async def _alert(
 
     Only that one reports its end. The next then takes over.
     """
-    active, news = await query.fetch_all(conn, _ACTIVE, _Active, workspace_id, service_ids), worse | returned
-    announced = {(each.service_id, each.product) for each in active if each.is_alerted}
+    active, news = await conn.fetch(_ACTIVE, workspace_id, service_ids), worse | returned
+    announced = {(row["service_id"], row["product"]) for row in active if row["is_alerted"]}
     worst = {
-        (each.service_id, each.product): each
-        for each in active
-        if each.is_seen and (each.id in news or (each.service_id, each.product) not in announced)
+        (row["service_id"], row["product"]): row
+        for row in active
+        if row["is_seen"] and (row["id"] in news or (row["service_id"], row["product"]) not in announced)
     }.values()
-    await conn.execute(_SET_ALERTED, workspace_id, [each.id for each in worst])
-    await outbox.insert(
-        conn, [_event(workspace_id, each, has_returned=each.id in returned) for each in worst]
-    )
-
-
-def _event(workspace_id: UUID, exposure: _Active, *, has_returned: bool) -> Envelope:
-    leaves, row = EVENT_CATALOG.vulnerability, {**asdict(exposure), "workspace_id": workspace_id}
-    if has_returned:
-        return finding_event(leaves.reopened, row, {"cause": CauseKind.ADVISORY}, ordinal=str(uuid4()))
-    return finding_event(leaves.detected, row, {"url": None}, ordinal=str(uuid4()))
+    await conn.execute(_SET_ALERTED, workspace_id, [row["id"] for row in worst])
+    leaves = EVENT_CATALOG.vulnerability
+    events = [
+        entry_event(
+            leaves.reopened if row["id"] in returned else leaves.detected, row, cause=CauseKind.ADVISORY
+        )
+        for row in worst
+    ]
+    await outbox.insert(conn, events)

@@ -14,8 +14,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.project_limits import is_limited
 from runlane.db.tables import asset_services, assets, job_histories, jobs, ports, targets, urls
-from runlane.inventory.finding_groups import count_findings
-from runlane.inventory.lifecycle import OPEN_STATUSES
+from runlane.inventory.finding_groups import count_by_severity
 from runlane.inventory.queries import InventoryFilter, select_assets, select_services
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.statistics.daily import SeriesQuery, StatisticPoint
@@ -23,7 +22,6 @@ from runlane.inventory.statistics.model import StatisticKind
 from runlane.inventory.statistics.summaries import WorkspaceSummary
 from runlane.inventory.targets.selection import hosts_in, targets_in
 from runlane.registry.runs.queries import jobs_in, runs_in
-from runlane.scanning.tools.records import SEVERITIES
 
 _COUNTERS: Final[Mapping[str, tuple[Column[Any], *tuple[query.Condition, ...]]]] = {
     "hosts.discovered": (assets.c.first_seen,),
@@ -52,7 +50,7 @@ async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> W
     Raises the errors of `resolve_scope`.
     """
     scope, runs = await resolve_scope(conn, workspace_id, scope, discovered=True), job_histories.c
-    filters = InventoryFilter(scope, status=OPEN_STATUSES)
+    filters = InventoryFilter(scope)
     hosts = select_assets(workspace_id, filters).with_only_columns(assets.c.id)
     open_ports = select(*ports.c["address", "port", "protocol"]).filter_by(
         workspace_id=workspace_id, closed_at=None
@@ -65,8 +63,7 @@ async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> W
         "ports": open_ports.where(ports.c.asset_id.in_(hosts)).distinct(),
     }
     totals: dict[str, Any] = {name: await query.count(conn, each.subquery()) for name, each in rows.items()}
-    found = (await count_findings(conn, workspace_id, filters)).severity
-    totals["findings"] = {name: found.get(name, 0) for name in reversed(SEVERITIES)}
+    totals["findings"] = await count_by_severity(conn, workspace_id, scope)
     scanned_at, runs_open = None, 0
     if not is_limited(conn):
         statement = select(

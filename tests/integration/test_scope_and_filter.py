@@ -22,7 +22,7 @@ import pytest
 
 from api.streaming.feed_hub import FeedHub
 from lanes.sinks.integrations import IntegrationsSink
-from runlane.alerts.notifications.feeds import BusFeed, FeedFilter, FeedItem
+from runlane.alerts.notifications.feeds import BUS_FEED, FeedFilter, FeedItem
 from runlane.bridge.events import BusEvent, Envelope, Severity
 from runlane.bridge.events.filters import EventFacts
 from runlane.core.errors import Refused
@@ -763,7 +763,7 @@ async def test_live_stream_applies_its_scope(site: Site) -> None:
     wanted = FeedFilter(site.caller.workspace_id, None, EventFilter(scope=Scope(projects=[site.ids["data"]])))
     await sequence_events(site.pool)
 
-    async with FeedHub(site.pool, BusFeed()).subscribe(wanted) as subscriber:
+    async with FeedHub(site.pool, BUS_FEED).subscribe(wanted) as subscriber:
         await sequence_events(site.pool, events)
         first = await subscriber.items.get()
 

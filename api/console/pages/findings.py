@@ -37,7 +37,7 @@ from runlane.core.names import MANUAL_TOOL
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.finding_groups import FindingCounts, FindingGroup, count_findings
 from runlane.inventory.lifecycle import OPEN_STATUSES, FindingStatus
-from runlane.inventory.projects.service import list_finding_projects, list_projects
+from runlane.inventory.projects.service import list_projects
 from runlane.inventory.queries import UNASSIGNED, Finding
 from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
 from runlane.registry.runs.rescans import MANUAL_FINDING_NOTE
@@ -251,9 +251,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
     is_manual = finding.tool_id == MANUAL_TOOL
     facts = {
         "Host": Link(finding.host, f"/inventory/hosts/{finding.host_id}"),
-        **describe_projects(
-            await list_finding_projects(context.access.conn, context.access.workspace_id, finding.id)
-        ),
+        **await describe_projects(context, finding.id),
         "Also on": _link_hosts(finding.hosts, finding.host_count, finding.host),
         "Affected addresses": _link_hosts(finding.addresses, finding.address_count),
         "Service": finding.service_id

@@ -50,7 +50,6 @@ from runlane.core.read_models import get_values
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory import counts, queries, surface
-from runlane.inventory.projects.service import list_host_projects
 from runlane.inventory.queries import Host, Screenshot, Service
 from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
@@ -122,20 +121,13 @@ async def load_host_columns(
 ) -> list[Column]:
     """Build the columns of hosts. With an `address`, they have only the ports and findings on it."""
     args = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
-    if address:
-        findings, ports = await surface.summarize_address(*args, address)
-    else:
-        findings, ports = await counts.count_open(*args), await counts.get_open_ports(*args)
+    findings, ports = await surface.summarize_hosts(*args, address)
     only = f"&host={address}" if address else ""
     excluded, addresses = await find_excluded_assets(*args), await surface.get_addresses(*args)
 
     def link_ports(host: Host) -> Chips:
-        return Chips(
-            [
-                Link(str(port), f"/inventory/services?host_id={host.id}&port={port}{only}")
-                for port in ports[host.id]
-            ]
-        )
+        path = f"/inventory/services?host_id={host.id}"
+        return Chips([Link(str(port), f"{path}&port={port}{only}") for port in sorted(ports[host.id])])
 
     def describe_status(host: Host) -> Status:
         return Status("excluded") if host.id in excluded else _presence(host.gone_at, host.stale_at)
@@ -309,9 +301,7 @@ async def show_host(context: Context, host_id: UUID) -> View:
         "Addresses": link_addresses(addresses[host_id]),
         **{f"{kind} records": values for kind, values in host.records.items() if kind not in ("A", "AAAA")},
         "Target": await link_targets(context, target_ids),
-        **describe_projects(
-            await list_host_projects(context.access.conn, context.access.workspace_id, host_id)
-        ),
+        **await describe_projects(context, host_id),
         "First seen": host.first_seen,
         "Last seen": host.last_seen,
         "Gone since": host.gone_at,

@@ -12,13 +12,13 @@ new delivery.
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Final
-from uuid import UUID
+from typing import Any, Final
+from uuid import UUID, uuid4
 
-from sqlalchemy import select, update
+from sqlalchemy import insert, select, update
 
 from runlane.alerts.integrations.model import (
     CHAT_KINDS,
@@ -30,12 +30,13 @@ from runlane.alerts.integrations.model import (
     can_receive,
     get_delivery_severity,
 )
+from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.messages.model import DigestEntry
 from runlane.alerts.messages.scopes import get_team_scope, limit_envelopes
-from runlane.alerts.messages.service import load_entries, merge_entries_sql
+from runlane.alerts.messages.service import load_entries, merge_entries_sql, read_id
 from runlane.alerts.notifications.model import get_personal_inbox, select_recipients
 from runlane.alerts.notifications.rules import load_audiences
-from runlane.bridge.events import EVENT_CATALOG, BusEvent
+from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope
 from runlane.bridge.events.digests import (
     ANNOUNCEMENTS,
     DIGEST_WINDOW,
@@ -49,7 +50,7 @@ from runlane.bridge.events.outbound import outbound_body
 from runlane.core import names
 from runlane.db import query
 from runlane.db.commands import CommandKind
-from runlane.db.connection import Connection, encode_json
+from runlane.db.connection import Connection, Record, encode_json
 from runlane.db.tables import deliveries, integrations, members
 from runlane.inventory.event_filters import locate_events
 from runlane.work.states import is_held_sql
@@ -101,8 +102,7 @@ class OutboundEvent:
     @cached_property
     def group_id(self) -> UUID | None:
         """The run or the recipient that the events of a digest have in common."""
-        text = str(self.envelope.data.get("member_id" if self.recipient else "run_id"))
-        return UUID(text) if names.is_uuid(text) else None
+        return read_id(self.envelope.data, "member_id" if self.recipient else "run_id")
 
     @cached_property
     def body(self) -> str:
@@ -405,6 +405,18 @@ async def insert_deliveries(conn: Connection, drafts: Sequence[Draft]) -> None:
         disabled = {each.id for draft in drafts for each in draft.subscribers if each.status != "active"}
         arrays = query.arrays(map(_to_values, drafts), *_INSERT_ARRAYS)
         await query.execute(conn, statement, **arrays, disabled_ids=disabled, reason=DISABLED_REASON)
+
+
+async def insert_message(
+    conn: Connection, ref: IntegrationRef, kind: str, subject: str, data: dict[str, Any], **columns: object
+) -> Record:
+    """Queue a delivery that reports no event of the bus, and return its row. Lock the integration first."""
+    event = Envelope(uuid4(), kind, ref.workspace_id, subject, data, {})
+    body = outbound_body(BusEvent(event, 0, await conn.fetchval("SELECT clock_timestamp()")))
+    values = {**asdict(ref), "event_id": event.id, "type": kind, "subject": subject, "body": body, **columns}
+    [row] = await query.fetch_records(conn, insert(deliveries).values(values).returning(deliveries))
+    await schedule_senders(conn, [ref.integration_id])
+    return row
 
 
 async def skip_pending_deliveries(

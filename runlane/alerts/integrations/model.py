@@ -173,7 +173,7 @@ MIN_BREAKER_DELAY: Final = timedelta(seconds=30)
 MAX_BREAKER_DELAY: Final = timedelta(minutes=10)
 
 DISABLE_AFTER: Final = timedelta(days=5)
-"""An integration that has failed continuously for this long is disabled."""
+"""An integration that has failed continuously for this long is disabled. A burst of failures cannot do it."""
 
 
 def list_receivable_types(kind: IntegrationKind, types: Collection[str]) -> list[str]:
@@ -265,13 +265,3 @@ def breaker_delay(failures: int) -> timedelta:
         return timedelta(0)
     doublings = min(failures - BREAKER_THRESHOLD, 10)
     return min(MIN_BREAKER_DELAY * (1 << doublings), MAX_BREAKER_DELAY)
-
-
-def should_disable(first_failure: datetime, last_failure: datetime) -> bool:
-    """Return whether an integration has been failing for long enough to be disabled.
-
-    The arguments are the times of its first and latest failure since its last success.
-
-    The limit is a duration rather than a count, so that a burst of failures cannot disable the integration.
-    """
-    return last_failure - first_failure >= DISABLE_AFTER

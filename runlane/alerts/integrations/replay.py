@@ -10,17 +10,17 @@ disabled.
 
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
-from typing import Any, Final
-from uuid import UUID, uuid4
+from typing import Final
+from uuid import UUID
 
 from sqlalchemy import select, update
-from sqlalchemy.dialects.postgresql import insert
 
 from runlane.alerts.integrations.deliveries import (
     Draft,
     OutboundEvent,
     Subscriber,
     insert_deliveries,
+    insert_message,
     record_tickets,
     route_events,
     schedule_senders,
@@ -43,7 +43,6 @@ from runlane.alerts.integrations.service import (
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.events import BusEvent, Envelope, Severity
 from runlane.bridge.events.filters import list_types
-from runlane.bridge.events.outbound import outbound_body
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.read_models import described, read_model
@@ -299,20 +298,13 @@ async def enqueue_test_delivery(conn: Connection, ref: IntegrationRef) -> Delive
     event is published for it.
     """
     integration = await _lock_active(conn, ref)
-    subject, now = (
-        names.integration_subject(ref.integration_id),
-        await conn.fetchval("SELECT clock_timestamp()"),
-    )
-    data: dict[str, Any] = {"name": integration.name, "kind": integration.kind.value}
-    body = outbound_body(BusEvent(Envelope(uuid4(), TEST_EVENT, ref.workspace_id, subject, data, {}), 0, now))
-    statement = insert(deliveries).values(
-        **asdict(ref), event_id=uuid4(), type=TEST_EVENT, subject=subject, sequence=0, body=body
-    )
-    delivery = await query.fetch_one(conn, statement.returning(*_DELIVERY_COLUMNS), Delivery)
     unpause = update(integrations).where(is_integration(ref)).values(paused_until=None, wakeup_at=None)
     await query.execute(conn, unpause)
-    await schedule_senders(conn, [ref.integration_id])
-    return delivery
+    subject, data = (
+        names.integration_subject(integration.id),
+        {"name": integration.name, "kind": integration.kind},
+    )
+    return query.to_row(await insert_message(conn, ref, TEST_EVENT, subject, data, sequence=0), Delivery)
 
 
 async def _lock_active(conn: Connection, ref: IntegrationRef) -> IntegrationRow:

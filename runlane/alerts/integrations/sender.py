@@ -8,11 +8,11 @@ After sending, the process records the outcome. Reserving and recording both loc
 that the failure count in that row stays accurate.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 from sqlalchemy import update
@@ -30,23 +30,21 @@ from runlane.alerts.integrations.model import (
     DeliveryOutcome,
     DeliveryState,
     IntegrationKind,
-    KnownTicket,
     RetryState,
     Ticket,
     breaker_delay,
     clamp_retry_after,
     get_triage_effect,
     next_retry_delay,
-    should_disable,
 )
 from runlane.alerts.integrations.secrets import IntegrationRef, IntegrationSecrets
 from runlane.alerts.integrations.service import IntegrationIdentity, build_event
+from runlane.alerts.integrations.transports.transport import Endpoint, OutboundMessage
 from runlane.alerts.messages.model import (
     TICKET_REQUESTED,
     TICKET_RETESTED,
     DigestEntry,
     EventSummary,
-    Message,
 )
 from runlane.alerts.messages.scopes import limit_to_scope
 from runlane.alerts.messages.service import describe_events
@@ -79,23 +77,15 @@ _TICKET_CHANGES: Final = {
 """The event types that trackers synchronize, and their effect on an existing ticket."""
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimedDelivery:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClaimedDelivery(OutboundMessage):
     delivery_id: UUID
-    event_id: UUID
-    type: str
     subject: str
-    sequence: int
-    body: Mapping[str, Any]
-    events: int
     attempt: int
     refusals: int
     losses: int
     has_ticket: bool
-    entries: Sequence[DigestEntry] = ()
-    text: Message = field(default_factory=Message)
-    known: KnownTicket | None = None
-    """Set if the integration is a tracker."""
+    entries: Sequence[DigestEntry]
 
     @property
     def is_lost(self) -> bool:
@@ -112,9 +102,7 @@ class DeliveryBatch:
     """
 
     ref: IntegrationRef
-    kind: IntegrationKind
-    config: Mapping[str, object]
-    credentials: IntegrationSecrets
+    endpoint: Endpoint
     at: datetime
     deliveries: tuple[ClaimedDelivery, ...]
     secrets_error: str | None = None
@@ -183,8 +171,8 @@ SET attempts = attempts + 1, due_at = clock_timestamp() + $lease::interval,
     losses = losses + (claimed_at IS NOT NULL)::int, claimed_at = clock_timestamp()
 FROM ({chosen}) AS c
 WHERE d.id = c.id
-RETURNING d.id, d.event_id, d.type, d.subject, d.sequence, d.body, d.events, d.attempts, d.refusals,
-  d.losses, d.ticket IS NOT NULL AS has_ticket, d.entries
+RETURNING d.id AS delivery_id, d.event_id, d.type, d.subject, d.sequence, d.body, d.events AS digest_count,
+  d.attempts AS attempt, d.refusals, d.losses, d.ticket IS NOT NULL AS has_ticket, d.entries
 """
 
 
@@ -284,7 +272,7 @@ async def claim_deliveries(
         credentials = await secrets.decrypt_secrets(conn, ref, keyring)
     except (Unavailable, Defect) as error:
         secrets_error = f"The integration's secrets cannot be read: {error.detail}"
-    claimed = tuple(ClaimedDelivery(*row.values()) for row in rows)
+    claimed = tuple(ClaimedDelivery(**row) for row in rows)
     if is_tracker and claimed[0].type in ANNOUNCEMENTS:
         # A ticket needs the due date, and the projects lane may not have handled the same event yet.
         finding_id = UUID(claimed[0].body["resourceId"])
@@ -297,15 +285,8 @@ async def claim_deliveries(
         claimed = tuple(replace(each, text=text) for each, text in zip(claimed, texts, strict=True))
     if is_tracker:
         claimed = (replace(claimed[0], known=await tickets.begin_attempt(conn, ref, claimed[0].subject)),)
-    return DeliveryBatch(
-        ref,
-        IntegrationKind(endpoint["kind"]),
-        endpoint["config"],
-        credentials,
-        endpoint["now"],
-        claimed,
-        secrets_error,
-    )
+    target = Endpoint(IntegrationKind(endpoint["kind"]), endpoint["config"], **asdict(credentials))
+    return DeliveryBatch(ref, target, endpoint["now"], claimed, secrets_error)
 
 
 async def _limit(
@@ -315,7 +296,7 @@ async def _limit(
     body = delivery.body
     data = {"changes": body.get("changes"), **body.get("payload", {})}
     event = EventSummary(
-        ref.workspace_id, delivery.type, delivery.subject, data, delivery.events, delivery.entries
+        ref.workspace_id, delivery.type, delivery.subject, data, delivery.digest_count, delivery.entries
     )
     scope = await get_receiver_scope(conn, ref.workspace_id, scope, body.get("recipient"))
     [event] = await limit_to_scope(conn, scope, [event])
@@ -385,7 +366,7 @@ async def _update_health(
     is_transient = DeliveryOutcome.TRANSIENT_FAILURE in outcomes
     pause = breaker_delay(health.failures + len(attempts)) if is_transient else timedelta(0)
     await conn.execute(_RECORD_FAILURES, health.id, len(attempts), pause, retry_after)
-    if should_disable(health.failing_since or health.now, health.now):
+    if health.now - (health.failing_since or health.now) >= DISABLE_AFTER:
         return await _disable(conn, health, "failing", f"All attempts failed for {DISABLE_AFTER.days} days.")
     return []
 

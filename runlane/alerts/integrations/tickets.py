@@ -10,20 +10,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from enum import StrEnum
 from typing import Final
-from uuid import UUID, uuid4
+from uuid import UUID
 
 from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.alerts.integrations.deliveries import schedule_senders
+from runlane.alerts.integrations.deliveries import insert_message
 from runlane.alerts.integrations.model import TICKET_KINDS, IntegrationKind, KnownTicket, Ticket
 from runlane.alerts.integrations.secrets import IntegrationRef
 from runlane.alerts.integrations.service import IntegrationRow, get_integration, list_all_integrations
 from runlane.alerts.messages.model import TICKET_REQUESTED
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
-from runlane.bridge.events import BusEvent, Envelope, Severity
+from runlane.bridge.events import Severity
 from runlane.bridge.events.filters import EventFacts
-from runlane.bridge.events.outbound import outbound_body
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
 from runlane.core.read_models import described, read_model
@@ -209,23 +208,13 @@ async def queue_message(
     conn: Connection, ref: IntegrationRef, kind: str, finding: Finding, details: Mapping[str, object]
 ) -> None:
     """Queue a delivery about a finding for one tracker, after its pending ones. Lock the tracker first."""
-    subject, now = names.vulnerability_subject(finding.id), await conn.fetchval("SELECT clock_timestamp()")
     data = {"vulnerability_id": str(finding.id), "check_id": finding.check_id, "severity": finding.severity}
-    data["asset_id"] = str(finding.host_id)
-    event = Envelope(uuid4(), kind, ref.workspace_id, subject, dict(data), {})
-    body = outbound_body(BusEvent(event, 0, now)) | {"payload": {**data, **details}}
+    data["asset_id"], subject = str(finding.host_id), names.vulnerability_subject(finding.id)
     last = select(func.max(deliveries.c.sequence)).filter_by(**asdict(ref), state=query.inline("pending"))
-    statement = insert(deliveries).values(
-        **asdict(ref),
-        event_id=event.id,
-        type=kind,
-        severity=finding.severity,
-        subject=subject,
-        sequence=await query.fetch_value(conn, last) or 1,  # 0 stands for a test.
-        body=body,
+    sequence = await query.fetch_value(conn, last) or 1  # 0 stands for a test.
+    await insert_message(
+        conn, ref, kind, subject, {**data, **details}, sequence=sequence, severity=finding.severity
     )
-    await query.execute(conn, statement)
-    await schedule_senders(conn, [ref.integration_id])
 
 
 async def begin_attempt(conn: Connection, ref: IntegrationRef, subject: str) -> KnownTicket:

@@ -5,7 +5,7 @@ Events stay small, and only those that someone will read cost a lookup.
 """
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
 
@@ -71,7 +71,10 @@ async def describe_events(
     """
     details: list[dict[str, Any]] = [{} for _ in events]
     for kind, select in _LOOKUPS.items():
-        keys = [(event.workspace_id, _get_id(event, kind)) for event in events]
+        keys = [
+            (e.workspace_id, read_id(e.data, f"{kind}_id", e.subject.removeprefix(f"{kind}/")))
+            for e in events
+        ]
         if wanted := {key for key in keys if key[1]}:
             rows = await conn.fetch(_by_ids_sql(select), *zip(*wanted, strict=True))
             by_key = {(row["workspace_id"], row["id"]): dict(row) for row in rows}
@@ -133,8 +136,9 @@ def merge_entries_sql(stored: str, added: str) -> str:
   LIMIT {MAX_DIGEST_ENTRIES}))"""
 
 
-def _get_id(event: EventSummary, kind: str) -> UUID | None:
-    text = str(event.data.get(f"{kind}_id") or event.subject.removeprefix(f"{kind}/"))
+def read_id(data: Mapping[str, object], field: str, default: str = "") -> UUID | None:
+    """Return the ID in a field of a payload, or None if it has something else."""
+    text = str(data.get(field) or default)
     return UUID(text) if is_uuid(text) else None
 
 

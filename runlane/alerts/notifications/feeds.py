@@ -6,8 +6,7 @@ reader can resume after the last position that it saw without missing any. The o
 each feed has only one writer, which holds a lock until it commits.
 """
 
-from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
@@ -63,12 +62,15 @@ class FeedFilter:
         return [own[each] for each in await select_events(conn, self.workspace_id, self.events, own)]
 
 
-class Feed(ABC):
+@dataclass(frozen=True, slots=True)
+class Feed:
     """A sequence of events or notifications that can be read by sequence number (position)."""
 
     name: str
     """The value of the `event:` field when this feed's entries are sent as server-sent events."""
     range_sql: str
+    entries_sql: str
+    to_item: Callable[[Record], FeedItem]
 
     async def get_range(self, conn: Connection) -> FeedRange:
         """Return the range of sequence numbers of the events or notifications that are still stored.
@@ -79,7 +81,6 @@ class Feed(ABC):
         (row,) = await conn.fetch(self.range_sql)
         return FeedRange(*row)
 
-    @abstractmethod
     async def read(
         self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
     ) -> Sequence[FeedItem]:
@@ -87,15 +88,18 @@ class Feed(ABC):
 
         If `subscriber` is given, only the entries for its workspace and recipient are read.
         """
+        inbox = (subscriber.workspace_id, subscriber.recipient) if subscriber else (None, None)
+        return [self.to_item(row) for row in await conn.fetch(self.entries_sql, first, last, *inbox)]
 
 
 _BUS_RANGE: Final = "SELECT pruned_seq + 1, last_seq, last_seq FROM bus_state"
 
+# Uses the index outbox_by_sequence.
 _BUS_EVENTS: Final = f"""
 SELECT bus_seq AS position, workspace_id, event_id, type, subject, attributes, data, occurred_at
 FROM outbox
 WHERE bus_seq BETWEEN $1 AND $2 AND batch_last_seq BETWEEN $1 AND $2 + {MAX_BATCH_EVENTS}
-  AND ($3::uuid IS NULL OR workspace_id = $3)
+  AND ($3::uuid IS NULL OR workspace_id = $3 AND $4::text IS NULL)
 ORDER BY bus_seq
 """
 
@@ -106,6 +110,7 @@ SELECT pruned_seq + 1, coalesce((SELECT seq FROM notifications ORDER BY seq DESC
 FROM notification_state
 """
 
+# Uses the index notifications_changes.
 _NOTIFICATIONS: Final = """
 SELECT seq AS position, workspace_id, recipient, id, type, severity, subject, run_id, target_id, data, title,
        is_digest, events, event_ids, occurred_at, created_at, updated_at, read_at
@@ -113,39 +118,6 @@ FROM notifications
 WHERE seq BETWEEN $1 AND $2 AND ($3::uuid IS NULL OR workspace_id = $3 AND recipient = $4)
 ORDER BY seq
 """
-
-
-class BusFeed(Feed):
-    """The sequence of all published events, which clients can stream in order of sequence number."""
-
-    # Uses the index outbox_by_sequence.
-
-    name = "event"
-    range_sql = _BUS_RANGE
-
-    async def read(
-        self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
-    ) -> Sequence[FeedItem]:
-        workspace_id = subscriber.workspace_id if subscriber else None
-        return [_event_item(row) for row in await conn.fetch(_BUS_EVENTS, first, last, workspace_id)]
-
-
-class NotificationFeed(Feed):
-    """The sequence of all notifications, which clients can stream in order of last change.
-
-    A notification that summarizes several events is streamed again each time an event is added to it.
-    """
-
-    # Uses the index notifications_changes.
-
-    name = "notification"
-    range_sql = _NOTIFICATIONS_RANGE
-
-    async def read(
-        self, conn: Connection, first: int, last: int, subscriber: FeedFilter | None = None
-    ) -> Sequence[FeedItem]:
-        inbox = (subscriber.workspace_id, subscriber.recipient) if subscriber else (None, None)
-        return [_notification_item(row) for row in await conn.fetch(_NOTIFICATIONS, first, last, *inbox)]
 
 
 def _event_item(row: Record) -> FeedItem:
@@ -173,3 +145,9 @@ def _notification_item(row: Record) -> FeedItem:
     # `default` handles asyncpg's UUID subclass, which orjson does not recognize.
     body = orjson.dumps(fields, default=str)
     return FeedItem(row["position"], row["recipient"], to_facts(row), body)
+
+
+BUS_FEED: Final = Feed("event", _BUS_RANGE, _BUS_EVENTS, _event_item)
+"""All published events, in order of sequence number."""
+NOTIFICATION_FEED: Final = Feed("notification", _NOTIFICATIONS_RANGE, _NOTIFICATIONS, _notification_item)
+"""All notifications, in order of last change. A digest is streamed again each time it grows."""

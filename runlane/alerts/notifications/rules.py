@@ -1,7 +1,6 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Storage of notification rules, mutes and members' preferences."""
 
-from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -28,8 +27,9 @@ from runlane.core import names
 from runlane.core.errors import Invalid
 from runlane.core.names import validate_resource_name
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, not_found, require_found
+from runlane.db.pagination import Statement
 from runlane.db.tables import members, notification_mutes, notification_rules
 from runlane.inventory.event_filters import resolve_filter
 from runlane.workspaces.api_keys import ALL_PERMISSIONS, RECIPIENT_PERMISSIONS, Permission
@@ -111,50 +111,32 @@ SELECT workspace_id, count(*)::int AS size FROM ({_RECIPIENTS}) recipients GROUP
 
 async def load_audiences(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, Audience]:
     """Load each workspace's rules, active mutes and recipients. A deleted workspace has no recipients."""
-    rules: dict[UUID, list[RoutingRule]] = defaultdict(list)
-    mutes: dict[UUID, list[Mute]] = defaultdict(list)
-    eligible: dict[UUID, set[str]] = defaultdict(set)
-    approvers: dict[UUID, set[str]] = defaultdict(set)
-    invited: set[str] = set()
-    operators: set[str] = set()
-    preferences: dict[str, Preferences] = {}
-    limits: dict[UUID, dict[str, EventFilter]] = defaultdict(dict)
-    member_inboxes: dict[tuple[UUID, str], str] = {}
-    for row in await query.fetch_records(conn, _ACTIVE_MUTES, workspace_ids=workspace_ids):
-        mutes[row["workspace_id"]].append(query.to_row(row, Mute))
-    for row in await query.fetch_records(conn, _RECIPIENTS, workspace_ids=workspace_ids):
-        if row["project_ids"] != []:  # A member whose projects were all deleted gets nothing.
-            eligible[row["workspace_id"]].add(row["inbox"])
-        if row["project_ids"]:
-            scope = get_team_scope(row["project_ids"])
-            limits[row["workspace_id"]][row["inbox"]] = EventFilter(types=TEAM_TYPES, scope=scope)
-        if row["is_invited"]:
-            invited.add(row["inbox"])
-        if row["is_operator"]:
-            operators.add(row["inbox"])
-        if row["may_approve"]:
-            approvers[row["workspace_id"]].add(row["inbox"])
-        if row["min_severity"] is not None:
-            preferences[row["inbox"]] = query.to_row(row, Preferences)
-            member_inboxes[row["workspace_id"], row["name"]] = row["inbox"]
-    for row in await query.fetch_records(conn, _RULES, workspace_ids=workspace_ids):
-        rule = query.to_row(row, RoutingRule)
+    found: dict[UUID, tuple[list[Record], ...]] = {key: ([], [], []) for key in workspace_ids}
+    statements: tuple[str | Statement, ...] = (_RECIPIENTS, _RULES, _ACTIVE_MUTES)
+    for number, statement in enumerate(statements):
+        for row in await query.fetch_records(conn, statement, workspace_ids=workspace_ids):
+            found[row["workspace_id"]][number].append(row)
+    return {key: _to_audience(*rows) for key, rows in found.items()}
+
+
+def _to_audience(recipients: list[Record], rule_rows: list[Record], mutes: list[Record]) -> Audience:
+    people, rules = {row["name"]: row for row in recipients if row["min_severity"] is not None}, []
+    for rule in (query.to_row(row, RoutingRule) for row in rule_rows):
         # A name selects both the member and the keys that have it.
-        inboxes = filter(None, (member_inboxes.get((row["workspace_id"], name)) for name in rule.recipients))
-        rules[row["workspace_id"]].append(replace(rule, recipients=(*rule.recipients, *inboxes)))
-    return {
-        key: Audience(
-            with_default_rule(rules[key]),
-            tuple(mutes[key]),
-            frozenset(eligible[key]),
-            preferences,
-            frozenset(approvers[key]),
-            limits[key],
-            frozenset(invited),
-            frozenset(operators),
-        )
-        for key in workspace_ids
-    }
+        inboxes = (people[name]["inbox"] for name in rule.recipients if name in people)
+        rules.append(replace(rule, recipients=(*rule.recipients, *inboxes)))
+    teams = {row["inbox"]: get_team_scope(row["project_ids"]) for row in recipients if row["project_ids"]}
+    return Audience(
+        with_default_rule(rules),
+        tuple(query.to_row(row, Mute) for row in mutes),
+        # A member whose projects were all deleted gets nothing.
+        eligible=frozenset(row["inbox"] for row in recipients if row["project_ids"] != []),
+        preferences={row["inbox"]: query.to_row(row, Preferences) for row in people.values()},
+        approvers=frozenset(row["inbox"] for row in recipients if row["may_approve"]),
+        limits={inbox: EventFilter(types=TEAM_TYPES, scope=scope) for inbox, scope in teams.items()},
+        invited=frozenset(row["inbox"] for row in recipients if row["is_invited"]),
+        operators=frozenset(row["inbox"] for row in recipients if row["is_operator"]),
+    )
 
 
 async def count_recipients(conn: Connection, workspace_ids: Sequence[UUID]) -> dict[UUID, int]:

@@ -7,7 +7,7 @@ recipient, and is either one event or a digest. Rows are created only under the 
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -17,7 +17,7 @@ from sqlalchemy import and_, delete, select, update
 
 from runlane.alerts.messages.model import DigestEntry, add_count, describe_unlisted
 from runlane.alerts.messages.scopes import limit_envelopes
-from runlane.alerts.messages.service import load_entries, load_titles, merge_entries_sql
+from runlane.alerts.messages.service import load_entries, load_titles, merge_entries_sql, read_id
 from runlane.alerts.notifications.model import (
     BULK_DIGEST_IDLE,
     DEFAULT_MIN_SEVERITY,
@@ -34,7 +34,7 @@ from runlane.alerts.notifications.model import (
 )
 from runlane.alerts.notifications.rules import count_recipients, get_oldest_rule_times, load_audiences
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, Severity, envelope
+from runlane.bridge.events import EVENT_CATALOG, BusEvent, Severity, envelope
 from runlane.bridge.events.digests import (
     DIGEST_THRESHOLD,
     DIGEST_WINDOW,
@@ -49,13 +49,14 @@ from runlane.bridge.events.payloads.delivery import NotificationPayload
 from runlane.core import names
 from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
-from runlane.db.connection import Connection, Record, encode_json
+from runlane.db.connection import Connection, Record
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.project_limits import whole_workspace
 from runlane.db.query import Condition
 from runlane.db.tables import notifications
 from runlane.inventory.event_filters import locate_events, select_events
 from runlane.inventory.scopes import Scope, resolve_scope
+from runlane.inventory.upserts import to_json
 from runlane.workspaces.api_keys import MAX_RECIPIENTS
 from runlane_sdk.event_filter import EventFilter
 
@@ -124,14 +125,7 @@ class _Draft:
     group: _DigestGroup
     items: Sequence[_RoutedEvent]
     is_digest: bool = True
-
-    @property
-    def event_ids(self) -> str:
-        """Up to `MAX_DIGEST_IDS` event ids, formatted as a PostgreSQL array literal.
-
-        They are passed as text because `unnest` would flatten an array of arrays.
-        """
-        return "{" + ",".join(str(item.event.envelope.id) for item in self.items[:MAX_DIGEST_IDS]) + "}"
+    digest_id: UUID | None = None
 
     @property
     def most_severe(self) -> _RoutedEvent:
@@ -163,17 +157,11 @@ LEFT JOIN LATERAL (
 ORDER BY u.ordinal
 """
 
-_INSERT: Final = """
-INSERT INTO notifications (workspace_id, recipient, type, severity, subject, run_id, target_id, data,
-                           digest_key, is_digest, events, event_ids, occurred_at, title, entries)
-SELECT u.workspace_id, u.recipient, u.type, u.severity, u.subject, u.run_id, u.target_id, u.data::jsonb,
-       u.digest_key, u.is_digest, u.events, u.event_ids::uuid[], u.occurred_at, u.title, u.entries::jsonb
-FROM unnest($workspace_id::uuid[], $recipient::text[], $type::text[], $severity::text[], $subject::text[],
-            $run_id::uuid[], $target_id::uuid[], $data::text[], $digest_key::text[], $is_digest::boolean[],
-            $events::int[], $event_ids::text[], $occurred_at::timestamptz[], $title::text[], $entries::text[])
-  WITH ORDINALITY AS u (workspace_id, recipient, type, severity, subject, run_id, target_id, data,
-                        digest_key, is_digest, events, event_ids, occurred_at, title, entries, ordinal)
-ORDER BY u.ordinal
+_COLUMNS: Final = """workspace_id, recipient, type, severity, subject, run_id, target_id, data, digest_key,
+  is_digest, events, event_ids, occurred_at, title, entries"""
+_INSERT: Final = f"""
+INSERT INTO notifications ({_COLUMNS})
+SELECT {_COLUMNS} FROM json_populate_recordset(NULL::notifications, $1::text::json)
 RETURNING id, workspace_id, type
 """
 
@@ -181,15 +169,14 @@ _IS_MORE_SEVERE: Final = f"{severity_rank_sql('u.severity')} > {severity_rank_sq
 _EXTEND_DIGESTS: Final = f"""
 UPDATE notifications n SET
   seq = nextval('notifications_seq'), events = n.events + u.events, updated_at = clock_timestamp(),
-  event_ids = (n.event_ids || u.event_ids::uuid[])[1:$6],
+  event_ids = (n.event_ids || u.event_ids)[1:{MAX_DIGEST_IDS}],
   occurred_at = greatest(n.occurred_at, u.occurred_at),
   severity = CASE WHEN {_IS_MORE_SEVERE} THEN u.severity ELSE n.severity END,
   title = CASE WHEN {_IS_MORE_SEVERE} THEN u.title ELSE n.title END,
-  entries = {merge_entries_sql("n.entries", "u.entries::jsonb")},
+  entries = {merge_entries_sql("n.entries", "u.entries")},
   read_at = NULL
-FROM unnest($1::uuid[], $2::int[], $3::text[], $4::text[], $5::timestamptz[], $7::text[], $8::text[])
-  AS u (id, events, event_ids, severity, occurred_at, title, entries)
-WHERE n.id = u.id
+FROM json_populate_recordset(NULL::notifications, $1::text::json) u
+WHERE n.id = u.id AND n.id = ANY ($2::uuid[])
 """
 
 
@@ -356,57 +343,16 @@ async def _write_groups(conn: Connection, groups: dict[_DigestGroup, list[_Route
         MAX_DIGEST_AGE,
     )
     drafts: list[_Draft] = []
-    additions: dict[UUID, _Draft] = {}
     for (group, items), (recent, digest_id) in zip(groups.items(), states, strict=True):
         is_bulk = get_cause(items[0].event) is not None
         split = count_individual(len(items), recent, is_digest_open=digest_id is not None, is_bulk=is_bulk)
         split = split if group.digest_key else len(items)
         drafts += [_Draft(group, [item], is_digest=False) for item in items[:split]]
-        rest = _Draft(group, items[split:])
-        if digest_id is not None:
-            additions[digest_id] = rest
-        elif rest.items:
-            drafts.append(rest)
-    if additions:
-        rows = [
-            (key, len(rest.items), rest.event_ids, rest.most_severe.facts.severity, rest.items[-1].event.time)
-            for key, rest in additions.items()
-        ]
-        texts = await _load_texts(conn, list(additions.values()))
-        await conn.execute(_EXTEND_DIGESTS, *zip(*rows, strict=True), MAX_DIGEST_IDS, *texts)
-    await _insert_drafts(conn, drafts)
-
-
-async def _load_texts(conn: Connection, drafts: Sequence[_Draft]) -> tuple[list[str], list[str]]:
-    """Return the drafts' titles, and their entries as JSON."""
-    events = [draft.most_severe.event.envelope for draft in drafts]
-    titles = await load_titles(conn, events)
-    folded = [[item.event.envelope for item in draft.items] if draft.is_digest else [] for draft in drafts]
-    return [titles[event.id] for event in events], list(map(encode_json, await load_entries(conn, folded)))
-
-
-async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
-    first_events = [draft.items[0].event.envelope for draft in drafts]
-    titles, entries = await _load_texts(conn, drafts)
-    rows = await query.fetch_records(
-        conn,
-        _INSERT,
-        workspace_id=[draft.group.workspace_id for draft in drafts],
-        recipient=[draft.group.recipient for draft in drafts],
-        type=[event.type for event in first_events],
-        severity=[draft.most_severe.facts.severity for draft in drafts],
-        subject=[event.subject for event in first_events],
-        run_id=[_read_id(event, "run_id") for event in first_events],
-        target_id=[_read_id(event, "target_id") for event in first_events],
-        data=[encode_json(event.data) for event in first_events],
-        digest_key=[draft.group.digest_key for draft in drafts],
-        is_digest=[draft.is_digest for draft in drafts],
-        events=[len(draft.items) for draft in drafts],
-        event_ids=[draft.event_ids for draft in drafts],
-        occurred_at=[draft.items[-1].event.time for draft in drafts],
-        title=titles,
-        entries=entries,
-    )
+        drafts += [_Draft(group, items[split:], digest_id=digest_id)] if items[split:] else []
+    values = await _to_rows(conn, drafts)
+    if additions := [each for each in values if each["id"]]:
+        await conn.execute(_EXTEND_DIGESTS, to_json(additions), [each["id"] for each in additions])
+    rows = await conn.fetch(_INSERT, to_json([each for each in values if not each["id"]]))
     created = [
         envelope(
             EVENT_CATALOG.notification.created,
@@ -419,6 +365,22 @@ async def _insert_drafts(conn: Connection, drafts: Sequence[_Draft]) -> None:
     await outbox.insert(conn, created)
 
 
-def _read_id(event: Envelope, field: str) -> UUID | None:
-    text = str(event.data.get(field))
-    return UUID(text) if names.is_uuid(text) else None
+async def _to_rows(conn: Connection, drafts: Sequence[_Draft]) -> list[dict[str, object]]:
+    titles = await load_titles(conn, [draft.most_severe.event.envelope for draft in drafts])
+    folded = [[item.event.envelope for item in draft.items] if draft.is_digest else [] for draft in drafts]
+    return [
+        {
+            **asdict(draft.group),
+            **{name: getattr(draft.items[0].event.envelope, name) for name in ("type", "subject", "data")},
+            **{name: read_id(draft.items[0].facts.data, name) for name in ("run_id", "target_id")},
+            "id": draft.digest_id,
+            "severity": draft.most_severe.facts.severity,
+            "is_digest": draft.is_digest,
+            "events": len(draft.items),
+            "event_ids": [item.event.envelope.id for item in draft.items[:MAX_DIGEST_IDS]],
+            "occurred_at": draft.items[-1].event.time,
+            "title": titles[draft.most_severe.event.envelope.id],
+            "entries": entries,
+        }
+        for draft, entries in zip(drafts, await load_entries(conn, folded), strict=True)
+    ]

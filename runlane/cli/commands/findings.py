@@ -1,24 +1,14 @@
 """The `runlane finding` and `runlane report` commands, which take the same filters."""
 
 import sys
-from collections.abc import Callable
-from functools import wraps
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, get_args
+from typing import Annotated, Final
 
 import typer
 
 from runlane.cli.choices import choices
 from runlane.cli.client import Json, Query, get_field, open_client
-from runlane.cli.commands.inventory import (
-    FINDING_COLUMNS,
-    Product,
-    Run,
-    Technology,
-    Title,
-    print_details,
-    print_section,
-)
+from runlane.cli.commands.inventory import FINDING_COLUMNS, Level, print_details, print_section, with_filters
 from runlane.cli.commands.rescans import retest_finding
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import (
@@ -26,9 +16,6 @@ from runlane.cli.options import (
     Limit,
     Reason,
     Sort,
-    replace_parameter,
-    scope_query,
-    with_scope,
     without_none,
 )
 from runlane.cli.output import (
@@ -47,65 +34,30 @@ app = typer.Typer(no_args_is_help=True, help="List and triage findings.")
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="IDs or ID suffixes.")]
 All = Annotated[bool, typer.Option("--all", help="Change all findings that match the filters.")]
 RequiredReason = Annotated[str, typer.Option("--reason", help="Reason for the timeline and the audit log.")]
-_Severity = Literal["info", "low", "medium", "high", "critical"]
 
-_FILTERS: Final[dict[str, object]] = {
-    "severity": Annotated[
-        list[str] | None, typer.Option(help="Filter by severities, such as high,critical.")
-    ],
-    "min_severity": Annotated[_Severity | None, typer.Option(metavar="LEVEL", help="This or higher.")],
-    "status": Annotated[
+_with_filters = with_filters(
+    severity=Annotated[list[str] | None, typer.Option(help="Filter by severities, such as high,critical.")],
+    min_severity=Annotated[Level | None, typer.Option(metavar="LEVEL", help="This or higher.")],
+    status=Annotated[
         list[str] | None, typer.Option(help="Filter by statuses, or any. Lists show open ones.")
     ],
-    "assignee": Annotated[str | None, typer.Option(help="Filter by a member's email address, or none.")],
-    "since": Annotated[str | None, typer.Option(help="First seen since a date, or an age such as 7d.")],
-    "overdue": Annotated[bool | None, typer.Option("--overdue", help="Only findings past their due date.")],
-    "undated": Annotated[bool | None, typer.Option("--undated", help="Only findings without a due date.")],
-    "postponed": Annotated[
-        bool | None, typer.Option("--postponed", help="Only those that a person put off.")
-    ],
-    "exploited": Annotated[bool | None, typer.Option("--exploited", help="Only what attackers exploit.")],
-    "kind": Annotated[str | None, typer.Option(help="Either finding (from a scanner) or exposure.")],
-    "verdict": Annotated[list[str] | None, typer.Option(help="Filter exposures by verdicts.")],
-    "run": Run,
-    "port": Annotated[list[str] | None, typer.Option(help="Filter by ports, such as 80,443.")],
-    "product": Product,
-    "technology": Technology,
-    "title": Title,
-    "check": Annotated[str | None, typer.Option(help="Filter by check ID.")],
-    "cve": Annotated[str | None, typer.Option(help="Filter by CVE ID.")],
-    "group": Annotated[
-        str | None, typer.Option(help="Filter by a key from `runlane api GET findings/groups`.")
-    ],
-    "search": Annotated[
-        str | None,
-        typer.Option(help="Filter by an address or range, or part of a host, URL, name or CVE ID."),
-    ],
-}
+    assignee=Annotated[str | None, typer.Option(help="Filter by a member's email address, or none.")],
+    since=Annotated[str | None, typer.Option(help="First seen since a date, or an age such as 7d.")],
+    overdue=Annotated[bool | None, typer.Option("--overdue", help="Only findings past their due date.")],
+    undated=Annotated[bool | None, typer.Option("--undated", help="Only findings without a due date.")],
+    postponed=Annotated[bool | None, typer.Option("--postponed", help="Only those that a person put off.")],
+    exploited=Annotated[bool | None, typer.Option("--exploited", help="Only what attackers exploit.")],
+    kind=Annotated[str | None, typer.Option(help="Either finding (from a scanner) or exposure.")],
+    verdict=Annotated[list[str] | None, typer.Option(help="Filter exposures by verdicts.")],
+    check=Annotated[str | None, typer.Option(help="Filter by check ID.")],
+    cve=Annotated[str | None, typer.Option(help="Filter by CVE ID.")],
+    group=Annotated[str | None, typer.Option(help="Filter by a key from `runlane api GET findings/groups`.")],
+)
 _FINDING_SECTIONS: Final = ("evidence", "reproduction", "description", "remediation")
 _NOT_FINDING_DETAILS: Final = (
     *_FINDING_SECTIONS, "reference_urls", "advisories", "matches", "target_id", "run_id", "host_id",
     "service_id", "host", "port", "url", "triage", "citations", "group_key", "tickets",
 )  # fmt: skip
-
-
-def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options of a scope and `_FILTERS`, as a query in its parameter `filters`."""
-
-    @wraps(command)
-    def run(scope: Json, **options: Any) -> None:
-        # An empty value, as from an unset shell variable, is kept so that the API rejects it.
-        filters = {name: value for name in _FILTERS if (value := options.pop(name)) not in (None, False, [])}
-        if lowest := filters.pop("min_severity", None):
-            if "severity" in filters:
-                raise CommandError("Give either --severity or --min-severity.", ExitCode.USAGE)
-            filters["severity"] = list(get_args(_Severity)[get_args(_Severity).index(lowest) :])
-        if "run" in filters:
-            with open_client() as client:
-                filters["run"] = client.resolve("/v1/runs", filters["run"])
-        command(filters=filters | scope_query(scope), **options)
-
-    return with_scope(replace_parameter(run, "filters", {"scope": Json, **_FILTERS}))
 
 
 @app.command("list")

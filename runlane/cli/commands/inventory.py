@@ -1,12 +1,13 @@
 """The `runlane host` commands."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, Final
+from functools import wraps
+from typing import Annotated, Any, Final, Literal, get_args
 
 import typer
 
 from runlane.cli.choices import choices
-from runlane.cli.client import Json, console_url, get_field, open_client
+from runlane.cli.client import Json, Query, console_url, get_field, open_client
 from runlane.cli.commands import rescans
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import (
@@ -15,11 +16,11 @@ from runlane.cli.options import (
     Limit,
     Sort,
     Tags,
+    replace_parameter,
     require_scope,
     scope_query,
     split_tags,
     with_scope,
-    without_none,
 )
 from runlane.cli.output import (
     Column,
@@ -37,28 +38,21 @@ from runlane.core.hosts import parse_range
 app = typer.Typer(no_args_is_help=True, help="Browse discovered hosts and their services.")
 service_app = typer.Typer(no_args_is_help=True, help="List open ports and their services.")
 
-Run = Annotated[
-    str | None, typer.Option("--run", help="Show only entries that this run found (ID, ID suffix or @last).")
-]
-Ports = Annotated[
-    list[int] | None, typer.Option("--port", min=1, max=65_535, help="Filter by port. Repeatable.")
-]
-Product = Annotated[str | None, typer.Option("--product", help="Filter by part of the product and version.")]
-Technology = Annotated[str | None, typer.Option("--technology", help="Filter by part of a web technology.")]
-Search = Annotated[
-    str | None,
-    typer.Option("--search", help="Filter by an address or range, or part of a host or its details."),
-]
-Title = Annotated[str | None, typer.Option("--title", help="Filter by part of the page title.")]
-Mark = Annotated[
-    str | None,
-    typer.Option(
-        "--mark",
-        help=f"Filter by a mark from a source: {choices('runlane.inventory.sources.marks:HostMark')}.",
-    ),
-]
 
-
+Level = Literal["info", "low", "medium", "high", "critical"]
+_FILTERS: Final[dict[str, object]] = {
+    "run": Annotated[
+        str | None, typer.Option(help="Show only entries that this run found (ID, ID suffix or @last).")
+    ],
+    "port": Annotated[list[str] | None, typer.Option(help="Filter by ports, such as 80,443.")],
+    "product": Annotated[str | None, typer.Option(help="Filter by part of the product and version.")],
+    "technology": Annotated[str | None, typer.Option(help="Filter by part of a web technology.")],
+    "title": Annotated[str | None, typer.Option(help="Filter by part of the page title.")],
+    "search": Annotated[
+        str | None, typer.Option(help="Filter by an address or range, or part of a host or its details.")
+    ],
+}
+_MARK_HELP: Final = f"Filter by a mark from a source: {choices('runlane.inventory.sources.marks:HostMark')}."
 _HOST_COLUMNS: Final = (
     Column("HOST", "value"), Column("ADDRESSES", "addresses"), Column("TAGS", "tags"),
     Column("MARKS", "marks"), Column("LAST SEEN", "last_seen"), Column("ID", "id"),
@@ -147,32 +141,38 @@ def _join(value: object) -> object:
     return ", ".join(map(str, value)) if isinstance(value, list) else value
 
 
+def with_filters(**own: object) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Give a command the options of a scope, `own` and `_FILTERS`, as a query in its parameter `filters`."""
+    known = own | _FILTERS
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        @wraps(command)
+        def run(scope: Json, **options: Any) -> None:
+            # An empty value, as from an unset shell variable, is kept so that the API rejects it.
+            filters = {name: value for name in known if (value := options.pop(name)) not in (None, False, [])}
+            if lowest := filters.pop("min_severity", None):
+                if "severity" in filters:
+                    raise CommandError("Give either --severity or --min-severity.", ExitCode.USAGE)
+                filters["severity"] = list(get_args(Level)[get_args(Level).index(lowest) :])
+            if "run" in filters:
+                with open_client() as client:
+                    filters["run"] = client.resolve("/v1/runs", filters["run"])
+            command(filters=filters | scope_query(scope), **options)
+
+        return with_scope(replace_parameter(run, "filters", {"scope": Json, **known}))
+
+    return decorate
+
+
 def _list_command(path: str, columns: Sequence[Column]) -> Callable[..., None]:
-    @with_scope
+    @with_filters(
+        mark=Annotated[str | None, typer.Option(help=_MARK_HELP)],
+        unowned=Annotated[bool | None, typer.Option("--unowned", help="Only hosts that are in no project.")],
+    )
     def list_inventory(
-        scope: Json,
-        run: Run = None,
-        port: Ports = None,
-        product: Product = None,
-        technology: Technology = None,
-        title: Title = None,
-        search: Search = None,
-        mark: Mark = None,
-        unowned: Annotated[
-            bool, typer.Option("--unowned", help="Only hosts that are in no project.")
-        ] = False,
-        limit: Limit = 50,
-        sort: Sort = None,
-        as_json: JsonFlag = False,
+        filters: Query, limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False
     ) -> None:
-        query = scope_query(scope) | {"port": [str(each) for each in port or ()]}
-        texts = without_none(product=product, technology=technology, title=title, search=search, mark=mark)
-        if unowned:
-            texts["unowned"] = "true"
-        if run is not None:
-            with open_client() as client:
-                texts["run"] = client.resolve("/v1/runs", run)
-        print_list(Listing(path, columns, limit, sort, as_json), {**query, **texts})
+        print_list(Listing(path, columns, limit, sort, as_json), filters)
 
     return list_inventory
 

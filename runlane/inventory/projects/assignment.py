@@ -20,7 +20,7 @@ from runlane.bridge.events.policy import CAUSE_BULK
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.inventory.events import finding_event
+from runlane.inventory.events import entry_event, finding_columns_sql
 from runlane.inventory.locations import of_host_sql
 from runlane.inventory.triage import TODAY_SQL, counted_sql, projects_of_sql
 
@@ -33,8 +33,7 @@ def owner_sql(finding: str) -> str:
 
 def assignment_columns_sql(finding: str) -> str:
     """Build the columns of the finding with this alias that `emit_assignments` needs, besides `member_id`."""
-    own = ("workspace_id", "id", "asset_id", "check_id", "effective_severity AS severity", "due_on")
-    return f"""{", ".join(f"{finding}.{name}" for name in own)},
+    return f"""{finding_columns_sql(finding)}, {finding}.due_on::text,
   (SELECT subject FROM members WHERE id = {finding}.assignee_id) AS assignee, clock_timestamp() AS at"""
 
 
@@ -119,18 +118,6 @@ async def emit_assignments(
 ) -> None:
     """Emit an event for each row of `assignment_columns_sql`. Several for one member become a digest."""
     counts = Counter(row["member_id"] for row in rows)
-    events = [
-        finding_event(
-            leaf,
-            row,
-            {
-                "member_id": row["member_id"],
-                "assignee": row["assignee"],
-                "due_on": row["due_on"] and str(row["due_on"]),
-            },
-            ordinal=row["at"].isoformat(),
-            cause=CAUSE_BULK if counts[row["member_id"]] > 1 else None,
-        )
-        for row in rows
-    ]
+    causes = {member_id: CAUSE_BULK for member_id, count in counts.items() if count > 1}
+    events = [entry_event(leaf, row, {"cause": causes.get(row["member_id"])}) for row in rows]
     await outbox.insert(conn, events)

@@ -3,17 +3,16 @@
 Assets are added and removed in the background (`runlane.inventory.projects.membership`), so changing the
 rules is fast even with many assets. A deleted project keeps its row, because scan runs refer to it.
 
-An unknown project id raises `NotFound` (`project.not_found`), except in functions that return a paginated
-list.
+An unknown project id raises `NotFound` (`project.not_found`).
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
-from typing import Any, Final, TypedDict
+from typing import Final, TypedDict
 from uuid import UUID
 
-from sqlalchemy import Column, Table, Uuid, and_, delete, literal_column, select, update
+from sqlalchemy import Table, Uuid, and_, delete, literal_column, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
@@ -30,7 +29,6 @@ from runlane.db.crud import Quota, check_version, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
 from runlane.db.tables import (
-    assets,
     integrations,
     members,
     pending_triggers,
@@ -50,10 +48,6 @@ OTHER_TEAM: Final = "another team"
 """Stands in for the members of `list_other_teams`."""
 
 ORDERS: Final[Orders] = {"created_at": (projects.c.id,), "name": (projects.c.name, projects.c.id)}
-ASSET_ORDERS: Final[Orders] = {
-    "value": (assets.c.value, assets.c.id),
-    "since": (project_assets.c.since, assets.c.id),
-}
 
 _IS_LIVE: Final = projects.c.deleted_at.is_(None)
 # Spelled out, because SQLAlchemy does not correlate a subquery in the RETURNING clause of an INSERT.
@@ -119,16 +113,6 @@ class ProjectDetail(Project):
     hosts: int = described("The current number of hosts. It lags briefly after a rule change.")
     schedules: list[ProjectLink] | None = described("Null without `runs:read`.", default=None)
     channels: list[ProjectLink] | None = described("Null without `integrations:read`.", default=None)
-
-
-@read_model
-class ProjectHost:
-    """A host in a project, and the time it was added."""
-
-    id: UUID
-    target_id: UUID
-    value: str
-    since: datetime
 
 
 async def create_project(
@@ -214,19 +198,14 @@ async def list_projects(conn: Connection, workspace_id: UUID, page: PageRequest)
     return await fetch_page(conn, statement, ORDERS, page, Project)
 
 
-async def list_host_projects(conn: Connection, workspace_id: UUID, asset_id: UUID) -> list[Project]:
-    """List the projects that a host is in, oldest first."""
-    ids = select(project_assets.c.project_id).filter_by(workspace_id=workspace_id, asset_id=asset_id)
-    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, projects.c.id.in_(ids))
-    return await query.fetch_all(conn, statement.order_by(projects.c.id), Project)
-
-
-async def list_finding_projects(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[Project]:
-    """List the projects that a finding is in, oldest first."""
-    ids = select(literal_column(f"unnest(ARRAY({projects_of_sql('vulnerabilities')}))", Uuid)).where(
-        vulnerabilities.c.workspace_id == workspace_id, vulnerabilities.c.id == finding_id
+async def list_projects_of(conn: Connection, workspace_id: UUID, entry_id: UUID) -> list[Project]:
+    """List the projects that a host or a finding is in, oldest first."""
+    of_host = select(project_assets.c.project_id).filter_by(workspace_id=workspace_id, asset_id=entry_id)
+    of_finding = select(literal_column(f"unnest(ARRAY({projects_of_sql('vulnerabilities')}))", Uuid)).where(
+        vulnerabilities.c.workspace_id == workspace_id, vulnerabilities.c.id == entry_id
     )
-    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, projects.c.id.in_(ids))
+    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id)
+    statement = statement.where(projects.c.id.in_(of_host.union(of_finding)))
     return await query.fetch_all(conn, statement.order_by(projects.c.id), Project)
 
 
@@ -244,35 +223,14 @@ async def list_other_teams(conn: Connection, workspace_id: UUID, project_ids: Se
     return {row["subject"] for row in rows}
 
 
-async def list_schedules(conn: Connection, workspace_id: UUID, project_id: UUID) -> list[ProjectLink]:
-    """List the schedules whose scope names a project."""
-    return await _list_naming(conn, workspace_id, project_id, schedules.c.run)
-
-
-async def list_channels(conn: Connection, workspace_id: UUID, project_id: UUID) -> list[ProjectLink]:
-    """List the integrations whose scope names a project."""
-    return await _list_naming(conn, workspace_id, project_id, integrations.c.filter)
-
-
-async def _list_naming(
-    conn: Connection, workspace_id: UUID, project_id: UUID, document: Column[Any]
-) -> list[ProjectLink]:
+async def list_links(conn: Connection, workspace_id: UUID, project_id: UUID, kind: str) -> list[ProjectLink]:
+    """List the `schedules` or `channels` whose scope names a project."""
+    document = {"schedules": schedules.c.run, "channels": integrations.c.filter}[kind]
     statement = select(*query.columns(document.table, ProjectLink)).filter_by(
         workspace_id=workspace_id, deleted_at=None
     )
     statement = statement.where(document.contains({"scope": {"projects": [str(project_id)]}}))
     return await query.fetch_all(conn, statement.order_by("name"), ProjectLink)
-
-
-async def list_project_assets(
-    conn: Connection, workspace_id: UUID, project_id: UUID, page: PageRequest
-) -> Page[ProjectHost]:
-    statement = (
-        select(assets.c.id, assets.c.target_id, assets.c.value, project_assets.c.since)
-        .join(project_assets, project_assets.c.asset_id == assets.c.id)
-        .where(project_assets.c.workspace_id == workspace_id, project_assets.c.project_id == project_id)
-    )
-    return await fetch_page(conn, statement, ASSET_ORDERS, page, ProjectHost)
 
 
 async def _to_columns(
@@ -325,10 +283,6 @@ async def _insert_rules(conn: Connection, project: Project, rules: Sequence[Memb
     await query.execute(conn, insert(project_rules).values([owner | asdict(rule) for rule in rules]))
 
 
-def _is_project(workspace_id: UUID, project_id: UUID) -> Condition:
-    return and_(projects.c.workspace_id == workspace_id, projects.c.id == project_id, _IS_LIVE)
-
-
 def _in_project(table: Table, project: Project) -> Condition:
     return and_(table.c.workspace_id == project.workspace_id, table.c.project_id == project.id)
 
@@ -336,7 +290,9 @@ def _in_project(table: Table, project: Project) -> Condition:
 async def _fetch_project(
     conn: Connection, workspace_id: UUID, project_id: UUID, *, lock: bool = False
 ) -> Project:
-    statement = select(*_COLUMNS).where(_is_project(workspace_id, project_id))
+    statement = select(*_COLUMNS).where(
+        projects.c.workspace_id == workspace_id, projects.c.id == project_id, _IS_LIVE
+    )
     if lock:
         statement = statement.with_for_update(key_share=True, of=projects)
     project = await query.fetch_optional(conn, statement, Project)
@@ -344,7 +300,9 @@ async def _fetch_project(
 
 
 async def _save_next_version(conn: Connection, project: Project, **values: object) -> Project:
-    statement = update(projects).where(_is_project(project.workspace_id, project.id)).returning(*_COLUMNS)
+    statement = (
+        update(projects).filter_by(workspace_id=project.workspace_id, id=project.id).returning(*_COLUMNS)
+    )
     return await query.fetch_one(conn, statement.values(version=project.version + 1, **values), Project)
 
 

@@ -21,6 +21,7 @@ from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.finding_groups import count_by_severity
 from runlane.inventory.locations import finding_sql, of_host_sql
+from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.model import AffectedResources
 from runlane.inventory.targets.overlaps import request_recount
 from runlane.inventory.triage import counted_sql
@@ -149,14 +150,11 @@ RETURNING s.workspace_id, s.target_id, s.invalidations > old.invalidations AS ne
 """
 
 _ADVANCE_RUNS: Final = """
-UPDATE pending_summary_runs s SET after_id = e.after_id, due_at = clock_timestamp()
-FROM unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS e (workspace_id, run_id, after_id)
-WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
-"""
-
-_DEQUEUE_RUNS: Final = """
-DELETE FROM pending_summary_runs s USING unnest($1::uuid[], $2::uuid[]) AS e (workspace_id, run_id)
-WHERE s.workspace_id = e.workspace_id AND s.run_id = e.run_id
+MERGE INTO pending_summary_runs s
+USING unnest($1::uuid[], $2::uuid[], $3::uuid[]) AS e (workspace_id, run_id, after_id)
+ON s.workspace_id = e.workspace_id AND s.run_id = e.run_id
+WHEN MATCHED AND e.after_id IS NULL THEN DELETE
+WHEN MATCHED THEN UPDATE SET after_id = e.after_id, due_at = clock_timestamp()
 """
 
 
@@ -168,20 +166,15 @@ async def apply_queued_runs(conn: Connection) -> int:
     could be missed.
     """
     # Uses the index pending_summary_runs_due.
-    targets, finished, unfinished = [], [], []
+    targets, cursors = [], []
     for workspace_id, run_id, target_ids in await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN):
         targets += [(workspace_id, run_id, target_id) for target_id in target_ids]
-        if len(target_ids) < TARGETS_PER_RUN:
-            finished.append((workspace_id, run_id))
-        else:
-            unfinished.append((workspace_id, run_id, target_ids[-1]))
+        cursors.append((workspace_id, run_id, None if len(target_ids) < TARGETS_PER_RUN else target_ids[-1]))
     if targets:
         rows = await conn.fetch(_RECORD_RUNS, *zip(*targets, strict=True))
         await request_recount(conn, [(row[0], row[1]) for row in rows if row["needs_recount"]])
-    if finished:
-        await conn.execute(_DEQUEUE_RUNS, *zip(*finished, strict=True))
-    if unfinished:
-        await conn.execute(_ADVANCE_RUNS, *zip(*unfinished, strict=True))
+    if cursors:
+        await conn.execute(_ADVANCE_RUNS, *zip(*cursors, strict=True))
     return len(targets)
 
 
@@ -337,4 +330,4 @@ async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> Workspa
     """
     # Uses the index job_histories_open_by_workspace.
     [totals] = await conn.fetch(_WORKSPACE_SUMMARY, workspace_id)
-    return WorkspaceSummary(**totals, findings=await count_by_severity(conn, workspace_id))
+    return WorkspaceSummary(**totals, findings=await count_by_severity(conn, workspace_id, Scope()))

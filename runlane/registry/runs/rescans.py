@@ -337,20 +337,16 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
     """
     finding = await get_finding(conn, workspace_id, finding_id)
     async with whole_workspace(conn):
-        return await _get_retest(conn, workspace_id, finding)
-
-
-async def _get_retest(conn: Connection, workspace_id: UUID, finding: Finding) -> Retest | None:
-    finding_id = finding.id
-    run = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, workspace_id, finding_id)
-    if run is None:
-        return None
-    [evidence] = await conn.fetch(_EVIDENCE, workspace_id, finding_id, run.run_id)
-    problems = await _list_problems(conn, workspace_id, run.run_id, with_programs=not finding.verdict)
+        run = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, workspace_id, finding_id)
+        if run is None:
+            return None
+        [evidence] = await conn.fetch(_EVIDENCE, workspace_id, finding_id, run.run_id)
+        problems = await _list_problems(conn, workspace_id, run.run_id, with_programs=not finding.verdict)
     version = None
     if finding.verdict and evidence["is_port_open"] and not problems:
         key = "release" if finding.check_id == END_OF_LIFE else "version"
-        version = await conn.fetchval(_VERSION, workspace_id, finding.service_id, finding.product, key)
+        async with whole_workspace(conn):
+            version = await conn.fetchval(_VERSION, workspace_id, finding.service_id, finding.product, key)
         problems = [f"The service does not reveal a version of {finding.product}."]
     if run.closed_at is None:
         result, detail = RetestResult.RUNNING, "The retest has not finished."

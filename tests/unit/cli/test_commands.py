@@ -22,7 +22,7 @@ from runlane.cli.client import (
     read_profile,
     write_profile,
 )
-from runlane.cli.commands import findings
+from runlane.cli.commands import inventory
 from runlane.cli.errors import CommandError, ExitCode, exit_code_of_status, from_runlane_error
 from runlane.cli.help import EXAMPLES, SECTIONS
 from runlane.cli.options import parse_options
@@ -295,4 +295,4 @@ def test_ids_are_short_only_on_a_terminal(
 
 
 def test_minimum_severity_offers_every_severity_in_order() -> None:
-    assert get_args(findings._Severity) == tuple(RecordSeverity)
+    assert get_args(inventory.Level) == tuple(RecordSeverity)

@@ -151,11 +151,8 @@ class GithubTracker:
             "POST", f"{self._issues}/{ticket.key}/comments", {"body": finding.markdown}
         )
 
-    async def reopen(self, ticket: Ticket) -> None:
-        await self._client.request("PATCH", f"{self._issues}/{ticket.key}", {"state": "open"})
-
-    async def close(self, ticket: Ticket) -> None:
-        state = {"state": "closed", "state_reason": "completed"}
+    async def move(self, ticket: Ticket, *, is_done: bool) -> None:
+        state = {"state": "closed", "state_reason": "completed"} if is_done else {"state": "open"}
         await self._client.request("PATCH", f"{self._issues}/{ticket.key}", state)
 
 

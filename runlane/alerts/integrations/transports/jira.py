@@ -130,13 +130,7 @@ class JiraTracker:
         body = {"body": _build_document(finding)}
         await self._client.request("POST", f"{self._api}/issue/{ticket.key}/comment", body)
 
-    async def reopen(self, ticket: Ticket) -> None:
-        await self._move(ticket, is_done=False)
-
-    async def close(self, ticket: Ticket) -> None:
-        await self._move(ticket, is_done=True)
-
-    async def _move(self, ticket: Ticket, *, is_done: bool) -> None:
+    async def move(self, ticket: Ticket, *, is_done: bool) -> None:
         url = f"{self._api}/issue/{ticket.key}/transitions"
         offered = await self._client.fetch("GET", url, None, _Transitions)
         for transition in offered.transitions:

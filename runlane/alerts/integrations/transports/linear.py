@@ -175,13 +175,8 @@ class LinearTracker:
         comment = {"id": self._id(finding.event_marker), "issueId": ticket.key, "body": finding.markdown}
         await self._execute(_COMMENT, {"input": comment}, _Reply)
 
-    async def reopen(self, ticket: Ticket) -> None:
-        await self._move(ticket, "unstarted")
-
-    async def close(self, ticket: Ticket) -> None:
-        await self._move(ticket, "completed")
-
-    async def _move(self, ticket: Ticket, state_type: str) -> None:
+    async def move(self, ticket: Ticket, *, is_done: bool) -> None:
+        state_type = "completed" if is_done else "unstarted"
         variables = {"team": str(self._config.team_id), "type": state_type}
         states = (await self._execute(_STATES, variables, _States)).nodes
         if not states:

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Final, Protocol, TypeVar
 
 import orjson
 from httpx2 import AsyncClient
@@ -115,11 +115,8 @@ class Tracker(Protocol):
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
         """Add a comment that describes the event."""
 
-    async def reopen(self, ticket: Ticket) -> None:
-        """Reopen a closed ticket."""
-
-    async def close(self, ticket: Ticket) -> None:
-        """Close an open ticket."""
+    async def move(self, ticket: Ticket, *, is_done: bool) -> None:
+        """Close or reopen a ticket."""
 
 
 class TrackerError(Exception):
@@ -254,7 +251,7 @@ def _build_content(message: OutboundMessage, at: datetime) -> TicketContent:
 
 async def _sync_ticket(tracker: Tracker, message: OutboundMessage, finding: TicketContent) -> Ticket | None:
     """Create, link, close or reopen the finding's ticket, and return it if there is one."""
-    payload = cast("Mapping[str, Any]", message.body.get("payload", {}))
+    payload = message.body.get("payload", {})
     ticket = await _locate(tracker, message, finding, payload.get("key"))
     if ticket is None:
         return None
@@ -265,19 +262,18 @@ async def _sync_ticket(tracker: Tracker, message: OutboundMessage, finding: Tick
     if is_news and not is_new and not await tracker.has_comment(ticket, finding):
         await tracker.comment(ticket, finding)
     # Retries change the order of events, so the finding's current status overrules a late one.
-    effect, is_needed = get_triage_effect(kind, message.body), message.known.is_needed
+    effect, is_needed = get_triage_effect(kind, message.body), message.known and message.known.is_needed
     if ticket.closed_at is None:
         is_ending = kind in {RESOLVED, CLOSED} or effect == "close" or (is_new and is_needed is False)
         if is_needed or not is_ending:
             return ticket
-        await tracker.close(ticket)
     else:
         # A failed retest undoes only the closure that it followed.
         closure = payload.get("failed_closure")
         has_failed = closure and ticket.closed_at <= datetime.fromisoformat(closure)
         if is_needed is False or not (is_raised or has_failed or kind == REOPENED or effect == "reopen"):
             return ticket
-        await tracker.reopen(ticket)
+    await tracker.move(ticket, is_done=ticket.closed_at is None)
     return await tracker.get(ticket.key) or ticket
 
 
@@ -289,7 +285,7 @@ async def _locate(
         if ticket := await tracker.get(linked_key):
             return ticket
         raise DeliveryRejected(f"The tracker has no ticket {linked_key}. Link another one.")
-    known = message.known
+    known = message.known or KnownTicket()
     if ticket := await get_known(tracker, known):
         if known.updated_at and ticket.updated_at < known.updated_at:
             raise EndpointUnreachable("The tracker responded with an outdated version of the ticket.")

@@ -7,7 +7,7 @@ whether and when to retry.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 from uuid import UUID
 
 from httpx2 import AsyncClient
@@ -64,12 +64,13 @@ class OutboundMessage:
 
     event_id: UUID
     type: str
-    body: Mapping[str, object]
+    body: Mapping[str, Any]
     sequence: int = 0
     digest_count: int = 1
     text: Message = field(default_factory=Message)
     """The event in words. Empty for webhooks, which send `body`."""
-    known: KnownTicket = field(default_factory=KnownTicket)
+    known: KnownTicket | None = None
+    """Set if the integration is a tracker."""
 
 
 @dataclass(frozen=True, slots=True)

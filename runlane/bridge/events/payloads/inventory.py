@@ -96,6 +96,8 @@ class VulnerabilityPayload(Payload):
     asset_id: UUID
     check_id: Text
     severity: FindingSeverity
+    host: Text | None = None
+    port: Port | None = None
 
 
 class VulnerabilityChanged(VulnerabilityPayload):
@@ -167,34 +169,22 @@ class TargetCreated(Payload):
     network_id: UUID | None
 
 
-class AssetDiscovered(Payload):
+class AssetDiscovered(AssetPayload):
     """A new asset, such as a subdomain, was added to the inventory."""
 
-    asset_id: UUID
-    target_id: UUID
-    value: Text
     run_id: UUID | None = None
     """Unset if a source listed the host."""
 
 
-class AssetServiceDiscovered(Payload):
+class AssetServiceDiscovered(AssetServicePayload):
     """A service was discovered on a port of an asset."""
 
-    service_id: UUID
-    asset_id: UUID
-    value: Text
-    port: Port
-    protocol: Text
     run_id: UUID | None = None
 
 
-class AssetPortOpened(Payload):
+class AssetPortOpened(AssetPortClosed):
     """A port is now open. Previously it was closed or had never been seen."""
 
-    asset_id: UUID
-    address: Text
-    port: Port
-    protocol: Text
     run_id: UUID | None = None
 
 
@@ -224,16 +214,12 @@ class AssetTechnologyRemoved(Payload):
     version: Text | None
 
 
-class VulnerabilityDetected(Payload):
+class VulnerabilityDetected(VulnerabilityPayload):
     """A finding is new, or an open one has become more severe. The event has the finding's severity.
 
     `previous_severity` is set if a scan, an import or a user raised the severity.
     """
 
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: Text
-    severity: FindingSeverity
     url: Text | None
     run_id: UUID | None = None
     previous_severity: FindingSeverity | None = None

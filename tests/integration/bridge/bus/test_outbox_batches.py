@@ -8,7 +8,7 @@ import asyncpg
 import pytest
 import pytest_asyncio
 
-from runlane.alerts.notifications.feeds import BusFeed
+from runlane.alerts.notifications.feeds import BUS_FEED
 from runlane.bridge.bus import outbox, queries
 from runlane.bridge.events import Envelope
 from runlane.core import names
@@ -65,7 +65,7 @@ async def test_ranges_may_start_and_end_inside_a_row(pool: Pool, events: list[En
                 found = await outbox.read(conn, first, last, limit)
                 assert [event.envelope for event in found] == expected[:limit]
                 assert [event.sequence for event in found] == list(range(first, first + len(found)))
-            assert len(await BusFeed().read(conn, first, last)) == len(expected)
+            assert len(await BUS_FEED.read(conn, first, last)) == len(expected)
 
 
 @pytest.mark.parametrize("name", [None, "job.cancelled"])
@@ -117,7 +117,7 @@ async def test_reads_touch_few_rows_of_the_outbox(
         await conn.execute("SELECT set_config('plan_cache_mode', $1, true)", plans)
         reads: dict[str, Callable[[], Awaitable[object]]] = {
             "range": partial(outbox.read, conn, 10_000, 30_000, 150),
-            "feed": partial(BusFeed().read, conn, 10_000, 10_150),
+            "feed": partial(BUS_FEED.read, conn, 10_000, 10_150),
             "page": partial(queries.list_events, conn, workspace_id, queries.EventSearch(), page),
             "type": partial(queries.list_events, conn, workspace_id, by_type, PageRequest(limit=200)),
             "all": partial(queries.list_events, conn, None, queries.EventSearch(), page),
