@@ -248,7 +248,7 @@ class TriageRequest(RequestModel):
             raise ValueError("The status cannot be null. Omit it to keep it.")
         if "accepted_until" in given and self.status is not FindingStatus.ACCEPTED:
             raise ValueError("Only an accepted risk can expire. Set the status to accepted.")
-        if (self.status or self.severity_override) and not self.reason:
+        if given & {"status", "severity_override"} and not self.reason:
             raise ValueError("Give a reason for changing the status or severity.")
         return self
 

@@ -29,6 +29,7 @@ _ASSET_EVENTS: Final = frozenset(
         EVENT_CATALOG.vulnerability.reopened.name,
         EVENT_CATALOG.vulnerability.resolved.name,
         EVENT_CATALOG.vulnerability.closed.name,
+        EVENT_CATALOG.vulnerability.cleared.name,
         EVENT_CATALOG.vulnerability.status.updated.name,
         EVENT_CATALOG.vulnerability.updated.name,
     }

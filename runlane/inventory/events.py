@@ -58,7 +58,8 @@ def asset_discovered(
 
 def service_seen(row: Record, host: str, observed: Observation[RecordT]) -> list[Envelope]:
     """Build the events for the flags `is_new`, `is_back` and `is_expired` of a service's upsert."""
-    leaves, found = EVENT_CATALOG.asset, []
+    leaves = EVENT_CATALOG.asset
+    found = []
     if row["is_new"] or row["is_back"]:
         run_id = observed.oldest.run_id if row["is_new"] else None
         found.append(entry_event(leaves.service.discovered, row, value=host, run_id=run_id))

@@ -66,7 +66,7 @@ class InventoryChange:
     location: str
     name: str | None = described("A finding's name or a service's product.")
     severity: str | None
-    detail: str | None = described("The changed attributes, for example `version: 9.2 → 9.6`.")
+    detail: str | None = described("Such as `version: 9.2 → 9.6`, or why a `gone` finding is still open.")
 
 
 @read_model
@@ -321,7 +321,8 @@ _DIFF: Final = f"""
 SELECT e.entry_id, after.kind, before.is_present AS was_present, after.is_present,
   coalesce(before.attributes, '{{}}') AS before, after.attributes AS after,
   a.value AS host, coalesce(v.port, s.port) AS port, s.protocol, v.url, v.name, v.discriminator,
-  reopening.is_reopened
+  reopening.is_reopened, CASE WHEN NOT after.is_present AND v.{IS_OPEN}
+    THEN concat_ws(' ', 'The finding is still open.', v.status_reason) END AS caveat
 FROM (SELECT DISTINCT entry_id FROM run_observations
   WHERE workspace_id = $workspace_id AND run_id = ANY ($run_ids)) e
 CROSS JOIN LATERAL ({_state_sql("$run_id", "$until", "NULL")}) after
@@ -401,5 +402,5 @@ def _to_change(row: Record) -> InventoryChange:
         location=row["url"] or format_endpoint(row["host"], row["port"]) + suffix,
         name=name or attributes.get("product") or attributes.get("server"),
         severity=attributes.get("severity"),
-        detail=describe_changes(row["before"], row["after"]) or None,
+        detail=row["caveat"] or describe_changes(row["before"], row["after"]) or None,
     )

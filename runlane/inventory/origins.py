@@ -169,8 +169,8 @@ SELECT $1, $2, t.id, u.host, t.network_id,
   CASE WHEN t.kind = 'domain' THEN '{{}}' ELSE ARRAY[u.host::inet] END,
   least(u.seen, statement_timestamp()), least(u.seen, statement_timestamp())
 FROM unnest($3::uuid[], $4::text[], $5::timestamptz[]) AS u (target_id, host, seen),
-  {lookup_sql("targets", "workspace_id = $1 AND id = u.target_id")} t
-ORDER BY u.host
+  {lookup_sql("targets", "id = u.target_id")} t
+WHERE t.workspace_id = $1 ORDER BY u.host
 ON CONFLICT (workspace_id, path) DO NOTHING
 RETURNING id, target_id, value
 """

@@ -15,6 +15,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.events import entry_event, finding_columns_sql
 from runlane.inventory.lifecycle import (
+    OPEN_STATUSES,
     Cause,
     Duplicate,
     FindingState,
@@ -24,7 +25,7 @@ from runlane.inventory.lifecycle import (
     Triaged,
     decide,
 )
-from runlane.inventory.locations import choose_hosts
+from runlane.inventory.locations import choose_hosts, finding_sql, of_host_sql
 from runlane.inventory.observations import PublishEvents
 from runlane.inventory.upserts import to_json
 
@@ -73,6 +74,14 @@ FROM vulnerabilities WHERE id = ANY ($1::uuid[])
 ON CONFLICT DO NOTHING
 """
 
+_CLEARED_HOSTS: Final = f"""
+SELECT DISTINCT ON (v.id, a.id) v.workspace_id, v.id, v.check_id, v.effective_severity AS severity,
+  l.asset_id, a.value AS host, a.value AS name, l.port, l.status_reason AS reason, l.ended_at AS at
+FROM unnest($1::uuid[]) wanted, {lookup_sql("finding_locations", "id = wanted")} l, {finding_sql("l")} v,
+  {lookup_sql("assets", "id = l.asset_id")} a
+WHERE (v.verdict IS NULL OR v.is_alerted) AND NOT EXISTS (
+  SELECT FROM {of_host_sql("a.workspace_id", "a.id")} o WHERE o.finding_id = v.id AND o.status = 'open')
+"""
 _ENTRY_COLUMNS: Final = """workspace_id, finding_id, actor, changes, comment, created_at, cause,
   previous_status, status, opened_at, due_on"""
 
@@ -122,7 +131,7 @@ async def apply_causes(
             after = states[cause.finding_id] = decision.finding
             if decision.explanation or (isinstance(cause, Triaged | FixReported) and after != before):
                 changes.append(_Change(cause, before, after, decision.explanation))
-    await _save_locations(conn, stored, states)
+    events = await _save_locations(conn, stored, states)
     noted = {each.cause.finding_id for each in changes}
     changed = {
         key: state
@@ -136,9 +145,10 @@ async def apply_causes(
         rows = {row["id"]: row for row in saved}
         entries = [_entry(each, rows[each.cause.finding_id], remarks) for each in changes]
         await conn.execute(_RECORD, to_json(entries))
-        events = await run_in_thread(
+        events += await run_in_thread(
             saved[0]["workspace_id"], lambda: list(_build_events(changes, rows, remarks))
         )
+    if events:
         await (publish(events) if publish else outbox.insert(conn, events))
     return states
 
@@ -157,16 +167,20 @@ async def _load(conn: Connection, ids: Sequence[UUID]) -> dict[UUID, FindingStat
 
 async def _save_locations(
     conn: Connection, stored: Mapping[UUID, FindingState], states: Mapping[UUID, FindingState]
-) -> None:
-    changed, ended = {}, set()
+) -> list[Envelope]:
+    """Store the changed locations, and return an event for each host that an open finding has left."""
+    changed, ended, cleared = {}, set(), []
     for key, state in states.items():
         for before, after in zip(stored[key].locations, state.locations, strict=True):
             if after != before:
                 changed[after.id] = after
             if after.status != before.status:
                 ended.add(key)
+                cleared += [after.id] if state.status in OPEN_STATUSES and not before.ended_at else []
     await _save(conn, _SAVE_LOCATIONS, changed, _LOCATION_COLUMNS)
     await choose_hosts(conn, ended)
+    rows = await conn.fetch(_CLEARED_HOSTS, cleared) if cleared else ()
+    return [entry_event(EVENT_CATALOG.vulnerability.cleared, row) for row in rows]
 
 
 async def _save(conn: Connection, sql: str, states: Mapping[UUID, object], names: list[str]) -> list[Record]:

@@ -414,7 +414,8 @@ def _build_events(
     about: Mapping[str, Any],
 ) -> Iterator[Envelope]:
     """Yield a finding's events, but for its status. `request` has the fields that all findings share."""
-    leaves, finding = EVENT_CATALOG.vulnerability, {**row, **changes, **request}
+    leaves = EVENT_CATALOG.vulnerability
+    finding = {**row, **changes, **request}
     finding["severity"] = finding["severity_override"] or row["reported_severity"]
     others = {name: value for name, value in changes.items() if name != "status"}
     if _is_raised(row, changes):

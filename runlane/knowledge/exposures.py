@@ -24,7 +24,7 @@ from runlane.core.addresses import Address
 from runlane.core.names import END_OF_LIFE
 from runlane.core.offload import run_in_thread
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.query import Condition
 from runlane.db.tables import (
@@ -558,6 +558,10 @@ SELECT * FROM (
 WHERE is_seen OR is_alerted
 """
 
+_LATEST_RUNS: Final = """
+SELECT wanted, h.created_at, h.rescan_of FROM unnest($1::uuid[]) wanted, job_histories h
+WHERE h.id = (SELECT run_id FROM run_observations WHERE entry_id = wanted ORDER BY observed_at DESC LIMIT 1)
+"""
 _SET_ALERTED: Final = "UPDATE vulnerabilities SET is_alerted = true WHERE workspace_id = $1 AND id = ANY ($2)"
 
 _SAVE_COVERAGE: Final = """
@@ -599,6 +603,7 @@ async def _write(
                 }
     written = await conn.fetch(_UPSERT, workspace_id, to_json(list(rows.values())))
     now, by_id = await conn.fetchval(_NOW), {each.id: each for each in owners}
+    runs = {row[0]: row for row in await conn.fetch(_LATEST_RUNS, {each.service_id for each in stored})}
     causes: list[Cause] = [
         NotSeen(row["id"], CauseKind.ADVISORY, now, _NOT_AFFECTED) for row in written if row["never_applied"]
     ]
@@ -606,7 +611,7 @@ async def _write(
         if old.fingerprint in rows and rows[old.fingerprint]["verdict"] != "fixed":
             causes += [Seen(old.id, CauseKind.ADVISORY, now)] if old.needs_decision else []
         elif not old.has_ended and by_id[old.service_id].is_open:  # Port scans speak for a closed one.
-            causes.append(_explain_mismatch(old, by_id[old.service_id], now))
+            causes.append(_explain_mismatch(old, by_id[old.service_id], runs.get(old.service_id), now))
     places = {
         (each.id, each.asset_id, each.address, each.site, (each.owner or each).id)
         for each in related
@@ -625,7 +630,7 @@ async def _write(
     await assign_findings(conn, workspace_id, list({*states, *(row["id"] for row in written)}))
 
 
-def _explain_mismatch(exposure: _Stored, service: _Service, now: datetime) -> NotSeen:
+def _explain_mismatch(exposure: _Stored, service: _Service, run: Record | None, now: datetime) -> NotSeen:
     """Say why an exposure no longer matches its service. Only another version of its product proves a fix."""
     product = exposure.product
     own = [each for each in service.software if each.product == product]
@@ -638,7 +643,8 @@ def _explain_mismatch(exposure: _Stored, service: _Service, now: datetime) -> No
     if versions and "" not in versions:
         reason = f"The service now reports {product} {max(versions)}."
         at = service.last_seen if is_rescanned else now  # An imported scan can predate the exposure.
-        return NotSeen(exposure.id, CauseKind.SCAN, at, reason, Proof.CHECK, is_retest=True)
+        started_at, is_retest = (min(at, run["created_at"]), bool(run["rescan_of"])) if run else (at, False)
+        return NotSeen(exposure.id, CauseKind.SCAN, at, reason, Proof.CHECK, None, started_at, is_retest)
     reason = f"The service no longer reveals {'a version of' if versions else 'that it is'} {product}."
     return NotSeen(exposure.id, CauseKind.SCAN, service.last_seen, reason)
 

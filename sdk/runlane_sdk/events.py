@@ -392,6 +392,8 @@ class VulnerabilityAssigned(EventPayload):
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     member_id: UUID | None = None
     assignee: str | None = None
     due_on: str | None = None
@@ -404,11 +406,23 @@ class VulnerabilityBulkUpdated(EventPayload):
     reason: str | None = None
 
 
+class VulnerabilityCleared(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
+    reason: str | None = None
+
+
 class VulnerabilityClosed(EventPayload):
     vulnerability_id: UUID
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     run_id: UUID | None = None
     cause: str | None = None
     reason: str | None = None
@@ -419,6 +433,8 @@ class VulnerabilityDetected(EventPayload):
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     url: str | None = None
     run_id: UUID | None = None
     previous_severity: str | None = None
@@ -429,6 +445,8 @@ class VulnerabilityDueSoon(EventPayload):
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     member_id: UUID | None = None
     assignee: str | None = None
     due_on: str | None = None
@@ -440,6 +458,8 @@ class VulnerabilityMentioned(EventPayload):
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     member_id: UUID
     member: str
     mentioned_by: str
@@ -451,6 +471,8 @@ class VulnerabilityOverdue(EventPayload):
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     member_id: UUID | None = None
     assignee: str | None = None
     due_on: str | None = None
@@ -462,6 +484,8 @@ class VulnerabilityReopened(EventPayload):
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     run_id: UUID | None = None
     cause: str | None = None
     reason: str | None = None
@@ -472,6 +496,8 @@ class VulnerabilityResolved(EventPayload):
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     run_id: UUID | None = None
     cause: str | None = None
     reason: str | None = None
@@ -482,6 +508,8 @@ class VulnerabilityStatusUpdated(EventPayload):
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     before: str
     after: str
     reason: str | None = None
@@ -492,6 +520,8 @@ class VulnerabilityUpdated(EventPayload):
     asset_id: UUID
     check_id: str
     severity: str
+    host: str | None = None
+    port: int | None = None
     changes: list[str]
     comment: str | None = None
     member_id: UUID | None = None

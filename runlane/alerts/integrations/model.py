@@ -66,6 +66,7 @@ CHAT_KINDS: Final = frozenset(IntegrationKind) - TICKET_KINDS - {IntegrationKind
 EMAIL_ADDRESS: Final = r"^[A-Za-z0-9.'+_-]+@[A-Za-z0-9.-]+$"
 
 TRIAGED: Final = "vulnerability.status.updated"
+CLEARED: Final = "vulnerability.cleared"
 CLOSING_EVENTS: Final = ("vulnerability.resolved", "vulnerability.closed", TRIAGED)
 FOLLOW_UP_EVENTS: Final = (*CLOSING_EVENTS, "vulnerability.reopened")
 """The events that a tracker receives for a finding that has a ticket, whatever its filter says."""
@@ -123,7 +124,7 @@ class PresetFilter:
 
 def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
     """Return the presets that a kind of integration can use. Trackers also learn when to close a ticket."""
-    closing = CLOSING_EVENTS if kind in TICKET_KINDS else ()
+    closing = (*CLOSING_EVENTS, CLEARED) if kind in TICKET_KINDS else ()
     new = ("vulnerability.detected", "vulnerability.reopened", *closing)
     failures = ("workflow.run.failed", "workflow.trigger.stopped", "scan.schedule.missed", "work_item.failed")
     presets = {
@@ -173,7 +174,7 @@ MIN_BREAKER_DELAY: Final = timedelta(seconds=30)
 MAX_BREAKER_DELAY: Final = timedelta(minutes=10)
 
 DISABLE_AFTER: Final = timedelta(days=5)
-"""An integration that has failed continuously for this long is disabled. A burst of failures cannot do it."""
+"""An integration that has failed continuously for this long is disabled."""
 
 
 def list_receivable_types(kind: IntegrationKind, types: Collection[str]) -> list[str]:
@@ -265,3 +266,13 @@ def breaker_delay(failures: int) -> timedelta:
         return timedelta(0)
     doublings = min(failures - BREAKER_THRESHOLD, 10)
     return min(MIN_BREAKER_DELAY * (1 << doublings), MAX_BREAKER_DELAY)
+
+
+def should_disable(first_failure: datetime, last_failure: datetime) -> bool:
+    """Return whether an integration has been failing for long enough to be disabled.
+
+    The arguments are the times of its first and latest failure since its last success.
+
+    The limit is a duration rather than a count, so that a burst of failures cannot disable the integration.
+    """
+    return last_failure - first_failure >= DISABLE_AFTER

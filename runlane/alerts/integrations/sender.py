@@ -36,6 +36,7 @@ from runlane.alerts.integrations.model import (
     clamp_retry_after,
     get_triage_effect,
     next_retry_delay,
+    should_disable,
 )
 from runlane.alerts.integrations.secrets import IntegrationRef, IntegrationSecrets
 from runlane.alerts.integrations.service import IntegrationIdentity, build_event
@@ -366,7 +367,7 @@ async def _update_health(
     is_transient = DeliveryOutcome.TRANSIENT_FAILURE in outcomes
     pause = breaker_delay(health.failures + len(attempts)) if is_transient else timedelta(0)
     await conn.execute(_RECORD_FAILURES, health.id, len(attempts), pause, retry_after)
-    if health.now - (health.failing_since or health.now) >= DISABLE_AFTER:
+    if should_disable(health.failing_since or health.now, health.now):
         return await _disable(conn, health, "failing", f"All attempts failed for {DISABLE_AFTER.days} days.")
     return []
 

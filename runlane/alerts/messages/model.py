@@ -37,6 +37,7 @@ TITLES: Final = {
     "vulnerability.reopened": "{severity}, reopened: {finding} on {endpoint}",
     "vulnerability.resolved": "Resolved: {finding} on {endpoint}",
     "vulnerability.closed": "Closed, no fix verified: {finding} on {endpoint}",
+    "vulnerability.cleared": "Ended on {endpoint}, but open elsewhere: {finding}",
     "vulnerability.status.updated": "Marked as {after}: {finding} on {endpoint}",
     "vulnerability.bulk_updated": "{vulnerabilities} findings triaged at once",
     "vulnerability.assigned": "Assigned to {assignee}: {finding} on {endpoint}",

@@ -95,7 +95,7 @@ def _choose_own_host(named_id: object, hosts: Sequence[Record], inside: Collecti
     if not own:  # It has left the scope, but its ticket still gets comments.
         fields |= dict.fromkeys(("url", "evidence", "reproduction", "has_left"))
         return fields if named_id in inside else fields | {"host": "a host outside this scope", "port": None}
-    chosen = min(own, key=lambda row: row["asset_id"] != named_id)
+    chosen = next((row for row in hosts if row["asset_id"] == named_id and named_id in inside), own[0])
     return fields | {name: chosen[name] for name in ("asset_id", "host", "url", "port")}
 
 

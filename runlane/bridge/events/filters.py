@@ -67,8 +67,9 @@ class EventFacts:
 
         That is the first of `HOST_REFERENCES`, and a finding, which may have more hosts than that.
         """
-        names = [*[name for name in HOST_REFERENCES if self.data.get(name)][:1], "vulnerability_id"]
-        return [(name, str(self.data[name])) for name in dict.fromkeys(names) if self.data.get(name)]
+        names = [name for name in HOST_REFERENCES if self.data.get(name)][:1]
+        names += [] if self.type == "vulnerability.cleared" else ["vulnerability_id"]
+        return [(name, str(self.data[name])) for name in names if self.data.get(name)]
 
     @property
     def patterns(self) -> tuple[str, ...]:

@@ -38,13 +38,15 @@ def assignment_columns_sql(finding: str) -> str:
 
 
 # More days count from the start. Fewer count from today, so that a rise in severity never makes a finding
-# overdue at once, and never postpones it.
+# overdue at once, and never postpones it. A severity that a person has lowered moves only `due_on`.
 _CHANGES: Final = f"""
 SELECT v.id, next.*, given.project_due_on, next.assignee_id IS DISTINCT FROM v.assignee_id AS is_reassigned,
   next.due_on IS DISTINCT FROM v.due_on AS is_redated
 FROM unnest($ids::uuid[]) AS wanted (id),
   {lookup_sql("vulnerabilities", "id = wanted.id")} v,
-  LATERAL (SELECT min((days_to_fix ->> v.effective_severity)::int) AS days FROM projects
+  LATERAL (SELECT min((days_to_fix ->> v.effective_severity)::int) AS own_days,
+             least(min((days_to_fix ->> v.effective_severity)::int), min((days_to_fix ->> v.severity)::int))
+               AS days FROM projects
            WHERE id = ANY (ARRAY({projects_of_sql("v")})) HAVING count(*) > 0) p,
   LATERAL (SELECT CASE WHEN p.days IS NOT NULL
     THEN greatest(v.due_from + p.days, least(v.project_due_on, {TODAY_SQL} + p.days))
@@ -52,7 +54,8 @@ FROM unnest($ids::uuid[]) AS wanted (id),
   LATERAL (SELECT
     CASE WHEN coalesce(v.assigned_by = 'project', v.assignee_id IS NULL) THEN {owner_sql("v")}
          ELSE v.assignee_id END AS assignee_id,
-    CASE WHEN coalesce(v.dated_by = 'project', v.due_on IS NULL) THEN given.project_due_on
+    CASE WHEN coalesce(v.dated_by = 'project', v.due_on IS NULL) THEN CASE WHEN p.own_days IS NOT NULL
+           THEN greatest(given.project_due_on, coalesce(v.due_from, {TODAY_SQL}) + p.own_days) END
          ELSE v.due_on END AS due_on
     {AS_LOOKUP}) next
 WHERE v.workspace_id = $workspace_id AND {counted_sql("v")}

@@ -53,7 +53,7 @@ _TARGET_EVENTS: Final = frozenset(
 )
 _ASSET_EVENTS: Final = frozenset(
     {"asset.port.opened", "asset.port.closed", "asset.service.discovered", "asset.service.closed"}
-    | {"vulnerability.detected", "vulnerability.reopened", "vulnerability.resolved"}
+    | {"vulnerability.detected", "vulnerability.reopened", "vulnerability.resolved", "vulnerability.cleared"}
     | {"vulnerability.closed", "vulnerability.status.updated", "vulnerability.updated"}
 )
 _RUN_EVENTS: Final = frozenset(

@@ -7,9 +7,16 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+from runlane.alerts.messages.model import EventSummary
+from runlane.alerts.messages.scopes import limit_to_scope
+from runlane.alerts.messages.service import describe_events
+from runlane.bridge.events.filters import EventFacts
 from runlane.inventory.counts import list_worst_machines
+from runlane.inventory.event_filters import select_events
 from runlane.inventory.statistics import summaries
 from runlane.inventory.targets.overlaps import request_recount
+from runlane_sdk.event_filter import EventFilter
+from runlane_sdk.scope import Scope
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.estate import ENV, PORTS, REDIS, Estate
 
@@ -92,6 +99,41 @@ async def test_weak_node_that_leaves_its_name_is_not_resolved(estate: Estate) ->
     assert [(each["status"], each["status_reason"]) for each in await estate.findings()] == [
         ("open", reason)
     ] * 2
+
+
+@pytest.mark.slow
+async def test_only_the_host_that_leaves_a_shared_finding_is_told(estate: Estate) -> None:
+    estate.names = {"a.lab.test": ["127.3.0.1"], "b.lab.test": ["127.3.0.1"]}
+    estate.servers = {"127.3.0.1": {ENV}}
+    await estate.scan("lab.test")
+    [detected] = [each.data for each in estate.envelopes if each.type == "vulnerability.detected"]
+    estate.fixed = {"a.lab.test"}
+    for _ in range(3):
+        await estate.scan("lab.test")
+    [event] = [each for each in estate.envelopes if each.type == "vulnerability.cleared"]
+
+    own, other = Scope(hosts=["a.lab.test"]), Scope(hosts=["b.lab.test"])
+    async with estate.api.pool.acquire() as conn:
+        told = [
+            await select_events(conn, event.workspace_id, EventFilter(scope=each), [EventFacts.of(event)])
+            for each in (own, other)
+        ]
+        [message] = await describe_events(conn, await limit_to_scope(conn, own, [EventSummary.of(event)]))
+    assert (detected["host"] in estate.names, detected["port"], list(map(len, told))) == (True, 80, [1, 0])
+    assert message.title.startswith("Ended on a.lab.test")
+    assert "b.lab.test" not in str(message)
+
+
+@pytest.mark.slow
+async def test_change_says_that_a_finding_which_has_gone_is_still_open(estate: Estate) -> None:
+    estate.names, estate.servers = {"a.lab.test": ["127.3.0.1"]}, {"127.3.0.1": {ENV}}
+    await estate.scan("lab.test")
+    estate.names = {}
+
+    diff = await estate.caller.http.get(f"/v1/runs/{await estate.scan('lab.test')}/diff")
+
+    [change] = [each for each in diff.json()["changes"] if each["kind"] == "finding"]
+    assert (change["change"], change["detail"].startswith("The finding is still open. The")) == ("gone", True)
 
 
 async def test_shared_finding_outlives_the_host_that_it_was_named_after(estate: Estate) -> None:

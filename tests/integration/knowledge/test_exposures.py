@@ -135,8 +135,9 @@ async def test_only_another_version_resolves_an_exposure(
     await pipeline.add("a.json", osv())
     columns = "status, status_reason IS NULL"
 
-    await pipeline.rescan(change)
-    assert await pipeline.rows(columns, "vulnerabilities") == [(status, False)]
+    for expected in ("open", status):  # It takes two scans.
+        await pipeline.rescan(change)
+        assert await pipeline.rows(columns, "vulnerabilities") == [(expected, False)]
 
     await pipeline.rescan("closed_at = NULL, server = 'nginx/1.24.0'")
     assert await pipeline.rows(columns, "vulnerabilities") == [("open", True)]
@@ -213,7 +214,8 @@ async def test_a_run_updates_the_exposures_of_its_targets(pipeline: Pipeline) ->
     await insert_run_target(pipeline.pool, pipeline.workspace_id, run_id, target_id)
 
     for change, is_exposed in (
-        ("server = 'nginx/1.25.0'", False),
+        ("server = 'nginx/1.25.0'", True),
+        ("port = port", False),
         ("server = 'nginx/1.9.0'", True),
         ("server = 'nginx'", True),
     ):

@@ -21,7 +21,7 @@ from runlane.inventory.observations import (
     columns,
     deduplicate,
     port_coverage,
-    url_coverage,
+    read_prefix,
     zone_coverage,
 )
 from runlane.scanning.tools import Category
@@ -169,8 +169,9 @@ def test_coverage_parsers_never_raise(coverage: dict[str, object]) -> None:
         "checks": ["x"],
     }
     for given_coverage in (coverage, readable | coverage):
-        for read in (port_coverage, zone_coverage, url_coverage, check_coverage):
+        for read in (port_coverage, zone_coverage, check_coverage):
             read(given_coverage)
+        read_prefix(given_coverage.get("prefix"))
 
 
 @given(st.lists(st.tuples(ports, ports).map(sorted).map(tuple), min_size=1, max_size=8), ports)
@@ -233,11 +234,11 @@ def test_coverage_address_is_normalized() -> None:
     "prefix", ["http://a.test/x", "http://a.test/?q", "ftp://a.test/", "a.test", 5, None]
 )
 def test_prefix_must_be_a_directory_url(prefix: object) -> None:
-    assert url_coverage({"prefix": prefix}) is None
+    assert read_prefix(prefix) is None
 
 
 def test_prefix_is_normalized() -> None:
-    assert url_coverage({"prefix": "HTTP://A.test:80"}) == "http://a.test/"
+    assert read_prefix("HTTP://A.test:80") == "http://a.test/"
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,7 @@ def test_every_table_has_a_retention_rule_or_a_reason() -> None:
 def test_named_module_deletes_rows_and_uses_its_tables(module: str) -> None:
     source = (Path(runlane.__file__).parent / module).read_text()
 
-    assert re.search(r"DELETE FROM|delete\(", source)
+    assert re.search(r"DELETE FROM|THEN DELETE|delete\(", source)
     assert [name for name in PRUNED_BY[module].split() if name not in source] == []
 
 

@@ -18,7 +18,14 @@ import orjson
 from httpx2 import AsyncClient
 from pydantic import BaseModel, ValidationError
 
-from runlane.alerts.integrations.model import TEST_EVENT, TRIAGED, KnownTicket, Ticket, get_triage_effect
+from runlane.alerts.integrations.model import (
+    CLEARED,
+    TEST_EVENT,
+    TRIAGED,
+    KnownTicket,
+    Ticket,
+    get_triage_effect,
+)
 from runlane.alerts.integrations.transports.config import BaseTransport, ConfigT, SecretsT
 from runlane.alerts.integrations.transports.formatting import (
     COMMAND_LABEL,
@@ -65,6 +72,7 @@ _OK: Final = 200
 _MISSING: Final = (301, 404, 410)
 """The statuses of a ticket that was moved or deleted."""
 _CREATING: Final = (DETECTED, REOPENED, TICKET_REQUESTED)
+_COMMENTED: Final = (REOPENED, CLOSED, CLEARED, TRIAGED, TICKET_RETESTED)
 _NON_MARKER_CHARACTER: Final = re.compile(r"[^A-Za-z0-9-]")
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
@@ -204,7 +212,7 @@ class TicketTransport(BaseTransport[ConfigT, SecretsT]):
         A retry completes the steps that an earlier attempt left undone. A test message only lists tickets,
         which verifies the tracker's URL, credentials and project.
         """
-        if message.type not in {*_CREATING, RESOLVED, CLOSED, TRIAGED, TICKET_RETESTED, TEST_EVENT}:
+        if message.type not in {*_CREATING, *_COMMENTED, RESOLVED, TEST_EVENT}:
             return SendResult(_OK, excerpt="This event type does not affect tickets.")
         finding, tracker = _build_content(message, at), self.connect(client, endpoint, at)
         async with attempt_timeout():
@@ -257,7 +265,7 @@ async def _sync_ticket(tracker: Tracker, message: OutboundMessage, finding: Tick
         return None
     kind, is_new = message.type, finding.event_marker in ticket.body
     is_raised = bool(payload.get("previous_severity"))
-    is_news = is_raised or payload.get("key") or kind in {REOPENED, CLOSED, TRIAGED, TICKET_RETESTED}
+    is_news = is_raised or payload.get("key") or kind in _COMMENTED
     # Comment first: an attempt that stops between the two steps is then retried as a whole.
     if is_news and not is_new and not await tracker.has_comment(ticket, finding):
         await tracker.comment(ticket, finding)

@@ -48,26 +48,35 @@ class _AssetService(Branch):
     discovered: Final = transient(
         "asset.service.discovered", inventory.AssetServiceDiscovered, Severity.INFO, _MERGE, outbound=True
     )
-    closed: Final = transient("asset.service.closed", inventory.AssetServicePayload, Severity.NONE, _MERGE)
+    closed: Final = transient(
+        "asset.service.closed", inventory.AssetServicePayload, Severity.NONE, "runlane.inventory.cascade"
+    )
 
 
 class _AssetPort(Branch):
     opened: Final = transient(
-        "asset.port.opened", inventory.AssetPortOpened, Severity.LOW, _MERGE, outbound=True
+        "asset.port.opened", inventory.AssetPortOpened, Severity.LOW, "runlane.inventory.ports", outbound=True
     )
-    closed: Final = transient("asset.port.closed", inventory.AssetPortClosed, Severity.NONE, _MERGE)
+    closed: Final = transient(
+        "asset.port.closed", inventory.AssetPortClosed, Severity.NONE, "runlane.inventory.cascade"
+    )
 
 
 class _AssetUrl(Branch):
-    discovered: Final = transient("asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, _MERGE)
+    discovered: Final = transient(
+        "asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, "runlane.inventory.urls"
+    )
 
 
 class _AssetTechnology(Branch):
     detected: Final = transient(
-        "asset.technology.detected", inventory.AssetTechnologyDetected, Severity.NONE, _MERGE
+        "asset.technology.detected", inventory.AssetTechnologyDetected, Severity.NONE, "runlane.inventory.web"
     )
     removed: Final = transient(
-        "asset.technology.removed", inventory.AssetTechnologyRemoved, Severity.NONE, _MERGE
+        "asset.technology.removed",
+        inventory.AssetTechnologyRemoved,
+        Severity.NONE,
+        "runlane.inventory.cascade",
     )
 
 
@@ -79,7 +88,10 @@ class _AssetCertificate(Branch):
 
 class _AssetScreenshot(Branch):
     captured: Final = transient(
-        "asset.screenshot.captured", inventory.AssetScreenshotCaptured, Severity.NONE, _MERGE
+        "asset.screenshot.captured",
+        inventory.AssetScreenshotCaptured,
+        Severity.NONE,
+        "runlane.inventory.screenshots",
     )
 
 
@@ -87,9 +99,11 @@ class AssetEvents(Branch):
     discovered: Final = transient(
         "asset.discovered", inventory.AssetDiscovered, Severity.INFO, _MERGE, outbound=True
     )
-    updated: Final = transient("asset.updated", inventory.AssetUpdated, Severity.NONE, _MERGE)
+    updated: Final = transient(
+        "asset.updated", inventory.AssetUpdated, Severity.NONE, "runlane.inventory.assets"
+    )
     disappeared: Final = transient(
-        "asset.disappeared", inventory.AssetPayload, Severity.LOW, _MERGE, outbound=True
+        "asset.disappeared", inventory.AssetPayload, Severity.LOW, "runlane.inventory.assets", outbound=True
     )
     deleted: Final = audited(
         "asset.deleted",
@@ -98,7 +112,9 @@ class AssetEvents(Branch):
         "runlane.inventory.deletion",
         outbound=True,
     )
-    stale: Final = transient("asset.stale", inventory.AssetStale, Severity.INFO, _MERGE, outbound=True)
+    stale: Final = transient(
+        "asset.stale", inventory.AssetStale, Severity.INFO, "runlane.inventory.staleness", outbound=True
+    )
     service: Final = _AssetService()
     port: Final = _AssetPort()
     url: Final = _AssetUrl()
@@ -119,7 +135,11 @@ class _VulnerabilityStatus(Branch):
 
 class VulnerabilityEvents(Branch):
     detected: Final = transient(
-        "vulnerability.detected", inventory.VulnerabilityDetected, Severity.HIGH, _MERGE, outbound=True
+        "vulnerability.detected",
+        inventory.VulnerabilityDetected,
+        Severity.HIGH,
+        "runlane.inventory.findings",
+        outbound=True,
     )
     reopened: Final = transient(
         "vulnerability.reopened", inventory.VulnerabilityChanged, Severity.MEDIUM, _TRANSITIONS, outbound=True
@@ -129,6 +149,9 @@ class VulnerabilityEvents(Branch):
     )
     closed: Final = transient(
         "vulnerability.closed", inventory.VulnerabilityChanged, Severity.INFO, _TRANSITIONS, outbound=True
+    )
+    cleared: Final = transient(
+        "vulnerability.cleared", inventory.VulnerabilityCleared, Severity.INFO, _TRANSITIONS, outbound=True
     )
     updated: Final = transient(
         "vulnerability.updated", inventory.VulnerabilityUpdated, Severity.INFO, _TRIAGE, outbound=True

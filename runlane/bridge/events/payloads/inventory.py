@@ -112,6 +112,12 @@ class VulnerabilityChanged(VulnerabilityPayload):
     reason: Text | None = None
 
 
+class VulnerabilityCleared(VulnerabilityPayload):
+    """A shared finding has ended on this host, and stays open on others."""
+
+    reason: Text | None
+
+
 class VulnerabilityStatusUpdated(VulnerabilityPayload):
     """An operator changed the status of a finding."""
 

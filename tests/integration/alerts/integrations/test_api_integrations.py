@@ -393,5 +393,5 @@ async def test_preset_sets_the_filter_that_suits_the_kind(caller: Caller) -> Non
 
     assert (hook["types"], hook["min_severity"]) == (new, "high")
     closing = ["vulnerability.resolved", "vulnerability.closed", "vulnerability.status.updated"]
-    assert (tracker["types"], tracker["min_severity"]) == ([*new, *closing], "low")
+    assert (tracker["types"], tracker["min_severity"]) == ([*new, *closing, "vulnerability.cleared"], "low")
     assert "cannot use the preset 'failures'. Use urgent-findings" in refused.json()["detail"]

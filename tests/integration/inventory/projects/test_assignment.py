@@ -259,7 +259,10 @@ async def test_moved_date_needs_a_reason_and_changes_no_figure(api: ApiHarness, 
     moved, cleared, fixed, kept = [
         await company.detect(f"{each}.shop", severity="critical") for each in names
     ]
-    early, lowered = [await company.detect(f"{each}.shop") for each in ("early", "lowered")]
+    early, lowered = (
+        await company.detect("early.shop"),
+        await company.detect("lowered.shop", severity="critical"),
+    )
     unowned, http = await company.detect("elsewhere"), company.caller.http
     await company.pass_days(5)
 
@@ -280,6 +283,7 @@ async def test_moved_date_needs_a_reason_and_changes_no_figure(api: ApiHarness, 
     assert (await triage(unowned, due_on="2020-01-01")).is_success  # A first date moves nothing.
     for finding, due_on in ((cleared, None), (fixed, "2099-01-01"), (early, "2020-01-01")):
         assert (await triage(finding, due_on=due_on, reason="Agreed")).is_success
+    assert (await triage(lowered, severity_override=None)).status_code == 422
     await triage(lowered, severity_override="low", reason="Internal")
     await company.settle()
     async with company.pool.acquire() as conn, conn.transaction():
@@ -287,8 +291,8 @@ async def test_moved_date_needs_a_reason_and_changes_no_figure(api: ApiHarness, 
     assert (await triage(fixed, status="resolved", reason="Done")).is_success
 
     figures = (await http.get("/v1/progress", params={"project": "shop"})).json()["total"]
-    assert [figures[name] for name in ("overdue", "postponed", "fixed_late", "fixed_on_time")] == [3, 3, 1, 0]
-    assert await list_ids("overdue") == {moved, cleared, kept, unowned}
+    assert [figures[name] for name in ("overdue", "postponed", "fixed_late", "fixed_on_time")] == [4, 3, 1, 0]
+    assert await list_ids("overdue") == {moved, cleared, kept, unowned, lowered}
     assert await list_ids("postponed") == {moved, cleared, lowered}
     history = "SELECT comment FROM finding_activity WHERE finding_id = $1 AND changes ->> 'due_on' ^@ '2099'"
     assert await company.pool.fetchval(history, moved) == "Vendor"

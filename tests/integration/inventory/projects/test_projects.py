@@ -106,16 +106,19 @@ async def test_project_lifecycle_is_versioned_and_emits_events(
 
     shown = await caller.http.get(f"{ROOT}/{created['id']}")
     page = (
-        await caller.http.get(f"{ROOT}/{created['id']}/hosts", params={"limit": 1, "sort": "value"})
+        await caller.http.get(
+            "/v1/hosts", params={"project": str(created["id"]), "limit": 1, "sort": "value"}
+        )
     ).json()
     rest = await caller.http.get(
-        f"{ROOT}/{created['id']}/hosts", params={"limit": 5, "sort": "value", "after": page["next"]}
+        "/v1/hosts",
+        params={"project": str(created["id"]), "limit": 5, "sort": "value", "after": page["next"]},
     )
     body = {"name": "shops", "rules": [{"kind": "domain", "value": "www.shop.test"}]}
     stale = await caller.http.patch(f"{ROOT}/{created['id']}", json=body, headers={"If-Match": '"7"'})
     edited = await caller.http.patch(f"{ROOT}/{created['id']}", json=body, headers={"If-Match": '"1"'})
     await evaluate_all(pool)
-    after = (await caller.http.get(f"{ROOT}/{created['id']}/hosts")).json()["items"]
+    after = (await caller.http.get("/v1/hosts", params={"project": str(created["id"])})).json()["items"]
     deleted = await caller.http.delete(f"{ROOT}/{created['id']}")
 
     assert (shown.json()["rules"], shown.json()["hosts"]) == ([DOMAIN], 2)
@@ -163,7 +166,7 @@ async def test_tag_rule_follows_the_tags(api: ApiHarness, caller: Caller, pool: 
     await handle_events(pool, [changed])
     await evaluate_all(pool)
 
-    (inside,) = (await caller.http.get(f"{ROOT}/{created['id']}/hosts")).json()["items"]
+    (inside,) = (await caller.http.get("/v1/hosts", params={"project": str(created["id"])})).json()["items"]
     assert inside["value"] == "a.shop.test"
 
 
@@ -351,7 +354,7 @@ async def _run_cli_commands(terminal: Terminal) -> None:
     listed = await terminal.run("project", "list", "--json")
     edited = await terminal.run("project", "update", "shop", "--rule", "tag=shop", "--json")
     shown = await terminal.run("project", "show", "shop")
-    inside = await terminal.api("GET projects/@last/hosts")
+    inside = await terminal.api("GET hosts?project=shop")
     wrong = await terminal.run("project", "update", "shop", "--rule", "shop.test")
     deleted = await terminal.run("project", "delete", "shop")
 
