@@ -44,7 +44,6 @@ def emits(
     leaf: Leaf[RequestT],
     subject: Callable[[UUID], str],
     *,
-    changes: Extractor = lambda body, _response: body,
     metadata: Extractor = lambda _body, _response: {},
 ) -> Callable[[Callable[P, Awaitable[ResponseT]]], Callable[P, Awaitable[ResponseT]]]:
     """Return a decorator that makes a route publish an event when it succeeds.
@@ -52,7 +51,6 @@ def emits(
     Args:
         leaf: The event type, from `EVENT_CATALOG`.
         subject: Converts the response's `id` to the event's subject, such as `run/<id>`.
-        changes: Builds the event's `changes` field from the request body and the response.
         metadata: Builds the event's `metadata` field from the request body and the response.
 
     Raises:
@@ -81,7 +79,7 @@ def emits(
                 access.workspace_id,
                 subject(UUID(resource["id"])),
                 ordinal=str(resource["version"]),
-                changes=_summarize_lists(changes(body, response)),
+                changes=_summarize_lists(body),
                 metadata=_summarize_lists(metadata(body, response)),
             )
             await record_audit(access.conn, access.audit_context(reason), entry)

@@ -170,13 +170,6 @@ StepOptions = Annotated[
 ]
 
 
-class PageOf(ResponseModel, Generic[ItemT]):
-    """One page of a list."""
-
-    items: list[ItemT]
-    next: str | None = Field(description="Pass as `after` to get the next page. Null on the last page.")
-
-
 StepName = Annotated[str, Field(max_length=64, pattern=r"^[a-z0-9_-]+$")]
 ToolId = Annotated[str, Field(max_length=80, pattern=r"^[a-z0-9_-]+$")]
 Reason = Annotated[Printable, StringConstraints(max_length=1000)]

@@ -28,9 +28,10 @@ from api.dependencies import (
 )
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import Name, PageOf, ReasonQuery
+from api.schemas import Name, ReasonQuery
 from runlane.clients.egress_policy import EgressPolicy, ForbiddenEndpoint
 from runlane.core.errors import Conflict, Invalid, NotFound
+from runlane.db.pagination import Page
 from runlane.knowledge import patches, queries, service
 from runlane.knowledge.pack import check_pack, default_pack_text
 from runlane.knowledge.queries import (
@@ -133,12 +134,11 @@ async def add_publication(
 @router.get("/advisories/publications")
 async def list_publications(
     access: ReadAdvisories, query: Annotated[PublicationQuery, Query()]
-) -> PageOf[PublicationRow]:
+) -> Page[PublicationRow]:
     """List the advisory store's publications (files and URLs), most recently submitted first."""
-    page = await queries.list_publications(
+    return await queries.list_publications(
         access.conn, access.workspace_id, query.page, status=query.status, uri=query.uri
     )
-    return PageOf[PublicationRow].model_validate(page)
 
 
 @router.get("/advisories/publications/{publication_id}", responses=problems(NotFound))
@@ -185,11 +185,9 @@ async def search_advisories(access: ReadAdvisories, query: Annotated[SearchQuery
 
 
 @router.get("/advisories/subjects")
-async def list_subjects(
-    access: ReadAdvisories, query: Annotated[SubjectQuery, Query()]
-) -> PageOf[SubjectRow]:
+async def list_subjects(access: ReadAdvisories, query: Annotated[SubjectQuery, Query()]) -> Page[SubjectRow]:
     """List the subjects, such as CVEs, that the advisory store has facts about."""
-    page = await queries.list_subjects(
+    return await queries.list_subjects(
         access.conn,
         access.workspace_id,
         query.page,
@@ -197,7 +195,6 @@ async def list_subjects(
         only_conflicts=query.conflicts,
         only_stale=query.stale,
     )
-    return PageOf[SubjectRow].model_validate(page)
 
 
 @router.get("/advisories/subjects/{subject}", responses=problems(NotFound))
@@ -215,15 +212,14 @@ async def get_article(
 
 
 @router.get("/advisories/claims")
-async def list_claims(access: ReadAdvisories, query: Annotated[ClaimQuery, Query()]) -> PageOf[ClaimRow]:
+async def list_claims(access: ReadAdvisories, query: Annotated[ClaimQuery, Query()]) -> Page[ClaimRow]:
     """List claims: statements extracted from the advisory store's documents, such as a CVE's severity.
 
     Claims with the status `proposed` are waiting for review.
     """
-    page = await queries.list_claims(
+    return await queries.list_claims(
         access.conn, access.workspace_id, query.page, subject=query.subject, status=query.status
     )
-    return PageOf[ClaimRow].model_validate(page)
 
 
 @router.post("/advisories/patches", status_code=202, responses=problems(NotFound, Conflict))

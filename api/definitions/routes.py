@@ -1,6 +1,5 @@
 """Routes for scan definitions."""
 
-from dataclasses import replace
 from typing import Annotated, Any, TypeVar, cast
 from uuid import UUID
 
@@ -10,8 +9,9 @@ from api.definitions.schemas import NewDefinition
 from api.dependencies import Access, Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import PageOf, ReasonQuery
+from api.schemas import ReasonQuery
 from runlane.core.errors import Conflict, NotFound
+from runlane.db.pagination import Page
 from runlane.inventory.scopes import Scope, name_scope
 from runlane.registry.definitions import service as definition_service
 from runlane.registry.definitions.service import DefinitionDetail, DefinitionVersion, SavedDefinition
@@ -32,11 +32,10 @@ async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefini
 
 
 @router.get("/definitions")
-async def list_definitions(access: ReadRuns, query: Paging) -> PageOf[DefinitionDetail]:
+async def list_definitions(access: ReadRuns, query: Paging) -> Page[DefinitionDetail]:
     """List saved scan definitions. Sort by `created_at` or `name`."""
     page = await definition_service.list_definitions(access.conn, access.workspace_id, query.page)
-    items = [await _name_scopes(access, row) for row in page.items]
-    return PageOf[DefinitionDetail].model_validate(replace(page, items=items))
+    return Page([await _name_scopes(access, row) for row in page.items], page.next)
 
 
 @router.get("/definitions/{definition_id}", responses=problems(NotFound))
@@ -49,11 +48,10 @@ async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> Defin
 @router.get("/definitions/{definition_id}/versions", responses=problems(NotFound))
 async def list_definition_versions(
     access: ReadRuns, definition_id: DefinitionId, query: Paging
-) -> PageOf[DefinitionVersion]:
+) -> Page[DefinitionVersion]:
     """List the last 100 versions of a scan definition, newest first. Sort by `version`."""
     page = await definition_service.list_versions(access.conn, access.workspace_id, definition_id, query.page)
-    items = [await _name_scopes(access, row) for row in page.items]
-    return PageOf[DefinitionVersion].model_validate(replace(page, items=items))
+    return Page([await _name_scopes(access, row) for row in page.items], page.next)
 
 
 @router.delete("/definitions/{definition_id}", responses=problems(NotFound))

@@ -21,7 +21,7 @@ from api.events.schemas import (
 )
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import Items, PageOf, ReasonRequest, get_reason
+from api.schemas import Items, ReasonRequest, get_reason
 from runlane.bridge.bus import checkpoints, dead_letters
 from runlane.bridge.bus import queries as bus_queries
 from runlane.bridge.bus.checkpoints import BusStatus
@@ -31,7 +31,7 @@ from runlane.bridge.events.payloads.work import ApplicationEmitted
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
 from runlane.db.idempotency import StoredResponse, run_once
-from runlane.db.pagination import MAX_LIMIT
+from runlane.db.pagination import MAX_LIMIT, Page
 from runlane.inventory.event_filters import search_events
 from runlane.work import application_events, chains
 
@@ -129,10 +129,10 @@ DeadLetterId = Annotated[UUID, Path(description="ID of the dead letter.")]
 @router.get("/dead-letters")
 async def list_dead_letters(
     access: ReadEvents, query: Annotated[DeadLettersQuery, Query()]
-) -> PageOf[DeadLetterSummary]:
+) -> Page[DeadLetterSummary]:
     """List dead letters: events that a lane failed to handle. Sortable by `created_at`."""
     page = await dead_letters.list_dead_letters(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[DeadLetterSummary].model_validate(page)
+    return Page([DeadLetterSummary.model_validate(row) for row in page.items], page.next)
 
 
 @router.get("/dead-letters/{letter_id}", responses=problems(NotFound))

@@ -20,7 +20,7 @@ from api.integrations.schemas import (
 )
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
+from api.schemas import ReasonQuery, ReasonRequest, get_reason
 from runlane.alerts.integrations import replay, service
 from runlane.alerts.integrations.model import IntegrationKind, list_presets
 from runlane.alerts.integrations.replay import Delivery, DeliveryDetail, ReplayedDeliveries
@@ -29,6 +29,7 @@ from runlane.alerts.integrations.transports.masking import mask_config
 from runlane.alerts.integrations.transports.webhook_signing import generate_signing_key
 from runlane.bridge.events.filters import list_types
 from runlane.core.errors import Conflict, Invalid, NotFound, PreconditionRequired, Stale
+from runlane.db.pagination import Page
 from runlane.inventory import scopes
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.event_filter import EventFilter
@@ -40,12 +41,10 @@ DeliveryId = Annotated[UUID, Path(description="The delivery's ID.")]
 
 
 @router.get("/integrations")
-async def list_integrations(access: ReadIntegrations, query: Paging) -> PageOf[Integration]:
+async def list_integrations(access: ReadIntegrations, query: Paging) -> Page[Integration]:
     """List integrations, sorted by `created_at` or `name`."""
     page = await service.list_integrations(access.conn, access.workspace_id, query.page)
-    return PageOf[Integration](
-        items=[await _mask_for_readers(access, row) for row in page.items], next=page.next
-    )
+    return Page([await _mask_for_readers(access, row) for row in page.items], page.next)
 
 
 @router.post("/integrations", status_code=201, responses=problems(NotFound, Conflict))
@@ -192,10 +191,9 @@ async def backfill_integration(
 @router.get("/integrations/{integration_id}/deliveries", responses=problems(NotFound))
 async def list_deliveries(
     access: ReadIntegrations, integration_id: IntegrationId, query: Paging
-) -> PageOf[Delivery]:
+) -> Page[Delivery]:
     """List the past and pending deliveries to an integration, sorted by `created_at`."""
-    page = await replay.list_deliveries(access.conn, _ref(access, integration_id), query.page)
-    return PageOf[Delivery].model_validate(page)
+    return await replay.list_deliveries(access.conn, _ref(access, integration_id), query.page)
 
 
 @router.get("/deliveries/{delivery_id}", responses=problems(NotFound))

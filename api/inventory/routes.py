@@ -23,12 +23,13 @@ from api.inventory.schemas import (
 from api.openapi import binary_response
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import PageOf, ReasonQuery
+from api.schemas import ReasonQuery
 from runlane.alerts.integrations import tickets
 from runlane.alerts.integrations.tickets import FindingTicket
 from runlane.clients.storage import CorruptObject
 from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.core.read_models import get_values
+from runlane.db.pagination import Page
 from runlane.db.project_limits import whole_workspace
 from runlane.inventory import deletion, finding_groups, queries, triage
 from runlane.inventory.deletion import DeletedHost
@@ -49,13 +50,12 @@ InventoryParams = Annotated[InventoryQuery, Query()]
 
 
 @router.get("/hosts", responses=problems(NotFound))
-async def list_hosts(access: ReadInventory, query: InventoryParams) -> PageOf[Host]:
+async def list_hosts(access: ReadInventory, query: InventoryParams) -> Page[Host]:
     """List discovered names and IP addresses. Sort by `created_at`, `last_seen` or `value`.
 
     Sorting by `risk` lists only the hosts that have an open finding, in the order of their riskiest one.
     """
-    page = await queries.list_assets(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Host].model_validate(page, from_attributes=True)
+    return await queries.list_assets(access.conn, access.workspace_id, query.filters, query.page)
 
 
 @router.delete("/hosts/{host_id}", responses=problems(NotFound, Conflict))
@@ -85,15 +85,14 @@ async def delete_host(
 
 
 @router.get("/services", responses=problems(NotFound))
-async def list_services(access: ReadInventory, query: Annotated[ServiceQuery, Query()]) -> PageOf[Service]:
+async def list_services(access: ReadInventory, query: Annotated[ServiceQuery, Query()]) -> Page[Service]:
     """List open ports and their services. Sort by `created_at`, `last_seen` or `port`.
 
     Sorting by `certificate_expiry` lists only the services that have a TLS certificate.
     """
-    page = await queries.list_services(
+    return await queries.list_services(
         access.conn, access.workspace_id, query.filters, query.page, per_host=query.per_host
     )
-    return PageOf[Service].model_validate(page, from_attributes=True)
 
 
 @router.get("/services/{service_id}", responses=problems(NotFound))
@@ -107,32 +106,29 @@ async def get_service(
 
 
 @router.get("/urls", responses=problems(NotFound))
-async def list_urls(access: ReadInventory, query: InventoryParams) -> PageOf[Url]:
+async def list_urls(access: ReadInventory, query: InventoryParams) -> Page[Url]:
     """List crawled URLs. Sort by `created_at` or `last_seen`."""
-    page = await queries.list_urls(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Url].model_validate(page, from_attributes=True)
+    return await queries.list_urls(access.conn, access.workspace_id, query.filters, query.page)
 
 
 @router.get("/findings", responses=problems(NotFound))
-async def list_findings(access: ReadInventory, query: Annotated[FindingQuery, Query()]) -> PageOf[Finding]:
+async def list_findings(access: ReadInventory, query: Annotated[FindingQuery, Query()]) -> Page[Finding]:
     """List findings and exposures, by default the open ones.
 
     Sort by `risk` (open, exploited, severity, EPSS), `severity`, `created_at` or `last_seen`.
     """
-    page = await queries.list_findings(
+    return await queries.list_findings(
         access.conn, access.workspace_id, query.resolve(access.principal), query.page
     )
-    return PageOf[Finding].model_validate(page, from_attributes=True)
 
 
 @router.get("/findings/groups", responses=problems(NotFound))
 async def list_finding_groups(
     access: ReadInventory, query: Annotated[FindingQuery, Query()]
-) -> PageOf[FindingGroup]:
+) -> Page[FindingGroup]:
     """List findings grouped by check, and exposures by upgrade. Sort by `risk` or `findings`."""
     filters = query.resolve(access.principal)
-    page = await finding_groups.list_groups(access.conn, access.workspace_id, filters, query.page)
-    return PageOf[FindingGroup].model_validate(page, from_attributes=True)
+    return await finding_groups.list_groups(access.conn, access.workspace_id, filters, query.page)
 
 
 @router.get("/findings/counts", responses=problems(NotFound))
@@ -174,11 +170,10 @@ async def request_ticket(
 @router.get("/findings/{finding_id}/timeline", responses=problems(NotFound))
 async def list_finding_activity(
     access: ReadInventory, finding_id: Annotated[UUID, Path(description="The finding's ID.")], query: Paging
-) -> PageOf[FindingActivity]:
+) -> Page[FindingActivity]:
     """List the comments on a finding and the changes since it was first seen, newest first."""
     await queries.get_finding(access.conn, access.workspace_id, finding_id)
-    page = await triage.list_activity(access.conn, access.workspace_id, finding_id, query.page)
-    return PageOf[FindingActivity].model_validate(page, from_attributes=True)
+    return await triage.list_activity(access.conn, access.workspace_id, finding_id, query.page)
 
 
 @router.post("/findings/triage", responses=problems(NotFound))
@@ -217,12 +212,9 @@ async def _triage(access: Access, body: TriageRequest, findings: list[UUID]) -> 
 
 
 @router.get("/screenshots", responses=problems(NotFound))
-async def list_screenshots(
-    access: ReadInventory, query: Annotated[EntryQuery, Query()]
-) -> PageOf[Screenshot]:
+async def list_screenshots(access: ReadInventory, query: Annotated[EntryQuery, Query()]) -> Page[Screenshot]:
     """List screenshots of web services. Sort by `created_at` or `observed_at`."""
-    page = await queries.list_screenshots(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Screenshot].model_validate(page, from_attributes=True)
+    return await queries.list_screenshots(access.conn, access.workspace_id, query.filters, query.page)
 
 
 @router.get(

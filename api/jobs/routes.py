@@ -33,12 +33,13 @@ from api.routers import create_router
 from api.runs.reruns import Reruns
 from api.runs.routes import RunId
 from api.runs.schemas import Rerun
-from api.schemas import Items, PageOf, ReasonRequest, get_reason
+from api.schemas import Items, ReasonRequest, get_reason
 from runlane.clients.storage import CorruptObject
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.offload import run_in_thread
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
+from runlane.db.pagination import Page
 from runlane.maintenance.workflow_health import explain_workflow
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs import bulk, cancel, queries, rerun
@@ -66,10 +67,9 @@ OperationId = Annotated[UUID, Path(description="The operation's id.")]
 
 
 @router.get("/jobs", responses=problems(NotFound))
-async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> PageOf[Job]:
+async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> Page[Job]:
     """List jobs. Sort by `created_at`, `due_at` or `priority`."""
-    page = await queries.list_jobs(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Job].model_validate(page)
+    return await queries.list_jobs(access.conn, access.workspace_id, query.filters, query.page)
 
 
 @router.post("/jobs/cancel", status_code=202, responses=problems(NotFound, Conflict))
@@ -244,10 +244,10 @@ async def get_run_pending_reasons(
 
 
 @router.get("/operations")
-async def list_operations(access: ReadJobs, query: Paging) -> PageOf[Operation]:
+async def list_operations(access: ReadJobs, query: Paging) -> Page[Operation]:
     """List bulk operations, such as cancelling all jobs that match a filter. Sort by `created_at`."""
     page = await bulk.list_operations(access.conn, access.workspace_id, query.page)
-    return PageOf[Operation].model_validate(page)
+    return Page([Operation.model_validate(row) for row in page.items], page.next)
 
 
 @router.get("/operations/{operation_id}", responses=problems(NotFound))

@@ -21,9 +21,10 @@ from api.rescans.schemas import LatestRetest
 from api.resources import Resources
 from api.runs import routes as run_routes
 from api.runs.schemas import NewRun, RunDetail, RunRef
-from api.schemas import DefinitionRef, PageOf, ReasonRequest, RequestModel, ResponseModel
+from api.schemas import DefinitionRef, ReasonRequest, RequestModel, ResponseModel
 from api.work_items.schemas import ItemId, WorkItemChanged, WorkQuery
 from runlane.core.read_models import described, from_json, get_values, read_model, to_json
+from runlane.db.pagination import Page
 from runlane.inventory import queries as inventory
 from runlane.inventory.queries import Finding, Host, Service
 from runlane.knowledge import queries as knowledge
@@ -183,7 +184,7 @@ async def retry_work_item(access: Access, arguments: RetryItemArguments) -> Retr
     return RetryItemResult(id=arguments.id, status=WorkStatus.RUNNABLE, changed=True, note=_QUEUED)
 
 
-async def list_findings(access: Access, arguments: ListFindingsArguments) -> PageOf[Finding]:
+async def list_findings(access: Access, arguments: ListFindingsArguments) -> Page[Finding]:
     """List open findings, the riskiest first. Pass the status "any" to include closed ones.
 
     To keep the list short, long texts are cut off and each finding's `matches` is left empty. Call
@@ -193,7 +194,7 @@ async def list_findings(access: Access, arguments: ListFindingsArguments) -> Pag
         access.conn, access.workspace_id, arguments.resolve(access.principal), arguments.page
     )
     items = [_truncate_entry(asdict(row)) | {"matches": []} for row in page.items]
-    return PageOf[Finding].model_validate({"items": items, "next": page.next})
+    return Page([from_json(Finding, each) for each in items], page.next)
 
 
 async def get_finding(access: Access, arguments: GetEntryArguments) -> FindingDetail:
@@ -204,7 +205,7 @@ async def get_finding(access: Access, arguments: GetEntryArguments) -> FindingDe
     return await inventory_routes.get_finding(access, arguments.id)
 
 
-async def list_hosts(access: Access, arguments: ListInventoryArguments) -> PageOf[Host]:
+async def list_hosts(access: Access, arguments: ListInventoryArguments) -> Page[Host]:
     """Search the discovered names and IP addresses.
 
     `search` takes part of a name, an address or a range. Sort by "risk" for the hosts with open findings.
@@ -212,7 +213,7 @@ async def list_hosts(access: Access, arguments: ListInventoryArguments) -> PageO
     """
     page = await inventory_routes.list_hosts(access, arguments)
     items = [_truncate_entry(get_values(host)) for host in page.items]
-    return PageOf[Host].model_validate({"items": items, "next": page.next})
+    return Page([from_json(Host, each) for each in items], page.next)
 
 
 async def start_run(access: Access, arguments: StartRunArguments) -> RunRef:
@@ -258,10 +259,9 @@ async def get_retest(access: Access, arguments: GetEntryArguments) -> LatestRete
     return await rescan_routes.get_retest(access, arguments.id)
 
 
-async def list_services(access: Access, arguments: ListInventoryArguments) -> PageOf[Service]:
+async def list_services(access: Access, arguments: ListInventoryArguments) -> Page[Service]:
     """List open ports with their products, versions and web technologies."""
-    page = await inventory.list_services(access.conn, access.workspace_id, arguments.filters, arguments.page)
-    return PageOf[Service].model_validate(page)
+    return await inventory.list_services(access.conn, access.workspace_id, arguments.filters, arguments.page)
 
 
 async def get_service(access: Access, arguments: GetEntryArguments) -> ServiceDetail:
@@ -304,14 +304,14 @@ _TOOLS: Final[tuple[AgentTool[Any], ...]] = (
     ),
     AgentTool("Search advisories", Permission.ADVISORIES_READ, SearchQuery, SearchResult, search_advisories),
     AgentTool(
-        "List findings", Permission.INVENTORY_READ, ListFindingsArguments, PageOf[Finding], list_findings
+        "List findings", Permission.INVENTORY_READ, ListFindingsArguments, Page[Finding], list_findings
     ),
     AgentTool("Show a finding", Permission.INVENTORY_READ, GetEntryArguments, FindingDetail, get_finding),
     AgentTool(
-        "List services", Permission.INVENTORY_READ, ListInventoryArguments, PageOf[Service], list_services
+        "List services", Permission.INVENTORY_READ, ListInventoryArguments, Page[Service], list_services
     ),
     AgentTool("Show a service", Permission.INVENTORY_READ, GetEntryArguments, ServiceDetail, get_service),
-    AgentTool("Search hosts", Permission.INVENTORY_READ, ListInventoryArguments, PageOf[Host], list_hosts),
+    AgentTool("Search hosts", Permission.INVENTORY_READ, ListInventoryArguments, Page[Host], list_hosts),
     AgentTool(
         "Start a scan", Permission.RUNS_WRITE, StartRunArguments, RunRef, start_run, is_read_only=False
     ),

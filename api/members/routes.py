@@ -20,11 +20,12 @@ from api.members.schemas import (
 from api.problems import problems
 from api.resources import Resources
 from api.routers import create_router
-from api.schemas import Items, PageOf, ReasonQuery, ReasonRequest, get_reason
+from api.schemas import Items, ReasonQuery, ReasonRequest, get_reason
 from runlane.alerts.notifications.service import clear_inbox
 from runlane.bridge.bus.audit import AuditAction, AuditEntry, record_audit
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
+from runlane.db.pagination import Page
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.workspaces import members, sessions
 from runlane.workspaces.sessions import OpenSession
@@ -125,13 +126,10 @@ async def remove_member(access: WorkspaceAdmin, member_id: MemberId, reason: Rea
 
 
 @router.get("/sessions")
-async def list_sessions(
-    access: WorkspaceAdmin, resources: AppResources, query: Paging
-) -> PageOf[OpenSession]:
+async def list_sessions(access: WorkspaceAdmin, resources: AppResources, query: Paging) -> Page[OpenSession]:
     """List the members' open console sessions. Sort by `created_at`."""
     idle_timeout = timedelta(minutes=resources.settings.session_idle_minutes)
-    page = await sessions.list_sessions(access.conn, access.workspace_id, idle_timeout, query.page)
-    return PageOf[OpenSession].model_validate(page)
+    return await sessions.list_sessions(access.conn, access.workspace_id, idle_timeout, query.page)
 
 
 @router.delete("/sessions/{session_id}", responses=problems(NotFound))

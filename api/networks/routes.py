@@ -10,8 +10,9 @@ from api.etags import IfMatch, parse_if_match, with_etag
 from api.networks.schemas import NetworkPatch, NewNetwork
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import PageOf, ReasonQuery
+from api.schemas import ReasonQuery
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
+from runlane.db.pagination import Page
 from runlane.inventory.targets import networks
 from runlane.inventory.targets.networks import Network
 
@@ -21,10 +22,9 @@ NetworkId = Annotated[UUID, Path(description="The internal network's ID.")]
 
 
 @router.get("/networks")
-async def list_networks(access: ReadTargets, query: Paging) -> PageOf[Network]:
+async def list_networks(access: ReadTargets, query: Paging) -> Page[Network]:
     """List internal networks, sorted by `created_at` or `name`."""
-    page = await networks.list_networks(access.conn, access.workspace_id, query.page)
-    return PageOf[Network].model_validate(page)
+    return await networks.list_networks(access.conn, access.workspace_id, query.page)
 
 
 @router.post("/networks", status_code=201, responses=problems(Conflict))

@@ -19,10 +19,11 @@ from api.notifications.schemas import (
 )
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import Items, PageOf, ReasonQuery
+from api.schemas import Items, ReasonQuery
 from runlane.alerts.notifications import model, rules, service
 from runlane.alerts.notifications.service import Notification
 from runlane.core.errors import Conflict, NotFound
+from runlane.db.pagination import Page
 
 router = create_router("notifications")
 
@@ -32,13 +33,13 @@ MuteId = Annotated[UUID, Path(description="The mute's ID.")]
 
 
 @router.get("/notifications", responses=problems(NotFound))
-async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[Notification]:
+async def list_notifications(access: ReadNotifications, query: Inbox) -> Page[Notification]:
     """List the caller's notifications, newest first.
 
     A notification that summarizes similar events is updated when another such event occurs. Sort by
     `-updated_at` to list the most recently updated first.
     """
-    page = await service.list_inbox(
+    return await service.list_inbox(
         access.conn,
         access.workspace_id,
         access.principal.inbox,
@@ -46,7 +47,6 @@ async def list_notifications(access: ReadNotifications, query: Inbox) -> PageOf[
         query.page,
         only_unread=query.unread,
     )
-    return PageOf[Notification].model_validate(page)
 
 
 @router.get("/notifications/count")

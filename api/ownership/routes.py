@@ -13,9 +13,10 @@ from api.ownership.schemas import (
 )
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import Items, PageOf
+from api.schemas import Items
 from api.targets.schemas import UpdateTagsRequest, UpdateTagsResult
 from runlane.core.errors import Conflict, NotFound
+from runlane.db.pagination import Page
 from runlane.inventory import annotations, origins, related_domains
 from runlane.inventory.annotations import HostAnnotations
 from runlane.inventory.origins import Origin
@@ -54,12 +55,11 @@ async def annotate_host(access: WriteTargets, host_id: HostId, body: AnnotateHos
 @router.get("/related-domains")
 async def list_related_domains(
     access: ReadInventory, query: Annotated[RelatedDomainQuery, Query()]
-) -> PageOf[RelatedDomain]:
+) -> Page[RelatedDomain]:
     """List domains from certificates and redirects. Sort by `confidence`, `created_at` or `value`."""
-    page = await related_domains.list_related_domains(
+    return await related_domains.list_related_domains(
         access.conn, access.workspace_id, query.status, query.page
     )
-    return PageOf[RelatedDomain].model_validate(page, from_attributes=True)
 
 
 @router.post("/related-domains/accept", responses=problems(NotFound, Conflict))

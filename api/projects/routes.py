@@ -12,10 +12,11 @@ from api.problems import problems
 from api.projects.schemas import NewProject, ProjectPatch, ProjectSettings
 from api.request_events import emits, response_fields
 from api.routers import create_router
-from api.schemas import PageOf, ReasonQuery
+from api.schemas import ReasonQuery
 from runlane.bridge.events import EVENT_CATALOG
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
+from runlane.db.pagination import Page
 from runlane.inventory.projects import service
 from runlane.inventory.projects.model import MembershipRule
 from runlane.inventory.projects.service import Project, ProjectDetail
@@ -29,10 +30,9 @@ ProjectId = Annotated[UUID, Path(description="The project's ID.")]
 
 
 @router.get("/projects")
-async def list_projects(access: ReadTargets, query: Paging) -> PageOf[Project]:
+async def list_projects(access: ReadTargets, query: Paging) -> Page[Project]:
     """List projects, sorted by `created_at` or `name`."""
-    page = await service.list_projects(access.conn, access.workspace_id, query.page)
-    return PageOf[Project].model_validate(page)
+    return await service.list_projects(access.conn, access.workspace_id, query.page)
 
 
 @router.post("/projects", status_code=201, responses=problems(NotFound, Conflict))

@@ -32,12 +32,13 @@ from api.runs.schemas import (
     StepCancelled,
     StepDecided,
 )
-from api.schemas import PageOf, ReasonRequest, get_reason
+from api.schemas import ReasonRequest, get_reason
 from runlane.bridge.bus.audit import StepIdentity
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.read_models import get_values, to_json
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
+from runlane.db.pagination import Page
 from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
 from runlane.registry.policies import pauses
@@ -57,10 +58,9 @@ StepId = Annotated[str, Path(max_length=64, pattern=r"^[a-z0-9_-]+$", descriptio
 
 
 @router.get("/runs", responses=problems(NotFound))
-async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> PageOf[Run]:
+async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> Page[Run]:
     """List runs. Sort by `created_at`, `name`, `status` or `started_by`."""
-    page = await run_queries.list_runs(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Run].model_validate(page)
+    return await run_queries.list_runs(access.conn, access.workspace_id, query.filters, query.page)
 
 
 @router.post(

@@ -11,10 +11,11 @@ from api.etags import IfMatch, etag, parse_if_match
 from api.problems import problems
 from api.routers import create_router
 from api.schedules.schemas import NewSchedule, Schedule, ScheduleQuery, ScheduleUpdate
-from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
+from api.schemas import ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.core.read_models import from_json, to_json
 from runlane.db.idempotency import StoredResponse, run_once
+from runlane.db.pagination import Page
 from runlane.inventory.scopes import name_scope
 from runlane.registry.automation import firings, schedules
 from runlane.registry.automation.firings import ScheduleFiring
@@ -46,10 +47,10 @@ async def create_schedule(
 
 
 @router.get("/schedules", responses=problems(NotFound))
-async def list_schedules(access: ReadRuns, query: Annotated[ScheduleQuery, Query()]) -> PageOf[Schedule]:
+async def list_schedules(access: ReadRuns, query: Annotated[ScheduleQuery, Query()]) -> Page[Schedule]:
     """List schedules, or those that select a host of a scope. Sort by `created_at` or `name`."""
     page = await schedules.list_schedules(access.conn, access.workspace_id, query.page, query.scope)
-    return PageOf[Schedule](items=[await _to_response(access, row) for row in page.items], next=page.next)
+    return Page([await _to_response(access, row) for row in page.items], page.next)
 
 
 @router.get("/schedules/{schedule_id}", responses=problems(NotFound))
@@ -105,13 +106,12 @@ async def trigger_schedule(
 @router.get("/schedules/{schedule_id}/firings", responses=problems(NotFound))
 async def list_schedule_firings(
     access: ReadRuns, schedule_id: ScheduleId, query: Paging
-) -> PageOf[ScheduleFiring]:
+) -> Page[ScheduleFiring]:
     """List the times at which a schedule was due to start a run.
 
     Each entry has an outcome: ran, skipped, buffered (delayed) or missed. Sort by `due_at`.
     """
-    page = await firings.list_firings(access.conn, access.workspace_id, schedule_id, query.page)
-    return PageOf[ScheduleFiring].model_validate(page)
+    return await firings.list_firings(access.conn, access.workspace_id, schedule_id, query.page)
 
 
 @router.post("/schedules/{schedule_id}/pause", responses=problems(NotFound))

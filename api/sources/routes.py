@@ -9,11 +9,12 @@ from fastapi import Path, Query, Request
 from api.dependencies import Access, AppResources, Paging, ReadTargets, WriteTargets
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import PageOf, ReasonQuery
+from api.schemas import ReasonQuery
 from api.sources.schemas import NewSource, RecordQuery, SourceUpload
 from runlane.alerts.integrations.transports.masking import mask_url
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.errors import Conflict, NotFound, TooLarge
+from runlane.db.pagination import Page
 from runlane.inventory.sources import marks, service
 from runlane.inventory.sources.marks import SourceRecord
 from runlane.inventory.sources.model import SourceKind
@@ -27,10 +28,10 @@ _FILE: Final = {"content": {"application/octet-stream": {"schema": {"type": "str
 
 
 @router.get("/sources")
-async def list_sources(access: ReadTargets, query: Paging) -> PageOf[Source]:
+async def list_sources(access: ReadTargets, query: Paging) -> Page[Source]:
     """List the sources of hosts, sorted by `created_at` or `name`."""
     page = await service.list_sources(access.conn, access.workspace_id, query.page)
-    return PageOf[Source].model_validate(replace(page, items=[_mask(access, each) for each in page.items]))
+    return Page([_mask(access, each) for each in page.items], page.next)
 
 
 @router.put("/sources", responses=problems(NotFound, Conflict))
@@ -83,11 +84,10 @@ def _mask(access: Access, source: Source) -> Source:
 @router.get("/sources/{source_id}/records", responses=problems(NotFound))
 async def list_source_records(
     access: ReadTargets, source_id: SourceId, query: Annotated[RecordQuery, Query()]
-) -> PageOf[SourceRecord]:
+) -> Page[SourceRecord]:
     """List the records of a source's last stored sync, sorted by `created_at` or `name`."""
     await service.get_source(access.conn, access.workspace_id, source_id)
-    page = await marks.list_records(access.conn, access.workspace_id, source_id, query.mark, query.page)
-    return PageOf[SourceRecord].model_validate(page)
+    return await marks.list_records(access.conn, access.workspace_id, source_id, query.mark, query.page)
 
 
 @router.post("/sources/{source_id}/sync", status_code=202, responses=problems(NotFound))

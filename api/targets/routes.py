@@ -8,7 +8,6 @@ from fastapi import Path, Query
 from api.dependencies import ReadTargets, WriteTargets
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import PageOf
 from api.targets.schemas import (
     NewTarget,
     TargetImport,
@@ -17,6 +16,7 @@ from api.targets.schemas import (
     UpdateTagsResult,
 )
 from runlane.core.errors import Conflict, NotFound
+from runlane.db.pagination import Page
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import ImportRequest, TagUpdate, Target, TargetsImported
 
@@ -26,10 +26,9 @@ TargetId = Annotated[UUID, Path(description="The target's ID.")]
 
 
 @router.get("/targets", responses=problems(NotFound))
-async def list_targets(access: ReadTargets, query: Annotated[TargetQuery, Query()]) -> PageOf[Target]:
+async def list_targets(access: ReadTargets, query: Annotated[TargetQuery, Query()]) -> Page[Target]:
     """List targets, sorted by `created_at` or `value`."""
-    page = await service.list_targets(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[Target].model_validate(page)
+    return await service.list_targets(access.conn, access.workspace_id, query.filters, query.page)
 
 
 @router.post("/targets", status_code=201, responses=problems(NotFound, Conflict))

@@ -16,7 +16,7 @@ from api.dependencies import (
 )
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import Items, PageOf, ReasonRequest, get_reason
+from api.schemas import Items, ReasonRequest, get_reason
 from api.work_items.schemas import (
     CancelWorkItemsRequest,
     EnqueuedItems,
@@ -36,6 +36,7 @@ from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.core.offload import run_in_thread
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
+from runlane.db.pagination import Page
 from runlane.work import admin, dead_letters, enqueue, queries
 from runlane.work.dead_letters import WorkDeadLetter
 from runlane.work.kinds import AnyKind, AttemptLimits
@@ -50,10 +51,9 @@ ItemPath = Annotated[ItemId, Path(description="The item's UUID, with or without 
 
 
 @router.get("/work-items")
-async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> PageOf[WorkItem]:
+async def list_work_items(access: ReadWorkItems, query: Annotated[WorkQuery, Query()]) -> Page[WorkItem]:
     """List work items, newest first. The sort key is `created_at`."""
-    page = await queries.list_items(access.conn, access.workspace_id, query.filters, query.page)
-    return PageOf[WorkItem].model_validate(page)
+    return await queries.list_items(access.conn, access.workspace_id, query.filters, query.page)
 
 
 @router.post("/work-items", status_code=201, responses=problems(Conflict))
@@ -98,15 +98,14 @@ async def list_work_kinds(access: ReadWorkItems, resources: AppResources) -> Ite
 @router.get("/work-items/dead-letters")
 async def list_work_dead_letters(
     access: ReadWorkItems, query: Annotated[WorkDeadLetterQuery, Query()]
-) -> PageOf[WorkDeadLetter]:
+) -> Page[WorkDeadLetter]:
     """List the dead letters of work items, newest first.
 
     A failed item runs again only if it is retried manually.
     """
-    page = await dead_letters.list_dead_letters(
+    return await dead_letters.list_dead_letters(
         access.conn, access.workspace_id, query.page, kind=query.kind, reason=query.reason, is_open=query.open
     )
-    return PageOf[WorkDeadLetter].model_validate(page)
 
 
 @router.post("/work-items/retry")

@@ -8,9 +8,10 @@ from fastapi import Path
 from api.dependencies import AppResources, Paging, ReadWorkers, WriteWorkers, WriteWorkersOrPlatform
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import PageOf, ReasonQuery, ReasonRequest, get_reason
+from api.schemas import ReasonQuery, ReasonRequest, get_reason
 from api.workers.schemas import WorkerActionResult, WorkerRotation
 from runlane.core.errors import Conflict, NotFound
+from runlane.db.pagination import Page
 from runlane.registry.fleet import invitations
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.credentials import request_rotation
@@ -25,10 +26,9 @@ _ERRORS = problems(NotFound, Conflict)
 
 
 @router.get("/workers")
-async def list_workers(access: ReadWorkers, query: Paging) -> PageOf[Worker]:
+async def list_workers(access: ReadWorkers, query: Paging) -> Page[Worker]:
     """List the scan workers that belong to the workspace, sorted by `joined_at` or `name`."""
-    page = await queries.list_workers(access.conn, access.workspace_id, query.page)
-    return PageOf[Worker].model_validate(page, from_attributes=True)
+    return await queries.list_workers(access.conn, access.workspace_id, query.page)
 
 
 @router.post("/worker-invitations", status_code=201, responses=_ERRORS)

@@ -12,6 +12,7 @@ import orjson
 from sqlalchemy import BigInteger, ColumnElement, Select, Text, tuple_
 
 from runlane.core.errors import Invalid
+from runlane.core.read_models import described
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.query import RowT
@@ -41,10 +42,10 @@ class PageRequest:
 
 @dataclass(frozen=True, slots=True)
 class Page(Generic[RowT]):
-    """One page of rows, and the cursor of the next page, which is None on the last page."""
+    """One page of a list."""
 
     items: list[RowT]
-    next: str | None
+    next: str | None = described("Pass as `after` to get the next page. Null on the last page.")
 
 
 Statement: TypeAlias = Select[Any]

@@ -43,42 +43,27 @@ class _TriggerKey(NamedTuple):
 
 
 # `request_id` allows one open command per definition and hop count. It is released when the command is done.
+# Events of a project start a separate run, which belongs to that project.
 _CREATE_COMMANDS: Final = f"""
 INSERT INTO commands (workspace_id, kind, workflow_id, payload, request_id, due_at)
 SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id,
-       jsonb_build_object('definition', d.id, 'hops', n.hops),
-       '{names.TRIGGER_PREFIX}' || d.id || '/' || n.hops,
-       first.queued_at + interval '{DEBOUNCE_S} seconds'
-FROM workflow_definitions d CROSS JOIN generate_series(1, {HOPS_EXCEEDED}) AS n (hops)
-CROSS JOIN LATERAL (
-  SELECT g.queued_at FROM pending_triggers g
-  WHERE g.definition_id = d.id AND g.hops = n.hops AND g.project_id IS NULL AND g.target_id IS NOT NULL
-  ORDER BY g.queued_at LIMIT 1
-) AS first
-WHERE d.body ? 'on'
-  AND NOT EXISTS (SELECT FROM commands c
-                  WHERE c.request_id = '{names.TRIGGER_PREFIX}' || d.id || '/' || n.hops)
+       jsonb_strip_nulls(jsonb_build_object('definition', d.id, 'hops', g.hops, 'project', g.project_id)),
+       request.id, g.queued_at + interval '{DEBOUNCE_S} seconds'
+FROM (
+  SELECT definition_id, hops, project_id, min(queued_at) AS queued_at FROM pending_triggers
+  WHERE project_id IS NOT NULL GROUP BY 1, 2, 3
+  UNION ALL
+  SELECT first.* FROM workflow_definitions d, generate_series(1, {HOPS_EXCEEDED}) AS n (hops), LATERAL (
+    SELECT definition_id, hops, project_id, queued_at FROM pending_triggers
+    WHERE definition_id = d.id AND hops = n.hops AND project_id IS NULL AND target_id IS NOT NULL
+    ORDER BY queued_at LIMIT 1) first
+  WHERE d.body ? 'on'
+) g JOIN workflow_definitions d ON d.id = g.definition_id,
+  concat_ws('/', '{names.TRIGGER_PREFIX}' || d.id, g.hops, g.project_id) AS request (id)
+WHERE NOT EXISTS (SELECT FROM commands c WHERE c.request_id = request.id)
 ON CONFLICT (request_id) DO NOTHING
 """
 
-_PROJECT_REQUEST_ID: Final = (
-    f"'{names.TRIGGER_PREFIX}' || g.definition_id || '/' || g.hops || '/' || g.project_id"
-)
-
-# Events of a project start a separate run, which belongs to that project.
-_CREATE_PROJECT_COMMANDS: Final = f"""
-INSERT INTO commands (workspace_id, kind, workflow_id, payload, request_id, due_at)
-SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id,
-       jsonb_build_object('definition', d.id, 'hops', g.hops, 'project', g.project_id),
-       {_PROJECT_REQUEST_ID},
-       (SELECT min(o.queued_at) FROM pending_triggers o
-        WHERE o.definition_id = g.definition_id AND o.hops = g.hops AND o.project_id = g.project_id)
-         + interval '{DEBOUNCE_S} seconds'
-FROM (SELECT DISTINCT definition_id, hops, project_id FROM pending_triggers WHERE project_id IS NOT NULL) g
-JOIN workflow_definitions d ON d.id = g.definition_id
-WHERE NOT EXISTS (SELECT FROM commands c WHERE c.request_id = {_PROJECT_REQUEST_ID})
-ON CONFLICT (request_id) DO NOTHING
-"""
 
 _DEQUEUE: Final = """
 DELETE FROM pending_triggers
@@ -124,7 +109,6 @@ async def create_trigger_commands(conn: Connection) -> None:
     # Uses the indexes workflow_definitions_triggered, pending_triggers_by_definition and
     # pending_triggers_project.
     await conn.execute(_CREATE_COMMANDS)
-    await conn.execute(_CREATE_PROJECT_COMMANDS)
 
 
 async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> None:

@@ -333,7 +333,7 @@ async def test_evaluating_a_chunk_does_not_scan_all_assets(pool: Pool, workspace
         project_ids=projects,
     )
     due = await plan(pool, membership.NEXT_DUE)
-    called = await plan(pool, triggers._CREATE_PROJECT_COMMANDS)
+    called = await plan(pool, triggers._CREATE_COMMANDS)
 
     assert await pool.fetchval("SELECT count(*) FROM project_assets") == 4 * membership.CHUNK_SIZE / 4
     assert len(await list_members(pool, projects[0])) == membership.CHUNK_SIZE
