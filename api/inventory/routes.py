@@ -102,7 +102,8 @@ async def get_service(
     """Get a service with its certificate and its latest HTTP headers, redirects and favicon hash."""
     service = await queries.get_service(access.conn, access.workspace_id, service_id)
     coverage = await describe_service(access.conn, access.workspace_id, service_id)
-    return ServiceDetail(**get_values(service), advisory_coverage=coverage)
+    response = await queries.get_response(access.conn, access.workspace_id, service)
+    return ServiceDetail(**get_values(service), response=response, advisory_coverage=coverage)
 
 
 @router.get("/urls", responses=problems(NotFound))

@@ -27,11 +27,11 @@ from runlane.inventory.planner_statistics import of_asset_sql
 from runlane.inventory.rechecks import IS_TRACKED, Evidence, apply_evidence
 from runlane.inventory.subjects import PinnedAsset, find_rescans
 
-_SERVICES: Final = """
+_JOBS: Final = """unnest($workspace_ids::uuid[], $asset_ids::uuid[], $ports::int[], $run_ids::uuid[],
+  $times::timestamptz[]) AS job (workspace_id, asset_id, port, run_id, at)"""
+_SERVICES: Final = f"""
 SELECT s.workspace_id, s.id, s.asset_id, s.port, count(*)::int AS misses, max(job.at) AS at
-FROM unnest($workspace_ids::uuid[], $asset_ids::uuid[], $ports::int[], $run_ids::uuid[],
-  $times::timestamptz[])
-  AS job (workspace_id, asset_id, port, run_id, at)
+FROM {_JOBS}
 JOIN asset_services s ON s.workspace_id = job.workspace_id AND s.asset_id = job.asset_id
   AND s.port = job.port AND s.protocol = 'tcp'
 GROUP BY s.id
@@ -73,9 +73,7 @@ _REMOVE_TECHNOLOGIES: Final = (
 
 _WEB_FINDINGS: Final = f"""
 SELECT job.workspace_id, l.finding_id, l.id, job.run_id, job.at, job.port
-FROM unnest($workspace_ids::uuid[], $asset_ids::uuid[], $ports::int[], $run_ids::uuid[],
-  $times::timestamptz[])
-    AS job (workspace_id, asset_id, port, run_id, at),
+FROM {_JOBS},
   {of_host_sql("job.workspace_id", "job.asset_id")} l, {finding_sql("l")} v
 WHERE l.url IS NOT NULL AND l.port = job.port AND {IS_TRACKED}
 """

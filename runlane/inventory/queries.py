@@ -217,12 +217,6 @@ class Service(_HostEntry):
     has_more_hosts: bool = described("Whether `other_hosts` is incomplete. `per_host` lists all.")
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceDetails(Service):
-    response: dict[str, object] | None
-    """The latest HTTP response, with the fields of `HttpRecord`."""
-
-
 @read_model
 class Url(_HostEntry):
     """A URL found by a crawl."""
@@ -421,7 +415,16 @@ def select_services(
     )
     # A service can have many rows. If each named all the others, the result would grow quadratically.
     limit = case((earlier.exists(), MAX_LISTED), else_=_NO_LIMIT) if all_hosts else MAX_LISTED
-    statement = _select_services(Service, limit).where(*conditions)
+    peers = _select_peers(assets.c.value)
+    statement = _select_with_asset(
+        asset_services,
+        Service,
+        technologies=_technologies(),
+        other_hosts=func.array(peers.order_by(asset_services.c.id).limit(limit).scalar_subquery()),
+        has_more_hosts=peers.offset(limit).exists(),
+        checked_at=_last_check(),
+    )
+    statement = statement.join(_OWN, true()).where(*conditions)
     return statement if per_host else statement.where(~earlier.where(~_HAS_OTHER_ADDRESS).exists())
 
 
@@ -543,23 +546,18 @@ async def get_finding(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
     return require_found(row, "finding", finding_id, "See `runlane finding list`.")
 
 
-async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) -> ServiceDetails:
-    """Return an open or closed service with its latest HTTP response, or raise `service.not_found`."""
-    response = (
-        select(http_responses.c.response)
-        .where(
-            _references(http_responses, "service_id", asset_services),
-            asset_services.c.web_seen_at.is_not(None),
-        )
-        .order_by(http_responses.c.observed_at.desc())
-        .limit(1)
-        .scalar_subquery()
-    )
-    statement = _select_services(ServiceDetails, response=response).where(
-        asset_services.c.id == service_id, *_conditions(asset_services, workspace_id, InventoryFilter())
-    )
-    row = await query.fetch_optional(conn, statement, ServiceDetails)
+async def get_service(conn: Connection, workspace_id: UUID, service_id: UUID) -> Service:
+    """Return an open or closed service, or raise `service.not_found`."""
+    statement = select_services(workspace_id, InventoryFilter(include_gone=True), per_host=True)
+    row = await query.fetch_optional(conn, statement.where(asset_services.c.id == service_id), Service)
     return require_found(row, "service", service_id, "See `runlane host service list`.")
+
+
+async def get_response(conn: Connection, workspace_id: UUID, service: Service) -> Any:
+    """Return a web service's latest response, with the fields of `HttpRecord`, or else None."""
+    latest = select(http_responses.c.response).filter_by(workspace_id=workspace_id, service_id=service.id)
+    latest = latest.order_by(http_responses.c.observed_at.desc()).limit(1)
+    return service.web_seen_at and await query.fetch_value(conn, latest)
 
 
 async def list_screenshots(
@@ -627,17 +625,6 @@ def _select_peers(column: ColumnElement[Any]) -> Statement:
         .where(assets.c.network_id.is_not_distinct_from(_OWN.c.network_id), assets.c.deleted_at.is_(None))
         .correlate(_OWN)
     )
-
-
-def _select_services(
-    row_type: type, max_hosts: int | ColumnElement[Any] = MAX_LISTED, **computed: ColumnElement[Any]
-) -> Statement:
-    peers = _select_peers(assets.c.value)
-    others = peers.order_by(asset_services.c.id).limit(max_hosts)
-    computed |= {"technologies": _technologies(), "other_hosts": func.array(others.scalar_subquery())}
-    computed["has_more_hosts"] = peers.offset(max_hosts).exists()
-    computed["checked_at"] = _last_check()
-    return _select_with_asset(asset_services, row_type, **computed).join(_OWN, true())
 
 
 def _last_check() -> ColumnElement[Any]:

@@ -7,6 +7,121 @@ from uuid import UUID
 from runlane_sdk.models import EventPayload
 
 
+class _AssetPayload(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
+
+
+class _AssetPortClosed(EventPayload):
+    asset_id: UUID
+    address: str
+    port: int
+    protocol: str
+
+
+class _AssetServicePayload(EventPayload):
+    service_id: UUID
+    asset_id: UUID
+    value: str
+    port: int
+    protocol: str
+
+
+class _IntegrationPayload(EventPayload):
+    integration_id: UUID
+    kind: str
+    name: str
+
+
+class _JobPayload(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
+
+
+class _ProjectPayload(EventPayload):
+    project_id: UUID
+    name: str
+
+
+class _ProjectAssets(_ProjectPayload):
+    assets: int
+    sample: list[UUID]
+
+
+class _ProjectRun(_ProjectPayload):
+    run_id: UUID
+    reason: str | None = None
+
+
+class _SchedulePayload(EventPayload):
+    schedule_id: UUID
+    name: str
+
+
+class _TargetScanPayload(EventPayload):
+    target_id: UUID
+    run_id: UUID
+    reason: str | None = None
+
+
+class _ActionPayload(EventPayload):
+    action: str
+    resource_id: UUID
+    value: str | None = None
+    jobs: int | None = None
+    reason: str | None = None
+
+
+class _VulnerabilityPayload(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
+
+
+class _VulnerabilityAssignment(_VulnerabilityPayload):
+    member_id: UUID | None = None
+    assignee: str | None = None
+    due_on: str | None = None
+    comment: str | None = None
+
+
+class _VulnerabilityChanged(_VulnerabilityPayload):
+    run_id: UUID | None = None
+    cause: str | None = None
+    reason: str | None = None
+
+
+class _WorkItemPayload(EventPayload):
+    item_id: UUID
+    kind: str
+    attempt: int
+
+
+class _WorkflowPayload(_ActionPayload): ...
+
+
+class _RunPayload(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
+
+
+class _StepPayload(EventPayload):
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    jobs_total: int
+    jobs_failed: int
+
+
 class ApplicationEmitted(EventPayload):
     name: str
     data: Any
@@ -22,38 +137,21 @@ class AssetCertificateExpired(EventPayload):
     run_id: UUID
 
 
-class AssetDeleted(EventPayload):
-    asset_id: UUID
-    target_id: UUID
-    value: str
+class AssetDeleted(_AssetPayload):
     reason: str | None = None
 
 
-class AssetDisappeared(EventPayload):
-    asset_id: UUID
-    target_id: UUID
-    value: str
+class AssetDisappeared(_AssetPayload): ...
 
 
-class AssetDiscovered(EventPayload):
-    asset_id: UUID
-    target_id: UUID
-    value: str
+class AssetDiscovered(_AssetPayload):
     run_id: UUID | None = None
 
 
-class AssetPortClosed(EventPayload):
-    asset_id: UUID
-    address: str
-    port: int
-    protocol: str
+class AssetPortClosed(_AssetPortClosed): ...
 
 
-class AssetPortOpened(EventPayload):
-    asset_id: UUID
-    address: str
-    port: int
-    protocol: str
+class AssetPortOpened(_AssetPortClosed):
     run_id: UUID | None = None
 
 
@@ -63,27 +161,14 @@ class AssetScreenshotCaptured(EventPayload):
     run_id: UUID
 
 
-class AssetServiceClosed(EventPayload):
-    service_id: UUID
-    asset_id: UUID
-    value: str
-    port: int
-    protocol: str
+class AssetServiceClosed(_AssetServicePayload): ...
 
 
-class AssetServiceDiscovered(EventPayload):
-    service_id: UUID
-    asset_id: UUID
-    value: str
-    port: int
-    protocol: str
+class AssetServiceDiscovered(_AssetServicePayload):
     run_id: UUID | None = None
 
 
-class AssetStale(EventPayload):
-    asset_id: UUID
-    target_id: UUID
-    value: str
+class AssetStale(_AssetPayload):
     includes_asset: bool
     services: int
     urls: int
@@ -103,10 +188,7 @@ class AssetTechnologyRemoved(EventPayload):
     version: str | None = None
 
 
-class AssetUpdated(EventPayload):
-    asset_id: UUID
-    target_id: UUID
-    value: str
+class AssetUpdated(_AssetPayload):
     changes: list[str]
     run_id: UUID | None = None
 
@@ -118,88 +200,44 @@ class AssetUrlDiscovered(EventPayload):
     run_id: UUID | None = None
 
 
-class HealthFailed(EventPayload):
-    check: str
-    description: str | None = None
+class IntegrationConnected(_IntegrationPayload): ...
 
 
-class IntegrationConnected(EventPayload):
-    integration_id: UUID
-    kind: str
-    name: str
+class IntegrationDisconnected(_IntegrationPayload): ...
 
 
-class IntegrationDisconnected(EventPayload):
-    integration_id: UUID
-    kind: str
-    name: str
-
-
-class IntegrationSettingsUpdated(EventPayload):
-    integration_id: UUID
-    kind: str
-    name: str
+class IntegrationSettingsUpdated(_IntegrationPayload):
     changes: list[str]
 
 
-class JobCancelled(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
+class JobCancelled(_JobPayload):
     reason: str | None = None
 
 
-class JobCompleted(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
+class JobCompleted(_JobPayload):
     records: int
     quarantined: int
     new: int
 
 
-class JobCreated(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
+class JobCreated(_JobPayload):
     category: str
     target_id: UUID | None = None
     asset_id: UUID | None = None
 
 
-class JobFailed(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
+class JobFailed(_JobPayload):
     reason: str
     error_code: str | None = None
     failures: int
 
 
-class JobReleased(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
+class JobReleased(_JobPayload):
     outcome: str
     free_attempts: int
 
 
-class JobResetStuck(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
+class JobResetStuck(_JobPayload):
     retry_job_id: UUID
 
 
@@ -208,84 +246,43 @@ class JobResultCleaned(EventPayload):
     run_id: UUID | None = None
 
 
-class JobRetried(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
+class JobRetried(_JobPayload):
     failures: int
     due_at: str
     error_code: str | None = None
     retry_job_id: UUID | None = None
 
 
-class JobSkipped(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
+class JobSkipped(_JobPayload):
     reason: str
 
 
-class JobStarted(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
+class JobStarted(_JobPayload):
     worker_id: UUID | None = None
 
 
-class ProjectAssetsAdded(EventPayload):
-    project_id: UUID
-    name: str
-    assets: int
-    sample: list[UUID]
+class ProjectAssetsAdded(_ProjectAssets): ...
 
 
-class ProjectAssetsRemoved(EventPayload):
-    project_id: UUID
-    name: str
-    assets: int
-    sample: list[UUID]
+class ProjectAssetsRemoved(_ProjectAssets): ...
 
 
-class ProjectCreated(EventPayload):
-    project_id: UUID
-    name: str
+class ProjectCreated(_ProjectPayload): ...
 
 
-class ProjectDeleted(EventPayload):
-    project_id: UUID
-    name: str
+class ProjectDeleted(_ProjectPayload): ...
 
 
-class ProjectRunCompleted(EventPayload):
-    project_id: UUID
-    name: str
-    run_id: UUID
-    reason: str | None = None
+class ProjectRunCompleted(_ProjectRun): ...
 
 
-class ProjectRunFailed(EventPayload):
-    project_id: UUID
-    name: str
-    run_id: UUID
-    reason: str | None = None
+class ProjectRunFailed(_ProjectRun): ...
 
 
-class ProjectRunStarted(EventPayload):
-    project_id: UUID
-    name: str
-    run_id: UUID
-    reason: str | None = None
+class ProjectRunStarted(_ProjectRun): ...
 
 
-class ProjectSummarized(EventPayload):
-    project_id: UUID
-    name: str
+class ProjectSummarized(_ProjectPayload):
     member_id: UUID | None = None
     open_findings: int
     urgent_findings: int
@@ -296,54 +293,38 @@ class ProjectSummarized(EventPayload):
     no_longer_seen_findings: int
 
 
-class ProjectTriggerMatched(EventPayload):
-    project_id: UUID
-    name: str
+class ProjectTriggerMatched(_ProjectPayload):
     cause: str
     definition_id: UUID
 
 
-class ProjectUpdated(EventPayload):
-    project_id: UUID
-    name: str
+class ProjectUpdated(_ProjectPayload): ...
 
 
-class ScanScheduleCreated(EventPayload):
-    schedule_id: UUID
-    name: str
+class ScanScheduleCreated(_SchedulePayload): ...
 
 
-class ScanScheduleDeleted(EventPayload):
-    schedule_id: UUID
-    name: str
+class ScanScheduleDeleted(_SchedulePayload):
     reason: str | None = None
 
 
-class ScanScheduleFired(EventPayload):
-    schedule_id: UUID
-    name: str
+class ScanScheduleFired(_SchedulePayload):
     due_at: str
     run_id: UUID
 
 
-class ScanScheduleMissed(EventPayload):
-    schedule_id: UUID
-    name: str
+class ScanScheduleMissed(_SchedulePayload):
     fires: int
     first_due_at: str
     last_due_at: str
 
 
-class ScanScheduleSkipped(EventPayload):
-    schedule_id: UUID
-    name: str
+class ScanScheduleSkipped(_SchedulePayload):
     due_at: str
     reason: str
 
 
-class ScanScheduleUpdated(EventPayload):
-    schedule_id: UUID
-    name: str
+class ScanScheduleUpdated(_SchedulePayload):
     change: str
     reason: str | None = None
 
@@ -361,43 +342,19 @@ class TargetDeleted(EventPayload):
     value: str
 
 
-class TargetScanCompleted(EventPayload):
-    target_id: UUID
-    run_id: UUID
-    reason: str | None = None
+class TargetScanCompleted(_TargetScanPayload): ...
 
 
-class TargetScanFailed(EventPayload):
-    target_id: UUID
-    run_id: UUID
-    reason: str | None = None
+class TargetScanFailed(_TargetScanPayload): ...
 
 
-class TargetScanStarted(EventPayload):
-    target_id: UUID
-    run_id: UUID
-    reason: str | None = None
+class TargetScanStarted(_TargetScanPayload): ...
 
 
-class TargetUpdated(EventPayload):
-    action: str
-    resource_id: UUID
-    value: str | None = None
-    jobs: int | None = None
-    reason: str | None = None
+class TargetUpdated(_ActionPayload): ...
 
 
-class VulnerabilityAssigned(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
-    member_id: UUID | None = None
-    assignee: str | None = None
-    due_on: str | None = None
-    comment: str | None = None
+class VulnerabilityAssigned(_VulnerabilityAssignment): ...
 
 
 class VulnerabilityBulkUpdated(EventPayload):
@@ -406,138 +363,55 @@ class VulnerabilityBulkUpdated(EventPayload):
     reason: str | None = None
 
 
-class VulnerabilityCleared(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
+class VulnerabilityCleared(_VulnerabilityPayload):
     reason: str | None = None
 
 
-class VulnerabilityClosed(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
-    run_id: UUID | None = None
-    cause: str | None = None
-    reason: str | None = None
+class VulnerabilityClosed(_VulnerabilityChanged): ...
 
 
-class VulnerabilityDetected(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
+class VulnerabilityDetected(_VulnerabilityPayload):
     url: str | None = None
     run_id: UUID | None = None
     previous_severity: str | None = None
 
 
-class VulnerabilityDueSoon(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
-    member_id: UUID | None = None
-    assignee: str | None = None
-    due_on: str | None = None
-    comment: str | None = None
+class VulnerabilityDueSoon(_VulnerabilityAssignment): ...
 
 
-class VulnerabilityMentioned(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
+class VulnerabilityMentioned(_VulnerabilityPayload):
     member_id: UUID
     member: str
     mentioned_by: str
     comment: str
 
 
-class VulnerabilityOverdue(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
-    member_id: UUID | None = None
-    assignee: str | None = None
-    due_on: str | None = None
-    comment: str | None = None
+class VulnerabilityOverdue(_VulnerabilityAssignment): ...
 
 
-class VulnerabilityReopened(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
-    run_id: UUID | None = None
-    cause: str | None = None
-    reason: str | None = None
+class VulnerabilityReopened(_VulnerabilityChanged): ...
 
 
-class VulnerabilityResolved(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
-    run_id: UUID | None = None
-    cause: str | None = None
-    reason: str | None = None
+class VulnerabilityResolved(_VulnerabilityChanged): ...
 
 
-class VulnerabilityStatusUpdated(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
+class VulnerabilityStatusUpdated(_VulnerabilityPayload):
     before: str
     after: str
     reason: str | None = None
 
 
-class VulnerabilityUpdated(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
+class VulnerabilityUpdated(_VulnerabilityPayload):
     changes: list[str]
     comment: str | None = None
     member_id: UUID | None = None
 
 
-class WorkItemCancelled(EventPayload):
-    item_id: UUID
-    kind: str
-    attempt: int
+class WorkItemCancelled(_WorkItemPayload):
     reason: str | None = None
 
 
-class WorkItemFailed(EventPayload):
-    item_id: UUID
-    kind: str
-    attempt: int
+class WorkItemFailed(_WorkItemPayload):
     reason: str
     error_type: str | None = None
     error_code: str | None = None
@@ -551,80 +425,34 @@ class WorkflowApprovalRequested(EventPayload):
     question: str | None = None
 
 
-class WorkflowCreated(EventPayload):
-    action: str
-    resource_id: UUID
-    value: str | None = None
-    jobs: int | None = None
-    reason: str | None = None
+class WorkflowCreated(_WorkflowPayload): ...
 
 
-class WorkflowDeleted(EventPayload):
-    action: str
-    resource_id: UUID
-    value: str | None = None
-    jobs: int | None = None
-    reason: str | None = None
+class WorkflowDeleted(_WorkflowPayload): ...
 
 
-class WorkflowRunCancelled(EventPayload):
-    run_id: UUID
-    name: str
-    kind: str
-    reason: str | None = None
+class WorkflowRunCancelled(_RunPayload): ...
 
 
-class WorkflowRunCompleted(EventPayload):
-    run_id: UUID
-    name: str
-    kind: str
-    reason: str | None = None
+class WorkflowRunCompleted(_RunPayload): ...
 
 
-class WorkflowRunFailed(EventPayload):
-    run_id: UUID
-    name: str
-    kind: str
-    reason: str | None = None
+class WorkflowRunFailed(_RunPayload): ...
 
 
-class WorkflowRunStarted(EventPayload):
-    run_id: UUID
-    name: str
-    kind: str
-    reason: str | None = None
+class WorkflowRunStarted(_RunPayload): ...
 
 
-class WorkflowStepCancelled(EventPayload):
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    jobs_total: int
-    jobs_failed: int
+class WorkflowStepCancelled(_StepPayload): ...
 
 
-class WorkflowStepCompleted(EventPayload):
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    jobs_total: int
-    jobs_failed: int
+class WorkflowStepCompleted(_StepPayload): ...
 
 
-class WorkflowStepFailed(EventPayload):
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    jobs_total: int
-    jobs_failed: int
+class WorkflowStepFailed(_StepPayload): ...
 
 
-class WorkflowStepSkipped(EventPayload):
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    jobs_total: int
-    jobs_failed: int
+class WorkflowStepSkipped(_StepPayload): ...
 
 
 class WorkflowTriggerStopped(EventPayload):
@@ -637,9 +465,4 @@ class WorkflowTriggerStopped(EventPayload):
     run_id: UUID | None = None
 
 
-class WorkflowUpdated(EventPayload):
-    action: str
-    resource_id: UUID
-    value: str | None = None
-    jobs: int | None = None
-    reason: str | None = None
+class WorkflowUpdated(_WorkflowPayload): ...
