@@ -491,8 +491,8 @@ def select_findings(
     elif filters.status and set(filters.status).isdisjoint(OPEN_STATUSES):
         conditions.append(v.risk < OPEN_RISK)
     if columns:  # PostgreSQL skips an outer join that nothing uses.
-        host = _references(vulnerabilities, "asset_id", assets)
-        return select(*columns).outerjoin_from(vulnerabilities, assets, host).where(*conditions)
+        is_own = _references(vulnerabilities, "asset_id", assets)
+        return select(*columns).outerjoin_from(vulnerabilities, assets, is_own).where(*conditions)
     return statement.where(*conditions)
 
 

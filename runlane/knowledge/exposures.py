@@ -132,6 +132,7 @@ class _Stored:
     fingerprint: str
     version: str
     last_seen: datetime
+    missed: int
     has_ended: bool
     needs_decision: bool
     """Whether a match may change its status or reason."""
@@ -542,7 +543,7 @@ RETURNING v.id, old.id IS NULL AND v.verdict = 'fixed' AS never_applied,
 # An exposure keeps its fingerprint when it gets another owner. Of duplicates, the last row counts.
 _STORED: Final = f"""
 SELECT id, service_id, product, check_id, encode(fingerprint, 'hex') AS fingerprint, version, last_seen,
-  ended_at IS NOT NULL AS has_ended, NOT {IS_OPEN} OR status_reason IS NOT NULL AS needs_decision
+  missed, ended_at IS NOT NULL AS has_ended, NOT {IS_OPEN} OR status_reason IS NOT NULL AS needs_decision
 FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
 ORDER BY ended_at NULLS LAST
 """
@@ -638,7 +639,8 @@ def _explain_mismatch(exposure: _Stored, service: _Service, run: Record | None, 
     if exposure.check_id == END_OF_LIFE:  # `8` proves an upgrade from `7.4.3`, but `7` does not.
         versions = {"" if exposure.version.startswith(f"{e.release}.") else e.release for e in own}
     is_rescanned = service.last_seen > exposure.last_seen
-    if exposure.version in versions or not (versions or is_rescanned):
+    # The first scan of a patched package has already stored its version.
+    if (exposure.version in versions and not exposure.missed) or not (versions or is_rescanned):
         return NotSeen(exposure.id, CauseKind.ADVISORY, now, _NOT_AFFECTED)
     if versions and "" not in versions:
         reason = f"The service now reports {product} {max(versions)}."

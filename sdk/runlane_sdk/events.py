@@ -200,6 +200,11 @@ class AssetUrlDiscovered(EventPayload):
     run_id: UUID | None = None
 
 
+class HealthFailed(EventPayload):
+    check: str
+    description: str | None = None
+
+
 class IntegrationConnected(_IntegrationPayload): ...
 
 

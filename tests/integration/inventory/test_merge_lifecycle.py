@@ -9,6 +9,7 @@ import pytest_asyncio
 
 from runlane.inventory import staleness
 from runlane.inventory.assets import list_known_names
+from runlane.inventory.history import diff_run
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason
 from tests.support.registry.merge_harness import START, MergeHarness, types
@@ -229,6 +230,17 @@ async def test_findings_of_a_deleted_name_end_after_it_has_gone(site: MergeHarne
         await scan(site, NAMES, ABSENT, minute=day * 1_440)
 
     assert await scan(site, NAMES, ABSENT, minute=15 * 1_440) == ["vulnerability.closed"] * 3
+
+
+async def test_changes_say_that_the_findings_of_a_deleted_name_are_still_open(site: MergeHarness) -> None:
+    site.run_id = await site.add_run()
+    await scan(site, NAMES, ABSENT, minute=1_440)
+
+    async with site.pool.acquire() as conn:
+        changes = (await diff_run(conn, site.workspace_id, site.run_id)).changes
+
+    found = {(each.change, str(each.detail)[:30]) for each in changes if each.kind == "finding"}
+    assert found == {("gone", "The finding is still open. The")}
 
 
 async def test_service_closes_with_its_last_address(site: MergeHarness) -> None:

@@ -124,18 +124,6 @@ async def test_only_the_host_that_leaves_a_shared_finding_is_told(estate: Estate
     assert "b.lab.test" not in str(message)
 
 
-@pytest.mark.slow
-async def test_change_says_that_a_finding_which_has_gone_is_still_open(estate: Estate) -> None:
-    estate.names, estate.servers = {"a.lab.test": ["127.3.0.1"]}, {"127.3.0.1": {ENV}}
-    await estate.scan("lab.test")
-    estate.names = {}
-
-    diff = await estate.caller.http.get(f"/v1/runs/{await estate.scan('lab.test')}/diff")
-
-    [change] = [each for each in diff.json()["changes"] if each["kind"] == "finding"]
-    assert (change["change"], change["detail"].startswith("The finding is still open. The")) == ("gone", True)
-
-
 async def test_shared_finding_outlives_the_host_that_it_was_named_after(estate: Estate) -> None:
     estate.names, estate.servers = {"www.lab.test": ["127.3.0.1"]}, {"127.3.0.1": {ENV}}
     await estate.scan("lab.test")

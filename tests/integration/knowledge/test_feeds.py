@@ -191,6 +191,7 @@ async def test_the_most_severe_remaining_exposure_alerts(pipeline: Pipeline) -> 
 
     for version in ("1.25.0", "1.25.1", "1.27.0"):
         await pipeline.rescan(f"server = 'nginx/{version}'")
+        await pipeline.rescan()
 
     assert await pipeline.alerts() == [
         (verb, name) for name in ("DB-2", CVE) for verb in ("detected", "resolved")
@@ -216,6 +217,7 @@ async def test_an_expired_acceptance_alerts_once_and_only_if_affected(
         await triage.update_findings(session.conn, pipeline.workspace_id, ids, accept, AuditContext())
 
     await pipeline.rescan(f"server = 'nginx/{after}'")
+    await pipeline.rescan()
     async with pipeline.session() as session:
         await triage.reopen_expired(session.conn, ids)
 
@@ -243,6 +245,7 @@ async def test_an_exploited_product_is_reported_until_it_shows_its_version(pipel
         ("apache-httpd is exposed; 2 KEV entries name this product", "possible", "low")
     ]
     await pipeline.rescan("server = server || '/2.4.62'")
+    await pipeline.rescan()
     assert not await pipeline.exposed()
     assert not await pipeline.alerts()
 
@@ -277,6 +280,7 @@ async def test_only_a_known_vulnerable_revision_alerts(pipeline: Pipeline) -> No
 
     for update in (2, 10):
         await pipeline.rescan(f"banner = 'SSH-2.0-OpenSSH_9.2p1 Debian-2+deb12u{update}'")
+        await pipeline.rescan()
     assert await pipeline.rows("verdict, status", "vulnerabilities") == [("fixed", "resolved")]
     assert await pipeline.alerts() == [("detected", CVE), ("resolved", CVE)]
 
@@ -412,6 +416,7 @@ async def test_only_another_release_line_verifies_the_upgrade_of_a_retired_one(
     ]
 
     await pipeline.rescan(f"server = 'PHP/{after}'")
+    await pipeline.rescan()
 
     assert await pipeline.rows("check_id, status", "vulnerabilities") == [("end-of-life", status)]
 
@@ -429,6 +434,7 @@ async def test_a_retired_release_is_one_finding_per_host(pipeline: Pipeline) -> 
     assert sorted(each.location for each in await pipeline.exposed()) == ["a.test:80", "b.test:80"]
 
     await pipeline.rescan("server = CASE port WHEN 80 THEN 'PHP/8.3.1' ELSE server END")
+    await pipeline.rescan()
     assert sorted(each.location for each in await pipeline.exposed()) == ["a.test:79", "b.test:79"]
 
 
