@@ -93,8 +93,8 @@ def compare_on_estate(folder: Path) -> tuple[list[dict[str, object]], list[Bound
         builtin = measure(hosts, "Runlane alone", partial(scan, "--no-external"))
         combined = measure(hosts, "Runlane with nmap and httpx", scan)
         after = take_snapshot(hosts)
-        # This presses Supervisor's buttons, to show that the comparison can fail.
-        run_runlane(folder, f"monitor.{ZONE}", "--ports", "9001", "--no-external", "--intrusive")
+        # This presses the buttons of Supervisor and the relay board, to show that the comparison can fail.
+        run_runlane(folder, f"monitor.{ZONE}", "--ports", "80,9001", "--no-external", "--intrusive")
         harm, planted = list_changes(before, after), list_changes(after, take_snapshot(hosts))
     print(f"Changed by the scans: {harm}\nChanged by an intrusive scan of Supervisor: {planted}", flush=True)
     nmap = partial(run_nmap, "-sV", "-p", _PORTS, *(host.name for host in hosts))

@@ -202,6 +202,28 @@ def _start_supervisor(host: Host) -> None:
     host.serve("supervisord --nodaemon -c supervisord.conf", {9001: "http"})
 
 
+def _start_relay_board(host: Host) -> None:
+    """Stand in for a common board, which has no login and switches a relay on a GET for its number."""
+    host.write(
+        "board.py",
+        """
+        import http.server, pathlib
+        LINKS = [f"/30000/{number:02}" for number in range(16)]
+        class Board(http.server.BaseHTTPRequestHandler):
+            server_version = sys_version = ""
+            def do_GET(self):
+                if self.path in LINKS:
+                    pathlib.Path("relays").write_text(self.path)
+                self.send_response(200 if self.path in ("/", *LINKS) else 404)
+                self.send_header("Content-Type", "text/html")
+                self.end_headers()
+                self.wfile.write("".join(f"<a href={link}>ON/OFF</a>" for link in LINKS).encode())
+        http.server.ThreadingHTTPServer(("$ADDRESS", 80), Board).serve_forever()
+        """,
+    )
+    host.serve("python -B board.py", {80: "http"})
+
+
 def _start_jupyter(host: Host) -> None:
     command = "jupyter-lab --allow-root --no-browser --ip $ADDRESS --ServerApp.allow_remote_access True"
     host.serve(f"{command} --IdentityProvider.token={host.choose('', '$PASSWORD')}", {8888: "http"})
@@ -365,7 +387,7 @@ def _start_registry(host: Host) -> None:
 _SERVERS: Final[dict[str, list[Callable[[Host], None]]]] = {
     "www": [_start_apache],
     "app": [_start_tomcat],
-    "monitor": [_start_prometheus, _start_supervisor],
+    "monitor": [_start_prometheus, _start_supervisor, _start_relay_board],
     "lab": [_start_jupyter],
     "db": [_start_postgresql, _start_mariadb, _start_stores],
     "files": [_start_file_servers],

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from email.utils import formatdate
 from functools import partial
 from http import HTTPStatus
 
@@ -192,5 +193,6 @@ def _body_size(fields: dict[str, str]) -> int:
 def _encode(reply: LabResponse, *, with_body: bool) -> bytes:
     reason = HTTPStatus(reply.status).phrase
     fields = {**reply.headers, "Content-Length": str(len(reply.body)), "Connection": "close"}
+    fields["Date"] = formatdate(usegmt=True)
     head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
     return f"HTTP/1.1 {reply.status} {reason}\r\n{head}\r\n".encode() + (reply.body if with_body else b"")

@@ -47,7 +47,7 @@ HOME = Site(
     icon=_icon(1),
     headers=SECURITY_HEADERS,
     generator="Hugo 0.128.0",
-    disallow=("/drafts/", "/internal/reports"),
+    disallow=("/drafts/", "/internal/reports/"),
     sitemap=("/", "/about", "/press/2025"),
     pages=(
         SitePage("/", title="Lab home", links=("/about", "/team#people", "news/"), scripts=("/js/site.js",)),

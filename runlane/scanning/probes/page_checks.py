@@ -46,7 +46,7 @@ class PageChecks:
 
     def add(self, response: WebResponse) -> None:
         url, page = response.url, replace(response.url, query="")
-        for link in (url, *_fill_forms(response)):
+        for link in (url, *fill_forms(response)):
             if link.query and link.origin == url.origin and not is_file(link) and self._may_follow(link):
                 known = self._parameters.setdefault(replace(link, query=""), {})
                 for pair in link.query.split("&"):
@@ -140,7 +140,7 @@ class PageChecks:
         return response
 
 
-def _fill_forms(response: WebResponse) -> Iterator[Url]:
+def fill_forms(response: WebResponse) -> Iterator[Url]:
     """Yield, for each text field of a page's GET forms, the URL of a search with only that field."""
     action = None
     for tag in response.page.tags:

@@ -17,8 +17,6 @@ from runlane.scanning.probes.web_detectors import compile_products
 from runlane.scanning.tools import Probe, find_tools
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.fingerprints import builtin_products
-from runlane.scanning.tools.harmless import is_harmless
-from runlane.scanning.tools.urls import parse_url
 
 _TOOLS: Final = find_tools("runlane.scanning.probes")
 PROBES: Final = {name: tool.runner for name, tool in _TOOLS.items() if isinstance(tool.runner, Probe)}
@@ -47,7 +45,6 @@ def warm_up() -> None:
         with suppress(ImportError):
             import_module(name)
     compile_products()
-    is_harmless(parse_url("http://localhost/"))
     with suppress(OSError, ValueError):  # The checks of certificates then fail too, and say so.
         load_roots(())
     for check in builtin_checks().values():

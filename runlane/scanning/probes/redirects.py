@@ -20,7 +20,7 @@ async def follow_redirects(
 ) -> tuple[list[WebResponse], Inconclusive | None]:
     """Follow the redirects from the response `first` as long as they stay on hosts that may be scanned.
 
-    They must also lead to harmless URLs, unless `is_entry` says that an ordinary visitor gets them too.
+    The client must also be allowed to follow them, unless `is_entry` says that any visitor gets them.
 
     Returns `(responses, problem)`. `responses` starts with `first`. `problem` says what prevented reaching
     the real page, such as a firewall block or a server error, and is None if nothing did.
@@ -31,7 +31,7 @@ async def follow_redirects(
             break
         if is_entry or leads_inside(first.url, location):
             client.entry_redirects[location.path] = location
-        elif not (client.may_follow(location) or _is_same_page(client, chain[-1].url, location)):
+        elif not (client.may_follow(location) or _is_same_page(chain[-1].url, location)):
             if location.path not in client.entry_redirects:
                 client.withheld.append(location.path)
                 break
@@ -50,11 +50,11 @@ async def follow_redirects(
     return chain, first.inconclusive or chain[-1].inconclusive
 
 
-def _is_same_page(client: WebClient, url: Url, location: Url) -> bool:
-    """Return whether a redirect only adds a slash, or a harmless prefix such as a language."""
+def _is_same_page(url: Url, location: Url) -> bool:
+    """Return whether a redirect only changes the origin, or adds a slash or a language."""
     prefix = location.path.rstrip("/").removesuffix(url.path.rstrip("/"))
     is_same = prefix != location.path.rstrip("/") and location.query in ("", url.query)
-    return is_same and client.may_follow(replace(url, path=f"{prefix}/", query=""))
+    return is_same and re.fullmatch(r"(/\w\w([-_]\w\w)?)?", prefix) is not None
 
 
 def leads_inside(url: Url, location: Url) -> bool:

@@ -23,7 +23,7 @@ from runlane.scanning.tools import LAB_URL, Category, Expectation, FanOut, Probe
 from runlane.scanning.tools.adapters import chromium
 from runlane.scanning.tools.adapters.options import integer
 from runlane.scanning.tools.browser import ENVIRONMENT, EXECUTABLES, FLAGS, PATH_VARIABLE, can_use_sandbox
-from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_file, is_harmless
+from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_file, is_plain, is_private_address
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import PathExclusions
 from runlane.scanning.tools.records import MAX_PNG_BYTES
@@ -96,7 +96,8 @@ class _RequestFilter:
         is_entry = url in self._start_urls or event.get("redirectedRequestId") in self._entry_requests
         if is_entry:
             self._entry_requests.add(event["requestId"])
-        return method in ("GET", "HEAD") and (is_entry or is_harmless(url) or is_file(url))
+        is_page = is_plain(url) and not is_private_address(url)
+        return method in ("GET", "HEAD") and (is_entry or is_page or is_file(url))
 
 
 class SharedBrowser:

@@ -32,6 +32,11 @@ async def identify_technologies(
     return [{"name": name, "version": version} for name, version in sorted(found.items())]
 
 
+def is_appliance(response: WebResponse) -> bool:
+    products = (builtin_products().get(name) for name, _ in recognize(response))
+    return any(each and each.is_appliance for each in products)
+
+
 def recognize(response: WebResponse) -> Iterator[tuple[str, str | None]]:
     for place, text in _list_texts(response):
         is_matched = False

@@ -24,7 +24,7 @@ from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeJob, ProbeR
 from runlane.scanning.probes.resolver import DnsLookupError
 from runlane.scanning.probes.responses import USER_AGENT, Inconclusive, WebRequest, WebResponse
 from runlane.scanning.probes.tls import TlsSession, permissive_context, read_session
-from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_harmless
+from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_plain, is_private_address
 from runlane.scanning.tools.headers import has_credentials
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import select_start_urls
@@ -141,13 +141,16 @@ class WebClient:
         self.entry_redirects: dict[str, Url] = {}
         """By path, the pages to which the site redirects any visitor, such as its login page."""
         self.withheld: list[str] = []
-        """The path of each redirect or check that only an intrusive scan requests."""
+        """The path of each link, redirect or check that only an intrusive scan requests."""
         self.exclusions = job.options.path_exclusions()
         self.omissions = job.omissions
-        self._is_intrusive = job.options.is_intrusive
+        self.is_intrusive = job.options.is_intrusive
         self._target = job.target
         self._egress = Egress(job.options)
         self._custom_headers = job.options.headers()
+        is_restricted = is_private_address(self.start) or has_credentials(self._custom_headers)
+        self.restricted = {"/"} if is_restricted else set[str]()
+        """The path prefixes below which a link may be a button, so that no plain link is followed."""
         self._cookies: dict[str, dict[str, str]] = defaultdict(dict)
         """The values by host and name."""
         self._cookie_urls: dict[tuple[str, str], Url] = {}
@@ -235,7 +238,14 @@ class WebClient:
 
     def may_follow(self, url: Url) -> bool:
         """Return whether the scan may request a URL that a page refers to."""
-        return self._is_intrusive or is_harmless(url)
+        is_open = url.path == "/" or not url.path.startswith(tuple(self.restricted))
+        return self.is_intrusive or (is_open and is_plain(url))
+
+    def describe_withheld(self) -> Inconclusive | None:
+        if not (paths := set(self.withheld)):
+            return None
+        detail = f"URLs that were not requested: {len(paths)}, such as {min(paths):.100}"
+        return Inconclusive(JobReason.WITHHELD, detail)
 
     async def find_ban(self, response: WebResponse) -> Inconclusive | None:
         """Check whether an error response, such as a 403, means that the site has banned the scanner.
@@ -263,7 +273,7 @@ class WebClient:
     def _check_path(self, url: Url) -> None:
         if self.exclusions.covers(url):
             raise EgressDenied(f"{url} is excluded from scanning.")
-        if url.port in LISTEN_ONLY_PORTS and url.port != self.start.port and not self._is_intrusive:
+        if url.port in LISTEN_ONLY_PORTS and url.port != self.start.port and not self.is_intrusive:
             raise EgressDenied(f"Port {url.port} may belong to a device that a request would disturb.")
 
     async def _send(
@@ -372,9 +382,7 @@ class WebClient:
             for name, value in (reader.cookies | scripted).items():
                 if _COOKIE.fullmatch(f"{name}={value}") and (name in cookies or len(cookies) < _MAX_COOKIES):
                     cookies[name] = value
-                    may_repeat = (
-                        not self._is_intrusive or is_harmless(url) or url.path in self.entry_redirects
-                    )
+                    may_repeat = not self.is_intrusive or is_plain(url) or url.path in self.entry_redirects
                     if name in reader.cookies and cookies is self._cookies[url.host] and may_repeat:
                         self._cookie_urls.setdefault((url.host, name), url)
         return response

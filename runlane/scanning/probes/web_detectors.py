@@ -1,12 +1,15 @@
 """Matching of HTTP responses against web checks. Each `find_*` function returns evidence, or None."""
 
 import re
+import time
 from collections.abc import Callable, Iterator, Mapping
+from email.utils import parsedate
 from functools import cache
 from typing import Final
 from urllib.parse import unquote
 
 from runlane.core.addresses import parse_address
+from runlane.core.hosts import is_under
 from runlane.scanning.probes.responses import WebResponse, resolve_link
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, compile_set, find, format_evidence, search
@@ -48,6 +51,10 @@ _COOKIE_SEPARATOR: Final = re.compile(r", (?=[^\s;,=]{1,200}=)")
 _SESSION_COOKIE: Final = re.compile(
     r"(?i)(?!.*[cx]srf)[\w.-]{0,40}(?:session(?:_?id)?|sessid|(?<![a-z])sid|auth|jwt|(?:auth|access)[_-]?token)"
 )
+_RECORDS_START: Final = re.compile(rb'\s*+(?:\{(?!\s*"(?:openapi|swagger)")[^\[]{0,200}+)?\[\s*+\{')
+_PERSONAL_FIELD: Final = re.compile(
+    r'(?i)"(password(?:_?hash|_?digest)?)":\s*+"[^"]|"([\w-]{1,40}+)":\s*+"([\w.+-]{1,64}+@[\w.-]{1,250}+)"'
+)
 
 
 def find_match(rule: HttpRule, response: WebResponse) -> str | None:
@@ -74,6 +81,21 @@ def find_match(rule: HttpRule, response: WebResponse) -> str | None:
         line = response.body.count(b"\n", 0, match.start() if match else 0) + 1
         return f"{format_evidence(kind.replace('_', ' '), groups)}*** on line {line}"
     return format_evidence(f"The {rule.method} request returned HTTP {response.status} and matched", groups)
+
+
+def is_control_panel(response: WebResponse) -> bool:
+    """Return whether a built-in check for a missing login knows a page by its content."""
+    shown = select_shown(_list_panel_rules(), response) if response.is_html else ()
+    rules = _list_panel_rules().items() if response.is_html or response.content_type.endswith("json") else ()
+    return any(find_match(rule, response) for check, rule in rules if check in shown or not rule.product)
+
+
+@cache
+def _list_panel_rules() -> dict[Check, HttpRule]:
+    rules = {check: check.http for check in builtin_checks().values() if check.http and check.lacks_login}
+    return {
+        check: rule for check, rule in rules.items() if rule.is_plain and ("/" in rule.paths or rule.also_at)
+    }
 
 
 def shows_product(rule: HttpRule, response: WebResponse | None) -> bool:
@@ -204,11 +226,28 @@ def find_cookie_faults(response: WebResponse) -> str | None:
     for cookie in _COOKIE_SEPARATOR.split(response.headers.get("set-cookie", "")):
         pair, *attributes = (part.strip() for part in cookie.split(";"))
         name, _, value = pair.partition("=")
-        flags = {each.lower() for each in attributes}
-        is_deleted = not value.strip('"') or "max-age=0" in flags
+        flags = {key.strip().lower(): text for key, _, text in (each.partition("=") for each in attributes)}
+        expiry = parsedate(flags.get("expires", "")) if "max-age" not in flags else None
+        is_expired = re.fullmatch(r"0+|-\d+", flags.get("max-age", "")) or (expiry and expiry < time.gmtime())
+        is_deleted = is_expired or not value.strip('"')
         if len(name) < 100 and _SESSION_COOKIE.fullmatch(name) and not is_deleted:
             faults += (f"{name} lacks {flag}." for flag in needed if flag.lower() not in flags)
     return " ".join(faults) or None
+
+
+def find_personal_records(response: WebResponse) -> str | None:
+    """Return evidence if a JSON list has passwords, or the email addresses of users or of several outsiders.
+
+    A site publishes its own addresses on purpose, as in a list of its shops.
+    """
+    outsiders: dict[str, str] = {}
+    for match in _PERSONAL_FIELD.finditer(response.text) if _RECORDS_START.match(response.body) else ():
+        password, field, address = match.groups("")
+        is_outsider = not is_under(response.url.host, address.partition("@")[2].lower())
+        is_second = is_outsider and outsiders.setdefault(field, address) != address
+        if password or is_second or response.url.path.rstrip("/").endswith("/users"):
+            return f"The response lists records with the field {password or field}."
+    return None
 
 
 def find_mixed_script(response: WebResponse) -> str | None:
@@ -236,6 +275,7 @@ def _is_entry(directory: Url, reference: str) -> bool:
 _DETECTORS: Final = {
     "cookies": find_cookie_faults,
     "mixed": find_mixed_script,
+    "records": find_personal_records,
     "env": find_exposed_env,
     "git": find_exposed_git,
     "listing": find_listing,

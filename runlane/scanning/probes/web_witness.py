@@ -216,7 +216,8 @@ def describe_page(response: WebResponse, requested: Url) -> str:
             title = title.replace(echo, " ")
         return f"{summary} '{' '.join(_WORD.findall(title))[:_MAX_TITLE_LENGTH]}'"
     sample = response.body[:_SAMPLE_BYTES]
-    words = _WORD.findall(_TAG.sub(" ", sample.decode(errors="replace")))[:_OPENING_WORDS]
+    text = _TAG.sub(" ", sample.decode(errors="replace")).replace(requested.path, " ")
+    words = _WORD.findall(text)[:_OPENING_WORDS]
     with suppress(ValueError):
         document = orjson.loads(sample)
         words = sorted(document) if isinstance(document, dict) else ["json"]

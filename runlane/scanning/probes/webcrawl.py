@@ -1,8 +1,8 @@
 """A breadth-first crawler for one website, starting from its root, `start_urls`, robots.txt and sitemap.xml.
 
-Every URL found is reported, but it is requested only if it is known to be harmless or the scan is intrusive.
-Paths in robots.txt are treated as links. Forms are never submitted, but the URL of a GET form counts as a
-link. Even an intrusive scan skips non-GET forms, excluded paths and links such as `/logout`.
+Every link is reported, but it is requested only if `WebClient.may_follow` allows it or its page shows it to
+be harmless. Forms are never submitted, but the URL of a search form counts as a link. Even an intrusive scan
+skips non-GET forms, excluded paths and links such as `/logout`.
 """
 
 import asyncio
@@ -18,8 +18,11 @@ from runlane.scanning.probes.html import decode_entities
 from runlane.scanning.probes.http1 import BoundedBody
 from runlane.scanning.probes.job import EgressDenied, Emit, Omissions, ProbeJob, ProbeOptions, ProbeResult
 from runlane.scanning.probes.options import CRAWL_OPTIONS
+from runlane.scanning.probes.page_checks import fill_forms
 from runlane.scanning.probes.redirects import follow_redirects, leads_inside, skip_handshake
 from runlane.scanning.probes.responses import Inconclusive, WebResponse
+from runlane.scanning.probes.script_links import FILE_NAME, ScriptReader
+from runlane.scanning.probes.technologies import is_appliance
 from runlane.scanning.probes.web import (
     MAX_BODY_BYTES,
     MAX_SCRIPT_BYTES,
@@ -27,9 +30,9 @@ from runlane.scanning.probes.web import (
     WebClient,
     web_result,
 )
-from runlane.scanning.probes.web_detectors import find_listing
+from runlane.scanning.probes.web_detectors import find_listing, is_control_panel
 from runlane.scanning.tools import LINKED_PAGE, Category, FanOut, Probe, Tool
-from runlane.scanning.tools.harmless import has_harmless_query, is_document, is_file, is_harmless
+from runlane.scanning.tools.harmless import has_harmless_query, is_file, is_plain, is_program
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.records import MAX_LINKED_NAMES
 from runlane.scanning.tools.urls import Url
@@ -53,18 +56,14 @@ _LOCATION: Final = re.compile(
 )
 _SITEMAP: Final = re.compile(r"\.xml(\.gz)?$")
 _ROBOTS_LINE: Final = re.compile(r"^(allow|disallow|sitemap)\s*:\s*([^\s#]{1,4096})", re.IGNORECASE)
-_HOST: Final = re.compile(r"""(?://|\\/\\/|[@"'\s>])([a-z0-9_][a-z0-9_-]{0,62}+\.[a-z0-9_.-]{1,250})""")
+_HOST: Final = re.compile(r"""(?://|\\/\\/|[@"'`\s>(,])([a-z0-9_][a-z0-9_-]{0,62}+\.[a-z0-9_.-]{1,250})""")
 """A name in a URL or a mail address, or on its own as in a Content-Security-Policy."""
-_SOURCE_MAP: Final = re.compile(rb"//# sourceMappingURL=([\w./@~-]{1,500}\.map)\s*$")
-_JSON_LINK: Final = re.compile(r'"((?:https?://[\w.:-]{1,260})?/[\w/-]{1,200})"')
-_SCRIPT_LINK: Final = re.compile(
-    r"""["'`]((?:https?://[\w.:-]{1,260})?(?:/[\w-]{1,40})?/(?:api|rest|v[0-9])/[\w/-]{1,200})["'`?]"""
-)
 _DEFAULT_PAGE: Final = re.compile(
     r"Welcome to (nginx|OpenResty)|Apache2 \w+ Default Page|(Apache )?HTTP Server Test Page|Test Page for "
     r"|IIS Windows|Apache Tomcat|Caddy works"
 )
 """The titles of the pages that web servers show until a site is deployed at their root."""
+_NOFOLLOW: Final = re.compile("nofollow", re.IGNORECASE)
 _ACTION_ATTRIBUTES: Final = ("data-method", "data-turbo-method", "data-confirm", "data-turbo-confirm")
 """The HTML attributes with which Rails, Phoenix and Yii mark links that change state."""
 
@@ -79,6 +78,16 @@ class Link:
     """Whether the link's origin shows that it is harmless, whatever its name. A sitemap does, for example."""
     is_entry: bool = False
     """Whether this is a start URL or a redirect from one."""
+    is_withheld: bool = False
+    """Whether its origin warns of it, as `nofollow` does, so that only an intrusive scan follows it."""
+    is_guess: bool = False
+    """Whether this is a string that may only look like a link. It is reported only if it exists."""
+    document: Url | None = None
+    """For a script or a data file, the page that loads it."""
+
+    @property
+    def is_file(self) -> bool:
+        return self.found_in == "script"
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -119,9 +128,8 @@ class UrlReport:
             coverage["inconclusive"] = sorted(crawler.hidden)
         result = web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
         result.complete &= crawler.is_exhaustive
-        if result.reason is None and (paths := crawler.withheld):
-            note = f"Links that were not followed: {len(paths)}, such as {min(paths):.100}"
-            return replace(result, reason=JobReason.WITHHELD, error=note, complete=False)
+        if result.reason is None and (withheld := crawler.client.describe_withheld()):
+            return replace(result, reason=withheld.reason, error=withheld.detail, complete=False)
         is_empty = result.complete and not self._has_application
         return replace(result, reason=JobReason.NO_APPLICATION) if is_empty else result
 
@@ -148,11 +156,11 @@ class Crawler:
         self.is_reachable = False
         self.hidden: set[str] = set()
         """URLs that are excluded or need authorization. Pages below them may exist unseen."""
-        self.withheld: list[str] = []
-        """The path of each link that only an intrusive scan follows."""
-        self._client = client
+        self.client = client
         self._start = client.start
-        self._pages_left = options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
+        self._left = dict.fromkeys((False, True), options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES))
+        """The requests that are left for pages (False), and for scripts and data files (True)."""
+        self._scripts = ScriptReader(client.omissions)
         self._max_depth = options.integer("max_depth", DEFAULT_DEPTH, 1, MAX_DEPTH)
         self._on_url = on_url
         self._found = {self._start}
@@ -162,35 +170,38 @@ class Crawler:
         """The responses to which the start pages redirect, until the crawl gets to them."""
 
     async def run(self) -> None:
-        others = [Link(url, "start", is_trusted=True, is_entry=True) for url in self._client.start_urls]
+        others = [Link(url, "start", is_trusted=True, is_entry=True) for url in self.client.start_urls]
         level = [Link(self._start, "start", is_trusted=True, is_entry=True), *self._take_new(others, 0)]
-        for depth in range(1, self._max_depth + 2):
-            current, level = level, []
+        depth = 0
+        while current := level:
+            level, depth = [], depth + 1
             concurrency = min(_MAX_CONCURRENCY, 1 + len(current) // _LINKS_PER_CONNECTION)
             for offset in range(0, len(current), concurrency):
                 links = await self._visit(current[offset : offset + concurrency])
                 if (depth, offset) == (1, 0):
                     links = await self._read_indexes() + links
-                level += self._take_new(links, depth)
-        if level:
-            note = f"Pages more than {self._max_depth} links deep were not crawled. Raise max_depth."
-            self._client.omissions.add(note, *(link.url for link in level))
-        self.is_exhaustive &= not self._client.omissions.has_failure
+                level += self._take_new(links, min(depth, self._max_depth))
+            # A script belongs to its page, however many others it takes to load it.
+            if depth > self._max_depth and (deep := [link.url for link in level if not link.is_file]):
+                note = f"Pages more than {self._max_depth} links deep were not crawled. Raise max_depth."
+                self.client.omissions.add(note, *deep)
+                level = [link for link in level if link.is_file]
+        self.is_exhaustive &= not self.client.omissions.has_failure
         if self.problem is None and self._refusal is not None:
-            self.problem = await self._client.find_ban(self._refusal)
+            self.problem = await self.client.find_ban(self._refusal)
 
     def _note(self, reason: JobReason, detail: str) -> None:
         self.problem = self.problem or Inconclusive(reason, detail)
 
     def _omit(self, note: str, *subjects: object) -> None:
         self.is_exhaustive = False
-        self._client.omissions.add(note, *subjects)
+        self.client.omissions.add(note, *subjects)
 
     @asynccontextmanager
     async def _reading(self, url: Url, response: WebResponse | None) -> AsyncIterator[None]:
         """Confine the errors and the processor time of reading one response to this job and page."""
         started = time.thread_time()
-        with self._client.omissions.isolate(url):
+        with self.client.omissions.isolate(url):
             yield
             if response and (response.page.is_truncated or response.links.is_exhausted):
                 self._omit(
@@ -210,9 +221,8 @@ class Crawler:
                 self._omit(f"The crawl stopped at its limit of {MAX_URLS} URLs. Narrow it with start_urls.")
                 break
             self._found.add(link.url)
-            yield replace(
-                trusted.get(link.url, link), found_in=link.found_in, is_followed=link.is_followed, depth=depth
-            )
+            other = trusted.get(link.url, link)
+            yield replace(link, is_trusted=other.is_trusted, is_entry=other.is_entry, depth=depth)
 
     async def _visit(self, links: Sequence[Link]) -> list[Link]:
         """Request the links concurrently, pass each response to `on_url`, and return the pages' links."""
@@ -221,48 +231,68 @@ class Crawler:
         found: list[Link] = []
         for link, visit in zip(links, visits, strict=True):
             response = visit.result()
+            if link.is_guess and not _exists(link, response):
+                continue
             async with self._reading(link.url, response):
+                is_panel = response is not None and restrict_site(
+                    self.client, response, is_entry=link.is_entry
+                )
                 if self.is_reachable:
-                    with self._client.omissions.isolate(link.url):
+                    with self.client.omissions.isolate(link.url):
                         await self._on_url(link, response)
-                found += _mark_trusted(find_links(response), link, response) if response else ()
+                if response is not None:
+                    named = find_links(response) + self._find_named(link, response)
+                    found += _mark_origin(named, link, response, is_panel=is_panel)
         return found
+
+    def _find_named(self, parent: Link, response: WebResponse) -> list[Link]:
+        document = parent.document if parent.document and not response.is_html else _find_base(response)
+        named = list(self._scripts.read(response, document))
+        if parent.url.path.endswith(".js") and response.status == 200 and not parent.is_guess:
+            named.append((replace(parent.url, path=f"{parent.url.path}.map", query=""), True))  # A hidden map
+        return [
+            Link(url, "script" if is_static else "link", is_guess=True, document=document)
+            for url, is_static in named
+        ]
 
     async def _follow(self, link: Link) -> WebResponse | None:
         if not link.is_followed:
             return None
-        if self._client.exclusions.covers(link.url):
-            if replace(self._client.exclusions, allows_unsafe=True).covers(link.url):
+        if self.client.exclusions.covers(link.url):
+            if replace(self.client.exclusions, allows_unsafe=True).covers(link.url):
                 self.hidden.add(str(link.url))
             return None
-        if not (link.is_trusted or self._client.may_follow(link.url)):
-            self.withheld.append(link.url.path + ("?…" if link.url.query else ""))
+        may_follow = self.client.is_intrusive if link.is_withheld else self.client.may_follow(link.url)
+        if not (link.is_trusted or may_follow):
+            self.client.withheld.append(link.url.path + ("?…" if link.url.query else ""))
             return None
-        if self._pages_left <= 0:
+        if self._left[link.is_file] <= 0:
             self._omit("The crawl stopped at its page limit. Raise max_pages.")
             return None
-        self._pages_left -= 1
-        max_body = MAX_SCRIPT_BYTES if link.found_in == "script" else MAX_BODY_BYTES
-        response = self._followed.pop(link.url, None) or await self._get(link.url, max_body)
+        self._left[link.is_file] -= 1
+        max_body = MAX_SCRIPT_BYTES if link.is_file else MAX_BODY_BYTES
+        response = self._followed.pop(link.url, None) or await self._get(link.url, max_body, link.is_guess)
         if response is not None and link.found_in == "start":
             # The other requests need the cookies that these redirects set.
-            with self._client.omissions.isolate(link.url):
+            with self.client.omissions.isolate(link.url):
                 chain, problem = await follow_redirects(
-                    self._client, response, same_origin=True, is_entry=True
+                    self.client, response, same_origin=True, is_entry=True
                 )
                 self.problem = self.problem or problem
                 self._followed |= {each.url: each for each in chain if each.url != link.url}
                 response = skip_handshake(chain)
-        if response is not None and (response.is_refusal or response.status == 401):
+        if response is not None and (response.is_refusal or response.status == 401) and not link.is_guess:
             self.hidden.add(str(link.url))
             self._refusal = response if response.is_refusal else self._refusal
         return response
 
-    async def _get(self, url: Url, max_body: int = MAX_BODY_BYTES) -> WebResponse | None:
+    async def _get(
+        self, url: Url, max_body: int = MAX_BODY_BYTES, is_guess: bool = False
+    ) -> WebResponse | None:
         response = None
-        with self._client.omissions.isolate(url), suppress(EgressDenied):
+        with self.client.omissions.isolate(url), suppress(EgressDenied):
             try:
-                response = self._known.get(url) or await self._client.get(url, max_body)
+                response = self._known.get(url) or await self.client.get(url, max_body)
             except NoHttpResponse as error:
                 self._note(
                     JobReason.INCOMPLETE if self.is_reachable else error.inconclusive.reason, str(error)
@@ -272,7 +302,8 @@ class Crawler:
         if self.problem and not self.is_reachable:
             self.problem = replace(self.problem, reason=JobReason.INCOMPLETE)
         self.is_reachable = True
-        self.problem = self.problem or response.inconclusive
+        if not (is_guess and response.status == 500):  # An API may fail without its parameters.
+            self.problem = self.problem or response.inconclusive
         if response.is_truncated and response.is_html:
             self.is_exhaustive = False
         return response
@@ -295,8 +326,12 @@ class Crawler:
                 for kind, url in _read_robots(robots):
                     if kind == "sitemap":
                         sitemaps.append(url)
-                    else:
+                    elif kind == "allow" or (re.search(r"/$|\.\w+$", url.path) and not is_program(url)):
                         links.append(Link(url, "robots"))
+                    else:  # A disallowed page may be an action, but a top directory of its name is not.
+                        links.append(Link(url, "robots", is_withheld=True))
+                        if re.fullmatch(r"/[\w-]+", url.path) and not url.query:
+                            links.append(Link(replace(url, path=f"{url.path}/"), "robots", is_guess=True))
         listed = await self._read_sitemaps(sitemaps)
         return links + [Link(url, "sitemap", is_trusted=has_harmless_query(url)) for url in listed]
 
@@ -306,8 +341,8 @@ class Crawler:
         for url in queue:  # Sitemap indexes and redirects extend the queue during iteration.
             if url.origin != self._start.origin or url in seen:
                 continue
-            if not (self._client.may_follow(url) or (_SITEMAP.search(url.path) and has_harmless_query(url))):
-                self.withheld.append(url.path)
+            if not (self.client.may_follow(url) or (_SITEMAP.search(url.path) and has_harmless_query(url))):
+                self.client.withheld.append(url.path)
                 continue
             if len(seen) >= _MAX_SITEMAPS:
                 self._omit(
@@ -337,16 +372,39 @@ class Crawler:
         return body.value().decode(errors="replace")
 
 
+def restrict_site(client: WebClient, page: WebResponse, *, is_entry: bool) -> bool:
+    """Keep the scan from the links of a device or an open control panel. Return whether the page is one."""
+    is_front = is_entry and page.is_html and page.status == 200
+    # Only a server without a clock may leave out the date (RFC 9110, 6.6.1), and TLS needs a clock.
+    is_device = is_front and (("date" not in page.headers and not page.tls) or is_appliance(page))
+    if is_panel := is_device or is_control_panel(page):
+        client.restricted.add(page.url.path.rpartition("/")[0] + "/" if is_entry else page.url.path)
+    return is_panel
+
+
+def _exists(link: Link, response: WebResponse | None) -> bool:
+    """Return whether a response is a URL's own. A single-page application answers for missing files too."""
+    if response is None or response.status in (404, 410):
+        return False
+    return not link.is_file or (response.status == 200 and not response.is_html)
+
+
+def _find_base(page: WebResponse) -> Url:
+    references = (tag.attributes.get("href", "") for tag in page.page.tags if tag.name == "base")
+    return page.links.resolve(page.url, next(references, "")) or page.url
+
+
 def find_links(response: WebResponse) -> list[Link]:
-    """Return a page's links, scripts and forms in document order, then its API URLs and its redirect URL."""
-    links = []
-    base = response.url
+    """Return a page's links, scripts and forms in document order, and then its redirect URL."""
+    links, base = [], _find_base(response)
+    searches = {url.path for url in fill_forms(response)}
+    robots = response.headers.get("x-robots-tag", "")
     for tag in response.page.tags:
         attributes = tag.attributes
         reference, found_in, is_followed = tag.refresh_url, "link", True
         match tag.name:
-            case "base":
-                base = response.links.resolve(response.url, attributes.get("href", "")) or base
+            case "meta" if attributes.get("name", "").lower() == "robots":
+                robots += f" {attributes.get('content')}"
             case "a" | "area":
                 reference = attributes.get("href")
                 is_marked = any(attributes.get(name, "get").lower() != "get" for name in _ACTION_ATTRIBUTES)
@@ -355,55 +413,46 @@ def find_links(response: WebResponse) -> list[Link]:
                 reference = attributes.get("src")
             case "script":
                 reference, found_in = attributes.get("src"), "script"
+            case "link" if FILE_NAME.search(attributes.get("href", "")):
+                reference, found_in = attributes["href"], "script"
             case "form":
                 reference, found_in = attributes.get("action", ""), "form"
                 is_followed = attributes.get("method", "get").strip().lower() == "get"
         if reference is not None and (url := response.links.resolve(base, reference)):
-            links.append(Link(url, found_in, is_followed))
-    links += (Link(url, "link") for url in _find_endpoints(response))
-    source_map = _SOURCE_MAP.search(response.body[-600:]) if response.url.path.endswith("js") else None
-    if source_map and (url := response.links.resolve(response.url, source_map[1].decode())):
-        links.append(Link(url, "script"))
+            is_nofollow = found_in == "link" and bool(_NOFOLLOW.search(f"{robots} {attributes.get('rel')}"))
+            is_button = found_in == "form" and url.path not in searches
+            links.append(
+                Link(url, found_in, is_followed, is_withheld=is_nofollow or is_button, document=base)
+            )
     if response.next_url is not None:
-        links.append(Link(response.next_url, "link"))
+        links.append(Link(response.next_url, "link", document=base))
     return list(dict.fromkeys(links))
 
 
-def _find_endpoints(response: WebResponse) -> Iterator[Url]:
-    """Yield the URLs in a JSON document, and the API's URLs in scripts.
+def _mark_origin(links: Iterable[Link], parent: Link, page: WebResponse, *, is_panel: bool) -> Iterator[Link]:
+    """Mark the links that the page shows to be harmless, and those that it gives reason to avoid.
 
-    A string may only look like a link, so one that is not harmless is neither listed nor ever requested.
-    """
-    is_json = response.content_type.endswith("json")
-    texts = [response.text] if is_json or response.content_type.endswith("script") else response.page.scripts
-    for text in texts:
-        references = (_JSON_LINK if is_json else _SCRIPT_LINK).findall(text.replace("\\/", "/"))
-        for reference in list(dict.fromkeys(references))[:MAX_URLS]:
-            url = response.links.resolve(response.url, reference)
-            if url and url.origin == response.url.origin and is_harmless(url):
-                yield url
-
-
-def _mark_trusted(links: Iterable[Link], parent: Link, page: WebResponse) -> Iterator[Link]:
-    """Mark the links that the page shows to be harmless.
-
-    These are the redirect that every visitor of a start page or an application follows, a redirect that only
-    adds a slash, the entries of a directory listing, a page's scripts, and the HTML files next to a page
-    served from a file.
+    The first are the redirect that every visitor of a start page or an application follows, a redirect that
+    only adds a slash, a page's scripts and data files, the entries of a directory listing, and the HTML files
+    next to a page served from a file. The second are a control panel's links and a listing's programs.
     """
     is_listing = find_listing(page) is not None
-    is_static = is_listing or {"last-modified", "etag"} <= page.headers.keys()
+    is_static = {"last-modified", "etag"} <= page.headers.keys() and not is_panel
     for link in links:
         url = link.url
         if url == page.next_url:
             is_trusted = parent.is_entry or url == replace(page.url, path=f"{page.url.path}/")
             is_trusted |= leads_inside(page.url, url)
             yield replace(link, is_trusted=is_trusted, is_entry=parent.is_entry)
+        elif link.is_file:
+            yield replace(link, is_trusted=is_file(url) or bool(FILE_NAME.search(url.path) and is_plain(url)))
+        elif is_listing:
+            is_entry = url.path.startswith(page.url.path) and not url.query
+            yield replace(link, is_trusted=is_entry and not is_program(url), is_withheld=is_entry)
         else:
-            is_subdirectory = url.path.startswith(page.url.path) and url.path.endswith("/") and not url.query
-            is_trusted = (is_listing or link.found_in == "script") and is_file(url)
-            is_trusted |= (is_listing and is_subdirectory) or (is_static and is_document(url))
-            yield replace(link, is_trusted=is_trusted)
+            is_document = is_static and url.path.endswith((".htm", ".html")) and not url.query
+            is_withheld = link.is_withheld or is_panel
+            yield replace(link, is_trusted=is_document and not is_withheld, is_withheld=is_withheld)
 
 
 def find_names(responses: Sequence[WebResponse], domain: str | None, omissions: Omissions) -> list[str]:

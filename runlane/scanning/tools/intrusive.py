@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from runlane.scanning.tools.checks.model import Check
-from runlane.scanning.tools.harmless import has_harmless_query, is_harmless
+from runlane.scanning.tools.harmless import has_harmless_query, is_plain, is_program
 from runlane.scanning.tools.urls import MalformedUrl, parse_url
 
 MAX_HARMLESS_INTENSITY: Final = 2
@@ -18,14 +18,14 @@ _PLAIN_VALUE: Final = re.compile(r"[\w .,:;/@=+*()-]*")
 
 
 def only_reads(check: Check) -> bool:
-    """Return whether a custom check only waits for a greeting or sends plain GETs for harmless URLs."""
+    """Return whether a custom check only waits for a greeting or sends plain GETs for plain URLs."""
     if (rule := check.http) is None:
         return not check.udp and not any(exchange.send for exchange in check.exchanges)
     try:
         urls = [parse_url(f"http://host.invalid{path}") for path in rule.paths]
     except MalformedUrl:
         return False
-    return rule.method == "GET" and not (rule.body or rule.headers) and all(map(is_harmless, urls))
+    return rule.is_plain and all(is_plain(url) and not is_program(url) for url in urls)
 
 
 def find_intrusive_options(tool_id: str, options: Mapping[str, Any]) -> Iterator[str]:
@@ -48,11 +48,11 @@ def find_intrusive_options(tool_id: str, options: Mapping[str, Any]) -> Iterator
 def find_unknown_requests(options: Mapping[str, Any]) -> Iterator[str]:
     """Yield a phrase for each start URL and header that needs the permission, but not the option.
 
-    A start URL may be harmless or name an application's top directory. A header may be a stored secret or a
+    A start URL may be any plain URL that names no program. A header may be a stored secret or a
     plain description of the client. Any other may be a command, as `SOAPAction` is, or an exploit.
     """
     for url in map(parse_url, options.get("start_urls") or ()):
-        if not (is_harmless(url) or re.fullmatch(r"/[\w~-]+/?", url.path)):
+        if not is_plain(url) or is_program(url):
             yield f"the start URL with the path {url.path!r:.100}"
     for name, value in (options.get("headers") or {}).items():
         if isinstance(value, str) and not (_PLAIN_HEADER.fullmatch(name) and _PLAIN_VALUE.fullmatch(value)):

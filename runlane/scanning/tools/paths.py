@@ -26,7 +26,7 @@ _ACTION_WORDS: Final = (
 _WORD_END: Final = r"$|[/?&=;#_-]|(?-i:[A-Z])|\.(?:php|as[ph]|js[pf]|json|cgi|cfm|pl|do|action|[sx]?htm)"
 
 _UNSAFE_URL: Final = re.compile(
-    rf"(?i)^[a-z]+://[^/]+/(?:.*(?:{_SESSION_WORDS})"
+    rf"(?i)^/(?:.*(?:{_SESSION_WORDS})"
     rf"|(?:.*[/?&=;._-])?(?:do)?(?:{_ACTION_WORDS})(?:all|user|account)?)(?:{_WORD_END})"
 )
 """Matches URLs such as `/logout` and `/item?action=delete`."""
@@ -82,7 +82,8 @@ class PathExclusions:
 def _is_excluded(path: str, query: str, globs: tuple[str, ...], allows_unsafe: bool) -> bool:
     # Servers decode escapes and merge slashes, so neither may hide an excluded path.
     target = re.sub(r"[/\\]+", "/", unquote(path)) + (f"?{unquote(query)}" if query else "")
-    if not allows_unsafe and _UNSAFE_URL.match(f"http://host{target}"):
+    # Bundlers name a script after its screen, as in `ResetPassword-4f2a.js`.
+    if not allows_unsafe and _UNSAFE_URL.match(re.sub(r"/[\w.-]+\.m?js(\.map)?$", "/", target)):
         return True
     patterns = (re.sub(r"[?\[]", r"[\g<0>]", unquote(glob).lower()) + "*" for glob in globs)
     return any(fnmatchcase(target.lower(), pattern) for pattern in patterns)

@@ -24,6 +24,7 @@ from runlane.scanning.probes.job import ProbeResult, RunJob, parse_job
 from tests.support.tcp import serve_tcp
 
 LOOPBACK = ["127.0.0.0/8", "::1/128"]
+DATE = "Mon, 05 Jan 2026 10:00:00 GMT"
 
 
 async def run_job(
@@ -53,7 +54,7 @@ class Reply:
     headers: Mapping[str, str] = field(default_factory=dict)
 
     def wire(self) -> bytes:
-        headers = {"Content-Length": str(len(self.body)), **self.headers}
+        headers = {"Date": DATE, "Content-Length": str(len(self.body)), **self.headers}
         lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         return f"HTTP/1.1 {self.status} Said\r\n{lines}\r\n".encode("latin-1") + self.body
 

@@ -1,7 +1,7 @@
 """The format of a check file. `docs/guides/checks.md` describes it for authors."""
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import lru_cache
 from typing import Any, ClassVar, Final, Literal, Self, cast
@@ -49,6 +49,8 @@ class HttpRule(_Section):
     paths: Sequence[str] = ()
     applies_to: Literal["root", "directories", "pages", "endpoints", "redirects"] = "root"
     """`paths` are relative to the root or to every directory. For the others, see `CRAWLED`."""
+    also_at: str | None = None
+    """A pattern for `PATH CONTENT-TYPE`. The check also examines any response of the scan that has it."""
     product: str | None = None
     """A case-insensitive pattern that recognizes the product in a page or its headers."""
     method: Literal["GET", "POST", "PROPFIND"] = "GET"
@@ -64,13 +66,18 @@ class HttpRule(_Section):
     match_headers: str | None = None
     absent: str | None = None
     detector: (
-        Literal["env", "git", "listing", "headers", "password", "cookies", "mixed"]
+        Literal["env", "git", "listing", "headers", "password", "cookies", "mixed", "records"]
         | Literal["traversal", "bypass", "parameters", "copies", "scripts"]
         | None
     ) = None
     """Code in `runlane.scanning.probes.web_detectors`, `proxy_paths` or `page_checks` that runs the check."""
     names_only: bool = False
     """Whether a site passes the check if it is requested by its IP address."""
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the request is an ordinary GET, whose response all checks can share."""
+        return self.method == "GET" and not (self.headers or self.body)
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,13 +151,19 @@ class Check(_Section):
         return "dnscheck" if self.detector == "dns" else "netcheck"
 
     @property
+    def lacks_login(self) -> bool:
+        """Whether the weakness is a missing login."""
+        return "CWE-306" in self.cwe
+
+    @property
     def exchanges(self) -> list[Exchange]:
         return [each for each in (*self.tcp, self.udp, self.control) if each]
 
     def compile_patterns(self) -> None:
         """Raise `ValueError` if a pattern is unusable. Never call this in a process that workspaces share."""
         if rule := self.http:
-            for pattern in (*rule.match, rule.ignore, rule.match_headers, rule.absent, rule.product):
+            others = (rule.ignore, rule.match_headers, rule.absent, rule.product, rule.also_at)
+            for pattern in (*rule.match, *others):
                 compile_pattern(pattern or "")
         for exchange in self.exchanges:
             compile_pattern(exchange.denied or "")
@@ -208,14 +221,18 @@ def _build_options(max_bytes: int) -> re2.Options:
     return options
 
 
-def find(pattern: str | None, data: bytes, ignore: str | None = None) -> re.Match[bytes] | None:
-    """Return the first match that lacks `ignore`, or None if there is none."""
+def find_all(pattern: str | None, data: bytes, ignore: str | None = None) -> Iterator[re.Match[bytes]]:
+    """Yield the matches that lack `ignore`."""
     matches = compile_pattern(pattern).finditer(data) if pattern is not None else ()
-    return next((each for each in matches if not (ignore and compile_pattern(ignore).search(each[0]))), None)
+    return (each for each in matches if not (ignore and compile_pattern(ignore).search(each[0])))
+
+
+def find(pattern: str | None, data: bytes, ignore: str | None = None) -> re.Match[bytes] | None:
+    return next(find_all(pattern, data, ignore), None)
 
 
 def search(pattern: str | None, data: bytes, ignore: str | None = None) -> dict[str, bytes] | None:
-    """Return the named groups of the match that `find` returns."""
+    """Return the named groups of the first match that lacks `ignore`, or None if there is none."""
     if (match := find(pattern, data, ignore)) is None:
         return None
     groups = cast("dict[bytes, bytes | None]", match.groupdict())

@@ -104,6 +104,13 @@ def _find_http_problems(rule: HttpRule) -> Iterator[str]:
     for name, value in rule.headers.items():
         if not re.fullmatch("[A-Za-z0-9-]+", name) or not value.isprintable():
             yield f"http.headers: Header {name!r:.80} needs a plain name and a value on one line"
+    # Either could make the server read a second request, which no exclusion has seen.
+    if {"transfer-encoding", "content-length"} & {name.lower() for name in rule.headers}:
+        yield "http.headers: Remove Transfer-Encoding and Content-Length. Runlane sets the body's length"
+    if re.search(r"(?i)\sHTTP/\d", rule.body):
+        yield "http.body: Remove the HTTP request line. List each request in `paths`"
+    if rule.also_at and not (rule.paths and rule.is_plain):
+        yield "http.also_at: Use it only with `paths` and a GET without headers or a body"
     if not rule.status or not all(100 <= status <= 599 for status in rule.status):
         yield f"http.status: List HTTP status codes (got {rule.status})"
     if not (rule.match or rule.match_headers or rule.detector):

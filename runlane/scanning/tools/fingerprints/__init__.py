@@ -55,6 +55,7 @@ class Product:
     """Where to look for the version once a marker has matched."""
     is_comparable: bool
     """Whether the version that it shows can be compared with those in advisories."""
+    is_appliance: bool
 
 
 @cache
@@ -68,6 +69,7 @@ def builtin_products() -> Mapping[str, Product]:
             tuple(map(_read_marker, entry.get("markers", ()))),
             _read_marker({"in": "body"} | entry["version"]) if "version" in entry else None,
             entry.get("comparable", True),
+            path.stem == "appliances",
         )
         for path in sorted(Path(__file__).parent.glob("*.yaml"))
         for name, entry in yaml.load(path.read_bytes(), yaml.CSafeLoader).items()

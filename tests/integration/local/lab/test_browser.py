@@ -52,14 +52,14 @@ NOISE = """Noise<canvas width=900 height=700></canvas><script>
 const context = document.querySelector("canvas").getContext("2d"), image = new ImageData(900, 700);
 image.data.forEach((_, i, data) => data[i] = Math.random() * 256);
 context.putImageData(image, 0, 0)</script>"""
-PANEL = """Panel<img src=/act/image><img src=/help><iframe src=/act/frame></iframe>
-<link rel=prefetch href=/act/prefetch><meta http-equiv=refresh content="1;url=/act/refresh">
-<script>fetch("/api/status"); fetch("/act/fetch"); fetch("/api/jobs", {method: "POST"});
-navigator.sendBeacon("/api/jobs/1"); new EventSource("/act/events"); open("/act/popup");
-const connect = `new WebSocket("ws://${location.host}/act/socket")`; eval(connect)</script>
+PANEL = """Panel<img src=/act/1/image><img src=/help><iframe src=/act/1/frame></iframe>
+<link rel=prefetch href=/act/1/prefetch><meta http-equiv=refresh content="1;url=/act/1/refresh">
+<script>fetch("/api/status"); fetch("/act/1/fetch"); fetch("/api/jobs", {method: "POST"});
+navigator.sendBeacon("/api/jobs/1"); new EventSource("/act/1/events"); open("/act/1/popup");
+const connect = `new WebSocket("ws://${location.host}/act/1/socket")`; eval(connect)</script>
 <script>new Worker(URL.createObjectURL(new Blob([connect])))</script>
 <script>new (document.body.appendChild(document.createElement("iframe")).contentWindow.WebSocket)(
-`ws://${location.host}/act/framed-socket`)</script>"""
+`ws://${location.host}/act/1/framed-socket`)</script>"""
 ODD_PAGES = {
     "/login": page("Sign in", {"WWW-Authenticate": 'Basic realm="site"'}, 401),
     "/download": Reply(b"data", 200, {"Content-Disposition": "attachment"}),
@@ -155,7 +155,7 @@ async def scan(host: ProgramHost, tmp_path_factory: pytest.TempPathFactory) -> A
         urls = {path: f"http://app.test:{site.port}{path}" for path in pages}
         urls |= {"closed": "http://app.test:4/", "printer": "http://app.test:9100/"}
         pages["/news"] = Reply(b"", 302, {"Location": "/signout"})
-        pages["/help"] = Reply(b"", 302, {"Location": "/act/redirect"})
+        pages["/help"] = Reply(b"", 302, {"Location": "/act/1/redirect"})
         with suppress(OSError):
             ipv6 = await start(serve_http(lambda _: page(CONTENT), host="::1"))
             urls["ipv6"] = f"http://[::1]:{ipv6.port}/"
@@ -219,7 +219,7 @@ def test_page_cannot_request_excluded_paths_or_submit_forms(scan: Scan) -> None:
 
 def test_page_can_request_only_harmless_urls(scan: Scan) -> None:
     assert {"/panel", "/help", "/api/status"} <= set(scan.site.targets)
-    assert [target for target in scan.site.targets if target.startswith(("/act/", "/api/jobs"))] == []
+    assert [target for target in scan.site.targets if target.startswith(("/act/1/", "/api/jobs"))] == []
     assert scan.image("/panel").width == 1280
 
 

@@ -553,14 +553,15 @@ nginx, serving repositories:
 nginx, serving scripts:
   needs: nginx
   ports: [443]
-  weak: [exposed-source-map, mixed-script, token-in-page]
+  weak: [exposed-source-map, mixed-script, secret-in-script, token-in-page]
   run: |
     openssl req -x509 -noenc -subj /CN=web -keyout key -out crt
     echo '{"mappings": "A"«, "sourcesContent": ["key = sk_live_'$(openssl rand -hex 12)'"]¦»}' > html/q7/a.js.map
     nginx -p $DIR -c nginx.conf -e stderr
   files:
     html/index.html: <title>Shop</title><script src=/q7/a.js></script><script src=http«¦s»://192.0.2.1/b.js></script>
-    html/q7/a.js: //# sourceMappingURL=a.js.map
+    html/q7/a.js: import("./mail.js") //# sourceMappingURL=a.js.map
+    html/q7/mail.js: send({password:«"Wq7rT2xk91"¦form.password»})
     nginx.conf: |
       daemon off; pid pid; events {}
       http { server { listen 443 ssl; access_log off; ssl_certificate crt; ssl_certificate_key key; } }

@@ -60,13 +60,13 @@ BARE = FRONT % ""
 INDEX = """location = / { default_type application/json; return 200 '{"me": "/v1/account"}'; }"""
 SCRIPT = (
     FRONT % "<script src=/js/a.js></script>"
-    + """location = /js/a.js { return 200 'fetch("/v1/account"); fetch("/v1/account/neustart")'; }"""
+    + """location = /js/a.js { return 200 'fetch("/v1/account"); fetch("/v1/jobs/1/neustart")'; }"""
 )
 API = """location = /v1/account { default_type application/json; add_header Access-Control-Allow-Origin %s;
     add_header Access-Control-Allow-Credentials true; return 200 '{}'; }"""
 ORIGIN = API % "$allowed" + "set $allowed ''; if ($http_origin ~ %s) { set $allowed $http_origin; }"
 NEXT = (
-    FRONT % '<a href="/login?next=/"><a href="/logout?next=/"><a href="/neustart?next=/">'
+    FRONT % '<a href="/login?next=/"><a href="/logout?next=/"><a href="/neustart?next=/" rel=nofollow>'
     + "location ~ ^/(login|logout|neustart)$ { return 302 %s; }"
 )
 CORS, REDIRECT = "cors-api-any-origin /v1/account", "open-redirect /login"
@@ -159,12 +159,17 @@ SITES = {  # The configuration, and the findings above low
         "exposed-htpasswd /.htpasswd",
     ),
     "lone-exception": (MOVED + "location = /mysql.sql { root old; }", ""),
-    "bucket": ("return 404 '<Error><Code>NoSuchBucket</Code></Error>';", "unclaimed-bucket /"),
+    "own-store": ("return 404 '<Error><Code>NoSuchBucket</Code></Error>';", ""),
+    "bucket": (
+        "add_header X-Amz-Cf-Id 1 always; return 404 '<Error><Code>NoSuchBucket</Code></Error>';",
+        "unclaimed-bucket /",
+    ),
     "private-bucket": ("return 404 '<Error><Code>NoSuchKey</Code></Error>';", ""),
     "pages": ("""return 404 "<p>There isn't a GitHub Pages site here.";""", "unclaimed-site /"),
     "article": ("""location = / { return 200 "<p>There isn't a GitHub Pages site here."; }""", ""),
 }
 REASONS = dict.fromkeys(("catch-all", "denied-site", "forwarded-site"), "blocked")
+REASONS |= dict.fromkeys(("cors-script", "next", "next-slash", "next-ok"), "withheld")
 SCRIPT_HOSTS = {
     "cdn.lapsed.example": ["claimable-script"],
     "alias.vendor.example": ["claimable-script"],

@@ -385,3 +385,16 @@ def test_scan_names_the_invalid_check_file(tmp_path: Path) -> None:
 
     with pytest.raises(CommandError, match=r"draft\.yml: name: This is required"):
         parse_request(["a.test"], checks=[tmp_path])
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"headers": {"transfer-encoding": "chunked"}},
+        {"headers": {"Content-Length": "0"}},
+        {"body": "GET /private HTTP/1.1\r\n\r\n"},
+    ],
+)
+def test_custom_check_cannot_hide_a_second_request(fields: dict[str, object]) -> None:
+    with pytest.raises(ValueError, match=r"http\.(headers|body): Remove"):
+        validate_check(WEB_CHECK | {"http": {"paths": ["/"], "match": ["a"], **fields}})

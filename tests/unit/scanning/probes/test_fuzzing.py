@@ -51,6 +51,7 @@ from runlane.scanning.probes.proofs import Endpoint, prove_http
 from runlane.scanning.probes.protocol_detectors import DETECTORS
 from runlane.scanning.probes.resolver import DnsLookupError, Resolver, transfer_zone
 from runlane.scanning.probes.responses import WebRequest, WebResponse
+from runlane.scanning.probes.script_links import ScriptReader
 from runlane.scanning.probes.technologies import recognize
 from runlane.scanning.probes.tls import describe_session
 from runlane.scanning.probes.web_detectors import find_match
@@ -256,6 +257,7 @@ async def read_http(head: bytes, body: bytes) -> None:
     )
     urls = [
         *(link.url for link in webcrawl.find_links(response)),
+        *(found for found, _ in ScriptReader(Omissions()).read(response, response.url)),
         *(found for _, found in webcrawl._read_robots(response)),
         *webcrawl._read_sitemap(response, response.text),
         response.next_url or url,

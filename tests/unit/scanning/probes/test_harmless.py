@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,7 +24,7 @@ from runlane.scanning.probes import (
 )
 from runlane.scanning.probes.job import ProbeResult
 from runlane.scanning.tools.checks import builtin_checks
-from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_harmless, may_send_to
+from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_plain, may_send_to
 from runlane.scanning.tools.urls import parse_url
 from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import Reply, page, run_job, serve_http
@@ -40,28 +41,28 @@ ACTIONS = (
         "/status?id=1&run=1",
         "/?v=1",
     ),
-    *("/jobs/1/loeschen", "/jobs/1/retry/", "/jobs/1/archive", "/jobs/1/backup/", "/jobs/1/retry.json"),
-    *("/%E5%86%8D%E8%B5%B7%E5%8B%95", "/redemarrer.html", "/cgi-bin/luci.cgi", "/relay/1", "/users-sync"),
-    *("/export", "/db-export/", "/tools/import", "/users/5/dump", "/jobs/1/sql/", "/alerts/1/silence"),
-    *("/grafana/neustart", "/jobs/1/billing/", "/billing-retry/"),
-    *("/run.php/logo.png", "/app.js?cmd=wipe", "/about;drain", "/backup", "/vaciar/todo/1"),
-    *("/users/5/act.js", "/users/bob/follow.png", "/neustart.css", "/assets/5/retire.js"),
-    *("/?q=cron", "/index.php?q=cron", "/search?q=a&do=x", "/users?name=bob", "/download?file=run.php"),
+    *("/jobs/1/loeschen", "/jobs/1/retry/", "/jobs/1/retry.json", "/users/5/act.js", "/assets/5/retire.js"),
+    *("/30000/00", "/1", "/26/on", "/relay/1/0", "/relais2/ein", "/relay/1/turn-on", "/io/3/1/an"),
+    *("/auftrag/3f2b8c1e-7a4d-4e0b-9c55-0d6f1a2b3c4d/storno", "/cgi-bin/luci.cgi", "/RELAY=ON"),
+    *("/run.php/logo.png", "/app.js?cmd=wipe", "/about;drain", "/about%3Bdrain"),
+    *("/?q=cron", "/index.php?q=cron", "/search?q=a&do=x", "/users?role=admin", "/download?file=run.php"),
 )
 STATIC = {"Last-Modified": "Mon, 05 Jan 2026 10:00:00 GMT", "ETag": '"1"'}
 
 
-async def scan_site(port: int, **options: Any) -> tuple[list[Mapping[str, object]], ProbeResult]:
+async def scan_site(
+    port: int, host: str = HOST, **options: Any
+) -> tuple[list[Mapping[str, object]], ProbeResult]:
     """Run all web probes, and return the findings and the crawler's result."""
-    target = {"host": HOST, "port": port, "url": f"http://{HOST}:{port}/"}
+    target = {"host": host, "address": HOST, "port": port, "url": f"http://{host}:{port}/"}
     await run_job(webprobe.run_job, target, **options)
     _, crawl = await run_job(webcrawl.run_job, target, **options)
     return (await run_job(webcheck.run_job, target, **options))[0], crawl
 
 
 @pytest.mark.parametrize("target", ACTIONS)
-def test_unknown_url_is_not_harmless(target: str) -> None:
-    assert not is_harmless(parse_url(f"http://about.test{target}"))
+def test_command_is_not_plain(target: str) -> None:
+    assert not is_plain(parse_url(f"http://about.test{target}"))
 
 
 @pytest.mark.parametrize(
@@ -76,12 +77,21 @@ def test_unknown_url_is_not_harmless(target: str) -> None:
             "/api/v1/users",
         ),
         *("/search.php?q=red+gloves", "/en/product?id=1&sort=price", "/download?file=2025/terms.pdf"),
+        *(
+            "/how-it-works",
+            "/bilder/",
+            "/%E4%BC%9A%E7%A4%BE/",
+            "/suche?q=rot",
+            "/artikel/12",
+            "/3.12/library/",
+        ),
+        *("/blog/2025/03/hallo/", "/fragen/12/wie-geht-das", "/.well-known/security.txt"),
         *("/db-exports/", "/tools/sql/", "/alerts/", "/v1/orders", "/sql_dumps/2025/", "/internal/metabase/"),
         *("/lib/jquery-3.7.1/jquery.min.js?ver=3.7.1", "/_next/static/a~b.css?1f3a", "/x/.env.local"),
     ],
 )
-def test_known_url_is_harmless(target: str) -> None:
-    assert is_harmless(parse_url(f"http://app.test{target}"))
+def test_page_is_plain(target: str) -> None:
+    assert is_plain(parse_url(f"http://app.test{target}"))
 
 
 @pytest.mark.parametrize(
@@ -110,7 +120,7 @@ def test_known_url_is_harmless(target: str) -> None:
         {"/sitemap.xml": Reply(b"<urlset><loc>/?do=neustart</loc></urlset>")},
     ],
 )
-async def test_action_is_not_requested_however_it_is_linked(pages: dict[str, Reply]) -> None:
+async def test_private_address_gets_no_request_for_a_link(pages: dict[str, Reply]) -> None:
     async with serve_http(lambda request: pages.get(request.target, page("", status=404))) as server:
         _, crawl = await scan_site(server.port, only=["directory-listing", "exposed-env", "open-redirect"])
 
@@ -119,10 +129,79 @@ async def test_action_is_not_requested_however_it_is_linked(pages: dict[str, Rep
     assert [target for target in server.targets if "neustart" in target] == []
 
 
+LINK = "<a href=/neustart>"
+PANEL = f"<title>Queue Dashboard</title><table>{LINK}<a href=/neustart.html>"
+
+
+@pytest.mark.parametrize(
+    ("pages", "is_followed"),
+    [
+        ({"/": page(LINK)}, True),
+        ({"/": page("<a href=/alt>"), "/alt": Reply(status=302, headers={"Location": "/neustart"})}, True),
+        ({"/": page("<img src=/neustart/logo.png>")}, True),
+        ({"/": page("<form action=/neustart><input name=q></form>")}, True),
+        (
+            {
+                "/": page("<a href=/panel><a href=/a>"),
+                "/panel": page("<title>Admin</title><table><a href=/>"),
+                "/a": page(LINK),
+            },
+            True,
+        ),
+        ({"/robots.txt": Reply(b"Disallow: /neustart/")}, True),
+        ({"/robots.txt": Reply(b"Disallow: /neustart.php\nDisallow: /jobs/neustart")}, False),
+        ({"/": page("<a href=/neustart/ rel='noopener nofollow'>")}, False),
+        ({"/": page(f"<meta name=robots content=noindex,nofollow>{LINK}")}, False),
+        ({"/": page(LINK, {"X-Robots-Tag": "nofollow"})}, False),
+        ({"/": page("<a href=/neustart?do=1><a href=/jobs/1/neustart><a href=/neustart-delete>")}, False),
+        ({"/": page("<form action=/neustart><button></form>")}, False),
+        ({"/": page("<title>Index of /</title><a href=neustart.php>")}, False),
+        (
+            {
+                "/": page(
+                    "<script>api.post('/api/neustart'); fetch('/api/neustart', {method: 'PUT'})</script>"
+                )
+            },
+            False,
+        ),
+        ({"/": page(PANEL, STATIC), "/robots.txt": Reply(b"Disallow: /neustart/")}, False),
+        ({"/": page("<a href=/queue>"), "/queue": page(PANEL)}, False),
+        ({"/": page(f"<title>Supervisor Status</title>{LINK}")}, False),
+        ({"/": page(f"<script src=/dana-na/css/ds.js></script>{LINK}")}, False),
+        ({"/": f"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n{LINK}".encode()}, False),
+    ],
+)
+async def test_named_site_is_crawled_unless_a_link_may_be_a_button(
+    pages: dict[str, Reply | bytes], is_followed: bool
+) -> None:
+    async with serve_http(lambda request: pages.get(request.target, page("", status=404))) as server:
+        await scan_site(server.port, "app.test", only=["directory-listing"])
+
+    assert any(re.search(r"neustart(/|\.\w+|\?.*)?$", each) for each in server.targets) is is_followed
+
+
+async def test_scan_with_credentials_keeps_to_sitemaps_and_static_files() -> None:
+    pages = {"/": page(f"{LINK}<script src=/a.js></script>"), "/sitemap.xml": Reply(b"<loc>/angebote</loc>")}
+    async with serve_http(lambda request: pages.get(request.target, page("", status=404))) as server:
+        _, crawl = await scan_site(server.port, "app.test", only=["exposed-env"], headers={"Cookie": "a=1"})
+
+    assert {"/a.js", "/angebote", "/neustart"} & set(server.targets) == {"/a.js", "/angebote"}
+    assert crawl.reason == "withheld"
+
+
+@pytest.mark.parametrize("host", [HOST, "board.test"])
+async def test_scan_does_not_switch_a_relay_board(host: str) -> None:
+    board = page("".join(f"<a href=/30000/{number:02}>" for number in range(16)))
+    async with serve_http(lambda request: board if request.target == "/" else page("", status=404)) as server:
+        await scan_site(server.port, host)
+
+    assert [each for each in server.targets if each.startswith("/30000")] == []
+
+
 @pytest.mark.parametrize("intrusive", [False, True])
 async def test_only_an_intrusive_scan_injects_into_parameters(intrusive: bool) -> None:
     async with serve_http(lambda _: page("<a href=/product.php?id=1>")) as server:
-        site = {"host": HOST, "port": server.port, "tls": False}
+        site = {"host": "app.test", "address": HOST, "port": server.port, "tls": False}
         checks = ["parameter-path-traversal", "sql-error", "template-injection"]
         await run_job(webcheck.run_job, site, only=[*checks, "exposed-env"], intrusive=intrusive)
 
@@ -179,7 +258,7 @@ async def test_link_is_either_followed_or_reported_as_withheld(intrusive: bool) 
     assert (crawl.complete, crawl.reason, crawl.error) == (
         (True, None, None)
         if intrusive
-        else (False, "withheld", "Links that were not followed: 1, such as /angebote?…")
+        else (False, "withheld", "URLs that were not requested: 1, such as /angebote?…")
     )
 
 
@@ -209,7 +288,7 @@ async def test_scan_does_not_operate_supervisor(tmp_path: Path) -> None:
     )
     with run_daemon([program, "-n", "-s", "-c", "supervisord.conf"], tmp_path, (HOST, port)):
         await until(lambda: log.exists() and log.read_text())
-        findings, _ = await scan_site(port)
+        findings, _ = await scan_site(port, "monitor.test")
         with ServerProxy(f"http://{HOST}:{port}/RPC2") as rpc:
             stopped: Any = rpc.supervisor.getProcessInfo("stopped")
 

@@ -21,6 +21,7 @@ from runlane.scanning.probes import (
     netcheck,
     portprobe,
     responses,
+    web_site,
     webcheck,
     webcrawl,
     webprobe,
@@ -194,7 +195,7 @@ async def test_error_in_a_protocol_check_keeps_the_others(
 
 async def test_error_in_a_web_check_keeps_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        webcheck, "find_match", lambda rule, each: 1 / 0 if rule.detector == "git" else find_match(rule, each)
+        web_site, "find_match", lambda rule, each: 1 / 0 if rule.detector == "git" else find_match(rule, each)
     )
 
     records, done = await scan_site(

@@ -26,11 +26,11 @@ async def test_concurrent_jobs_stay_within_the_sum_of_their_shares() -> None:
 
     def respond(_: Request) -> Reply:
         arrivals.append(loop.time())
-        return page("".join(f'<a href="/{number}">x</a>' for number in range(PAGES)))
+        return page("".join(f'<a href="/p{number}">x</a>' for number in range(PAGES)))
 
     async def crawl(port: int, share: int) -> None:
         target = {"host": "127.0.0.1", "kind": "host", "port": port, "tls": False, "rate_per_s": share}
-        fields: dict[str, Any] = {"target": target, "options": {"allow": LOOPBACK}}
+        fields: dict[str, Any] = {"target": target, "options": {"allow": LOOPBACK, "intrusive": True}}
         await webcrawl.run_job(parse_job("job", fields, 60.0), emit)
 
     async def emit(_: object) -> None:

@@ -9,4 +9,6 @@ references: ['https://docs.phpmyadmin.net/en/latest/setup.html']
 tested_with: Adminer
 http:
   paths: [/, /phpmyadmin/, /adminer.php, /adminer/]
+  also_at: 'html$'
+  absent: 'id="pma_navigation"' # It has logged in by itself, which database-console-no-auth reports.
   match: ['<title>[^<]*(?P<evidence>phpMyAdmin|Adminer)', 'pma_|auth\[']

@@ -10,5 +10,6 @@ references: ['https://cwe.mitre.org/data/definitions/306.html']
 tested_with: WordPress
 http:
   paths: [/]
+  also_at: 'html$'
   match:
     - '<title>\s*(?P<evidence>WordPress &rsaquo; (Installation|Setup Configuration)|Installation - +(Gitea|Forgejo|Gogs)|Choose language \| Drupal|Joomla\S* (Web )?Installer|Matomo[^<]{0,20}(&rsaquo;|›) Installation)|name="adminlogin".*name="adminpass"'

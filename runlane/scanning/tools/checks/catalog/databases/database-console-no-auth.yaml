@@ -10,7 +10,8 @@ references: ['https://nginx.org/en/docs/http/ngx_http_auth_basic_module.html']
 tested_with: sqlite-web
 http:
   paths: [/]
-  product: 'mongo|redis|rethinkdb|pgweb|sqlite'
+  also_at: 'html$'
+  product: 'mongo|redis|rethinkdb|pgweb|sqlite|phpmyadmin'
   absent: 'type="password"|<meta[^>]*(og:|generator)'
   match:
-    - '<title>\s*([^<]* - )?(?P<evidence>Mongo Express|Redis Commander: Home|RethinkDB Administration Console|pgweb|SQLite Web:[^<]*|phpRedisAdmin)\s*<'
+    - '<title>\s*([^<]* - )?(?P<evidence>Mongo Express|Redis Commander: Home|RethinkDB Administration Console|pgweb|SQLite Web:[^<]*|phpRedisAdmin)\s*<|id="pma_navigation"'

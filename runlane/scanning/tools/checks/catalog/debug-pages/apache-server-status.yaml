@@ -12,4 +12,5 @@ nuclei: [apache-server-status]
 tested_with: Apache
 http:
   paths: [/server-status]
+  also_at: 'html$'
   match: ['<h1>Apache Server Status for']

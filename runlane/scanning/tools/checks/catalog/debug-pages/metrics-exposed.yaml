@@ -10,5 +10,6 @@ nuclei: [prometheus-metrics]
 tested_with: Alertmanager
 http:
   paths: [/metrics]
+  also_at: 'text/plain$'
   format: file
   match: ['(?m)^# TYPE (?P<evidence>\w+) (counter|gauge|summary|histogram|untyped)$']

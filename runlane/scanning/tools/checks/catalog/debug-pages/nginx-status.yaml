@@ -9,4 +9,5 @@ nuclei: [nginx-status]
 tested_with: nginx
 http:
   paths: [/nginx_status, /stub_status, /status]
+  also_at: 'text/plain$'
   match: ['^Active connections: \d+']

@@ -8,4 +8,5 @@ references: ['https://www.php.net/manual/en/install.fpm.configuration.php']
 tested_with: lighttpd
 http:
   paths: [/status, /fpm-status]
+  also_at: 'text/plain$'
   match: ['^pool: .*process manager:']

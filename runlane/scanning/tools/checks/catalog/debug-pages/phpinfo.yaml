@@ -9,6 +9,7 @@ nuclei: [phpinfo-files]
 tested_with: Apache
 http:
   paths: [/, /phpinfo.php, /info.php, /test.php, /i.php]
+  also_at: 'html$'
   match:
     - '<title>(?P<evidence>PHP \S+)?( - )?phpinfo\(\)</title>'
     - '<td class="e">'

@@ -9,8 +9,10 @@ cwe: [CWE-306]
 references: ['https://docs.spring.io/spring-boot/reference/actuator/endpoints.html']
 nuclei: [springboot-env]
 tested_with: Spring Boot
+# A heap dump is known from the index, because requesting it would pause the application.
 http:
-  paths: [/actuator/env, /env]
+  paths: [/actuator/env, /env, /actuator]
+  also_at: 'json$'
   format: json
   match:
-    - '"propertySources"|"systemProperties"'
+    - '"propertySources"|"systemProperties"|"heapdump"\s*:\s*\{\s*"href"'

@@ -11,4 +11,6 @@ http:
   paths: [/]
   names_only: true
   status: [404]
+  # Only a public provider lets a stranger create the bucket.
+  match_headers: '(?im)^(server: (AmazonS3|UploadServer|AliyunOSS|tencent-cos)|x-(amz-cf-id|guploader-uploadid|oss-request-id):)'
   match: ['(<Code>|<li>Code: )(?P<evidence>NoSuchBucket)<']

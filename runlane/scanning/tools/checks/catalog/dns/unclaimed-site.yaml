@@ -12,7 +12,7 @@ http:
   names_only: true
   status: [402, 403, 404, 410]
   # GitHub, Heroku, Azure, Pantheon, Ghost, Help Scout, ngrok, YouTrack, Hatena, Shopify, Tumblr, Uberflip,
-  # Vercel, Wix, Pingdom, Surge, Bitbucket and Netlify
+  # Vercel, Wix, Pingdom, Surge and Netlify
   match:
     - "(?i)(?P<evidence>There isn.{1,6}t a GitHub Pages site here\
       |herokucdn\\.com/error-pages/no-such-app|<title>No such app<\
@@ -23,4 +23,4 @@ http:
       |Sorry, this shop is currently unavailable|looking for doesn.{1,6}t currently exist at this address\
       |does not provide a hub|\\bDEPLOYMENT_NOT_FOUND\\b|Domain Isn.{1,6}t Connected To A Website Yet\
       |Sorry, couldn.{1,6}t find the status page|project not found.*surge\\.sh\
-      |^Repository not found\\s*$|^Not Found - Request ID:)"
+      |^Not Found - Request ID:)"

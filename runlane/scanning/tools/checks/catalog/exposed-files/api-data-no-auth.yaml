@@ -10,5 +10,5 @@ tested_with: nginx
 possible: true
 http:
   paths: [/users, /api/users, /api/v1/users]
-  match:
-    - '(?i)^\s*(\{[^\[]{0,200})?\[\s*\{.*"(?P<evidence>email|password(_?(hash|digest))?)":\s*"[^"]'
+  also_at: 'json'
+  detector: records

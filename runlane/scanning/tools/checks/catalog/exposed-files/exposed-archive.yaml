@@ -22,4 +22,5 @@ http:
     - /backup.sql.gz
     - /dump.sql.gz
     - /db.sql.gz
+  also_at: '(?i)(backup|dump|\.sql|\.bak)[^/]*\.(zip|tar|t?gz) '
   match: ['^(PK\x03\x04|\x1f\x8b\x08|.{257}ustar)']

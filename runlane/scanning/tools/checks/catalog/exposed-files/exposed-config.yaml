@@ -23,6 +23,7 @@ http:
     - /secrets.json
     - /credentials.json
     - /.vscode/sftp.json
+  also_at: '(?i)(config|settings|secret|credential)[^/]*\.(json|ya?ml)(\.\w+)? |\.(ini|toml|properties|conf|config)(\.\w+)? '
   absent: '(?i)<(!doctype html|html|body)'
   format: file
   match:

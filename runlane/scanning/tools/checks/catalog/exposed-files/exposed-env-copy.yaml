@@ -9,4 +9,5 @@ references: ['https://12factor.net/config']
 tested_with: nginx
 http:
   paths: [/.env.local, /.env.production, /.env.prod, /.env.bak, /.env.old]
+  also_at: '[^/]\.env |\.env\.(local|prod|stag|bak|old|backup|save)\w* '
   detector: env

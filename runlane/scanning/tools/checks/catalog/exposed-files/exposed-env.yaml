@@ -11,5 +11,6 @@ nuclei: [laravel-env, generic-env]
 tested_with: Apache
 http:
   paths: [/.env]
+  also_at: '/\.env '
   applies_to: directories
   detector: env

@@ -10,5 +10,6 @@ references: ['https://cwe.mitre.org/data/definitions/532.html']
 tested_with: nginx
 http:
   paths: [/error.log, /error_log, /access.log, /debug.log, /wp-content/debug.log, /storage/logs/laravel.log]
+  also_at: '[._]log(\.\w+)? '
   absent: '^\s*<'
   match: ['(?m)^(\S+ \S+ \S+ )?\[?[\w /-]{8,20}[ T:]\d\d:\d\d:\d\d']

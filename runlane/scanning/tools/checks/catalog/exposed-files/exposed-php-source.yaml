@@ -26,4 +26,5 @@ http:
     - /index.php.bak
     - /config.php
     - /wp-config.php
+  also_at: '\.(php\S+|inc) '
   match: ['^(\xef\xbb\xbf)?\s*<\?php|^b0VIM ']

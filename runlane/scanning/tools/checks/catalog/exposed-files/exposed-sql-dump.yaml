@@ -10,5 +10,6 @@ nuclei: [default-sql-dump]
 tested_with: Apache
 http:
   paths: [/backup.sql, /dump.sql, /db.sql, /database.sql, /data.sql, /mysql.sql, /backup/db.sql]
+  also_at: '\.(sql|dump)(\.\w+)? '
   absent: '^\s*<'
   match: ['(?im)^(?P<evidence>-- (MySQL|MariaDB|PostgreSQL database) dump|CREATE TABLE|INSERT INTO)']

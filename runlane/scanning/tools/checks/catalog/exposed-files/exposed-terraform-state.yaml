@@ -8,5 +8,6 @@ references: ['https://developer.hashicorp.com/terraform/language/state/sensitive
 tested_with: Terraform
 http:
   paths: [/terraform.tfstate]
+  also_at: '\.tfstate'
   format: json
   match: ['"terraform_version"']

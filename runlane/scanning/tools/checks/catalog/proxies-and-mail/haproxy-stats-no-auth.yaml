@@ -10,4 +10,5 @@ nuclei: [haproxy-status]
 tested_with: HAProxy
 http:
   paths: [/, /stats, '/haproxy?stats', /haproxy_stats]
+  also_at: 'html$'
   match: ['<title>Statistics Report for HAProxy']

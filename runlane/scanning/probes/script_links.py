@@ -1,0 +1,131 @@
+"""The URLs that scripts and JSON documents name. Scripts are searched as text, and never parsed or run."""
+
+import re
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+from runlane.scanning.probes.job import Omissions
+from runlane.scanning.probes.responses import WebResponse
+from runlane.scanning.tools.checks.model import compile_pattern
+from runlane.scanning.tools.urls import Url
+
+MAX_REFERENCES: Final = 2_000
+"""The limit on each kind of reference in one script."""
+
+_FILE_TYPE: Final = r"\.(?:m?js|map|json|webmanifest|ya?ml|toml|ini|env|csv)"
+FILE_NAME: Final = re.compile(rf"{_FILE_TYPE}(?:\?|$)")
+"""The end of the URL of a script or a data file."""
+
+_QUOTE: Final = "[\"'`]"
+_PATH: Final = r"(?:https?://[\w.:-]+)?/[\w/%-]+"
+_FILE: Final = rf"(?:{_QUOTE}|\}}|sourceMappingURL=)([\w@~+./:-]*\w{_FILE_TYPE})(?:{_QUOTE}|\?|\s*$)"
+_JSON_LINK: Final = rf'"({_PATH})"'
+_API_PATH: Final = (
+    rf"(\.(?:post|put|patch|delete)\()?(?:{_QUOTE}|\}})((?:{_PATH}/|/)?(?:api|rest|v[0-9])(?:/[\w/-]*)?)"
+    rf"(?:{_QUOTE}(,\s*\{{\s*method:\s*.[PD])?|\?)"
+)
+"""A path of an API. The first or the last group shows that its request is no GET."""
+_READ_CALL: Final = (
+    rf"(?:fetch|\.get)\((?:`\$\{{[\w.]+\}}|(?:[\w.]+\s*\+\s*)?{_QUOTE})({_PATH})(?:{_QUOTE}\)|\?)"
+)
+_API_ROOT: Final = re.compile(r".*/(?:api|rest|v[0-9])\b/?")
+_COMPUTED_CALL: Final = (
+    rf"\bfetch\((?:[\w$]+\s*[,)+]|{_QUOTE}[\w/?=-]*(?:\$|{_QUOTE}\s*\+))|\.open\([\w$]+\.method"
+)
+_CHUNK_NAME: Final = (
+    r"\.u ?= ?(?:function ?)?\(?\w+\)? ?(?:=>)? ?(?:\{\s*(?://[^\n]*\s*)*return)?"
+    r'(?: ?[\w=]+\?"[^"]*\.js":)*([^;]*?\.js["`])'
+)
+"""The expression with which webpack's runtime computes the file name of a chunk from its ID."""
+_CHUNK_ID: Final = r'\.e\((?:/\*[^*]*\*/ )?"?([\w-]+)"?\)'
+_CHUNK_TERM: Final = re.compile(
+    r'"([^"]*+)"|\{[^{}]*+\}\)?\[\w++\](?: ?\|\| ?\w++)?|\w++ ?===[^:]{1,300}+: ?\w++|\w++'
+)
+_CHUNK_ENTRY: Final = re.compile(r'(?<![\w-])([\w-]++)"?(?:===[a-z]++)? ?[:?] ?"([^"]{0,200}+)"')
+"""The text for one ID, in an object or a conditional expression."""
+
+
+class ScriptReader:
+    """The reader of one site's scripts, since a URL may be put together from strings in several of them."""
+
+    def __init__(self, omissions: Omissions) -> None:
+        self._omissions = omissions
+        self._api_root = ""
+        self._chunk_terms: list[str | dict[str, str]] = []
+        """The parts of a chunk's name: fixed text, or the text by chunk ID, which defaults to the ID."""
+        self._runtime: Url | None = None
+
+    def read(self, response: WebResponse, document: Url) -> Iterator[tuple[Url, bool]]:
+        """Yield each URL that a response may name, and whether it is a file rather than a part of an API.
+
+        `document` is the page that loads the response.
+        """
+        url, is_json = response.url, response.content_type.endswith("json")
+        is_script = response.content_type.endswith("script") or url.path.endswith((".js", ".mjs"))
+        if response.is_html:
+            source = "\n".join(response.page.scripts).encode(errors="replace")
+        else:
+            source = response.body if (is_json or is_script) and not url.path.endswith(".map") else b""
+        if not (source := source.replace(rb"\/", b"/")):
+            return
+        files = [(url, name) for name, *_ in self._find(_FILE, source, url)]
+        for script, name in dict.fromkeys((*files, *self._list_chunks(source, url))):
+            for base in _choose_bases(name, script, document):
+                if found := response.links.resolve(base, name):
+                    yield found, True
+        links = [each[0] for each in self._find(_JSON_LINK, source, url)] if is_json else []
+        for path in dict.fromkeys((*links, *self._list_api_paths(source, url))):
+            if found := response.links.resolve(document, path):
+                yield found, False
+
+    def _find(self, pattern: str, source: bytes, url: Url) -> list[list[str]]:
+        """Return the groups of each match."""
+        matches = list(islice(compile_pattern(pattern).finditer(source), MAX_REFERENCES))
+        if len(matches) == MAX_REFERENCES:
+            note = f"Only {MAX_REFERENCES} of the file's URLs were read. Pass the others in start_urls."
+            self._omissions.add(note, url)
+        return [[group.decode(errors="replace") for group in each.groups(b"")] for each in matches]
+
+    def _list_api_paths(self, source: bytes, url: Url) -> Iterator[str]:
+        if compile_pattern(_COMPUTED_CALL).search(source):
+            note = "The script computes URLs, so its API was not fully explored. Pass them in start_urls."
+            self._omissions.add(note, url)
+        for is_write, path, has_method in self._find(_API_PATH, source, url):
+            if _API_ROOT.fullmatch(path):
+                self._api_root = path.rstrip("/")
+            if "/" in path and not (is_write or has_method):
+                yield path
+        for path, *_ in self._find(_READ_CALL, source, url):
+            is_whole = path.startswith("http") or _API_ROOT.match(path)
+            yield from (path,) if is_whole else (path, self._api_root + path)
+
+    def _list_chunks(self, source: bytes, url: Url) -> Iterator[tuple[Url, str]]:
+        """Yield the name of each of webpack's lazy chunks, with the script that would load it."""
+        ids = []
+        for expression, *_ in self._find(_CHUNK_NAME, source, url)[:1]:
+            # A template literal is read as the sum of its parts.
+            sum_ = re.sub(r"\$\{([^{}]*+(?:\{[^{}]*+\}[^{}]*+)?)\}", r'"+\1+"', expression[:200_000]).replace(
+                "`", '"'
+            )
+            terms = islice(_CHUNK_TERM.finditer(sum_), 20)
+            self._chunk_terms = [
+                term[1][:200] if term[1] is not None else dict(_CHUNK_ENTRY.findall(term[0]))
+                for term in terms
+            ]
+            self._runtime = url
+            ids = [key for term in self._chunk_terms if isinstance(term, dict) for key in term]
+        if self._runtime:
+            for key in dict.fromkeys((*ids, *(each[0] for each in self._find(_CHUNK_ID, source, url)))):
+                parts = (term if isinstance(term, str) else term.get(key, key) for term in self._chunk_terms)
+                yield self._runtime, "".join(parts)
+
+
+def _choose_bases(name: str, script: Url, document: Url) -> list[Url]:
+    """Return the URLs against which a browser may resolve a file's name."""
+    top, slash, _ = name.partition("/")
+    # Bundlers name their files from the directory of the build, which is a part of the script's own path.
+    if slash and top and (start := script.path.rfind(f"/{top}/")) >= 0:
+        return [replace(script, path=script.path[: start + 1])]
+    return [script] if re.search(r"^\..*js$|\.map$", name) else [script, document]

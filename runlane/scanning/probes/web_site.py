@@ -1,0 +1,382 @@
+"""A site under check, which holds what was fetched, and the running of one check against it."""
+
+import base64
+import re
+import secrets
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
+from itertools import islice
+from typing import Final
+
+from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob
+from runlane.scanning.probes.proofs import prove_http
+from runlane.scanning.probes.redirects import follow_redirects
+from runlane.scanning.probes.responses import Inconclusive, WebResponse
+from runlane.scanning.probes.web import MAX_BODY_BYTES, ClosedWithoutResponse, NoHttpResponse, WebClient
+from runlane.scanning.probes.web_detectors import find_match, shows_product
+from runlane.scanning.probes.web_witness import Witness, request_page
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_pattern, find_all
+from runlane.scanning.tools.urls import Url, parse_url
+
+MAX_DIRECTORY_DEPTH: Final = 20
+MAX_FAILURES: Final = 8
+"""Consecutive requests that are unanswered or rate limited before the job gives up."""
+NO_RESPONSE: Final = 444
+"""The status that nginx logs for a request that it refuses by closing the connection."""
+PLAIN_GET: Final = HttpRule()
+_SERIOUS: Final = ("high", "critical")
+_MAX_SECRETS: Final = 100
+_MAX_REUSED_BYTES: Final = 1024 * 1024
+
+
+@dataclass
+class Site:
+    """One job's requests to a web service, and what they have shown."""
+
+    client: WebClient
+    job: ProbeJob
+    emit: Emit
+    root: Url
+    rules: dict[Check, HttpRule]
+    path_rules: dict[Check, HttpRule]
+    """The checks that choose their own requests, which `rules` lacks."""
+    is_reachable: bool = False
+    has_moved: bool = False
+    """Whether every request so far was redirected to the site's new origin."""
+    problem: Inconclusive | None = None
+    failures: int = 0
+    index: WebResponse | None = None
+    """The response for the directory that is being checked."""
+    responses: dict[Url, WebResponse] = field(default_factory=dict)
+    """Conclusive responses to a plain GET, which the checks and the crawl share."""
+    reused_bytes: int = 0
+    unanswered: set[Url] = field(default_factory=set)
+    denied: dict[Url, None] = field(default_factory=dict)
+    """The URLs that refused a plain GET."""
+    examined: set[Url] = field(default_factory=set)
+    """The URLs whose content was checked."""
+    entries: list[Url] = field(default_factory=list)
+    """The URLs through which the site's root redirects."""
+    directories: dict[str, bool] = field(default_factory=dict)
+    """The crawl's directories, and whether each may be requested itself, rather than only its files."""
+    applications: dict[str, Witness] = field(default_factory=dict)
+    """The applications that have been checked, by directory."""
+    witnesses: dict[str, Witness] = field(default_factory=dict)
+    """The applications at the root and at start URLs, before their checks."""
+    results: dict[tuple[Check, Url], bool | None] = field(default_factory=dict)
+    """Whether each check matched at each URL, or None if it was inconclusive."""
+    reported: set[object] = field(default_factory=set)
+    """The `_identify` values of the findings, by which their copies at other URLs are known."""
+    covered: set[str] = field(default_factory=set)
+    """The checks that were conclusive at the root or at an earlier finding."""
+    verified: set[str] = field(default_factory=set)
+    """The earlier findings whose fix shows in the response itself, and may have changed the witness."""
+
+    def list_findings(self) -> set[str]:
+        return {f"{check.id} {url}" for (check, url), matched in self.results.items() if matched}
+
+    async def get(
+        self,
+        url: Url,
+        rule: HttpRule = PLAIN_GET,
+        max_body: int = MAX_BODY_BYTES,
+        *,
+        is_anonymous: bool = False,
+    ) -> WebResponse | None:
+        """Send a rule's request. Return None if the URL is excluded or the request failed.
+
+        If the server twice closes the connection without responding, but serves other paths, it is assumed
+        to block this URL on purpose, and an empty response is returned. Logins are never repeated.
+        """
+        is_plain = rule.is_plain and not is_anonymous and max_body == MAX_BODY_BYTES
+        if is_plain and self.index is not None and self.index.url == url:
+            return self.index
+        if is_plain and url in self.responses:
+            return self.responses[url]
+        if self.failures >= MAX_FAILURES:
+            if self.is_reachable:
+                note = f"The checks stopped after {MAX_FAILURES} failed requests in a row. Scan again."
+                self.job.omissions.add(note)
+            return None
+        if is_plain and url in self.unanswered:
+            return None
+        send = partial(
+            self.client.get,
+            url,
+            max_body,
+            rule.headers,
+            method=rule.method,
+            body=rule.body,
+            is_anonymous=is_anonymous,
+        )
+        try:
+            try:
+                response = await send()
+            except ClosedWithoutResponse:
+                if is_anonymous or not await self.client.serves_other_paths(url):
+                    raise
+                response = WebResponse(
+                    url, NO_RESPONSE, {}, (), b"", is_truncated=False, elapsed_ms=0, tls=None
+                )
+                with suppress(ClosedWithoutResponse):
+                    response = await send()
+        except EgressDenied:
+            return None
+        except NoHttpResponse as error:
+            self.failures += 1
+            self.unanswered.add(url)
+            self.note(error.inconclusive)
+            return None
+        self.is_reachable = True
+        if is_plain and response.status in (401, 403):
+            self.denied[url] = None
+        self.failures = self.failures + 1 if response.status == 429 else 0
+        if is_plain:
+            self.remember(response)
+        return response
+
+    def remember(self, response: WebResponse) -> None:
+        # A refusal may be a passing ban, and a redirect within the site may hand out a cookie.
+        is_passing = response.next_url is not None and response.next_url.origin == response.url.origin
+        is_passing |= response.is_refusal or response.is_truncated or response.inconclusive is not None
+        if not is_passing and self.reused_bytes < _MAX_REUSED_BYTES:
+            self.responses[response.url] = response
+            self.reused_bytes += len(response.body) + sum(map(len, response.headers.values()))
+
+    def note(self, problem: Inconclusive | None) -> None:
+        self.problem = self.problem or problem
+
+    def locate(self, directory: str, path: str) -> Url:
+        root = self.root
+        return Url(root.scheme, root.host, root.port, *_split_target(directory + path[1:]))
+
+    async def is_conclusive(self, response: WebResponse) -> bool:
+        """Return whether a response shows the real page, rather than a server error or a firewall block."""
+        problem = response.inconclusive
+        if problem is None and response.redirect is not None:
+            _, problem = await follow_redirects(self.client, response, same_origin=True)
+        problem = problem or await self.client.find_ban(response)
+        self.note(problem)
+        return problem is None
+
+    def may_request(self, directory: str) -> bool:
+        return self.directories.get(directory) or self.client.may_follow(self.locate(directory, "/"))
+
+    async def record(self, check: Check, url: Url, evidence: str, proof: Proof, etag: str = "") -> None:
+        if not self.results.get((check, url)):
+            self.results[check, url] = True
+            finding = check.finding(evidence, proof, url=str(url), host=url.host, port=url.port)
+            await self.emit(finding | ({"etag": etag[:200]} if etag else {}))
+
+
+async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -> None:
+    """Run the checks that judge a response by its content, at whatever path, and report what is new.
+
+    A guessed URL is no page of the site, so it is spared the detectors for pages, such as that for cookies.
+    """
+    url, kind = page.url, f"{page.url.path} {page.content_type}".encode()
+    site.examined.add(url)
+    rules = [
+        (check, rule)
+        for check, rule in site.rules.items()
+        if (rule.applies_to == "pages" and not (is_guess and rule.detector))
+        or (rule.also_at and compile_pattern(rule.also_at).search(kind))
+    ]
+    # An exposed file is one finding whatever secrets it holds, and a known secret outranks a possible one.
+    has_leak = is_exposed_file = False
+    for check, rule in sorted(rules, key=lambda each: (each[0].possible, not each[1].paths)):
+        with site.job.omissions.isolate(check.id):
+            if not (evidence := find_match(rule, page)):
+                continue
+            marks, is_secret = _identify(check, rule, page, evidence), "CWE-798" in check.cwe
+            if is_secret and (is_exposed_file or (has_leak and check.possible)):
+                site.reported |= marks
+            elif not marks <= site.reported:
+                path = f"{url.path}?{url.query}".rstrip("?")
+                await (try_path(site, check, "/", path) if rule.paths else report(site, check, page))
+            has_leak |= is_secret
+            is_exposed_file |= bool(rule.paths) and not page.is_html and check.severity in _SERIOUS
+
+
+def _identify(check: Check, rule: HttpRule, response: WebResponse, evidence: str) -> set[object]:
+    """Return what a finding shares with its copies, such as a key in a script and in its source map."""
+    if "CWE-798" in check.cwe and rule.match:
+        matches = islice(find_all(rule.match[0], response.body, rule.ignore), _MAX_SECRETS)
+        return {tuple(re.findall(rb"[^\s\"'`\\=:,;)<]{8,}", each[0])[-1:]) or check for each in matches}
+    if rule.paths and not response.is_html and (rule.detector or not check.lacks_login):
+        return {(check, re.sub(r"\d+|/$", "", response.url.path))}  # Such as a log for each day
+    return {(check, "" if rule.paths else evidence.partition(" on line ")[0])}
+
+
+async def request_again(site: Site, applies_to: str, *urls: Url) -> None:
+    """Send the requests of one kind of check to the variants of a URL from the crawl."""
+    found: set[str] = set()
+    for check, rule in site.rules.items():
+        for url in urls if rule.applies_to == applies_to else ():
+            # An API that allows any origin also allows the special ones of the later checks.
+            if check.id in builtin_checks() and found.intersection(check.cwe):
+                break
+            if (check, url) not in site.results:
+                site.results[check, url] = None
+                with site.job.omissions.isolate(f"{check.id} at {url}"):
+                    if response := await site.get(url, rule):
+                        site.results[check, url] = await report(site, check, response)
+            if site.results[check, url]:
+                found.update(check.cwe)
+
+
+async def run_check(site: Site, check: Check, directory: str) -> bool:
+    """Run a check at its paths in a directory, and return whether it matched."""
+    rule, results = site.rules[check], []
+    for path in rule.paths:
+        url = site.locate(directory, path)
+        is_known = site.directories.get(directory, True) or path.startswith("/.")
+        if not (is_known or site.client.may_follow(url)):
+            site.client.withheld.append(url.path)
+            continue
+        is_skipped = _is_skipped(site, check, url)
+        results.append(None if is_skipped else await try_path(site, check, directory, path))
+        # Each exposed file is a finding, but the paths of a product or a login are alternatives.
+        if results[-1] and (rule.product or check.default_login or check.lacks_login or path == "/"):
+            break
+    if directory == "/" and results and None not in results:
+        site.covered.add(check.id)
+    return any(results)
+
+
+def _is_skipped(site: Site, check: Check, url: Url) -> bool:
+    """Return whether a request would only get the redirect of a site that has moved."""
+    rule = site.rules[check]
+    if not site.has_moved or 301 in rule.status or builtin_checks().get(check.id) is not check:
+        return False
+    is_likely = site.root.port in check.ports or shows_product(rule, site.index)
+    return not (is_likely or (rule.is_plain and url in site.responses))
+
+
+async def try_path(site: Site, check: Check, directory: str, path: str) -> bool | None:
+    """Run a check at one path, once per job. Return whether it matched, or None if inconclusive."""
+    url = site.locate(directory, path)
+    if (check, url) not in site.results:
+        attempt = _try_logins if check.default_login else _try_url
+        site.results[check, url] = None
+        with site.job.omissions.isolate(f"{check.id} at {url}"):
+            site.results[check, url] = await attempt(site, check, directory, path)
+    return site.results[check, url]
+
+
+async def _try_url(site: Site, check: Check, directory: str, path: str) -> bool | None:
+    rule, url = site.rules[check], site.locate(directory, path)
+    response = await site.get(url, rule)
+    if response is None:
+        return None
+    if path == "/" and rule.applies_to == "root" and rule.method == "GET":
+        application = site.applications.get(directory)
+        if response is site.index and application and application.front:
+            page = application.front.response
+        else:
+            page = (await follow_redirects(site.client, response, same_origin=True))[0][-1]
+        response = response if page is response or page.redirect else replace(page, url=url)
+        url = page.url
+    if rule.detector == "headers" and response.error and not response.body:
+        return None  # The missing headers may have been cut off.
+    if find_match(rule, response):
+        if await _matches_anywhere(site, rule, directory, path, response):
+            return False
+        if check.lacks_login and site.job.options.headers():
+            # Authentication is not missing if the job's own credentials opened the page.
+            anonymous = await site.get(url, rule, is_anonymous=True)
+            if anonymous is None:
+                return None
+            response = replace(anonymous, url=response.url)
+    elif rule.is_plain and response.status == 200 and url not in site.examined:
+        known = (page for each in site.applications.values() for page in (each.front, each.missing) if page)
+        if all(page.response.body != response.body for page in known):
+            await check_page(site, response, is_guess=True)
+    return await report(site, check, response)
+
+
+async def _matches_anywhere(
+    site: Site, rule: HttpRule, directory: str, path: str, response: WebResponse
+) -> bool:
+    """Return whether a random path in place of a guessed one matches too, so that the guess shows nothing."""
+    url, name, controls = site.locate(directory, path), secrets.token_hex(12), []
+    # A product's front page is exempt, because a single-page application shows it on any path.
+    if (path != "/" or rule.applies_to == "directories") and response.status == 200:
+        controls.append((choose_control(url, path, name), url.path))
+    if directory != "/" and directory not in site.witnesses:
+        controls.append((site.locate(re.sub("[^/]+/$", f"{name}/", directory), path), directory))
+    for control, replaced in controls:
+        # The request has no body, because a GraphQL or RPC server may answer a query on any path.
+        other = await site.get(control, replace(rule, body=""))
+        # A page may match only because it repeats its path, as in the title "Admin".
+        guess = replaced.rstrip("/").rpartition("/")[2].encode()
+        if other is not None:
+            echo = replace(other, url=url, body=re.sub(f"(?i){name}".encode(), guess, other.body))
+            if find_match(rule, other) or find_match(rule, echo):
+                return True
+    return False
+
+
+async def _try_logins(site: Site, check: Check, directory: str, path: str) -> bool | None:
+    """Send each default password once, and only to the product that it belongs to."""
+    rule, url = site.rules[check], site.locate(directory, path)
+    challenge = await site.get(url)
+    if challenge is None or not await site.is_conclusive(challenge):
+        return None
+    is_basic = "{{value}}" not in rule.body
+    if is_basic and challenge.status not in (401, 403):
+        return False
+    if rule.product and not shows_product(rule, challenge):
+        # An earlier finding is rechecked before the crawl has found its application.
+        known = site.applications.get(directory)
+        front = known.front if known else await request_page(site.client, site.locate(directory, "/"))
+        if front is None or not shows_product(rule, front.response):
+            return False if known else None
+    for value in check.values:
+        token = base64.b64encode(value.encode()).decode()
+        headers = {**rule.headers, "Authorization": f"Basic {token}"} if is_basic else rule.headers
+        login = replace(rule, headers=headers, body=rule.body.replace("{{value}}", value))
+        response = await site.get(url, login, is_anonymous=True)
+        if response is None:
+            return None
+        user = f"User {value.partition(':')[0]}" if is_basic else "The default user"
+        summary = f"{user} logged in with a default password (HTTP {response.status})."
+        if (matched := await report(site, check, response, summary)) is not False:
+            return matched
+    return False
+
+
+async def report(site: Site, check: Check, response: WebResponse, summary: str | None = None) -> bool | None:
+    """Emit a finding if the response matches. Return whether it did, or None if it is inconclusive."""
+    rule = site.rules[check]
+    if evidence := find_match(rule, response):
+        site.reported |= _identify(check, rule, response, evidence)
+        etag = response.headers.get("etag", "")
+        await site.record(check, response.url, summary or evidence, prove_http(check, response), etag)
+        return True
+    if response.redirect and "Host" in rule.headers:
+        response = site.index or response  # The redirect names the other host, so it cannot be followed.
+    is_unsupported = response.status in (405, 501) and rule.method != "GET"
+    # A refusal by an API or by the product itself is no ban, even if it applies to every path.
+    is_product = response.headers.get("server", "").partition("/")[0] == rule.product
+    is_api = is_product or response.content_type == "application/json"
+    is_denied = response.status == 403 and is_api and check.lacks_login
+    is_clear = is_unsupported or (is_denied and not response.inconclusive)
+    return False if is_clear or await site.is_conclusive(response) else None
+
+
+@lru_cache(maxsize=1_024)
+def _split_target(target: str) -> tuple[str, str]:
+    """Return the normalized path and query. Every site gets the same ones."""
+    url = parse_url(f"http://localhost{target}")
+    return url.path, url.query
+
+
+def choose_control(url: Url, path: str, name: str) -> Url:
+    """Return a URL with `name` beside a check's `path` and of the same form, so that it is routed alike."""
+    if path.partition("?")[0] == "/":
+        return replace(url, path=url.path + name + ("" if url.query else "/"), query="")
+    similar = re.sub(r"/(\.?)[^/]+?(\.\w+|/)?$", rf"/\g<1>{name}\2", url.path)
+    return replace(url, path=similar, query="")

@@ -1,0 +1,245 @@
+"""The reading of applications: the files that their scripts name, and the checks of content at any path."""
+
+import json
+import mimetypes
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import pytest
+
+from runlane.scanning.probes import script_links, webcheck
+from runlane.scanning.probes.job import Omissions, ProbeResult
+from runlane.scanning.probes.responses import WebResponse
+from runlane.scanning.tools.urls import parse_url
+from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http
+
+KEY, OTHER_KEY = ("sk_live_" + each * 3 for each in ("kT9vq2Lm", "Zx7Rb3Nw"))
+SHELL = "<title>Portal</title><script type=module src=/assets/main.js></script>"
+CUSTOMERS = json.dumps({"daten": [{"post": f"{name}@mail.example"} for name in "ab"]})
+SOURCE_MAP = json.dumps({"mappings": "", "sourcesContent": [f'pay("{KEY}")']})
+ADVICE = ("missing-security-headers", "exposed-source-map")
+
+
+def read(source: str, omissions: Omissions | None = None) -> set[str]:
+    url, document = parse_url("http://a.test/app/static/js/main.js"), parse_url("http://a.test/app/")
+    response = WebResponse(url, 200, {"content-type": "text/javascript"}, (), source.encode(), False, 1, None)
+    reader = script_links.ScriptReader(Omissions() if omissions is None else omissions)
+    return {found.path for found, _ in reader.read(response, document)}
+
+
+def serve_files(files: Mapping[str, str | Reply]) -> Callable[[Request], Reply]:
+    """Serve a single-page application, which answers a missing path with its front page."""
+
+    def respond(request: Request) -> Reply:
+        found = files.get(request.target, page(SHELL))
+        kind = mimetypes.guess_type(request.target)[0] or "application/json"
+        return Reply(found.encode(), headers={"Content-Type": kind}) if isinstance(found, str) else found
+
+    return respond
+
+
+async def check(
+    respond: Callable[[Request], Reply], known: str = "", **options: Any
+) -> tuple[list[str], ProbeResult]:
+    """Return the findings other than advice as `CHECK PATH`, and the result."""
+    async with serve_http(respond) as server:
+        origin = f"http://app.corp.test:{server.port}"
+        target = {"host": "app.corp.test", "address": server.host, "port": server.port, "tls": False}
+        target["known_findings"] = [known.replace(" /", f" {origin}/")] if known else []
+        records, done = await run_job(webcheck.run_job, target, **options)
+    found = (f"{each['check']} {str(each['url']).removeprefix(origin)}" for each in records)
+    return sorted(each for each in found if not each.startswith(ADVICE)), done
+
+
+@pytest.mark.parametrize(
+    ("source", "path"),
+    [
+        ("import(`./Admin-d4E5.js`)", "/app/static/js/Admin-d4E5.js"),
+        ('import{a}from"../lib/b.mjs"', "/app/static/lib/b.mjs"),
+        ('m.f=["static/js/a.js"]', "/app/static/js/a.js"),
+        ("fetch('daten/preise.json?v=2')", "/app/daten/preise.json"),
+        ("fetch(`${base}/config.yaml`)", "/config.yaml"),
+        ("//# sourceMappingURL=main.js.map\n", "/app/static/js/main.js.map"),
+        ('n.u=e=>"static/js/"+e+"."+{7:"ab",9:"cd"}[e]+".chunk.js",n.g=1', "/app/static/js/9.cd.chunk.js"),
+        ('n.u=e=>({7:"admin"}[e]||e)+"."+{7:"ab",9:"cd"}[e]+".js"', "/app/static/js/admin.ab.js"),
+        ('n.u=e=>"static/js/"+(e===7?"admin":e)+"."+{7:"ab"}[e]+".js"', "/app/static/js/admin.ab.js"),
+        ('n.u=function(e){return(7===e?"admin":e)+".js"};n.e(7)', "/app/static/js/admin.js"),
+        ('n.u=e=>`${e}.${{7:"ab"}[e]}.js`', "/app/static/js/7.ab.js"),
+        (
+            'r.u = (id) => {\n// A name\nreturn "" + id + ".js";};r.e(/*! a */ "src_a")',
+            "/app/static/js/src_a.js",
+        ),
+        ('fetch("/api/v1/kunden")', "/api/v1/kunden"),
+        ('a=create({baseURL:"/rest/v2/"});a.get("/kunden")', "/rest/v2/kunden"),
+        ('const b="/api";fetch(`${b}/kunden?limit=5`)', "/api/kunden"),
+    ],
+)
+def test_url_is_read_from_a_script(source: str, path: str) -> None:
+    assert path in read(source)
+
+
+@pytest.mark.parametrize(
+    ("source", "is_computed"),
+    [
+        ("fetch(u,o)", True),
+        ("fetch(`/api/${a}`)", True),
+        ('fetch("/api/"+a)', True),
+        ("x.open(c.method,u)", True),
+        ('fetch("/api/a");fetch(link.href,o)', False),
+    ],
+)
+def test_computed_url_is_a_gap(source: str, is_computed: bool) -> None:
+    read(source, omissions := Omissions())
+
+    assert ("API was not fully explored" in str(omissions.annotate(ProbeResult()).error)) is is_computed
+
+
+def test_reference_limit_is_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(script_links, "MAX_REFERENCES", 2)
+
+    assert len(read('"/a.js","/b.js","/c.js"', omissions := Omissions())) == 2
+    assert omissions
+
+
+async def test_each_secret_is_one_finding_however_deep_its_script() -> None:
+    files = {f"/assets/{name}.js": f'import("./{name}a.js")' for name in ("main", "maina", "mainaa")}
+    files["/assets/mainaaa.js"] = 'import("./Reset-1.js");import("./b.js")'
+    files["/assets/Reset-1.js"] = f'a={{secretKey:"{KEY}"}}\n//# sourceMappingURL=Reset-1.js.map'
+    files["/assets/Reset-1.js.map"] = SOURCE_MAP
+    files["/assets/b.js"] = f'pay("{KEY}");pay("{OTHER_KEY}")'
+
+    found, done = await check(serve_files(files))
+
+    assert (found, done.reason) == ([f"token-in-page /assets/{name}.js" for name in ("Reset-1", "b")], None)
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "expected"),
+    [
+        ("/api/v1/kunden", CUSTOMERS, "api-data-no-auth"),
+        ("/api/v1/filialen", CUSTOMERS.replace("mail.example", "corp.test"), None),
+        ("/api/v1/users", '[{"email": "a@corp.test"}]', "api-data-no-auth"),
+        ("/daten/laufzeit.json", '{"smtp": {"password": "Wq7rT2xk91"}}', "secret-in-script"),
+        ("/daten/de.json", '{"password": "Passwort", "weakPassword": "Schwach"}', None),
+        ("/assets/a.js", 'c={password:"_password_1x2y3_12"}', None),
+        ("/daten/app-config.json", f'{{"password": "Wq7rT2xk91", "key": "{KEY}"}}', "exposed-config"),
+        ("/config.json", f'{{"password": "Wq7rT2xk91", "key": "{KEY}"}}', "exposed-config"),
+        ("/assets/main.js.map", SOURCE_MAP, "token-in-page"),
+    ],
+)
+async def test_content_is_checked_at_any_path(path: str, body: str, expected: str | None) -> None:
+    found, _ = await check(serve_files({"/assets/main.js": f'load("{path}")', path: body}))
+
+    assert found == ([f"{expected} {path}"] if expected else [])
+
+
+@pytest.mark.parametrize(
+    ("path", "reply", "expected"),
+    [
+        ("/actuator", '{"_links":{"heapdump":{"href":"/actuator/heapdump"}}}', ["spring-actuator"]),
+        ("/actuator", '{"_links":{"health":{"href":"/actuator/health"}}}', []),
+        (
+            "/phpmyadmin/",
+            page('<title>db | phpMyAdmin</title><div id="pma_navigation">'),
+            ["database-console-no-auth"],
+        ),
+        (
+            "/phpmyadmin/",
+            page('<title>phpMyAdmin</title><input name="pma_username">'),
+            ["database-login-exposed"],
+        ),
+        ("/konto", page("", {"Set-Cookie": "PHPSESSID=deleted; expires=Thu, 01-Jan-1970 00:00:01 GMT"}), []),
+        ("/konto", page("", {"Set-Cookie": "PHPSESSID=a; Max-Age=-1"}), []),
+        (
+            "/konto",
+            page("", {"Set-Cookie": "PHPSESSID=a; expires=Thu, 01 Jan 2099 00:00:01 GMT"}),
+            ["session-cookie-flags"],
+        ),
+    ],
+)
+async def test_marker_is_judged_in_its_context(path: str, reply: str | Reply, expected: list[str]) -> None:
+    files = {"/": page("<title>Shop</title><a href=/konto><a href=/actuator>"), path: reply}
+    requested = []
+
+    def respond(request: Request) -> Reply:
+        requested.append(request.target)
+        return serve_files(files)(request)
+
+    found, _ = await check(respond)
+
+    assert found == [f"{each} {path}" for each in expected]
+    assert "/actuator/heapdump" not in requested
+
+
+def answer_like_clickhouse(request: Request) -> Reply:
+    if "query=" in request.target:
+        return Reply(b'{"name":"system"}\n')
+    return Reply(f"There is no handle {request.target.upper()} in clickhouse".encode(), 404)
+
+
+def repeat_path(request: Request) -> Reply:
+    return page(f"<title>{request.target.replace('/', ' ').title()} | Shop</title><form>")
+
+
+def serve_env_everywhere(request: Request) -> Reply:
+    return Reply(b"DB=a") if request.target.endswith("/.env") else page("<a href=/a/><a href=/b/c/>")
+
+
+@pytest.mark.parametrize(
+    ("respond", "expected"),
+    [
+        (answer_like_clickhouse, ["clickhouse-no-auth"]),
+        (repeat_path, []),
+        (serve_env_everywhere, ["exposed-env"]),
+    ],
+)
+async def test_guessed_path_counts_only_if_a_random_one_differs(
+    respond: Callable[[Request], Reply], expected: list[str]
+) -> None:
+    found, _ = await check(respond, only=["clickhouse-no-auth", "admin-page-no-auth", "exposed-env"])
+
+    assert [each.split()[0] for each in found] == expected
+
+
+@pytest.mark.parametrize(
+    ("finding", "reply", "is_fixed"),
+    [
+        ("api-data-no-auth /api/kunden", Reply(status=401), True),
+        ("api-data-no-auth /api/kunden", Reply(status=404), True),
+        ("api-data-no-auth /api/kunden", '{"daten": [{"id": 1}]}', True),
+        ("api-data-no-auth /api/kunden", Reply(status=503), False),
+        ("api-data-no-auth /api/kunden", page("<title>One moment</title>"), False),
+        ("token-in-page /assets/a.js", page(SHELL), True),
+        ("token-in-page /assets/a.js", "pay(key)", True),
+        ("token-in-page /assets/a.js", Reply(status=502), False),
+        ("secret-in-script /daten/a.json", '{"smtp": 1}', True),
+        ("exposed-sql-dump /alt/kunden.sql", Reply(status=404), True),
+    ],
+)
+async def test_finding_at_a_crawled_path_passes_only_if_fixed(
+    finding: str, reply: str | Reply, is_fixed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.scanning.probes.web.RETRY_DELAY_S", 0)
+    check_id, path = finding.split()
+
+    found, done = await check(serve_files({"/assets/main.js": "", path: reply}), finding, only=[check_id])
+
+    assert (found, done.coverage["checks"]) == ([], [check_id])
+    assert ("inconclusive" not in done.coverage) is is_fixed
+
+
+async def test_finding_at_a_crawled_path_is_seen_again_without_its_link() -> None:
+    finding = "api-data-no-auth /api/kunden"
+
+    found, _ = await check(serve_files({"/api/kunden": CUSTOMERS}), finding, only=finding.split()[:1])
+
+    assert found == [finding]
+
+
+@pytest.mark.parametrize(("name", "is_fixed"), [("Pay-BQvQTKur", False), ("Mail-BQvQTKur", True)])
+async def test_new_build_with_the_same_key_is_no_fix(name: str, is_fixed: bool) -> None:
+    files = {"/assets/main.js": f'import("./{name}.js")', f"/assets/{name}.js": KEY}
+
+    _, done = await check(serve_files(files), "token-in-page /assets/Pay-2UYvqkDm.js", only=["token-in-page"])
+
+    assert ("inconclusive" not in done.coverage) is is_fixed
