@@ -405,14 +405,15 @@ def select_services(
     workspace_id: UUID, filters: InventoryFilter, *, per_host: bool = False, all_hosts: bool = False
 ) -> Statement:
     """Build the unordered query for `list_services`. The filter must be resolved."""
-    conditions = _conditions(asset_services, workspace_id, filters)
+    service_id = asset_services.c.id
+    conditions = _conditions(asset_services, workspace_id, filters.without("run_id"))
     if not filters.include_gone:
         conditions.append(asset_services.c.closed_at.is_(None))
-    earlier = (
-        _select_peers(asset_services.c.id)
-        .where(asset_services.c.id < _OWN.c.id, *conditions)
-        .suffix_with(AS_LOOKUP)
-    )
+    earlier = _select_peers(service_id).where(service_id < _OWN.c.id, *conditions).suffix_with(AS_LOOKUP)
+    if filters.run_id:  # Without statistics, a join would pair each of the run's entries with each host.
+        seen = select(run_observations).filter_by(run_id=filters.run_id, entry_id=service_id, is_present=True)
+        earlier = earlier.where(seen.suffix_with(AS_LOOKUP).exists())
+        conditions.append(_is_seen_by(asset_services, workspace_id, filters.run_id))
     # A service can have many rows. If each named all the others, the result would grow quadratically.
     limit = case((earlier.exists(), MAX_LISTED), else_=_NO_LIMIT) if all_hosts else MAX_LISTED
     peers = _select_peers(assets.c.value)
