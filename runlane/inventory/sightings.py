@@ -353,8 +353,11 @@ async def assign_findings(conn: Connection, sightings: Sequence[Sighting], track
 
 def _link(sighting: Sighting, by_host: Sequence[list[_Location]], resident: _Resident | None) -> list[bytes]:
     """Return the fingerprints of the findings that are about the same weakness as a sighting."""
-    if here := [e.fingerprint for locations in by_host for e in locations if e.address == sighting.address]:
-        return here
+    if here := [e for locations in by_host for e in locations if e.address == sighting.address]:
+        # Another tool may have reported it first, with evidence that did not show the site to be the same.
+        if resident and sighting.site and not (resident.is_dismissed or any(e.is_dismissed for e in here)):
+            return [resident.fingerprint, *(each.fingerprint for each in here)]
+        return [each.fingerprint for each in here]
     by_host = [[each for each in locations if _may_follow(each, resident)] for locations in by_host]
     known = [each for locations in by_host for each in locations]
     linked = [resident.fingerprint] if resident else []

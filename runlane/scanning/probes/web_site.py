@@ -212,7 +212,9 @@ def _identify(check: Check, rule: HttpRule, response: WebResponse, evidence: str
 
 async def request_again(site: Site, applies_to: str, *urls: Url) -> None:
     """Send the requests of one kind of check to the variants of a URL from the crawl."""
-    found: set[str] = set()
+    # One setting governs all endpoints of an API, so they are one finding.
+    shared = {check for check, rule in site.rules.items() if rule.applies_to == "endpoints"}
+    found = {cwe for (each, _), hit in site.results.items() if hit and each in shared for cwe in each.cwe}
     for check, rule in site.rules.items():
         for url in urls if rule.applies_to == applies_to else ():
             # An API that allows any origin also allows the special ones of the later checks.

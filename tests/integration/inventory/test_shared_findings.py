@@ -72,6 +72,24 @@ async def test_names_on_the_same_nodes_share_only_what_one_node_shows_for_both(
     assert estate.events["vulnerability.detected"] == len(found)
 
 
+@pytest.mark.parametrize("is_dismissed", [False, True])
+async def test_findings_are_combined_when_a_later_scan_shows_one_site(
+    estate: Estate, is_dismissed: bool
+) -> None:
+    estate.names = {"a.lab.test": ["127.3.0.1"], "b.lab.test": ["127.3.0.1"]}
+    estate.servers, estate.evidence = {"127.3.0.1": {ENV}}, {"a.lab.test": "Seen by another tool"}
+    await estate.scan("lab.test")
+    first, second = await estate.findings()
+    if is_dismissed:
+        await estate.post(f"findings/{first['id']}/triage", status="accepted", reason="Reviewed")
+
+    estate.evidence = {}
+    await estate.scan("lab.test")
+
+    [finding] = await estate.findings(status="open")
+    assert finding["hosts"] == (second["hosts"] if is_dismissed else list(estate.names))
+
+
 async def test_site_is_resolved_only_when_all_addresses_are_clear(estate: Estate) -> None:
     estate.names = {"www.lab.test": ["127.3.0.1", "127.3.0.2"]}
     estate.servers = {"127.3.0.1": {ENV}, "127.3.0.2": {ENV}}

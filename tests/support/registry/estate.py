@@ -42,6 +42,7 @@ class Estate:
     fixed: set[str | tuple[str, str]] = field(default_factory=set)
     """The hosts that lack their servers' weaknesses, everywhere or on one address."""
     etag: str = "1"
+    evidence: dict[str, str] = field(default_factory=dict)
     has_distinct_sites: bool = False
     """Whether each address has an ETag of its own."""
     versions: dict[str, str] = field(default_factory=dict)
@@ -176,7 +177,7 @@ class Estate:
             "check": check,
             "name": check,
             "severity": "high",
-            "evidence": "Seen",
+            "evidence": self.evidence.get(host, "Seen"),
             "etag": address if self.has_distinct_sites else self.etag,
             **place,
         }

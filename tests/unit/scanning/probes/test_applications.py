@@ -111,6 +111,12 @@ SITES = {  # The configuration, and the findings above low
     ),
     "cors-index": (INDEX + API % "$http_origin", CORS),
     "cors-script": (SCRIPT + API % "$http_origin", CORS),
+    "cors-twice": (
+        INDEX.replace('"}', '", "orders": "/v1/orders"}')
+        + API % "$http_origin"
+        + API.replace("account", "orders") % "$http_origin",
+        CORS,
+    ),
     "cors-prefix": (INDEX + ORIGIN % "^https://cors-prefix.test", "cors-api-origin-prefix /v1/account"),
     "cors-suffix": (INDEX + ORIGIN % "cors-suffix.test$", "cors-api-origin-suffix /v1/account"),
     "cors-exact": (INDEX + ORIGIN % "^https://cors-exact.test$", ""),

@@ -1,5 +1,5 @@
 id: spf-missing
-name: No SPF policy
+name: Missing or neutral SPF policy
 severity: low
 description: >-
   The domain has no SPF record, or one that takes no position on unlisted servers. Receivers cannot tell which
