@@ -29,7 +29,7 @@ from tests.support.servers.smtp import serve_smtp
 pytestmark = pytest.mark.integration
 
 UUID_PATTERN = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-NAMES = re.compile(r"acme\.test|Weekly perimeter|edge-01|some-(name|value|kind|lane|host)|7 findings")
+NAMES = re.compile(r"acme\.test|Weekly perimeter|edge-01|some-(name|value|kind|lane|host|check”)|7 findings")
 """What identifies a subject for a reader: a name from the workspace or from `build_event`."""
 
 
@@ -112,7 +112,7 @@ async def test_finding_has_location_evidence_fix_and_link_only_in_its_workspace(
         "Evidence: +PONG password=***",
         "Fix: Set requirepass.",
     ]
-    assert foreign.title == "Critical: some-check_id on a deleted host"
+    assert foreign.title == "Critical: some-check_id on some-host:7"  # Only the event's own data.
 
 
 @pytest.mark.slow
