@@ -85,6 +85,14 @@ class Status:
 
 
 @dataclass(frozen=True)
+class Toned:
+    """A table cell whose text has the color of a state, such as "3 days late"."""
+
+    text: str
+    tone: Tone
+
+
+@dataclass(frozen=True)
 class Severity:
     """A table cell that shows a severity from `info` to `critical`."""
 
@@ -224,6 +232,8 @@ class Filters(Block):
     """For each filter with counts: the number of rows by value."""
     is_partial: bool = False
     """Whether only some rows were counted."""
+    shown: int = 4
+    """The number of filters before "Add filter". A later one is shown only if it is set."""
 
 
 @dataclass(frozen=True)
@@ -337,6 +347,14 @@ class Row(Block):
 
 
 @dataclass(frozen=True)
+class Split(Block):
+    """A layout with a wide and a narrow column. On a small screen, the first of `side` leads."""
+
+    main: Sequence[Block | None]
+    side: Sequence[Block | None]
+
+
+@dataclass(frozen=True)
 class Thumbnail:
     path: str
     caption: Link
@@ -360,8 +378,8 @@ class Output(Block):
 class View:
     """The content of a console page.
 
-    `actions` lists the URL paths of the page's buttons. Each button takes its label from the route at that
-    path.
+    `actions` lists the URL paths of the page's actions, which take their labels from their routes. One is a
+    button and the others are in a menu. Of the `tabs` that match the page's URL, the last is the current one.
     """
 
     title: str
@@ -371,6 +389,11 @@ class View:
     actions: Sequence[str | None] = ()
     tabs: Sequence[Link] = ()
     is_live: bool = True
+
+    @property
+    def all_actions(self) -> list[str | None]:
+        tables = [block for block in self.blocks if isinstance(block, Table) and block.rows]
+        return [*(url for table in tables for url in table.bulk_all), *self.actions]
 
 
 def id_link(collection: str, resource_id: object) -> Link | None:

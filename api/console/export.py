@@ -22,6 +22,7 @@ from api.console.components import (
     SeverityCounts,
     Status,
     Table,
+    Toned,
     View,
 )
 from api.console.formatting import humanize, reveal_controls
@@ -90,7 +91,7 @@ def _split(label: str, cell: object) -> Iterator[tuple[str, object]]:
 
 def _as_text(cell: object) -> str:
     match cell:
-        case Link(inner) | Mono(inner) | Status(inner) | Severity(inner) | ExternalLink(inner):
+        case Link(inner) | Mono(inner) | Status(inner) | Severity(inner) | Toned(inner) | ExternalLink(inner):
             return _as_text(inner)
         case Chips(items) | [*items]:
             return ", ".join(map(_as_text, items))

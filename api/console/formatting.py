@@ -1,9 +1,10 @@
 """Text formatting for pages."""
 
 import re
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final
-from urllib.parse import urlencode
+from urllib.parse import parse_qs, urlencode
 
 import orjson
 from markupsafe import Markup, escape
@@ -71,6 +72,12 @@ def with_query(path: str, /, **parameters: object) -> str:
     """
     text = urlencode({name: value for name, value in parameters.items() if value is not None}, doseq=True)
     return f"{path}?{text}" if text else path
+
+
+def is_shown(url: str, path: str, query: Mapping[str, list[str]]) -> bool:
+    """Return whether the page at `path` and `query` is the one at `url`, perhaps with more filters."""
+    wanted, _, parameters = url.partition("?")
+    return wanted == path and parse_qs(parameters).items() <= query.items()
 
 
 def mark_code(text: object, start: str = "") -> Markup:

@@ -46,6 +46,7 @@ _templates.filters.update(
     relative_time=formatting.relative_time,
     type_name=lambda value: type(value).__name__,
 )
+_templates.tests.update(shown=formatting.is_shown)
 _templates.globals.update(
     root=CONSOLE_PATH,
     static_version=hashlib.sha256(b"".join(_STATIC.values())).hexdigest()[:12],

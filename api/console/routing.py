@@ -30,6 +30,7 @@ _ActionT = TypeVar("_ActionT", bound=Callable[..., Awaitable[Form]])
 NAVIGATION: Final = {
     "Overview": ("/", "/progress"),
     "Findings": ("/findings",),
+    "Projects": ("/projects",),
     "Inventory": (
         "/inventory",
         "/inventory/services",
@@ -37,12 +38,12 @@ NAVIGATION: Final = {
         "/inventory/urls",
         "/screenshots",
     ),
-    "Targets": ("/targets", "/sources", "/related-domains", "/projects"),
+    "Targets": ("/targets", "/sources", "/related-domains"),
     "Runs": ("/runs", "/schedules", "/definitions"),
-    "Policies": ("/policies",),
     "Notifications": ("/notifications",),
     "Settings": (
         "/integrations",
+        "/policies",
         "/members",
         "/members/sessions",
         "/keys",

@@ -33,6 +33,7 @@ function morph(node, next) {
   if ("static" in node.dataset && "static" in next.dataset) return;
   if (find(":scope > .card > #output:not(:empty)", node)) return; // Output cannot be fetched again.
   if (node.nodeName === "TBODY" && find("[data-key]", node)) return morphRows(node, next);
+  if (node.nodeName === "DETAILS") next.open = node.open;
   for (const name of node.getAttributeNames()) if (!next.hasAttribute(name)) node.removeAttribute(name);
   for (const { name, value } of next.attributes) {
     if (node.getAttribute(name) !== value) node.setAttribute(name, value);
@@ -159,9 +160,28 @@ function updateSelection() {
   const boxes = findAll("[form=bulk]");
   const count = boxes.filter((box) => box.checked).length;
   Object.assign(all, { checked: count === boxes.length, indeterminate: count > 0 && count < boxes.length });
-  all.parentNode.hidden = false;
-  all.nextSibling.textContent = count ? `${count} selected` : "Select all";
-  findAll("#bulk button").forEach((button) => (button.disabled = !count));
+  find("#bulk span").textContent = `${count} selected`;
+}
+
+// The list is replaced in place, so that the focus and an open menu stay for the next choice.
+async function applyFilters(form) {
+  const getUrl = () => `${location.pathname}?${new URLSearchParams([...new FormData(form)].filter(([, value]) => value))}`;
+  const url = getUrl();
+  const { status, response } = await load(url);
+  if (url !== getUrl()) return; // The filters have changed again.
+  if (status !== 200) return location.assign(url);
+  find(".fold", response).ariaExpanded = find(".fold").ariaExpanded;
+  findAll(".filters, #bulk").forEach((each) => delete each.dataset.static);
+  panel.earlierPages = [];
+  showList(url, response);
+  form.reset();
+}
+
+function showList(url, page) {
+  history.replaceState(null, "", url);
+  listRows().forEach((row) => row.remove());
+  morph(find("#content"), find("#content", page));
+  updateSelection();
 }
 
 async function openDialog(href, back = location.pathname + location.search) {
@@ -243,10 +263,7 @@ async function showRow(row, message = "") {
 async function turnPage(url) {
   const { status, response } = await load(url);
   if (status !== 200 || !listRows(response).length) return [];
-  history.replaceState(null, "", url);
-  listRows().forEach((row) => row.remove());
-  morph(find("#content"), find("#content", response));
-  updateSelection();
+  showList(url, response);
   return listRows();
 }
 
@@ -284,7 +301,7 @@ function closePanel() {
 function selectRow() {
   const box = currentRow()?.querySelector("[form=bulk]");
   box?.click();
-  if (box) announce(`${box.checked ? "Selected" : "Deselected"}. ${find("#select-all + span").textContent}.`);
+  if (box) announce(`${box.checked ? "Selected" : "Deselected"}. ${find("#bulk span").textContent}.`);
 }
 
 async function openPanelDialog(button) {
@@ -311,11 +328,16 @@ async function submitInPanel(form) {
   else Object.assign(find("p", form), { role: "alert", className: "error", textContent: "No response. Try again." });
 }
 
+function closeMenu(menu) {
+  if (menu.contains(document.activeElement)) find("summary", menu).focus();
+  menu.open = false;
+}
+
 const PANEL_COMMANDS = { next: showNext, previous: showPrevious, select: selectRow, close: closePanel };
 
 document.addEventListener("click", async (event) => {
-  findAll(".filters details[open]").forEach((menu) => (menu.open = menu.contains(event.target)));
   const target = event.target.closest("a, button");
+  findAll(".menu[open]").forEach((menu) => (!target && menu.contains(event.target)) || closeMenu(menu));
   if (!target || event.ctrlKey || event.metaKey || event.shiftKey) return;
   const row = side && listRows().find((each) => each.contains(target));
   if (row && target.pathname === side.dataset.path + row.dataset.key) {
@@ -327,7 +349,8 @@ document.addEventListener("click", async (event) => {
     event.preventDefault();
     runInPanel(() => openPanelDialog(target));
   } else if (target.matches(".fold")) {
-    target.ariaExpanded = target.ariaExpanded !== "true";
+    target.ariaExpanded = "true";
+    find(".rare :is(summary, input)").focus();
   } else if (target.matches("[data-dialog]")) {
     event.preventDefault();
     openDialog(target.href);
@@ -358,7 +381,7 @@ document.addEventListener("submit", (event) => {
     openDialog(`${submitter.formAction}?${new URLSearchParams(new FormData(form))}`);
   } else if (form.matches(".filters")) {
     event.preventDefault();
-    location.search = new URLSearchParams([...new FormData(form)].filter(([, value]) => value));
+    applyFilters(form);
   } else if (submitter) {
     // Ignore a double click. A download does not leave the page, so the button is enabled again.
     setTimeout(() => (submitter.disabled = true)); // Later, or the form would omit the button's value.
@@ -368,11 +391,7 @@ document.addEventListener("submit", (event) => {
 
 document.addEventListener("change", ({ target }) => {
   if (target.id === "select-all") findAll("[form=bulk]").forEach((box) => (box.checked = target.checked));
-  const menu = target.closest(".filters details");
-  if (menu) {
-    const labels = [...menu.querySelectorAll("label:has(:checked)")].map((label) => label.textContent.split(" (")[0]);
-    find("summary", menu).textContent = labels.join(", ") || "Any";
-  }
+  if (target.form?.matches(".filters")) applyFilters(target.form);
   updateSelection();
 });
 
@@ -383,11 +402,10 @@ document.addEventListener("mouseover", ({ target }) => {
 
 document.addEventListener("keydown", (event) => {
   if (event.key === "Enter" && (event.ctrlKey || event.metaKey) && dialog.open) find("#action", dialog).requestSubmit();
+  if (event.key === "Escape" && find(".menu[open]")) return closeMenu(find(".menu[open]"));
   const isTyping = event.target.matches("input:not([type=checkbox]), textarea, select");
   if (isTyping || dialog.open || event.ctrlKey || event.metaKey || event.altKey) return;
   const search = find("#search");
-  const menu = find(".filters details[open]");
-  if (event.key === "Escape" && menu) return menu.removeAttribute("open");
   if (side?.ariaBusy === "true" && event.key.length === 1) return; // Meant for a form that is still loading.
   const shortcut = findAll("#side [aria-keyshortcuts]").find((each) => each.ariaKeyShortcuts === event.key);
   if (shortcut && (panel.key || event.key === "j")) {
