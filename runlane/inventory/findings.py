@@ -57,6 +57,8 @@ _COLUMNS: Final = f"""workspace_id, asset_id, service_id, run_id, tool_id, check
   discriminator, reference_urls, first_seen, last_seen, {", ".join(_RECORD_COLUMNS)}"""
 
 _MATCH_COLUMNS: Final = "matches, evidence, matched_at, reproduction"
+_IS_TEXT: Final = r"m ->> 'transcript' !~ '\\(0|x[01])'"
+"""Transcripts show control bytes as escapes."""
 
 
 def _matches_sql(matches: str) -> str:
@@ -65,14 +67,14 @@ def _matches_sql(matches: str) -> str:
     `matches` is a SQL expression for a JSON array of detections. The query returns four columns:
 
     1. Up to `MAX_MATCHES` distinct detections.
-    2. Their combined evidence, and after an empty line the transcript of the first detection.
+    2. Their combined evidence, and after an empty line the first one's transcript unless that is binary.
     3. The location of the first detection.
     4. The instructions for reproducing the first detection.
     """
     return f"""
 SELECT coalesce(jsonb_agg(m), '[]'),
        nullif(concat_ws(E'\\n\\n', string_agg(DISTINCT m ->> 'evidence', E'\\n'),
-                        jsonb_agg(m) -> 0 ->> 'transcript'), ''),
+                        jsonb_agg(CASE WHEN {_IS_TEXT} THEN m END) -> 0 ->> 'transcript'), ''),
        jsonb_agg(m) -> 0 ->> 'matched_at', jsonb_agg(m) -> 0 ->> 'reproduction'
 FROM (SELECT DISTINCT m FROM jsonb_array_elements({matches}) AS m ORDER BY m LIMIT {MAX_MATCHES}) AS kept"""
 

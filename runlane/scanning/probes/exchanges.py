@@ -154,9 +154,10 @@ async def run_exchanges(service: TcpService, check: Check) -> str | None:
                 else:
                     service.proofs[check.id] = service.prove(channel.turns, check)
                     credentials = "default" if check.default_login else "no"
-                    return format_evidence(
-                        f"Confirmed by a request with {credentials} credentials", variables
-                    )
+                    # Text after "credentials:" would be masked as a secret.
+                    answer = ". The service answered" if variables.get("evidence") else ""
+                    summary = f"Confirmed by a request with {credentials} credentials{answer}"
+                    return format_evidence(summary, variables)
         except Disconnected:
             if not (has_answered or await _answers(service, check.control)):
                 raise

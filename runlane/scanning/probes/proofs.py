@@ -135,7 +135,7 @@ def _describe_content(rule: HttpRule, response: WebResponse) -> list[str]:
 def prove_dialogue(
     check: Check | None, endpoint: Endpoint, turns: Sequence[Turn], *, transport: str
 ) -> Proof:
-    """Describe the turns of a connection over `tcp`, `tls` or `udp`, which the command replays."""
+    """Describe the turns of a connection over `tcp`, `tls` or `udp`, and how to repeat them."""
     lines, steps = [], []
     for turn in turns:
         if turn.request:
@@ -148,7 +148,21 @@ def prove_dialogue(
         sent = iter([each.send for each in check.tcp if each.send and not each.when])
         lines = [f"> {next(sent, '***')}" if line.startswith(">") else line for line in lines]
         command = join_command("runlane", "config", "check", "try", f"{check.id}.yaml", endpoint)
-        return Proof("\n".join(lines), command)
+    else:
+        command = _format_replay(steps, endpoint, transport)
+    if check and check.client and transport != "tls":  # Each client has its own options for TLS.
+        command = _format_client(check.client, endpoint)
+    return Proof("\n".join(lines), _PASSWORD_NOTE * ("$PASSWORD" in command) + command)
+
+
+def _format_client(client: str, endpoint: Endpoint) -> str:
+    values = {"address": endpoint.address, "port": endpoint.port, "endpoint": endpoint}
+    words = [PLACEHOLDER.sub(lambda name: str(values.get(name[1], "")), each) for each in client.split()]
+    words += ["-6"] if words[:1] == ["nmap"] and ":" in endpoint.address else []
+    return " ".join('"$PASSWORD"' if each == "$PASSWORD" else join_command(each) for each in words)
+
+
+def _format_replay(steps: list[str], endpoint: Endpoint, transport: str) -> str:
     target = {
         "tcp": f"TCP:{endpoint},shut-none",
         "tls": f"OPENSSL:{endpoint},shut-none,verify=0,"
@@ -158,7 +172,7 @@ def prove_dialogue(
     *steps, pause = steps
     feed = f"({'; '.join(steps)})" if steps[1:] else "".join(steps) or "true"
     client = join_command("socat", "-t", int(pause.split()[1]) + 2, "-", target)
-    return Proof("\n".join(lines), f"{_PASSWORD_NOTE * ('$PASSWORD' in feed)}{feed} | {client}{_PRINT}")
+    return f"{feed} | {client}{_PRINT}"
 
 
 def prove_certificate(

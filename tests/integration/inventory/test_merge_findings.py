@@ -268,6 +268,21 @@ async def test_evidence_ends_with_one_transcript(merge_harness: MergeHarness) ->
     assert (row["evidence"], row["reproduction"]) == ("HEAD\n\n> GET /1", "curl 1")
 
 
+@pytest.mark.parametrize(
+    ("transcript", "is_shown"), [(r"< \0\n5", False), (r"> \x10\x0c", False), (r"< caf\xc3\xa9\r\n", True)]
+)
+async def test_evidence_omits_a_binary_transcript(
+    merge_harness: MergeHarness, transcript: str, is_shown: bool
+) -> None:
+    record = finding(evidence="Open.", transcript=transcript)
+
+    await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, record))
+
+    row = await merge_harness.row(ROW)
+    assert row["evidence"] == (f"Open.\n\n{transcript}" if is_shown else "Open.")
+    assert row["matches"][0]["transcript"] == transcript
+
+
 async def test_all_matches_of_a_scan_are_kept_across_chunks(merge_harness: MergeHarness) -> None:
     job = merge_harness.job(FINDINGS, *(finding(evidence=text) for text in "a" + "b" * CHUNK_SIZE + "c"))
 

@@ -21,6 +21,27 @@ from runlane.scanning.tools.urls import parse_url
 
 CLIENTS = ("curl", "dig", "ldapsearch", "nmap", "openssl", "smbclient", "socat", "ssh-keyscan")
 SIGNS = {
+    "dns-open-resolver": r"flags: qr[a-z ]* ra",
+    "epmd-no-auth": "epmd_port: ",
+    "ipmi-exposed": r"IPMI-\d",
+    "jdwp-no-auth": "Initializing jdb",
+    "ldap-cleartext": "ldap_start_tls: (Protocol error|Server is unavailable)",
+    "mdns-exposed": "status: NOERROR",
+    "memcached-udp": "memcached-info: ",
+    "mysql-no-auth": r"Current user:\s+(root)?@",
+    "netbios-exposed": "<00> - ",
+    "nfs-no-auth": "Export list for ",
+    "ntp-control-queries": "associd=0 ",
+    "postgresql-cleartext": "server does not support SSL",
+    "postgresql-no-auth": "List of databases",
+    "rdp-no-nla": "(Native RDP|SSL): SUCCESS",
+    "rdp-weak-encryption": "Native RDP: SUCCESS",
+    "rpcbind-exposed": "portmapper",
+    "smb-signing-optional": "enabled but not required",
+    "smb-v1": "SMBv1",
+    "tftp-exposed": r"curl: \(6[89]\)",
+    "vnc-no-auth": r"None \(1\)|does not require authentication",
+    "x11-no-auth": "access is granted",
     "ldap-anonymous": r"(?m)^dn: \w",
     "open-zone-transfer": r"XFR size: \d+",
     "rsync-no-auth": "@RSYNCD: OK",
@@ -53,7 +74,8 @@ _ATTEMPTS = 3
 async def find_unproven(findings: Iterable[Mapping[str, Any]]) -> list[str]:
     """Describe each finding that lacks a transcript, or whose command does not show the weakness.
 
-    The commands are run as the inventory stores them. One whose client is not installed is left out.
+    The commands are run as the inventory stores them. One whose client is not installed is left out,
+    and so is a `client` whose output is not in `SIGNS`.
     """
     problems = await asyncio.gather(*(_judge(orjson.loads(redact_record(orjson.dumps(f)))) for f in findings))
     return [each for each in problems if each]
@@ -66,13 +88,15 @@ async def _judge(finding: Mapping[str, Any]) -> str | None:
         return f"{check.id} has no command or no response: {finding}"
     if not all(shutil.which(each) for each in CLIENTS if re.search(f"(?m)(^| ){each} ", command)):
         return None
+    if check.client and "socat" not in command and not _can_judge_client(check):
+        return None
     output = b""
     for password in (check.list_passwords() or [b""]) * _ATTEMPTS:
         process = await asyncio.create_subprocess_exec(
             *("sh", "-c", _RAW_OUTPUT + command),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.STDOUT if check.client else asyncio.subprocess.DEVNULL,
             env={"PATH": os.environ["PATH"], "PASSWORD": password.decode()},
             start_new_session=True,
         )
@@ -93,9 +117,13 @@ async def _judge(finding: Mapping[str, Any]) -> str | None:
     return f"{check.id}: {command} printed {output[:3_000]!r}"
 
 
+def _can_judge_client(check: Check) -> bool:
+    return check.id in SIGNS and shutil.which(check.client.split()[0]) is not None
+
+
 def _shows_weakness(check: Check, finding: Mapping[str, Any], output: bytes) -> bool:
     text, transcript = output.decode(errors="replace"), finding["transcript"]
-    if check.id in SIGNS:
+    if check.id in SIGNS and not (check.client and "socat" in finding["reproduction"]):
         return re.search(SIGNS[check.id], text, re.DOTALL) is not None
     if check.http and check.http.detector not in PATH_DETECTORS:
         head, _, body = output.partition(b"\r\n\r\n")

@@ -103,6 +103,8 @@ class Check(_Section):
     udp: Exchange | None = None
     control: Exchange | None = None
     """A request that a protected service still answers. Only then do silence and a disconnect prove a fix."""
+    client: str = ""
+    """The words of the usual client's command, with `{{address}}`, `{{port}}` and `{{endpoint}}`."""
     detector: Literal["dns", "tls", "ldap", "rsync", "shell", "smb", "ssh", "transfer"] | None = None
     """The built-in code that runs the check, if requests and patterns cannot express it."""
     values: Sequence[str] = ("",)

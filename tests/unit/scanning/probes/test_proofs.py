@@ -5,6 +5,7 @@ import re
 import subprocess
 from base64 import b64encode
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -90,6 +91,27 @@ def test_every_replay_survives_masking_and_sends_the_bytes_of_the_check() -> Non
             expected += b"".join(requests)
 
     assert subprocess.check_output(["sh", "-c", script]) == expected
+
+
+def test_every_binary_protocol_has_the_command_of_a_client() -> None:
+    for check in CHECKS.values():
+        requests = [render(each.send, {}) for each in ([check.udp] if check.udp else check.tcp)]
+        # A STOMP frame is text that ends with a NUL.
+        if any(re.search(rb"[^\t\r\n -~]", each.removesuffix(b"\n\0")) for each in requests):
+            endpoint, turns = Endpoint("a.test", "192.0.2.7", 1), [Turn(each, b"", "^") for each in requests]
+            command = prove_dialogue(check, endpoint, turns, transport="tcp").reproduction
+
+            assert "192.0.2.7" in command, check.id
+            assert "printf" not in command, check.id
+            assert store(command) == command
+
+
+def test_a_client_s_command_cannot_contain_shell_syntax() -> None:
+    check = replace(CHECKS["mysql-no-auth"], client="db {{endpoint}} ;id $(id) $PASSWORD")
+
+    proof = prove_dialogue(check, Endpoint("a.test", "::1", 5), [Turn(b"", b"", "^")], transport="tcp")
+
+    assert proof.reproduction.splitlines()[1] == """db '[::1]:5' ';id' '$(id)' "$PASSWORD\""""
 
 
 def test_every_curl_command_survives_masking_and_lacks_the_password() -> None:

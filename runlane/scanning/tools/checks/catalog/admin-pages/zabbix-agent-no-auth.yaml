@@ -5,6 +5,7 @@ description: Anyone who reaches the service can read the host's metrics and file
 remediation: Limit `Server` to the Zabbix server, and set `TLSAccept`.
 cwe: [CWE-306]
 references: ['https://www.zabbix.com/documentation/current/en/manual/appendix/config/zabbix_agentd']
+client: zabbix_get -s {{address}} -p {{port}} -k agent.version
 ports: [10050]
 services: [zabbix]
 tested_with: Zabbix agent

@@ -6,6 +6,7 @@ remediation: >-
   Add `simpleAuthenticationPlugin` or `jaasAuthenticationPlugin` to activemq.xml, without anonymous access.
 cwe: [CWE-306]
 references: ['https://activemq.apache.org/components/classic/documentation/security']
+client: activemq browse --amqurl tcp://{{endpoint}} TEST
 ports: [61616]
 services: [activemq]
 tested_with: ActiveMQ

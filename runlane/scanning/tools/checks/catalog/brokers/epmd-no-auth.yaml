@@ -7,6 +7,7 @@ remediation: >-
   nodes' own ports.
 cwe: [CWE-306]
 references: ['https://www.erlang.org/doc/man/epmd.html']
+client: nmap -Pn -p {{port}} --script +epmd-info {{address}}
 ports: [4369]
 services: [epmd]
 nmap: [epmd-info]

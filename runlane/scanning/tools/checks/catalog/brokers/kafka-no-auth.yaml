@@ -6,6 +6,7 @@ description: >-
 remediation: Replace each `PLAINTEXT` listener with `SASL_SSL`, or with `SSL` and `ssl.client.auth=required`.
 cwe: [CWE-306]
 references: ['https://kafka.apache.org/documentation/#security']
+client: kcat -L -b {{endpoint}}
 ports: [9092]
 services: [kafka]
 tested_with: Kafka

@@ -5,6 +5,7 @@ description: Anyone who reaches the service can connect, and by default read and
 remediation: Disable anonymous clients. In Mosquitto, set `allow_anonymous false`.
 cwe: [CWE-306]
 references: ['https://mosquitto.org/documentation/authentication-methods/']
+client: mosquitto_sub -d -h {{address}} -p {{port}} -t test -W 3
 ports: [1883, 8883]
 services: [mqtt]
 nmap: [mqtt-subscribe]

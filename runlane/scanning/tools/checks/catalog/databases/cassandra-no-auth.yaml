@@ -6,6 +6,7 @@ remediation: >-
   Set `authenticator: PasswordAuthenticator` in cassandra.yaml, and replace the default superuser.
 cwe: [CWE-306]
 references: ['https://cassandra.apache.org/doc/latest/cassandra/managing/operating/security.html']
+client: cqlsh {{address}} {{port}}
 ports: [9042]
 services: [cassandra]
 tested_with: Cassandra

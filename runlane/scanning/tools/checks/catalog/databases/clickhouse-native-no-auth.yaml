@@ -7,6 +7,7 @@ remediation: >-
   private `listen_host`.
 cwe: [CWE-306]
 references: ['https://clickhouse.com/docs/operations/settings/settings-users']
+client: clickhouse-client --host {{address}} --port {{port}}
 ports: [9000]
 services: [clickhouse]
 nuclei: [clickhouse-unauth]

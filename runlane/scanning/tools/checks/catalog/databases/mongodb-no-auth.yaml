@@ -6,6 +6,7 @@ remediation: >-
   Create users, set `security.authorization: enabled` in mongod.conf, and limit `net.bindIp`.
 cwe: [CWE-306]
 references: ['https://www.mongodb.com/docs/manual/administration/security-checklist/']
+client: mongosh mongodb://{{endpoint}} --eval db.getMongo().getDBNames()
 ports: [27017, 27018, 27019]
 services: [mongodb]
 nmap: [mongodb-databases]

@@ -7,6 +7,7 @@ remediation: >-
   removes anonymous accounts.
 cwe: [CWE-306]
 references: ['https://dev.mysql.com/doc/refman/8.0/en/default-privileges.html']
+client: mysql -h {{address}} -P {{port}} -u root -e status
 ports: [3306, 3307]
 services: [mysql]
 nmap: [mysql-empty-password]

@@ -5,6 +5,7 @@ description: The server does not offer TLS, so queries and their results cross t
 remediation: Install a certificate, set `ssl = on`, and replace `host` with `hostssl` in pg_hba.conf.
 cwe: [CWE-319]
 references: ['https://www.postgresql.org/docs/current/ssl-tcp.html']
+client: psql -w postgresql://{{endpoint}}/?sslmode=require
 ports: [5432, 5433, 6432]
 services: [postgresql]
 plaintext_only: true

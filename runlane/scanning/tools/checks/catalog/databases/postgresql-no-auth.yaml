@@ -7,6 +7,7 @@ remediation: >-
   Give each role a password, replace `trust` with `scram-sha-256` in pg_hba.conf, and reload the server.
 cwe: [CWE-306]
 references: ['https://www.postgresql.org/docs/current/auth-pg-hba-conf.html']
+client: psql -h {{address}} -p {{port}} -U postgres -w -l
 ports: [5432, 5433, 6432]
 services: [postgresql]
 nuclei: [pgsql-empty-password]

@@ -6,6 +6,7 @@ remediation: >-
   Set the password of admin in the system table `users`. Start new servers with `--initial-password`.
 cwe: [CWE-306]
 references: ['https://rethinkdb.com/docs/security/']
+client: rethinkdb repl -c {{endpoint}}
 ports: [28015]
 services: [rethinkdb]
 # The V0_4 handshake with an empty key.

@@ -6,6 +6,7 @@ description: >-
 remediation: Require SASL with `sessionRequireClientSASLAuth`, and set ACLs on the nodes.
 cwe: [CWE-306]
 references: ['https://zookeeper.apache.org/doc/current/zookeeperAdmin.html']
+client: zkCli.sh -server {{endpoint}} ls /
 ports: [2181]
 services: [zookeeper]
 nuclei: [exposed-zookeeper]

@@ -6,6 +6,7 @@ remediation: >-
   Give each client its own user, run `rabbitmqctl delete_user guest`, and remove `loopback_users = none`.
 cwe: [CWE-1392]
 references: ['https://www.rabbitmq.com/docs/access-control']
+client: amqp-get --url amqp://{{endpoint}} -q no-such-queue
 ports: [5671, 5672]
 services: [amqp]
 default_login: true

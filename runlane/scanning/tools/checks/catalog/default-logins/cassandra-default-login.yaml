@@ -7,6 +7,7 @@ remediation: >-
   LOGIN = false`.
 cwe: [CWE-1392]
 references: ['https://cassandra.apache.org/doc/latest/cassandra/managing/operating/security.html']
+client: cqlsh {{address}} {{port}} -u cassandra
 ports: [9042]
 services: [cassandra]
 default_login: true

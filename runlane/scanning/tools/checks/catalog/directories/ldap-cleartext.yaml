@@ -7,6 +7,7 @@ remediation: >-
   and `security tls=1`.
 cwe: [CWE-319]
 references: ['https://www.rfc-editor.org/rfc/rfc4513#section-3']
+client: ldapwhoami -x -ZZ -H ldap://{{endpoint}}
 ports: [389, 1389, 3268]
 services: [ldap]
 plaintext_only: true

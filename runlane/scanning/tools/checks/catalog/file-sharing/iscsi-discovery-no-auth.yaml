@@ -7,6 +7,7 @@ remediation: >-
   in tgt.
 cwe: [CWE-306]
 references: ['https://www.rfc-editor.org/rfc/rfc7143#section-9.2']
+client: iscsi-ls iscsi://{{endpoint}}
 ports: [3260]
 services: [iscsi]
 tested_with: tgt

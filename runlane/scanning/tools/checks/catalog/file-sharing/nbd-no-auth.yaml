@@ -6,6 +6,7 @@ remediation: >-
   Require TLS client certificates with `force_tls` and `cacertfile`, or restrict the clients with `authfile`.
 cwe: [CWE-306]
 references: ['https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md']
+client: nbdinfo --list nbd://{{endpoint}}
 ports: [10809]
 services: [nbd]
 tested_with: nbd-server

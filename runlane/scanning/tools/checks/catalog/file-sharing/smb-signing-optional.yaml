@@ -7,6 +7,7 @@ remediation: >-
   -RequireSecuritySignature $true` on Windows.
 cwe: [CWE-345]
 references: ['https://www.samba.org/samba/docs/current/man-html/smb.conf.5.html']
+client: nmap -Pn -p {{port}} --script smb2-security-mode --script-args smbport={{port}} {{address}}
 ports: [139, 445]
 services: [microsoft-ds]
 nmap: [smb2-security-mode, smb-security-mode]

@@ -9,6 +9,7 @@ remediation: >-
 cwe: [CWE-327]
 references:
   - https://learn.microsoft.com/en-us/windows-server/storage/file-server/troubleshoot/detect-enable-and-disable-smbv1-v2-v3
+client: nmap -Pn -p {{port}} --script smb-protocols --script-args smbport={{port}} {{address}}
 ports: [139, 445]
 services: [microsoft-ds]
 tested_with: Samba

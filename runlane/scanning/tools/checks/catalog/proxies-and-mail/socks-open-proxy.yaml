@@ -7,6 +7,7 @@ remediation: >-
   Bind the proxy to loopback, or require a login, such as with `socksmethod: username` in Dante.
 cwe: [CWE-441]
 references: ['https://www.rfc-editor.org/rfc/rfc1929']
+client: curl -I -m 15 --socks5-hostname {{endpoint}} http://example.com/
 ports: [1080, 9050]
 services: [socks5]
 nmap: [socks-open-proxy]

@@ -5,6 +5,7 @@ description: Anyone who reaches the service can open a shell on the device.
 remediation: Turn off debugging over the network, such as with `adb usb`, and unset `persist.adb.tcp.port`.
 cwe: [CWE-306]
 references: ['https://developer.android.com/tools/adb']
+client: adb connect {{endpoint}}
 ports: [5555]
 services: [adb]
 tcp:

@@ -7,6 +7,7 @@ description: >-
 remediation: Listen on a Unix socket, or set `listen.allowed_clients`.
 cwe: [CWE-306]
 references: ['https://www.php.net/manual/en/install.fpm.configuration.php']
+client: cgi-fcgi -bind -connect {{endpoint}}
 ports: [9000]
 services: [fastcgi]
 tested_with: PHP-FPM

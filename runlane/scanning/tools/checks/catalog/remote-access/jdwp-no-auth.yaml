@@ -5,6 +5,7 @@ description: Anyone who reaches the service can run code in the Java process.
 remediation: Remove `-agentlib:jdwp` from the Java options, or give it `address=127.0.0.1:5005`.
 cwe: [CWE-306]
 references: ['https://docs.oracle.com/javase/8/docs/technotes/guides/jpda/conninv.html']
+client: jdb -attach {{endpoint}}
 ports: [5005, 8787]
 services: [jdwp]
 nmap: [jdwp-version]

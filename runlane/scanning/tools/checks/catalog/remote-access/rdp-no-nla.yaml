@@ -8,6 +8,7 @@ remediation: >-
 cwe: [CWE-287]
 references:
   - https://learn.microsoft.com/en-us/windows-server/remote/remote-desktop-services/clients/remote-desktop-allow-access
+client: nmap -Pn -p {{port}} --script +rdp-enum-encryption {{address}}
 ports: [3389]
 services: [ms-wbt-server]
 tested_with: xrdp

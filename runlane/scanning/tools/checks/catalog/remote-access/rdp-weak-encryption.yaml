@@ -5,6 +5,7 @@ description: The server accepts the legacy RDP security layer, whose sessions ca
 remediation: Set `SecurityLayer` to 2 in the registry key of RDP-Tcp, or `security_layer=tls` in xrdp.ini.
 cwe: [CWE-327]
 references: ['https://learn.microsoft.com/en-us/windows/client-management/mdm/policy-csp-admx-terminalserver']
+client: nmap -Pn -p {{port}} --script +rdp-enum-encryption {{address}}
 ports: [3389]
 services: [ms-wbt-server]
 tested_with: xrdp

@@ -7,6 +7,7 @@ remediation: >-
   or a VPN.
 cwe: [CWE-306]
 references: ['https://www.rfc-editor.org/rfc/rfc6143#section-7.2']
+client: nmap -Pn -p {{port}} --script +vnc-info {{address}}
 ports: [5900, 5901, 5902, 5903]
 services: [vnc]
 tested_with: TigerVNC

@@ -5,6 +5,7 @@ description: Anyone who reaches the service can capture the screen and send keys
 remediation: Start the X server with `-nolisten tcp` and without `-ac`, and run `xhost -`.
 cwe: [CWE-306]
 references: ['https://www.x.org/releases/current/doc/man/man7/Xsecurity.7.xhtml']
+client: nmap -Pn -p {{port}} --script +x11-access {{address}}
 ports: [6000, 6001, 6002, 6099]
 services: [x11]
 nmap: [x11-access]

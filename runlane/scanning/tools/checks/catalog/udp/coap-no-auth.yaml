@@ -5,6 +5,7 @@ description: The device lists its resources to anyone. It can amplify denial-of-
 remediation: Serve only `coaps` (DTLS, port 5684), and block UDP port 5683 at the edge of the network.
 cwe: [CWE-306]
 references: ['https://www.rfc-editor.org/rfc/rfc7252#section-9']
+client: coap-client -m get coap://{{endpoint}}/.well-known/core
 ports: [5683]
 tested_with: libcoap
 udp:

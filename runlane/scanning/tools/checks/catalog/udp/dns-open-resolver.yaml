@@ -7,6 +7,7 @@ remediation: >-
   `local-service` in dnsmasq.
 cwe: [CWE-406]
 references: ['https://www.rfc-editor.org/rfc/rfc5358']
+client: dig @{{address}} -p {{port}} example.com
 ports: [53]
 nmap: [dns-recursion]
 tested_with: Unbound, dnsmasq

@@ -8,6 +8,7 @@ remediation: >-
 cwe: [CWE-668]
 references:
   - https://www.cisa.gov/news-events/alerts/2013/07/26/risks-using-intelligent-platform-management-interface-ipmi
+client: nmap -Pn -sU -p {{port}} --script +ipmi-version {{address}}
 ports: [623]
 tested_with: OpenIPMI
 # Get Channel Authentication Capabilities.

@@ -6,6 +6,7 @@ remediation: >-
   Stop `avahi-daemon` or limit its `allow-interfaces`, and block UDP port 5353 at the edge of the network.
 cwe: [CWE-406]
 references: ['https://www.rfc-editor.org/rfc/rfc6762#section-5.5']
+client: dig @{{address}} -p {{port}} _services._dns-sd._udp.local PTR
 ports: [5353]
 tested_with: Avahi
 udp:

@@ -6,6 +6,7 @@ description: >-
 remediation: Give each instance a fixed port and disable the service `SQLBrowser`, or block UDP port 1434.
 cwe: [CWE-406]
 references: ['https://learn.microsoft.com/en-us/sql/tools/configuration-manager/sql-server-browser-service']
+client: tsql -L -H {{address}}
 ports: [1434]
 udp:
   send: '\x03'

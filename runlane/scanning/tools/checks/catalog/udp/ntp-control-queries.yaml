@@ -5,6 +5,7 @@ description: The server reveals its version and peers (mode 6). It can amplify d
 remediation: Add `noquery` to the `restrict default` lines in ntp.conf.
 cwe: [CWE-406]
 references: ['https://www.rfc-editor.org/rfc/rfc8633#section-3.4']
+client: ntpq -c readvar {{address}}
 ports: [123]
 tested_with: NTPsec
 udp:

@@ -5,6 +5,7 @@ description: The server lists its recent clients. It can amplify denial-of-servi
 remediation: Upgrade ntpd to 4.2.8 or later, or set `disable monitor` in ntp.conf.
 cwe: [CWE-406]
 references: ['https://nvd.nist.gov/vuln/detail/CVE-2013-5211']
+client: ntpdc -n -c monlist {{address}}
 ports: [123]
 nmap: [ntp-monlist]
 udp:

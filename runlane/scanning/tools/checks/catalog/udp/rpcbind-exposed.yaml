@@ -7,6 +7,7 @@ remediation: >-
   edge of the network.
 cwe: [CWE-406]
 references: ['https://www.cisa.gov/news-events/alerts/2014/01/17/udp-based-amplification-attacks']
+client: rpcinfo -T udp {{address}}
 ports: [111]
 tested_with: rpcbind
 # The procedure DUMP.

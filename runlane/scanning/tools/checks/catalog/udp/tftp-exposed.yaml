@@ -6,6 +6,7 @@ remediation: >-
   TFTP has no login. Bind it to the provisioning network, such as with `--address` in tftp-hpa, or stop it.
 cwe: [CWE-306]
 references: ['https://www.rfc-editor.org/rfc/rfc1350']
+client: curl -m 15 tftp://{{endpoint}}/no-such-file
 ports: [69]
 tested_with: tftp-hpa
 udp:
