@@ -171,6 +171,7 @@ class Column:
     size: Literal["xxs", "xs", "s", "m", "auto"] = "auto"
     sort: str | None = None
     """The value of the `sort` parameter that puts the column in ascending order."""
+    is_ascending_first: bool = False
 
     def cell(self, row: object) -> object:
         return attrgetter(self.value)(row) if isinstance(self.value, str) else self.value(row)
@@ -204,8 +205,6 @@ class Table(Block):
     buttons: Sequence[str] = ()
     """The URLs of the actions beside the title."""
     bulk: Sequence[str] = ()
-    bulk_all: Sequence[str] = ()
-    """The URLs of actions on all rows that match the filters, including those on other pages."""
     has_export: bool = True
     actions: Callable[[Any], Sequence[str]] | None = None
     wrap: bool = False
@@ -241,6 +240,7 @@ class Pager(Block):
     """Pagination links to the first page of a list and to the next page."""
 
     next: str | None
+    parameter: str = "after"
 
 
 @dataclass(frozen=True)
@@ -276,6 +276,7 @@ class Text(Block):
     title: str
     value: object
     is_prose: bool = False
+    is_folded: bool = False
 
 
 @dataclass(frozen=True)
@@ -389,11 +390,6 @@ class View:
     actions: Sequence[str | None] = ()
     tabs: Sequence[Link] = ()
     is_live: bool = True
-
-    @property
-    def all_actions(self) -> list[str | None]:
-        tables = [block for block in self.blocks if isinstance(block, Table) and block.rows]
-        return [*(url for table in tables for url in table.bulk_all), *self.actions]
 
 
 def id_link(collection: str, resource_id: object) -> Link | None:

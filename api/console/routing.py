@@ -41,17 +41,8 @@ NAVIGATION: Final = {
     "Targets": ("/targets", "/sources", "/related-domains"),
     "Runs": ("/runs", "/schedules", "/definitions"),
     "Notifications": ("/notifications",),
-    "Settings": (
-        "/integrations",
-        "/policies",
-        "/members",
-        "/members/sessions",
-        "/keys",
-        "/audit",
-        "/advisories",
-        "/advisories/publications",
-    ),
-    "System": ("/workers", "/jobs", "/backlog", "/work-items", "/lanes", "/dead-letters"),
+    "Settings": ("/integrations", "/policies", "/members", "/keys", "/audit", "/advisories"),
+    "System": ("/workers", "/jobs", "/work-items", "/lanes", "/dead-letters"),
 }
 """The pages of each menu entry. The entry opens the first permitted one, and the others are its tabs."""
 

@@ -117,7 +117,8 @@ async def list_urls(access: ReadInventory, query: InventoryParams) -> PageOf[Url
 async def list_findings(access: ReadInventory, query: Annotated[FindingQuery, Query()]) -> PageOf[Finding]:
     """List findings and exposures, by default the open ones.
 
-    Sort by `risk` (open, exploited, severity, EPSS), `severity`, `created_at` or `last_seen`.
+    Sort by `risk` (open, exploited, severity, EPSS), `severity`, `created_at`, `last_seen`, `due`,
+    `project` or the state of the `ticket`.
     """
     page = await queries.list_findings(
         access.conn, access.workspace_id, query.resolve(access.principal), query.page
@@ -152,7 +153,7 @@ async def get_finding(
     """Get a finding with its evidence, remediation advice and advisory information about its CVEs."""
     row = await queries.get_finding(access.conn, access.workspace_id, finding_id)
     advisories = await find_subjects(access.conn, access.workspace_id, row.cve)
-    found = await tickets.list_tickets(access.conn, access.workspace_id, finding_id)
+    found = await tickets.list_tickets(access.conn, access.workspace_id, [row])
     return FindingDetail(**get_values(row), advisories=advisories, tickets=found)
 
 

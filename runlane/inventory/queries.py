@@ -9,7 +9,7 @@ from uuid import UUID
 
 from sqlalchemy import ColumnElement, FromClause, and_, case, cast, func, literal_column, select, true, tuple_
 from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
-from sqlalchemy.types import Boolean, Text
+from sqlalchemy.types import Boolean, Integer, Text
 
 from runlane.core.addresses import Address
 from runlane.core.hosts import MalformedHost, normalize_name
@@ -19,6 +19,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
+from runlane.db.project_limits import is_limited
 from runlane.db.tables import (
     asset_services,
     assets,
@@ -27,6 +28,7 @@ from runlane.db.tables import (
     members,
     ports,
     project_assets,
+    projects,
     run_observations,
     screenshots,
     service_checks,
@@ -43,7 +45,14 @@ from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve
 from runlane.inventory.sources import marks
 from runlane.inventory.sources.marks import HostMark
 from runlane.inventory.targets.selection import hosts_in, in_ranges
-from runlane.inventory.triage import ASSIGNEE, UNCOUNTED_VERDICT, get_deadline, is_overdue, is_postponed
+from runlane.inventory.triage import (
+    ASSIGNEE,
+    UNCOUNTED_VERDICT,
+    get_deadline,
+    is_overdue,
+    is_postponed,
+    projects_of_sql,
+)
 from runlane.scanning.tools.records import RecordSeverity
 
 
@@ -77,11 +86,26 @@ SERVICE_ORDERS: Final[Orders] = {
     "certificate_expiry": (asset_services.c.tls_not_after, asset_services.c.id),
 }
 URL_ORDERS: Final[Orders] = {"created_at": (urls.c.id,), "last_seen": (urls.c.last_seen, urls.c.id)}
+_DUE_DAY: Final = cast(get_deadline(vulnerabilities) - literal_column("'epoch'::date"), Integer)
+_PROJECT_NAME: Final = (
+    select(func.coalesce("0" + func.min(projects.c.name), "1"))  # Findings without a project come last.
+    .where(projects.c.id == func.any(literal_column(f"ARRAY({projects_of_sql('vulnerabilities')})")))
+    .scalar_subquery()
+)
+_TICKET_STATE: Final = literal_column(
+    """coalesce((SELECT max(t.state) FROM integrations i JOIN tickets t ON t.integration_id = i.id
+  WHERE i.workspace_id = vulnerabilities.workspace_id AND i.deleted_at IS NULL
+    AND t.subject = 'vulnerability/' || vulnerabilities.id), '')""",
+    Text,
+)
 FINDING_ORDERS: Final[Orders] = {
     "risk": (vulnerabilities.c.risk, vulnerabilities.c.id),
     "created_at": (vulnerabilities.c.id,),
     "last_seen": (vulnerabilities.c.last_seen, vulnerabilities.c.id),
     "severity": (vulnerabilities.c.severity_rank, vulnerabilities.c.risk, vulnerabilities.c.id),
+    "due": (func.coalesce(_DUE_DAY, _NO_LIMIT), -vulnerabilities.c.risk, vulnerabilities.c.id),
+    "project": (_PROJECT_NAME, -vulnerabilities.c.risk, vulnerabilities.c.id),
+    "ticket": (_TICKET_STATE, vulnerabilities.c.risk, vulnerabilities.c.id),
 }
 SCREENSHOT_ORDERS: Final[Orders] = {
     "created_at": (screenshots.c.id,),
@@ -447,7 +471,9 @@ async def list_findings(
     filters = await resolve_filter(conn, workspace_id, filters)
     fixed = [vulnerabilities.c.severity_rank] if len(set(filters.severity)) == 1 else []
     statement = select_findings(workspace_id, filters, all_hosts=all_hosts)
-    return await fetch_page(conn, statement, FINDING_ORDERS, page, Finding, fixed_keys=fixed)
+    # The order would reveal the tickets of other teams.
+    orders = {name: keys for name, keys in FINDING_ORDERS.items() if name != "ticket" or not is_limited(conn)}
+    return await fetch_page(conn, statement, orders, page, Finding, fixed_keys=fixed)
 
 
 def select_findings(

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from playwright.async_api import Browser, Page, expect
+from playwright.async_api import Browser, Locator, Page, expect
 
 from runlane.cli.commands.keys import create_sign_in_link
 from runlane.local.embedded.fork_server import ForkServer
@@ -151,7 +151,7 @@ async def company(tmp_path: Path, fork_server: ForkServer | None) -> AsyncIterat
 
 
 async def follow(page: Page, name: str) -> None:
-    await page.get_by_role("link", name=name, exact=True).first.click()
+    await browser.choose(page.get_by_role("link", name=name, exact=True, include_hidden=True).first)
 
 
 async def submit(page: Page, **values: Any) -> None:
@@ -171,11 +171,16 @@ async def act(page: Page, action: str, outcome: str, **values: Any) -> None:
     await expect(page.locator("main")).to_contain_text(outcome, timeout=SCAN_TIMEOUT_MS)
 
 
+def find_fact(page: Page, label: str) -> Locator:
+    return page.locator(f"dt:text-is('{label}') + dd")
+
+
 def find_sites(text: str) -> set[str]:
     return {site for site, host in HOSTS.items() if host in text}
 
 
 async def set_up_and_scan(company: Company, page: Page) -> None:
+    await follow(page, "Settings")
     await follow(page, "Policies")
     await act(page, "Allow range", "Range allowed", cidr=f"{NETWORK}.0/24")
     await follow(page, "Settings")
@@ -204,14 +209,14 @@ async def fix_through_ticket(company: Company, team: Team) -> None:
 
     assert await company.close_ticket(team) == (True, "Retest failed, still present")
     await page.reload()
-    await expect(page.locator("main")).to_contain_text(f"The ticket in {team.name} gitea is open.")
-    await expect(page.locator(".badges")).to_contain_text("Open")
+    await expect(find_fact(page, "Ticket")).to_have_text(f"{team.name} gitea #1 ↗ Open")
+    await expect(find_fact(page, "Status")).to_contain_text("Open")
 
     company.fix(team.name)
     assert await company.close_ticket(team) == (False, "Retest passed, fixed")
     await page.reload()
-    await expect(page.locator("main")).to_contain_text(f"The ticket in {team.name} gitea is closed.")
-    await expect(page.locator(".badges")).to_contain_text("Resolved")
+    await expect(find_fact(page, "Ticket")).to_have_text(f"{team.name} gitea #1 ↗ Closed")
+    await expect(find_fact(page, "Status")).to_contain_text("Resolved")
     await page.goto("about:blank")
 
 
@@ -233,7 +238,7 @@ async def fix_by_hand(company: Company, page: Page) -> None:
     await act(page, "Retest", "Still present")
     company.fix("unowned")
     await act(page, "Retest", "Fixed.")
-    await expect(page.locator(".badges")).to_contain_text("Resolved")
+    await expect(find_fact(page, "Status")).to_contain_text("Resolved")
 
     await follow(page, host)
     await follow(page, "Download report")

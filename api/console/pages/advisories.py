@@ -43,7 +43,6 @@ from runlane.knowledge.service import NewPublication
 from runlane.workspaces.api_keys import Permission
 
 _EXPLOITATION: Final = {"active": "In the wild", "poc": "Proof of concept", "none": "None known"}
-_ADD: Final = ("/advisories/publications/new", "/advisories/publications/upload")
 _EMPTY: Final = (
     "This workspace has no advisories of its own. Add a vendor's bulletin that the public data lacks."
 )
@@ -61,6 +60,10 @@ ADVISORY_COLUMNS: Final = (
         "s",
     ),
 )
+
+
+class AdvisoriesQuery(SubjectQuery):
+    publications_after: str | None = None
 
 
 class ArticleQuery(RequestModel):
@@ -89,11 +92,14 @@ def _describe_value(predicate: str, value: str) -> object:
 
 @page("/advisories", Permission.ADVISORIES_READ, "Advisories")
 async def list_advisories(context: Context) -> View:
-    found = await rest.list_subjects(context.access, context.query(SubjectQuery))
+    query = context.query(AdvisoriesQuery)
+    found = await rest.list_subjects(context.access, query)
     table = Table(found.items, ADVISORY_COLUMNS, key="subject", empty=_EMPTY)
-    filters = Filters(SubjectQuery, ["q", "conflicts", "stale"], {"q": "Search", "conflicts": "Disputed"})
+    filters = Filters(SubjectQuery, ["q", "conflicts", "stale"], {"conflicts": "Disputed"})
     blocks = [*await _describe_feeds(context), filters, table, Pager(found.next)]
-    return View("Advisories", blocks, actions=["/advisories/sync", *_ADD])
+    blocks += await _load_publications(context, query.publications_after)
+    actions = ["/advisories/publications/new", "/advisories/publications/upload", "/advisories/sync"]
+    return View("Advisories", blocks, actions=actions)
 
 
 async def _describe_feeds(context: Context) -> list[Block]:
@@ -216,9 +222,8 @@ def _describe_standing(claim: ClaimRow) -> Status:
     return Status("superseded" if claim.superseded_at else "disputed" if claim.is_dissent else claim.status)
 
 
-@page("/advisories/publications", Permission.ADVISORIES_READ, "Advisory publications")
-async def list_publications(context: Context) -> View:
-    found = await rest.list_publications(context.access, context.query(PublicationQuery))
+async def _load_publications(context: Context, after: str | None) -> list[Block]:
+    found = await rest.list_publications(context.access, validate(PublicationQuery, {"after": after}))
     columns = [
         STATUS,
         Column("Publication", lambda row: Lines(ExternalLink(_name_document(row.uri)), row.title)),
@@ -229,22 +234,19 @@ async def list_publications(context: Context) -> View:
     table = Table(
         found.items,
         columns,
-        empty=_EMPTY,
+        title="Publications",
+        has_export=False,
         actions=lambda row: [f"/advisories/publications/{row.id}/delete"],
         wrap=True,
     )
-    return View(
-        "Advisory publications",
-        [Filters(PublicationQuery, ["status"]), table, Pager(found.next)],
-        actions=_ADD,
-    )
+    return [table, Pager(found.next, "publications_after")]
 
 
 @action("/advisories/publications/new", Permission.ADVISORIES_WRITE, "Add URL")
 async def add_url(context: Context) -> Form:
     async def submit(body: PublicationRequest) -> Done:
         await rest.add_publication(context.access, body, context.resources)
-        return Done("Publication added.", "/advisories/publications")
+        return Done("Publication added.", "/advisories")
 
     fields = [Field("uri", "URL", ""), Field("publisher")]
     return Form(
@@ -255,7 +257,7 @@ async def add_url(context: Context) -> Form:
     )
 
 
-@action("/advisories/publications/upload", Permission.ADVISORIES_WRITE, "Upload advisory", "primary")
+@action("/advisories/publications/upload", Permission.ADVISORIES_WRITE, "Upload advisory")
 async def upload_advisory(context: Context) -> Form:
     async def submit(body: UploadForm) -> Done:
         content = await asyncio.to_thread(context.request.state.body_path.read_bytes)
@@ -264,7 +266,7 @@ async def upload_advisory(context: Context) -> Form:
         ) as access:
             with blame("file"):
                 await rest.store_publication(access, NewPublication(body.file, content, body.publisher))
-        return Done("Advisory uploaded.", "/advisories/publications")
+        return Done("Advisory uploaded.", "/advisories")
 
     formats = f"CVE or OSV JSON, PDF, HTML, Markdown or text. Up to {MAX_DOCUMENT_BYTES >> 20} MiB."
     fields = [

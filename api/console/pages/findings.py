@@ -1,9 +1,12 @@
 """Console pages for the triage queue, and for a finding's evidence and timeline."""
 
+from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import Final, Literal
 from uuid import UUID
 
 from api.console.components import (
+    SEVERITIES,
     Column,
     ExternalLink,
     Facts,
@@ -13,37 +16,42 @@ from api.console.components import (
     Mono,
     Notice,
     Pager,
-    Row,
     Severity,
     SeverityCounts,
     SidePanel,
+    Split,
     Status,
     Table,
     Text,
     Timeline,
+    Toned,
     View,
     id_link,
     run_tabs,
 )
-from api.console.formatting import elapsed, humanize, plural, sentence, with_query
+from api.console.formatting import elapsed, humanize, plural, with_query
+from api.console.pages.ownership import describe_projects
 from api.console.pages.rescans import retest_outcome
-from api.console.pages.tickets import ticket_actions, ticket_notices
-from api.console.project_facts import describe_projects
+from api.console.pages.tickets import describe_ticket, ticket_actions
 from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.inventory import routes as rest
 from api.inventory.schemas import FindingFilters, FindingQuery
+from runlane.alerts.integrations.tickets import list_tickets
 from runlane.core.names import MANUAL_TOOL
 from runlane.db.pagination import MAX_LIMIT, PageRequest
+from runlane.db.tables import vulnerabilities
 from runlane.inventory.finding_groups import FindingCounts, FindingGroup, count_findings
 from runlane.inventory.lifecycle import OPEN_STATUSES, FindingStatus
-from runlane.inventory.projects.service import list_finding_projects, list_projects
+from runlane.inventory.projects.service import list_projects, list_projects_of
 from runlane.inventory.queries import UNASSIGNED, Finding
 from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
 from runlane.registry.runs.rescans import MANUAL_FINDING_NOTE
 from runlane.workspaces.api_keys import Permission
 
 MAX_COUNTED: Final = 1_000
+_DUE_SOON_DAYS: Final = 3
+_FILTERS: Final = ("search", "severity", "status", "project", "assignee", "since", "tag", "kind")
 _EMPTY: Final = "No open findings. New ones appear here during a run."
 
 
@@ -56,9 +64,8 @@ def _title(finding: Finding) -> str:
 
 
 def _flags(finding: Finding) -> list[Status]:
-    flags = {"exploited": finding.is_exploited, "overdue": finding.is_overdue}
-    flags |= {name: name in (finding.verdict, *finding.tags) for name in ("possible", "disputed")}
-    return [Status(name) for name, is_set in flags.items() if is_set]
+    doubts = [Status(name) for name in ("possible", "disputed") if name in (finding.verdict, *finding.tags)]
+    return [Status("exploited"), *doubts] if finding.is_exploited else doubts
 
 
 def _describe(finding: Finding) -> Lines:
@@ -68,19 +75,43 @@ def _describe(finding: Finding) -> Lines:
     return Lines(link, [*status, *_flags(finding), finding.location])
 
 
-def _owner(finding: Finding) -> Lines | None:
-    due = finding.due_on and f"Due on {finding.due_on}"
-    if finding.project_due_on not in (None, finding.due_on):
-        due = f"{due or 'No due date'}, moved from {finding.project_due_on}"
-    return Lines(finding.assignee or "Unassigned", due) if finding.assignee or due else None
+def describe_due(finding: Finding) -> Lines | None:
+    """Return the time left to fix an open finding. Like `is_overdue`, it counts to the project's date."""
+    deadline = finding.project_due_on or finding.due_on
+    if deadline is None or finding.status not in OPEN_STATUSES:
+        return None
+    days = (deadline - datetime.now(UTC).date()).days
+    text = f"{plural(abs(days), 'day')} {'late' if days < 0 else 'left'}" if days else "Due today"
+    moved = f"Moved to {finding.due_on or 'no date'}" if finding.due_on != deadline else None
+    return Lines(text if days > _DUE_SOON_DAYS else Toned(text, "bad" if days < 0 else "warn"), moved)
 
 
 FINDING_COLUMNS: Final = (
     Column("Severity", lambda finding: Severity(finding.severity), "xs", sort="severity"),
     Column("Finding", _describe),
-    Column("Assignee", _owner, "m"),
-    Column("Age", lambda finding: elapsed(finding.opened_at, None), "xs", sort="-created_at"),
+    Column("Age", lambda finding: elapsed(finding.opened_at, None), "xxs", sort="-created_at"),
+    Column("Time left", describe_due, "s", sort="due", is_ascending_first=True),
 )
+
+
+async def _load_columns(context: Context, findings: Sequence[Finding]) -> list[Column]:
+    """Add the projects, assignees and tickets to `FINDING_COLUMNS`. Omit a column that would be empty."""
+    args = context.access.conn, context.access.workspace_id
+    projects = await list_projects_of(*args, vulnerabilities, [each.id for each in findings])
+    names = {key: sorted(each.name for each in found) for key, found in projects.items()}
+    tickets = {e.finding_id: describe_ticket(e, is_brief=True) for e in await list_tickets(*args, findings)}
+    by_ticket = None if context.access.principal.is_limited else "ticket"
+    columns = [
+        *FINDING_COLUMNS[:2],
+        Column("Project", lambda row: names[row.id], "s", sort="project", is_ascending_first=True),
+        Column("Assignee", "assignee", "s"),
+        Column("Ticket", lambda row: tickets.get(row.id), "xs", by_ticket),
+        *FINDING_COLUMNS[2:],
+    ]
+    sort = context.value("sort").removeprefix("-")
+    return [each for each in columns if each.sort == sort or any(map(each.cell, findings))]
+
+
 _EXPORTED: Final = (
     "severity name location status assignee due_on is_exploited first_seen last_seen check_id discriminator "
     "protocol verdict"
@@ -115,13 +146,14 @@ async def list_findings(context: Context) -> View:
         found = await rest.list_findings(access, query)
         bulk = ["/findings/triage", "/findings/assign", "/findings/comment"]
         exported = [Column(humanize(name), name) for name in _EXPORTED.split()]
-        columns = exported if context.is_export else FINDING_COLUMNS
-        table = Table(found.items, columns, empty=_EMPTY, bulk=bulk, bulk_all=[_triage_all(given)])
-        cursor, switch = found.next, Link("Group and count", with_query("/findings", **given, view="groups"))
+        columns = exported if context.is_export else await _load_columns(context, found.items)
+        table = Table(found.items, columns, empty=_EMPTY, bulk=bulk)
+        cursor = found.next
     else:
         groups = await rest.list_finding_groups(access, query)
-        table = _group_table(groups.items, given)
-        cursor, switch = groups.next, Link("List each finding", with_query("/findings", **given))
+        table, cursor = _group_table(groups.items, given), groups.next
+    triage_all = with_query("/findings/triage-all", matching=with_query("", **given) or None)
+    report = with_query("/report", **given | {"status": query.status})
     return View(
         "Findings",
         [
@@ -131,10 +163,32 @@ async def list_findings(context: Context) -> View:
             Pager(cursor),
             None if query.view == "groups" else _PANEL,
         ],
-        badges=[*_totals(counts, given), switch],
-        actions=["/findings/new", "/runs/import", with_query("/report", **given | {"status": query.status})],
-        tabs=run_tabs(query.run),
+        badges=_totals(counts, given),
+        actions=["/findings/new", "/runs/import", triage_all if table.rows else None, report],
+        tabs=run_tabs(query.run) or await _list_views(context, given, counts),
     )
+
+
+async def _list_views(context: Context, given: dict[str, object], counts: FindingCounts) -> list[Link]:
+    """Return the tabs, which keep the other filters. They have counts unless a view has narrowed those."""
+    access = context.access
+    kept = {name: value for name, value in given.items() if name not in ("assignee", "overdue", "since")}
+    is_counted = kept == given and not counts.is_partial
+    recent = context.query(QueueQuery).model_copy(update={"since": "7d"}).resolve(access.principal)
+    new = (
+        await count_findings(access.conn, access.workspace_id, recent, MAX_COUNTED) if is_counted else counts
+    )
+
+    def tab(name: str, count: int | None = None, **view: str) -> Link:
+        return Link(Lines(name, is_counted and count), with_query("/findings", **kept, **view))
+
+    return [
+        tab("All"),
+        tab("Mine", counts.assignee.get(access.principal.name), assignee="me"),
+        tab("Overdue", counts.overdue, overdue="true"),
+        tab("New", new.total, since="7d"),
+        Link("By check", with_query("/findings", **given, view="groups")),
+    ]
 
 
 async def warn_without_cve_data(context: Context) -> Notice | None:
@@ -150,11 +204,8 @@ def _totals(counts: FindingCounts, given: dict[str, object]) -> list[object]:
         counts.total
         and "severity" not in given
         and SeverityCounts(counts.severity, with_query("/findings", **given)),
-        *(
-            Link(f"{count:,} {name}", with_query("/findings", **given | {name: "true"}))
-            for name, count in (("exploited", counts.exploited), ("overdue", counts.overdue))
-            if count
-        ),
+        counts.exploited
+        and Link(f"{counts.exploited:,} exploited", with_query("/findings", **given | {"exploited": "true"})),
         counts.possible
         and Link(
             f"and {counts.possible:,} possible", with_query("/findings", **given | {"verdict": "possible"})
@@ -167,25 +218,13 @@ async def _filters(context: Context, counts: FindingCounts) -> Filters:
     projects = (await list_projects(access.conn, access.workspace_id, PageRequest(MAX_LIMIT))).items
     return Filters(
         QueueQuery,
-        [
-            "search",
-            "target",
-            "host",
-            "tag",
-            "severity",
-            "status",
-            "assignee",
-            "since",
-            "kind",
-            *(["project"] if projects else []),
-        ],
+        [name for name in _FILTERS if name != "project" or projects],
         {"since": "New since"},
         choices={
-            "assignee": {
-                "me": "Me",
-                **{name: name for name in sorted(counts.assignee)},
-                UNASSIGNED: "Nobody",
-            },
+            "severity": {name: humanize(name) for name in SEVERITIES},
+            "assignee": {"me": "Me"}
+            | {name: name for name in sorted(counts.assignee)}
+            | {UNASSIGNED: "Nobody"},
             "since": {"24h": "24 hours ago", "7d": "7 days ago", "30d": "30 days ago"},
             "project": {str(each.id): each.name for each in projects},
         },
@@ -197,10 +236,6 @@ async def _filters(context: Context, counts: FindingCounts) -> Filters:
         },
         is_partial=counts.is_partial,
     )
-
-
-def _triage_all(filters: dict[str, object]) -> str:
-    return with_query("/findings/triage-all", matching=with_query("", **filters) or None)
 
 
 def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
@@ -229,7 +264,7 @@ def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
         Column("Findings", "findings", "xs"),
         *([Column("Notes", notes, "m")] if any(map(notes, groups)) else []),
     ]
-    return Table(groups, columns, empty=_EMPTY, key="key", bulk_all=[_triage_all(given)])
+    return Table(groups, columns, empty=_EMPTY, key="key")
 
 
 def _explain_status(finding: Finding) -> Notice | None:
@@ -249,11 +284,20 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
     finding = await rest.get_finding(context.access, finding_id)
     timeline = await rest.list_finding_activity(context.access, finding_id, context.query(PageQuery))
     is_manual = finding.tool_id == MANUAL_TOOL
+    args, assign = (context.access.conn, context.access.workspace_id), f"/findings/assign?ids={finding_id}"
+    add_ticket, due = await ticket_actions(context, finding_id), describe_due(finding)
+    state = {
+        "Status": Status(finding.status),
+        "Accepted until": finding.accepted_until,
+        "Assignee": Link(finding.assignee or "Nobody", assign),
+        "Time left": due and due.main,
+        "Due on": finding.due_on,
+        "Project's date": finding.project_due_on if finding.project_due_on != finding.due_on else None,
+        "Ticket": [*map(describe_ticket, finding.tickets)] or [Link("None", path) for path in add_ticket],
+        **describe_projects((await list_projects_of(*args, vulnerabilities, [finding_id]))[finding_id]),
+    }
     facts = {
         "Host": Link(finding.host, f"/inventory/hosts/{finding.host_id}"),
-        **describe_projects(
-            await list_finding_projects(context.access.conn, context.access.workspace_id, finding.id)
-        ),
         "Also on": _link_hosts(finding.hosts, finding.host_count, finding.host),
         "Affected addresses": _link_hosts(finding.addresses, finding.address_count),
         "Service": finding.service_id
@@ -285,41 +329,36 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "Found by run": id_link("/runs", finding.run_id),
         "References": [ExternalLink(url) for url in finding.reference_urls],
     }
-    advice = [
-        Text("Remediation", finding.remediation, is_prose=True),
-        Text("Description", finding.description, is_prose=True),
-    ]
     matches = list({(each.matched_at, each.evidence): each for each in finding.matches}.values())
+    transcript = (finding.matches and finding.matches[0].transcript) or ""
+    is_binary = transcript not in (finding.evidence or "")
     match_columns = [Column("Location", lambda match: Mono(match.matched_at)), Column("Evidence", "evidence")]
     entries = [(each.created_at, each.actor, each.summary, each.comment) for each in timeline.items]
-    blocks = [
-        Notice(Mono(finding.matched_at or finding.location)),
-        _explain_status(finding),
-        Notice(MANUAL_FINDING_NOTE) if is_manual and finding.status in OPEN_STATUSES else None,
-        *ticket_notices(finding.tickets),
-        *await retest_outcome(context, finding_id),
-        Text("Evidence", finding.evidence),
-        Text("How to reproduce", finding.reproduction),
-        Row(advice) if finding.description or finding.remediation else None,
+    main = [
+        Text("What it is", finding.description, is_prose=True),
+        Text("How to fix it", finding.remediation, is_prose=True),
+        Text("See it yourself", finding.reproduction),
+        Text("Evidence", finding.evidence, is_prose=is_binary),
+        Text("Bytes sent and received", transcript, is_folded=True) if is_binary else None,
         Table(matches, match_columns, title="Matches", wrap=True) if len(matches) > 1 else None,
         Timeline(entries if timeline.next else [*entries, (finding.first_seen, None, "First seen.", None)]),
         Pager(timeline.next),
-        Facts(facts),
     ]
-    plans = {
-        "accepted until": finding.accepted_until,
-        "assigned to": finding.assignee,
-        "due on": finding.due_on,
-        "project's date": finding.project_due_on if finding.project_due_on != finding.due_on else None,
-    }
-    plan = ", ".join(f"{label} {value}" for label, value in plans.items() if value)
+    blocks = [
+        _explain_status(finding),
+        Notice(MANUAL_FINDING_NOTE) if is_manual and finding.status in OPEN_STATUSES else None,
+        *await retest_outcome(context, finding_id),
+        Split(main, [Facts(state, ""), Facts(facts)]),
+    ]
     return View(
         _title(finding),
         blocks,
-        badges=[Severity(finding.severity), Status(finding.status), *_flags(finding), sentence(plan)],
+        badges=[Severity(finding.severity), *_flags(finding), Mono(finding.matched_at or finding.location)],
         actions=[
+            *add_ticket,
+            f"/findings/comment?ids={finding_id}",
+            assign,
             None if is_manual else f"/findings/{finding_id}/retest",
-            *await ticket_actions(context, finding_id),
-            *(f"/findings/{name}?ids={finding_id}" for name in ("comment", "assign", "triage")),
+            f"/findings/triage?ids={finding_id}",
         ],
     )

@@ -35,22 +35,22 @@ from api.console.filters import add_counts, get_filters
 from api.console.formatting import with_query
 from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
-from api.console.pages.ownership import describe_ownership
+from api.console.pages.ownership import describe_ownership, describe_projects
 from api.console.pages.policies import load_networks
 from api.console.pages.rescans import rescan_outcome
 from api.console.pages.targets import link_targets
-from api.console.project_facts import describe_projects
 from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
 from api.inventory.schemas import EntryQuery, FindingQuery, InventoryQuery, ServiceQuery
-from api.schemas import ReasonRequest, ScopeParams
+from api.schemas import ReasonRequest
 from runlane.core.errors import NotFound
 from runlane.core.hosts import format_endpoint, parse_range
 from runlane.core.read_models import get_values
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
+from runlane.db.tables import assets
 from runlane.inventory import counts, queries, surface
-from runlane.inventory.projects.service import list_host_projects
+from runlane.inventory.projects.service import list_projects_of
 from runlane.inventory.queries import Host, Screenshot, Service
 from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
@@ -58,7 +58,7 @@ from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Permission
 
-_SEARCH_FIELDS: Final = ("search", *ScopeParams.model_fields, "port", "product", "technology", "mark")
+_SEARCH_FIELDS: Final = ("search", "port", "product", "technology", "project", "tag", "mark")
 _IDENTIFICATION: Final = ("service", "scheme", "status", "title", "banner", "product", "server", "tls")
 _EMPTY: Final = "Nothing has been found yet. Start a run to build the inventory."
 EXPIRY_WARNING_DAYS: Final = 30
@@ -128,6 +128,8 @@ async def load_host_columns(
         findings, ports = await counts.count_open(*args), await counts.get_open_ports(*args)
     only = f"&host={address}" if address else ""
     excluded, addresses = await find_excluded_assets(*args), await surface.get_addresses(*args)
+    projects = await list_projects_of(*args[:2], assets, args[2])
+    project = Column("Project", lambda row: [each.name for each in projects[row.id]], "xs")
 
     def link_ports(host: Host) -> Chips:
         return Chips(
@@ -157,6 +159,7 @@ async def load_host_columns(
             sort="risk",
         ),
         Column("Ports", link_ports),
+        *([project] if any(projects.values()) else []),
         *([Column("Network", lambda row: networks.get(str(row.network_id)), "s")] if networks else []),
         *_status_columns(context, hosts, describe_status),
         *([_MARKS] if context.is_export or any(host.marks for host in hosts) else []),
@@ -305,13 +308,12 @@ async def show_host(context: Context, host_id: UUID) -> View:
     services = await rest.list_services(context.access, query.model_copy(update={"sort": "port"}))
     target_ids = await list_asset_targets(context.access.conn, context.access.workspace_id, host_id)
     addresses = await surface.get_addresses(context.access.conn, context.access.workspace_id, [host_id])
+    projects = await list_projects_of(context.access.conn, context.access.workspace_id, assets, [host_id])
     facts = {
         "Addresses": link_addresses(addresses[host_id]),
         **{f"{kind} records": values for kind, values in host.records.items() if kind not in ("A", "AAAA")},
         "Target": await link_targets(context, target_ids),
-        **describe_projects(
-            await list_host_projects(context.access.conn, context.access.workspace_id, host_id)
-        ),
+        **describe_projects(projects[host_id]),
         "First seen": host.first_seen,
         "Last seen": host.last_seen,
         "Gone since": host.gone_at,

@@ -116,10 +116,10 @@ async def list_jobs(context: Context) -> View:
             run = await queries.get_run_summary(context.access.conn, context.access.workspace_id, query.run)
             is_scan = run.kind != TASKS_KIND
     empty = "No jobs yet. A run creates one for each tool and host."
-    table = Table(found.items, JOB_COLUMNS, empty=empty, bulk_all=with_filters(context, JobQuery, *bulk))
     return View(
         "Jobs",
-        [filters, table, Pager(found.next)],
+        [filters, Table(found.items, JOB_COLUMNS, empty=empty), Pager(found.next)],
+        actions=with_filters(context, JobQuery, *bulk) if found.items else (),
         tabs=run_tabs(query.run, is_scan=is_scan),
     )
 

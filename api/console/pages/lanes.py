@@ -96,16 +96,10 @@ async def list_dead_letters(context: Context) -> View:
         Column("Failed", "created_at", "xs", sort="created_at"),
     ]
     empty = "No dead letters. Events that a lane fails to handle appear here."
-    table = Table(
-        found.items,
-        columns,
-        empty=empty,
-        bulk=["/dead-letters/redrive", "/dead-letters/purge"],
-        bulk_all=with_filters(context, DeadLettersQuery, "/dead-letters/redrive-all"),
-    )
-    return View(
-        "Dead letters", [Filters(DeadLettersQuery, ["type", "lane", "status"]), table, Pager(found.next)]
-    )
+    table = Table(found.items, columns, empty=empty, bulk=["/dead-letters/redrive", "/dead-letters/purge"])
+    blocks = [Filters(DeadLettersQuery, ["type", "lane", "status"]), table, Pager(found.next)]
+    bulk = with_filters(context, DeadLettersQuery, "/dead-letters/redrive-all")
+    return View("Dead letters", blocks, actions=bulk if found.items else ())
 
 
 @page("/dead-letters/{letter_id:uuid}", Permission.EVENTS_READ)

@@ -97,9 +97,17 @@ async def list_members(context: Context) -> View:
         Column("Permissions", lambda group: format_permissions(group.permissions)),
     ]
     groups = await members.list_groups(conn, workspace_id)
+    found = await rest.list_sessions(context.access, context.resources, context.query(PageQuery))
     blocks = [
         Table(await members.list_members(conn, workspace_id), member_columns, actions=member_actions),
         Table(groups, group_columns, title="Permission groups", actions=group_actions, wrap=True),
+        Table(
+            found.items,
+            SESSION_COLUMNS,
+            title="Sessions",
+            actions=lambda row: [f"/members/sessions/{row.id}/end"],
+        ),
+        Pager(found.next),
     ]
     return View(
         "Members",
@@ -122,13 +130,6 @@ async def set_second_factor_policy(context: Context) -> Form:
     text = "If a second factor is required, members can do nothing else until they have added one."
     fields = [Field("is_required", "Require a second factor", default=session.requires_second_factor), REASON]
     return Form(text, submit, "Policy saved.", model=SecondFactorPolicyForm, fields=fields, button="Save")
-
-
-@page("/members/sessions", Permission.WORKSPACE_ADMIN, "Sessions")
-async def list_sessions(context: Context) -> View:
-    found = await rest.list_sessions(context.access, context.resources, context.query(PageQuery))
-    table = Table(found.items, SESSION_COLUMNS, actions=lambda row: [f"/members/sessions/{row.id}/end"])
-    return View("Sessions", [table, Pager(found.next)])
 
 
 @action("/members/sessions/{session_id:uuid}/end", Permission.WORKSPACE_ADMIN, "End", "danger")

@@ -1,5 +1,6 @@
 """Console pages for the signed-in user's notifications."""
 
+import re
 from functools import partial
 
 import pydantic
@@ -29,7 +30,8 @@ class PreferencesForm(RequestModel):
 def _link(context: Context, row: Notification) -> Lines:
     workspace_id, projects = context.access.workspace_id, context.access.principal.project_ids or ()
     event = EventSummary(workspace_id, row.type, row.subject, row.data, row.events, projects=projects)
-    link = Link(row.text, get_event_path(event))
+    text = re.sub(f"^{row.severity.capitalize()}[:,] (.)", lambda start: start[1].upper(), row.text)
+    link = Link(text, get_event_path(event))
     entries = [Link(each["title"], get_subject_path(each["subject"])) for each in row.entries]
     unlisted = [Link(row.unlisted, link.path)] if row.unlisted else []
     return Lines(link, entries + unlisted if row.events > 1 else None)
@@ -52,7 +54,7 @@ async def list_notifications(context: Context) -> View:
     return View(
         "Notifications",
         [Filters(InboxQuery, ["unread", *ScopeParams.model_fields]), table, Pager(found.next)],
-        actions=[*actions, "/notifications/preferences"],
+        actions=["/notifications/preferences", *actions],
     )
 
 

@@ -213,7 +213,7 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         since = datetime.now(UTC) - timedelta(days=1)
         failed = await list_runs(access, validate(RunQuery, {**limit, "status": ["failed"], "since": since}))
         yield report(failed.items, "failed", "run", "failed in the last 24 hours", "/runs?status=failed")
-        yield report((await list_pauses(access)).items, "paused", "pause", "in effect", "/backlog")
+        yield report((await list_pauses(access)).items, "paused", "pause", "in effect", "/workers")
     if context.can(Permission.WORKERS_READ):
         workers = await list_workers(access, validate(PageQuery, limit))
         offline = [worker for worker in workers.items if worker.status == "offline"]

@@ -1,4 +1,4 @@
-"""Console pages and sections for the origins, tags and notes of hosts, and for related domains."""
+"""Console pages and sections for the projects, origins, tags and notes of hosts, and for related domains."""
 
 from typing import Final
 from uuid import UUID
@@ -10,6 +10,7 @@ from api.console.routing import Context, action, page
 from api.ownership import routes as rest
 from api.ownership.schemas import AnnotateHostRequest, DecideDomainsRequest, RelatedDomainQuery
 from runlane.inventory.annotations import get_annotations
+from runlane.inventory.projects.service import Project
 from runlane.inventory.queries import Host
 from runlane.inventory.related_domains import RelatedStatus, get_related_domains
 from runlane.workspaces.api_keys import Permission
@@ -20,6 +21,16 @@ _DOMAIN_COLUMNS: Final = (
     Column("Domain", "value", "m", sort="value"),
     Column("Evidence", lambda row: Lines(row.evidence, row.warning and f"Probably not yours. {row.warning}")),
 )
+
+
+def describe_projects(projects: list[Project]) -> dict[str, object]:
+    """Return the cells for `Facts`. `projects` is sorted oldest first, and the first owner is in charge."""
+    if not projects:
+        return {"Project": Link("None (unowned)", "/projects")}
+    return {
+        "Project": [Link(each.name, f"/projects/{each.id}") for each in projects],
+        "Project owner": next((each.owner for each in projects if each.owner), "Nobody"),
+    }
 
 
 async def describe_ownership(context: Context, host: Host) -> list[Block | None]:

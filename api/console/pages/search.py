@@ -14,7 +14,7 @@ from api.console.pages.findings import FINDING_COLUMNS
 from api.console.pages.inventory import load_host_columns, load_service_columns
 from api.console.pages.runs import load_run_columns
 from api.console.pages.targets import load_target_columns
-from api.console.routing import Context, page
+from api.console.routing import Context, find_route, page
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
 from api.schemas import Name, RequestModel
@@ -41,25 +41,9 @@ _INVENTORY: Final[Sequence[tuple[Any, ...]]] = (
     ("Services", "/inventory/services", queries.list_services, load_service_columns, ()),
 )
 _LISTS: Final[Sequence[tuple[Any, ...]]] = (
-    (
-        "Targets",
-        "/targets",
-        Permission.TARGETS_READ,
-        "search",
-        TargetQuery,
-        list_targets,
-        load_target_columns,
-    ),
-    ("Runs", "/runs", Permission.RUNS_READ, "name", RunQuery, list_runs, load_run_columns),
-    (
-        "Advisories",
-        "/advisories",
-        Permission.ADVISORIES_READ,
-        "q",
-        SubjectQuery,
-        list_subjects,
-        ADVISORY_COLUMNS,
-    ),
+    ("/targets", "search", TargetQuery, list_targets, load_target_columns),
+    ("/runs", "name", RunQuery, list_runs, load_run_columns),
+    ("/advisories", "q", SubjectQuery, list_subjects, ADVISORY_COLUMNS),
 )
 
 
@@ -95,13 +79,13 @@ async def search(context: Context) -> View:
         for title, path, list_rows, columns, status in _INVENTORY:
             found = await list_rows(conn, workspace_id, replace(filters, status=status), PageRequest(5))
             await add(title, path, "search", found, columns)
-        for title, path, permission, parameter, model, list_rows, columns in _LISTS:
-            if context.can(permission):
+        for path, parameter, model, list_rows, columns in _LISTS:
+            if (route := find_route(path)) and route.allows(context.access.principal):
                 found = await list_rows(context.access, validate(model, {parameter: text, "limit": 5}))
-                await add(title, path, parameter, found, columns)
+                await add(route.label, path, parameter, found, columns)
     hint = Notice(
         f"{'Nothing matches. ' if text else ''}Try a host, address, range, port, product, finding or CVE ID."
     )
     # A search can read whole tables, which is too costly to repeat on every event.
-    form = Filters(SearchQuery, ["q"], {"q": "Search for"})
+    form = Filters(SearchQuery, ["q"])
     return View("Search", [form, notice, *(tables or [hint])], is_live=False)

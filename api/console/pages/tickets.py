@@ -1,10 +1,9 @@
 """A finding's tickets, and the form that creates or links one."""
 
-from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
-from api.console.components import ExternalLink, Lines, Notice
+from api.console.components import ExternalLink, Lines, Toned
 from api.console.forms import Done, Field, Form
 from api.console.routing import Context, action
 from api.inventory import routes as rest
@@ -14,24 +13,21 @@ from runlane.inventory.queries import get_finding
 from runlane.workspaces.api_keys import Permission
 
 _STATES: Final = {
-    TicketState.REQUESTED: "has not been created yet",
-    TicketState.OPEN: "is open",
-    TicketState.CLOSED: "is closed",
-    TicketState.MISSING: "was deleted or moved",
+    TicketState.REQUESTED: "Not created yet",
+    TicketState.OPEN: "Open",
+    TicketState.CLOSED: "Closed",
+    TicketState.MISSING: "Deleted or moved",
 }
 
 
-def ticket_notices(tickets: Sequence[FindingTicket]) -> list[Notice]:
-    return [
-        Notice(
-            Lines(
-                f"The ticket in {each.integration} {_STATES[each.state]}. {each.error or ''}".strip(),
-                each.url and ExternalLink(each.url),
-            ),
-            "warn" if each.error or each.state is TicketState.MISSING else "idle",
-        )
-        for each in tickets
-    ]
+def describe_ticket(ticket: FindingTicket, *, is_brief: bool = False) -> Lines:
+    key = f"#{ticket.key}" if (ticket.key or "").isdecimal() else ticket.key or ""
+    link = ticket.url and ExternalLink(ticket.url, key if is_brief else f"{ticket.integration} {key}")
+    state = _STATES[ticket.state]
+    if ticket.error:
+        state = "Not in sync" if is_brief else f"{state}. {ticket.error}"
+    is_faulty = ticket.error or ticket.state is TicketState.MISSING
+    return Lines(link or ticket.integration, Toned(state, "warn") if is_faulty else state)
 
 
 async def ticket_actions(context: Context, finding_id: UUID) -> list[str]:

@@ -59,16 +59,11 @@ async def list_items(context: Context) -> View:
         Column("Created", "created_at", "xs", sort="created_at"),
     ]
     empty = "No work items yet. Background work from Runlane and your applications appears here."
-    table = Table(
-        found.items,
-        columns,
-        empty=empty,
-        bulk=["/work-items/retry"],
-        bulk_all=with_filters(context, WorkQuery, "/work-items/retry-all", "/work-items/cancel-all"),
-    )
+    table = Table(found.items, columns, empty=empty, bulk=["/work-items/retry"])
+    bulk = with_filters(context, WorkQuery, "/work-items/retry-all", "/work-items/cancel-all")
     filters = Filters(WorkQuery, ["kind", "label", "status", "queue"])
     filters = await add_counts(context, filters, queries.list_items, status=lambda item: [item.status])
-    return View("Work items", [filters, table, Pager(found.next)])
+    return View("Work items", [filters, table, Pager(found.next)], actions=bulk if found.items else ())
 
 
 @page("/work-items/{item_id:uuid}", Permission.WORK_ITEMS_READ)

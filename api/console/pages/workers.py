@@ -50,9 +50,9 @@ async def list_workers(context: Context) -> View:
         Column("Last heartbeat", "heartbeat_at", "s"),
     ]
     empty = "No scan workers yet. Choose “Add worker”, or run “runlane worker invite”."
-    return View(
-        "Workers", [Table(found.items, columns, empty=empty), Pager(found.next)], actions=["/workers/invite"]
-    )
+    backlog = await _load_backlog(context) if context.can(Permission.JOBS_READ) else []
+    blocks = [Table(found.items, columns, empty=empty), Pager(found.next), *backlog]
+    return View("Workers", blocks, actions=["/workers/pause", "/workers/invite"])
 
 
 @action(
@@ -143,8 +143,7 @@ async def delete_worker(context: Context, worker_id: UUID) -> Form:
     )
 
 
-@page("/backlog", Permission.JOBS_READ, "Backlog")
-async def show_backlog(context: Context) -> View:
+async def _load_backlog(context: Context) -> list[Table]:
     entries = (await get_backlog(context.access)).items
     columns = [
         Column("Toolset", "toolset"),
@@ -165,7 +164,7 @@ async def show_backlog(context: Context) -> View:
         Column("Paused by", "created_by"),
         Column("Since", "created_at", "s"),
     ]
-    blocks = [
+    return [
         Table(
             entries,
             columns,
@@ -175,18 +174,17 @@ async def show_backlog(context: Context) -> View:
         ),
         Table(active, pause_columns, title="Pauses", actions=_pause_actions),
     ]
-    return View("Backlog", blocks, actions=["/backlog/pause"])
 
 
 def _pause_actions(pause: Pause) -> list[str]:
-    return [] if pause.level == "platform" else [f"/backlog/pauses/{pause.id}/end"]
+    return [] if pause.level == "platform" else [f"/workers/pauses/{pause.id}/end"]
 
 
 class PauseForm(ScopeParams, ReasonRequest):
     toolset: ToolId | None = None
 
 
-@action("/backlog/pause", Permission.POLICIES_WRITE, "Pause scanning")
+@action("/workers/pause", Permission.POLICIES_WRITE, "Pause scanning")
 async def create_pause(context: Context) -> Form:
     return Form(
         "Running jobs will finish. No new ones start until you end the pause.",
@@ -199,7 +197,7 @@ async def create_pause(context: Context) -> Form:
     )
 
 
-@action("/backlog/pauses/{pause_id:uuid}/end", Permission.POLICIES_WRITE, "End pause")
+@action("/workers/pauses/{pause_id:uuid}/end", Permission.POLICIES_WRITE, "End pause")
 async def end_pause(context: Context, pause_id: UUID) -> Form:
     active = {pause.id: pause for pause in (await pauses.list_pauses(context.access)).items}
     require_found(active.get(pause_id), "pause", pause_id)

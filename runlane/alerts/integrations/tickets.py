@@ -26,7 +26,7 @@ from runlane.bridge.events.filters import EventFacts
 from runlane.bridge.events.outbound import outbound_body
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
-from runlane.core.read_models import described, read_model
+from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -62,15 +62,18 @@ class FindingTicket:
     integration_id: UUID
     integration: str = described("The integration's name.")
     state: TicketState
+    key: str | None = described("The ticket's number or key in the tracker.")
     url: str | None
+    finding_id: UUID = internal()
     error: str | None = described("Why the ticket may not be up to date, or was not created.")
 
 
 _LIST: Final = """
-SELECT t.integration_id, i.name AS integration, t.state, t.url,
+SELECT t.integration_id, i.name AS integration, t.state, t.key, t.url,
+  split_part(t.subject, '/', 2)::uuid AS finding_id,
   CASE i.status WHEN 'active' THEN coalesce(t.error, i.poll_error)
     ELSE 'The integration is disabled.' END AS error
-FROM integrations i JOIN tickets t ON t.integration_id = i.id AND t.subject = $2
+FROM integrations i JOIN tickets t ON t.integration_id = i.id AND t.subject = ANY ($2)
 WHERE i.workspace_id = $1 AND i.deleted_at IS NULL ORDER BY i.name
 """
 
@@ -101,30 +104,42 @@ WHERE t.workspace_id = $1 AND t.integration_id = $2 AND t.key = u.key AND t.url 
 
 
 async def list_offered_trackers(
-    conn: Connection, workspace_id: UUID, finding_id: UUID, status: str | None = "active"
+    conn: Connection, workspace_id: UUID, finding_id: UUID
 ) -> list[IntegrationRow]:
-    """List the trackers whose scope has one of the finding's hosts, and then those without a scope.
+    """List the active trackers whose scope has one of the finding's hosts, and then those without a scope.
 
     Under a limit to projects, only the member's own host counts. Raises `finding.not_found`.
     """
-    data = {"asset_id": (await get_finding(conn, workspace_id, finding_id)).host_id}
-    data |= {} if is_limited(conn) else {"vulnerability_id": finding_id}
-    facts = EventFacts(workspace_id, TICKET_REQUESTED, Severity.INFO, data=data)
-    async with whole_workspace(conn):
-        found = await list_all_integrations(conn, workspace_id)
-        found = [each for each in found if each.kind in TICKET_KINDS and status in (None, each.status)]
-        await locate_events(conn, workspace_id, [EventFilter(scope=e.filter.scope) for e in found], [facts])
-    return [e for e in found if e.filter.scope in facts.scopes] + [e for e in found if not e.filter.scope]
+    finding = await get_finding(conn, workspace_id, finding_id)
+    offered = await _offer_trackers(conn, workspace_id, [finding])
+    return [each for each in offered[finding_id] if each.status == "active"]
 
 
-async def list_tickets(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[FindingTicket]:
-    """Return a finding's tickets, at most one per tracker. A limited member sees none of other teams."""
+async def _offer_trackers(
+    conn: Connection, workspace_id: UUID, findings: Sequence[Finding]
+) -> dict[UUID, list[IntegrationRow]]:
+    facts = {}
+    for each in findings:
+        data = {"asset_id": each.host_id} | ({} if is_limited(conn) else {"vulnerability_id": each.id})
+        facts[each.id] = EventFacts(workspace_id, TICKET_REQUESTED, Severity.INFO, data=data)
     async with whole_workspace(conn):
-        subject = names.vulnerability_subject(finding_id)
-        found = await query.fetch_all(conn, _LIST, FindingTicket, workspace_id, subject)
+        found = [e for e in await list_all_integrations(conn, workspace_id) if e.kind in TICKET_KINDS]
+        filters = [EventFilter(scope=each.filter.scope) for each in found]
+        await locate_events(conn, workspace_id, filters, list(facts.values()))
+    unscoped = [each for each in found if not each.filter.scope]
+    return {key: [e for e in found if e.filter.scope in own.scopes] + unscoped for key, own in facts.items()}
+
+
+async def list_tickets(
+    conn: Connection, workspace_id: UUID, findings: Sequence[Finding]
+) -> list[FindingTicket]:
+    """Return the findings' tickets, at most one each per tracker. A limited member sees only their team's."""
+    async with whole_workspace(conn):
+        subjects = [names.vulnerability_subject(each.id) for each in findings]
+        found = await query.fetch_all(conn, _LIST, FindingTicket, workspace_id, subjects)
     if found and is_limited(conn):
-        own = {each.id for each in await list_offered_trackers(conn, workspace_id, finding_id, status=None)}
-        return [each for each in found if each.integration_id in own]
+        own = await _offer_trackers(conn, workspace_id, findings)
+        return [each for each in found if any(e.id == each.integration_id for e in own[each.finding_id])]
     return found
 
 
@@ -170,7 +185,7 @@ async def request_ticket(
         conn, audit, AuditEntry(AuditAction.FINDING_TICKET, workspace_id, subject, ordinal=None, value=value)
     )
     return next(
-        e for e in await list_tickets(conn, workspace_id, finding_id) if e.integration_id == integration.id
+        e for e in await list_tickets(conn, workspace_id, [finding]) if e.integration_id == integration.id
     )
 
 

@@ -156,7 +156,7 @@ _PAGES: Final = {
     "job": "/jobs/{}",
     "member": "/members",
     "network": "/policies",
-    "pause": "/backlog",
+    "pause": "/workers",
     "permission-group": "/members",
     "project": "/projects/{}",
     "run": "/runs/{}",

@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Any, Final, TypedDict
 from uuid import UUID
 
-from sqlalchemy import Column, Table, Uuid, and_, delete, literal_column, select, update
+from sqlalchemy import Column, Table, and_, delete, literal_column, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
@@ -27,6 +27,7 @@ from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
+from runlane.db.lookups import lookup_sql
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
 from runlane.db.tables import (
@@ -38,7 +39,6 @@ from runlane.db.tables import (
     project_rules,
     projects,
     schedules,
-    vulnerabilities,
 )
 from runlane.inventory.projects.model import MembershipRule, RuleKind, parse_rules
 from runlane.inventory.scopes import require_unprotected
@@ -214,20 +214,18 @@ async def list_projects(conn: Connection, workspace_id: UUID, page: PageRequest)
     return await fetch_page(conn, statement, ORDERS, page, Project)
 
 
-async def list_host_projects(conn: Connection, workspace_id: UUID, asset_id: UUID) -> list[Project]:
-    """List the projects that a host is in, oldest first."""
-    ids = select(project_assets.c.project_id).filter_by(workspace_id=workspace_id, asset_id=asset_id)
-    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, projects.c.id.in_(ids))
-    return await query.fetch_all(conn, statement.order_by(projects.c.id), Project)
-
-
-async def list_finding_projects(conn: Connection, workspace_id: UUID, finding_id: UUID) -> list[Project]:
-    """List the projects that a finding is in, oldest first."""
-    ids = select(literal_column(f"unnest(ARRAY({projects_of_sql('vulnerabilities')}))", Uuid)).where(
-        vulnerabilities.c.workspace_id == workspace_id, vulnerabilities.c.id == finding_id
-    )
-    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id, projects.c.id.in_(ids))
-    return await query.fetch_all(conn, statement.order_by(projects.c.id), Project)
+async def list_projects_of(
+    conn: Connection, workspace_id: UUID, table: Table, ids: Sequence[UUID]
+) -> dict[UUID, list[Project]]:
+    """Map each of `ids` to its projects, oldest first. `table` is `assets` or `vulnerabilities`."""
+    of_host = "SELECT project_id FROM project_assets WHERE workspace_id = $2 AND asset_id = own.id"
+    sql = f"""SELECT own.id, ARRAY({of_host if table is assets else projects_of_sql("own")})
+FROM unnest($1::uuid[]) AS wanted (id), {lookup_sql(table.name, "id = wanted.id")} own
+WHERE own.workspace_id = $2"""  # noqa: S608
+    found = {row[0]: row[1] for row in await conn.fetch(sql, ids, workspace_id)}
+    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id).order_by(projects.c.id)
+    known = await query.fetch_all(conn, statement, Project) if any(found.values()) else []
+    return {key: [each for each in known if each.id in found.get(key, ())] for key in ids}
 
 
 _OTHER_TEAMS: Final = """

@@ -75,12 +75,26 @@ async def sign_in(page: Page, link: str, *, sets_password: bool = False) -> None
 async def press(control: Locator, key: str = "Enter") -> None:
     """Reach a control with the Tab key, as someone without a mouse would, and press `key` on it."""
     await control.page.wait_for_load_state()
+    if await (summary := await _find_closed_menu(control)).count():
+        await press(summary)
     await expect(control).to_be_visible()
     for _ in range(100):
         if await control.and_(control.page.locator(":focus")).count():
             return await control.page.keyboard.press(key)
         await control.page.keyboard.press("Tab")
     pytest.fail(f"The Tab key does not reach {control}.")
+
+
+async def choose(control: Locator) -> None:
+    """Click a control, after opening its menu if it is in one."""
+    if await (summary := await _find_closed_menu(control)).count():
+        await summary.click()
+    await control.click()
+
+
+async def _find_closed_menu(control: Locator) -> Locator:
+    await expect(control).to_be_attached()
+    return control.locator("xpath=ancestor::*/parent::details[not(@open)][@name='menu']/summary")
 
 
 async def resize(page: Page, width: int) -> None:

@@ -87,8 +87,10 @@ async def visit_states(page: Page, root: str) -> AsyncIterator[str]:
     await page.goto(f"{root}/findings?view=list&severity=critical,high,medium,low,info")
     await page.locator("#select-all").check()
     yield "selected rows"
-    await page.locator("summary").first.click()
+    await page.locator(".filters summary").first.click()
     yield "open filter"
+    await page.locator(".heading summary").click()
+    yield "open actions"
     await browser.resize(page, browser.PHONE_WIDTH)
     await page.get_by_role("button", name="Menu").click()
     yield "open menu"

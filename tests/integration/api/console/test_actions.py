@@ -37,7 +37,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
         {"comment": "Asked"},
         "Commented. Asked",
     ),
-    ("/findings/triage-all", {"due_on": "2020-01-01"}, " overdue"),
+    ("/findings/triage-all", {"due_on": "2020-01-01"}, " days late"),
     ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test blue None known 0 Never"),
     ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
     (
@@ -118,8 +118,8 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/policies/blackouts/{window_id}/delete", {}, "not 2099-01-01"),
     ("/policies/rates/new", {"per_second": "20", "tag": "eu"}, "20 per second tag eu"),
     ("/policies/rates/{rate_id}/delete", {}, "not 900000 per second"),
-    ("/backlog/pause", {"reason": "Change freeze"}, f"Workspace Change freeze {MEMBER}"),
-    ("/backlog/pauses/{pause_id}/end", {}, "not Firewall maintenance"),
+    ("/workers/pause", {"reason": "Change freeze"}, f"Workspace Change freeze {MEMBER}"),
+    ("/workers/pauses/{pause_id}/end", {}, "not Firewall maintenance"),
     ("/workers/invite", {"name": "office", "hours": "2"}, "runlane worker scan --invitation rli_"),
     ("/workers/{worker_id}/drain", {}, "Drained"),
     ("/workers/{worker_id}/undrain", {}, "not Drained"),
@@ -185,7 +185,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
         "Project SEC",
     ),
     ("/integrations/new/linear", {"name": "l", "config_team_id": "{run_id}", "secrets_token": "t"}, "Team"),
-    ("/findings/{finding_id}/ticket", {"integration": "j", "link": "SEC-1"}, "The ticket in j has not been"),
+    ("/findings/{finding_id}/ticket", {"integration": "j", "link": "SEC-1"}, "Ticket j Not created yet"),
     ("/integrations/{integration_id}/test", {}, "Pending"),
     ("/integrations/deliveries/{delivery_id}/resend", {}, "Pending"),
     ("/integrations/{integration_id}/disable", {}, "– Disabled"),
@@ -327,7 +327,7 @@ async def test_audit_export_is_filtered_escaped_bounded_and_audited(
 ) -> None:
     monkeypatch.setattr("runlane.workspaces.audit_trail._EXPORT_PAGE_SIZE", 1)
     async with signed_in(api, caller.workspace_id, subject="=1+1") as client:
-        await client.submit("/backlog/pause")
+        await client.submit("/workers/pause")
         await run_lanes(api)
         response = await client.submit("/audit/export", {"actor": "=1+1"})
         assert response.headers["content-disposition"].startswith("attachment")

@@ -11,7 +11,7 @@ from playwright.async_api import Browser, Locator, Page, expect
 
 from tests.support.api_harness import ApiHarness, Caller, served
 from tests.support.console import browser
-from tests.support.console.browser import press
+from tests.support.console.browser import choose, press
 from tests.support.console.client import MEMBER, PASSWORD, create_link, totp_code
 from tests.support.console.pages import CONTENT
 from tests.support.console.seed import HOSTILE, STEPS, FakeScanner, fill_path, run_lanes, seed_workspace
@@ -99,7 +99,7 @@ async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, calle
     await press(tab.find("Findings"))
     for name in ("Environment file", "Git repository"):
         await press(tab.row(name).get_by_role("checkbox"), "Space")
-    await press(tab.find("Triage"))
+    await press(tab.find("Triage", "#bulk"))
     await expect(page.locator("dialog")).to_contain_text("Set the status or severity of 2 findings")
     await press(page.locator("#field-status"), "f")
     await press(page.locator("#field-reason"), "x")
@@ -161,9 +161,9 @@ async def test_twenty_findings_are_triaged_by_keyboard_without_leaving_the_list(
     assert not await browser.scrolls_sideways(page)
     await type_key("Escape")
     await expect(side).to_be_hidden()
-    await expect(page.get_by_label("Assignee")).to_be_hidden()
-    await press(tab.find("More filters"))
-    await expect(page.get_by_label("Assignee")).to_be_visible()
+    await expect(page.locator(".filters summary", has_text="Assignee")).to_be_hidden()
+    await press(tab.find(r"\+ Add filter"))
+    await expect(page.locator(".filters summary", has_text="Assignee")).to_be_focused()
 
     assert await page.evaluate("window.isSamePage")
     statuses = {"v": "confirmed", "f": "false_positive", "e": "accepted", "d": "resolved"}
@@ -173,6 +173,35 @@ async def test_twenty_findings_are_triaged_by_keyboard_without_leaving_the_list(
            WHERE actor NOTNULL AND changes ?| '{status,fix_reported}'"""
     )
     assert set(map(tuple, stored)) == {(names[n], statuses[key], str(n)) for n, key in enumerate(keys)}
+
+
+async def test_filters_apply_at_once_also_to_actions_on_all_matches(
+    api: ApiHarness, caller: Caller, tab: Tab
+) -> None:
+    page, rows = tab.page, tab.page.locator("tbody tr")
+    await Importer(api, caller).run(
+        b"Title,Severity,Location\nA,high,a.test\nB,low,b.test\nC,medium,c.test\n"
+    )
+    await tab.open_live("/findings")
+    await page.evaluate("window.isSamePage = true")
+
+    await press(page.locator("#filter-severity [value=high]"), "Space")
+    await expect(rows).to_have_count(1)
+    await press(page.locator("#filter-severity [value=low]"), "Space")
+    await expect(rows).to_have_count(2)
+    await expect(page.locator("#filter-severity [value=low]")).to_be_focused()
+    await page.keyboard.press("Escape")
+    await expect(page.locator(".filters summary:focus")).to_have_text("Severity High, Low")
+    await page.locator("#filter-search").fill("b.test")
+    await page.keyboard.press("Enter")
+    await expect(rows).to_have_count(1)
+
+    await expect(page.locator("#bulk")).to_be_hidden()
+    await rows.get_by_role("checkbox").check()
+    await expect(page.locator("#bulk [name=_back]")).to_have_value(re.compile("search=b.test"))
+    await choose(tab.find("Triage all matches"))
+    await expect(page.locator("dialog")).to_contain_text("Change 1 finding, on all pages")
+    assert await page.evaluate("window.isSamePage")
 
 
 async def test_second_factor_from_setup_to_a_sign_in_link(api: ApiHarness, caller: Caller, tab: Tab) -> None:
@@ -186,7 +215,7 @@ async def test_second_factor_from_setup_to_a_sign_in_link(api: ApiHarness, calle
     codes = (await page.inner_text("pre")).split()
 
     await tab.open("/members")
-    await tab.find("2FA policy").click()
+    await choose(tab.find("2FA policy"))
     await page.get_by_label("Require a second factor").check()
     await page.get_by_label("Your password").fill(PASSWORD)
     await page.get_by_label("Authenticator code").fill(codes[0])
@@ -208,12 +237,12 @@ async def test_recovery_needs_confirmation_and_permission(
     page, ids = tab.page, await seed_workspace(api, caller)
     await tab.open("/work-items")
     await tab.row("openssh.pdf").get_by_role("checkbox").check()
-    await tab.find("Retry").click()
+    await tab.find("Retry", "#bulk").click()
     await tab.find("Retry", "dialog").click()
     await expect(tab.row("openssh.pdf")).to_contain_text("Runnable")
 
     await tab.open(f"/dead-letters/{ids['letter_id']}")
-    await tab.find("Delete").click()
+    await choose(tab.find("Delete"))
     await expect(page.locator("dialog")).to_contain_text("Delete 1 dead letter?")
     await page.keyboard.press("Escape")
     await tab.find("Redrive").click()
@@ -233,7 +262,7 @@ async def test_recovery_needs_confirmation_and_permission(
     async with browser.open_tab(chromium, has_scripts=False) as plain:
         await browser.sign_in(plain, await create_link(api, caller.workspace_id, origin=tab.origin))
         await plain.get_by_role("link", name="Release check").click()
-        await plain.get_by_role("link", name="Cancel run").click()
+        await choose(plain.locator("a", has_text="Cancel run"))
         await expect(plain.locator("main")).to_contain_text("its 4 unfinished jobs?")
         await plain.get_by_role("button", name="Cancel run").click()
         await expect(plain.locator(".badges")).to_contain_text("Cancelled")
@@ -298,6 +327,6 @@ async def test_hostile_content_is_inert_and_fits_a_phone(api: ApiHarness, caller
 
     await browser.resize(page, browser.DESKTOP_WIDTH)
     await tab.open(f"/findings/{ids['finding_id']}")
-    await expect(page.locator("pre").first).to_contain_text(f"{HOSTILE}⟦U+202E⟧")
+    await expect(page.locator("pre", has_text="Server: ")).to_contain_text(f"{HOSTILE}⟦U+202E⟧")
     await tab.find("Triage").click()
     await expect(page.locator("dialog")).to_contain_text(HOSTILE)

@@ -9,9 +9,10 @@ import pytest
 
 from api.console.routing import NAVIGATION
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.console.client import ConsoleClient, links_of, select, text_of
+from tests.support.console.client import MEMBER, ConsoleClient, links_of, select, text_of
 
 pytestmark = pytest.mark.integration
+VIEWS = ("All", "Mine", "Overdue", "New", "By check")
 
 
 async def download(console: ConsoleClient, path: str) -> list[dict[str, str]]:
@@ -47,6 +48,67 @@ async def test_pages_name_the_hosts_findings_and_certificates_that_matter(
     assert text_of(await console.open("/inventory?search=files"), ".counts") == "1 low"
 
 
+async def read_column(console: ConsoleClient, path: str, label: str) -> list[str]:
+    """Return a column's text on all pages of a list."""
+    page = await console.open(path)
+    cells = [" ".join(cell.text().split()) for cell in select(page, f"td[data-label='{label}']")]
+    following = links_of(page, "[rel=next]")
+    cells = cells or ["–"] * len(select(page, "tbody tr"))
+    return cells + (await read_column(console, following[0], label) if following else [])
+
+
+async def test_findings_show_and_sort_by_project_ticket_and_time_left(
+    api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    await api.pool.execute(
+        """UPDATE vulnerabilities SET project_due_on = NULL, due_on = (now() AT TIME ZONE 'UTC')::date
+             + CASE severity WHEN 'critical' THEN 30 WHEN 'medium' THEN -30 END"""
+    )
+    await api.pool.execute(
+        """INSERT INTO tickets (workspace_id, integration_id, subject, state, key, url)
+           SELECT workspace_id, $1, 'vulnerability/' || id, 'open', '7', 'https://tracker.test/7'
+           FROM vulnerabilities WHERE severity = 'medium'""",
+        ids["integration_id"],
+    )
+    total = len(await read_column(console, "/findings", "Finding"))
+
+    due = await read_column(console, "/findings?sort=due&limit=3", "Time left")
+    assert [text[-9:] for text in due] == ["days late", "days left", *["–"] * (total - 2)]
+    tickets = await read_column(console, "/findings?sort=-ticket&limit=3", "Ticket")
+    assert tickets == ["#7 ↗ Open", *["–"] * (total - 1)]
+    projects = await read_column(console, "/findings?sort=project&limit=3", "Project")
+    owned = len(await read_column(console, "/findings?project=Shop", "Finding"))
+    assert 0 < owned < total
+    assert projects == ["Shop"] * owned + ["–"] * (total - owned)
+
+
+async def test_views_count_their_findings_and_keep_other_filters(
+    api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    await api.pool.execute(
+        """UPDATE vulnerabilities SET due_on = '2020-01-01', project_due_on = NULL, first_seen = '2019-01-01'
+           WHERE severity = 'medium'"""
+    )
+    await console.submit(f"/findings/assign?ids={ids['finding_id']}", {"assignee": MEMBER})
+    page = await console.open("/findings?severity=critical,high,medium")
+
+    assert text_of(page, ".tabs") == "All Mine 1 Overdue 1 New 2 By check"
+    for path, name, rows in zip(links_of(page, ".tabs a"), VIEWS, (3, 1, 1, 2, 3), strict=True):
+        view = await console.open(path)
+        assert text_of(view, ".tabs [aria-current]") == name
+        assert len(select(view, "tbody tr")) == rows, name
+
+
+async def test_a_page_has_one_main_action_and_never_a_destructive_one(
+    console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    host = await console.open(f"/inventory/hosts/{ids['host_id']}")
+
+    assert text_of(host, ".heading .actions > a") == "Rescan"
+    assert text_of(host, ".heading .menu a").endswith("Delete")
+    assert not select(await console.open("/members"), ".actions > .danger")
+
+
 async def test_excluded_hosts_say_so(console: ConsoleClient, ids: dict[str, str]) -> None:
     for form in ({"host": "shop.acme.test"}, {"host": "127.9.0.3"}, {"port": "22"}):
         await console.submit("/policies/exclusions/new", form)
@@ -63,11 +125,10 @@ async def test_filters_count_their_matches(
     assert "ci.acme.test:443" in text_of(await console.open("/inventory/services?search=wordpress"))
     page = await console.open("/inventory/services?technology=nginx")
     assert text_of(page, "#filter-port label") == "443 (2)"
-    for option in select(page, "#filter-technology option")[1:]:
-        rows = select(
-            await console.open(f"/inventory/services?technology={option.attributes['value']}"), "tbody tr"
-        )
-        assert option.text().endswith(f"({len(rows)})")
+    for label in select(page, "#filter-technology label")[1:]:
+        name = label.css("input")[0].attributes["value"]
+        rows = select(await console.open(f"/inventory/services?technology={name}"), "tbody tr")
+        assert label.text().endswith(f"({len(rows)})")
     assert "Apache WordPress (1)" in text_of(page, "#filter-technology")
     assert text_of(await console.open("/inventory?port=8443"), "#filter-port label") == "22 (4) 443 (4) 8443"
     monkeypatch.setattr("api.console.filters.MAX_COUNTED_ROWS", 1)

@@ -339,6 +339,11 @@ async def test_ticket_of_a_shared_finding_shows_only_the_team_s_host(
 
     assert "Shop tracker" in (page := await teams.shop.open(f"/findings/{teams.shared_id}")).text
     assert not _find_leaks(page, _OTHER_NAMES)
+    for order in ("project", "due"):
+        listed = await teams.shop.open(f"/findings?sort={order}")
+        assert "Shop tracker" in text_of(listed, "[data-label=Ticket]")
+        assert not _find_leaks(listed, _OTHER_NAMES)
+    assert (await teams.shop.http.get("/findings?sort=ticket")).status_code == 400
     outside = {"integration": "Zebra tracker"}
     refusal = await caller.http.post(f"/v1/findings/{teams.own['finding_id']}/tickets", json=outside)
     assert_problem(refusal, 404, "tracker.not_found")
