@@ -97,7 +97,7 @@ async def show_account(context: Context) -> View:
         actions=lambda row: [] if row.id == session.id else [f"/account/sessions/{row.id}/end"],
     )
     blocks = [Facts(facts), table, Pager(own.next)]
-    return View("Account", blocks, actions=[*actions, "/account/theme"])
+    return View("Account", blocks, actions=["/account/theme", *reversed(actions)])
 
 
 @action("/account/password", None, "Set password", reauthentication=Reauthentication.FULL)

@@ -391,7 +391,8 @@ document.addEventListener("submit", (event) => {
 
 document.addEventListener("change", ({ target }) => {
   if (target.id === "select-all") findAll("[form=bulk]").forEach((box) => (box.checked = target.checked));
-  if (target.form?.matches(".filters")) applyFilters(target.form);
+  const isPartialYear = /^0\d{3}-/.test(target.value);
+  if (target.form?.matches(".filters") && !isPartialYear) applyFilters(target.form);
   updateSelection();
 });
 
