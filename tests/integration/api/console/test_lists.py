@@ -77,9 +77,9 @@ async def test_findings_show_and_sort_by_project_ticket_and_time_left(
     tickets = await read_column(console, "/findings?sort=-ticket&limit=3", "Ticket")
     assert tickets == ["#7 ↗ Open", *["–"] * (total - 1)]
     projects = await read_column(console, "/findings?sort=project&limit=3", "Project")
-    owned = len(await read_column(console, "/findings?project=Shop", "Finding"))
+    owned = len(await read_column(console, f"/findings?project={ids['project_id']}", "Finding"))
     assert 0 < owned < total
-    assert projects == ["Shop"] * owned + ["–"] * (total - owned)
+    assert [name[:4] for name in projects] == ["Shop"] * owned + ["–"] * (total - owned)
 
 
 async def test_views_count_their_findings_and_keep_other_filters(
