@@ -42,7 +42,7 @@ NAVIGATION: Final = {
     "Runs": ("/runs", "/schedules", "/definitions"),
     "Notifications": ("/notifications",),
     "Settings": ("/integrations", "/policies", "/members", "/keys", "/audit", "/advisories"),
-    "System": ("/workers", "/jobs", "/work-items", "/lanes", "/dead-letters"),
+    "System": ("/workers", "/jobs", "/work-items", "/health", "/dead-letters"),
 }
 """The pages of each menu entry. The entry opens the first permitted one, and the others are its tabs."""
 

@@ -1,6 +1,7 @@
 """A scan by change checks what is new, changed, open or due, and concludes nothing about the rest."""
 
 from collections import Counter
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import UUID
@@ -9,6 +10,7 @@ import pytest
 
 from runlane.maintenance.restore import hold_work
 from runlane.registry.jobs import rotation
+from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.outcomes import JobReason
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.estate import ENV, REDIS, Estate
@@ -115,6 +117,21 @@ async def test_other_address_options_or_checks_need_a_new_result(
 
 
 @pytest.mark.usefixtures("_no_turns")
+async def test_changed_check_is_repeated_unless_only_its_wording_changed(
+    estate: Estate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    catalog = dict(builtin_checks())
+    monkeypatch.setattr(rotation, "builtin_checks", lambda: catalog)
+    monkeypatch.setattr(rotation, "_hash_checks", rotation._hash_checks.__wrapped__)
+
+    catalog[REDIS] = replace(catalog[REDIS], description="In other words.")
+    assert await rescan(estate) == []
+
+    catalog[REDIS] = replace(catalog[REDIS], tcp=[replace(catalog[REDIS].tcp[0], expect="another")])
+    assert await rescan(estate) == [("netcheck", A, 6379), ("netcheck", B, 6379)]
+
+
+@pytest.mark.usefixtures("_no_turns")
 async def test_unfinished_checks_and_returned_services_are_repeated(estate: Estate) -> None:
     estate.reasons = {"a.lab.test": JobReason.RATE_LIMITED, "b.lab.test": JobReason.LOGIN_REQUIRED}
     await estate.scan("lab.test")
@@ -167,3 +184,14 @@ def test_turns_are_spread_and_no_result_gets_too_old(interval: float) -> None:
 
     if interval <= 1:
         assert max(load.values()) <= 1.2 * len(settled) * interval / 7
+
+
+@pytest.mark.usefixtures("_no_turns")
+async def test_an_open_database_is_also_checked_for_facing_the_internet(estate: Estate) -> None:
+    estate.servers[A] = {REDIS}
+    await estate.scan("lab.test")
+
+    run_id = await estate.scan("lab.test", changed=True)
+
+    statement = "SELECT spec -> 'only' FROM jobs WHERE run_id = $1 AND spec ? 'only'"
+    assert [row[0] for row in await estate.api.pool.fetch(statement, run_id)] == [["database-exposed", REDIS]]
