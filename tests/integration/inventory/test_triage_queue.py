@@ -334,10 +334,10 @@ async def test_console_leads_from_a_group_to_its_triage_and_report(queue: Queue,
     async with signed_in(api, queue.caller.workspace_id) as console:
         groups = await console.open("/findings?view=groups")
         upgrade = await console.open(links_of(groups, "tbody a")[0])
-        form = links_of(upgrade, "#bulk a")[0]
+        form = links_of(upgrade, ".heading .menu a")[0]
         await console.submit(form, {"assignee": MEMBER})
         mine = await console.open("/findings?assignee=me")
-        report = await console.submit(links_of(mine, ".heading .actions a")[-1], {"format": "json"})
+        report = await console.submit(links_of(mine, ".heading .primary")[0], {"format": "json"})
         await console.submit(form, {"accepted_until": "2999-01-01", "reason": "Later", "assignee": "none"})
         detail = await console.open(links_of(upgrade, "tbody a")[0])
 
@@ -346,7 +346,7 @@ async def test_console_leads_from_a_group_to_its_triage_and_report(queue: Queue,
     assert "Critical (2)" in text_of(groups, ".filters")
     assert [each["upgrade"] for each in report.json()["findings"]] == [UPGRADE] * 3
     assert await queue.checks() == ["env", "env", "hsts", "backported"]
-    assert text_of(detail, "main h2").startswith("Evidence")
+    assert text_of(detail, "main h2").startswith("How to fix it Evidence")
     assert "Accepted until 2999-01-01. Unassigned. Later" in text_of(detail, ".timeline")
 
 

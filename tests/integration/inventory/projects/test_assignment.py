@@ -276,7 +276,7 @@ async def test_moved_date_needs_a_reason_and_changes_no_figure(api: ApiHarness, 
         refused = await console.submit("/findings/triage-all", {"due_on": "2099-01-01"})
         assert "Give a reason for moving or removing the due date of 6" in text_of(refused)
         await console.submit(f"/findings/assign?ids={moved}", {"due_on": "2099-01-01", "reason": "Vendor"})
-        assert "moved from" in text_of(await console.open("/findings?view=list&postponed=true"))
+        assert "Moved to" in text_of(await console.open("/findings?view=list&postponed=true"))
     assert (await triage(unowned, due_on="2020-01-01")).is_success  # A first date moves nothing.
     for finding, due_on in ((cleared, None), (fixed, "2099-01-01"), (early, "2020-01-01")):
         assert (await triage(finding, due_on=due_on, reason="Agreed")).is_success
@@ -482,6 +482,6 @@ async def test_console_shows_who_owns_what(company: Company, api: ApiHarness) ->
     assert "nightly" in page
     assert "Open 1 Critical 0 High 1 Medium 0 Low 0 Overdue 0" in page
     assert "No CVE data is loaded" in overview
-    assert all(f"Project shop Owner {ANA}" in each for each in details)
+    assert all(f"Project shop Project owner {ANA}" in each for each in details)
     assert "No due date is set for 1 open finding." in overview
     assert "Nothing is past its due date" not in overview
