@@ -293,7 +293,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "Time left": due and due.main,
         "Due on": finding.due_on,
         "Project's date": finding.project_due_on if finding.project_due_on != finding.due_on else None,
-        "Ticket": [*map(describe_ticket, finding.tickets)] or [Link("None", path) for path in add_ticket],
+        "Ticket": list(map(describe_ticket, finding.tickets)) or (add_ticket and Link("None", add_ticket[0])),
         **describe_projects((await list_projects_of(*args, vulnerabilities, [finding_id]))[finding_id]),
     }
     facts = {

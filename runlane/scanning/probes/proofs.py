@@ -159,7 +159,7 @@ def _format_client(client: str, endpoint: Endpoint) -> str:
     values = {"address": endpoint.address, "port": endpoint.port, "endpoint": endpoint}
     words = [PLACEHOLDER.sub(lambda name: str(values.get(name[1], "")), each) for each in client.split()]
     words += ["-6"] if words[:1] == ["nmap"] and ":" in endpoint.address else []
-    return " ".join('"$PASSWORD"' if each == "$PASSWORD" else join_command(each) for each in words)
+    return join_command(*words).replace("$PASSWORD'", '\'"$PASSWORD"')
 
 
 def _format_replay(steps: list[str], endpoint: Endpoint, transport: str) -> str:

@@ -346,7 +346,7 @@ async def test_console_leads_from_a_group_to_its_triage_and_report(queue: Queue,
     assert "Critical (2)" in text_of(groups, ".filters")
     assert [each["upgrade"] for each in report.json()["findings"]] == [UPGRADE] * 3
     assert await queue.checks() == ["env", "env", "hsts", "backported"]
-    assert text_of(detail, "main h2").startswith("How to fix it Evidence")
+    assert text_of(detail, "main h2").startswith("Evidence")
     assert "Accepted until 2999-01-01. Unassigned. Later" in text_of(detail, ".timeline")
 
 

@@ -148,7 +148,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/members/{member_id}/group", {"group": "auditors"}, "by test (key) auditors"),
     ("/members/{member_id}/projects", {"is_limited": "true"}, "by test (key) auditors None"),
     ("/members/{member_id}/link", {}, "/console/sign-in?token="),
-    ("/members/sessions/{session_id}/end", {}, "not bo@acme.test"),
+    ("/members/sessions/{session_id}/end", {}, "not End bo@acme.test"),
     ("/members/{member_id}/remove", {}, "not bo@acme.test Invited"),
     ("/integrations/new", {"kind": "jira"}, "Project key"),
     ("/integrations/new/webhook", {"name": "w", "config_url": "https://example.com/"}, "whsec_"),

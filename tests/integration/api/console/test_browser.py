@@ -207,7 +207,7 @@ async def test_filters_apply_at_once_also_to_actions_on_all_matches(
 async def test_second_factor_from_setup_to_a_sign_in_link(api: ApiHarness, caller: Caller, tab: Tab) -> None:
     page = tab.page
     await tab.open("/account")
-    await tab.find("Set up second factor").click()
+    await choose(tab.find("Set up second factor"))
     await page.get_by_label("Code for this key").fill(totp_code(await page.inner_text(".preview code")))
     await page.get_by_label("Your password").fill(PASSWORD)
     await page.keyboard.press("Enter")

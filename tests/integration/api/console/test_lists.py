@@ -70,6 +70,11 @@ async def test_findings_show_and_sort_by_project_ticket_and_time_left(
            FROM vulnerabilities WHERE severity = 'medium'""",
         ids["integration_id"],
     )
+    await api.pool.execute(
+        """INSERT INTO project_assets (workspace_id, project_id, asset_id)
+           SELECT workspace_id, $1, id FROM assets WHERE value = 'shop.acme.test'""",
+        ids["project_id"],
+    )
     total = len(await read_column(console, "/findings", "Finding"))
 
     due = await read_column(console, "/findings?sort=due&limit=3", "Time left")

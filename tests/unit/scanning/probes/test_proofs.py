@@ -107,11 +107,11 @@ def test_every_binary_protocol_has_the_command_of_a_client() -> None:
 
 
 def test_a_client_s_command_cannot_contain_shell_syntax() -> None:
-    check = replace(CHECKS["mysql-no-auth"], client="db {{endpoint}} ;id $(id) $PASSWORD")
+    check = replace(CHECKS["mysql-no-auth"], client="db {{endpoint}} ;id $(id) a=$PASSWORD")
 
     proof = prove_dialogue(check, Endpoint("a.test", "::1", 5), [Turn(b"", b"", "^")], transport="tcp")
 
-    assert proof.reproduction.splitlines()[1] == """db '[::1]:5' ';id' '$(id)' "$PASSWORD\""""
+    assert proof.reproduction.splitlines()[1] == """db '[::1]:5' ';id' '$(id)' 'a='"$PASSWORD\""""
 
 
 def test_every_curl_command_survives_masking_and_lacks_the_password() -> None:

@@ -7,7 +7,7 @@ remediation: >-
   `rouser`.
 cwe: [CWE-1392]
 references: ['http://www.net-snmp.org/docs/man/snmpd.conf.html']
-client: snmpget -v 2c -c $PASSWORD {{endpoint}} 1.3.6.1.2.1.1.1.0
+client: snmpget -v 2c --defCommunity=$PASSWORD {{endpoint}} 1.3.6.1.2.1.1.1.0
 ports: [161]
 default_login: true
 passwords: [public, private]
