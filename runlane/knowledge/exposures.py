@@ -10,22 +10,21 @@ owner, has them, and all are their locations.
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from secrets import token_hex
 from typing import Any, Final
-from uuid import UUID, uuid4
+from uuid import UUID
 
 from sqlalchemy import ColumnElement, any_, func, insert, literal, literal_column, select, union
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG, Envelope
-from runlane.bridge.events.payloads.base import FindingSeverity
+from runlane.bridge.events import EVENT_CATALOG
 from runlane.core.addresses import Address
 from runlane.core.names import END_OF_LIFE
 from runlane.core.offload import run_in_thread
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.query import Condition
 from runlane.db.tables import (
@@ -40,7 +39,7 @@ from runlane.db.tables import (
 from runlane.db.tables import asset_services as services
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
-from runlane.inventory.events import finding_event
+from runlane.inventory.events import entry_event, finding_columns_sql
 from runlane.inventory.lifecycle import Cause, CauseKind, Duplicate, NotSeen, Proof, Seen
 from runlane.inventory.locations import place_exposures
 from runlane.inventory.projects.assignment import assign_findings
@@ -133,23 +132,10 @@ class _Stored:
     fingerprint: str
     version: str
     last_seen: datetime
+    missed: int
     has_ended: bool
     needs_decision: bool
     """Whether a match may change its status or reason."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Active:
-    """An exposure that has alerted and not ended, or that is open, still seen and more than `possible`."""
-
-    id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: FindingSeverity
-    service_id: UUID
-    product: str
-    is_alerted: bool
-    is_seen: bool
 
 
 async def count_open(conn: Connection, workspace_id: UUID) -> int:
@@ -557,21 +543,26 @@ RETURNING v.id, old.id IS NULL AND v.verdict = 'fixed' AS never_applied,
 # An exposure keeps its fingerprint when it gets another owner. Of duplicates, the last row counts.
 _STORED: Final = f"""
 SELECT id, service_id, product, check_id, encode(fingerprint, 'hex') AS fingerprint, version, last_seen,
-  ended_at IS NOT NULL AS has_ended, NOT {IS_OPEN} OR status_reason IS NOT NULL AS needs_decision
+  missed, ended_at IS NOT NULL AS has_ended, NOT {IS_OPEN} OR status_reason IS NOT NULL AS needs_decision
 FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
 ORDER BY ended_at NULLS LAST
 """
 
 # Severity comes before risk, because channels filter by it.
+# An exposure is active if it has alerted and not ended, or is open, still seen and more than `possible`.
 _ACTIVE: Final = f"""
 SELECT * FROM (
-  SELECT id, asset_id, service_id, product, check_id, effective_severity AS severity, is_alerted,
+  SELECT {finding_columns_sql("v")}, service_id, product, is_alerted, clock_timestamp() AS at,
     {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AND status_reason IS NULL AS is_seen
-  FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
+  FROM vulnerabilities v WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
   ORDER BY severity_rank, risk, check_id) v
 WHERE is_seen OR is_alerted
 """
 
+_LATEST_RUNS: Final = """
+SELECT wanted, h.created_at, h.rescan_of FROM unnest($1::uuid[]) wanted, job_histories h
+WHERE h.id = (SELECT run_id FROM run_observations WHERE entry_id = wanted ORDER BY observed_at DESC LIMIT 1)
+"""
 _SET_ALERTED: Final = "UPDATE vulnerabilities SET is_alerted = true WHERE workspace_id = $1 AND id = ANY ($2)"
 
 _SAVE_COVERAGE: Final = """
@@ -613,6 +604,7 @@ async def _write(
                 }
     written = await conn.fetch(_UPSERT, workspace_id, to_json(list(rows.values())))
     now, by_id = await conn.fetchval(_NOW), {each.id: each for each in owners}
+    runs = {row[0]: row for row in await conn.fetch(_LATEST_RUNS, {each.service_id for each in stored})}
     causes: list[Cause] = [
         NotSeen(row["id"], CauseKind.ADVISORY, now, _NOT_AFFECTED) for row in written if row["never_applied"]
     ]
@@ -620,7 +612,7 @@ async def _write(
         if old.fingerprint in rows and rows[old.fingerprint]["verdict"] != "fixed":
             causes += [Seen(old.id, CauseKind.ADVISORY, now)] if old.needs_decision else []
         elif not old.has_ended and by_id[old.service_id].is_open:  # Port scans speak for a closed one.
-            causes.append(_explain_mismatch(old, by_id[old.service_id], now))
+            causes.append(_explain_mismatch(old, by_id[old.service_id], runs.get(old.service_id), now))
     places = {
         (each.id, each.asset_id, each.address, each.site, (each.owner or each).id)
         for each in related
@@ -639,7 +631,7 @@ async def _write(
     await assign_findings(conn, workspace_id, list({*states, *(row["id"] for row in written)}))
 
 
-def _explain_mismatch(exposure: _Stored, service: _Service, now: datetime) -> NotSeen:
+def _explain_mismatch(exposure: _Stored, service: _Service, run: Record | None, now: datetime) -> NotSeen:
     """Say why an exposure no longer matches its service. Only another version of its product proves a fix."""
     product = exposure.product
     own = [each for each in service.software if each.product == product]
@@ -647,12 +639,14 @@ def _explain_mismatch(exposure: _Stored, service: _Service, now: datetime) -> No
     if exposure.check_id == END_OF_LIFE:  # `8` proves an upgrade from `7.4.3`, but `7` does not.
         versions = {"" if exposure.version.startswith(f"{e.release}.") else e.release for e in own}
     is_rescanned = service.last_seen > exposure.last_seen
-    if exposure.version in versions or not (versions or is_rescanned):
+    # The first scan of a patched package has already stored its version.
+    if (exposure.version in versions and not exposure.missed) or not (versions or is_rescanned):
         return NotSeen(exposure.id, CauseKind.ADVISORY, now, _NOT_AFFECTED)
     if versions and "" not in versions:
         reason = f"The service now reports {product} {max(versions)}."
         at = service.last_seen if is_rescanned else now  # An imported scan can predate the exposure.
-        return NotSeen(exposure.id, CauseKind.SCAN, at, reason, Proof.CHECK, is_retest=True)
+        started_at, is_retest = (min(at, run["created_at"]), bool(run["rescan_of"])) if run else (at, False)
+        return NotSeen(exposure.id, CauseKind.SCAN, at, reason, Proof.CHECK, None, started_at, is_retest)
     reason = f"The service no longer reveals {'a version of' if versions else 'that it is'} {product}."
     return NotSeen(exposure.id, CauseKind.SCAN, service.last_seen, reason)
 
@@ -664,21 +658,19 @@ async def _alert(
 
     Only that one reports its end. The next then takes over.
     """
-    active, news = await query.fetch_all(conn, _ACTIVE, _Active, workspace_id, service_ids), worse | returned
-    announced = {(each.service_id, each.product) for each in active if each.is_alerted}
+    active, news = await conn.fetch(_ACTIVE, workspace_id, service_ids), worse | returned
+    announced = {(row["service_id"], row["product"]) for row in active if row["is_alerted"]}
     worst = {
-        (each.service_id, each.product): each
-        for each in active
-        if each.is_seen and (each.id in news or (each.service_id, each.product) not in announced)
+        (row["service_id"], row["product"]): row
+        for row in active
+        if row["is_seen"] and (row["id"] in news or (row["service_id"], row["product"]) not in announced)
     }.values()
-    await conn.execute(_SET_ALERTED, workspace_id, [each.id for each in worst])
-    await outbox.insert(
-        conn, [_event(workspace_id, each, has_returned=each.id in returned) for each in worst]
-    )
-
-
-def _event(workspace_id: UUID, exposure: _Active, *, has_returned: bool) -> Envelope:
-    leaves, row = EVENT_CATALOG.vulnerability, {**asdict(exposure), "workspace_id": workspace_id}
-    if has_returned:
-        return finding_event(leaves.reopened, row, {"cause": CauseKind.ADVISORY}, ordinal=str(uuid4()))
-    return finding_event(leaves.detected, row, {"url": None}, ordinal=str(uuid4()))
+    await conn.execute(_SET_ALERTED, workspace_id, [row["id"] for row in worst])
+    leaves = EVENT_CATALOG.vulnerability
+    events = [
+        entry_event(
+            leaves.reopened if row["id"] in returned else leaves.detected, row, cause=CauseKind.ADVISORY
+        )
+        for row in worst
+    ]
+    await outbox.insert(conn, events)

@@ -122,22 +122,15 @@ async def load_host_columns(
 ) -> list[Column]:
     """Build the columns of hosts. With an `address`, they have only the ports and findings on it."""
     args = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
-    if address:
-        findings, ports = await surface.summarize_address(*args, address)
-    else:
-        findings, ports = await counts.count_open(*args), await counts.get_open_ports(*args)
+    findings, ports = await surface.summarize_hosts(*args, address)
     only = f"&host={address}" if address else ""
     excluded, addresses = await find_excluded_assets(*args), await surface.get_addresses(*args)
     projects = await list_projects_of(*args[:2], assets, args[2])
     project = Column("Project", lambda row: [each.name for each in projects[row.id]], "xs")
 
     def link_ports(host: Host) -> Chips:
-        return Chips(
-            [
-                Link(str(port), f"/inventory/services?host_id={host.id}&port={port}{only}")
-                for port in ports[host.id]
-            ]
-        )
+        path = f"/inventory/services?host_id={host.id}"
+        return Chips([Link(str(port), f"{path}&port={port}{only}") for port in sorted(ports[host.id])])
 
     def describe_status(host: Host) -> Status:
         return Status("excluded") if host.id in excluded else _presence(host.gone_at, host.stale_at)

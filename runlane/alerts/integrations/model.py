@@ -66,6 +66,7 @@ CHAT_KINDS: Final = frozenset(IntegrationKind) - TICKET_KINDS - {IntegrationKind
 EMAIL_ADDRESS: Final = r"^[A-Za-z0-9.'+_-]+@[A-Za-z0-9.-]+$"
 
 TRIAGED: Final = "vulnerability.status.updated"
+CLEARED: Final = "vulnerability.cleared"
 CLOSING_EVENTS: Final = ("vulnerability.resolved", "vulnerability.closed", TRIAGED)
 FOLLOW_UP_EVENTS: Final = (*CLOSING_EVENTS, "vulnerability.reopened")
 """The events that a tracker receives for a finding that has a ticket, whatever its filter says."""
@@ -123,7 +124,7 @@ class PresetFilter:
 
 def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
     """Return the presets that a kind of integration can use. Trackers also learn when to close a ticket."""
-    closing = CLOSING_EVENTS if kind in TICKET_KINDS else ()
+    closing = (*CLOSING_EVENTS, CLEARED) if kind in TICKET_KINDS else ()
     new = ("vulnerability.detected", "vulnerability.reopened", *closing)
     failures = ("workflow.run.failed", "workflow.trigger.stopped", "scan.schedule.missed", "work_item.failed")
     presets = {

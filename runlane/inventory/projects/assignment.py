@@ -20,7 +20,7 @@ from runlane.bridge.events.policy import CAUSE_BULK
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.inventory.events import finding_event
+from runlane.inventory.events import entry_event, finding_columns_sql
 from runlane.inventory.locations import of_host_sql
 from runlane.inventory.triage import TODAY_SQL, counted_sql, projects_of_sql
 
@@ -33,19 +33,20 @@ def owner_sql(finding: str) -> str:
 
 def assignment_columns_sql(finding: str) -> str:
     """Build the columns of the finding with this alias that `emit_assignments` needs, besides `member_id`."""
-    own = ("workspace_id", "id", "asset_id", "check_id", "effective_severity AS severity", "due_on")
-    return f"""{", ".join(f"{finding}.{name}" for name in own)},
+    return f"""{finding_columns_sql(finding)}, {finding}.due_on::text,
   (SELECT subject FROM members WHERE id = {finding}.assignee_id) AS assignee, clock_timestamp() AS at"""
 
 
 # More days count from the start. Fewer count from today, so that a rise in severity never makes a finding
-# overdue at once, and never postpones it.
+# overdue at once, and never postpones it. A severity that a person has lowered moves only `due_on`.
 _CHANGES: Final = f"""
 SELECT v.id, next.*, given.project_due_on, next.assignee_id IS DISTINCT FROM v.assignee_id AS is_reassigned,
   next.due_on IS DISTINCT FROM v.due_on AS is_redated
 FROM unnest($ids::uuid[]) AS wanted (id),
   {lookup_sql("vulnerabilities", "id = wanted.id")} v,
-  LATERAL (SELECT min((days_to_fix ->> v.effective_severity)::int) AS days FROM projects
+  LATERAL (SELECT min((days_to_fix ->> v.effective_severity)::int) AS own_days,
+             least(min((days_to_fix ->> v.effective_severity)::int), min((days_to_fix ->> v.severity)::int))
+               AS days FROM projects
            WHERE id = ANY (ARRAY({projects_of_sql("v")})) HAVING count(*) > 0) p,
   LATERAL (SELECT CASE WHEN p.days IS NOT NULL
     THEN greatest(v.due_from + p.days, least(v.project_due_on, {TODAY_SQL} + p.days))
@@ -53,7 +54,8 @@ FROM unnest($ids::uuid[]) AS wanted (id),
   LATERAL (SELECT
     CASE WHEN coalesce(v.assigned_by = 'project', v.assignee_id IS NULL) THEN {owner_sql("v")}
          ELSE v.assignee_id END AS assignee_id,
-    CASE WHEN coalesce(v.dated_by = 'project', v.due_on IS NULL) THEN given.project_due_on
+    CASE WHEN coalesce(v.dated_by = 'project', v.due_on IS NULL) THEN CASE WHEN p.own_days IS NOT NULL
+           THEN greatest(given.project_due_on, coalesce(v.due_from, {TODAY_SQL}) + p.own_days) END
          ELSE v.due_on END AS due_on
     {AS_LOOKUP}) next
 WHERE v.workspace_id = $workspace_id AND {counted_sql("v")}
@@ -119,18 +121,6 @@ async def emit_assignments(
 ) -> None:
     """Emit an event for each row of `assignment_columns_sql`. Several for one member become a digest."""
     counts = Counter(row["member_id"] for row in rows)
-    events = [
-        finding_event(
-            leaf,
-            row,
-            {
-                "member_id": row["member_id"],
-                "assignee": row["assignee"],
-                "due_on": row["due_on"] and str(row["due_on"]),
-            },
-            ordinal=row["at"].isoformat(),
-            cause=CAUSE_BULK if counts[row["member_id"]] > 1 else None,
-        )
-        for row in rows
-    ]
+    causes = {member_id: CAUSE_BULK for member_id, count in counts.items() if count > 1}
+    events = [entry_event(leaf, row, {"cause": causes.get(row["member_id"])}) for row in rows]
     await outbox.insert(conn, events)

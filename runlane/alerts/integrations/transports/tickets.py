@@ -12,13 +12,20 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Final, Protocol, TypeVar
 
 import orjson
 from httpx2 import AsyncClient
 from pydantic import BaseModel, ValidationError
 
-from runlane.alerts.integrations.model import TEST_EVENT, TRIAGED, KnownTicket, Ticket, get_triage_effect
+from runlane.alerts.integrations.model import (
+    CLEARED,
+    TEST_EVENT,
+    TRIAGED,
+    KnownTicket,
+    Ticket,
+    get_triage_effect,
+)
 from runlane.alerts.integrations.transports.config import BaseTransport, ConfigT, SecretsT
 from runlane.alerts.integrations.transports.formatting import (
     COMMAND_LABEL,
@@ -65,6 +72,7 @@ _OK: Final = 200
 _MISSING: Final = (301, 404, 410)
 """The statuses of a ticket that was moved or deleted."""
 _CREATING: Final = (DETECTED, REOPENED, TICKET_REQUESTED)
+_COMMENTED: Final = (REOPENED, CLOSED, CLEARED, TRIAGED, TICKET_RETESTED)
 _NON_MARKER_CHARACTER: Final = re.compile(r"[^A-Za-z0-9-]")
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
@@ -115,11 +123,8 @@ class Tracker(Protocol):
     async def comment(self, ticket: Ticket, finding: TicketContent) -> None:
         """Add a comment that describes the event."""
 
-    async def reopen(self, ticket: Ticket) -> None:
-        """Reopen a closed ticket."""
-
-    async def close(self, ticket: Ticket) -> None:
-        """Close an open ticket."""
+    async def move(self, ticket: Ticket, *, is_done: bool) -> None:
+        """Close or reopen a ticket."""
 
 
 class TrackerError(Exception):
@@ -207,7 +212,7 @@ class TicketTransport(BaseTransport[ConfigT, SecretsT]):
         A retry completes the steps that an earlier attempt left undone. A test message only lists tickets,
         which verifies the tracker's URL, credentials and project.
         """
-        if message.type not in {*_CREATING, RESOLVED, CLOSED, TRIAGED, TICKET_RETESTED, TEST_EVENT}:
+        if message.type not in {*_CREATING, *_COMMENTED, RESOLVED, TEST_EVENT}:
             return SendResult(_OK, excerpt="This event type does not affect tickets.")
         finding, tracker = _build_content(message, at), self.connect(client, endpoint, at)
         async with attempt_timeout():
@@ -254,30 +259,29 @@ def _build_content(message: OutboundMessage, at: datetime) -> TicketContent:
 
 async def _sync_ticket(tracker: Tracker, message: OutboundMessage, finding: TicketContent) -> Ticket | None:
     """Create, link, close or reopen the finding's ticket, and return it if there is one."""
-    payload = cast("Mapping[str, Any]", message.body.get("payload", {}))
+    payload = message.body.get("payload", {})
     ticket = await _locate(tracker, message, finding, payload.get("key"))
     if ticket is None:
         return None
     kind, is_new = message.type, finding.event_marker in ticket.body
     is_raised = bool(payload.get("previous_severity"))
-    is_news = is_raised or payload.get("key") or kind in {REOPENED, CLOSED, TRIAGED, TICKET_RETESTED}
+    is_news = is_raised or payload.get("key") or kind in _COMMENTED
     # Comment first: an attempt that stops between the two steps is then retried as a whole.
     if is_news and not is_new and not await tracker.has_comment(ticket, finding):
         await tracker.comment(ticket, finding)
     # Retries change the order of events, so the finding's current status overrules a late one.
-    effect, is_needed = get_triage_effect(kind, message.body), message.known.is_needed
+    effect, is_needed = get_triage_effect(kind, message.body), message.known and message.known.is_needed
     if ticket.closed_at is None:
         is_ending = kind in {RESOLVED, CLOSED} or effect == "close" or (is_new and is_needed is False)
         if is_needed or not is_ending:
             return ticket
-        await tracker.close(ticket)
     else:
         # A failed retest undoes only the closure that it followed.
         closure = payload.get("failed_closure")
         has_failed = closure and ticket.closed_at <= datetime.fromisoformat(closure)
         if is_needed is False or not (is_raised or has_failed or kind == REOPENED or effect == "reopen"):
             return ticket
-        await tracker.reopen(ticket)
+    await tracker.move(ticket, is_done=ticket.closed_at is None)
     return await tracker.get(ticket.key) or ticket
 
 
@@ -289,7 +293,7 @@ async def _locate(
         if ticket := await tracker.get(linked_key):
             return ticket
         raise DeliveryRejected(f"The tracker has no ticket {linked_key}. Link another one.")
-    known = message.known
+    known = message.known or KnownTicket()
     if ticket := await get_known(tracker, known):
         if known.updated_at and ticket.updated_at < known.updated_at:
             raise EndpointUnreachable("The tracker responded with an outdated version of the ticket.")
