@@ -203,7 +203,7 @@ async def list_projects_of(
 ) -> dict[UUID, list[Project]]:
     """Map each of `ids` to its projects, oldest first. `table` is `assets` or `vulnerabilities`."""
     of_host = "SELECT project_id FROM project_assets WHERE workspace_id = $2 AND asset_id = own.id"
-    sql = f"""SELECT own.id, ARRAY({of_host if table is assets else projects_of_sql("own")})
+    sql = f"""SELECT own.id, ARRAY({of_host if table.name == "assets" else projects_of_sql("own")})
 FROM unnest($1::uuid[]) AS wanted (id), {lookup_sql(table.name, "id = wanted.id")} own
 WHERE own.workspace_id = $2"""  # noqa: S608
     found = {row[0]: row[1] for row in await conn.fetch(sql, ids, workspace_id)}

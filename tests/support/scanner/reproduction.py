@@ -31,7 +31,6 @@ SIGNS = {
     "memcached-udp": "memcached-info: ",
     "mysql-no-auth": r"Current user:\s+(root)?@",
     "netbios-exposed": "<00> - ",
-    "nfs-no-auth": "Export list for ",
     "ntp-control-queries": "associd=0 ",
     "postgresql-cleartext": "server does not support SSL",
     "postgresql-no-auth": "List of databases",

@@ -5,7 +5,7 @@ description: Anyone who reaches the service can list the exported directories.
 remediation: In `/etc/exports`, name the clients instead of `*`, remove `insecure`, and prefer `sec=krb5p`.
 cwe: [CWE-306]
 references: ['https://man7.org/linux/man-pages/man5/exports.5.html']
-client: showmount -e {{address}}
+client: nfs-ls nfs://{{address}}/?version=4&nfsport={{port}}
 ports: [2049]
 services: [nfs]
 tested_with: NFS-Ganesha
