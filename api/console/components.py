@@ -218,7 +218,7 @@ class Table(Block):
 class Filters(Block):
     """The filter controls of a list page: one for each query parameter in `names`.
 
-    If the URL sets a filter that is not in `names`, that filter is shown as a removable label.
+    Unless set, those after the fourth are behind "Add filter". One not in `names` is a removable label.
     """
 
     model: type[BaseModel]
@@ -231,8 +231,6 @@ class Filters(Block):
     """For each filter with counts: the number of rows by value."""
     is_partial: bool = False
     """Whether only some rows were counted."""
-    shown: int = 4
-    """The number of filters before "Add filter". A later one is shown only if it is set."""
 
 
 @dataclass(frozen=True)

@@ -32,12 +32,12 @@ from api.console.components import (
 from api.console.formatting import elapsed, humanize, plural, with_query
 from api.console.pages.ownership import describe_projects
 from api.console.pages.rescans import retest_outcome
-from api.console.pages.tickets import describe_ticket, ticket_actions
+from api.console.pages.tickets import describe_ticket
 from api.console.routing import Context, page
 from api.dependencies import PageQuery
 from api.inventory import routes as rest
 from api.inventory.schemas import FindingFilters, FindingQuery
-from runlane.alerts.integrations.tickets import list_tickets
+from runlane.alerts.integrations.tickets import list_offered_trackers, list_tickets
 from runlane.core.names import MANUAL_TOOL
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.db.tables import vulnerabilities
@@ -285,7 +285,8 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
     timeline = await rest.list_finding_activity(context.access, finding_id, context.query(PageQuery))
     is_manual = finding.tool_id == MANUAL_TOOL
     args, assign = (context.access.conn, context.access.workspace_id), f"/findings/assign?ids={finding_id}"
-    add_ticket, due = await ticket_actions(context, finding_id), describe_due(finding)
+    add_ticket = f"/findings/{finding_id}/ticket" if await list_offered_trackers(*args, finding_id) else None
+    due = describe_due(finding)
     state = {
         "Status": Status(finding.status),
         "Accepted until": finding.accepted_until,
@@ -293,7 +294,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         "Time left": due and due.main,
         "Due on": finding.due_on,
         "Project's date": finding.project_due_on if finding.project_due_on != finding.due_on else None,
-        "Ticket": list(map(describe_ticket, finding.tickets)) or (add_ticket and Link("None", add_ticket[0])),
+        "Ticket": list(map(describe_ticket, finding.tickets)) or (add_ticket and Link("None", add_ticket)),
         **describe_projects((await list_projects_of(*args, vulnerabilities, [finding_id]))[finding_id]),
     }
     facts = {
@@ -355,7 +356,7 @@ async def show_finding(context: Context, finding_id: UUID) -> View:
         blocks,
         badges=[Severity(finding.severity), *_flags(finding), Mono(finding.matched_at or finding.location)],
         actions=[
-            *add_ticket,
+            add_ticket,
             f"/findings/comment?ids={finding_id}",
             assign,
             None if is_manual else f"/findings/{finding_id}/retest",

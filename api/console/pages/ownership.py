@@ -25,12 +25,9 @@ _DOMAIN_COLUMNS: Final = (
 
 def describe_projects(projects: list[Project]) -> dict[str, object]:
     """Return the cells for `Facts`. `projects` is sorted oldest first, and the first owner is in charge."""
-    if not projects:
-        return {"Project": Link("None (unowned)", "/projects")}
-    return {
-        "Project": [Link(each.name, f"/projects/{each.id}") for each in projects],
-        "Project owner": next((each.owner for each in projects if each.owner), "Nobody"),
-    }
+    links = [Link(each.name, f"/projects/{each.id}") for each in projects]
+    owner = next((each.owner for each in projects if each.owner), "Nobody" if projects else None)
+    return {"Project": links or Link("None (unowned)", "/projects"), "Project owner": owner}
 
 
 async def describe_ownership(context: Context, host: Host) -> list[Block | None]:

@@ -30,11 +30,6 @@ def describe_ticket(ticket: FindingTicket, *, is_brief: bool = False) -> Lines:
     return Lines(link or ticket.integration, Toned(state, "warn") if is_faulty else state)
 
 
-async def ticket_actions(context: Context, finding_id: UUID) -> list[str]:
-    trackers = await list_offered_trackers(context.access.conn, context.access.workspace_id, finding_id)
-    return [f"/findings/{finding_id}/ticket"] if trackers else []
-
-
 @action("/findings/{finding_id:uuid}/ticket", Permission.INVENTORY_WRITE, "Create or link ticket")
 async def request_ticket(context: Context, finding_id: UUID) -> Form:
     access = context.access
