@@ -290,15 +290,17 @@ CREATE TABLE service_checks (
   tried_at timestamptz NOT NULL,
   settled_at timestamptz,
   checked_at timestamptz,
+  reason text,
   UNIQUE NULLS NOT DISTINCT (service_id, tool_id, options, address, asset_id),
   FOREIGN KEY (workspace_id, asset_id) REFERENCES assets (workspace_id, id) ON DELETE CASCADE,
   FOREIGN KEY (workspace_id, service_id) REFERENCES asset_services (workspace_id, id) ON DELETE CASCADE
 );
-COMMENT ON COLUMN service_checks.asset_id IS 'Set instead of service_id and port for a scan of the default ports.';
+COMMENT ON COLUMN service_checks.asset_id IS 'Set instead of service_id and port for a port scan.';
 COMMENT ON COLUMN service_checks.options IS 'A digest of the options of the step.';
 COMMENT ON COLUMN service_checks.state IS 'A digest of the service at settled_at. Empty if a later job was inconclusive.';
 COMMENT ON COLUMN service_checks.settled_at IS 'The last job that a repetition would not have improved.';
 COMMENT ON COLUMN service_checks.checked_at IS 'The last job that completed its checks.';
+COMMENT ON COLUMN service_checks.reason IS 'Why the job at tried_at did not finish its scan.';
 CREATE INDEX service_checks_by_asset ON service_checks (asset_id) WHERE asset_id IS NOT NULL;
 CREATE INDEX service_checks_by_address ON service_checks (workspace_id, address, port);
 

@@ -74,7 +74,6 @@ async def merge(
     if kind is not Category.BENCH:
         await lock_subjects(conn, {kind: jobs})
     tracker = await _merge_locked(conn, kind, jobs, publish)
-    await record_checks(conn, kind, jobs)
     if kind is Category.PORTS_SCANNER:
         async for copies in copy_shared_scans(conn, jobs):
             await _merge_locked(conn, kind, copies, publish)
@@ -90,6 +89,7 @@ async def _merge_locked(
 
     tracker = MergeTracker(jobs, end_chunk, _MENTION_KINDS.get(kind, OriginKind.TOOL))
     await MERGERS[kind](conn, jobs, tracker)
+    await record_checks(conn, kind, jobs)
     if kind in (Category.PORTS_SCANNER, Category.HTTP_PROBE):
         await confirm_assets(conn, jobs, tracker)
     await add_mentioned_names(conn, tracker)

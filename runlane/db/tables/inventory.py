@@ -199,6 +199,7 @@ service_checks = table(
     required("tried_at", Timestamp),
     nullable("settled_at", Timestamp),
     nullable("checked_at", Timestamp),
+    nullable("reason", sa.Text),
     unique("service_id", "tool_id", "options", "address", "asset_id", nulls_equal=True),
     index("service_checks_by_asset", "asset_id", where="asset_id IS NOT NULL"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
