@@ -215,7 +215,6 @@ async def _show_form(
         remedy=error and _REMEDIES.get(error.code),
         is_valid=request.method == "POST" and not error,
         back=_return_path(context),
-        csrf=security.csrf_token(request, cookies.get_cookie(request, cookies.SESSION_COOKIE)),
     )
 
 
@@ -225,7 +224,8 @@ async def _show(context: Context, template: str, status: int = 200, **variables:
         async with whole_workspace(context.access.conn):
             variables["unread"] = (await count_unread_notifications(context.access)).unread
     flash = "" if security.is_background(request) else cookies.get_cookie(request, "flash")
-    response = render(request, template, status, flash=flash, **variables)
+    csrf = security.csrf_token(request, cookies.get_cookie(request, cookies.SESSION_COOKIE))
+    response = render(request, template, status, flash=flash, csrf=csrf, **variables)
     if flash:
         cookies.set_cookie(request, response, "flash", "")
     return response

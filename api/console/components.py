@@ -6,6 +6,7 @@ buttons for it are hidden. A table cell may hold text, a number, a time, None, a
 such as `Link`, or a list of those.
 """
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
@@ -20,9 +21,10 @@ Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
 _STATUSES: dict[Tone, str] = {
     "busy": "running in_progress redrive_requested unread new processing syncing",
     "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested "
-    "synced loaded",
+    "synced loaded checked no_findings",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
-    "reopened unlisted dangling expiring unreachable moved needs_approval",
+    "reopened unlisted dangling expiring unreachable moved needs_approval partly_checked partly_failed "
+    "no_response",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
     "expired exploited outdated wrong_clock",
     "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
@@ -45,6 +47,8 @@ _SYMBOLS = {
     "moved": "→",
     "unread": "★",
     "excluded": "⊘",
+    "not_scanned": "?",
+    "no_address": "–",
     "false_positive": "≠",
 }
 """A status has its own symbol, or else that of its tone."""
@@ -105,8 +109,16 @@ class SeverityCounts:
 
     counts: Mapping[str, int]
     path: str
+    check: str | None = None
+    """A `CheckState`. Only `checked` makes a lack of findings look clean."""
     limit: int | None = None
     """The number at which counting stopped."""
+
+    @property
+    def status(self) -> Status | None:
+        if self.check == "checked":
+            return None if any(self.counts.values()) else Status("no_findings")
+        return Status(self.check) if self.check else None
 
     def format(self, severity: str) -> str:
         count = self.counts.get(severity, 0)
@@ -315,6 +327,7 @@ class Stat:
     label: object
     value: int | str
     path: str
+    note: object = None
 
 
 @dataclass(frozen=True)
@@ -324,18 +337,28 @@ class Stats(Block):
 
 @dataclass(frozen=True)
 class Chart(Block):
-    """A page section that shows a bar chart, with one labeled bar per point, stacked by severity."""
+    """A bar chart with one labeled bar per point, stacked by severity. A single bar or none is omitted."""
 
     title: str
     points: Mapping[str, Mapping[str, int]]
-    headline: int
+    note: str
     shared_peak: int = 0
-    """The value of a full-height bar, for charts that are compared."""
-    note: str = ""
+    """The highest value of the charts that this one is compared with."""
 
     @property
-    def peak(self) -> int:
-        return max(self.shared_peak, *(sum(point.values()) for point in self.points.values()))
+    def severities(self) -> list[str]:
+        return [name for name in SEVERITIES if any(each[name] for each in self.points.values())]
+
+    @property
+    def top(self) -> int:
+        """The end of the y axis: a round number whose half is whole."""
+        half = math.ceil(max(self.shared_peak, 1, *(sum(each.values()) for each in self.points.values())) / 2)
+        step = 10 ** (len(str(half)) - 1) // 2 or 1
+        return 2 * step * math.ceil(half / step)
+
+
+class ScanPrompt(Block):
+    """A form that asks only what to scan."""
 
 
 @dataclass(frozen=True)

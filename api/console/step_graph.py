@@ -8,7 +8,7 @@ from typing import Final
 from uuid import UUID
 
 from api.console.components import Block, Link, Mono, Status
-from runlane.registry.lifecycle.states import JOBS, StepStatus
+from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, Condition, WorkflowTool
 from runlane.registry.runs.queries import Step
 
@@ -24,6 +24,8 @@ def link_step(run_id: UUID, step_id: str) -> Link:
 
 
 def get_step_status(step: Step) -> Status:
+    if step.status is StepStatus.COMPLETED and step.jobs.get(JobStatus.FAILED):
+        return Status("partly_failed")
     is_asking = (step.tool_id, step.status) == (WorkflowTool.APPROVAL, StepStatus.RUNNING)
     return Status("needs_approval" if is_asking else step.status)
 
@@ -63,7 +65,7 @@ class Node:
     @property
     def progress(self) -> str:
         if self.total:
-            return f"{self.finished}/{self.total}"
+            return f"{self.finished - self.step.jobs.get(JobStatus.FAILED, 0)}/{self.total}"
         return "Copied" if self.step.copied_from else "No jobs" if self.step.closed_at else ""
 
     @property

@@ -48,12 +48,10 @@ async def get_workspace_summary(
     access: ReadInventory, query: Annotated[ScopeParams, Query()]
 ) -> WorkspaceSummary:
     """Get the counts of current hosts, open findings and today's jobs, of the workspace or of a scope."""
-    if query.scope or access.principal.is_limited:
+    if query.scope:
         row = await count_summary(access.conn, access.workspace_id, query.scope)
     else:
         row = await summaries.get_workspace_summary(access.conn, access.workspace_id)
-    if access.principal.is_limited:
-        return row
     points = await get_statistics(access, StatisticQuery(**dict(query), metric=["jobs"], days=1))
     counted = {each.metric: each.value for each in points.items}
     return replace(row, today=dict.fromkeys(select_metrics(["jobs"]), 0) | counted)

@@ -5,11 +5,14 @@ The demo also uses security advisories to find vulnerable software on that netwo
 
 import asyncio
 import os
+import shlex
 import shutil
+import sys
 import time
 from collections import Counter
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -26,15 +29,17 @@ from runlane.cli.watch import Show, open_view
 from runlane.db.connection import Connection, open_pool
 from runlane.local.embedded.shutdown import down
 from runlane.local.lab.advisory_files import ADVISORIES, EXPECTED_EXPOSURES
-from runlane.local.lab.manifest import Inventory, LabManifest, compare
+from runlane.local.lab.manifest import Inventory, compare
 from runlane.local.lab.network import parse_base
 from runlane.local.lab.server import Lab
 from runlane.registry.lifecycle.states import RUNS, RunStatus
+from runlane.scanning.tools.records import SEVERITIES
 from runlane.telemetry.logs import configure
 
 POLL_S: Final = 0.25
 RUN_TIMEOUT_S: Final = 600.0
 DRAIN_TIMEOUT_S: Final = 15.0
+WORST_FINDINGS: Final = 5
 SHOWN_EVENTS: Final = ("asset.discovered", "vulnerability.detected")
 DEFAULT_SETTINGS: Final = {"RUNLANE_DISPATCH_MIN_BATCH_SIZE": "5"}
 """The lab has so few hosts that each job would otherwise be a batch of its own."""
@@ -103,7 +108,8 @@ async def _run(options: DemoOptions) -> bool:
         with ApiClient(platform.profile) as client:
             demo = _Demo(client, lab, platform)
             result = await demo.run(is_json=options.is_json)
-        _print_report(result, demo.found, demo.manifest)
+            _print_report(result, demo.manifest.inventory().screenshots - demo.found.screenshots)
+            _print_findings(client)
         if options.is_json:
             print_json(asdict(result))
         if options.keep_running:
@@ -113,6 +119,9 @@ async def _run(options: DemoOptions) -> bool:
             note(f"Running until Ctrl-C. To use the CLI, set RUNLANE_STATE_DIR={options.state_dir}")
             with suppress(asyncio.CancelledError):  # Ctrl-C is now the normal end.
                 await asyncio.Event().wait()
+    if not options.keep_running:
+        command = ["runlane" if shutil.which("runlane") else sys.argv[0], "up", "--state-dir"]
+        note(f"Open them in the console: {shlex.join([*command, str(options.state_dir)])}")
     return result.succeeded
 
 
@@ -222,31 +231,27 @@ async def _wait_for_outbox(conn: Connection) -> None:
         await asyncio.sleep(POLL_S)
 
 
-def _print_report(result: DemoResult, found: Inventory, manifest: LabManifest) -> None:
-    expected = manifest.inventory()
+def _print_report(result: DemoResult, missed_screenshots: set[str]) -> None:
     note(f"Run {result.run_id} {result.status} after {result.seconds} s.")
-    note(f"  {'':<12} {'found':>6} {'expected':>9}")
-    for name in ("hosts", "services", "web", "urls", "findings", "screenshots"):
-        note(f"  {name:<12} {len(getattr(found, name)):>6} {len(getattr(expected, name)):>9}")
-    exposed = sum(get_field(each, "host_count", int) for each in result.exposures)
-    note(f"  {'exposures':<12} {exposed:>6} {len(EXPECTED_EXPOSURES):>9}")
     note(f"Job registry: {', '.join(f'{n} jobs {status}' for status, n in result.jobs.items())}")
     note(f"Event bridge: {sum(result.events.values())} events of {len(result.events)} types, including")
     note(f"  {', '.join(f'{result.events.get(name, 0)} {name}' for name in SHOWN_EVENTS)}")
-    note(f"Work queue: {sum(result.work_items.values())} items of {len(result.work_items)} kinds. Exposures:")
-    for exposure in result.exposures:
-        publishers = ", ".join(
-            str(each["publisher"]) for each in get_field(exposure, "citations", list[Json])
-        )
-        exploited = ", exploited" if exposure["is_exploited"] else ""
-        hosts = ", ".join(f"{host}:{exposure['port']}" for host in get_field(exposure, "hosts", list[str]))
-        what = "{product} {version}: {check_id}, {verdict}, {severity}".format_map(exposure)
-        note(f"  {hosts} runs {what}{exploited}")
-        note(f"    fixed in {exposure['fixed_in']}; publishers: {publishers}")
+    note(f"Work queue: {sum(result.work_items.values())} items of {len(result.work_items)} kinds")
     for each in result.missing:
         note(f"  Expected, but not found: {each}")
     for each in result.unexpected:
         note(f"  Found, but not expected: {each}")
-    for each in sorted(expected.screenshots - found.screenshots - set(result.missing)):
+    for each in sorted(missed_screenshots - set(result.missing)):
         note(f"  Skipped the {each}, because this browser cannot capture a login prompt.")
     note(f"The inventory {'matches' if result.succeeded else 'differs from'} the expected results.")
+
+
+def _print_findings(client: ApiClient) -> None:
+    """Print the totals and the worst findings, from the same queries as the console's pages."""
+    severities = get_field(client.get("/v1/findings/counts"), "severity", dict[str, int])
+    counts = [f"{severities[name]} {name}" for name in SEVERITIES if name in severities]
+    note(f"\n{sum(severities.values())} open findings: {', '.join(counts)}. Fix first:")
+    for group in islice(client.items("/v1/findings/groups"), WORST_FINDINGS):
+        worst, others = get_field(group, "worst", Json), get_field(group, "findings", int) - 1
+        notes = f"{f' and {others} more' if others else ''}{', exploited' if group['exploited'] else ''}"
+        note(f"  {worst['severity']:<8} {group['title']}: {worst['location']}{notes}")

@@ -3,18 +3,13 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final, TypeAlias
 from uuid import UUID
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import vulnerabilities
-from runlane.inventory.lifecycle import OPEN_STATUSES
 from runlane.inventory.locations import finding_sql, of_host_sql
-from runlane.inventory.machines import Machine, Risk, load_hosts, rank_machines
-from runlane.inventory.queries import InventoryFilter, select_findings
-from runlane.inventory.triage import counted_sql, is_counted
+from runlane.inventory.triage import counted_sql
 from runlane.scanning.tools.records import RecordSeverity
 
 MAX_COUNTED: Final = 1_000
@@ -26,8 +21,8 @@ Counts: TypeAlias = defaultdict[UUID, dict[str, int]]
 
 _OPEN: Final = f"""
 SELECT owner_id, v.effective_severity, count(DISTINCT v.id)
-FROM unnest($ids::uuid[], $keys::uuid[]) AS a (id, key), {of_host_sql("$workspace_id", "a.id")} l,
-  {finding_sql("l")} v, unnest(ARRAY[a.key, nullif(l.service_id, a.id)]) AS owner_id
+FROM unnest($ids::uuid[]) AS a (id), {of_host_sql("$workspace_id", "a.id")} l,
+  {finding_sql("l")} v, unnest(ARRAY[a.id, nullif(l.service_id, a.id)]) AS owner_id
 WHERE owner_id IS NOT NULL AND l.status = 'open' AND {counted_sql("v")}
   AND ($address::text IS NULL OR coalesce(
     l.address = $address::inet, l.service_id IS NULL OR l.service_id = ANY ($service_ids::uuid[])))
@@ -54,9 +49,9 @@ async def count_open(
 ) -> Counts:
     """Count the open findings of assets, both by asset id and by the id of each of their services.
 
-    `place` may give an `address` with its `service_ids`, and `keys` to count under instead of the ids.
+    `place` may give an `address` with its `service_ids`.
     """
-    params = {"keys": asset_ids, "address": None, "service_ids": [], **place}
+    params = {"address": None, "service_ids": [], **place}
     return await _fetch_counts(conn, _OPEN, workspace_id=workspace_id, ids=asset_ids, **params)
 
 
@@ -70,18 +65,6 @@ async def count_seen(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUI
 async def count_new(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
     """Count, by severity, the findings that a run was the first to report."""
     return (await _fetch_counts(conn, _NEW, workspace_id=workspace_id, run_id=run_id))[run_id]
-
-
-async def list_worst_machines(conn: Connection, workspace_id: UUID, limit: int) -> list[Machine]:
-    """Rank machines by the `MAX_COUNTED` riskiest open findings. Their `severities` count all of theirs."""
-    v, filters = vulnerabilities.c, InventoryFilter(status=OPEN_STATUSES)
-    riskiest = select_findings(workspace_id, filters, v.id, v.effective_severity, v.is_exploited)
-    riskiest = riskiest.where(is_counted(vulnerabilities)).order_by(v.risk.desc(), v.id.desc())
-    risks = {key: Risk(*risk) for key, *risk in await query.fetch_records(conn, riskiest.limit(MAX_COUNTED))}
-    worst = rank_machines(await load_hosts(conn, workspace_id, risks, 5 * MAX_COUNTED), risks)[:limit]
-    first = {key: each.host_ids[0] for each in worst for key in each.host_ids}
-    totals = await count_open(conn, workspace_id, list(first), keys=list(first.values()))
-    return [replace(each, severities=totals[each.host_ids[0]]) for each in worst]
 
 
 async def _fetch_counts(conn: Connection, statement: str, **params: object) -> Counts:

@@ -44,7 +44,6 @@ class Machine:
     """The hosts that lead to one server, the most telling first, and their findings, each counted once."""
 
     hosts: list[str]
-    host_ids: list[UUID]
     severities: dict[str, int]
     exploited: int
 
@@ -54,7 +53,6 @@ _HOSTS: Final = f"""
 WITH places AS (
   SELECT wanted.id, l.asset_id, l.url IS NOT NULL OR l.site = {ANY_NAME} AS is_of_server
   FROM unnest($finding_ids::uuid[]) AS wanted (id), LATERAL {affected_locations_sql("wanted")} l
-  LIMIT $max_locations
 ), named AS (
   SELECT d.asset_id, a.id AS address_id
   FROM (SELECT DISTINCT asset_id FROM places) p, {lookup_sql("assets", "id = p.asset_id")} a, LATERAL (
@@ -78,12 +76,11 @@ WHERE a.workspace_id = $workspace_id AND a.deleted_at IS NULL
 """
 
 
-async def load_hosts(
-    conn: Connection, workspace_id: UUID, finding_ids: Collection[UUID], max_locations: int | None = None
-) -> list[RankedHost]:
-    """Load the hosts of findings for `rank_machines`. With a limit, the first findings go first."""
-    params = {"workspace_id": workspace_id, "finding_ids": list(finding_ids), "max_locations": max_locations}
-    return await query.fetch_all(conn, _HOSTS, RankedHost, **params)
+async def load_hosts(conn: Connection, workspace_id: UUID, finding_ids: Collection[UUID]) -> list[RankedHost]:
+    """Load the hosts of findings for `rank_machines`."""
+    return await query.fetch_all(
+        conn, _HOSTS, RankedHost, workspace_id=workspace_id, finding_ids=[*finding_ids]
+    )
 
 
 def rank_machines(hosts: Sequence[RankedHost], risks: Mapping[UUID, Risk]) -> list[Machine]:
@@ -96,7 +93,6 @@ def rank_machines(hosts: Sequence[RankedHost], risks: Mapping[UUID, Risk]) -> li
             machines.append(
                 Machine(
                     [host.value for host in group],
-                    [host.id for host in group],
                     {name: counts[name] for name in SEVERITIES},
                     sum(each.is_exploited for each in found),
                 )

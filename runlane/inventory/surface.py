@@ -15,7 +15,8 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
-from runlane.db.tables import asset_addresses, asset_services, assets, targets
+from runlane.db.project_limits import is_limited
+from runlane.db.tables import asset_addresses, asset_services, assets, project_assets, targets
 from runlane.inventory.counts import Counts, count_open
 from runlane.inventory.queries import Host, InventoryFilter, resolve_filter, select_assets
 
@@ -117,10 +118,13 @@ async def get_addresses(
     return {row[0]: row[1] for row in await conn.fetch(_ADDRESSES, workspace_id, host_ids)}
 
 
-async def list_new_hosts(conn: Connection, workspace_id: UUID, limit: int) -> list[Host]:
-    """List the hosts that were added last, except addresses that never had a service."""
-    statement = select_assets(workspace_id, InventoryFilter()).where(_IS_IN_USE)
-    return await query.fetch_all(conn, statement.order_by(assets.c.id.desc()).limit(limit), Host)
+async def list_new_hosts(conn: Connection, workspace_id: UUID, limit: int) -> dict[UUID, str]:
+    """Return the names of the hosts that were added last, except addresses that never had a service."""
+    statement = select_assets(workspace_id, InventoryFilter()).with_only_columns(*assets.c["id", "value"])
+    if is_limited(conn):  # Unlike the policy, this lets the planner start from a small project's hosts.
+        statement = statement.where(assets.c.id.in_(select(project_assets.c.asset_id)))
+    statement = statement.where(_IS_IN_USE).order_by(assets.c.id.desc()).limit(limit)
+    return {row[0]: row[1] for row in await query.fetch_records(conn, statement)}
 
 
 async def list_listeners(conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID]) -> list[Listener]:

@@ -86,7 +86,7 @@ def _render_html(report: "Report") -> bytes:
 def _load_template() -> "Template":
     import jinja2
 
-    from runlane.reports.progress_labels import EXPLANATION, LABELS, format_figures
+    from runlane.reports.progress_labels import EXPLANATION, LABELS, format_figures, format_on_time
     from runlane.scanning.tools.products import merge_labels, omit_binary
 
     environment = jinja2.Environment(
@@ -98,7 +98,10 @@ def _load_template() -> "Template":
         lstrip_blocks=True,
     )
     environment.filters.update(
-        merge_labels=merge_labels, omit_binary=omit_binary, format_figures=format_figures
+        merge_labels=merge_labels,
+        omit_binary=omit_binary,
+        format_figures=format_figures,
+        on_time=format_on_time,
     )
     environment.globals.update(progress_labels=LABELS, progress_explanation=EXPLANATION)
     return environment.get_template("report.html")

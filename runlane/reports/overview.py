@@ -9,7 +9,7 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.inventory.machines import Machine, Risk, load_hosts, rank_machines
 from runlane.inventory.queries import Finding, InventoryFilter
-from runlane.inventory.statistics.progress import Progress, read_progress
+from runlane.inventory.statistics.progress import Progress, Standing, read_progress, read_standings
 from runlane.scanning.tools.records import SEVERITIES
 
 MAX_MACHINES: Final = 5
@@ -27,6 +27,8 @@ class Overview:
     overdue: int
     max_age_days: int
     worst_machines: list[Machine]
+    projects: list[Standing]
+    """Empty in the report of a project, since a shared finding would name other teams."""
     progress: Progress | None
     """None for a run, whose report lists its changes instead."""
 
@@ -64,5 +66,6 @@ async def build_overview(
         overdue=sum(row.is_overdue for row in certain),
         max_age_days=(now - min([now, *(row.opened_at for row in certain)])).days,
         worst_machines=machines[:MAX_MACHINES],
+        projects=[] if filters.scope.projects else await read_standings(conn, workspace_id, filters, days),
         progress=None if filters.run_id else await read_progress(conn, workspace_id, filters, days),
     )

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from runlane.inventory.statistics.progress import ProgressFigures
+from runlane.inventory.statistics.progress import ProgressFigures, Standing
 
 LABELS: Final = {
     "open": "Open",
@@ -25,14 +25,18 @@ EXPLANATION: Final = (
 
 def format_figures(figures: ProgressFigures) -> dict[str, str]:
     """Return a text for each key of `LABELS`. A figure without data is a dash, never zero."""
-    due = figures.fixed_on_time + figures.fixed_late + figures.overdue
     texts = {
         "median_days_to_fix": _format_days(figures.median_days_to_fix),
         "median_age_days": _format_days(figures.median_age_days),
-        # Rounded down, so that 100% means all.
-        "on_time_share": f"{100 * figures.fixed_on_time // due}%" if due else "–",
+        "on_time_share": format_on_time(figures),
     }
     return {name: texts.get(name) or f"{getattr(figures, name):,}" for name in LABELS}
+
+
+def format_on_time(figures: ProgressFigures | Standing) -> str:
+    """Return the share of findings that ended on time. It is rounded down, so that 100% means all."""
+    due = figures.fixed_on_time + figures.fixed_late + figures.overdue
+    return f"{100 * figures.fixed_on_time // due}%" if due else "–"
 
 
 def _format_days(days: float | None) -> str:

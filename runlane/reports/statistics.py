@@ -12,7 +12,6 @@ from sqlalchemy import Column, Date, Table, cast, func, select
 from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.project_limits import is_limited
 from runlane.db.tables import asset_services, assets, job_histories, jobs, ports, targets, urls
 from runlane.inventory.finding_groups import count_by_severity
 from runlane.inventory.queries import InventoryFilter, select_assets, select_services
@@ -45,10 +44,7 @@ _COUNTERS: Final[Mapping[str, tuple[Column[Any], *tuple[query.Condition, ...]]]]
 
 
 async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> WorkspaceSummary:
-    """Like `get_workspace_summary`, for a scope or for a member who is limited to projects and sees no runs.
-
-    Raises the errors of `resolve_scope`.
-    """
+    """Like `get_workspace_summary`, for a scope. Raises the errors of `resolve_scope`."""
     scope, runs = await resolve_scope(conn, workspace_id, scope, discovered=True), job_histories.c
     filters = InventoryFilter(scope)
     hosts = select_assets(workspace_id, filters).with_only_columns(assets.c.id)
@@ -64,13 +60,11 @@ async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> W
     }
     totals: dict[str, Any] = {name: await query.count(conn, each.subquery()) for name, each in rows.items()}
     totals["findings"] = await count_by_severity(conn, workspace_id, scope)
-    scanned_at, runs_open = None, 0
-    if not is_limited(conn):
-        statement = select(
-            func.max(runs.closed_at).filter(runs.status == "completed"),
-            func.count().filter(runs.closed_at.is_(None)),
-        ).where(runs.workspace_id == workspace_id, runs_in(workspace_id, scope))
-        [(scanned_at, runs_open)] = await query.fetch_records(conn, statement)
+    statement = select(
+        func.max(runs.closed_at).filter(runs.status == "completed"),
+        func.count().filter(runs.closed_at.is_(None)),
+    ).where(runs.workspace_id == workspace_id, runs_in(workspace_id, scope))
+    [(scanned_at, runs_open)] = await query.fetch_records(conn, statement)
     return WorkspaceSummary(**totals, scanned_at=scanned_at, stale_since=None, runs_open=runs_open)
 
 

@@ -51,7 +51,9 @@ async def test_demo_matches_the_lab_and_leaves_nothing_running(tmp_path: Path) -
     assert result["events"]["job.completed"] == sum(result["jobs"].values())
     alarming = sum(each["verdict"] != "possible" for each in result["exposures"])
     assert result["events"]["vulnerability.detected"] == result["findings"] + alarming
-    assert "fixed in 2.2.34; publishers: LABDB, lab-vendor" in demo.err
+    assert {"LABDB", "lab-vendor"} <= {c["publisher"] for e in result["exposures"] for c in e["citations"]}
+    assert f"{result['findings'] + alarming} open findings: " in demo.err
+    assert f"up --state-dir {folder}" in demo.err
     assert "Temporal Web UI" not in demo.err  # The server stops with the demo.
     assert ("cannot capture a login prompt" in demo.err) == (result["screenshots"] == 16)
     assert folder.is_dir()

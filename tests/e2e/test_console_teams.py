@@ -192,7 +192,7 @@ async def set_up_and_scan(company: Company, page: Page) -> None:
 
     await follow(page, "Runs")
     scan = {"target": "\n".join(HOSTS.values()), "ports": PORT, "resolver": company.runlane.lab.resolver}
-    await act(page, "Start run", "Run started", definition="builtin_only", **scan)
+    await act(page, "Scan", "Run started", definition="builtin_only", **scan)
     await expect(page.locator(".badges")).to_contain_text("Completed", timeout=SCAN_TIMEOUT_MS)
     await page.goto("about:blank")
     await company.wait_until_idle()
@@ -301,19 +301,20 @@ async def assert_progress_matches_events(company: Company, page: Page) -> None:
     total = await count_from_events(company, *HOSTS)
     assert (total["Fixed"], total["On time"], total["Overdue"]) == ("2", "33%", "1")
 
-    await company.open(page, "/progress")
+    await company.open(page, "/projects")
     for project in ("shop", "blog"):
         expected = await count_from_events(company, project)
         row = page.get_by_role("row").filter(has=page.get_by_role("link", name=project, exact=True))
-        shown = {label: await row.locator(f"[data-label='{label}']").inner_text() for label in expected}
-        assert shown == expected, project
-    for path in ("/progress", "/"):
-        text = " ".join((await company.open(page, path)).split())
-        for label in ("Time to fix", "On time", "Median age", "Overdue"):
-            assert f"{label} {total[label]} " in text
-        assert f"Open findings, last 30 days {total['Open']} " in text
-        assert f"New and reopened {total['New']} " in text
-        assert f"Verified fixes {total['Fixed']} " in text
+        for label in ("Open", "Overdue", "On time"):
+            shown = await row.locator(f"[data-label='{label}']").inner_text()
+            assert shown.split()[0] == expected[label], project
+    text = " ".join((await company.open(page, "/progress")).split())
+    for label in ("Time to fix", "On time", "Median age", "Overdue"):
+        assert f"{label} {total[label]} " in text
+    assert f"Open findings {total['Open']} now" in text
+    assert f"New and reopened {total['New']} " in text
+    assert f"Verified fixes {total['Fixed']} " in text
+    assert f"Overdue {total['Overdue']} " in " ".join((await company.open(page, "/")).split())
 
 
 async def test_each_team_gets_its_findings_and_the_manager_sees_them_close(company: Company) -> None:

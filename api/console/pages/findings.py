@@ -238,13 +238,14 @@ async def _filters(context: Context, counts: FindingCounts) -> Filters:
     )
 
 
-def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
-    def describe(group: FindingGroup) -> Lines:
-        if group.findings == 1:
-            return Lines(Link(group.title, f"/findings/{group.worst.id}"), group.worst.location)
-        path = with_query("/findings", **given | {"group": group.key})
-        return Lines(Link(group.title, path), f"{group.worst.location} and {group.findings - 1:,} more")
+def describe_group(group: FindingGroup, /, **given: object) -> Lines:
+    if group.findings == 1:
+        return Lines(Link(group.title, f"/findings/{group.worst.id}"), group.worst.location)
+    path = with_query("/findings", **given | {"group": group.key})
+    return Lines(Link(group.title, path), f"{group.worst.location} and {group.findings - 1:,} more")
 
+
+def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
     def notes(group: FindingGroup) -> list[object]:
         worst = group.worst
         counts = {
@@ -260,7 +261,7 @@ def _group_table(groups: list[FindingGroup], given: dict[str, object]) -> Table:
 
     columns = [
         Column("Severity", lambda group: Severity(group.severity), "xs"),
-        Column("Check or upgrade", describe),
+        Column("Check or upgrade", lambda group: describe_group(group, **given)),
         Column("Findings", "findings", "xs"),
         *([Column("Notes", notes, "m")] if any(map(notes, groups)) else []),
     ]

@@ -50,6 +50,7 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
 from runlane.db.tables import assets
 from runlane.inventory import counts, queries, surface
+from runlane.inventory.check_states import load_checks
 from runlane.inventory.projects.service import list_projects_of
 from runlane.inventory.queries import Host, Screenshot, Service
 from runlane.inventory.scopes import find_used_ranges
@@ -123,6 +124,7 @@ async def load_host_columns(
     """Build the columns of hosts. With an `address`, they have only the ports and findings on it."""
     args = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
     findings, ports = await surface.summarize_hosts(*args, address)
+    checks = await load_checks(*args)
     only = f"&host={address}" if address else ""
     excluded, addresses = await find_excluded_assets(*args), await surface.get_addresses(*args)
     projects = await list_projects_of(*args[:2], assets, args[2])
@@ -147,7 +149,7 @@ async def load_host_columns(
         ),
         Column(
             "Open findings",
-            lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}{only}"),
+            lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}{only}", checks[row.id]),
             "m",
             sort="risk",
         ),
@@ -156,8 +158,14 @@ async def load_host_columns(
         *([Column("Network", lambda row: networks.get(str(row.network_id)), "s")] if networks else []),
         *_status_columns(context, hosts, describe_status),
         *([_MARKS] if context.is_export or any(host.marks for host in hosts) else []),
-        *_SEEN,
+        _SEEN[0],
+        Column("Last seen", lambda row: _describe_last_seen(row, bool(ports[row.id])), "xs"),
     ]
+
+
+def _describe_last_seen(host: Host, has_ports: bool) -> datetime | str:
+    """A host that was only listed or mentioned has never resolved or answered."""
+    return host.last_seen if host.records or has_ports or host.last_seen > host.first_seen else "Never"
 
 
 def describe_service(service: Service) -> Lines:
@@ -177,6 +185,7 @@ def _name_other_hosts(service: Service) -> str | None:
 async def load_service_columns(context: Context, services: Sequence[Service]) -> list[Column]:
     args = context.access.conn, context.access.workspace_id
     findings = await counts.count_open(*args, [each.host_id for each in services])
+    checks = await load_checks(*args, list({each.host_id for each in services}))
     listeners = await surface.get_listeners(*args, [each.id for each in services])
     pictures = {
         key: f"/screenshots/{each.screenshot_id}" for key, each in listeners.items() if each.screenshot_id
@@ -193,7 +202,9 @@ async def load_service_columns(context: Context, services: Sequence[Service]) ->
         Column("Software", _link_software),
         Column("Certificate", _summarize_certificate, "s"),
         Column(
-            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?service={row.id}"), "s"
+            "Open findings",
+            lambda row: SeverityCounts(findings[row.id], f"/findings?service={row.id}", checks[row.id]),
+            "s",
         ),
         *_status_columns(context, services, lambda row: _presence(row.closed_at, row.stale_at)),
         _SEEN[0],
@@ -308,7 +319,7 @@ async def show_host(context: Context, host_id: UUID) -> View:
         "Target": await link_targets(context, target_ids),
         **describe_projects(projects[host_id]),
         "First seen": host.first_seen,
-        "Last seen": host.last_seen,
+        "Last seen": _describe_last_seen(host, bool(services.items)),
         "Gone since": host.gone_at,
     }
     more = Link("All services", f"/inventory/services?host_id={host_id}")
@@ -316,12 +327,12 @@ async def show_host(context: Context, host_id: UUID) -> View:
         services.items,
         await load_service_columns(context, services.items),
         title="Services",
-        empty="No open ports found.",
         more=more,
     )
     args = context.access.conn, context.access.workspace_id, [host_id]
     is_excluded = host_id in await find_excluded_assets(*args)
-    severities = SeverityCounts((await counts.count_open(*args))[host_id], f"/findings?host_id={host_id}")
+    totals, checks = await counts.count_open(*args), await load_checks(*args)
+    severities = SeverityCounts(totals[host_id], f"/findings?host_id={host_id}", checks[host_id])
     findings, gallery = await _load_related(context, host_id=host_id)
     warning = Link("An exclusion covers this host, so its results may be out of date.", "/policies")
     blocks = [
@@ -338,9 +349,10 @@ async def show_host(context: Context, host_id: UUID) -> View:
         host.value,
         blocks,
         badges=[
-            Status("excluded") if is_excluded else _presence(host.gone_at, host.stale_at),
+            is_excluded and Status("excluded"),
+            (host.gone_at or host.stale_at) and _presence(host.gone_at, host.stale_at),
             *map(Status, host.marks),
-            severities.counts and severities,
+            severities,
         ],
         actions=[
             f"/inventory/hosts/{host_id}/delete",

@@ -1,8 +1,9 @@
-"""The web console's home page: totals, trends and problems that need attention."""
+"""The web console's home page: what to fix first, what was checked, and the runs that need a person."""
 
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Final
 
 from api.console.components import (
@@ -13,175 +14,164 @@ from api.console.components import (
     Link,
     Notice,
     Row,
+    ScanPrompt,
     Severity,
-    SeverityCounts,
+    Stat,
+    Stats,
     Status,
     Table,
+    Toned,
     View,
-    link_addresses,
 )
-from api.console.formatting import plural, with_query
+from api.console.formatting import plural, relative_time
 from api.console.forms import validate
-from api.console.pages.findings import warn_without_cve_data
-from api.console.pages.inventory import (
-    CERTIFICATE_COLUMNS,
-    EXPIRY_WARNING_DAYS,
-    CertificateQuery,
-    describe_service,
-    rate_certificate,
-)
-from api.console.pages.progress import load_recent_progress
+from api.console.pages.findings import FINDING_COLUMNS, describe_due, describe_group, warn_without_cve_data
+from api.console.pages.progress import chart_open_findings, count_severities
+from api.console.pages.projects import list_standings
 from api.console.pages.runs import is_blocked, load_run_columns
-from api.console.pages.steps import load_approvals
-from api.console.pages.targets import summarize
 from api.console.routing import Context, page
+from api.console.step_graph import link_step
 from api.events.routes import list_dead_letters
 from api.events.schemas import DeadLettersQuery
 from api.health.model import list_failures
-from api.inventory.routes import count_findings, list_findings, list_services
-from api.inventory.schemas import FindingFilters, FindingQuery, ServiceQuery
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
-from api.schemas import ScopeParams
-from api.statistics.routes import get_workspace_summary
 from api.work_items.routes import list_work_dead_letters
 from api.work_items.schemas import WorkDeadLetterQuery
 from runlane.alerts.integrations.service import list_all_integrations
-from runlane.db.pagination import MAX_LIMIT, PageRequest
-from runlane.inventory import counts, surface
-from runlane.inventory.locations import MAX_LISTED
-from runlane.inventory.machines import Machine
-from runlane.inventory.projects.service import list_projects
+from runlane.db.pagination import PageRequest
+from runlane.inventory import surface
+from runlane.inventory.check_states import CheckState, load_checks
+from runlane.inventory.finding_groups import FindingCounts, FindingGroup, count_findings, list_groups
+from runlane.inventory.lifecycle import OPEN_STATUSES
+from runlane.inventory.queries import InventoryFilter, list_findings
+from runlane.inventory.statistics.progress import read_progress, read_standings
+from runlane.inventory.statistics.summaries import list_unscanned_targets
+from runlane.registry.runs.approvals import list_waiting
 from runlane.workspaces.api_keys import Permission
 
+MAX_HOSTS: Final = 1_000
+"""The newest hosts whose checks are counted."""
+MAX_FINDINGS: Final = 10_000
+"""Progress reads every finding, and the overview reloads on events. Above this, it only links to the page."""
+MAX_LIMITED_FINDINGS: Final = 1_000
+"""The same for a member who is limited to projects, for whom each finding costs far more."""
 _MAX_COUNTED: Final = 100
+_CHART_DAYS: Final = 90
 _ROWS: Final = 5
-_NONE_NEW: Final = "None in the last 7 days."
-_FINDING_COLUMNS: Final = (
-    Column("Severity", lambda row: Severity(row.severity), "xs"),
-    Column("Finding", lambda row: Lines(Link(row.name, f"/findings/{row.id}"), row.location)),
-)
+_OPEN: Final = InventoryFilter(status=OPEN_STATUSES)
 
 
 @page("/", None, "Overview")
 async def show_overview(context: Context) -> View:
-    blocks: list[Block | None] = [Alerts([problem async for problem in _find_problems(context) if problem])]
-    if context.can(Permission.RUNS_READ):
-        blocks.append(await load_approvals(context))
-    if context.can(Permission.INVENTORY_READ):
-        summary = await get_workspace_summary(context.access, ScopeParams())
-        if summary.targets:
-            new = await _load_findings(context, "New findings", _NONE_NEW, since="7d")
-            overdue = await _load_overdue(context)
-            blocks += [
-                await warn_without_cve_data(context),
-                summarize(summary),
-                *await load_recent_progress(context),
-                Row([overdue, new]),
-                Row([await _load_worst_machines(context), await _load_certificates(context)]),
-                await _load_new_surface(context),
-            ]
-        elif context.access.principal.is_limited:
-            blocks.append(Notice("Your access is limited to projects, and they have no hosts."))
-        else:
-            welcome = Link(
-                "Start your first run with a domain, address or network that you own.", "/runs/new"
-            )
-            blocks.append(Notice(welcome, "busy"))
-    if context.can(Permission.RUNS_READ):
-        runs = (await list_runs(context.access, validate(RunQuery, {"limit": _ROWS}))).items
-        blocks.append(
-            Table(
-                runs,
-                await load_run_columns(context, runs),
-                title="Recent runs",
-                more=Link("All runs", "/runs"),
-            )
-        )
-    limit = await _describe_limit(context) if context.access.principal.is_limited else None
-    return View("Overview", blocks, badges=[limit], actions=["/report", "/runs/new"])
-
-
-async def _describe_limit(context: Context) -> str | None:
     access = context.access
-    projects = await list_projects(access.conn, access.workspace_id, PageRequest(MAX_LIMIT, sort="name"))
-    return f"Your projects: {', '.join(each.name for each in projects.items)}" if projects.items else None
+    blocks: list[Block | None] = [Alerts([problem async for problem in _find_problems(context) if problem])]
+    has_runs = context.can(Permission.RUNS_READ)
+    runs = (await list_runs(access, validate(RunQuery, {"limit": _ROWS}))).items if has_runs else []
+    tasks = await _load_tasks(context) if runs else None
+    surface_blocks = await _load_surface(context, tasks) if context.can(Permission.INVENTORY_READ) else []
+    if surface_blocks:
+        blocks += surface_blocks
+    elif runs:
+        columns = await load_run_columns(context, runs)
+        blocks += [tasks, Table(runs, columns, title="Recent runs", more=Link("All runs", "/runs"))]
+    elif access.principal.is_limited:
+        blocks.append(Notice("Your access is limited to projects, and they have no hosts."))
+    else:
+        blocks.append(ScanPrompt() if context.can(Permission.RUNS_WRITE) else Notice("Nothing has run yet."))
+    badges = ["Only your projects" if access.principal.is_limited else None]
+    return View("Overview", blocks, badges=badges, actions=["/report", "/runs/new"] if surface_blocks else [])
 
 
-async def _load_worst_machines(context: Context) -> Table:
-    def name(row: Machine) -> Lines:
-        return Lines(Link(row.hosts[0], f"/inventory/hosts/{row.host_ids[0]}"), row.hosts[1:] or None)
+async def _load_surface(context: Context, tasks: Table | None) -> list[Block | None]:
+    """Return the sections about hosts and findings with `tasks` among them, or none if nothing is known."""
+    args, is_limited = (context.access.conn, context.access.workspace_id), context.access.principal.is_limited
+    checked, coverage = await _load_coverage(context)
+    if not coverage.rows:
+        return []
+    totals = await count_findings(*args, _OPEN, MAX_LIMITED_FINDINGS if is_limited else None)
+    if not totals.status and not any(state is CheckState.CHECKED for state, _ in coverage.rows):
+        return [tasks, coverage]  # Zeros would look like a clean result.
+    progress = chart = None
+    projects: Block = Notice("With this many findings, see Projects and Progress for each team's figures.")
+    if not totals.is_partial and sum(totals.status.values()) <= MAX_FINDINGS:
+        progress = await read_progress(*args, _OPEN, _CHART_DAYS)
+        chart = chart_open_findings(progress)
+        projects = list_standings((await read_standings(*args, _OPEN))[:_ROWS])
+    worst = await _load_worst_findings(context, totals, _ROWS if tasks and tasks.rows else _ROWS + 3)
+    return [
+        Stats([*count_severities(totals, progress), checked]),
+        Row([worst, projects, tasks or Notice(None), coverage]),
+        chart,
+        await warn_without_cve_data(context),
+    ]
 
-    def count(row: Machine) -> SeverityCounts:
-        return SeverityCounts(row.severities, with_query("/findings", host=row.hosts[:MAX_LISTED]))
 
+async def _load_worst_findings(context: Context, totals: FindingCounts, limit: int) -> Table:
+    args = context.access.conn, context.access.workspace_id, _OPEN, PageRequest(limit, sort="-risk")
+    table = partial(Table, title="Fix first", more=Link("All findings", "/findings"))
+    if totals.is_partial:  # Grouping reads all findings.
+        return table((await list_findings(*args)).items, FINDING_COLUMNS)
+
+    def describe_time(group: FindingGroup) -> Lines:
+        is_mixed = group.overdue and group.findings > 1
+        late = Toned(f"{group.overdue:,} of {group.findings:,} late", "bad")
+        note = Status("exploited") if group.exploited else not is_mixed and group.worst.assignee
+        return Lines(late if is_mixed else describe_due(group.worst), note)
+
+    severity = Column("Severity", lambda group: Severity(group.severity), "xs")
+    columns = [severity, Column("Finding", describe_group), Column("Due", describe_time, "s")]
+    return table((await list_groups(*args)).items, columns)
+
+
+async def _load_coverage(context: Context) -> tuple[Stat, Table]:
+    """Return a tile with the share of hosts that were checked, and a table of the hosts in each state."""
+    args = context.access.conn, context.access.workspace_id
+    hosts = await surface.list_new_hosts(*args, MAX_HOSTS)
+    checks = await load_checks(*args, list(hosts))
+    links = defaultdict(list)
+    for key, name in hosts.items():
+        links[checks[key]].append(Link(name, f"/inventory/hosts/{key}"))
+    if context.can(Permission.TARGETS_READ) and not context.access.principal.is_limited:
+        for key, name in (await list_unscanned_targets(*args, MAX_HOSTS)).items():
+            links[CheckState.NOT_SCANNED].append(Link(name, f"/targets/{key}"))
+    sizes = Counter({state: len(own) for state, own in links.items() if state is not CheckState.NO_ADDRESS})
+    when = f"Last scan {relative_time(checks.last_tried_at)}" if checks.last_tried_at else "No scan yet"
+    note = f"The newest {MAX_HOSTS:,} hosts." if len(hosts) == MAX_HOSTS else ""
+    share = f"{sizes[CheckState.CHECKED]:,} of {sizes.total():,}"
+    stat = Stat("New hosts checked" if note else "Hosts checked", share, "/inventory", when)
+    columns = [
+        Column("State", lambda row: Status(row[0])),
+        Column("Hosts", lambda row: len(row[1]), "xxs"),
+        Column("Such as", lambda row: row[1][0], "m"),
+    ]
+    rows = [(state, links[state]) for state in CheckState if links[state]]
+    return stat, Table(rows, columns, title="What was checked", note=note, more=Link("Hosts", "/inventory"))
+
+
+async def _load_tasks(context: Context) -> Table:
+    """List the approvals, then the runs that are blocked or have failed this week without a rerun."""
+    access, rows = context.access, list[tuple[str, Link, object, list[str]]]()
+    for each in await list_waiting(access.conn, access.workspace_id, _MAX_COUNTED):
+        path, link = link_step(each.run_id, each.step_id).path, Link(each.run_name, f"/runs/{each.run_id}")
+        rows.append(("needs_approval", link, each.question, [f"{path}/refuse", f"{path}/approve"]))
+    week_ago = datetime.now(UTC) - timedelta(days=7)
+    for filters in ({"status": ["running"]}, {"status": ["failed"], "since": week_ago}):
+        for run in (await list_runs(access, validate(RunQuery, {**filters, "limit": _MAX_COUNTED}))).items:
+            link = Link(run.name, f"/runs/{run.id}")
+            if is_blocked(run):
+                rows.append(("blocked", link, run.blocked_reason, []))
+            elif run.closed_at and not run.successor_id:
+                rows.append(("failed", link, relative_time(run.closed_at), [f"{link.path}/rerun-failed"]))
     return Table(
-        await counts.list_worst_machines(context.access.conn, context.access.workspace_id, _ROWS + 1),
-        [Column("Machine", name), Column("Open findings", count, "m")],
-        title="Worst machines",
-        empty="No open findings are known. Possible exposures are not counted.",
-        more=Link("Hosts by risk", "/inventory?sort=-risk"),
-    )
-
-
-async def _load_findings(context: Context, title: str, empty: str, **filters: str) -> Table:
-    found = await list_findings(context.access, validate(FindingQuery, {**filters, "limit": _ROWS}))
-    more = Link(f"All {title.lower()}", with_query("/findings", **filters))
-    return Table(found.items, _FINDING_COLUMNS, title=title, empty=empty, more=more)
-
-
-async def _load_overdue(context: Context) -> Table:
-    table = await _load_findings(context, "Overdue findings", "Nothing is past its due date.", overdue="true")
-    undated = (await count_findings(context.access, validate(FindingFilters, {"undated": True}))).total
-    if not undated:
-        return table
-    note = (
-        f"No due date is set for {plural(undated, 'open finding')}. Projects set one from their days to fix."
-    )
-    more = table.more if table.rows else Link("Findings without a due date", "/findings?undated=true")
-    return replace(table, note=note, empty="None of those that have a due date.", more=more)
-
-
-async def _load_new_surface(context: Context) -> Row:
-    access, since = context.access, datetime.now(UTC) - timedelta(days=7)
-    hosts = await surface.list_new_hosts(access.conn, access.workspace_id, _ROWS)
-    services = await list_services(access, validate(ServiceQuery, {"limit": _ROWS}))
-    first_seen = Column("First seen", "first_seen", "xs")
-    host = Column(
-        "Host",
-        lambda row: Lines(
-            Link(row.value, f"/inventory/hosts/{row.id}"), link_addresses(row.addresses, row.value)
-        ),
-    )
-    return Row(
-        [
-            Table(
-                [row for row in hosts if row.first_seen >= since],
-                [host, first_seen],
-                title="New hosts",
-                empty=_NONE_NEW,
-                more=Link("All hosts", "/inventory"),
-            ),
-            Table(
-                [row for row in services.items if row.first_seen >= since],
-                [Column("Service", describe_service), first_seen],
-                title="New ports",
-                empty=_NONE_NEW,
-                more=Link("All services", "/inventory/services"),
-            ),
-        ]
-    )
-
-
-async def _load_certificates(context: Context) -> Table:
-    found = await list_services(context.access, validate(CertificateQuery, {"limit": _ROWS}))
-    return Table(
-        [service for service in found.items if rate_certificate(service).tone != "good"],
-        CERTIFICATE_COLUMNS,
-        title="Expiring certificates",
-        empty=f"No known certificate expires within {EXPIRY_WARNING_DAYS} days.",
-        more=Link("All certificates", "/inventory/certificates"),
+        rows[: 2 * _ROWS],
+        [Column("Status", lambda row: Status(row[0]), "s"), Column("Run", lambda row: Lines(*row[1:3]))],
+        title="Runs that need you",
+        note=f"At least {len(rows) - 2 * _ROWS:,} more are not shown." if rows[2 * _ROWS :] else "",
+        more=Link("All runs", "/runs"),
+        actions=lambda row: row[3],
+        wrap=True,
     )
 
 
@@ -197,24 +187,7 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
     if context.can(Permission.PLATFORM_ADMIN):
         for name, detail in list_failures(context.resources.health.results).items():
             yield Status("failing"), Link(f"{name}: {detail}", "/health")
-    if context.can(Permission.INVENTORY_READ):
-        for status, noun, text, filters in (
-            ("affected", "finding", "exploited in the wild", {"exploited": "true"}),
-            ("open", "critical finding", "to triage", {"status": "open", "severity": "critical"}),
-            ("overdue", "finding", "overdue", {"overdue": "true"}),
-        ):
-            if total := (await count_findings(access, validate(FindingFilters, filters))).total:
-                yield (
-                    Status(status),
-                    Link(f"{plural(total, noun)} {text}", with_query("/findings", **filters)),
-                )
     if context.can(Permission.RUNS_READ):
-        running = await list_runs(access, validate(RunQuery, {**limit, "status": ["running"]}))
-        blocked = [run for run in running.items if is_blocked(run)]
-        yield report(blocked, "blocked", "run", "cannot continue", "/runs?status=running")
-        since = datetime.now(UTC) - timedelta(days=1)
-        failed = await list_runs(access, validate(RunQuery, {**limit, "status": ["failed"], "since": since}))
-        yield report(failed.items, "failed", "run", "failed in the last 24 hours", "/runs?status=failed")
         yield report((await list_pauses(access)).items, "paused", "pause", "in effect", "/workers")
     if context.can(Permission.WORK_ITEMS_READ):
         items = await list_work_dead_letters(access, validate(WorkDeadLetterQuery, {**limit, "open": True}))

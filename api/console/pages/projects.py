@@ -1,6 +1,7 @@
 """Console pages for projects, which are one team's hosts with their owner, deadlines and channels."""
 
-from typing import Annotated, Final
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, Final
 from uuid import UUID
 
 import pydantic
@@ -14,31 +15,29 @@ from api.console.components import (
     Link,
     Notice,
     Pager,
-    Row,
-    Severity,
-    Stat,
     Stats,
     Table,
+    Toned,
     View,
 )
 from api.console.formatting import humanize, plural, with_query
 from api.console.forms import Done, Field, Form, Versioned, invalid_fields, validate
-from api.console.pages.integrations import CHANNEL_COLUMNS
 from api.console.pages.inventory import load_host_columns
-from api.console.pages.schedules import SCHEDULE_COLUMNS
+from api.console.pages.progress import count_severities
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
-from api.integrations.routes import get_integration
 from api.inventory.routes import count_findings, list_hosts
 from api.inventory.schemas import FindingFilters, InventoryQuery
 from api.projects import routes as rest
 from api.projects.schemas import Days, NewProject, Owner, ProjectName, ProjectPatch
-from api.schedules.routes import get_schedule
 from api.schemas import ReasonRequest, ShortValue
 from runlane.alerts.integrations.model import IntegrationKind
 from runlane.alerts.integrations.service import list_all_integrations
 from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
 from runlane.inventory.projects.service import Project, ProjectDetail
+from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.statistics.progress import Standing, read_standings
+from runlane.reports.progress_labels import format_on_time
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import list_members
 
@@ -118,7 +117,7 @@ def _describe_days(project: Project) -> str:
     return ", ".join(f"{humanize(each)} {days[each]}" for each in SEVERITIES if each in days) or "Not set"
 
 
-async def _load_hosts(context: Context, title: str, empty: str, **filters: str) -> Table | None:
+async def _load_hosts(context: Context, title: str, empty: str = "", **filters: str) -> Table | None:
     if not context.can(Permission.INVENTORY_READ):
         return None
     found = await list_hosts(context.access, validate(InventoryQuery, {**filters, "limit": 20}))
@@ -132,78 +131,72 @@ async def _load_totals(context: Context, project_id: UUID) -> Stats | None:
     if not context.can(Permission.INVENTORY_READ):
         return None
     counts = await count_findings(context.access, validate(FindingFilters, {"project": str(project_id)}))
-    path = with_query("/findings", project=project_id)
-    severities = [
-        Stat(Severity(name), counts.severity.get(name, 0), f"{path}&severity={name}")
-        for name in SEVERITIES
-        if name != "info"
-    ]
-    overdue = Stat("Overdue", counts.overdue, f"{path}&overdue=true")
-    return Stats([Stat("Open", counts.total, path), *severities, overdue])
+    return Stats(count_severities(counts, project=project_id)) if counts.status else None
 
 
-async def _load_links(context: Context, project: ProjectDetail) -> list[Block]:
-    """Return the sections for the schedules and channels, as far as the member may see them."""
-    access, blocks = context.access, list[Block]()
+def _describe_links(project: ProjectDetail) -> dict[str, object]:
+    """Return the cells for the schedules and channels, as far as the member may see them."""
     name = project.id if "," in project.name else project.name  # A form would split it.
-    if project.schedules is not None:
-        schedules = [await get_schedule(access, each.id, Response()) for each in project.schedules]
-        add = with_query("/schedules/new", project=name)
-        empty = "No schedule names this project."
-        blocks.append(
-            Table(
-                schedules,
-                SCHEDULE_COLUMNS,
-                title="Schedules",
-                empty=empty,
-                buttons=[add],
-                more=Link("All schedules", "/schedules"),
-                has_export=False,
-            )
-        )
-    if project.channels is not None:
-        found = await list_all_integrations(access.conn, access.workspace_id)
-        channels = [await get_integration(access, each.id, Response()) for each in project.channels]
-        has_email = any(each.kind is IntegrationKind.EMAIL and each.status == "active" for each in found)
-        blocks.append(
-            Table(
-                channels,
-                CHANNEL_COLUMNS,
-                title="Channels",
-                empty="No chat, email or tracker is limited to this project.",
-                more=Link("All integrations", "/integrations"),
-                note="" if has_email else _NO_EMAIL,
-                buttons=[with_query("/integrations/new", project=name)],
-                has_export=False,
-            )
-        )
-    return blocks
+    kinds = (
+        ("Schedules", project.schedules, "/schedules", "Create schedule"),
+        ("Channels", project.channels, "/integrations", "Add integration"),
+    )
+    return {
+        label: [
+            *(Link(each.name, f"{path}/{each.id}") for each in links),
+            Link(action, with_query(f"{path}/new", project=name)),
+        ]
+        for label, links, path, action in kinds
+        if links is not None
+    }
 
 
 def _get_rules(project: ProjectDetail) -> dict[RuleKind, list[str]]:
     return {kind: [rule.value for rule in project.rules if rule.kind is kind] for kind in _RULES}
 
 
+def _build_standing_columns(get: Callable[[Any], Standing]) -> list[Column]:
+    def link(row: Standing, text: object, **filters: str) -> Link:
+        return Link(
+            text, with_query("/findings", project=row.id, unowned=None if row.id else "true", **filters)
+        )
+
+    def count_overdue(row: Standing) -> Link | int:
+        return row.overdue and link(row, Toned(f"{row.overdue:,} late", "bad"), overdue="true")
+
+    return [
+        Column("Open", lambda row: link(get(row), get(row).open), "xs"),
+        Column("Overdue", lambda row: count_overdue(get(row)), "xs"),
+        Column("On time", lambda row: format_on_time(get(row)), "xs"),
+    ]
+
+
+def list_standings(rows: Sequence[Standing]) -> Block:
+    """Build the overview's table of the projects that are furthest behind."""
+    if rows and not rows[0].id:
+        return Notice(Link("Put hosts in projects to give findings an owner and a due date.", "/projects"))
+    name = Column("Project", lambda row: Link(row.name, f"/projects/{row.id}") if row.id else "No project")
+    columns = [name, *_build_standing_columns(lambda row: row)]
+    return Table(rows, columns, title="Projects", more=Link("All projects", "/projects"))
+
+
 @page("/projects", Permission.TARGETS_READ, "Projects")
 async def list_projects(context: Context) -> View:
-    found = await rest.list_projects(context.access, context.query(PageQuery))
+    access = context.access
+    found = await rest.list_projects(access, context.query(PageQuery))
     columns = [
         Column("Project", lambda project: Link(project.name, f"/projects/{project.id}"), "m", sort="name"),
         Column("Owner", lambda project: project.owner or "Nobody", "m"),
         Column("Days to fix", _describe_days),
-        Column("Created", "created_at", "xs", sort="created_at"),
     ]
+    if found.items and context.can(Permission.INVENTORY_READ):
+        rows = await read_standings(access.conn, access.workspace_id, InventoryFilter())
+        known = {row.id: row for row in rows}
+        columns[2:2] = _build_standing_columns(lambda row: known.get(row.id) or Standing(row.id, row.name))
     empty = "No projects yet. A project gives one team's findings an owner and a due date."
-    table = Table(
-        found.items,
-        columns,
-        empty=empty,
-        actions=lambda project: [f"{path}?project={project.id}" for path in ("/progress", "/findings")],
-    )
-    unowned = await _load_hosts(
-        context, "Unowned hosts", "No known host is outside a project.", unowned="true"
-    )
-    return View("Projects", [table, Pager(found.next), unowned], actions=["/projects/new"])
+    unowned = await _load_hosts(context, "Unowned hosts", unowned="true")
+    blocks = [Table(found.items, columns, empty=empty), Pager(found.next), unowned]
+    return View("Projects", blocks, actions=["/projects/new"], is_live=False)
 
 
 @page("/projects/{project_id:uuid}", Permission.TARGETS_READ)
@@ -215,12 +208,16 @@ async def show_project(context: Context, project_id: UUID) -> View:
         "Days to fix": _describe_days(project),
         "Weekly summary": "On Mondays" if project.weekly_summary else "Off",
     }
+    notes = [] if project.owner else ["This project has no owner, so it assigns no findings."]
+    if project.channels is not None:
+        found = await list_all_integrations(context.access.conn, context.access.workspace_id)
+        has_email = any(each.kind is IntegrationKind.EMAIL and each.status == "active" for each in found)
+        notes += [] if has_email else [_NO_EMAIL]
     empty = "No hosts yet. Matching ones are added in the background."
     blocks = [
-        None if project.owner else Notice("This project has no owner, so it assigns no findings.", "warn"),
         await _load_totals(context, project_id),
-        Row([Facts(settings, "Responsibility"), Facts(rules, "Rules")]),
-        *await _load_links(context, project),
+        Notice(" ".join(notes), "idle" if project.owner else "warn"),
+        Facts(settings | rules | _describe_links(project)),
         await _load_hosts(context, "Hosts", empty, project=str(project_id)),
     ]
     actions = [f"/projects/{project_id}/{verb}" for verb in ("delete", "edit")]

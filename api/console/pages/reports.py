@@ -34,6 +34,13 @@ from runlane.workspaces.api_keys import Permission
 
 _PAGE_SIZE: Final = 50
 _COLLECTIONS: Final = {"host": "/inventory/hosts", "service": "/inventory/services", "finding": "/findings"}
+CHANGE_COLUMNS: Final = (
+    Column("Change", lambda change: Status(change.change), "s"),
+    Column("Kind", lambda change: humanize(change.kind), "xs"),
+    Column("Location", lambda change: Link(change.location, f"{_COLLECTIONS[change.kind]}/{change.id}")),
+    Column("Severity", lambda change: change.severity and Severity(change.severity), "xs"),
+    Column("Details", lambda change: [text for text in (change.name, change.detail) if text]),
+)
 
 
 class ChangesQuery(RequestModel):
@@ -61,13 +68,6 @@ async def show_changes(context: Context, run_id: UUID) -> View:
         [change for change in of_kind if query.change in (None, change.change)],
         len(of_kind) if context.is_export else query.after + _PAGE_SIZE,
     )
-    columns = [
-        Column("Change", lambda change: Status(change.change), "s"),
-        Column("Kind", lambda change: humanize(change.kind), "xs"),
-        Column("Location", lambda change: Link(change.location, f"{_COLLECTIONS[change.kind]}/{change.id}")),
-        Column("Severity", lambda change: change.severity and Severity(change.severity), "xs"),
-        Column("Details", lambda change: [text for text in (change.name, change.detail) if text]),
-    ]
     compared = [
         Link("Compared with an earlier run", f"/runs/{diff.previous_run_id}"),
         "counting only what was checked again.",
@@ -76,7 +76,7 @@ async def show_changes(context: Context, run_id: UUID) -> View:
         Notice(compared if diff.previous_run_id else "This is the first run of these targets."),
         Stats(stats),
         Filters(ChangesQuery, ["change", "kind", "base"], {"base": "Compare with run ID"}),
-        Table(changes[query.after : end], columns, empty="Nothing has changed.", wrap=True),
+        Table(changes[query.after : end], CHANGE_COLUMNS, empty="Nothing has changed.", wrap=True),
         Pager(str(end) if end < len(changes) else None),
     ]
     # A comparison reads all of the run's observations, which is too costly to repeat on every event.

@@ -3,8 +3,9 @@
 from typing import Final
 from uuid import UUID
 
-from api.console.components import Block, Column, Lines, Link, Notice, Severity, Status, Table, Tone
+from api.console.components import Block, Lines, Link, Notice, Table, Tone
 from api.console.forms import Done, Form
+from api.console.pages.reports import CHANGE_COLUMNS
 from api.console.routing import Context, action
 from runlane.db.project_limits import whole_workspace
 from runlane.registry.lifecycle.states import RUNS
@@ -21,13 +22,6 @@ _RESULTS: Final[dict[RetestResult, tuple[str, Tone]]] = {
     RetestResult.NOT_SEEN: ("Not seen, but no fix could be verified", "warn"),
     RetestResult.NOT_CHECKED: ("Could not be checked", "warn"),
 }
-_CHANGE_COLUMNS: Final = (
-    Column("Change", lambda row: Status(row.change), "s"),
-    Column("Severity", lambda row: row.severity and Severity(row.severity), "s"),
-    Column("What", lambda row: Link(row.name, f"/findings/{row.id}") if row.kind == "finding" else row.name),
-    Column("Location", "location"),
-    Column("Detail", "detail"),
-)
 
 
 @action("/inventory/hosts/{host_id:uuid}/rescan", Permission.RUNS_WRITE, "Rescan", "primary")
@@ -67,7 +61,7 @@ async def rescan_outcome(context: Context, host_id: UUID) -> list[Block]:
     more = Link("All changes", f"{run.path}/changes")
     return [
         Notice(Lines(text, [run, rescan.created_at]), "warn" if rescan.problems else "idle"),
-        Table(rescan.changes[:_MAX_CHANGES], _CHANGE_COLUMNS, title="Changes in the last rescan", more=more),
+        Table(rescan.changes[:_MAX_CHANGES], CHANGE_COLUMNS, title="Changes in the last rescan", more=more),
     ]
 
 

@@ -27,13 +27,13 @@ from api.console.components import (
 )
 from api.console.filters import add_counts
 from api.console.formatting import duration, elapsed, humanize, plural, sentence
-from api.console.forms import REASON, Done, Field, Form, validate
-from api.console.pages.jobs import JOB_COLUMNS, load_logs, rerun_responder
+from api.console.forms import REASON, Done, Field, Form
+from api.console.pages.jobs import load_logs, rerun_responder
 from api.console.pages.steps import list_results, load_approvals
 from api.console.routing import Context, action, page
 from api.console.step_graph import lay_out, link_step
-from api.jobs.routes import get_job, get_run_pending_reasons, list_jobs
-from api.jobs.schemas import JobQuery, StepQuery
+from api.jobs.routes import get_job, get_run_pending_reasons
+from api.jobs.schemas import StepQuery
 from api.pauses.routes import list_pauses
 from api.runs import routes as rest
 from api.runs.schemas import RerunRun, RunDetail, RunQuery
@@ -72,7 +72,11 @@ def _count_unfinished(run: RunDetail) -> int:
 
 
 def _link_findings(run_id: UUID, seen: counts.Counts) -> SeverityCounts:
-    return SeverityCounts(seen[run_id], f"/findings?run={run_id}&status=any", counts.MAX_COUNTED)
+    return SeverityCounts(seen[run_id], f"/findings?run={run_id}&status=any", limit=counts.MAX_COUNTED)
+
+
+def _name_targets(names: list[str]) -> list[str]:
+    return [*names[:3], "and more"] if names[3:] else names
 
 
 async def load_run_columns(context: Context, runs: Sequence[Run]) -> list[Column]:
@@ -83,9 +87,10 @@ async def load_run_columns(context: Context, runs: Sequence[Run]) -> list[Column
         Column(
             "Run", lambda run: Lines(Link(run.name, f"/runs/{run.id}"), f"by {run.created_by or run.trigger}")
         ),
-        Column("Targets", lambda run: targets[run.id][:3] + (["and more"] if targets[run.id][3:] else [])),
     ]
-    if context.can(Permission.INVENTORY_READ):
+    if context.is_export or any(targets[run.id] for run in runs):
+        columns.append(Column("Targets", lambda run: _name_targets(targets[run.id])))
+    if context.can(Permission.INVENTORY_READ) and (context.is_export or any(map(_is_scan, runs))):
         seen = await counts.count_seen(*args)
         columns.append(
             Column("Findings", lambda run: _link_findings(run.id, seen) if _is_scan(run) else None, "m")
@@ -116,7 +121,7 @@ async def list_runs(context: Context) -> View:
 
 @page("/runs/{run_id:uuid}", Permission.RUNS_READ)
 async def show_run(context: Context, run_id: UUID) -> View:
-    access, path, jobs_path = context.access, f"/runs/{run_id}", f"/jobs?run={run_id}"
+    access, path = context.access, f"/runs/{run_id}"
     run = await rest.get_run(access, context.resources, run_id)
     is_open = run.status not in RUNS.terminal
     is_paused = is_open and any(pause.run_id == run_id for pause in (await list_pauses(access)).items)
@@ -136,9 +141,6 @@ async def show_run(context: Context, run_id: UUID) -> View:
         for cause in outcome.causes[:1]:
             job = cause.job_id and await get_job(access, cause.job_id)
             blocks += await load_logs(context, job, f"{cause.step_id}: ") if job and job.work_item_id else ()
-    if context.can(Permission.JOBS_READ) and _is_scan(run):
-        jobs = await list_jobs(access, validate(JobQuery, {"run": run_id, "limit": 5}))
-        blocks.append(Table(jobs.items, JOB_COLUMNS, title="Latest jobs", more=Link("All jobs", jobs_path)))
     if outcome is None:
         blocks += await _explain_waiting(context, run_id)
         actions = [f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]

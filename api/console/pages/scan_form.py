@@ -192,7 +192,8 @@ def build_start_form(
     return Form(text, submit, model=model, fields=[*map(_describe_input, specs, specs.values()), *fields])
 
 
-@action("/runs/new", Permission.RUNS_WRITE, "Start run", "primary")
+@action("/runs/new", Permission.RUNS_WRITE, "Scan", "primary")
 async def start_scan(context: Context) -> Form:
-    text = "Enter targets, hosts, tags or projects. New targets are added to the workspace."
-    return build_start_form(context, text, await load_scan_fields(context))
+    target, *others = await load_scan_fields(context)
+    text = f"New targets are added to the workspace. {await describe_missing_programs(context)}"
+    return build_start_form(context, text, [target, *(replace(each, is_advanced=True) for each in others)])

@@ -30,15 +30,12 @@ MAX_LOGS: Final = 3
 _MAX_RESULT_CHARS: Final = 200
 
 
-async def load_approvals(context: Context, run_id: UUID | None = None) -> Table:
-    """Return the waiting approvals of the workspace or of one run, with their buttons."""
-    found = await approvals.list_waiting(
-        context.access.conn, context.access.workspace_id, MAX_APPROVALS, run_id
-    )
+async def load_approvals(context: Context, run_id: UUID) -> Table:
+    """Return the waiting approvals of a run, with their buttons."""
+    access = context.access
+    found = await approvals.list_waiting(access.conn, access.workspace_id, MAX_APPROVALS, run_id)
     columns = [
-        Column("Step", lambda row: link_step(row.run_id, row.step_id), "s")
-        if run_id
-        else Column("Run", lambda row: Lines(Link(row.run_name, f"/runs/{row.run_id}"), row.step_id), "m"),
+        Column("Step", lambda row: link_step(row.run_id, row.step_id), "s"),
         Column("Question", "question"),
         Column("Started by", "started_by", "s"),
         Column("Input", lambda row: _summarize_result(row.input or None)),

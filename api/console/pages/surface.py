@@ -32,6 +32,7 @@ from api.targets.routes import get_target
 from runlane.core.hosts import format_endpoint
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory import counts, surface
+from runlane.inventory.check_states import load_checks
 from runlane.inventory.queries import Host, InventoryFilter
 from runlane.inventory.targets.service import Target
 from runlane.registry.runs.exclusions import find_excluded_assets
@@ -140,7 +141,7 @@ def _build_nodes(hosts: Sequence[Host], domain: str | None) -> Iterator[_Node]:
 async def _load_tree_columns(context: Context, hosts: Sequence[Host]) -> list[Column]:
     args = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
     findings, excluded = await counts.count_open(*args), await find_excluded_assets(*args)
-    addresses = await surface.get_addresses(*args)
+    addresses, checks = await surface.get_addresses(*args), await load_checks(*args)
     services: dict[tuple[UUID, str], list[Link]] = defaultdict(list)
     for each in await surface.list_listeners(*args):
         port = f"{each.port}{'/udp' if each.protocol == 'udp' else ''}"
@@ -171,7 +172,10 @@ async def _load_tree_columns(context: Context, hosts: Sequence[Host]) -> list[Co
         Column("Addresses and services", lambda node: node.host and describe_addresses(node.host)),
         Column(
             "Open findings",
-            lambda node: node.host and SeverityCounts(findings[node.id], f"/findings?host_id={node.id}"),
+            lambda node: (
+                node.host
+                and SeverityCounts(findings[node.id], f"/findings?host_id={node.id}", checks[node.id])
+            ),
             "m",
         ),
     ]

@@ -12,6 +12,7 @@ from api.console.components import (
     Filters,
     Lines,
     Link,
+    Notice,
     Pager,
     Severity,
     SeverityCounts,
@@ -32,7 +33,8 @@ from api.targets import routes as rest
 from api.targets.schemas import TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
 from runlane.inventory import scopes
-from runlane.inventory.statistics.summaries import TargetSummary, WorkspaceSummary, get_target_summaries
+from runlane.inventory.check_states import CheckState
+from runlane.inventory.statistics.summaries import TargetSummary, get_target_summaries
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import Target, count_assets, get_target_values
 from runlane.scanning.tools.targets import FileFormat
@@ -48,8 +50,15 @@ def _scan_path(target: Target) -> str:
     return with_query("/runs/new", target=target.value, network=target.network_id)
 
 
-def summarize(summary: WorkspaceSummary | TargetSummary, target: UUID | None = None) -> Stats:
-    """Build the dashboard tiles that count open findings (per severity above info), hosts and services."""
+def _is_unscanned(summary: TargetSummary) -> bool:
+    return not (summary.scanned_at or summary.services or any(summary.findings.values()))
+
+
+def _summarize(summary: TargetSummary) -> Block:
+    """Build the tiles that count open findings (per severity above info), hosts and services."""
+    if _is_unscanned(summary):
+        return Notice([Status(CheckState.NOT_SCANNED), "so nothing is known about its findings."])
+    target = summary.target_id
     findings = [
         Stat(Severity(name), summary.findings[name], with_query("/findings", severity=name, target=target))
         for name in SEVERITIES
@@ -72,8 +81,10 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
     )
 
     def count_findings(target: Target) -> SeverityCounts:
-        counts = summaries[target.id].findings if target.id in summaries else {}
-        return SeverityCounts(counts, f"/findings?target={target.id}")
+        summary, path = summaries.get(target.id), f"/findings?target={target.id}"
+        if summary is None or _is_unscanned(summary):
+            return SeverityCounts({}, path, CheckState.NOT_SCANNED)
+        return SeverityCounts(summary.findings, path)
 
     def describe_last_scan(target: Target) -> Lines:
         if not (run := summaries[target.id].last_run if target.id in summaries else None):
@@ -126,7 +137,7 @@ async def show_target(context: Context, target_id: UUID) -> View:
         summary = await get_target_summary(context.access, target_id)
         run = summary.last_run
         surface = await load_surface(context, target, run.run_id if run else None)
-        blocks = [summarize(summary, target_id), *surface]
+        blocks = [_summarize(summary), *surface]
         facts["Last successful scan"] = summary.scanned_at or "Never"
         facts["Latest run"] = run and Link(f"{run.name} ({run.status})", f"/runs/{run.run_id}")
     actions = [

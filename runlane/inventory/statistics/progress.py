@@ -8,6 +8,7 @@ are.
 from collections import Counter
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
+from itertools import dropwhile
 from typing import Any, Final
 from uuid import UUID
 
@@ -27,7 +28,7 @@ from sqlalchemy import (
 
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import finding_activity, vulnerabilities
+from runlane.db.tables import finding_activity, finding_locations, project_assets, projects, vulnerabilities
 from runlane.inventory.lifecycle import OPEN_STATUSES, CauseKind, FindingStatus
 from runlane.inventory.queries import InventoryFilter, resolve_filter, select_findings
 from runlane.inventory.triage import TODAY, is_counted, is_overdue, is_postponed
@@ -96,6 +97,23 @@ class Progress:
     total: ProgressFigures
     severities: dict[str, ProgressFigures]
     days: list[ProgressDay]
+
+    @property
+    def active_days(self) -> list[ProgressDay]:
+        """The days from the first one with a finding, which is where charts start."""
+        return list(dropwhile(lambda day: not any([*day.open.values(), *day.opened.values()]), self.days))
+
+
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """Some of the `ProgressFigures` of a project, or without `id` of the findings that are in none."""
+
+    id: UUID | None
+    name: str | None
+    open: int = 0
+    overdue: int = 0
+    fixed_on_time: int = 0
+    fixed_late: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +233,32 @@ async def read_progress(
         )
 
     return Progress(summarize(None), {each: summarize(each) for each in SEVERITIES}, series)
+
+
+async def read_standings(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, days: int = DEFAULT_DAYS
+) -> list[Standing]:
+    """Compare the projects that have ever had a matching finding, the most overdue first.
+
+    The filters must be resolved. As for `read_progress`, their status is ignored and the cost is linear.
+    """
+    findings, t = _select_counted(workspace_id, filters.without("status")), _HISTORY
+    f, place, is_late = findings.c, finding_locations.c, _utc_day(t.created_at) > t.due_on
+    owned = finding_locations.join(project_assets, project_assets.c.asset_id == place.asset_id)
+    owned = owned.join(projects, projects.c.id == project_assets.c.project_id)
+    applies = (place.finding_id == f.id) & func.runlane_location_applies(place.status, f.status)
+    is_ending = (t.finding_id == f.id) & _ENDING.is_not(None) & (TODAY - _utc_day(t.created_at) < days)
+    totals = (
+        func.count(f.id.distinct()).filter(f.status.in_(OPEN_STATUSES)).label("open"),
+        func.count(f.id.distinct()).filter(f.overdue).label("overdue"),
+        func.count(t.id.distinct()).filter(~is_late).label("fixed_on_time"),
+        func.count(t.id.distinct()).filter(is_late).label("fixed_late"),
+    )
+    rows = findings.outerjoin(finding_activity, is_ending)
+    rows = rows.outerjoin(owned, applies & projects.c.deleted_at.is_(None))
+    statement = select(*projects.c["id", "name"], *totals).select_from(rows).group_by(projects.c.id)
+    found = await query.fetch_all(conn, statement, Standing)
+    return sorted(found, key=lambda row: (not row.id, -row.overdue, -row.open, row.name))
 
 
 async def _read_changes(

@@ -323,6 +323,19 @@ async def get_target_summaries(
     }
 
 
+_UNSCANNED: Final = """
+SELECT t.id, t.value FROM targets t LEFT JOIN target_summaries s ON s.target_id = t.id
+WHERE t.workspace_id = $1 AND t.deleted_at IS NULL AND s.scanned_at IS NULL AND coalesce(s.assets, 0) = 0
+  AND NOT EXISTS (SELECT FROM assets WHERE target_id = t.id)
+ORDER BY t.id DESC LIMIT $2
+"""
+
+
+async def list_unscanned_targets(conn: Connection, workspace_id: UUID, limit: int) -> dict[UUID, str]:
+    """Return the values, by ID, of the newest targets that have no hosts because no run has reached them."""
+    return {row[0]: row[1] for row in await conn.fetch(_UNSCANNED, workspace_id, limit)}
+
+
 async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> WorkspaceSummary:
     """Return a workspace's inventory totals, by adding up the precomputed summaries of its targets.
 

@@ -196,13 +196,13 @@ async def test_domain_page_has_its_tree_records_and_changes(
             following = links_of(page, "[rel=next]")
         found = await console.open(f"/targets/{target_id}?search=2001:db8:1::/48")
     assert rows == [
-        (0, "corp.test 127.5.0.1 22 80 1 low"),
-        (1, "db-2.corp.test 127.5.0.2 – No current address 22 80 1 low"),
-        (1, "db.corp.test 127.5.0.14 22 80 1 low"),
+        (0, "corp.test 127.5.0.1 22 80 1 low ? Not scanned"),
+        (1, "db-2.corp.test 127.5.0.2 – No current address 22 80 1 low ? Not scanned"),
+        (1, "db.corp.test 127.5.0.14 22 80 1 low ? Not scanned"),
         (1, "db.corp.test – –"),  # The second page repeats the parent.
-        (2, "a.db.corp.test 127.5.0.14 22 2001:db8::14 80 1 low"),
+        (2, "a.db.corp.test 127.5.0.14 22 2001:db8::14 80 1 low ? Not scanned"),
         (1, "eu.corp.test – –"),
-        (2, "x.eu.corp.test 127.5.1.1 – 2001:db8:1::1 80 1 low"),
+        (2, "x.eu.corp.test 127.5.1.1 – 2001:db8:1::1 80 1 low ? Not scanned"),
     ]
     assert text_of(found, ".branch") == "eu.corp.test x.eu.corp.test"
     changes, records = (" ".join(each.text(separator=" ").split()) for each in select(page, ".row tbody"))
@@ -230,8 +230,8 @@ async def test_address_shows_nothing_from_the_other_addresses_of_a_name(
         for link in links_of(second, "[data-label=Ports] a, .counts a"):
             assert "x.eu.corp.test" in text_of(await console.open(link), "tbody")
     cells = "[data-label='Open findings'], [data-label=Ports], [data-label=Software]"
-    assert text_of(first, cells) == "None known 22 80 – –"
-    assert text_of(second, cells) == "1 low 80 Redis"
+    assert text_of(first, cells) == "? Not scanned 22 80 – –"
+    assert text_of(second, cells) == "1 low ? Not scanned 80 Redis"
     assert text_of(tree, ".pairs") == "127.5.1.1 22 80 2001:db8:1::1 80 redis"
 
 
@@ -262,7 +262,7 @@ async def test_status_column_appears_only_for_exceptions(api: ApiHarness, caller
     async with signed_in(api, caller.workspace_id) as console:
         assert not select(await console.open("/inventory"), "[data-label=Status]")
         await api.pool.execute("UPDATE assets SET stale_at = now() WHERE value = 'corp.test'")
-        assert text_of(await console.open("/inventory"), "td .status") == "! Stale"
+        assert text_of(await console.open("/inventory"), "[data-label=Status]") == "! Stale"
 
 
 @pytest.mark.usefixtures("target_id")

@@ -11,7 +11,6 @@ from runlane.alerts.messages.model import EventSummary
 from runlane.alerts.messages.scopes import limit_to_scope
 from runlane.alerts.messages.service import describe_events
 from runlane.bridge.events.filters import EventFacts
-from runlane.inventory.counts import list_worst_machines
 from runlane.inventory.event_filters import select_events
 from runlane.inventory.statistics import summaries
 from runlane.inventory.targets.overlaps import request_recount
@@ -173,12 +172,9 @@ async def test_rankings_count_machines(estate: Estate) -> None:
             params["after"] = page["next"]
         return sorted(ranked)
 
-    async with estate.api.pool.acquire() as conn:
-        worst = await list_worst_machines(conn, estate.caller.workspace_id, 5)
     overview = (await estate.caller.http.get("/v1/report?format=json")).json()["overview"]
 
     expected = [(["db.lab.test", "cache.lab.test", "127.3.0.1"], 2), *(([name], 1) for name in sites)]
-    assert [(each.hosts, sum(each.severities.values())) for each in worst] == expected
     assert [(e["hosts"], sum(e["severities"].values())) for e in overview["worst_machines"]] == expected
     assert overview["affected_machines"] == 3
     assert await list_by_risk() == await list_by_risk(target="lab.test") == sorted(["db.lab.test", *sites])

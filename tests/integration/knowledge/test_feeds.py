@@ -293,12 +293,10 @@ async def test_severity_totals_omit_possible_exposures(pipeline: Pipeline, pool:
     async with pool.acquire() as conn:
         hosts = {row[0]: row[1] for row in await conn.fetch("SELECT verdict, asset_id FROM vulnerabilities")}
         totals = await counts.count_open(conn, pipeline.workspace_id, list(hosts.values()))
-        worst = await counts.list_worst_machines(conn, pipeline.workspace_id, 5)
         await summaries.refresh_stale(conn, await summaries.rebuild_all(conn))
         summary = await summaries.get_workspace_summary(conn, pipeline.workspace_id)
 
     assert totals[hosts["possible"]] == {}
-    assert [each.hosts for each in worst] == [["a.test"]]
     [(severity, count)] = totals[hosts["affected"]].items()
     assert (summary.hosts, summary.findings[severity], count) == (2, 1, 1)
 

@@ -7,7 +7,7 @@ from tests.support.console.seed import HOSTILE
 
 CONTENT: Final = {
     "/": "2 work items failed",
-    "/progress": "By project",
+    "/progress": "By severity",
     "/account": "Permission group operators",
     "/notifications": "Critical Environment file exposed",
     "/findings": "Age Critical Environment file exposed",

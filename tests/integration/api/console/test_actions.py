@@ -38,7 +38,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
         "Commented. Asked",
     ),
     ("/findings/triage-all", {"due_on": "2020-01-01"}, " days late"),
-    ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test blue None known 0 Never"),
+    ("/targets/new", {"text": "acme.test\nnew.test,blue"}, "new.test blue ? Not scanned 0 Never"),
     ("/targets/{target_id}/tags", {"add": "production, eu"}, "Tags eu, production Added"),
     (
         "/inventory/hosts/{host_id}/edit?_back=/inventory/hosts/{host_id}",

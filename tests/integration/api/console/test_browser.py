@@ -73,9 +73,11 @@ async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, calle
     scanner = FakeScanner(api, await enroll(api.pool, caller.workspace_id))
     await api.pool.execute("UPDATE workers SET toolsets = '{probe,browser}'")
 
-    await press(tab.find("Start run"))
+    await page.goto(f"{page.url}runs")
+    await press(tab.find("Scan"))
     await expect(page.locator("#field-target")).to_be_focused()
     await keyboard.type("acme.test")
+    await press(page.get_by_text("More options"))
     await press(page.get_by_label("Definition"), "p")
     await press(page.get_by_label("Ports"), "x")
     await keyboard.press("Enter")

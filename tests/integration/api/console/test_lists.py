@@ -21,31 +21,18 @@ async def download(console: ConsoleClient, path: str) -> list[dict[str, str]]:
     return list(csv.DictReader(io.StringIO(response.text)))
 
 
-async def test_pages_name_the_hosts_findings_and_certificates_that_matter(
+async def test_pages_name_the_findings_that_matter(
     api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
 ) -> None:
-    await api.pool.execute(
-        "UPDATE asset_services SET tls = jsonb_build_object('not_after', now() + '9 days') WHERE id = $1",
-        ids["service_id"],
-    )
-    await api.pool.execute("UPDATE vulnerabilities SET due_on = '2020-01-01' WHERE severity = 'medium'")
-    overdue, new, worst, certificates, hosts, ports = (
-        [row.css("a")[0].text() for row in table.css("tr")]
-        for table in select(await console.open("/"), ".row tbody")
-    )
-    assert worst == ["shop.acme.test", "ci.acme.test", "files.acme.test", "acme.test"]
-    assert new[0].startswith("Environment file exposed")
-    assert sorted(hosts) == sorted(worst)
-    assert len(set(ports)) == 5
-    assert certificates == ["shop.acme.test:443"]
-    assert [name[:17] for name in overdue] == ["Directory listing"]
+    worst = [row.css("a")[0].text() for row in select(await console.open("/"), ".row tbody")[0].css("tr")]
+    assert [name.split()[0] for name in worst] == ["Environment", "Git", "Directory", "HSTS", "Server"]
     assert text_of(await console.open(f"/runs/{ids['run_id']}"), ".notice").startswith(
         "8 new findings, 1 critical"
     )
     assert "acme.test 1 critical 1 high 1 medium 4 low 1 info" in text_of(await console.open("/runs"))
-    assert "1 medium 1 low 22 443" in text_of(await console.open("/inventory?search=files"))
+    assert "1 medium 1 low ? Not scanned 22 443" in text_of(await console.open("/inventory?search=files"))
     await api.pool.execute("UPDATE vulnerabilities SET status = 'false_positive' WHERE severity = 'medium'")
-    assert text_of(await console.open("/inventory?search=files"), ".counts") == "1 low"
+    assert text_of(await console.open("/inventory?search=files"), ".counts a") == "1 low"
 
 
 async def read_column(console: ConsoleClient, path: str, label: str) -> list[str]:

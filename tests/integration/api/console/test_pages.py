@@ -73,10 +73,8 @@ async def test_every_page_shows_its_data_as_text(console: ConsoleClient, ids: di
         assert_headers(download, "sandbox")
     for path, rows in SEARCHES.items():
         assert len(select(await console.open(path), "tbody tr, figure")) == rows, path
-    for stat in select(await console.open("/"), ".stats a:not([href*='/progress'])"):
+    for stat in select(await console.open("/"), ".stats a[href*='/findings']"):
         listed = await console.open(str(stat.attributes["href"]).removeprefix("/console"))
-        if listed.url.path.endswith("/findings"):
-            listed = await console.open(f"/findings?{listed.url.query.decode()}&view=list")
         assert len(select(listed, "tbody tr")) == int(stat.css("strong")[0].text()), listed.url
     covered = [find_route(fill_path(path, ids)) for path in CONTENT]
     assert {route.path for route in load_routes() if not route.is_action and route not in covered} == NOT_HTML

@@ -220,10 +220,9 @@ async def test_no_route_shows_or_changes_anything_of_another_project(api: ApiHar
 async def test_member_works_on_their_own_findings(api: ApiHarness, caller: Caller, teams: Teams) -> None:
     shop, finding = teams.shop, teams.own["finding_id"]
     assert "3 findings" in text_of(await shop.open("/findings"))
-    assert text_of(await shop.open("/"), ".badges").lower() == "your projects: shop"
-    assert "Critical 1 High 0 Medium 0 Low 2 Hosts 1 Services 2" in text_of(await shop.open("/"), ".stats")
-    for path in ("/", "/progress"):
-        assert "Open findings, last 30 days 3 " in text_of(await shop.open(path))
+    assert text_of(await shop.open("/"), ".badges") == "Only your projects"
+    assert "Critical 1 High 0 Medium 0 Low 2 " in text_of(await shop.open("/"), ".stats")
+    assert "Low 2 2" in text_of(await shop.open("/progress"))
     typo = text_of(await shop.http.get("/findings?host=shpo.acme.test"))
     assert "Did you mean 'shop.acme.test'?" in typo
     assert "runlane" not in typo

@@ -484,8 +484,7 @@ async def test_console_shows_who_owns_what(company: Company, api: ApiHarness) ->
     assert ("blog.acme.test" in listed, "www.shop.acme.test" in listed) == (True, False)
     assert f"{ANA} Days to fix Critical 7, High 0, Medium 90, Low 180 Weekly summary On Mondays" in page
     assert "nightly" in page
-    assert "Open 1 Critical 0 High 1 Medium 0 Low 0 Overdue 0" in page
+    assert "Critical 0 High 1 Medium 0 Low 0 Overdue 0" in page
     assert "No CVE data is loaded" in overview
     assert all(f"Project shop Project owner {ANA}" in each for each in details)
-    assert "No due date is set for 1 open finding." in overview
-    assert "Nothing is past its due date" not in overview
+    assert "Overdue 0 1 without a due date" in overview

@@ -250,15 +250,17 @@ async def check_totals(story: Story) -> None:
     assert "4 open findings on 4 machines" in (await caller.http.get("/v1/report?format=html")).text
     async with signed_in(api, caller.workspace_id) as console:
         overview = await console.open("/")
-        assert "exploited" not in text_of(overview, ".alerts")
+        assert "Exploited" not in text_of(overview, ".stats")
         assert "High 4" in text_of(overview, ".stats")
-        assert "Open findings, last 30 days 4" in text_of(overview)
-        assert "2 findings overdue" in text_of(overview, ".alerts")
-        assert "last 90 days 4 up from 0" in text_of(await console.open("/progress?days=90"))
+        assert "Open findings 4 now" in text_of(overview, ".chart")
+        assert "Overdue 2" in text_of(overview, ".stats")
         assert re.match(r"4 findings .* and 1 possible", text_of(await console.open("/findings"), ".badges"))
-        assert "shop 1 2 2 3 0 20 days 33% 3 days 1" in text_of(await console.open("/progress?days=90"))
-        scales = re.findall(r"Scale 0 to (\d+)", text_of(await console.open("/progress?days=90"), ".row"))
-        assert scales == ["6", "6"]
+        shop = await console.open("/progress?days=90&project=shop")
+        assert "High 1 2 2 3 0 20 days 33% 3 days 1" in text_of(shop)
+        assert text_of(await console.open("/progress?days=90"), ".row .y") == "6 3 0 6 3 0"
+        on_time = re.findall(r"On time (\S+)", text_of(await console.open("/progress?project=shop")))[0]
+        for path in ("/", "/projects"):
+            assert f"1 1 late {on_time}" in text_of(await console.open(path))
 
 
 async def test_older_result_moves_the_detection_back(merge_harness: MergeHarness) -> None:

@@ -1,0 +1,78 @@
+"""The overview, and how pages tell hosts that were not checked from clean ones."""
+
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.console.client import ConsoleClient, select, signed_in, text_of
+
+
+async def test_empty_console_asks_only_what_to_scan(api: ApiHarness, caller: Caller) -> None:
+    async with signed_in(api, caller.workspace_id) as console:
+        empty = await console.open("/")
+        fields = {
+            each.attributes["name"]: each.attributes.get("value") for each in select(empty, "main input")
+        }
+        assert (list(fields), select(empty, ".stats, table")) == (["_csrf", "target"], [])
+
+        await caller.http.post("/v1/targets", json={"value": "acme.test"})
+        unscanned = await console.open("/")
+        assert "Not scanned 1 acme.test" in text_of(unscanned)
+        assert not select(unscanned, ".stats")
+
+
+async def test_workspace_of_workflows_shows_no_scan_sections(api: ApiHarness, caller: Caller) -> None:
+    definition = {"name": "release", "jobs": {"gate": {"run": "approval"}}}
+    (await caller.http.post("/v1/runs", json={"definition": definition})).raise_for_status()
+    async with signed_in(api, caller.workspace_id) as console:
+        overview = await console.open("/")
+    assert text_of(overview, "main h2") == "Runs that need you Recent runs"
+    assert "Findings" not in text_of(overview, "th")
+    assert not select(overview, ".stats")
+
+
+async def test_unchecked_blocked_and_clean_hosts_differ(
+    api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    await api.pool.execute("UPDATE vulnerabilities SET status = 'false_positive'")
+    await api.pool.execute(
+        """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+           SELECT workspace_id, id, 'never.acme.test', now(), now() FROM targets WHERE id = $1""",
+        ids["target_id"],
+    )
+    await api.pool.execute(
+        """INSERT INTO service_checks
+             (workspace_id, service_id, tool_id, options, tried_at, checked_at, reason)
+           SELECT s.workspace_id, s.id, 'webcheck', '', clock_timestamp(), clock_timestamp(),
+             CASE WHEN a.value = 'ci.acme.test' THEN 'blocked' END
+           FROM asset_services s JOIN assets a ON a.id = s.asset_id
+           WHERE a.value IN ('shop.acme.test', 'ci.acme.test')"""
+    )
+    for host, state in {"shop": "✓ No findings", "ci": "✕ Blocked", "never": "? Not scanned"}.items():
+        for path in ("/inventory", f"/targets/{ids['target_id']}"):
+            assert text_of(await console.open(f"{path}?search={host}."), ".counts") == state, path
+    assert text_of(await console.open("/inventory?search=never"), "[data-label='Last seen']") == "Never"
+    overview = await console.open("/")
+    assert "Hosts checked 1 of " in text_of(overview, ".stats")
+    assert "Blocked 1 ci.acme.test" in text_of(overview)
+
+
+async def test_step_with_failed_jobs_does_not_look_complete(
+    console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    run = await console.open(f"/runs/{ids['run_id']}")
+    assert "Partly failed 3/4" in text_of(run, "#step-urls text")
+    assert "Completed" in text_of(run, "#step-http text")
+
+
+async def test_report_compares_projects_and_folds_low_evidence(
+    api: ApiHarness, caller: Caller, ids: dict[str, str]
+) -> None:
+    await api.pool.execute(
+        "INSERT INTO project_assets (workspace_id, project_id, asset_id) VALUES ($1, $2, $3)",
+        caller.workspace_id,
+        ids["project_id"],
+        ids["host_id"],
+    )
+    whole, team = [await caller.http.get(f"/v1/report?format=html{each}") for each in ("", "&project=shop")]
+    assert text_of(whole, "header .figures td").lower() == "shop 2 0 – no project 6 0 –"
+    assert not select(team, "header .figures")
+    unfolded = text_of(whole, "article:has(details[open]) .badge")
+    assert (unfolded, len(select(whole, "article details:not([open])"))) == ("critical high medium", 2)
