@@ -71,8 +71,10 @@ async def test_report_compares_projects_and_folds_low_evidence(
         ids["project_id"],
         ids["host_id"],
     )
-    whole, team = [await caller.http.get(f"/v1/report?format=html{each}") for each in ("", "&project=shop")]
-    assert text_of(whole, "header .figures td").lower() == "shop 2 0 – no project 6 0 –"
+    whole = await caller.http.get("/v1/report?format=html")
+    team = await caller.http.get(f"/v1/report?format=html&project={ids['project_id']}")
+    assert text_of(whole, "header .figures td").endswith(" 2 0 – No project 6 0 –")
+    assert text_of(team, ".lead").startswith("2 open findings")
     assert not select(team, "header .figures")
     unfolded = text_of(whole, "article:has(details[open]) .badge")
     assert (unfolded, len(select(whole, "article details:not([open])"))) == ("critical high medium", 2)
