@@ -20,7 +20,7 @@ from tests.support.console import browser
 _IMAGES: Final = Path(__file__).parents[2] / "docs/images"
 _PICTURES: Final = {
     "console": "/",
-    "console-findings": "/findings?view=groups",
+    "console-findings": "/findings",
     "console-hosts": "/inventory?sort=value",
 }
 _WIDTHS: Final = {"phone": 390, "desktop": browser.DESKTOP_WIDTH}

@@ -113,7 +113,7 @@ def count_severities(totals: FindingCounts, progress: Progress | None = None, **
         return count(Severity(name), totals.severity.get(name, 0), note, severity=name)
 
     exploited = [count("Exploited", totals.exploited, None, exploited="true")] if totals.exploited else []
-    undated = totals.undated and f"{totals.undated:,} without a due date"
+    undated = totals.undated and f"No due date: {totals.undated:,}"
     overdue = count("Overdue", totals.overdue, undated, overdue="true")
     return [*map(count_severity, SEVERITIES[: 5 if totals.severity.get("info") else 4]), *exploited, overdue]
 

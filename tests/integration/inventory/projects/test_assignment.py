@@ -487,4 +487,4 @@ async def test_console_shows_who_owns_what(company: Company, api: ApiHarness) ->
     assert "Critical 0 High 1 Medium 0 Low 0 Overdue 0" in page
     assert "No CVE data is loaded" in overview
     assert all(f"Project shop Project owner {ANA}" in each for each in details)
-    assert "Overdue 0 1 without a due date" in overview
+    assert "Overdue 0 No due date: 1" in overview
