@@ -250,7 +250,7 @@ def _print_findings(client: ApiClient) -> None:
     """Print the totals and the worst findings, from the same queries as the console's pages."""
     severities = get_field(client.get("/v1/findings/counts"), "severity", dict[str, int])
     counts = [f"{severities[name]} {name}" for name in SEVERITIES if name in severities]
-    note(f"\n{sum(severities.values())} open findings: {', '.join(counts)}. Fix first:")
+    note(f"{sum(severities.values())} open findings: {', '.join(counts)}. Fix first:")
     for group in islice(client.items("/v1/findings/groups"), WORST_FINDINGS):
         worst, others = get_field(group, "worst", Json), get_field(group, "findings", int) - 1
         notes = f"{f' and {others} more' if others else ''}{', exploited' if group['exploited'] else ''}"
