@@ -163,9 +163,9 @@ async def test_twenty_findings_are_triaged_by_keyboard_without_leaving_the_list(
     assert not await browser.scrolls_sideways(page)
     await type_key("Escape")
     await expect(side).to_be_hidden()
-    await expect(page.locator(".filters summary", has_text="Assignee")).to_be_hidden()
+    await expect(page.locator(".filters summary", has_text="New since")).to_be_hidden()
     await press(tab.find(r"\+ Add filter"))
-    await expect(page.locator(".filters summary", has_text="Assignee")).to_be_focused()
+    await expect(page.locator(".filters summary", has_text="New since")).to_be_focused()
 
     assert await page.evaluate("window.isSamePage")
     statuses = {"v": "confirmed", "f": "false_positive", "e": "accepted", "d": "resolved"}
