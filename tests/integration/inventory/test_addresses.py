@@ -262,7 +262,7 @@ async def test_status_column_appears_only_for_exceptions(api: ApiHarness, caller
     async with signed_in(api, caller.workspace_id) as console:
         assert not select(await console.open("/inventory"), "[data-label=Status]")
         await api.pool.execute("UPDATE assets SET stale_at = now() WHERE value = 'corp.test'")
-        assert text_of(await console.open("/inventory"), "[data-label=Status]") == "! Stale"
+        assert text_of(await console.open("/inventory"), "[data-label=Status] .status") == "! Stale"
 
 
 @pytest.mark.usefixtures("target_id")
