@@ -6,6 +6,7 @@ buttons for it are hidden. A table cell may hold text, a number, a time, None, a
 such as `Link`, or a list of those.
 """
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
@@ -20,9 +21,10 @@ Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
 _STATUSES: dict[Tone, str] = {
     "busy": "running in_progress redrive_requested unread new processing syncing",
     "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested "
-    "synced loaded",
+    "synced loaded checked no_findings",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
-    "reopened unlisted dangling expiring unreachable moved needs_approval",
+    "reopened unlisted dangling expiring unreachable moved needs_approval partly_checked partly_failed "
+    "no_response",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
     "expired exploited outdated wrong_clock",
     "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
@@ -45,6 +47,8 @@ _SYMBOLS = {
     "moved": "→",
     "unread": "★",
     "excluded": "⊘",
+    "not_scanned": "?",
+    "no_address": "–",
     "false_positive": "≠",
 }
 """A status has its own symbol, or else that of its tone."""
@@ -85,6 +89,14 @@ class Status:
 
 
 @dataclass(frozen=True)
+class Toned:
+    """A table cell whose text has the color of a state, such as "3 days late"."""
+
+    text: str
+    tone: Tone
+
+
+@dataclass(frozen=True)
 class Severity:
     """A table cell that shows a severity from `info` to `critical`."""
 
@@ -97,8 +109,16 @@ class SeverityCounts:
 
     counts: Mapping[str, int]
     path: str
+    check: str | None = None
+    """A `CheckState`. Only `checked` makes a lack of findings look clean."""
     limit: int | None = None
     """The number at which counting stopped."""
+
+    @property
+    def status(self) -> Status | None:
+        if self.check == "checked":
+            return None if any(self.counts.values()) else Status("no_findings")
+        return Status(self.check) if self.check else None
 
     def format(self, severity: str) -> str:
         count = self.counts.get(severity, 0)
@@ -163,6 +183,7 @@ class Column:
     size: Literal["xxs", "xs", "s", "m", "auto"] = "auto"
     sort: str | None = None
     """The value of the `sort` parameter that puts the column in ascending order."""
+    is_ascending_first: bool = False
 
     def cell(self, row: object) -> object:
         return attrgetter(self.value)(row) if isinstance(self.value, str) else self.value(row)
@@ -196,8 +217,6 @@ class Table(Block):
     buttons: Sequence[str] = ()
     """The URLs of the actions beside the title."""
     bulk: Sequence[str] = ()
-    bulk_all: Sequence[str] = ()
-    """The URLs of actions on all rows that match the filters, including those on other pages."""
     has_export: bool = True
     actions: Callable[[Any], Sequence[str]] | None = None
     wrap: bool = False
@@ -211,7 +230,7 @@ class Table(Block):
 class Filters(Block):
     """The filter controls of a list page: one for each query parameter in `names`.
 
-    If the URL sets a filter that is not in `names`, that filter is shown as a removable label.
+    Unless set, those after the fourth are behind "Add filter". One not in `names` is a removable label.
     """
 
     model: type[BaseModel]
@@ -231,6 +250,7 @@ class Pager(Block):
     """Pagination links to the first page of a list and to the next page."""
 
     next: str | None
+    parameter: str = "after"
 
 
 @dataclass(frozen=True)
@@ -266,6 +286,7 @@ class Text(Block):
     title: str
     value: object
     is_prose: bool = False
+    is_folded: bool = False
 
 
 @dataclass(frozen=True)
@@ -306,6 +327,7 @@ class Stat:
     label: object
     value: int | str
     path: str
+    note: object = None
 
 
 @dataclass(frozen=True)
@@ -315,18 +337,28 @@ class Stats(Block):
 
 @dataclass(frozen=True)
 class Chart(Block):
-    """A page section that shows a bar chart, with one labeled bar per point, stacked by severity."""
+    """A bar chart with one labeled bar per point, stacked by severity. A single bar or none is omitted."""
 
     title: str
     points: Mapping[str, Mapping[str, int]]
-    headline: int
+    note: str
     shared_peak: int = 0
-    """The value of a full-height bar, for charts that are compared."""
-    note: str = ""
+    """The highest value of the charts that this one is compared with."""
 
     @property
-    def peak(self) -> int:
-        return max(self.shared_peak, *(sum(point.values()) for point in self.points.values()))
+    def severities(self) -> list[str]:
+        return [name for name in SEVERITIES if any(each[name] for each in self.points.values())]
+
+    @property
+    def top(self) -> int:
+        """The end of the y axis: a round number whose half is whole."""
+        half = math.ceil(max(self.shared_peak, 1, *(sum(each.values()) for each in self.points.values())) / 2)
+        step = 10 ** (len(str(half)) - 1) // 2 or 1
+        return 2 * step * math.ceil(half / step)
+
+
+class ScanPrompt(Block):
+    """A form that asks only what to scan."""
 
 
 @dataclass(frozen=True)
@@ -334,6 +366,14 @@ class Row(Block):
     """A layout that places page sections side by side."""
 
     blocks: Sequence[Block]
+
+
+@dataclass(frozen=True)
+class Split(Block):
+    """A layout with a wide and a narrow column. On a small screen, the first of `side` leads."""
+
+    main: Sequence[Block | None]
+    side: Sequence[Block | None]
 
 
 @dataclass(frozen=True)
@@ -360,8 +400,8 @@ class Output(Block):
 class View:
     """The content of a console page.
 
-    `actions` lists the URL paths of the page's buttons. Each button takes its label from the route at that
-    path.
+    `actions` lists the URL paths of the page's actions, which take their labels from their routes. One is a
+    button and the others are in a menu. Of the `tabs` that match the page's URL, the last is the current one.
     """
 
     title: str

@@ -30,6 +30,7 @@ _ActionT = TypeVar("_ActionT", bound=Callable[..., Awaitable[Form]])
 NAVIGATION: Final = {
     "Overview": ("/", "/progress"),
     "Findings": ("/findings",),
+    "Projects": ("/projects",),
     "Inventory": (
         "/inventory",
         "/inventory/services",
@@ -37,20 +38,11 @@ NAVIGATION: Final = {
         "/inventory/urls",
         "/screenshots",
     ),
-    "Targets": ("/targets", "/sources", "/related-domains", "/projects"),
+    "Targets": ("/targets", "/sources", "/related-domains"),
     "Runs": ("/runs", "/schedules", "/definitions"),
-    "Policies": ("/policies",),
     "Notifications": ("/notifications",),
-    "Settings": (
-        "/integrations",
-        "/members",
-        "/members/sessions",
-        "/keys",
-        "/audit",
-        "/advisories",
-        "/advisories/publications",
-    ),
-    "System": ("/workers", "/jobs", "/backlog", "/work-items", "/health", "/dead-letters"),
+    "Settings": ("/integrations", "/policies", "/members", "/keys", "/audit", "/advisories"),
+    "System": ("/workers", "/jobs", "/work-items", "/health", "/dead-letters"),
 }
 """The pages of each menu entry. The entry opens the first permitted one, and the others are its tabs."""
 

@@ -35,21 +35,23 @@ from api.console.filters import add_counts, get_filters
 from api.console.formatting import with_query
 from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
-from api.console.pages.ownership import describe_ownership
+from api.console.pages.ownership import describe_ownership, describe_projects
 from api.console.pages.policies import load_networks
 from api.console.pages.rescans import rescan_outcome
 from api.console.pages.targets import link_targets
-from api.console.project_facts import describe_projects
 from api.console.routing import NAVIGATION, Context, action, find_route, page
 from api.inventory import routes as rest
 from api.inventory.schemas import EntryQuery, FindingQuery, InventoryQuery, ServiceQuery
-from api.schemas import ReasonRequest, ScopeParams
+from api.schemas import ReasonRequest
 from runlane.core.errors import NotFound
 from runlane.core.hosts import format_endpoint, parse_range
 from runlane.core.read_models import get_values
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
+from runlane.db.tables import assets
 from runlane.inventory import counts, queries, surface
+from runlane.inventory.check_states import load_checks
+from runlane.inventory.projects.service import list_projects_of
 from runlane.inventory.queries import Host, Screenshot, Service
 from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
@@ -57,7 +59,7 @@ from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Permission
 
-_SEARCH_FIELDS: Final = ("search", *ScopeParams.model_fields, "port", "product", "technology", "mark")
+_SEARCH_FIELDS: Final = ("search", "port", "product", "technology", "project", "tag", "mark")
 _IDENTIFICATION: Final = ("service", "scheme", "status", "title", "banner", "product", "server", "tls")
 _EMPTY: Final = "Nothing has been found yet. Start a run to build the inventory."
 EXPIRY_WARNING_DAYS: Final = 30
@@ -122,8 +124,11 @@ async def load_host_columns(
     """Build the columns of hosts. With an `address`, they have only the ports and findings on it."""
     args = context.access.conn, context.access.workspace_id, [host.id for host in hosts]
     findings, ports = await surface.summarize_hosts(*args, address)
+    checks = await load_checks(*args)
     only = f"&host={address}" if address else ""
     excluded, addresses = await find_excluded_assets(*args), await surface.get_addresses(*args)
+    projects = await list_projects_of(*args[:2], assets, args[2])
+    project = Column("Project", lambda row: [each.name for each in projects[row.id]], "xs")
 
     def link_ports(host: Host) -> Chips:
         path = f"/inventory/services?host_id={host.id}"
@@ -144,16 +149,23 @@ async def load_host_columns(
         ),
         Column(
             "Open findings",
-            lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}{only}"),
+            lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}{only}", checks[row.id]),
             "m",
             sort="risk",
         ),
         Column("Ports", link_ports),
+        *([project] if any(projects.values()) else []),
         *([Column("Network", lambda row: networks.get(str(row.network_id)), "s")] if networks else []),
         *_status_columns(context, hosts, describe_status),
         *([_MARKS] if context.is_export or any(host.marks for host in hosts) else []),
-        *_SEEN,
+        _SEEN[0],
+        Column("Last seen", lambda row: _describe_last_seen(row, bool(ports[row.id])), "xs"),
     ]
+
+
+def _describe_last_seen(host: Host, has_ports: bool) -> datetime | str:
+    """A host that was only listed or mentioned has never resolved or answered."""
+    return host.last_seen if host.records or has_ports or host.last_seen > host.first_seen else "Never"
 
 
 def describe_service(service: Service) -> Lines:
@@ -173,6 +185,7 @@ def _name_other_hosts(service: Service) -> str | None:
 async def load_service_columns(context: Context, services: Sequence[Service]) -> list[Column]:
     args = context.access.conn, context.access.workspace_id
     findings = await counts.count_open(*args, [each.host_id for each in services])
+    checks = await load_checks(*args, list({each.host_id for each in services}))
     listeners = await surface.get_listeners(*args, [each.id for each in services])
     pictures = {
         key: f"/screenshots/{each.screenshot_id}" for key, each in listeners.items() if each.screenshot_id
@@ -189,7 +202,9 @@ async def load_service_columns(context: Context, services: Sequence[Service]) ->
         Column("Software", _link_software),
         Column("Certificate", _summarize_certificate, "s"),
         Column(
-            "Open findings", lambda row: SeverityCounts(findings[row.id], f"/findings?service={row.id}"), "s"
+            "Open findings",
+            lambda row: SeverityCounts(findings[row.id], f"/findings?service={row.id}", checks[row.id]),
+            "s",
         ),
         *_status_columns(context, services, lambda row: _presence(row.closed_at, row.stale_at)),
         _SEEN[0],
@@ -297,13 +312,14 @@ async def show_host(context: Context, host_id: UUID) -> View:
     services = await rest.list_services(context.access, query.model_copy(update={"sort": "port"}))
     target_ids = await list_asset_targets(context.access.conn, context.access.workspace_id, host_id)
     addresses = await surface.get_addresses(context.access.conn, context.access.workspace_id, [host_id])
+    projects = await list_projects_of(context.access.conn, context.access.workspace_id, assets, [host_id])
     facts = {
         "Addresses": link_addresses(addresses[host_id]),
         **{f"{kind} records": values for kind, values in host.records.items() if kind not in ("A", "AAAA")},
         "Target": await link_targets(context, target_ids),
-        **await describe_projects(context, host_id),
+        **describe_projects(projects[host_id]),
         "First seen": host.first_seen,
-        "Last seen": host.last_seen,
+        "Last seen": _describe_last_seen(host, bool(services.items)),
         "Gone since": host.gone_at,
     }
     more = Link("All services", f"/inventory/services?host_id={host_id}")
@@ -311,12 +327,12 @@ async def show_host(context: Context, host_id: UUID) -> View:
         services.items,
         await load_service_columns(context, services.items),
         title="Services",
-        empty="No open ports found.",
         more=more,
     )
     args = context.access.conn, context.access.workspace_id, [host_id]
     is_excluded = host_id in await find_excluded_assets(*args)
-    severities = SeverityCounts((await counts.count_open(*args))[host_id], f"/findings?host_id={host_id}")
+    totals, checks = await counts.count_open(*args), await load_checks(*args)
+    severities = SeverityCounts(totals[host_id], f"/findings?host_id={host_id}", checks[host_id])
     findings, gallery = await _load_related(context, host_id=host_id)
     warning = Link("An exclusion covers this host, so its results may be out of date.", "/policies")
     blocks = [
@@ -333,9 +349,10 @@ async def show_host(context: Context, host_id: UUID) -> View:
         host.value,
         blocks,
         badges=[
-            Status("excluded") if is_excluded else _presence(host.gone_at, host.stale_at),
+            is_excluded and Status("excluded"),
+            (host.gone_at or host.stale_at) and _presence(host.gone_at, host.stale_at),
             *map(Status, host.marks),
-            severities.counts and severities,
+            severities,
         ],
         actions=[
             f"/inventory/hosts/{host_id}/delete",

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Final, TypedDict
 from uuid import UUID
 
-from sqlalchemy import Table, Uuid, and_, delete, literal_column, select, update
+from sqlalchemy import Table, and_, delete, literal_column, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
@@ -26,6 +26,7 @@ from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, check_version, require_found
+from runlane.db.lookups import lookup_sql
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.query import Condition
 from runlane.db.tables import (
@@ -36,7 +37,6 @@ from runlane.db.tables import (
     project_rules,
     projects,
     schedules,
-    vulnerabilities,
 )
 from runlane.inventory.projects.model import MembershipRule, RuleKind, parse_rules
 from runlane.inventory.scopes import require_unprotected
@@ -198,15 +198,18 @@ async def list_projects(conn: Connection, workspace_id: UUID, page: PageRequest)
     return await fetch_page(conn, statement, ORDERS, page, Project)
 
 
-async def list_projects_of(conn: Connection, workspace_id: UUID, entry_id: UUID) -> list[Project]:
-    """List the projects that a host or a finding is in, oldest first."""
-    of_host = select(project_assets.c.project_id).filter_by(workspace_id=workspace_id, asset_id=entry_id)
-    of_finding = select(literal_column(f"unnest(ARRAY({projects_of_sql('vulnerabilities')}))", Uuid)).where(
-        vulnerabilities.c.workspace_id == workspace_id, vulnerabilities.c.id == entry_id
-    )
-    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id)
-    statement = statement.where(projects.c.id.in_(of_host.union(of_finding)))
-    return await query.fetch_all(conn, statement.order_by(projects.c.id), Project)
+async def list_projects_of(
+    conn: Connection, workspace_id: UUID, table: Table, ids: Sequence[UUID]
+) -> dict[UUID, list[Project]]:
+    """Map each of `ids` to its projects, oldest first. `table` is `assets` or `vulnerabilities`."""
+    of_host = "SELECT project_id FROM project_assets WHERE workspace_id = $2 AND asset_id = own.id"
+    sql = f"""SELECT own.id, ARRAY({of_host if table.name == "assets" else projects_of_sql("own")})
+FROM unnest($1::uuid[]) AS wanted (id), {lookup_sql(table.name, "id = wanted.id")} own
+WHERE own.workspace_id = $2"""  # noqa: S608
+    found = {row[0]: row[1] for row in await conn.fetch(sql, ids, workspace_id)}
+    statement = select(*_COLUMNS).where(projects.c.workspace_id == workspace_id).order_by(projects.c.id)
+    known = await query.fetch_all(conn, statement, Project) if any(found.values()) else []
+    return {key: [each for each in known if each.id in found.get(key, ())] for key in ids}
 
 
 _OTHER_TEAMS: Final = """
