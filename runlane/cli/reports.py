@@ -237,7 +237,7 @@ def _describe_coverage(report: Json) -> Iterator[str]:
     yield f"{_count(distinct, 'check')} ran, {_count(total, 'time')} in all."
     if unchecked := get_field(checks, "unchecked", list[str]):
         yield escape_controls(f"No check ran on {_count(len(unchecked), 'service')}, such as {unchecked[0]}.")
-    if exposures := sum(bool(row["verdict"]) for row in get_field(report, "findings", list[Json])):
+    if exposures := sum(bool(row["upgrade"]) for row in get_field(report, "findings", list[Json])):
         yield (
             f"{_count(exposures, 'exposure')} to known vulnerabilities. Services were matched with "
             "advisories by software version, and were not tested."

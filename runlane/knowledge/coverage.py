@@ -29,14 +29,15 @@ class ProductCoverage(TypedDict):
     version: str
     release: str
     advisories: int
+    is_retired: bool
 
 
 def _describe_product(entry: ProductCoverage) -> str:
+    count, support = entry["advisories"], "out of support, " if entry["is_retired"] else ""
     if not entry["version"]:
-        return f"{entry['product']}: version unknown"
-    count = entry["advisories"]
+        return f"{entry['product']}: {support}version unknown"
     matched = f"{MATCHED} {count} {'advisory' if count == 1 else 'advisories'}"
-    return f"{entry['product']} {entry['version']}: {matched if count else 'no data for this product'}"
+    return f"{entry['product']} {entry['version']}: {support}{matched if count else 'no advisory data'}"
 
 
 async def describe_services(

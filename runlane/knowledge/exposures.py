@@ -408,12 +408,16 @@ async def _assess(session: Session, software: set[Software]) -> dict[Software, _
         ]
         assessed = matching.assess(item, own, scheme) if item.version else {}
         coverage = ProductCoverage(
-            product=item.product, version=item.version, release=item.release, advisories=len(assessed)
+            product=item.product,
+            version=item.version,
+            release=item.release,
+            advisories=len(assessed),
+            is_retired=bool(item.release) and is_retired(item.release, list_lines(item, own)),
         )
         found = {key: each for key, each in assessed.items() if each}
         plan = plan_upgrade(item, found, own, scheme)
         exposures = list(_describe(item, found, advisories, plan))
-        if item.release and is_retired(item.release, list_lines(item, own)):
+        if coverage["is_retired"]:
             exposures.append(_describe_retirement(item, own, plan))
         named = {
             each.subject

@@ -11,6 +11,7 @@ from sqlalchemy import select
 
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Invalid
+from runlane.core.names import END_OF_LIFE
 from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
@@ -166,6 +167,8 @@ async def _read_inventory(
         others = await list_other_teams(conn, workspace_id, team)
     findings = [replace(row, assignee=OTHER_TEAM) if row.assignee in others else row for row in findings]
     findings = [replace(row, severity=row.severity_override or row.severity) for row in findings]
+    # The end of support is no advisory, so it is listed under its own name.
+    findings = [replace(row, upgrade=None) if row.check_id == END_OF_LIFE else row for row in findings]
     findings.sort(key=lambda row: (*risk_order(row), -row.address_count, row.check_id, row.location))
     fixed = () if filters.run_id else (FindingStatus.RESOLVED,)
     gone = () if filters.run_id else (FindingStatus.CLOSED,)

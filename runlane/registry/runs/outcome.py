@@ -18,6 +18,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, run_ranges_sql
 from runlane.db.crud import require_found
+from runlane.db.lookups import lookup_sql
 from runlane.registry.jobs.check_jobs import MAX_SITE_ADDRESSES
 from runlane.registry.jobs.workflow_jobs import NOT_APPROVED, REFUSED, TASK_FAILED
 from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
@@ -199,20 +200,26 @@ GROUP BY 1
 # A service that this run found closed still gets jobs, but their failure to connect is not a gap.
 # A task's decision to skip is no gap, and a missing element is one of the earlier step.
 # A silent range is filtered, which is no gap either, unless its job ran out of time.
+# Nor is a site that has moved to one with a job of its own. A move to any other is one.
 # Every subject is listed before any is repeated, as for another range of its ports.
 _GAPS: Final = f"""
 WITH ended AS (
   SELECT j.id, j.attempt, j.step_id, j.status, j.spec,
     CASE WHEN j.status = '{JobStatus.CANCELLED}' THEN j.status
-      WHEN {_IS_SILENT_RANGE} THEN (
-        SELECT '{JobReason.INCOMPLETE}' FROM job_attempts a
-        WHERE a.job_id = j.id AND a.attempt = j.attempt AND a.coverage ? 'timed_out')
+      WHEN {_IS_SILENT_RANGE} THEN CASE WHEN a.coverage ? 'timed_out' THEN '{JobReason.INCOMPLETE}' END
+      WHEN a.coverage ? 'moved_to' AND (j.reason <> '{JobReason.REDIRECTED}') IS NOT TRUE THEN CASE WHEN (
+        SELECT jsonb_object_agg(concat(host.value, ':', d.spec ->> 'port'), true) FROM jobs d,
+          jsonb_array_elements_text(coalesce(d.spec -> 'shared_with', '[]') || to_jsonb(d.asset_id)) name,
+          {lookup_sql("assets", "id = name::uuid")} host
+        WHERE d.workspace_id = $workspace_id AND d.run_id = $run_id AND d.tool_id = 'webcheck'
+      ) ? (a.coverage ->> 'moved_to') IS NOT TRUE THEN '{JobReason.REDIRECTED}' END
       ELSE coalesce(j.reason, j.status) END AS reason,
-    CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.reason END AS detail,
+    coalesce(CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.reason END, a.summary ->> 'note') AS detail,
     row_number() OVER (PARTITION BY j.step_id, j.status, j.reason, j.subject_id ORDER BY j.id) AS repetition
-  FROM jobs j
+  FROM jobs j LEFT JOIN job_attempts a ON a.job_id = j.id AND a.attempt = j.attempt
   WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.completed_at IS NOT NULL
-    AND (j.status <> '{JobStatus.COMPLETED}' OR j.reason IS NOT NULL) AND NOT {is_rerun("j")}
+    AND (j.status <> '{JobStatus.COMPLETED}' OR j.reason IS NOT NULL OR a.coverage ? 'moved_to')
+    AND NOT {is_rerun("j")}
     AND NOT (j.status = '{JobStatus.SKIPPED}' AND j.reason IN ('{TASK_SKIPPED}', '{NO_ELEMENT}')) IS TRUE
     AND NOT EXISTS (
       SELECT FROM run_observations o
@@ -226,9 +233,7 @@ SELECT s.step_id, coalesce(j.status, s.status) AS status, coalesce(j.jobs, 0) AS
   coalesce(j.reason, s.status) AS reason,
   j.spec ->> 'host' AS host, (j.spec ->> 'port')::int AS port, j.spec ->> 'address' AS address,
   jsonb_array_length(j.spec -> 'shared_with') AS other_names, j.spec -> 'position' AS position,
-  coalesce(
-    j.detail,
-    (SELECT a.summary ->> 'note' FROM job_attempts a WHERE a.job_id = j.id AND a.attempt = j.attempt),
+  coalesce(j.detail,
     (SELECT e.message FROM job_error_logs e
      WHERE e.workspace_id = $workspace_id AND e.job_id = j.id AND e.attempt = j.attempt
      ORDER BY e.last_occurred_at DESC LIMIT 1)) AS detail

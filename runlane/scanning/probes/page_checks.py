@@ -1,18 +1,18 @@
 """The checks that start from a crawled page: its parameters, copies of its source, and its scripts' hosts."""
 
-from collections.abc import Awaitable, Callable, Container, Iterator
+from collections.abc import Container, Iterator
 from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
 
 from runlane.core.addresses import parse_address
 from runlane.scanning.probes import dns_targets
-from runlane.scanning.probes.job import ProbeJob
 from runlane.scanning.probes.proofs import prove_lookup
-from runlane.scanning.probes.proxy_paths import Found, Unanswered
+from runlane.scanning.probes.proxy_paths import Found
 from runlane.scanning.probes.resolver import DnsLookupError, QueryLog, Resolver
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.probes.web_detectors import find_match, list_scripts
+from runlane.scanning.probes.web_site import Site, Unanswered
 from runlane.scanning.tools.checks.model import Check, HttpRule, Proof
 from runlane.scanning.tools.harmless import is_file
 from runlane.scanning.tools.urls import Url
@@ -27,15 +27,8 @@ MAX_SCRIPT_HOSTS: Final = 50
 class PageChecks:
     """The checks of one site. A page is named by its URL without the query."""
 
-    def __init__(
-        self,
-        job: ProbeJob,
-        send: Callable[[Url], Awaitable[WebResponse | None]],
-        may_follow: Callable[[Url], bool],
-    ) -> None:
-        self._job = job
-        self._send = send
-        self._may_follow = may_follow
+    def __init__(self, site: Site) -> None:
+        self._site = site
         self._parameters: dict[Url, dict[str, Url]] = {}
         """For each page and parameter, a link that has it."""
         self._pages: dict[Url, Url] = {}
@@ -47,10 +40,14 @@ class PageChecks:
     def add(self, response: WebResponse) -> None:
         url, page = response.url, replace(response.url, query="")
         for link in (url, *fill_forms(response)):
-            if link.query and link.origin == url.origin and not is_file(link) and self._may_follow(link):
+            if not link.query or link.origin != url.origin or is_file(link):
+                continue
+            if self._site.client.may_follow(link):
                 known = self._parameters.setdefault(replace(link, query=""), {})
                 for pair in link.query.split("&"):
                     known.setdefault(pair.partition("=")[0], link)
+            elif link != url:
+                self._site.client.withheld.append(f"{link.path}?{link.query}")
         if response.status == 200 and response.is_html:
             self._pages.setdefault(page, url)
             for host in dict.fromkeys(each.host for each in list_scripts(response)):
@@ -70,7 +67,7 @@ class PageChecks:
         pages.sort(key=lambda url: url not in earlier)
         if skipped := pages[MAX_PAGES:]:
             note = f"Only {MAX_PAGES} pages were tested by {check.id}. Scan the others' URLs."
-            self._job.omissions.add(note, *skipped)
+            self._site.job.omissions.add(note, *skipped)
         return pages[:MAX_PAGES]
 
     async def find(self, check: Check, rule: HttpRule, page: Url, /) -> Found | None:
@@ -79,14 +76,12 @@ class PageChecks:
             return await self._find_claimable_script(page)
         patterns = replace(rule, detector=None)
         for subject, original, changed in self._list_variants(check, rule, page):
-            response = await self._get(changed)
+            evidence = find_match(patterns, response := await self._site.require(changed))
             # The page itself may quote the pattern, or may always fail.
-            if (evidence := find_match(patterns, response)) and not find_match(
-                patterns, await self._get(original)
-            ):
+            if evidence and not find_match(patterns, await self._site.require(original)):
                 return f"{subject}: {evidence}", [response]
         if rule.detector == "parameters" and len(self._parameters[page]) > MAX_PARAMETERS:
-            raise Unanswered
+            raise Unanswered(f"tested only {MAX_PARAMETERS} parameters of a page")
         return None
 
     def _list_variants(self, check: Check, rule: HttpRule, page: Url) -> Iterator[tuple[str, Url, Url]]:
@@ -108,16 +103,16 @@ class PageChecks:
         for host in (host for host, pages in self._script_hosts.items() if page in pages):
             if host not in self._claims:
                 if len(self._claims) >= MAX_SCRIPT_HOSTS:
-                    raise Unanswered
+                    raise Unanswered(f"looked up only {MAX_SCRIPT_HOSTS} hosts of scripts")
                 self._claims[host] = await self._prove_claimable(host)
             if proof := self._claims[host]:
                 evidence = f"The page loads a script from {host}, a missing name that anyone can register."
-                return evidence, [await self._get(self._pages[page]), proof]
+                return evidence, [await self._site.require(self._pages[page]), proof]
         return None
 
     async def _prove_claimable(self, host: str) -> Proof | None:
         log: QueryLog = []
-        resolver = Resolver(self._job.options.resolver, log)
+        resolver = Resolver(self._site.job.options.resolver, log)
         try:
             if await resolver.addresses(host):
                 return None
@@ -131,13 +126,6 @@ class PageChecks:
             return proof if await resolver.records(name.rpartition(".")[2], "SOA") else None
         except DnsLookupError as error:
             raise Unanswered from error
-
-    async def _get(self, url: Url) -> WebResponse:
-        response = await self._send(url)
-        # Applications fail on odd values, so only a gateway's error means that the value was not tried.
-        if response is None or (response.inconclusive and response.status != 500):
-            raise Unanswered
-        return response
 
 
 def fill_forms(response: WebResponse) -> Iterator[Url]:

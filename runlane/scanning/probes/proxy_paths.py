@@ -6,17 +6,16 @@ Source: Orange Tsai, "Breaking Parser Logic", Black Hat USA 2018.
 
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 
-from runlane.scanning.probes.job import Omissions
 from runlane.scanning.probes.responses import WebResponse
-from runlane.scanning.probes.web_witness import Page, Witness, choose_missing, describe_page
+from runlane.scanning.probes.web_site import PLAIN_GET, Site, Unanswered
+from runlane.scanning.probes.web_witness import Page, choose_missing, describe_page
 from runlane.scanning.tools.checks.model import HttpRule, Proof
 from runlane.scanning.tools.urls import Url
 
-_PLAIN_GET: Final = HttpRule()
 _ADDRESS_HEADERS: Final = ("X-Forwarded-For", "X-Real-IP", "X-Client-IP", "True-Client-IP")
 _TRUSTED_ADDRESSES: Final = ("127.0.0.1", "10.0.0.1", "192.168.1.1")
 _DENIED: Final = (401, 403)
@@ -29,19 +28,13 @@ Found: TypeAlias = tuple[str, list[WebResponse | Proof]]
 """The evidence, and the responses and lookups that it is about."""
 
 
-class Unanswered(Exception):
-    """A request got no usable response, so its check is inconclusive."""
-
-
 @dataclass(frozen=True, slots=True)
 class PathChecks:
     """The checks of one site. Each returns a `Found` or None, or raises `Unanswered`."""
 
-    send: Callable[[Url, HttpRule], Awaitable[WebResponse | None]]
-    site: Witness
+    site: Site
     files: Mapping[str, str]
     """The relative path of one static file, for each directory that has any."""
-    applications: Container[str]
 
     async def find_traversal(self, directory: Url, /) -> Found | None:
         """Try to leave a directory that a proxy maps to a folder or a backend."""
@@ -56,7 +49,7 @@ class PathChecks:
             if is_found and await self._has_left(directory, escape, file):
                 evidence = f"GET {escape}{rest} returned HTTP {response.status}, from above {directory.path}."
                 return evidence, [response]
-        if directory.path not in self.applications:
+        if directory.path not in self.site.applications:
             return None
         # Servlet containers drop a segment's parameters, and then see `..` where the proxy saw a name.
         escape, parent = f"{directory.path}..;/", directory.path.removesuffix(f"{name}/")
@@ -67,13 +60,11 @@ class PathChecks:
             return None
         # There is nothing to escape from if the proxy forwards the whole site to this backend.
         missing = await self._get(directory, escape + choose_missing(directory).path.rpartition("/")[2])
-        is_public = self.site.has_backend(Page(missing, describe_page(missing, missing.url)))
+        is_public = self.site.witnesses["/"].has_backend(Page(missing, describe_page(missing, missing.url)))
         if is_public or _is_same(response, plain := await self._get(directory, parent + rest)):
             return None
-        return f"GET {escape}{rest} returned HTTP {response.status}, unlike {parent}{rest}.", [
-            plain,
-            response,
-        ]
+        evidence = f"GET {escape}{rest} returned HTTP {response.status}, unlike {parent}{rest}."
+        return evidence, [plain, response]
 
     async def _has_left(self, directory: Url, escape: str, file: str) -> bool:
         """Return whether `escape` is a directory of its own, and not a catch-all, a filter or `directory`."""
@@ -101,7 +92,7 @@ class PathChecks:
         outside = await self._get(directory, f"{directory.path[:-1]}../")
         return inside.status in (200, 403) and outside.status == 404
 
-    def select_denied(self, earlier: Iterable[Url], denied: Iterable[Url], omissions: Omissions) -> list[Url]:
+    def select_denied(self, earlier: Iterable[Url], denied: Iterable[Url]) -> list[Url]:
         """Return the URLs of earlier findings, and one denied page of each other top directory."""
         urls = list(earlier)
         taken = {"", *(url.path.split("/")[1] for url in urls)}
@@ -114,13 +105,13 @@ class PathChecks:
                 urls.append(url)
         if skipped := urls[_MAX_DENIED_URLS:]:
             note = f"Only {_MAX_DENIED_URLS} access rules were tested for a bypass. Test the others by hand."
-            omissions.add(note, *skipped)
+            self.site.job.omissions.add(note, *skipped)
         return urls[:_MAX_DENIED_URLS]
 
     async def find_bypass(self, url: Url, /) -> Found | None:
         """Try other spellings of a URL to which access is denied, and a forged client address."""
         denial = await self._get(url, url.path)
-        status = denial.status
+        status, home = denial.status, self.site.witnesses["/"]
         if status in (404, 410):
             return None
         if status not in _DENIED:
@@ -132,13 +123,13 @@ class PathChecks:
         ):
             response = await self._get(url, path)
             page = Page(response, describe_page(response, response.url))
-            if response.status != 200 or not response.body or page.is_login or self.site.has_page(page):
+            if response.status != 200 or not response.body or page.is_login or home.has_page(page):
                 continue
             # Site generators put the page `/blog` beside a folder `/blog/`, which only lacks an index page.
             if f"{path}/" == url.path and (await self._get(url, choose_missing(url).path)).status != status:
                 continue
             other = await self._get(url, control)
-            if other.status != 200 or self.site.has_page(Page(other, describe_page(other, other.url))):
+            if other.status != 200 or home.has_page(Page(other, describe_page(other, other.url))):
                 evidence = f"GET {url.path} returned HTTP {status}, but GET {path} returned HTTP 200."
                 return evidence, [denial, response]
         for address in _TRUSTED_ADDRESSES:
@@ -158,12 +149,8 @@ class PathChecks:
                 return evidence, [denial, response]
         return None
 
-    async def _get(self, url: Url, path: str, rule: HttpRule = _PLAIN_GET) -> WebResponse:
-        response = await self.send(replace(url, path=path), rule)
-        # Backends fail on odd paths, so only a gateway's error means that the path was not tried.
-        if response is None or (response.inconclusive and response.status != 500):
-            raise Unanswered
-        return response
+    async def _get(self, url: Url, path: str, rule: HttpRule = PLAIN_GET) -> WebResponse:
+        return await self.site.require(replace(url, path=path), rule)
 
 
 def _respell(path: str) -> Iterator[str]:

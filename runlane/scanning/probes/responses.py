@@ -23,10 +23,9 @@ MAX_LINK_CPU_S: Final = 1.0
 _SNIFF_BYTES: Final = 16_384
 _TEXT_TYPE: Final = re.compile(r"^text/|(?:json|script|xml)$")
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
-_HTML_START: Final = re.compile(
-    rb"(?:\xef\xbb\xbf)?\s*(?:<\?xml[^>]*>\s*)?"
-    rb"<(?:!--|(?:!doctype html|html|head|body|title|meta|script|h1|div|a|p)\b)",
-    re.IGNORECASE,
+PAGE_START: Final = re.compile(
+    rb"(?is)(?:\xef\xbb\xbf)?\s*+(?><\?xml[^>]*+>\s*+|<!--.*?-->\s*+){0,8}+"
+    rb"<(?:!doctype html|html|head|body|title|meta|script|div|pre|h1|a|p)\b"
 )
 _LINE_BREAKS: Final = re.compile(r"[\t\r\n]")
 _HEADER_CHARSET: Final = re.compile(r"""charset\s*=[\s"']*([\w-]{1,40})""", re.IGNORECASE | re.ASCII)
@@ -124,7 +123,7 @@ class WebResponse:
     @property
     def is_html(self) -> bool:
         if "/" not in self.content_type:
-            return _HTML_START.match(self.body[:_SNIFF_BYTES]) is not None
+            return PAGE_START.match(self.body[:_SNIFF_BYTES]) is not None
         return self.content_type in {"text/html", "application/xhtml+xml"}
 
     @property

@@ -10,17 +10,12 @@ from urllib.parse import unquote
 
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import is_under
-from runlane.scanning.probes.responses import WebResponse, resolve_link
+from runlane.scanning.probes.responses import PAGE_START, WebResponse, resolve_link
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, compile_set, find, format_evidence, search
 from runlane.scanning.tools.urls import Url
 
-# These read the body, because servers often give an unknown file the content type of HTML.
 _JSON_START: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+[{\[]")
-_PAGE_START: Final = re.compile(
-    rb"(?is)(?:\xef\xbb\xbf)?\s*+(?><\?xml[^>]*+>\s*+|<!--.*?-->\s*+){0,8}+"
-    rb"<(?:!doctype html|html|head|body|title|meta|script|div|pre|h1|p)\b"
-)
 _GIT_HEAD: Final = re.compile(r"ref:\s*refs/[^\s<>]{1,250}|[0-9a-f]{40}|[0-9a-f]{64}")
 """A branch, or the SHA-1 or SHA-256 commit of a detached checkout."""
 _ENV_STATEMENT: Final = re.compile(
@@ -63,7 +58,8 @@ def find_match(rule: HttpRule, response: WebResponse) -> str | None:
         return None
     if rule.detector:
         return _DETECTORS[rule.detector](response)
-    is_json, is_page = _JSON_START.match(response.body), _PAGE_START.match(response.body)
+    # These read the body, because servers often give an unknown file the content type of HTML.
+    is_json, is_page = _JSON_START.match(response.body), PAGE_START.match(response.body)
     if (rule.format == "json" and not is_json) or (rule.format == "file" and is_page):
         return None
     conditions = [(pattern, response.body) for pattern in rule.match]
@@ -191,10 +187,7 @@ def find_listing(response: WebResponse) -> str | None:
 
 
 def find_missing_headers(response: WebResponse) -> str | None:
-    """Return the names of the security headers that an HTML page lacks, or None if it lacks none.
-
-    Also returns None if the response is not HTML or its status is not 200.
-    """
+    """Return the names of the security headers that an HTML page with the status 200 lacks, if any."""
     if response.status != 200 or not response.is_html:
         return None
     missing = [name for name in _HEADERS if not response.headers.get(name)]

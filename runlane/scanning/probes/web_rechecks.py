@@ -37,19 +37,15 @@ async def recheck_findings(site: Site, findings: Iterable[str], *, is_crawled: b
 
     Until `is_crawled`, these include the URLs that are masked or may be actions. The crawl may lead to them.
     """
-    checks = {check.id: check for check in site.rules}
+    checks, may_follow = {check.id: check for check in site.rules}, site.client.may_follow
     unsettled, uncovered = set(), set()
     for check_id, _, text in (each.partition(" ") for each in findings):
         if (check := checks.get(check_id)) is None or (url := site.root.join(text)) is None:
             continue
         is_settled, url = False, replace(site.root, path=url.path, query=url.query)
         location = _unmask(site, check, url) if MASK in text and is_crawled else url
-        is_allowed = _locate_check(site, check, url) or location in site.examined or is_file(location)
-        is_allowed = (
-            is_allowed
-            or site.client.may_follow(location)
-            or location in replace_destination(location, site.client.may_follow)
-        )
+        is_known = _locate_check(site, check, url) or location in site.examined or is_file(location)
+        is_allowed = is_known or may_follow(location) or location in replace_destination(location, may_follow)
         # Without the token in its path, a URL is missing whether or not the finding is.
         if not is_allowed or f"/{MASK}" in location.path or (MASK in text and not is_crawled):
             unsettled.add(text)

@@ -12,7 +12,7 @@ from typing import Final
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob
 from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.redirects import follow_redirects
-from runlane.scanning.probes.responses import Inconclusive, WebResponse
+from runlane.scanning.probes.responses import PAGE_START, Inconclusive, WebResponse
 from runlane.scanning.probes.web import MAX_BODY_BYTES, ClosedWithoutResponse, NoHttpResponse, WebClient
 from runlane.scanning.probes.web_detectors import find_match, shows_product
 from runlane.scanning.probes.web_witness import Witness, request_page
@@ -29,6 +29,10 @@ PLAIN_GET: Final = HttpRule()
 _SERIOUS: Final = ("high", "critical")
 _MAX_SECRETS: Final = 100
 _MAX_REUSED_BYTES: Final = 1024 * 1024
+
+
+class Unanswered(Exception):
+    """A check is inconclusive, for lack of a usable response unless the message names a limit."""
 
 
 @dataclass
@@ -137,6 +141,13 @@ class Site:
             self.remember(response)
         return response
 
+    async def require(self, url: Url, rule: HttpRule = PLAIN_GET) -> WebResponse:
+        response = await self.get(url, rule)
+        # Applications fail on odd paths and values, so only a gateway's error means that one was not tried.
+        if response is None or (response.inconclusive and response.status != 500):
+            raise Unanswered
+        return response
+
     def remember(self, response: WebResponse) -> None:
         # A refusal may be a passing ban, and a redirect within the site may hand out a cookie.
         is_passing = response.next_url is not None and response.next_url.origin == response.url.origin
@@ -176,13 +187,13 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
 
     A guessed URL is no page of the site, so it is spared the detectors for pages, such as that for cookies.
     """
-    url, kind = page.url, f"{page.url.path} {page.content_type}".encode()
+    url, kind, start = page.url, f"{page.url.path} {page.content_type}".encode(), page.body[:4_096]
     site.examined.add(url)
     rules = [
         (check, rule)
         for check, rule in site.rules.items()
         if (rule.applies_to == "pages" and not (is_guess and rule.detector))
-        or (rule.also_at and compile_pattern(rule.also_at).search(kind))
+        or (rule.also_at and ((gate := compile_pattern(rule.also_at)).search(kind) or gate.match(start)))
     ]
     # An exposed file is one finding whatever secrets it holds, and a known secret outranks a possible one.
     has_leak = is_exposed_file = False
@@ -191,13 +202,13 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
             if not (evidence := find_match(rule, page)):
                 continue
             marks, is_secret = _identify(check, rule, page, evidence), "CWE-798" in check.cwe
-            if is_secret and (is_exposed_file or (has_leak and check.possible)):
+            if (is_exposed_file and (is_secret or rule.paths)) or (is_secret and has_leak and check.possible):
                 site.reported |= marks
             elif not marks <= site.reported:
                 path = f"{url.path}?{url.query}".rstrip("?")
                 await (try_path(site, check, "/", path) if rule.paths else report(site, check, page))
             has_leak |= is_secret
-            is_exposed_file |= bool(rule.paths) and not page.is_html and check.severity in _SERIOUS
+            is_exposed_file |= bool(rule.paths) and not PAGE_START.match(start) and check.severity in _SERIOUS
 
 
 def _identify(check: Check, rule: HttpRule, response: WebResponse, evidence: str) -> set[object]:

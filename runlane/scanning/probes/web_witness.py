@@ -48,6 +48,15 @@ class Page:
         last = (await follow_redirects(client, first, same_origin=True, is_entry=is_entry))[0][-1]
         return cls(last, describe_page(last, first.url))
 
+    async def has_twin(self, client: WebClient, url: Url) -> bool:
+        """Return whether a random word in place of the top directory `url` gets this page, names aside."""
+        word = "".join(secrets.choice("bcdfghjklm") for _ in range(12))
+        pages = (self, await request_page(client, replace(url, path=f"/{word}/")))
+        names = re.compile(f"(?i){word}|{re.escape(url.path.strip('/'))}".encode())
+        blanked = [replace(each.response, body=names.sub(b"", each.response.body)) for each in pages if each]
+        shapes = [_describe_backend(Page(each, describe_page(each, url))) for each in blanked]
+        return shapes[:1] == shapes[1:]
+
     @property
     def is_denial(self) -> bool:
         return self.is_login or self.response.status == 403
@@ -99,8 +108,8 @@ class Witness:
         return len(responses) == 2 and targets == [("https", each.url.host) for each in responses]
 
     @property
-    def moved_to(self) -> str | None:
-        """The origin to which both pages redirect, if that is the same site on HTTPS or under another name.
+    def moved_to(self) -> Url | None:
+        """The front page's redirect, if both pages lead to the same site on HTTPS or under another name.
 
         A redirect to another site's login page does not count, because an application stands behind it.
         """
@@ -109,7 +118,7 @@ class Witness:
         if len(targets) < 2 or not targets[0].origin == targets[1].origin != responses[0].url.origin:
             return None
         has_moved = targets[1].path in ("/", responses[1].url.path) and not targets[1].query
-        return targets[1].origin if has_moved or self.only_redirects_to_https else None
+        return targets[0] if has_moved or self.only_redirects_to_https else None
 
     def has_page(self, page: Page) -> bool:
         return any(own and own.description == page.description for own in (self.front, self.missing))

@@ -17,7 +17,7 @@ from runlane.scanning.probes.job import Emit, ProbeJob, ProbeResult
 from runlane.scanning.probes.options import CHECK_OPTIONS, CRAWL_OPTIONS
 from runlane.scanning.probes.page_checks import PageChecks
 from runlane.scanning.probes.proofs import combine, prove_http
-from runlane.scanning.probes.proxy_paths import Found, PathChecks, Unanswered
+from runlane.scanning.probes.proxy_paths import Found, PathChecks
 from runlane.scanning.probes.redirects import follow_redirects, skip_handshake
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.probes.web import NoHttpResponse, WebClient, web_result
@@ -33,6 +33,7 @@ from runlane.scanning.probes.web_site import (
     MAX_DIRECTORY_DEPTH,
     MAX_FAILURES,
     Site,
+    Unanswered,
     check_page,
     request_again,
     run_check,
@@ -113,7 +114,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
 
 async def _check_site(site: Site) -> ProbeResult:
     findings = site.job.target.known_findings
-    survey = _Survey(PageChecks(site.job, site.get, site.client.may_follow))
+    survey = _Survey(PageChecks(site))
     await _check_start(site, "/")
     await _check_denied_root(site)
     for start in site.client.start_urls:
@@ -157,6 +158,8 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
         "verified": sorted(site.verified),
         "witness": {redact_urls(name): text for name, text in witness.items()},
     }
+    if moved_to := site.witnesses["/"].moved_to:
+        coverage["moved_to"] = f"{moved_to.host}:{moved_to.port}"
     if unsettled:
         coverage["inconclusive"] = sorted(unsettled)
     problem = site.problem
@@ -228,7 +231,7 @@ async def _redirects_everything(site: Site, home: Witness) -> bool:
     for path in _BESIDE_REDIRECT:
         if not site.client.exclusions.covers(url := site.locate("/", path)):
             response = await site.get(url)
-            if not (response and response.redirect and response.redirect.origin == home.moved_to):
+            if not (response and response.redirect and response.redirect.origin == home.moved_to.origin):
                 return False
     return True
 
@@ -239,7 +242,7 @@ async def _check_denied_root(site: Site) -> None:
     for check, rule in site.path_rules.items():
         if rule.detector == "bypass" and home.front and home.front.response.status in (401, 403):
             with suppress(Unanswered):
-                if found := await PathChecks(site.get, home, {}, ()).find_bypass(site.root):
+                if found := await PathChecks(site, {}).find_bypass(site.root):
                     await _record(site, check, site.root, found)
 
 
@@ -390,9 +393,7 @@ async def _find_applications(site: Site, survey: _Survey, directories: Sequence[
         parent = max(filter(directory.startswith, site.applications), key=len)
         if parent == directory:
             continue
-        witness = await _recognize(
-            site, directory, site.applications[parent], is_guess=directory not in linked
-        )
+        witness = await _recognize(site, directory, parent, is_guess=directory not in linked)
         if witness is None:
             continue
         if len(site.applications) - len(site.witnesses) >= limit:
@@ -408,17 +409,17 @@ def _is_entry(site: Site, directory: str) -> bool:
     return any(url.path.startswith(directory) for url in site.entries)
 
 
-async def _recognize(site: Site, directory: str, outer: Witness, *, is_guess: bool) -> Witness | None:
-    """Return the witness of a directory if it is an application of its own within `outer`.
+async def _recognize(site: Site, directory: str, parent: str, *, is_guess: bool) -> Witness | None:
+    """Return the witness of a directory if it is an application of its own within that at `parent`.
 
     It is one if the site's root redirects into it, if another backend answers for it, or if it is a top
     directory whose front page shares no script or style sheet with the site's.
     """
-    url = site.locate(directory, "/")
+    url, outer = site.locate(directory, "/"), site.applications[parent]
     if (index := await site.get(url)) is None:
         return None
     front = await Page.follow(site.client, index)
-    if is_guess and outer.has_backend(front):
+    if is_guess and (outer.has_backend(front) or await front.has_twin(site.client, url)):
         return None
     missing = await request_page(site.client, choose_missing(url), is_entry=True)
     if missing is None or missing.response.status == 403 or missing.response.inconclusive:
@@ -438,7 +439,7 @@ async def _check_paths(site: Site, survey: _Survey, mounts: Sequence[str]) -> se
         return unsettled
     is_bare = not survey.files and home.missing.response.status == 404
     guesses = [path for path in _UNLINKED_MOUNTS if is_bare and path not in mounts]
-    paths, denied = PathChecks(site.get, home, survey.files, site.applications), list(site.denied)
+    paths, denied = PathChecks(site, survey.files), list(site.denied)
     for check, rule in site.path_rules.items():
         findings = (each.partition(" ") for each in site.job.target.known_findings)
         earlier = {
@@ -448,7 +449,7 @@ async def _check_paths(site: Site, survey: _Survey, mounts: Sequence[str]) -> se
         }
         find: Callable[[Url], Awaitable[Found | None]]
         if rule.detector == "bypass":
-            find, urls = paths.find_bypass, paths.select_denied(earlier, denied, site.job.omissions)
+            find, urls = paths.find_bypass, paths.select_denied(earlier, denied)
         elif rule.detector == "traversal":
             find = paths.find_traversal
             urls = [site.locate(path, "/") for path in (*mounts, *guesses)]
@@ -462,8 +463,9 @@ async def _check_paths(site: Site, survey: _Survey, mounts: Sequence[str]) -> se
                     is_unseen = rule.detector == "traversal" and url.path in guesses and not found
                     if is_unseen and not (url in earlier and await paths.is_confined(url)):
                         continue
-                except Unanswered:
-                    site.job.omissions.add(f"{check.id} got no usable answer. Check it by hand.", url)
+                except Unanswered as error:
+                    cause = str(error) or "got no usable answer"
+                    site.job.omissions.add(f"{check.id} {cause}. Check it by hand.", url)
                     continue
                 await _record(site, check, url, found)
         site.covered.add(check.id)

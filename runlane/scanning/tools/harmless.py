@@ -22,10 +22,11 @@ _FILE_TYPE: Final = (
 # A directory such as `run.php/` would be a program that gets the rest of the path as its argument.
 _FILE: Final = re.compile(rf"(?i)/(?:\.?[\w@~+-]++(?:\.[0-9][\w-]*+)*/)*[\w@~+.%-]+\.{_FILE_TYPE}")
 _PROGRAM: Final = re.compile(r"(?i)(?<!/index)(?<!/default)\.(?:php\d?|as[hmp]x?|jsp|cfm|cgi|pl|do|action)$")
-_DATE: Final = re.compile(r"[/_-](?:19|20)\d\d(?:[/_-]\d\d?){0,2}(?=/)")
+_EDITION: Final = re.compile(r"[/_-](?:(?:19|20)\d\d(?:[/_-]\d\d?){0,2}|v\d\w*|v?\d+(?:\.[\dx]+){1,2})(?=/)")
+"""A date or a version, whose digits identify no object."""
 _COMMAND: Final = re.compile(
     r"(?i)^[\W_]++\d[\W\d_]*+$"  # Only numbers, as on a relay board: `/30000/01`
-    r"|(?:(?:/|[a-z]{3}[-_]?)\d++|/[\da-f-]{24,}+)/(?!$|\w++-\w++-\w)"  # Not a title: `/jobs/1/retry`
+    r"|\d/.|(?:./[^/\d]*+\d[^/]*+|/[\da-f-]{24,}+)/."  # Anything after an ID: `/r1/on`, `/jobs/7f/retry`
     r"|[;=&]|\.cgi$|\w\.[a-z]++/"  # Arguments in the path: `/run.php/now`
 )
 _PARAMETER: Final = (
@@ -70,7 +71,7 @@ def is_plain(url: Url) -> bool:
 
     Action words such as `delete` are left to `PathExclusions`, which also holds in intrusive scans.
     """
-    if _COMMAND.search(_DATE.sub("/date", unquote(url.path))):
+    if _COMMAND.search(_EDITION.sub("/edition", unquote(url.path))):
         return False
     # A front controller may take any text as a command: Drupal routes by `/?q=`.
     is_selection = url.path not in ("/", "/index.php") and all(

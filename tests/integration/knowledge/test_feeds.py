@@ -14,11 +14,13 @@ from runlane.cli.feed_sync import choose_uris
 from runlane.db.connection import Pool
 from runlane.inventory import counts, triage
 from runlane.inventory.lifecycle import FindingStatus
+from runlane.inventory.queries import InventoryFilter
 from runlane.inventory.statistics import summaries
 from runlane.knowledge import coverage
 from runlane.knowledge.feeds import files, loader, service
 from runlane.knowledge.feeds.model import Batch
 from runlane.maintenance.model import SweepPart
+from runlane.reports.model import build_report
 from runlane.work.functions import CallContext
 from runlane_sdk import TransientError
 from tests.support.bus.receivers import Received, Receiver, Reply, receiver, reply
@@ -387,7 +389,7 @@ async def test_coverage_tells_unchecked_from_safe(pipeline: Pipeline) -> None:
             ["apache-httpd: version unknown"],
             ["nginx 1.26.0: matched against 2 advisories"],
             ["product unknown"],
-            ["webmin 1.890: no data for this product"],
+            ["webmin 1.890: no advisory data"],
         ]
 
 
@@ -417,6 +419,21 @@ async def test_only_another_release_line_verifies_the_upgrade_of_a_retired_one(
     await pipeline.rescan()
 
     assert await pipeline.rows("check_id, status", "vulnerabilities") == [("end-of-life", status)]
+
+
+async def test_report_names_a_retired_release(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "PHP/7.4.3")
+    await pipeline.add_service("new.test", "PHP/8.3.1")
+    await load(pipeline, eol=RELEASES)
+
+    async with pipeline.pool.acquire() as conn:
+        report = await build_report(conn, pipeline.workspace_id, InventoryFilter())
+
+    assert [each.upgrade or each.name for each in report.findings] == ["php 7.4.3 is out of support"]
+    assert [line.partition(" (")[0] for line in report.coverage if line.startswith("  php")] == [
+        "  php 7.4.3: out of support, no advisory data",
+        "  php 8.3.1: no advisory data",
+    ]
 
 
 async def test_a_retired_release_is_one_finding_per_host(pipeline: Pipeline) -> None:

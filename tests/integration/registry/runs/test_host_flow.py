@@ -132,6 +132,27 @@ async def test_slow_host_delays_only_itself(network: Network, step_id: str) -> N
     assert await network.runs.value("SELECT count(*) FROM step_hosts") == 0
 
 
+async def test_redirect_is_a_gap_only_if_its_destination_has_no_job(network: Network) -> None:
+    run_id = await network.start()
+    await network.until(lambda: network.hosts("webcheck") == ["a", "b"])
+    await network.runs.wait_for_result(run_id)
+    workspace_id: Any = await network.runs.value("SELECT workspace_id FROM jobs LIMIT 1")
+    move = """
+    WITH moved AS (
+      UPDATE jobs SET reason = $1 WHERE tool_id = 'webcheck' AND spec ->> 'host' LIKE 'a.%' RETURNING id)
+    UPDATE job_attempts SET coverage = jsonb_build_object('moved_to', $2::text) WHERE job_id IN (TABLE moved)
+    """
+
+    async with network.runs.pool.acquire() as conn:
+        await conn.execute("DELETE FROM run_outcomes")
+        for reason in ("redirected", None):
+            for site, is_gap in ((f"b.{ZONE}:80", False), (f"a.{ZONE}:443", True), ("other.test:80", True)):
+                await conn.execute(move, reason, site)
+                gaps = (await get_run_outcome(conn, workspace_id, run_id)).gaps
+
+                assert [each.jobs for each in gaps if each.reason == "redirected"] == [1] * is_gap
+
+
 async def test_hosts_with_a_common_address_wait_for_each_other_to_share_its_checks(network: Network) -> None:
     network.names |= {"both": ["127.3.0.1", "127.3.0.2"], "other": ["127.3.0.3"]}
     network.slow = {("portprobe", "127.3.0.2")}

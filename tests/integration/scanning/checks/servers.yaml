@@ -641,6 +641,14 @@ PHP:
   files:
     index.php: <?php http_response_code(404); echo $undefined;
 
+PHP, after its first output:
+  needs: php
+  ports: [8000]
+  weak: [error-in-page]
+  run: php -n -d display_errors=«1¦0» -S $ADDRESS:8000
+  files:
+    index.php: <h1>Shop</h1><?php flush(); throw new Exception("down");
+
 PHP, an application:
   needs: php
   intrusive: true

@@ -95,6 +95,11 @@ SITES = {  # The configuration, and the findings above low
     ),
     "folder": ("root plain;", "exposed-sql-dump /billing/backup.sql"),
     "unlinked": (PROMETHEUS, "prometheus-no-auth /prometheus/api/v1/status/flags"),
+    "topics": (
+        "location ^~ /app/ { proxy_pass http://APP/; }"
+        "location ~ ^/([a-z]+)/$ { return 200 '<title>Thema $1</title><link rel=stylesheet href=/t.css>'; }",
+        "exposed-sql-dump /app/backup.sql",
+    ),
     "alias": ("location /static { alias FOLDER/srv/public/; }", f"{TRAVERSAL} /static/"),
     "alias-files": (
         "location /static { alias FOLDER/srv/static/; if (-d $request_filename) { return 404; } }",
@@ -304,10 +309,19 @@ async def count_requests(proxy: Proxy, site: str, target: Any = None, **options:
     return Counter(f"{url.path}?{url.query}".rstrip("?") for url in plain), records, done
 
 
-@pytest.mark.parametrize("site", ["injection-ok", "renamed"])
-async def test_site_that_only_redirects_gets_few_requests(proxy: Proxy, site: str) -> None:
+async def test_guess_is_no_application_if_any_word_gets_its_page(proxy: Proxy) -> None:
+    requests, _, _ = await count_requests(proxy, "topics", only=["exposed-sql-dump"])
+
+    assert {"/app/dump.sql", "/kibana/", "/kibana/dump.sql"} & set(requests) == {"/app/dump.sql", "/kibana/"}
+
+
+@pytest.mark.parametrize(
+    ("site", "moved_to"), [("injection-ok", "injection-ok.test:443"), ("renamed", "www.renamed.test:80")]
+)
+async def test_site_that_only_redirects_gets_few_requests(proxy: Proxy, site: str, moved_to: str) -> None:
     requests, _, done = await count_requests(proxy, site)
 
+    assert done.coverage["moved_to"] == moved_to
     assert requests.total() < 25
     assert "exposed-git" in done.coverage["checks"]
     assert "exposed-sql-dump" not in done.coverage["checks"]  # Only one of its paths was tried.

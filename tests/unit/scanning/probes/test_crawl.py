@@ -138,7 +138,7 @@ async def test_post_forms_are_reported_but_not_requested() -> None:
 async def test_crawl_stops_at_the_page_limit() -> None:
     def respond(request: Request) -> Reply:
         here = request.target.rstrip("/")
-        return page("".join(f'<a href="{here}/p{number}"></a>' for number in range(30)))
+        return page("".join(f'<a href="{here}/p{number}x"></a>' for number in range(30)))
 
     async with serve_http(respond) as server:
         found, done = await crawl(server, max_pages=50)

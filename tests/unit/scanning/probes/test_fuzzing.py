@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import brotli
 import dns.message
@@ -283,7 +283,7 @@ async def read_http(head: bytes, body: bytes) -> None:
             *(find_match(rule, response) for rule in rules if rule.detector not in PATH_DETECTORS),
         ]
     )
-    PageChecks(AsyncMock(), AsyncMock(), lambda _: True).add(response)
+    PageChecks(Mock()).add(response)
     request = WebRequest("GET", url, {}, "", b"", (), None, needs_headers=False)
     for name in ("missing-security-headers", "nomad-no-auth", "token-in-page"):
         orjson.dumps(prove_http(builtin_checks()[name], replace(response, request=request)))

@@ -44,6 +44,8 @@ ACTIONS = (
     *("/jobs/1/loeschen", "/jobs/1/retry/", "/jobs/1/retry.json", "/users/5/act.js", "/assets/5/retire.js"),
     *("/30000/00", "/1", "/26/on", "/relay/1/0", "/relais2/ein", "/relay/1/turn-on", "/io/3/1/an"),
     *("/auftrag/3f2b8c1e-7a4d-4e0b-9c55-0d6f1a2b3c4d/storno", "/cgi-bin/luci.cgi", "/RELAY=ON"),
+    *("/auftrag/A-8812/stornieren", "/r1/an", "/vm/7/jetzt-neu-starten", "/orders/x7Kq/storno"),
+    *("/hosts/10.0.0.1/aus", "/api/v2/jobs/7b/retry"),
     *("/run.php/logo.png", "/app.js?cmd=wipe", "/about;drain", "/about%3Bdrain"),
     *("/?q=cron", "/index.php?q=cron", "/search?q=a&do=x", "/users?role=admin", "/download?file=run.php"),
 )
@@ -85,7 +87,7 @@ def test_command_is_not_plain(target: str) -> None:
             "/artikel/12",
             "/3.12/library/",
         ),
-        *("/blog/2025/03/hallo/", "/fragen/12/wie-geht-das", "/.well-known/security.txt"),
+        *("/blog/2025/03/hallo/", "/docs/2.4/einrichtung", "/b2b/preise", "/.well-known/security.txt"),
         *("/db-exports/", "/tools/sql/", "/alerts/", "/v1/orders", "/sql_dumps/2025/", "/internal/metabase/"),
         *("/lib/jquery-3.7.1/jquery.min.js?ver=3.7.1", "/_next/static/a~b.css?1f3a", "/x/.env.local"),
     ],

@@ -133,6 +133,69 @@ async def test_content_is_checked_at_any_path(path: str, body: str, expected: st
     assert found == ([f"{expected} {path}"] if expected else [])
 
 
+DUMP = "-- MariaDB dump 10.19\n--\nCREATE TABLE `kunden` (\n  `id` int\n);\n"
+ENV = "# Shop\nAPP_NAME=shop\nDB_PASSWORD=Wq7rT2xk91\n"
+SIGNED = [
+    ("exposed-sql-dump", DUMP),
+    ("exposed-sql-dump", f"/*M!999999\\- enable the sandbox mode */\n{DUMP}"),
+    ("exposed-sql-dump", "PRAGMA foreign_keys=OFF;\nCREATE TABLE a (b);\n"),
+    ("exposed-sqlite", "SQLite format 3\0\x10"),
+    ("exposed-private-key", f"-----BEGIN PRIVATE KEY-----\n{'kT9vq2Lm' * 8}\n"),
+    ("exposed-env-copy", ENV),
+    ("exposed-terraform-state", '{\n  "version": 4,\n  "terraform_version": "1.9.0"\n}'),
+    ("exposed-htpasswd", "eva:$apr1$invented$0123456789abcdefghijkl\n"),
+]
+
+
+@pytest.mark.parametrize(("expected", "body"), SIGNED)
+async def test_file_is_known_by_its_start_and_a_quotation_is_not(expected: str, body: str) -> None:
+    front = page("<title>Shop</title><a href=/export.txt><a href=/hilfe.md>")
+    files = {"/export.txt": body, "/hilfe.md": f"# Backups\n\nOne begins so:\n\n{body}"}
+
+    found, _ = await check(serve_files({**files, "/": front}), only=[expected])
+
+    assert found == [f"{expected} /export.txt"]
+
+
+async def test_settings_are_one_finding_and_none_without_a_secret() -> None:
+    files = {"/.env": ENV, "/build.txt": "VERSION=1.2.30\n", "/.env.example": "DB_PASSWORD=changeme\n"}
+    front = page("<title>Shop</title>" + "".join(f"<a href={path}>" for path in files))
+
+    found, _ = await check(serve_files({**files, "/": front}), only=["exposed-env", "exposed-env-copy"])
+
+    assert found == ["exposed-env /.env"]
+
+
+FATAL = "\nFatal error: Uncaught Exception: a in /www/a.php:3\n#0 {main}\n  thrown in /www/a.php on line 3\n"
+
+
+@pytest.mark.parametrize(("end", "expected"), [("", ["error-in-page /"]), ("</pre></html>\n", [])])
+async def test_error_counts_in_a_working_page_only_if_it_ends_it(end: str, expected: list[str]) -> None:
+    found, _ = await check(serve_files({"/": page(f"<html><pre>{FATAL}{end}")}), only=["error-in-page"])
+
+    assert found == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "gap"),
+    [
+        ("q sort", None),
+        ("q text", "URLs that were not requested: 1, such as /suche?text=1"),
+        ("q query search keyword term tag", "reflected-markup tested only 5 parameters of a page"),
+    ],
+)
+async def test_untested_fields_of_a_form_are_a_gap(fields: str, gap: str | None) -> None:
+    form = page("<form action=/suche>" + "".join(f"<input name={name}>" for name in fields.split()))
+    pages = {"/": form, "/suche": page("<title>Suche</title>")}
+
+    _, done = await check(
+        lambda request: pages.get(request.target.partition("?")[0], page("", status=404)),
+        only=["reflected-markup"],
+    )
+
+    assert gap in str(done.error) if gap else done.error is None
+
+
 @pytest.mark.parametrize(
     ("path", "reply", "expected"),
     [

@@ -9,5 +9,5 @@ references: ['https://12factor.net/config']
 tested_with: nginx
 http:
   paths: [/.env.local, /.env.production, /.env.prod, /.env.bak, /.env.old]
-  also_at: '[^/]\.env |\.env\.(local|prod|stag|bak|old|backup|save)\w* '
+  also_at: '[^/]\.env |\.env\.(local|prod|stag|bak|old|backup|save)\w* |^((#|(export )?[A-Z]\w*=)[^\n]*\n|\s)*(export )?[A-Z_]*(PASS|SECRET|KEY|TOKEN)[A-Z_]*=(\S{5,}\d|\S*\d\S{5})'
   detector: env

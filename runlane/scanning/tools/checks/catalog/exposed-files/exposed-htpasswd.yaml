@@ -10,6 +10,6 @@ references: ['https://httpd.apache.org/docs/current/howto/auth.html']
 tested_with: nginx
 http:
   paths: [/.htpasswd]
-  also_at: 'htpasswd'
+  also_at: 'htpasswd|^(#[^\n]*\n|\s)*[\w.@-]+:(\$\w+\$|\{S?SHA\})'
   format: file
   match: ['(?m)^[\w.@-]+:(\$\w+\$|\{S?SHA\}|[./\w]{13}$)']

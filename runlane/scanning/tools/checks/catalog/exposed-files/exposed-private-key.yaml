@@ -11,6 +11,6 @@ nuclei: [server-private-keys]
 tested_with: nginx
 http:
   paths: [/.ssh/id_rsa, /.ssh/id_ed25519, /id_rsa, /server.key, /private.key, /key.pem, /privkey.pem]
-  also_at: '(\.(pem|key)|/id_\w+) '
+  also_at: '(\.(pem|key)|/id_\w+) |^\s*-----BEGIN '
   format: file
   match: ['(?P<evidence>BEGIN [A-Z ]*PRIVATE KEY)-----(\s|\\n)+([A-Za-z0-9+/]{40}|Proc-Type)']

@@ -10,6 +10,6 @@ nuclei: [default-sql-dump]
 tested_with: Apache
 http:
   paths: [/backup.sql, /dump.sql, /db.sql, /database.sql, /data.sql, /mysql.sql, /backup/db.sql]
-  also_at: '\.(sql|dump)(\.\w+)? '
+  also_at: '\.(sql|dump)(\.\w+)? |^(\xef\xbb\xbf)?\s*(--\s|/\*M?!\d{5}|[A-Z]{3,6} [^\n]*[;(]\r?\n)'
   absent: '^\s*<'
   match: ['(?im)^(?P<evidence>-- (MySQL|MariaDB|PostgreSQL database) dump|CREATE TABLE|INSERT INTO)']

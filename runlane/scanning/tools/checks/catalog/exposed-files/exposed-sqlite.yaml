@@ -10,5 +10,5 @@ references: ['https://cwe.mitre.org/data/definitions/219.html']
 tested_with: nginx
 http:
   paths: [/db.sqlite3, /db.sqlite, /database.sqlite, /database.db, /app.db, /data.db]
-  also_at: '\.(db|sqlite3?)(\.\w+)? '
+  also_at: '\.(db|sqlite3?)(\.\w+)? |^SQLite format'
   match: ['^SQLite format 3\0']

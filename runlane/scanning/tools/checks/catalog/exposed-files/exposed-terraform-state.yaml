@@ -8,6 +8,6 @@ references: ['https://developer.hashicorp.com/terraform/language/state/sensitive
 tested_with: Terraform
 http:
   paths: [/terraform.tfstate]
-  also_at: '\.tfstate'
+  also_at: '\.tfstate|^\s*\{\s*"version":\s*\d+,\s*"terraform_version"'
   format: json
   match: ['"terraform_version"']
