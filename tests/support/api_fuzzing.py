@@ -35,6 +35,7 @@ MAX_VALID_REPEATS: Final = 8 if IS_EXHAUSTIVE else 3
 
 WORKER_BODIES: Final[Mapping[str, type[BaseModel]]] = {
     "/v1/worker/heartbeat": worker.HeartbeatBody,
+    "/v1/worker/check": worker.ClockBody,
     "/v1/worker/claims": worker.ClaimBody,
     "/v1/worker/uploads": worker.UploadBody,
     "/v1/worker/tails": worker.TailBody,
