@@ -108,6 +108,9 @@ def install(app: FastAPI) -> None:
 def _extend(document: dict[str, Any]) -> None:
     document["tags"] = [{"name": name, "description": text} for name, text in TAGS.items()]
     content = {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}
+    for name, schema in document["components"]["schemas"].items():
+        if schema.get("title") == "Page":  # Client generators name their classes after titles.
+            schema["title"] = name
     document["components"]["schemas"]["Problem"] = _PROBLEM
     document["components"]["responses"] = {
         name: {"description": text, "content": content} for name, text in _ERRORS.values()
