@@ -401,7 +401,7 @@ class View:
     """The content of a console page.
 
     `actions` lists the URL paths of the page's actions, which take their labels from their routes. One is a
-    button and the others are in a menu. Of the `tabs` that match the page's URL, the last is the current one.
+    button, as is a secondary one, and the others are in a menu. The last of the `tabs` that match is current.
     """
 
     title: str

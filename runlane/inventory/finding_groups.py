@@ -184,8 +184,10 @@ async def list_groups(
     worst = select_findings(workspace_id, filters, v.id).where(
         v.group_key == groups.c.key, v.risk == groups.c.risk
     )
-    statement = select(groups, worst.order_by(v.id).limit(1).label("worst_id"))
-    orders = {name: (groups.c[name], groups.c.key) for name in ("risk", "findings")}
+    statement = select(groups, worst.order_by(get_deadline(vulnerabilities), v.id).limit(1).label("worst_id"))
+    # The last five digits of a risk are its EPSS score, which ranks below being overdue.
+    urgency = groups.c.risk // 100_000 * 2 + cast(groups.c.overdue > 0, Integer)
+    orders = {"risk": (urgency, *groups.c["risk", "key"]), "findings": tuple(groups.c["findings", "key"])}
     found = await fetch_page(conn, statement, orders, page, _GroupTotals)
     details = select_findings(workspace_id, InventoryFilter()).where(
         query.any_of(v.id, (each.worst_id for each in found.items))

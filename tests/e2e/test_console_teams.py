@@ -305,7 +305,8 @@ async def assert_progress_matches_events(company: Company, page: Page) -> None:
     for project in ("shop", "blog"):
         expected = await count_from_events(company, project)
         row = page.get_by_role("row").filter(has=page.get_by_role("link", name=project, exact=True))
-        for label in ("Open", "Overdue", "On time"):
+        expected["Fixed on time"] = expected["On time"]
+        for label in ("Open", "Overdue", "Fixed on time"):
             shown = await row.locator(f"[data-label='{label}']").inner_text()
             assert shown.split()[0] == expected[label], project
     text = " ".join((await company.open(page, "/progress")).split())

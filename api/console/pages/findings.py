@@ -70,7 +70,8 @@ def _flags(finding: Finding) -> list[Status]:
 
 def _describe(finding: Finding) -> Lines:
     """Return the title and location. Most findings are open, so only another status is shown."""
-    status = [] if finding.status == "open" else [Status(finding.status)]
+    word = "reopened" if finding.status == "open" and finding.reopened_at else finding.status
+    status = [] if word == "open" else [Status(word)]
     link = Link(_title(finding), f"/findings/{finding.id}")
     return Lines(link, [*status, *_flags(finding), finding.location])
 
@@ -84,6 +85,11 @@ def describe_due(finding: Finding) -> Lines | None:
     text = f"{plural(abs(days), 'day')} {'late' if days < 0 else 'left'}" if days else "Due today"
     moved = f"Moved to {finding.due_on or 'no date'}" if finding.due_on != deadline else None
     return Lines(text if days > _DUE_SOON_DAYS else Toned(text, "bad" if days < 0 else "warn"), moved)
+
+
+def describe_assignee(finding: Finding) -> Toned | str | None:
+    is_urgent = finding.status in OPEN_STATUSES and finding.severity in SEVERITIES[:2]
+    return finding.assignee or (Toned("Unassigned", "warn") if is_urgent else None)
 
 
 FINDING_COLUMNS: Final = (
@@ -104,7 +110,7 @@ async def _load_columns(context: Context, findings: Sequence[Finding]) -> list[C
     columns = [
         *FINDING_COLUMNS[:2],
         Column("Project", lambda row: names[row.id], "s", sort="project", is_ascending_first=True),
-        Column("Assignee", "assignee", "s"),
+        Column("Assignee", describe_assignee, "s"),
         Column("Ticket", lambda row: tickets.get(row.id), "xs", by_ticket),
         *FINDING_COLUMNS[2:],
     ]

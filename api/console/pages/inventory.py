@@ -130,7 +130,9 @@ async def load_host_columns(
     projects = await list_projects_of(*args[:2], assets, args[2])
     project = Column("Project", lambda row: [each.name for each in projects[row.id]], "xs")
 
-    def link_ports(host: Host) -> Chips:
+    def link_ports(host: Host) -> Chips | str:
+        if not (ports[host.id] or address or context.is_export) and checks[host.id] == "checked":
+            return "Scanned, none open"
         path = f"/inventory/services?host_id={host.id}"
         return Chips([Link(str(port), f"{path}&port={port}{only}") for port in sorted(ports[host.id])])
 
@@ -150,7 +152,6 @@ async def load_host_columns(
         Column(
             "Open findings",
             lambda row: SeverityCounts(findings[row.id], f"/findings?host_id={row.id}{only}", checks[row.id]),
-            "m",
             sort="risk",
         ),
         Column("Ports", link_ports),
@@ -204,7 +205,7 @@ async def load_service_columns(context: Context, services: Sequence[Service]) ->
         Column(
             "Open findings",
             lambda row: SeverityCounts(findings[row.id], f"/findings?service={row.id}", checks[row.id]),
-            "s",
+            "m",
         ),
         *_status_columns(context, services, lambda row: _presence(row.closed_at, row.stale_at)),
         _SEEN[0],

@@ -1,6 +1,6 @@
 """The web console's home page: what to fix first, what was checked, and the runs that need a person."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -20,12 +20,11 @@ from api.console.components import (
     Stats,
     Status,
     Table,
-    Toned,
     View,
 )
 from api.console.formatting import plural, relative_time
 from api.console.forms import validate
-from api.console.pages.findings import FINDING_COLUMNS, describe_due, describe_group, warn_without_cve_data
+from api.console.pages import findings
 from api.console.pages.progress import chart_open_findings, count_severities
 from api.console.pages.projects import list_standings
 from api.console.pages.runs import is_blocked, load_run_columns
@@ -61,6 +60,7 @@ _MAX_COUNTED: Final = 100
 _CHART_DAYS: Final = 90
 _ROWS: Final = 5
 _OPEN: Final = InventoryFilter(status=OPEN_STATUSES)
+_REASONS: Final = {CheckState.BLOCKED: "Firewall, login or limit", CheckState.NO_ADDRESS: "Does not resolve"}
 
 
 @page("/", None, "Overview")
@@ -91,7 +91,7 @@ async def _load_surface(context: Context, tasks: Table | None) -> list[Block | N
     if not coverage.rows:
         return []
     totals = await count_findings(*args, _OPEN, MAX_LIMITED_FINDINGS if is_limited else None)
-    if not totals.status and not any(state is CheckState.CHECKED for state, _ in coverage.rows):
+    if not totals.status and not any(state is CheckState.CHECKED for state, *_ in coverage.rows):
         return [tasks, coverage]  # Zeros would look like a clean result.
     progress = chart = None
     projects: Block = Notice("With this many findings, see Projects and Progress for each team's figures.")
@@ -101,10 +101,10 @@ async def _load_surface(context: Context, tasks: Table | None) -> list[Block | N
         projects = list_standings((await read_standings(*args, _OPEN))[:_ROWS])
     worst = await _load_worst_findings(context, totals, _ROWS if tasks and tasks.rows else _ROWS + 3)
     return [
+        await findings.warn_without_cve_data(context),
         Stats([*count_severities(totals, progress), checked]),
         Row([worst, projects, tasks or Notice(None), coverage]),
         chart,
-        await warn_without_cve_data(context),
     ]
 
 
@@ -112,16 +112,16 @@ async def _load_worst_findings(context: Context, totals: FindingCounts, limit: i
     args = context.access.conn, context.access.workspace_id, _OPEN, PageRequest(limit, sort="-risk")
     table = partial(Table, title="Fix first", more=Link("All findings", "/findings"))
     if totals.is_partial:  # Grouping reads all findings.
-        return table((await list_findings(*args)).items, FINDING_COLUMNS)
+        return table((await list_findings(*args)).items, findings.FINDING_COLUMNS)
 
     def describe_time(group: FindingGroup) -> Lines:
-        is_mixed = group.overdue and group.findings > 1
-        late = Toned(f"{group.overdue:,} of {group.findings:,} late", "bad")
-        note = Status("exploited") if group.exploited else not is_mixed and group.worst.assignee
-        return Lines(late if is_mixed else describe_due(group.worst), note)
+        late = group.overdue and f"{group.overdue:,} of {group.findings:,} late"
+        share = late or (group.unassigned and f"{group.unassigned:,} unassigned")
+        note = share if group.findings > 1 else findings.describe_assignee(group.worst)
+        return Lines(findings.describe_due(group.worst), Status("exploited") if group.exploited else note)
 
     severity = Column("Severity", lambda group: Severity(group.severity), "xs")
-    columns = [severity, Column("Finding", describe_group), Column("Due", describe_time, "s")]
+    columns = [severity, Column("Finding", findings.describe_group), Column("Due", describe_time, "s")]
     return table((await list_groups(*args)).items, columns)
 
 
@@ -133,20 +133,21 @@ async def _load_coverage(context: Context) -> tuple[Stat, Table]:
     links = defaultdict(list)
     for key, name in hosts.items():
         links[checks[key]].append(Link(name, f"/inventory/hosts/{key}"))
-    if context.can(Permission.TARGETS_READ) and not context.access.principal.is_limited:
-        for key, name in (await list_unscanned_targets(*args, MAX_HOSTS)).items():
-            links[CheckState.NOT_SCANNED].append(Link(name, f"/targets/{key}"))
-    sizes = Counter({state: len(own) for state, own in links.items() if state is not CheckState.NO_ADDRESS})
+    rows = [(state, f"{len(own):,}", own[0]) for state in CheckState if (own := links[state])]
     when = f"Last scan {relative_time(checks.last_tried_at)}" if checks.last_tried_at else "No scan yet"
+    has_targets = context.can(Permission.TARGETS_READ) and not context.access.principal.is_limited
+    if has_targets and (targets := await list_unscanned_targets(*args, MAX_HOSTS)):
+        (key, name), count = next(iter(targets.items())), plural(len(targets), "target")
+        rows.append((CheckState.NOT_SCANNED, count, Link(name, f"/targets/{key}")))
+        when += f", {count} never scanned"
     note = f"The newest {MAX_HOSTS:,} hosts." if len(hosts) == MAX_HOSTS else ""
-    share = f"{sizes[CheckState.CHECKED]:,} of {sizes.total():,}"
+    share = f"{len(links[CheckState.CHECKED]):,} of {len(hosts):,}"
     stat = Stat("New hosts checked" if note else "Hosts checked", share, "/inventory", when)
     columns = [
-        Column("State", lambda row: Status(row[0])),
-        Column("Hosts", lambda row: len(row[1]), "xxs"),
-        Column("Such as", lambda row: row[1][0], "m"),
+        Column("State", lambda row: Lines(Status(row[0]), _REASONS.get(row[0]))),
+        Column("Hosts", lambda row: row[1], "xs"),
+        Column("Such as", lambda row: row[2]),
     ]
-    rows = [(state, links[state]) for state in CheckState if links[state]]
     return stat, Table(rows, columns, title="What was checked", note=note, more=Link("Hosts", "/inventory"))
 
 

@@ -167,7 +167,7 @@ def _build_standing_columns(get: Callable[[Any], Standing]) -> list[Column]:
     return [
         Column("Open", lambda row: link(get(row), get(row).open), "xs"),
         Column("Overdue", lambda row: count_overdue(get(row)), "xs"),
-        Column("On time", lambda row: format_on_time(get(row)), "xs"),
+        Column("Fixed on time", lambda row: format_on_time(get(row)), "s"),
     ]
 
 

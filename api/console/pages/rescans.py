@@ -30,7 +30,7 @@ async def rescan_host(context: Context, host_id: UUID) -> Form:
     return _confirm(context, run, Done("Rescan started.", f"/inventory/hosts/{host_id}"))
 
 
-@action("/findings/{finding_id:uuid}/retest", Permission.RUNS_WRITE, "Retest")
+@action("/findings/{finding_id:uuid}/retest", Permission.RUNS_WRITE, "Retest", "secondary")
 async def retest_finding(context: Context, finding_id: UUID) -> Form:
     run = await rescans.plan_retest(context.access.conn, context.access.workspace_id, finding_id)
     return _confirm(context, run, Done("Retest started.", f"/findings/{finding_id}"))

@@ -176,7 +176,6 @@ async def _load_tree_columns(context: Context, hosts: Sequence[Host]) -> list[Co
                 node.host
                 and SeverityCounts(findings[node.id], f"/findings?host_id={node.id}", checks[node.id])
             ),
-            "m",
         ),
     ]
 

@@ -93,7 +93,7 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
 
     return [
         *columns,
-        Column("Open findings", count_findings, "m"),
+        Column("Open findings", count_findings),
         Column(
             "Hosts",
             lambda row: Link(getattr(summaries.get(row.id), "hosts", 0), f"/inventory?target={row.id}"),

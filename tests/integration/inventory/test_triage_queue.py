@@ -109,6 +109,22 @@ async def test_queue_is_ordered_by_risk_and_grouped_by_check_or_upgrade(queue: Q
     assert first["items"][0]["severity"] == "high"
 
 
+async def test_overdue_group_leads_its_severity_and_names_the_late_finding(queue: Queue) -> None:
+    await queue.change("hsts", severity_override="critical", reason="Payments")
+    for host, expected in (("app", ["env", "hsts"]), ("shop", ["env", "hsts"]), ("none", ["hsts", "env"])):
+        await queue.pool.execute(
+            """UPDATE vulnerabilities v SET due_on = CASE WHEN a.value = $2 AND v.name = 'env'
+                 THEN date '2020-01-01' END
+               FROM assets a WHERE a.id = v.asset_id AND v.workspace_id = $1""",
+            queue.caller.workspace_id,
+            f"{host}.lab.test",
+        )
+        first = await queue.get("findings/groups?limit=2")
+        groups = first["items"] + (await queue.get(f"findings/groups?after={first['next']}"))["items"]
+        assert [each["title"] for each in groups] == [UPGRADE, *expected, "Upgrade Exim"]
+        assert host == "none" or groups[1]["worst"]["host"] == f"{host}.lab.test"
+
+
 async def test_lists_groups_and_totals_take_the_same_filters(queue: Queue) -> None:
     await queue.change("unlikely", status="false_positive", reason="Not built in", due_on="2020-01-01")
     await queue.change("hsts", assignee=MEMBER.upper(), due_on="2020-01-01")

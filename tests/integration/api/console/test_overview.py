@@ -14,7 +14,7 @@ async def test_empty_console_asks_only_what_to_scan(api: ApiHarness, caller: Cal
 
         await caller.http.post("/v1/targets", json={"value": "acme.test"})
         unscanned = await console.open("/")
-        assert "Not scanned 1 acme.test" in text_of(unscanned)
+        assert "Not scanned 1 target acme.test" in text_of(unscanned)
         assert not select(unscanned, ".stats")
 
 
@@ -51,7 +51,7 @@ async def test_unchecked_blocked_and_clean_hosts_differ(
     assert text_of(await console.open("/inventory?search=never"), "[data-label='Last seen']") == "Never"
     overview = await console.open("/")
     assert "Hosts checked 1 of " in text_of(overview, ".stats")
-    assert "Blocked 1 ci.acme.test" in text_of(overview)
+    assert "Blocked Firewall, login or limit 1 ci.acme.test" in text_of(overview)
 
 
 async def test_step_with_failed_jobs_does_not_look_complete(
