@@ -263,6 +263,7 @@ async def test_recovery_needs_confirmation_and_permission(
 
     async with browser.open_tab(chromium, has_scripts=False) as plain:
         await browser.sign_in(plain, await create_link(api, caller.workspace_id, origin=tab.origin))
+        await plain.get_by_role("link", name="Runs", exact=True).click()
         await plain.get_by_role("link", name="Release check").click()
         await choose(plain.locator("a", has_text="Cancel run"))
         await expect(plain.locator("main")).to_contain_text("its 4 unfinished jobs?")
