@@ -10,7 +10,6 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 from uuid import UUID, uuid4
 
 import httpx2
@@ -18,7 +17,7 @@ import psutil
 import pytest
 
 from activities.sweeps import SweepActivities
-from runlane.clients.storage import CorruptObject, Storage, StorageRejected, object_key
+from runlane.clients.storage import CorruptObject, Storage, StorageRejected, keys_older_than, object_key
 from runlane.core import names
 from runlane.core.config import StorageConfig
 from runlane.local.embedded.errors import StackError
@@ -26,7 +25,6 @@ from runlane.local.embedded.garage import GarageStore
 from runlane.local.embedded.state import LOOPBACK
 from runlane.local.embedded.supervisor import Stack
 from runlane.local.embedded.urls import EXTERNAL_VARIABLES
-from runlane.maintenance import retention
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.settings import Settings
 from tests.support.registry.sweep_harness import SweepHarness
@@ -106,9 +104,9 @@ async def test_sweep_deletes_unreferenced_results_once_they_are_old(
     for key in (unrelated, *(object_key(workspace_id, uuid4()) for _ in range(4))):
         await bucket.put(key, b"x")
 
-    async def sweep_older_than(cutoff: datetime) -> SweepCounts:
+    async def sweep_older_than(at: datetime) -> SweepCounts:
         # Garage's objects cannot be backdated, so the cutoff moves instead.
-        monkeypatch.setattr(retention, "days_ago", AsyncMock(return_value=cutoff))
+        monkeypatch.setattr("activities.sweeps.keys_older_than", lambda page, _: keys_older_than(page, at))
         return await replace(sweeps, activities=activities).sweep(SweepPart.STAGED_OBJECTS)
 
     assert await sweep_older_than(before) == SweepCounts(examined=5, changed=0)
