@@ -388,6 +388,7 @@ def _may_follow(former: _Location, resident: _Resident | None) -> bool:
 
 
 # An open finding stays rather than a dismissed one, and then the one that people have worked on.
+# The run may have seen the others already, and must not list them as copies.
 _COMBINE: Final = f"""
 WITH ranked AS MATERIALIZED (
   SELECT id, fingerprint, first_value(id) OVER (
@@ -397,6 +398,9 @@ WITH ranked AS MATERIALIZED (
 ), moved AS (
   UPDATE finding_locations SET (finding_id, observed_id) = (SELECT kept_id, kept_id FROM ranked LIMIT 1)
   WHERE finding_id = ANY (ARRAY(SELECT id FROM ranked WHERE id <> kept_id))
+), unlisted AS (
+  DELETE FROM run_observations
+  WHERE run_id = $3 AND entry_id = ANY (ARRAY(SELECT id FROM ranked WHERE id <> kept_id))
 )
 SELECT id, fingerprint FROM ranked ORDER BY id <> kept_id
 """
@@ -404,7 +408,7 @@ SELECT id, fingerprint FROM ranked ORDER BY id <> kept_id
 
 async def _combine(conn: Connection, job: MergeJob, fingerprints: set[bytes], tracker: MergeTracker) -> bytes:
     """Give one of these findings the locations of the others, close them, and return its fingerprint."""
-    kept, *others = await conn.fetch(_COMBINE, job.workspace_id, fingerprints)
+    kept, *others = await conn.fetch(_COMBINE, job.workspace_id, fingerprints, job.run_id)
     reason = f"It is the same weakness as finding {kept['id']}."
     causes = [Duplicate(e["id"], CauseKind.MOVE, job.observed_at, reason, run_id=job.run_id) for e in others]
     await apply_causes(conn, causes, tracker.add_events)

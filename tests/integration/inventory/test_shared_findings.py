@@ -89,6 +89,21 @@ async def test_findings_are_combined_when_a_later_scan_shows_one_site(
     assert finding["hosts"] == (second["hosts"] if is_dismissed else list(estate.names))
 
 
+@pytest.mark.parametrize("kept", ["a.lab.test", "b.lab.test"])
+async def test_run_that_combines_findings_lists_no_duplicate(estate: Estate, kept: str) -> None:
+    estate.names = {"a.lab.test": ["127.3.0.1"], "b.lab.test": ["127.3.0.1"]}
+    estate.servers, estate.evidence = {"127.3.0.1": {ENV}}, {kept: "Seen by another tool"}
+    await estate.scan("lab.test")
+    [finding] = await estate.findings(host=kept)
+    await estate.post(f"findings/{finding['id']}/triage", status="confirmed", reason="Reviewed")
+    estate.evidence = {}
+
+    run_id = await estate.scan("lab.test")
+
+    report = await estate.caller.http.get("/v1/report", params={"format": "json", "run": str(run_id)})
+    assert [each["id"] for each in report.json()["findings"]] == [finding["id"]]
+
+
 async def test_site_is_resolved_only_when_all_addresses_are_clear(estate: Estate) -> None:
     estate.names = {"www.lab.test": ["127.3.0.1", "127.3.0.2"]}
     estate.servers = {"127.3.0.1": {ENV}, "127.3.0.2": {ENV}}
