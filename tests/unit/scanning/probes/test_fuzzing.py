@@ -125,7 +125,7 @@ NOT_PARSERS = {
     # These only pass what they receive to the fuzzed modules, to RE2 or to the browser.
     *("dnsprobe", "netcheck", "nmap_scripts", "port_discovery", "portprobe", "screenshot", "udpcheck", "web"),
     *("dnscheck", "network_checks", "proxy_paths", "redirects", "webcheck", "webprobe", "wildcards"),
-    "zone_transfers",
+    *("web_rechecks", "web_site", "zone_transfers"),
 }
 
 
