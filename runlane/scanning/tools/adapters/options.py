@@ -243,7 +243,7 @@ def read_options(schema: Schema, raw: Mapping[str, object]) -> ToolOptions:
         not is_allowed(resolver[0], allowed, is_bound=is_bound) or parse_denied(deny).covers(resolver[0])
     ):
         raise BadOption(
-            f"Invalid option 'resolver': {raw['resolver']} may not be contacted. "
+            f"Invalid option 'resolver': {resolver[0]} may not be contacted. "
             "Use a DNS server that is in an allowed network and not excluded."
         )
     return ToolOptions(allow=allowed, resolver=resolver, values=raw, deny=deny, is_bound=is_bound)
