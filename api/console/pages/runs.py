@@ -130,7 +130,7 @@ async def show_run(context: Context, run_id: UUID) -> View:
     # person comes before them.
     blocks: list[Block | None] = [
         *_explain_causes(run, outcome),
-        await load_approvals(context, run_id) if is_open else None,
+        approvals := await load_approvals(context, run_id) if is_open else None,
         await _describe_progress(context, run, outcome),
         lay_out(run.steps, run_id),
         _describe_run(context, run),
@@ -144,6 +144,8 @@ async def show_run(context: Context, run_id: UUID) -> View:
     if outcome is None:
         blocks += await _explain_waiting(context, run_id)
         actions = [f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]
+        if approvals and len(approvals.rows) == 1 and not is_paused:
+            actions.append(f"{path}/steps/{approvals.rows[0].step_id}/approve")
     else:
         blocks.append(_explain_gaps(run, outcome))
         if run.kind == names.IMPORT_KIND:

@@ -64,6 +64,8 @@ async def test_member_starts_refuses_reruns_and_approves_a_release(
         page = await console.open(path)
         for expected in ("Needs approval", "Ship <b>it</b>?", '"version": "1.4"', "Completed build 0"):
             assert expected in text_of(page)
+        assert text_of(page, ".heading .primary") == "Approve"
+        assert "Approve" not in text_of(await analyst.open(path), ".heading")
         assert "unlock task:steps.echo if: always" in text_of(page, ".graph text")
         assert "clean-up steps: unlock" in text_of(await console.open(f"{path}/cancel"))
         for client in (console, analyst):
