@@ -7,12 +7,16 @@ from typing import Final
 
 import orjson
 
+from benchmarks.publishing import describe_commit
+from tests.support.paths import ROOT
+
 JOBS: Final = Path("benchmarks/chaos-ledger.ndjson")
 BUS: Final = Path("benchmarks/bus-ledger.ndjson")
 
 
 def append(ledger: Path, entry: Mapping[str, object]) -> None:
-    line = {"at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), **entry}
+    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    line = {"at": now, "commit": describe_commit(ROOT), **entry}
     with ledger.open("ab") as file:
         file.write(orjson.dumps(line) + b"\n")
 
