@@ -9,7 +9,8 @@ from api.problems import MEDIA_TYPE, Responses
 from runlane.workspaces.api_keys import Permission
 
 DESCRIPTION: Final = """\
-Runlane scans your attack surface and follows each finding to its fix.
+Runlane is a durable job registry, event bridge and work queue on Temporal,
+which runs attack-surface scans and your own workflows.
 
 Send an API key as `Authorization: Bearer rl_…`. Paths under `/v1/platform` need a platform key; all others
 act on the key's workspace. Errors are RFC 9457 problem documents with a stable `code`.

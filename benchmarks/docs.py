@@ -47,11 +47,10 @@ def _lists(document: Document) -> str:
 
 
 _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
-    Section(ROOT / "README.md", "scan"): ("scan", scan_rendering.estate_table),
     Section(README, "scan"): ("scan", scan_rendering.tables),
-    Section(ROOT / "README.md", "estate"): ("estate", estate_rendering.headline),
     Section(README, "estate"): ("estate", estate_rendering.tables),
     Section(SIZING_GUIDE, "estate"): ("estate", estate_rendering.projection),
+    Section(ROOT / "README.md", "peers"): ("peers", rendering.headline),
     Section(README, "peers"): ("peers", rendering.tables),
     Section(README, "chain"): ("chain", chain.section),
     Section(README, "idle"): ("bench", _idle),

@@ -1,1 +1,3 @@
-"""Runlane scans your attack surface and follows each finding to its fix."""
+"""Runlane is a durable job registry, event bridge and work queue on Temporal,
+which runs attack-surface scans and your own workflows.
+"""

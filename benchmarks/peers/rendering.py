@@ -13,6 +13,23 @@ _ROW_HEIGHT: Final = 22
 _OWN_COLOR, _PEER_COLOR, _TEXT_COLOR = "#1f6feb", "#9aa4af", "#1f2328"
 
 
+def _recovery(results: Comparison, system: System) -> str:
+    seconds = results.recovery_s[system]
+    return f"Over {RECOVERY_LIMIT_S} s" if seconds is None else f"{seconds} s"
+
+
+def headline(document: Document) -> str:
+    """Return one column per system, with the workload that is closest to Runlane's."""
+    results = Comparison.from_document(document)
+    rows = [
+        ["Jobs per second", *(f"{results.rate(system, Workload.EVENTS):,.0f}" for system in System)],
+        ["Idle pickup, median", *(f"{results.latency_ms[system][0]:.0f} ms" for system in System)],
+        ["Recovery after a kill", *(_recovery(results, system) for system in System)],
+    ]
+    origin = "{cores} cores, `{commit}`".format(**document["origin"])
+    return markdown_table([origin, *(LABELS[system] for system in System)], rows)
+
+
 def tables(document: Document) -> str:
     results = Comparison.from_document(document)
     throughput = [
@@ -32,7 +49,7 @@ def tables(document: Document) -> str:
         [
             LABELS[system],
             *(f"{ms:.0f} ms" for ms in results.latency_ms[system]),
-            f"Over {RECOVERY_LIMIT_S} s" if (s := results.recovery_s[system]) is None else f"{s} s",
+            _recovery(results, system),
         ]
         for system in System
     ]

@@ -162,7 +162,9 @@ def _options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Runlane scans your attack surface and follows each finding to its fix."""
+    """Runlane is a durable job registry, event bridge and work queue on Temporal,
+    which runs attack-surface scans and your own workflows.
+    """
 
 
 @cache

@@ -54,6 +54,13 @@ timeout 120 sh -c 'until runlane notification list | grep "Critical: Exposed .en
 runlane finding show "$finding" > finding.txt
 runlane finding show "$finding" --json > finding.json
 """
+APPROVE = """
+timeout 120 sh -c 'until runlane run show | grep "awaits approval"; do sleep 1; done'
+runlane run step approve @last review
+runlane run watch
+runlane run show    # Prints: "Deployed app-1.4.tar"
+runlane finding list    # Prints: Exposed .env file
+"""
 ADD_WORKER = """
 runlane worker queue --app workflows &
 timeout 180 .venv/bin/python later.py || true
@@ -154,22 +161,25 @@ def test_demo_runs_in_another_application_without_a_browser(release: Path, tmp_p
     assert "No usable browser" in demo.stderr
 
 
-def test_scan_tutorial_and_readme_step_end_with_a_resolved_finding(release: Path, tmp_path: Path) -> None:
+def test_scan_tutorial_ends_with_a_resolved_finding(release: Path, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     *steps, stop = (step.replace("8099", port) for step in read_steps("tutorials/first-scan.md"))
-    *_, module, commands = read_steps("../README.md")
-    definition, up, start = (line.partition("#")[0].strip() for line in commands.splitlines())
-    steps = [step.replace("runlane up --detach", up) for step in steps]  # One start for both.
-    steps.insert(steps.index("rm demo-site/.env\n"), f"{definition}\n{start} > routed.txt\n")
 
-    run_tutorial([module, *steps, SAVE_OUTCOME, stop], tmp_path, release)
+    run_tutorial([*steps, SAVE_OUTCOME, stop], tmp_path, release)
 
-    assert "on-call" in (tmp_path / "routed.txt").read_text()
     finding = (tmp_path / "finding.txt").read_text()
     assert json.loads((tmp_path / "finding.json").read_text())["status"] == "resolved"
     assert "Removing the file" in finding
     assert "127.0.0.1" in (tmp_path / "report.html").read_text()
+
+
+def test_readme_leads_to_a_finding_and_a_finished_workflow(release: Path, tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    steps = [step.replace("8099", port) for step in read_steps("../README.md")]
+
+    run_tutorial([*steps, APPROVE, "runlane down\nkill $! || true\nwait\n"], tmp_path, release)
 
 
 def test_task_and_workflow_tutorials_need_only_the_sdk(release: Path, tmp_path: Path) -> None:

@@ -140,5 +140,6 @@ def test_code_map_has_one_row_per_package() -> None:
     packages = [f"runlane/{path.parent.name}/" for path in (ROOT / "runlane").glob("*/__init__.py")]
     expected = [*packages, *(f"{name}/" for name in (*TOP_LEVEL, "migrations", "sdk"))]
 
-    assert sorted(row[0] for row in read_rows("README.md", "Code map")) == sorted([name] for name in expected)
+    rows = read_rows("docs/concepts/architecture.md", "Code map")
+    assert sorted(row[0] for row in rows) == sorted([name] for name in expected)
     assert len(packages) + len([path for path in (ROOT / "runlane").iterdir() if path.is_file()]) <= 20

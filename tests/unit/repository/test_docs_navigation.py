@@ -27,4 +27,9 @@ def test_one_sentence_describes_the_product_everywhere() -> None:
     texts.append(CliRunner().invoke(app, ["--help"]).output)
 
     assert {" ".join(text.split("\n\n")[1].split()) for text in texts} == {sentence}
-    assert {SITE["site_description"], runlane.__doc__, DESCRIPTION.splitlines()[0]} == {sentence}
+    others = (SITE["site_description"], runlane.__doc__ or "", DESCRIPTION.split("\n\n")[0])
+    assert {" ".join(text.split()) for text in others} == {sentence}
+
+
+def test_readme_is_short() -> None:
+    assert len((ROOT / "README.md").read_text().splitlines()) <= 130
