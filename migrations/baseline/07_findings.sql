@@ -96,10 +96,10 @@ COMMENT ON COLUMN vulnerabilities.last_reminder IS 'The kind, due date and assig
 CREATE INDEX vulnerabilities_asset ON vulnerabilities (workspace_id, asset_id);
 CREATE INDEX vulnerabilities_by_risk ON vulnerabilities (workspace_id, risk, id, severity_rank);
 CREATE INDEX vulnerabilities_by_severity ON vulnerabilities (workspace_id, severity_rank, risk, id);
--- The totals of groups read only this index.
-CREATE INDEX vulnerabilities_by_group ON vulnerabilities (
-  group_key, workspace_id, risk, id, status, severity_rank, is_exploited, assignee_id, due_on, project_due_on,
-  asset_id);
+-- The totals of groups read only this index, and a group's most urgent finding is its first entry of that risk.
+CREATE INDEX vulnerabilities_by_group
+  ON vulnerabilities (group_key, workspace_id, risk, coalesce(project_due_on, due_on), id, assignee_id)
+  INCLUDE (severity_rank, is_exploited, due_on, project_due_on, asset_id, status);
 CREATE INDEX vulnerabilities_service ON vulnerabilities (service_id);
 CREATE INDEX vulnerabilities_exploited ON vulnerabilities (workspace_id, risk, id) WHERE is_exploited;
 CREATE INDEX vulnerabilities_run ON vulnerabilities (run_id);

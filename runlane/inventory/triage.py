@@ -152,7 +152,8 @@ def get_deadline(table: FromClause) -> ColumnElement[date]:
 
 
 def is_overdue(table: FromClause) -> query.Condition:
-    return get_deadline(table).is_not(None) & (get_deadline(table) < TODAY) & (table.c.risk >= OPEN_RISK)
+    today = select(TODAY).scalar_subquery()  # Computed once, instead of for each row.
+    return get_deadline(table).is_not(None) & (get_deadline(table) < today) & (table.c.risk >= OPEN_RISK)
 
 
 def is_postponed(table: FromClause) -> query.Condition:

@@ -101,12 +101,14 @@ def index(
     where: str | None = None,
     unique: bool = False,
     nulls_equal: bool | None = None,
+    include: str = "",
 ) -> Index:
     """Declare an index on columns listed as in SQL ("a, b DESC"). `where` makes it a partial index."""
     return Index(
         name,
-        *(text(column) if column.endswith(" DESC") else column for column in columns.split(", ")),
+        *(column if column.isidentifier() else text(column) for column in columns.split(", ")),
         unique=unique,
         postgresql_where=text(where) if where else None,
         postgresql_nulls_not_distinct=nulls_equal,
+        postgresql_include=include.replace(",", "").split(),
     )

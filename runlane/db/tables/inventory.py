@@ -340,8 +340,8 @@ vulnerabilities = table(
     index("vulnerabilities_by_severity", "workspace_id, severity_rank, risk, id"),
     index(
         "vulnerabilities_by_group",
-        "group_key, workspace_id, risk, id, status, severity_rank, is_exploited, assignee_id, due_on, "
-        "project_due_on, asset_id",
+        "group_key, workspace_id, risk, COALESCE(project_due_on,due_on), id, assignee_id",
+        include="severity_rank, is_exploited, due_on, project_due_on, asset_id, status",
     ),
     index("vulnerabilities_service", "service_id"),
     index("vulnerabilities_exploited", "workspace_id, risk, id", where="is_exploited"),
