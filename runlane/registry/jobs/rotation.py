@@ -11,7 +11,7 @@ Source: `docs/adr/0044-scan-by-change.md`.
 import json
 from collections.abc import Mapping
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import cache, lru_cache
 from importlib.metadata import version
 from typing import Any, Final
@@ -23,7 +23,7 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
-from runlane.scanning.tools.checks import Check, builtin_checks, get_release, list_classes
+from runlane.scanning.tools.checks import EXPIRY_WARNING, Check, builtin_checks, get_release, list_classes
 from runlane.scanning.tools.portlists import builtin_ports, format_ports, parse_ports
 from runlane.scanning.tools.records import digest
 
@@ -46,7 +46,7 @@ WITH RECURSIVE earlier AS (
   WHERE run_id = $run_id AND copied_from IS NULL AND step_id IN (SELECT needs FROM earlier)
 )
 SELECT s.id, jsonb_build_array(
-  s.tls -> 'subject_cn', s.tls -> 'not_after', s.tls -> 'expired',
+  s.tls -> 'subject_cn', s.tls -> 'not_after', s.tls -> 'expired', s.tls_not_after < $soon,
   (SELECT (SELECT jsonb_object_agg(key, value) FROM jsonb_each(o.attributes) WHERE key = ANY (own.tools))
    FROM run_observations o WHERE o.run_id = $run_id AND o.entry_id = s.id),
   (SELECT min(r.response #>> '{{headers,etag}}') FROM http_responses r
@@ -99,7 +99,8 @@ async def select_due(conn: Connection, step: Record, tool: Tool, jobs: list[Subj
     """
     context = {name: step[name] for name in ("workspace_id", "run_id")}
     context["service_ids"] = list({each["service_id"] for each in jobs})
-    rows = await query.fetch_records(conn, _STATES, step_id=step["step_id"], **context)
+    soon = (datetime.now(UTC) + EXPIRY_WARNING).isoformat()
+    rows = await query.fetch_records(conn, _STATES, step_id=step["step_id"], soon=soon, **context)
     states, options = {row[0]: row[1] for row in rows}, _hash(step["config"])
     for each in jobs:
         spec = each["spec"]

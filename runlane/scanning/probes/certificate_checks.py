@@ -29,10 +29,10 @@ from cryptography.x509.verification import (
 from runlane.core.addresses import parse_address
 from runlane.scanning.probes.network_checks import CheckResults
 from runlane.scanning.probes.tls import TlsSession, describe_session
+from runlane.scanning.tools.checks import EXPIRY_WARNING
 
 E = TypeVar("E", bound=x509.ExtensionType)
 
-EXPIRY_WARNING: Final = timedelta(days=14)
 
 _MAX_ISSUERS: Final = 10
 _SERVER_USES: Final = {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}

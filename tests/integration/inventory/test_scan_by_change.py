@@ -100,6 +100,21 @@ async def test_each_kind_of_change_is_checked_once(estate: Estate) -> None:
 
 
 @pytest.mark.usefixtures("_no_turns")
+async def test_certificate_is_checked_once_when_it_starts_to_expire(
+    estate: Estate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    not_after = datetime.now(UTC) + timedelta(days=15)
+    estate.pages["a.lab.test"] = {"tls": {"subject_cn": "a.lab.test", "not_after": not_after.isoformat()}}
+    await rescan(estate)
+    assert await rescan(estate) == []
+
+    monkeypatch.setattr(rotation, "EXPIRY_WARNING", timedelta(days=16))  # As if two days had passed.
+
+    assert ("netcheck", A, 80) in await rescan(estate)
+    assert await rescan(estate) == []
+
+
+@pytest.mark.usefixtures("_no_turns")
 async def test_other_address_options_or_checks_need_a_new_result(
     estate: Estate, monkeypatch: pytest.MonkeyPatch
 ) -> None:

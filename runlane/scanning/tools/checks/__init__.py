@@ -2,6 +2,7 @@
 
 import hashlib
 from collections.abc import Mapping
+from datetime import timedelta
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
@@ -13,6 +14,7 @@ from runlane.scanning.tools.checks.model import Check
 
 __all__ = [
     "CATALOG",
+    "EXPIRY_WARNING",
     "Check",
     "builtin_checks",
     "find_equivalent",
@@ -22,6 +24,7 @@ __all__ = [
 ]
 
 CATALOG: Final = Path(__file__).with_name("catalog")
+EXPIRY_WARNING: Final = timedelta(days=14)
 
 
 @cache
