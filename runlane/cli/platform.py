@@ -182,7 +182,7 @@ def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> 
     if name == "api":
         ready = ApiProbe(profile).ready
     elif name == "gateway":
-        ready = partial(check_listening, stack.port("gateway"))
+        ready = partial(check_listening, settings.gateway_port)
     elif name == "work":
         argv += ("--python", options.python) if options.python else ()
         argv += ("--reload",) if options.reload else ()

@@ -187,8 +187,6 @@ async def test_dashboard_alerts_and_reference_name_only_exported_metrics() -> No
     queried = set(re.findall(r"\b[a-z_]+\b(?!\()", text)) - PROMQL_WORDS
     reference = (ROOT / "docs" / "reference" / "metrics.md").read_text()
     documented = set(re.findall(r"`((?:runlane|bridge|temporal)_\w+)`", reference))
-    # No workflow task fails here. An integration test of the SDK's metrics covers this one.
-    queried.remove("temporal_workflow_task_execution_failed_total")
 
     async def find_mismatches() -> list[str]:
         text = "".join(response.text for response in (await get_from_each_process("/metrics")).values())
