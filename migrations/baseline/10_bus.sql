@@ -2,24 +2,23 @@
 
 -- One row per batch of events, partitioned by day so that retention can drop partitions.
 CREATE TABLE outbox_batches (
-  id bigint CONSTRAINT outbox_id_not_null NOT NULL GENERATED ALWAYS AS IDENTITY (SEQUENCE NAME outbox_id_seq),
-  created_at timestamptz CONSTRAINT outbox_created_at_not_null NOT NULL DEFAULT clock_timestamp(),
-  workspace_id uuid CONSTRAINT outbox_workspace_id_not_null NOT NULL,
-  types text[] CONSTRAINT outbox_type_not_null NOT NULL,
-  events json CONSTRAINT outbox_data_not_null NOT NULL,  -- Cheaper than jsonb to write and to read back whole.
-  occurred_at timestamptz CONSTRAINT outbox_occurred_at_not_null NOT NULL DEFAULT clock_timestamp(),
-  bus_seq bigint,  -- Becomes `last_seq` below. The partitions' indexes are named after `bus_seq`.
+  id bigint GENERATED ALWAYS AS IDENTITY,
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  workspace_id uuid NOT NULL,
+  types text[] NOT NULL,
+  events json NOT NULL,  -- Cheaper than jsonb to write and to read back whole.
+  occurred_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  last_seq bigint,
   size integer NOT NULL DEFAULT 1,
   length integer NOT NULL DEFAULT 0,
   template_fields text[],
   template_ids uuid[] STORAGE EXTERNAL,  -- Random ids cannot be compressed.
   PRIMARY KEY (created_at, id)
 ) PARTITION BY RANGE (created_at);
-CREATE INDEX outbox_unsequenced ON outbox_batches (id) WHERE bus_seq IS NULL;
-CREATE INDEX outbox_unsequenced_by_workspace ON outbox_batches (workspace_id, id) WHERE bus_seq IS NULL;
-CREATE INDEX outbox_by_sequence ON outbox_batches (bus_seq) WHERE bus_seq IS NOT NULL;
-CREATE INDEX outbox_by_workspace ON outbox_batches (workspace_id, bus_seq) WHERE bus_seq IS NOT NULL;
-ALTER TABLE outbox_batches RENAME bus_seq TO last_seq;
+CREATE INDEX outbox_unsequenced ON outbox_batches (id) WHERE last_seq IS NULL;
+CREATE INDEX outbox_unsequenced_by_workspace ON outbox_batches (workspace_id, id) WHERE last_seq IS NULL;
+CREATE INDEX outbox_by_sequence ON outbox_batches (last_seq) WHERE last_seq IS NOT NULL;
+CREATE INDEX outbox_by_workspace ON outbox_batches (workspace_id, last_seq) WHERE last_seq IS NOT NULL;
 COMMENT ON COLUMN outbox_batches.id IS 'Assigned under the row lock of the subject, which orders its events.';
 COMMENT ON COLUMN outbox_batches.events IS
   'One [id, type, subject, attributes, data] array per event, or one template: see template_fields.';

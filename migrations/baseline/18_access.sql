@@ -3,7 +3,7 @@
 -- row-level security. The owner only runs migrations.
 
 GRANT USAGE ON SCHEMA public TO runlane_api, runlane_system;
-GRANT USAGE ON SEQUENCE audit_events_audit_id_seq, commands_id_seq, outbox_id_seq, pending_triggers_id_seq
+GRANT USAGE ON SEQUENCE audit_events_audit_id_seq, commands_id_seq, outbox_batches_id_seq, pending_triggers_id_seq
   TO runlane_api, runlane_system;
 GRANT SELECT, INSERT ON outbox TO runlane_api, runlane_system;
 GRANT SELECT, INSERT, UPDATE, DELETE ON finding_activity TO runlane_api, runlane_system;
