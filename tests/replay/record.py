@@ -1,14 +1,12 @@
 """The recorder for scenarios that have no stored history: `python -m tests.replay.record`.
 
 A stored history is never replaced, because workflows of that version may still be running. When a scenario
-changes, give it a new name in `scenarios.py` and keep the earlier history. Until the first release,
-`--again` replaces the histories of the run workflow.
+changes, give it a new name in `scenarios.py` and keep the earlier history.
 """
 
 import asyncio
 import hashlib
 import json
-import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -113,16 +111,7 @@ async def record(scenarios: list[Scenario]) -> None:
             await pool.close()
 
 
-def delete_run_histories() -> None:
-    for path in [*FOLDER.glob("run_*.json"), *FOLDER.glob("step_*.json")]:
-        path.unlink()
-    lines = MANIFEST.read_text().splitlines(keepends=True)
-    MANIFEST.write_text("".join(line for line in lines if (FOLDER / line.split()[1]).exists()))
-
-
 if __name__ == "__main__":
-    if sys.argv[1:] == ["--again"]:
-        delete_run_histories()
     if found := unrecorded_scenarios():
         asyncio.run(record(found))
     else:

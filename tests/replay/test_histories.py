@@ -72,8 +72,9 @@ async def test_history_with_two_activities_swapped_does_not_replay() -> None:
 @pytest.mark.parametrize("name", STORED)
 def test_stored_history_matches_its_digest(name: str) -> None:
     recorded = [line.split("  ") for line in MANIFEST.read_text().splitlines()]
+    digests = [digest for digest, file in recorded if file == f"{name}.json"]
 
-    assert [digest for digest, file in recorded if file == f"{name}.json"] == [compute_digest(STORED[name])]
+    assert digests == [compute_digest(STORED[name])], "Restore this history, and record another beside it."
 
 
 def test_no_stored_history_is_missing() -> None:
