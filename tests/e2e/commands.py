@@ -3,8 +3,7 @@
 import asyncio
 import os
 import signal
-import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from runlane.core.processes import python_argv
 from tests.support.paths import ROOT
 
 
@@ -23,14 +23,13 @@ class CommandResult:
 
 
 @asynccontextmanager
-async def start_command(folder: Path, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
+async def start_command(
+    folder: Path, *arguments: str, env: Mapping[str, str] = os.environ, python: str | None = None
+) -> AsyncIterator[asyncio.subprocess.Process]:
     process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-m",
-        "runlane.cli",
-        *arguments,
+        *python_argv("runlane.cli", *arguments, python=python),
         cwd=ROOT,
-        env={**os.environ, "RUNLANE_STATE_DIR": str(folder)},
+        env={**env, "RUNLANE_STATE_DIR": str(folder)},
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
@@ -42,8 +41,10 @@ async def start_command(folder: Path, *arguments: str) -> AsyncIterator[asyncio.
             await process.communicate()
 
 
-async def run_command(folder: Path, *arguments: str) -> CommandResult:
-    async with start_command(folder, *arguments) as process:
+async def run_command(
+    folder: Path, *arguments: str, env: Mapping[str, str] = os.environ, python: str | None = None
+) -> CommandResult:
+    async with start_command(folder, *arguments, env=env, python=python) as process:
         return await _wait_for_exit(process)
 
 

@@ -5,73 +5,35 @@ import json
 import os
 import signal
 import subprocess
-from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 from temporalio.client import Client as Temporal
 
 from runlane.cli.client import ApiClient
 from runlane.cli.platform import PROCESSES, Platform, PlatformOptions, open_platform
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import open_pool
 from runlane.local.embedded.fork_server import ForkServer
 from runlane.local.embedded.processes import LOG_ROTATE_BYTES
 from runlane.local.embedded.state import StackState
 from runlane_sdk import Client
 from tests.e2e.commands import find_processes, run_command
+from tests.e2e.installation_client import LIMIT_S, InstallationClient, build_release, task_environment
 from tests.support.databases import execute_as_admin
-from tests.support.paths import ROOT
-from tests.support.servers.sources import postgres_bin, stack_environment
+from tests.support.servers.sources import postgres_bin
 from tests.support.waiting import until
 from tests.support.work import restore_tasks
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-LIMIT_S = 120
-
-
-def build_release(name: str) -> dict[str, object]:
-    def task(function: str, **step: object) -> dict[str, object]:
-        return {"run": f"task:restore.{function}", "config": {"name": f"{name} {function}"}, **step}
-
-    jobs = {
-        "build": task("build"),
-        "approve": {"run": "approval", "needs": ["build"]},
-        "deploy": task("deploy", needs=["approve"]),
-        "discard": task("discard", undoes="build"),
-    }
-    return {"name": name, "jobs": jobs}
-
 
 @dataclass
-class Site:
+class Site(InstallationClient):
     platform: Platform
-    api: ApiClient
-    pool: Pool
-
-    @property
-    def effects(self) -> Counter[str]:
-        path = self.platform.settings.state_dir / restore_tasks.JOURNAL
-        return Counter(path.read_text().splitlines() if path.exists() else [])
-
-    async def post(self, path: str, **body: object) -> Any:
-        return await asyncio.to_thread(self.api.post, f"/v1{path}", body)
-
-    async def start(self, definition: object, **body: object) -> str:
-        return str((await self.post("/runs", definition=definition, **body))["run_id"])
-
-    async def wait_for(self, statement: str, *arguments: object) -> None:
-        await until(lambda: self.pool.fetchval(statement, *arguments), LIMIT_S)
-
-    async def wait_for_run(self, run_id: str, state: str) -> None:
-        """Wait until a run has a status, or a blocked reason that contains it."""
-        matches = "SELECT status = $2 OR blocked_reason ~ $2 FROM job_histories WHERE id = $1"
-        await self.wait_for(matches, run_id, state)
 
     def run_postgres_tool(self, name: str, *arguments: object) -> None:
         url = str(self.platform.stack.database_admin).removesuffix("postgres") + "runlane"
@@ -80,17 +42,13 @@ class Site:
 
 @asynccontextmanager
 async def open_site(folder: Path, fork_server: ForkServer | None) -> AsyncIterator[Site]:
-    env = stack_environment() | {
-        "RUNLANE_WORK_APPS": restore_tasks.__name__,
-        "RUNLANE_WORK_APP_DIR": str(ROOT),
-    }
     options = PlatformOptions(folder, ("127.0.0.1/32",), guarded=True, fork_server=fork_server)
     async with (
-        open_platform(options, env | {"RESTORE_FOLDER": str(folder)}) as platform,
+        open_platform(options, task_environment(folder)) as platform,
         await open_pool(platform.settings.database_system_url, size=1, name="test") as pool,
     ):
         with ApiClient(platform.profile) as api:
-            yield Site(platform, api, pool)
+            yield Site(folder, api, pool, platform)
 
 
 async def test_nothing_with_side_effects_resumes_until_the_release(

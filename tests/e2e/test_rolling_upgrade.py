@@ -1,6 +1,6 @@
 """A rolling restart of every process under load.
 
-The version stays the same. Replay, payload, protocol and migration tests cover version differences.
+The version stays the same. `test_upgrade.py` changes it, with everything stopped.
 """
 
 import asyncio
