@@ -1,6 +1,6 @@
 """Discovery of the dataclasses in Temporal inputs and results.
 
-Before each release, run `python -m tests.replay.payload_types` to record their required fields as a baseline.
+For each release, `make freeze` records their required fields as a baseline.
 """
 
 import inspect
@@ -99,6 +99,6 @@ def _collect(hint: object, found: dict[str, type]) -> None:
                 _collect(inner, found)
 
 
-if __name__ == "__main__":
+def record_baseline() -> None:
     baseline = {name: required_fields(cls) for name, cls in find_payload_types().items()}
     BASELINE.write_text(json.dumps(baseline, indent=1) + "\n")

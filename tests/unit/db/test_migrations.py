@@ -1,21 +1,19 @@
 """Migrations after the first release must allow an upgrade without downtime."""
 
 import ast
-import hashlib
 import re
-from pathlib import Path
+import sys
 from typing import Final
 
 import pytest
 
 from runlane.db.tables import vulnerabilities
+from tests.contracts import freeze
 from tests.support.migration_rules import find_violations
 from tests.support.paths import ROOT
 
 MIGRATIONS: Final = ROOT / "migrations"
 FILES: Final = sorted((MIGRATIONS / "versions").glob("*.py"))
-RELEASED: Final = [line.split("  ") for line in (MIGRATIONS / "released.txt").read_text().splitlines()]
-"""The digest and relative path of each released file. The list is append-only."""
 
 
 def extract_sql(source: str) -> str:
@@ -36,19 +34,22 @@ def extract_sql(source: str) -> str:
     return ";\n".join(texts)
 
 
-def test_released_migrations_are_unchanged() -> None:
-    digests = [[hashlib.sha256((MIGRATIONS / file).read_bytes()).hexdigest(), file] for _, file in RELEASED]
+def test_unreleased_migrations_are_additive() -> None:
+    released = freeze.MIGRATIONS.read_digests()
+    unreleased = [path for path in FILES if f"versions/{path.name}" not in released]
 
-    assert digests == RELEASED
+    assert [each for path in unreleased for each in find_violations(extract_sql(path.read_text()))] == []
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_post_release_migrations_are_additive(path: Path) -> None:
-    released = {Path(file).name for _, file in RELEASED}
-    if not released or path.name in released:
-        return
+def test_migrations_import_no_code_that_may_change() -> None:
+    """Otherwise a released migration could do something else in a later release."""
+    frozen = [name for name in freeze.MIGRATIONS.compute_digests() if name.endswith(".py")]
+    nodes = [node for name in frozen for node in ast.walk(ast.parse((MIGRATIONS / name).read_text()))]
+    modules = [each.name for node in nodes if isinstance(node, ast.Import) for each in node.names]
+    modules += [str(node.module) for node in nodes if isinstance(node, ast.ImportFrom)]
+    allowed = {*sys.stdlib_module_names, "alembic", "sqlalchemy", "migrations"}
 
-    assert find_violations(extract_sql(path.read_text())) == []
+    assert [name for name in modules if name.partition(".")[0] not in allowed] == []
 
 
 @pytest.mark.parametrize(

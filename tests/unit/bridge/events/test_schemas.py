@@ -16,7 +16,7 @@ from runlane.bridge.events.payloads import base, scanning
 from runlane.bridge.events.payloads.administration import NetworkPayload
 from runlane.bridge.events.schemas import ATTRIBUTES, OPTIONAL_ATTRIBUTES, asyncapi_document, event_schemas
 from runlane.bridge.events.wire import to_fields
-from tests.contracts.record import BASELINE, load_baseline
+from tests.contracts.freeze import EVENT_SCHEMAS
 from tests.support.event_compatibility import breaking_changes, get_shapes
 from tests.support.paths import ROOT
 
@@ -133,10 +133,13 @@ def test_removing_an_event_is_breaking_but_adding_one_is_not() -> None:
     assert breaking_changes(fewer, everything) == []
 
 
-def test_payloads_are_compatible_with_the_recorded_baseline() -> None:
-    """If this fails, make the change compatible or increase `EVENT_SCHEMA_VERSION`."""
-    assert BASELINE.name == f"events-v{EVENT_SCHEMA_VERSION}.json"
-    assert breaking_changes(load_baseline(), get_shapes(LEAVES.values())) == []
+def test_payloads_are_compatible_with_every_release_of_their_schema_version() -> None:
+    paths = EVENT_SCHEMAS.folder.glob(f"events-v{EVENT_SCHEMA_VERSION}-*.json")
+    current = get_shapes(LEAVES.values())
+
+    broken = [each for path in paths for each in breaking_changes(json.loads(path.read_text()), current)]
+
+    assert broken == [], "Make the change compatible or increase EVENT_SCHEMA_VERSION."
 
 
 @pytest.mark.parametrize(
