@@ -48,6 +48,7 @@ _SYMBOLS = {
     "unread": "★",
     "excluded": "⊘",
     "not_scanned": "?",
+    "no_full_scan": "?",
     "no_address": "–",
     "false_positive": "≠",
 }
@@ -110,7 +111,7 @@ class SeverityCounts:
     counts: Mapping[str, int]
     path: str
     check: str | None = None
-    """A `CheckState`. Only `checked` makes a lack of findings look clean."""
+    """A `CheckState` or a target's `no_full_scan`. Only `checked` makes a lack of findings look clean."""
     limit: int | None = None
     """The number at which counting stopped."""
 

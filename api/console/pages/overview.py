@@ -71,11 +71,11 @@ async def show_overview(context: Context) -> View:
     runs = (await list_runs(access, validate(RunQuery, {"limit": _ROWS}))).items if has_runs else []
     tasks = await _load_tasks(context) if runs else None
     surface_blocks = await _load_surface(context, tasks) if context.can(Permission.INVENTORY_READ) else []
-    if surface_blocks:
-        blocks += surface_blocks
-    elif runs:
+    if runs and not any(isinstance(each, Stats) for each in surface_blocks):
         columns = await load_run_columns(context, runs)
         blocks += [tasks, Table(runs, columns, title="Recent runs", more=Link("All runs", "/runs"))]
+    if runs or surface_blocks:
+        blocks += surface_blocks
     elif access.principal.is_limited:
         blocks.append(Notice("Your access is limited to projects, and they have no hosts."))
     else:
@@ -85,14 +85,14 @@ async def show_overview(context: Context) -> View:
 
 
 async def _load_surface(context: Context, tasks: Table | None) -> list[Block | None]:
-    """Return the sections about hosts and findings with `tasks` among them, or none if nothing is known."""
+    """Return the sections about hosts and findings, if any. `tasks` is among them only beside the tiles."""
     args, is_limited = (context.access.conn, context.access.workspace_id), context.access.principal.is_limited
     checked, coverage = await _load_coverage(context)
     if not coverage.rows:
         return []
     totals = await count_findings(*args, _OPEN, MAX_LIMITED_FINDINGS if is_limited else None)
     if not totals.status and not any(state is CheckState.CHECKED for state, *_ in coverage.rows):
-        return [tasks, coverage]  # Zeros would look like a clean result.
+        return [coverage]  # Zeros would look like a clean result.
     progress = chart = None
     projects: Block = Notice("With this many findings, see Projects and Progress for each team's figures.")
     if not totals.is_partial and sum(totals.status.values()) <= MAX_FINDINGS:
@@ -148,7 +148,8 @@ async def _load_coverage(context: Context) -> tuple[Stat, Table]:
         Column("Hosts", lambda row: row[1], "xs"),
         Column("Such as", lambda row: row[2]),
     ]
-    return stat, Table(rows, columns, title="What was checked", note=note, more=Link("Hosts", "/inventory"))
+    more = Link("Hosts", "/inventory")
+    return stat, Table(rows, columns, title="What was checked", note=note, more=more, wrap=True)
 
 
 async def _load_tasks(context: Context) -> Table:

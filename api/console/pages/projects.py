@@ -157,15 +157,17 @@ def _get_rules(project: ProjectDetail) -> dict[RuleKind, list[str]]:
 
 def _build_standing_columns(get: Callable[[Any], Standing]) -> list[Column]:
     def link(row: Standing, text: object, **filters: str) -> Link:
-        return Link(
-            text, with_query("/findings", project=row.id, unowned=None if row.id else "true", **filters)
-        )
+        scope = {"project": str(row.id)} if row.id else {"unowned": "true"}
+        return Link(text, with_query("/findings", **scope, **filters))
+
+    def count_open(row: Standing) -> Link:
+        return link(row, row.open if row.open or row.fixed_on_time or row.fixed_late else "None known")
 
     def count_overdue(row: Standing) -> Link | int:
         return row.overdue and link(row, Toned(f"{row.overdue:,} late", "bad"), overdue="true")
 
     return [
-        Column("Open", lambda row: link(get(row), get(row).open), "xs"),
+        Column("Open", lambda row: count_open(get(row)), "xs"),
         Column("Overdue", lambda row: count_overdue(get(row)), "xs"),
         Column("Fixed on time", lambda row: format_on_time(get(row)), "s"),
     ]

@@ -55,14 +55,14 @@ def _is_unscanned(summary: TargetSummary) -> bool:
 
 
 def _summarize(summary: TargetSummary) -> Block:
-    """Build the tiles that count open findings (per severity above info), hosts and services."""
+    """Count hosts, services and any findings above info. Four zeros would look like a clean result."""
     if _is_unscanned(summary):
         return Notice([Status(CheckState.NOT_SCANNED), "so nothing is known about its findings."])
     target = summary.target_id
     findings = [
         Stat(Severity(name), summary.findings[name], with_query("/findings", severity=name, target=target))
-        for name in SEVERITIES
-        if name != "info"
+        for name in SEVERITIES[:4]
+        if any(summary.findings[each] for each in SEVERITIES[:4])
     ]
     hosts = Stat("Hosts", summary.hosts, with_query("/inventory", target=target))
     services = Stat("Services", summary.services, with_query("/inventory/services", target=target))
@@ -84,7 +84,7 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
         summary, path = summaries.get(target.id), f"/findings?target={target.id}"
         if summary is None or _is_unscanned(summary):
             return SeverityCounts({}, path, CheckState.NOT_SCANNED)
-        return SeverityCounts(summary.findings, path)
+        return SeverityCounts(summary.findings, path, None if summary.scanned_at else "no_full_scan")
 
     def describe_last_scan(target: Target) -> Lines:
         if not (run := summaries[target.id].last_run if target.id in summaries else None):
@@ -116,11 +116,7 @@ async def list_targets(context: Context) -> View:
     filters = await add_counts(context, filters, service.list_targets, tag=lambda target: target.tags)
     empty = "No targets yet. Add the domains, addresses and networks that you want to scan."
     table = Table(found.items, columns, empty=empty, actions=lambda target: [_scan_path(target)])
-    return View(
-        "Targets",
-        [filters, table, Pager(found.next)],
-        actions=["/targets/new"],
-    )
+    return View("Targets", [filters, table, Pager(found.next)], actions=["/targets/new"])
 
 
 @page("/targets/{target_id:uuid}", Permission.TARGETS_READ)

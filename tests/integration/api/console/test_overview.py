@@ -28,6 +28,31 @@ async def test_workspace_of_workflows_shows_no_scan_sections(api: ApiHarness, ca
     assert not select(overview, ".stats")
 
 
+async def test_unscanned_target_does_not_hide_the_runs(api: ApiHarness, caller: Caller) -> None:
+    definition = {"name": "release", "jobs": {"gate": {"run": "approval"}}}
+    (await caller.http.post("/v1/runs", json={"definition": definition})).raise_for_status()
+    await caller.http.post("/v1/targets", json={"value": "acme.test"})
+    async with signed_in(api, caller.workspace_id) as console:
+        overview = await console.open("/")
+    assert text_of(overview, "main h2") == "Runs that need you Recent runs What was checked"
+
+
+async def test_targets_and_projects_without_findings_show_no_zeros(
+    api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    await api.pool.execute(
+        """UPDATE target_summaries
+           SET findings_critical = 0, findings_high = 0, findings_medium = 0, findings_low = 0,
+             findings_info = 0, scanned_at = now()"""
+    )
+    assert text_of(await console.open(f"/targets/{ids['target_id']}"), ".stats") == "Hosts 4 Services 8"
+    assert text_of(await console.open("/targets?search=acme"), ".counts") == "None known"
+    assert text_of(await console.open("/projects"), "[data-label='Open']") == "None known"
+
+    await api.pool.execute("UPDATE target_summaries SET scanned_at = NULL")  # As after an import.
+    assert text_of(await console.open("/targets?search=acme"), ".counts") == "? No full scan"
+
+
 async def test_unchecked_blocked_and_clean_hosts_differ(
     api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
 ) -> None:
