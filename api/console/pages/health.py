@@ -131,13 +131,13 @@ async def show_dead_letter(context: Context, letter_id: UUID) -> View:
         "Subject": Mono(letter.subject),
         "Attempts": letter.attempts,
         "First failure": letter.first_failed_at,
-        "Redrives": letter.redrives,
+        "Redrives": letter.redrives or None,
         "Redriven": letter.redriven_at,
     }
     blocks = [
-        Facts(facts),
         Text("Redrive error", letter.redrive_error),
         Text("Error", letter.error),
+        Facts(facts),
         Text("Event", letter.fields),
     ]
     redrive = f"/dead-letters/redrive?ids={letter_id}" if letter.status == "open" else None

@@ -475,7 +475,7 @@ async def show_service(context: Context, service_id: UUID) -> View:
         Facts(facts),
         findings,
         _describe_certificate(service.tls) if service.tls else None,
-        Text("Advisory coverage", "\n".join(service.advisory_coverage)),
+        Text("Advisory coverage", "\n".join(service.advisory_coverage), is_prose=True),
         Text("Banner", service.banner),
         Text("Response headers", response and "\n".join(map(": ".join, response.headers.items()))),
         gallery,

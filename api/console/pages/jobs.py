@@ -136,9 +136,7 @@ async def show_job(context: Context, job_id: UUID) -> View:
         "Step": link_step(job.run_id, job.step_id),
         "Work item": id_link("/work-items", job.work_item_id),
         "Priority": humanize(list(Priority)[job.priority]),
-        "Retryable failures": f"{job.failures} of {MAX_FAILURES} allowed"
-        if is_scan
-        else job.failures or None,
+        "Failures": f"{job.failures} of {MAX_FAILURES}" if is_scan and job.failures else job.failures or None,
         "Created": job.created_at,
         "Finished": job.completed_at,
         "Rerun of": id_link("/jobs", job.retry_of),
@@ -152,16 +150,17 @@ async def show_job(context: Context, job_id: UUID) -> View:
         Column("Duration", lambda attempt: elapsed(attempt.claimed_at, attempt.ended_at), "xs"),
         Column("Result", _describe_result),
     ]
+    is_plain = job.status == JobStatus.COMPLETED and not job.reason
     blocks = [
-        Notice(sentence(diagnosis.text), Status(job.status).tone),
+        None if is_plain else Notice(sentence(diagnosis.text), Status(job.status).tone),
+        Text("Result", format_result(job.result)),
         Facts(facts),
         Table(attempts, attempt_columns, title="Attempts", key="attempt", wrap=True),
         _summarize_checks(diagnosis),
         Output(f"{path}/output") if is_open and is_scan else None,
-        Text("Result", format_result(job.result)),
         *await load_logs(context, job),
         Text("Command", attempts and shlex.join(attempts[0].argv or ())),
-        Text("Input", job.spec),
+        Text("Input", job.spec, is_folded=True),
     ]
     result = f"{path}/result" if any(attempt.result_bytes for attempt in attempts) else None
     actions = [result, f"{path}/{'cancel' if is_open else 'rerun'}"]

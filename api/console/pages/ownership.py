@@ -84,7 +84,6 @@ async def list_related_domains(context: Context) -> View:
             Column("Last seen", "last_seen", "xs") if query.status is RelatedStatus.PENDING else decided,
         ],
         empty=f"No {query.status} domains. Scans find them in certificates and redirects.",
-        note="A related domain is not scanned until you accept it.",
         bulk=bulk.get(query.status, []),
         wrap=True,
     )

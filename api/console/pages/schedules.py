@@ -11,7 +11,7 @@ from uuid import UUID
 from fastapi import Response
 
 from api.console.components import Column, Facts, Link, Mono, Pager, Status, Table, View, id_link
-from api.console.formatting import duration, humanize
+from api.console.formatting import duration, humanize, sentence
 from api.console.forms import Done, Field, Form, Versioned, invalid_fields, validate
 from api.console.pages.scan_form import SHARED_OPTIONS, ScanForm, load_scan_fields, resolve_scan
 from api.console.routing import Context, action, page
@@ -125,10 +125,10 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
         Column("Due", "due_at", "m"),
         Column("Run", lambda firing: id_link("/runs", firing.run_id), "s"),
         Column("Requested by", "requested_by"),
-        Column("Reason", "reason"),
+        Column("Reason", lambda firing: sentence(firing.reason or "")),
     ]
-    history = Table(firings.items, columns, title="History", empty="No runs yet.", key="due_at", wrap=True)
-    verbs = ("run", "edit", "resume" if schedule.paused_at else "pause", "delete")
+    history = Table(firings.items, columns, title="History", key="due_at", wrap=True)
+    verbs = ("delete", "edit", "run", "resume") if schedule.paused_at else ("delete", "pause", "edit", "run")
     actions = [f"/schedules/{schedule_id}/{verb}" for verb in verbs if not schedule.deleted_at]
     return View(
         schedule.name,

@@ -12,6 +12,7 @@ from api.console.components import (
     Lines,
     Link,
     Mono,
+    Notice,
     Pager,
     Status,
     Table,
@@ -78,8 +79,6 @@ async def show_source(context: Context, source_id: UUID) -> View:
         context.access, source_id, query.model_copy(update={"sort": query.sort or "name"})
     )
     facts = {
-        "Error": source.error,
-        "Warning": source.warning,
         "Kind": _KINDS[source.kind],
         "URL": source.url,
         "Zones": source.zones,
@@ -88,7 +87,7 @@ async def show_source(context: Context, source_id: UUID) -> View:
         "Hours between syncs": source.interval_hours,
         "Hosts": source.hosts,
         "In no target, so not scanned": source.outside,
-        "Creates targets": "Yes" if source.create_targets else "No",
+        "Creates targets": source.create_targets,
         "Live, but in no source": Link("Unlisted hosts", "/inventory?mark=unlisted"),
     }
     columns = [
@@ -102,9 +101,10 @@ async def show_source(context: Context, source_id: UUID) -> View:
         Column("Marks", _get_marks),
     ]
     table = Table(found.items, columns, title="Records", empty="No records.", wrap=True)
+    problems = [Notice(source.error, "bad"), Notice(source.warning, "warn")]
     return View(
         source.name,
-        [Facts(facts), Filters(RecordQuery, ["mark"]), table, Pager(found.next)],
+        [*problems, Facts(facts), Filters(RecordQuery, ["mark"]), table, Pager(found.next)],
         badges=[Status(source.status)],
         actions=[f"/sources/{source.id}/{verb}" for verb in ("delete", "edit", "sync")],
     )

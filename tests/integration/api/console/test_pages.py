@@ -109,6 +109,24 @@ async def test_responses_without_a_session_have_security_headers(api: ApiHarness
             assert_headers(await client.http.get(path, follow_redirects=False))
 
 
+async def test_main_action_of_a_schedule_runs_or_resumes_it(
+    console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    path = f"/schedules/{ids['schedule_id']}"
+    assert text_of(await console.open(path), ".heading .primary") == "Run now"
+    await console.submit(f"{path}/pause")
+    assert text_of(await console.open(path), ".heading .primary") == "Resume"
+
+
+async def test_failure_of_a_source_leads_its_page(
+    api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
+) -> None:
+    path = f"/sources/{ids['source_id']}"
+    assert not select(await console.open(path), ".notice.bad")
+    await api.pool.execute("UPDATE sources SET error = 'The file is empty.'")
+    assert text_of(await console.open(path), ".notice.bad") == "The file is empty."
+
+
 async def test_unusable_filters_are_named(console: ConsoleClient) -> None:
     cases = {
         f"{path.partition('?')[0]}?colour=red": "colour"
