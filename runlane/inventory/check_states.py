@@ -95,6 +95,11 @@ FROM unnest($ids::uuid[]) AS wanted (id), {lookup_sql("assets", "id = wanted.id"
 WHERE s.closed_at IS NULL
 ORDER BY tried_at NULLS FIRST
 """
+_SOME_HOSTS: Final = """
+SELECT a.id, a.target_id FROM unnest($ids::uuid[]) AS wanted (id),
+  LATERAL (SELECT id, target_id, workspace_id FROM assets WHERE target_id = wanted.id LIMIT 20) a
+WHERE a.workspace_id = $workspace_id
+"""
 
 
 def judge(attempts: Sequence[Attempt]) -> CheckState:
@@ -121,3 +126,10 @@ async def load_checks(conn: Connection, workspace_id: UUID, host_ids: Sequence[U
     checks = Checks({key: judge(own) for key, own in groups.items()})
     checks.last_tried_at = attempts[-1].tried_at if attempts else None
     return checks
+
+
+async def find_blocked_targets(conn: Connection, workspace_id: UUID, ids: Sequence[UUID]) -> set[UUID]:
+    """Return the targets that have a blocked host. Only 20 hosts of each are read."""
+    hosts = await query.fetch_records(conn, _SOME_HOSTS, workspace_id=workspace_id, ids=ids)
+    checks = await load_checks(conn, workspace_id, [host["id"] for host in hosts])
+    return {host["target_id"] for host in hosts if checks[host["id"]] is CheckState.BLOCKED}

@@ -33,7 +33,7 @@ from api.targets import routes as rest
 from api.targets.schemas import TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
 from runlane.inventory import scopes
-from runlane.inventory.check_states import CheckState
+from runlane.inventory.check_states import CheckState, find_blocked_targets
 from runlane.inventory.statistics.summaries import TargetSummary, get_target_summaries
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import Target, count_assets, get_target_values
@@ -76,15 +76,16 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
     ]
     if not context.can(Permission.INVENTORY_READ):
         return columns
-    summaries = await get_target_summaries(
-        context.access.conn, context.access.workspace_id, [each.id for each in targets]
-    )
+    conn, workspace_id = context.access.conn, context.access.workspace_id
+    summaries = await get_target_summaries(conn, workspace_id, [each.id for each in targets])
+    blocked = await find_blocked_targets(conn, workspace_id, list(summaries))
 
     def count_findings(target: Target) -> SeverityCounts:
         summary, path = summaries.get(target.id), f"/findings?target={target.id}"
         if summary is None or _is_unscanned(summary):
             return SeverityCounts({}, path, CheckState.NOT_SCANNED)
-        return SeverityCounts(summary.findings, path, None if summary.scanned_at else "no_full_scan")
+        state = None if summary.scanned_at else "no_full_scan"
+        return SeverityCounts(summary.findings, path, CheckState.BLOCKED if target.id in blocked else state)
 
     def describe_last_scan(target: Target) -> Lines:
         if not (run := summaries[target.id].last_run if target.id in summaries else None):

@@ -3,6 +3,11 @@
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import ConsoleClient, select, signed_in, text_of
 
+NO_FINDINGS = """
+UPDATE target_summaries SET findings_critical = 0, findings_high = 0, findings_medium = 0, findings_low = 0,
+  findings_info = 0, scanned_at = now()
+"""
+
 
 async def test_empty_console_asks_only_what_to_scan(api: ApiHarness, caller: Caller) -> None:
     async with signed_in(api, caller.workspace_id) as console:
@@ -40,11 +45,7 @@ async def test_unscanned_target_does_not_hide_the_runs(api: ApiHarness, caller: 
 async def test_targets_and_projects_without_findings_show_no_zeros(
     api: ApiHarness, console: ConsoleClient, ids: dict[str, str]
 ) -> None:
-    await api.pool.execute(
-        """UPDATE target_summaries
-           SET findings_critical = 0, findings_high = 0, findings_medium = 0, findings_low = 0,
-             findings_info = 0, scanned_at = now()"""
-    )
+    await api.pool.execute(NO_FINDINGS)
     assert text_of(await console.open(f"/targets/{ids['target_id']}"), ".stats") == "Hosts 4 Services 8"
     assert text_of(await console.open("/targets?search=acme"), ".counts") == "None known"
     assert text_of(await console.open("/projects"), "[data-label='Open']") == "None known"
@@ -73,6 +74,8 @@ async def test_unchecked_blocked_and_clean_hosts_differ(
     for host, state in {"shop": "✓ No findings", "ci": "✕ Blocked", "never": "? Not scanned"}.items():
         for path in ("/inventory", f"/targets/{ids['target_id']}"):
             assert text_of(await console.open(f"{path}?search={host}."), ".counts") == state, path
+    await api.pool.execute(NO_FINDINGS)
+    assert text_of(await console.open("/targets?search=acme"), ".counts") == "✕ Blocked"
     assert text_of(await console.open("/inventory?search=never"), "[data-label='Last seen']") == "Never"
     overview = await console.open("/")
     assert "Hosts checked 1 of " in text_of(overview, ".stats")
