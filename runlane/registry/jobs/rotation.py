@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cache, lru_cache
-from importlib.metadata import version
 from typing import Any, Final
 from uuid import UUID
 
@@ -34,6 +33,7 @@ _JITTER: Final = timedelta(hours=1)
 """How much later than on the days before a scan may start, without bringing a check forward."""
 _PHASES: Final = 1_024
 _MAX_KNOWN_PORTS: Final = 1_000
+_NO_WORDING: Final[Any] = dict.fromkeys(("name", "description", "remediation", "references", "tested_with"))
 
 # Only the steps that this one waits for count, because the others may or may not have reported yet.
 # A weak ETag usually hashes a dynamic page.
@@ -101,7 +101,8 @@ async def select_due(conn: Connection, step: Record, tool: Tool, jobs: list[Subj
     context["service_ids"] = list({each["service_id"] for each in jobs})
     soon = (datetime.now(UTC) + EXPIRY_WARNING).isoformat()
     rows = await query.fetch_records(conn, _STATES, step_id=step["step_id"], soon=soon, **context)
-    states, options = {row[0]: row[1] for row in rows}, _hash(step["config"])
+    custom = [each | _NO_WORDING for each in step["config"].get("checks") or ()]
+    states, options = {row[0]: row[1] for row in rows}, _hash(step["config"] | {"checks": custom})
     for each in jobs:
         spec = each["spec"]
         checks = _hash_checks(tool.name, spec["port"], spec["service"])
@@ -178,17 +179,16 @@ def _keep_selected(check_ids: list[str], service: str | None, config: Mapping[st
 
 @lru_cache(maxsize=4_096)
 def _hash_checks(tool: str, port: int, service: str | None) -> str:
-    """Hash a tool's built-in checks that may apply to a service."""
+    """Hash a tool's built-in checks that may apply to a service, and the code that runs them."""
     own = (each for each in builtin_checks().values() if each.tool == tool)
     applicable = (each for each in own if not each.tcp or port in each.ports or service in each.services)
-    return _hash([_hash_check(each) for each in applicable])
+    return _hash([get_release((".py",)), *map(_hash_check, applicable)])
 
 
 @cache
 def _hash_check(check: Check) -> str:
-    """Hash what a check sends and matches, but not its wording. Any version may change a detector's code."""
-    rule = replace(check, name="", description="", remediation="", references=(), tested_with=None)
-    return _hash([repr(rule), check.detector and version("runlane")])
+    """Hash what a check sends and matches, but not its wording."""
+    return _hash(repr(replace(check, **_NO_WORDING)))
 
 
 def _hash(value: object) -> str:

@@ -10,7 +10,7 @@ import pytest
 
 from runlane.maintenance.restore import hold_work
 from runlane.registry.jobs import rotation
-from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.checks import builtin_checks, get_release
 from runlane.scanning.tools.outcomes import JobReason
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.estate import ENV, REDIS, Estate
@@ -144,6 +144,22 @@ async def test_changed_check_is_repeated_unless_only_its_wording_changed(
 
     catalog[REDIS] = replace(catalog[REDIS], tcp=[replace(catalog[REDIS].tcp[0], expect="another")])
     assert await rescan(estate) == [("netcheck", A, 6379), ("netcheck", B, 6379)]
+
+    monkeypatch.setattr(rotation, "get_release", lambda *code: "other code" if code else get_release())
+    assert await rescan(estate) == sorted(all_checks(A) + all_checks(B))
+
+
+@pytest.mark.usefixtures("_no_turns")
+async def test_custom_check_is_repeated_unless_only_its_wording_changed(estate: Estate) -> None:
+    async def rescan_with(name: str, pattern: str) -> object:
+        wording = dict.fromkeys(("name", "description", "remediation"), name)
+        check = {"id": "own", "severity": "low", "http": {"paths": ["/status"], "match": [pattern]}}
+        return await rescan(estate, config={"webcheck": {"checks": [check | wording]}})
+
+    sites = [("webcheck", A, 80), ("webcheck", B, 80)]
+    assert await rescan_with("Status page", "Billing") == sites
+    assert await rescan_with("Billing status page", "Billing") == []
+    assert await rescan_with("Billing status page", "Invoices") == sites
 
 
 @pytest.mark.usefixtures("_no_turns")

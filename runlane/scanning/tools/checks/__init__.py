@@ -12,26 +12,18 @@ import yaml
 
 from runlane.scanning.tools.checks.model import Check
 
-__all__ = [
-    "CATALOG",
-    "EXPIRY_WARNING",
-    "Check",
-    "builtin_checks",
-    "find_equivalent",
-    "get_release",
-    "list_classes",
-    "select_checks",
-]
+__all__ = ["Check"]  # A re-export.
 
 CATALOG: Final = Path(__file__).with_name("catalog")
 EXPIRY_WARNING: Final = timedelta(days=14)
 
 
 @cache
-def get_release() -> str:
-    """Return Runlane's version and a checksum of its built-in checks, such as `0.1.0+5f3a9c1e`."""
-    catalog = b"".join(path.read_bytes() for path in sorted(CATALOG.glob("*/*.yaml")))
-    return f"{version('runlane')}+{hashlib.sha256(catalog).hexdigest()[:8]}"
+def get_release(suffixes: tuple[str, ...] = (".py", ".yaml")) -> str:
+    """Return Runlane's version and a checksum of the scanner's code and checks, such as `0.1.0+5f3a9c1e`."""
+    paths = sorted(path for path in CATALOG.parents[2].rglob("[!.]*") if path.suffix in suffixes)
+    text = "".join(path.read_text("utf-8") for path in paths)  # As text, so that line endings do not count.
+    return f"{version('runlane')}+{hashlib.sha256(text.encode()).hexdigest()[:8]}"
 
 
 @cache
