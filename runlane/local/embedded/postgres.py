@@ -120,8 +120,10 @@ class PostgresServer(EmbeddedServer):
         lock_file = self.data / "postmaster.pid"
         try:
             owner = int(lock_file.read_text().split("\n", 1)[0])
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError:
             return
+        except ValueError:  # A power cut can leave the file empty or filled with zeros.
+            owner = 0
         deadline = time.monotonic() + ORPHAN_TIMEOUT_S
         while (pids := self._pids_in_cluster()) and owner not in pids and time.monotonic() < deadline:
             for pid in pids:

@@ -14,15 +14,8 @@ import structlog
 
 from runlane.local.embedded.errors import StackError
 from runlane.local.embedded.fork_server import ForkServer
-from runlane.local.embedded.processes import (
-    READY_TIMEOUT_S,
-    ProcessSpec,
-    RunningProcess,
-    adopt,
-    launch,
-    wait_ready,
-)
-from runlane.local.embedded.state import StackState, find_by_argv
+from runlane.local.embedded.processes import READY_TIMEOUT_S, ProcessSpec, RunningProcess, launch, wait_ready
+from runlane.local.embedded.state import StackState, find_by_argv, has_argv
 
 FIRST_DELAY_S: Final = 0.1
 MAX_DELAY_S: Final = 5.0
@@ -99,11 +92,10 @@ class ProcessMonitor:
             record = find_by_argv(spec.argv, spec.stop_signal)
         if record is None:
             return False
-        process = adopt(spec, record)
-        if process is None:
+        if not has_argv(record.pid, spec.argv):
             await stop_leftover(self._state, self.name)
             return False
-        self._register(process)
+        self._register(process := RunningProcess(self.name, record, None))
         try:
             await wait_ready(spec, process, self._log_path, timeout_s)
         except StackError as error:
@@ -220,16 +212,10 @@ class ProcessMonitor:
         self._changed.clear()
 
 
-async def stop_leftover(state: StackState, name: str) -> bool:
-    """Stop a process left over from an earlier start of Runlane, and remove it from the state file.
-
-    Returns whether the process was still running.
-    """
+async def stop_leftover(state: StackState, name: str) -> None:
+    """Stop a process left over from an earlier start of Runlane, and remove it from the state file."""
     record = state.processes.get(name)
-    stopped = False
     if record is not None and record.is_alive():
         await RunningProcess(name, record, None).stop(signal.Signals(record.stop_signal), record.stop_grace_s)
-        stopped = True
         log.info("leftover_stopped", name=name, pid=record.pid)
     state.forget(name)
-    return stopped

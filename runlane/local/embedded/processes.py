@@ -17,7 +17,7 @@ from runlane.core import errors
 from runlane.core.processes import kill_group, kill_process
 from runlane.local.embedded.errors import ProcessDied, StackError
 from runlane.local.embedded.fork_server import ForkedProcess, ForkServer
-from runlane.local.embedded.state import STOP_GRACE_S, ProcessRecord, has_argv
+from runlane.local.embedded.state import STOP_GRACE_S, ProcessRecord
 
 POLL_S: Final = 0.03
 MAX_PROBE_INTERVAL_S: Final = 0.25
@@ -144,16 +144,6 @@ def rotate_log(path: Path) -> None:
         if path.stat().st_size > LOG_ROTATE_BYTES:
             shutil.copy(path, path.with_suffix(".log.1"))
             os.truncate(path, 0)
-
-
-def adopt(spec: ProcessSpec, record: ProcessRecord) -> RunningProcess | None:
-    """Return a handle to a process that is still running from an earlier start of Runlane.
-
-    Returns None if the process has exited, or if its command line differs from the one in `spec`.
-    """
-    if record.is_alive() and has_argv(record.pid, spec.argv):
-        return RunningProcess(spec.name, record, None)
-    return None
 
 
 async def wait_ready(

@@ -11,7 +11,7 @@ import structlog
 from runlane.core import errors
 from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer
-from runlane.local.embedded.state import LOOPBACK
+from runlane.local.embedded.state import LOOPBACK, is_port_free
 
 MAX_FAILED_STARTS: Final = 2
 
@@ -60,6 +60,8 @@ class ValkeyServer(EmbeddedServer):
 
     def _repair(self) -> None:
         """Delete the stream's files if the server keeps failing to start. The relay rebuilds the stream."""
+        if not is_port_free(self.state.port("redis")):  # This start fails whatever the files hold.
+            return
         if self._failed_starts == MAX_FAILED_STARTS:
             log.warning("valkey_files_deleted", folder=str(self.folder / "appendonlydir"))
             shutil.rmtree(self.folder / "appendonlydir", ignore_errors=True)

@@ -10,8 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from runlane.core.processes import read_mark
-from runlane.local.embedded.processes import ProcessSpec, adopt
-from runlane.local.embedded.state import ProcessRecord, find_by_argv
+from runlane.local.embedded.state import ProcessRecord, find_by_argv, has_argv
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -38,7 +37,7 @@ def test_process_is_adopted_during_exec() -> None:
         record = ProcessRecord.from_pid(pid)
         assert record is not None
 
-        assert all(adopt(ProcessSpec("shell", ARGV), record) for _ in range(500))
+        assert all(record.is_alive() and has_argv(pid, ARGV) for _ in range(500))
 
 
 def test_process_is_found_by_command_line_during_exec() -> None:

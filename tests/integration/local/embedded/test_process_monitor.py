@@ -228,7 +228,7 @@ async def test_unrelated_process_with_reused_pid_is_not_stopped(
     assert record is not None
     state.record("sleeper", replace(record, started_at=record.started_at - 3600))
 
-    assert not await stop_leftover(state, "sleeper")
+    await stop_leftover(state, "sleeper")
 
     assert unrelated_process.poll() is None
     assert state.processes == {}

@@ -28,9 +28,10 @@ from runlane.local.embedded.errors import StackBusy, StackError
 from runlane.local.embedded.process_monitor import ProcessState
 from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.shutdown import down
-from runlane.local.embedded.state import LOOPBACK, ProcessRecord, StackState
+from runlane.local.embedded.state import LOOPBACK, ProcessRecord, StackState, is_port_free
 from runlane.local.embedded.supervisor import SERVERS, Stack
 from runlane.local.embedded.urls import StackUrls, running_environment
+from runlane.local.embedded.valkey import MAX_FAILED_STARTS
 from tests.support.servers.sources import CONDA_FORGE, require_conda_servers, stack_environment
 from tests.support.waiting import WAIT_S, until
 
@@ -169,12 +170,15 @@ async def test_a_busy_backend_of_a_killed_postgres_does_not_block_its_successor(
     connection.terminate()
 
 
-async def test_postgres_starts_despite_stale_lock_with_reused_pid(stack: Stack, folder: Path) -> None:
+@pytest.mark.parametrize(
+    "content", ["{reused_pid}\n{rest}", "", "\0" * 80], ids=["reused pid", "empty", "zeros"]
+)
+async def test_postgres_starts_despite_a_stale_lock(stack: Stack, folder: Path, content: str) -> None:
     env = _postgres_only(stack)
     async with Stack.open(folder, env, guarded=True):
         lock_text = (folder / "postgres" / "data" / "postmaster.pid").read_text()
     stale = folder / "postgres" / "data" / "postmaster.pid"
-    stale.write_text("\n".join([str(os.getpid()), *lock_text.split("\n")[1:]]))
+    stale.write_text(content.format(reused_pid=os.getpid(), rest=lock_text.partition("\n")[2]))
     owner = (folder / "postgres" / "data").stat()
     os.chown(stale, owner.st_uid, owner.st_gid)
 
@@ -313,6 +317,24 @@ async def test_valkey_starts_after_damage_to_its_files(
     damage()
     async with Stack.open(tmp_path, clean_env | others) as second:
         assert second.pid("valkey")
+
+
+async def test_valkey_keeps_its_files_while_another_program_has_its_port(
+    stack: Stack, clean_env: dict[str, str], tmp_path: Path
+) -> None:
+    others = {name: value for name, value in stack.environment().items() if name != "RUNLANE_REDIS_URL"}
+    async with Stack.open(tmp_path, clean_env | others) as second:
+        (kept := tmp_path / "valkey/appendonlydir/kept").touch()
+        killed = second.kill("valkey")
+        while not is_port_free(second.port("redis")):  # Without yielding to the monitor.
+            pass
+        with socket.create_server((LOOPBACK, second.port("redis"))):
+            await until(
+                lambda: second.log_path("valkey").read_text().count("Failed listening") > MAX_FAILED_STARTS
+            )
+        await second.wait_for_restart("valkey", killed)
+
+    assert kept.exists()
 
 
 async def test_down_stops_a_supervisor_in_another_process(folder: Path, clean_env: dict[str, str]) -> None:
