@@ -22,6 +22,7 @@ from runlane.bridge.events.payloads.scanning import JobResultCleaned
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import job_attempts, job_results, jobs
 from runlane.maintenance.model import Retention
 from runlane.registry.jobs.rotation import MAX_AGE_DAYS
@@ -117,13 +118,13 @@ _OLD_JOBS: Final = """
 SELECT id FROM jobs
 WHERE id > $1 AND id < (SELECT uuidv7(make_interval(days => -$3::int)))
   AND completed_at < clock_timestamp() - make_interval(days => $3)
+  AND run_id NOT IN (SELECT id FROM job_histories WHERE closed_at IS NULL)
 ORDER BY id LIMIT $2
 """
 
 
 async def find_old_jobs(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find jobs that finished more than `days` days ago, oldest first."""
-    # Uses the primary key index.
+    """Find jobs that finished more than `days` days ago, oldest first. An open run still needs its own."""
     return await query.fetch_values(conn, _OLD_JOBS, after, limit, days)
 
 
@@ -165,6 +166,9 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
     # Callers' idempotency keys never expire, and a failed dependency stays a barrier.
     unneeded = """(r.key IS NULL OR r.key ^@ 'cron/' AND r.key ^@ r.label) AND NOT EXISTS (
         SELECT FROM work_item_edges e WHERE e.workspace_id = r.workspace_id AND e.dep_id = r.id)"""
+    # Each deployment of a site may rename its scripts. A host that is no longer crawled keeps its URLs.
+    replaced = f"""EXISTS (SELECT FROM urls u WHERE u.last_seen > least(r.gone_at, r.stale_at)
+        AND (u.workspace_id, u.asset_id) = (r.workspace_id, r.asset_id) {AS_LOOKUP})"""
     old_notification = older("updated_at", 30)
     # A stream subscriber whose position is below `pruned_seq` has missed notifications.
     watermark = f"""
@@ -191,6 +195,7 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
         PruneRule("api_replicas", older("seen_at", 1)),
         PruneRule("gateway_replicas", older("seen_at", 1)),
         PruneRule("work_items", f"{older('ended_at', periods.jobs_days)} AND {unneeded}"),
+        PruneRule("urls", f"{older('last_seen', periods.jobs_days)} AND {replaced}"),
         PruneRule("assets", older("deleted_at", DELETED_TARGET_DAYS), page_size=100),
     )
 

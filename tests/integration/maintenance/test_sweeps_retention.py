@@ -97,6 +97,7 @@ async def test_old_jobs_are_deleted_and_emptied_runs_are_unlisted(
     kept = {
         await make_job(pool, workspace_id, mixed, "completed", "-179 days"),
         await make_job(pool, workspace_id, live, "pending", "-400 days"),
+        await make_job(pool, workspace_id, live, "completed", "-400 days"),  # A later step reads its result.
     }
     await pool.execute(EVIDENCE, workspace_id, old[0])
 
@@ -338,6 +339,29 @@ async def test_hosts_of_a_deleted_target_are_deleted_after_thirty_days(
         "recent.test",
     ]
     assert await pool.fetchval("SELECT count(*) FROM asset_services") == 2
+
+
+async def test_long_missing_urls_are_deleted_only_from_hosts_that_are_still_crawled(
+    sweeps: SweepHarness, pool: Pool, workspace_id: UUID
+) -> None:
+    for host in ("a.test", "b.test"):
+        await Pipeline(pool, workspace_id).add_service(host, "nginx")
+    await pool.execute(
+        """INSERT INTO urls (workspace_id, asset_id, url, url_sha256, first_seen, last_seen,
+                             gone_at, stale_at)
+           SELECT workspace_id, id, url, sha256(url::bytea), at, at,
+                  at + make_interval(days => gone), at + make_interval(days => stale)
+           FROM (VALUES ('a.test', 'current', 0, NULL, NULL), ('a.test', 'recently gone', 179, 2, NULL),
+                        ('a.test', 'gone', 181, 2, NULL), ('a.test', 'stale', 181, NULL, 30),
+                        ('b.test', 'last crawl', 181, NULL, 30), ('b.test', 'earlier crawl', 190, NULL, 30)
+                ) given (value, url, days, gone, stale)
+             JOIN assets USING (value), LATERAL (SELECT now() - make_interval(days => days) AS at) seen"""
+    )
+
+    await sweeps.sweep(SweepPart.OLD_ROWS)
+
+    left = await pool.fetchval("SELECT array_agg(url ORDER BY url) FROM urls")
+    assert left == ["current", "earlier crawl", "last crawl", "recently gone"]
 
 
 async def test_old_work_items_are_deleted_unless_they_hold_a_callers_key(

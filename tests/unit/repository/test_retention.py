@@ -52,7 +52,7 @@ KEPT_BECAUSE = {
         workers worker_polls lane_checkpoints lane_reports bus_state notification_state""",
     "They hold the inventory, which grows with discoveries and not with scans.": """
         asset_addresses asset_origins host_marks related_domains project_assets source_records ports
-        asset_services urls technologies service_coverage target_summaries vulnerabilities finding_locations
+        asset_services technologies service_coverage target_summaries vulnerabilities finding_locations
         finding_activity tickets""",
     "They hold the current knowledge about advisories.": """
         advisories advisory_ranges knowledge_subjects knowledge_names knowledge_slots knowledge_claims
