@@ -19,20 +19,22 @@ from runlane.maintenance.recovery import list_open_runs
 from runlane.registry.automation.schedules import ScheduleRow, list_all_schedules
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.work.queries import find_unclaimed_kinds
+from runlane.work.states import is_held_sql
 
 MAX_SILENCE: Final = timedelta(seconds=60)
 """The time after which a process that reports every few seconds counts as stopped."""
 MAX_CHECKED_RUNS: Final = 500
 
-_PROGRESS: Final = """
+_PROGRESS: Final = f"""
 SELECT statement_timestamp() AS now,
   EXISTS (SELECT FROM api_replicas WHERE seen_at > statement_timestamp() - $1::interval) AS has_api,
   EXISTS (SELECT FROM gateway_replicas WHERE seen_at > statement_timestamp() - $1::interval) AS has_gateway,
   EXISTS (SELECT FROM bus_state WHERE leader_until > statement_timestamp()) AS has_relay,
   EXISTS (SELECT FROM commands WHERE done_at IS NULL AND due_at < statement_timestamp() - $1::interval)
     AS are_commands_delayed,
+  EXISTS (SELECT FROM workspaces w WHERE deleted_at IS NULL AND {is_held_sql("w.id")}) AS has_restore_pause,
   (SELECT min(blocked_reason) FROM job_histories WHERE closed_at IS NULL AND blocked_reason ~ $2) AS no_worker
-"""
+"""  # noqa: S608  # Interpolates only a constant.
 
 _WORKERS: Final = """
 SELECT w.name, w.status, w.refusal, w.version, w.not_polling, w.workspace_id, w.network_id, s.allow_shared
@@ -49,6 +51,7 @@ class Snapshot:
     has_gateway: bool
     has_relay: bool
     are_commands_delayed: bool
+    has_restore_pause: bool
     no_worker: str | None
     """The `blocked_reason` of a run that waits for a scan worker."""
     workers: list[Record]

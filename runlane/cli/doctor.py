@@ -45,17 +45,14 @@ async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> lis
 
 async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[CheckResult]:
     try:
-        pool = await open_pool(settings.database_system_url, size=1, name="runlane-doctor")
-        try:
+        async with (
+            await open_pool(settings.database_system_url, size=1, name="runlane-doctor") as pool,
+            stream.open_client(settings.redis_url or "redis://127.0.0.1") as redis,
+            pool.acquire() as conn,
             # Use one snapshot, because a running system changes between statements.
-            async with (
-                stream.open_client(settings.redis_url or "redis://127.0.0.1") as redis,
-                pool.acquire() as conn,
-                conn.transaction(isolation="repeatable_read", readonly=True),
-            ):
-                violations = await check(conn, redis, at_rest=at_rest)
-        finally:
-            await pool.close()
+            conn.transaction(isolation="repeatable_read", readonly=True),
+        ):
+            violations = await check(conn, redis, at_rest=at_rest)
     except (*DRIVER_ERRORS, RedisError) as error:
         detail = (
             f"The check could not run: {describe_error(error)} Check PostgreSQL and Redis, then try again."

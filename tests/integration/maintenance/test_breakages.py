@@ -152,6 +152,7 @@ LOW_DISK = SimpleNamespace(disk_usage=lambda path: shutil.disk_usage(path)._repl
 FAST_CLOCK = SimpleNamespace(time=lambda: time.time() + 70 * 86_400)
 OLD_FEED = """INSERT INTO feeds (name, uri, is_scheduled, is_replacement, status, requested_at, synced_at)
               VALUES ('kev', 'https://kev.test', true, false, 'loaded', now(), now() - interval '72 hours')"""
+RESTORE_PAUSE = "INSERT INTO pauses (workspace_id, level) SELECT id, 'restore' FROM workspaces"
 
 BREAKAGES: list[tuple[str, Breakage, str, str]] = [
     ("redis", fill_redis, "Redis is full", "Raise maxmemory"),
@@ -172,6 +173,12 @@ BREAKAGES: list[tuple[str, Breakage, str, str]] = [
         partial(execute, OLD_FEED, "UPDATE feeds SET synced_at = now()"),
         "72 hours ago",
         "advisory sync",
+    ),
+    (
+        "work queue",
+        partial(execute, RESTORE_PAUSE, "UPDATE pauses SET resumed_at = now()"),
+        "The database was restored",
+        "admin restored --release",
     ),
     ("temporal", partial(stop_server, "temporal"), "", "Start Temporal"),
     ("postgres", partial(stop_server, "postgres"), "", "Start PostgreSQL"),
