@@ -20,6 +20,8 @@ from runlane.db.tables import asset_addresses, asset_services, assets, project_a
 from runlane.inventory.counts import Counts, count_open
 from runlane.inventory.queries import Host, InventoryFilter, resolve_filter, select_assets
 
+MAX_SORTED_HOSTS: Final = 2_000
+
 
 @dataclass(frozen=True, slots=True)
 class Listener:
@@ -182,9 +184,12 @@ async def list_changes(
         ("new", hosts.where(_IS_IN_USE), host.first_seen, host.id),
         ("new", services, service.first_seen, service.id),
     ]
+    # That index has all targets' rows, so it pays only for a large target. The others are sorted by time.
+    is_large = await query.fetch_value(conn, select(shared.offset(MAX_SORTED_HOSTS).exists()))
     changes: dict[tuple[str, UUID], SurfaceChange] = {}
     for change, rows, time, order in sources:
         statement = rows.add_columns(query.inline(change).label("change"), time.label("at"))
+        statement = statement if is_large else statement.order_by(time.desc())
         statement = statement.where(order.is_not(None)).order_by(order.desc()).limit(limit)
         for row in await query.fetch_all(conn, statement, SurfaceChange):
             changes.setdefault((change, row.id), row)
