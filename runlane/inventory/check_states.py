@@ -16,6 +16,8 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import lookup_sql
 from runlane.db.project_limits import whole_workspace
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import FanOut
 from runlane.scanning.tools.outcomes import JobReason
 
 
@@ -37,6 +39,7 @@ _OBSTACLES: Final[dict[str | None, CheckState]] = {
     JobReason.UNREACHABLE: CheckState.NO_RESPONSE,
     JobReason.UNRESOLVED: CheckState.NO_ADDRESS,
 }
+_PORT_TOOLS: Final = {name for name, tool in TOOLS.items() if tool.fans_out is FanOut.SERVICES}
 _HARMLESS: Final = (
     None,
     JobReason.WITHHELD,
@@ -61,7 +64,7 @@ class Attempt:
     @property
     def is_conclusive(self) -> bool:
         """A site needs more than the checks of its port. One that only redirects has nothing to check."""
-        if self.reason in _OBSTACLES or (self.is_web and self.tool_id == "netcheck"):
+        if self.reason in _OBSTACLES or (self.is_web and self.tool_id in _PORT_TOOLS):
             return False
         return self.has_checked or self.reason == JobReason.REDIRECTED
 

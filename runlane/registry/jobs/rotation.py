@@ -101,8 +101,10 @@ async def select_due(conn: Connection, step: Record, tool: Tool, jobs: list[Subj
     context["service_ids"] = list({each["service_id"] for each in jobs})
     soon = (datetime.now(UTC) + EXPIRY_WARNING).isoformat()
     rows = await query.fetch_records(conn, _STATES, step_id=step["step_id"], soon=soon, **context)
-    custom = [each | _NO_WORDING for each in step["config"].get("checks") or ()]
-    states, options = {row[0]: row[1] for row in rows}, _hash(step["config"] | {"checks": custom})
+    config = step["config"]
+    if isinstance(tool.runner, Probe):  # A connector's option of this name can hold anything.
+        config = config | {"checks": [each | _NO_WORDING for each in config.get("checks") or ()]}
+    states, options = {row[0]: row[1] for row in rows}, _hash(config)
     for each in jobs:
         spec = each["spec"]
         checks = _hash_checks(tool.name, spec["port"], spec["service"])

@@ -38,7 +38,8 @@ from runlane.registry.lifecycle.states import (
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
 from runlane.registry.runs.lookups import RUN_HINT
 from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
-from runlane.scanning.tools import Category
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import MAX_PORT, MalformedPorts, parse_ports
 
@@ -196,6 +197,12 @@ WHERE j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.category = '{C
 GROUP BY 1
 """
 
+_SITE_CHECKERS: Final = ", ".join(
+    f"'{name}'"
+    for name, tool in TOOLS.items()
+    if (tool.category, tool.fans_out) == (Category.VULNERABILITIES, FanOut.WEB_SERVICES)
+)
+
 # The reason of a cancelled job is free text, so it becomes the detail.
 # A service that this run found closed still gets jobs, but their failure to connect is not a gap.
 # A task's decision to skip is no gap, and a missing element is one of the earlier step.
@@ -211,7 +218,7 @@ WITH ended AS (
         SELECT jsonb_object_agg(concat(host.value, ':', d.spec ->> 'port'), true) FROM jobs d,
           jsonb_array_elements_text(coalesce(d.spec -> 'shared_with', '[]') || to_jsonb(d.asset_id)) name,
           {lookup_sql("assets", "id = name::uuid")} host
-        WHERE d.workspace_id = $workspace_id AND d.run_id = $run_id AND d.tool_id = 'webcheck'
+        WHERE d.workspace_id = $workspace_id AND d.run_id = $run_id AND d.tool_id IN ({_SITE_CHECKERS})
       ) ? (a.coverage ->> 'moved_to') IS NOT TRUE THEN '{JobReason.REDIRECTED}' END
       ELSE coalesce(j.reason, j.status) END AS reason,
     coalesce(CASE j.status WHEN '{JobStatus.CANCELLED}' THEN j.reason END, a.summary ->> 'note') AS detail,
