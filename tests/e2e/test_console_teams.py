@@ -158,6 +158,7 @@ async def submit(page: Page, **values: Any) -> None:
     """Fill in the open form, by field name, and submit it."""
     for name, value in values.items():
         control = page.locator(f"#action [name={name}]")
+        await control.wait_for(state="attached")  # The dialog may still be loading.
         if await page.locator(f"#action details:not([open]) [name={name}]").count():
             await page.get_by_text("More options").click()
         is_menu = await control.evaluate("(node) => node.matches('select')")
