@@ -9,7 +9,7 @@ Source: `docs/adr/0053-pause-side-effects-after-a-restore.md`.
 
 from typing import Final
 
-from sqlalchemy import delete, select
+from sqlalchemy import delete, select, update
 
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db import query
@@ -50,9 +50,9 @@ async def hold_work(conn: Connection) -> None:
     workers = select(work_items.c.worker).where(work_items.c.lease_expires_at.is_not(None)).distinct()
     for worker in await query.fetch_values(conn, workers):
         await expire_leases(conn, worker)
-    await restart_runs(
-        conn, await query.fetch_values(conn, select(job_histories.c.id).filter_by(closed_at=None))
-    )
+    # A surviving workflow remembers batches that the database does not, so it has to adopt its run again.
+    disown = update(job_histories).filter_by(closed_at=None).values(owner=None, owner_started_at=None)
+    await restart_runs(conn, await query.fetch_values(conn, disown.returning(job_histories.c.id)))
     await conn.execute(_ASSUME_TICKET_ATTEMPTS)
     await conn.execute(_FORGET_SERVICE_STATES, timeout=_TIMEOUT_S)
 

@@ -78,6 +78,11 @@ async def test_nothing_with_side_effects_resumes_until_the_release(
         ports = {"run": "portprobe", "config": {"ports": str(stack.port("api"))}}
         os.kill(stack.pid("scan"), signal.SIGSTOP)
         scan = await site.start({"name": "scan", "jobs": {"ports": ports}}, scope={"targets": [target]})
+        # This scan's workflow stays open, and after the restore it remembers a batch as done that is not.
+        gate = {"run": "approval", "needs": ["ports"]}
+        jobs = {"ports": ports, "gate": gate}
+        gated = await site.start({"name": "gated", "jobs": jobs}, scope={"targets": [target]})
+        await site.wait_for("SELECT 1 FROM dispatches WHERE run_id = $1", gated)
         site.run_postgres_tool("pg_dump", "--format=custom", "--file", dump)
 
         (folder / restore_tasks.GO).touch()
@@ -87,6 +92,7 @@ async def test_nothing_with_side_effects_resumes_until_the_release(
         await site.post(f"/runs/{cancelled}/cancel")
         for run_id, status in {approved: "completed", queued: "completed", cancelled: "cancelled"}.items():
             await site.wait_for_run(run_id, status)
+        await site.wait_for_run(gated, "awaits approval")
         await until(lambda: site.effects["waiting"], LIMIT_S)
         before = site.effects
         assert set(before.values()) == {1}
@@ -107,6 +113,7 @@ async def test_nothing_with_side_effects_resumes_until_the_release(
 
     async with open_site(folder, fork_server) as site:
         await site.wait_for_run(scan, "completed")
+        await site.wait_for("SELECT 1 FROM jobs WHERE run_id = $1 AND step_id = 'gate'", gated)
         await site.wait_for("SELECT count(*) = 1 FROM work_items WHERE reason = 'interrupted'")
         for run_id in runs:
             await site.wait_for_run(run_id, "paused")
