@@ -59,7 +59,7 @@ timeout 120 sh -c 'until runlane run show | grep "awaits approval"; do sleep 1; 
 runlane run step approve @last review
 runlane run watch
 runlane run show    # Prints: "Deployed app-1.4.tar"
-runlane finding list    # Prints: Exposed .env file
+runlane finding list    # Prints: exposed-env
 """
 ADD_WORKER = """
 runlane worker queue --app workflows &
