@@ -184,9 +184,9 @@ CASES: dict[str, tuple[list[bytes], dict[str | Fingerprint, str]]] = {
             {"nginx/1.24.0": verdict},
         )
         for field, index, verdict in (
-            ("collectionURL", "https://registry.npmjs.org", ""),
-            ("collectionURL", "https://hex.pm/packages/nginx", ""),
-            ("collectionURL", "https://repo.maven.apache.org/maven2", ""),
+            ("collectionURL", "https://registry.npm.example", ""),
+            ("collectionURL", "https://hex.example/packages/nginx", ""),
+            ("collectionURL", "https://repo.maven.example/maven2", ""),
             ("collectionURL", "https://github.com/stranger/nginx", ""),
             ("packageURL", "pkg:cpan/nginx", ""),
             ("collectionURL", "https://github.com/nginx/nginx", "affected"),
