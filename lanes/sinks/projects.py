@@ -1,7 +1,7 @@
 """The lane that updates the projects and marks of assets, and queues triggered runs."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
@@ -10,7 +10,6 @@ from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, Lane
 from runlane.db.connection import Connection
 from runlane.inventory.projects import membership
 from runlane.inventory.projects.membership import AffectedAsset
-from runlane.inventory.projects.model import RuleKind
 from runlane.inventory.sources import marks
 
 _DETECTED: Final = EVENT_CATALOG.vulnerability.detected.name
@@ -36,21 +35,15 @@ _ASSET_EVENTS: Final = frozenset(
 )
 """Events that change a single asset."""
 
-_BULK_EVENTS: Final[Mapping[str, tuple[RuleKind, ...]]] = {
-    EVENT_CATALOG.project.created.name: (),
-    EVENT_CATALOG.project.updated.name: (),
-    EVENT_CATALOG.target.deleted.name: tuple(RuleKind),
-    EVENT_CATALOG.target.updated.name: (RuleKind.TAG,),
-    EVENT_CATALOG.vulnerability.bulk_updated.name: (RuleKind.SEVERITY,),
-}
-"""Events that can affect many assets, with the rule kinds to reevaluate. Empty: only the event's project."""
+_PROJECT_EVENTS: Final = (EVENT_CATALOG.project.created.name, EVENT_CATALOG.project.updated.name)
+_TARGET_DELETED: Final = EVENT_CATALOG.target.deleted.name
 
 
 class ProjectsSink(Sink):
     lane = Lane.PROJECTS
 
     def accepts(self, event_type: str) -> bool:
-        return event_type in _ASSET_EVENTS or event_type in _BULK_EVENTS
+        return event_type in _ASSET_EVENTS or event_type in (*_PROJECT_EVENTS, _TARGET_DELETED)
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         """Recompute the projects and marks of the assets named in these events, and queue triggers."""
@@ -64,13 +57,10 @@ class ProjectsSink(Sink):
 async def _handle(conn: Connection, workspace_id: UUID, events: Sequence[Envelope]) -> None:
     if changes := [_to_asset_change(event) for event in events if event.type in _ASSET_EVENTS]:
         await membership.apply_asset_changes(conn, workspace_id, changes)
-    bulk_events = [event for event in events if event.type in _BULK_EVENTS]
-    if bulk_events:
-        project_ids = [
-            UUID(str(event.data["project_id"])) for event in bulk_events if "project_id" in event.data
-        ]
-        kinds = sorted({kind for event in bulk_events for kind in _BULK_EVENTS[event.type]})
-        await membership.request_reevaluation(conn, workspace_id, project_ids, kinds)
+    if targets := [UUID(str(event.data["target_id"])) for event in events if event.type == _TARGET_DELETED]:
+        await membership.reevaluate_hosts(conn, workspace_id, target_ids=targets)
+    if projects := [UUID(str(event.data["project_id"])) for event in events if event.type in _PROJECT_EVENTS]:
+        await membership.request_reevaluation(conn, workspace_id, projects)
     await marks.refresh_hosts(conn, workspace_id, {change.asset_id for change in changes if change.asset_id})
 
 

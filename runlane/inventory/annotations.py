@@ -16,8 +16,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.lookups import lookup_sql
 from runlane.db.tables import assets
-from runlane.inventory.projects.membership import request_reevaluation
-from runlane.inventory.projects.model import RuleKind
+from runlane.inventory.projects.membership import reevaluate_hosts
 from runlane.inventory.scopes import is_pattern, resolve_scope
 from runlane.inventory.targets.selection import hosts_in
 from runlane.inventory.targets.service import TagUpdate
@@ -136,7 +135,7 @@ async def _update_tags(
         detail = f"A host would have {max_tags} tags, but the limit is {MAX_TAGS}. Remove some first."
         raise Invalid(detail, code="hosts.tags", fields={"add": detail})
     if changed:
-        await request_reevaluation(conn, workspace_id, [], [RuleKind.TAG])
+        await reevaluate_hosts(conn, workspace_id, asset_ids=ids)
         value = " ".join([*(f"+{tag}" for tag in add), *(f"-{tag}" for tag in remove)])
         entry = AuditEntry(AuditAction.HOSTS_TAG, workspace_id, subject, ordinal=None, value=value)
         await record_audit(conn, audit, entry)

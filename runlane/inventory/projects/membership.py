@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Evaluation of which assets belong to which projects, and triggering of scans for newly added assets.
 
-Membership is updated in two ways. The projects lane checks each asset that has changed, and a background task
+Membership is updated in two ways. Each asset that has changed is checked by itself, and a background task
 checks all assets after a project's rules change. Both lock the project's row, so they never overlap with each
 other or with a rule change. Both use only the current rules and assets, so they are safe to repeat.
 """
@@ -21,7 +21,7 @@ from runlane.bridge.events.payloads.automation import ProjectAssets, ProjectTrig
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.db.containment import containing_sql
+from runlane.db.containment import contained_sql, containing_sql, domain_sql
 from runlane.db.lookups import lookup_sql
 from runlane.db.tables import project_assets
 from runlane.inventory.locations import finding_sql, of_host_sql
@@ -192,10 +192,16 @@ WHERE id = $1
 _REQUEST_REEVALUATION: Final = f"""
 UPDATE projects p SET due_at = least(due_at, clock_timestamp()),
   needs_reevaluation = evaluation_cursor IS NOT NULL
-WHERE p.workspace_id = $1 AND p.deleted_at IS NULL
-  AND (p.id = ANY($2::uuid[])
-       OR EXISTS (SELECT FROM project_rules s WHERE s.project_id = p.id AND s.kind = ANY($3::text[])))
+WHERE p.workspace_id = $1 AND p.deleted_at IS NULL AND p.id = ANY($2::uuid[])
 RETURNING pg_notify('{names.PROJECTS_CHANNEL}', '')
+"""
+
+# A deleted target and the hosts that were deleted with it have no path.
+_HOSTS_OF_TARGETS: Final = f"""
+SELECT a.id FROM targets t, {domain_sql("t.workspace_id", "t.network_id", "t.value")} z, LATERAL (
+  SELECT id FROM {contained_sql("z")} c
+  UNION ALL SELECT id FROM assets WHERE target_id = t.id AND path IS NULL) a
+WHERE t.workspace_id = $1 AND t.id = ANY($2::uuid[]) LIMIT $3
 """
 
 
@@ -243,7 +249,7 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
 async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Sequence[AffectedAsset]) -> None:
     """Add changed assets to the projects whose rules they now match, and remove them from the others.
 
-    Their findings then get an assignee and a due date. This runs in the lane's transaction.
+    Their findings then get an assignee and a due date.
     """
     project_names = {row["id"]: row["name"] for row in await conn.fetch(_LOCK_PROJECTS, workspace_id)}
     if not project_names:
@@ -260,15 +266,21 @@ async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Seq
         await _emit_trigger_matches(conn, workspace_id, project_names, cause, triggers)
 
 
-async def request_reevaluation(
-    conn: Connection, workspace_id: UUID, project_ids: Sequence[UUID], kinds: Sequence[str]
+async def reevaluate_hosts(
+    conn: Connection, workspace_id: UUID, *, asset_ids: Sequence[UUID] = (), target_ids: Sequence[UUID] = ()
 ) -> None:
-    """Schedule a background check of which assets belong to certain projects.
+    """Update the projects of hosts and of targets' hosts: up to `CHUNK_SIZE` now, more in the background."""
+    if project_ids := await query.fetch_values(conn, _LOCK_PROJECTS, workspace_id):
+        found = await query.fetch_values(conn, _HOSTS_OF_TARGETS, workspace_id, target_ids, CHUNK_SIZE + 1)
+        if len(hosts := [*asset_ids, *found]) > CHUNK_SIZE:
+            await request_reevaluation(conn, workspace_id, project_ids)
+        elif hosts:
+            await apply_asset_changes(conn, workspace_id, [AffectedAsset(host) for host in hosts])
 
-    The check covers the projects in `project_ids`, and every project that has a membership rule whose kind is
-    in `kinds`.
-    """
-    await conn.execute(_REQUEST_REEVALUATION, workspace_id, list(project_ids), list(kinds))
+
+async def request_reevaluation(conn: Connection, workspace_id: UUID, project_ids: Sequence[UUID]) -> None:
+    """Schedule a background check of all assets against the rules of these projects."""
+    await conn.execute(_REQUEST_REEVALUATION, workspace_id, list(project_ids))
 
 
 async def evaluate_next_chunk(conn: Connection) -> bool:

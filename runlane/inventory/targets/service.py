@@ -29,6 +29,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_pa
 from runlane.db.tables import assets, targets
 from runlane.inventory import trigger_queue
 from runlane.inventory.locations import release_hosts
+from runlane.inventory.projects.membership import reevaluate_hosts
 from runlane.inventory.scopes import ListScope, Scope, require_unprotected, resolve_list_scope, resolve_scope
 from runlane.inventory.targets import overlaps
 from runlane.inventory.targets.networks import get_address_space, pin_network
@@ -295,6 +296,7 @@ async def update_tags(conn: Connection, workspace_id: UUID, request: TagUpdate, 
         detail = f"A target would have {max_tags} tags, but the limit is {MAX_TAGS}. Remove some first."
         raise Invalid(detail, code="targets.tags", fields={"add": detail})
     if changed:
+        await reevaluate_hosts(conn, workspace_id, target_ids=ids)
         value = " ".join([*(f"+{tag}" for tag in add), *(f"-{tag}" for tag in remove)])
         subject = names.workspace_subject(workspace_id)
         entry = AuditEntry(AuditAction.TARGETS_TAG, workspace_id, subject, ordinal=None, value=value)

@@ -26,6 +26,7 @@ from tests.support.registry.triggers import end_runs, list_run_hops, relay, save
 pytestmark = pytest.mark.integration
 
 ROOT = "/v1/projects"
+SHOP = {"targets": ["shop.test"]}
 DOMAIN = {"kind": "domain", "value": "shop.test"}
 
 
@@ -155,33 +156,70 @@ async def test_invalid_project_reports_all_errors(caller: Caller) -> None:
     )
 
 
-async def test_tag_rule_follows_the_tags(api: ApiHarness, caller: Caller, pool: Pool) -> None:
-    await insert_assets(pool, await api.add_target(caller, "shop.test"), "a.shop.test")
+async def change_tags(caller: Caller, kind: str, scope: dict[str, list[str]], **changes: list[str]) -> None:
+    response = await caller.http.post(f"/v1/{kind}/tags", json={"scope": scope, **changes})
+    assert response.status_code == 200, response.text
+
+
+async def list_members(caller: Caller, project: object) -> set[str]:
+    page = (await caller.http.get("/v1/hosts", params={"project": str(project)})).json()
+    return {host["value"] for host in page["items"]}
+
+
+@pytest.mark.parametrize(
+    ("kind", "scope", "tagged"),
+    [
+        ("targets", SHOP, {"a.shop.test", "b.shop.test"}),
+        ("hosts", {"hosts": ["a.shop.test"]}, {"a.shop.test"}),
+    ],
+)
+async def test_tag_rule_follows_the_tags_without_reading_other_hosts(
+    api: ApiHarness, caller: Caller, pool: Pool, kind: str, scope: dict[str, list[str]], tagged: set[str]
+) -> None:
+    await insert_assets(pool, await api.add_target(caller, "shop.test"), "a.shop.test", "b.shop.test")
     await insert_assets(pool, await api.add_target(caller, "other.test"), "a.other.test")
     created = await create_project(caller, "tagged", {"kind": "tag", "value": "shops"})
     await evaluate_all(pool)
+
+    await change_tags(caller, kind, scope, add=["shops"])
+    joined = await list_members(caller, created["id"])
+    await change_tags(caller, kind, scope, remove=["shops"])
+
+    assert (joined, await list_members(caller, created["id"])) == (tagged, set())
+    assert not await evaluate_projects(pool)
+
+
+async def test_deleting_a_target_reevaluates_only_its_hosts(
+    api: ApiHarness, caller: Caller, pool: Pool
+) -> None:
+    shop = await api.add_target(caller, "shop.test")
+    await insert_assets(pool, shop, "a.shop.test", "a.eu.shop.test")
+    await api.add_target(caller, "eu.shop.test")  # It keeps a host, which loses the tag.
+    await insert_assets(pool, await api.add_target(caller, "other.test"), "a.other.test")
+    await change_tags(caller, "targets", {"targets": ["other.test"]}, add=["shops"])
     await pool.execute("UPDATE targets SET tags = '{shops}' WHERE value = 'shop.test'")
-    changed = make_event(caller, "target.updated")
-
-    await handle_events(pool, [changed])
+    await create_project(caller, "tagged", {"kind": "tag", "value": "shops"})
     await evaluate_all(pool)
+    members = "SELECT array_agg(a.value) FROM project_assets m JOIN assets a ON a.id = m.asset_id"
+    before = await pool.fetchval(members)
 
-    (inside,) = (await caller.http.get("/v1/hosts", params={"project": str(created["id"])})).json()["items"]
-    assert inside["value"] == "a.shop.test"
+    (await caller.http.delete(f"/v1/targets/{shop}")).raise_for_status()
+    await handle_events(pool, [make_event(caller, "target.deleted", target_id=shop)])
+
+    assert (len(before), await pool.fetchval(members)) == (3, ["a.other.test"])
+    assert not await evaluate_projects(pool)
 
 
 async def test_frequent_changes_do_not_starve_the_last_chunk(
     caller: Caller, pool: Pool, tag_project: str
 ) -> None:
     await evaluate_all(pool)
-    await pool.execute("UPDATE targets SET tags = '{lab}'")
 
-    for _ in range(3):
-        await handle_events(pool, [make_event(caller, "target.updated")])
+    for number in range(3):
+        await change_tags(caller, "targets", SHOP, add=["lab", f"change-{number}"])
         await evaluate_projects(pool)
     shown = (await caller.http.get(tag_project)).json()
-    await pool.execute("UPDATE targets SET tags = '{}'")
-    await handle_events(pool, [make_event(caller, "target.updated")])
+    await change_tags(caller, "targets", SHOP, remove=["lab"])
     await evaluate_all(pool)
 
     assert shown["hosts"] == 5
@@ -192,8 +230,7 @@ async def test_change_behind_the_cursor_is_picked_up_by_the_next_pass(
     caller: Caller, pool: Pool, tag_project: str
 ) -> None:
     await evaluate_projects(pool)
-    await pool.execute("UPDATE targets SET tags = '{lab}'")
-    await handle_events(pool, [make_event(caller, "target.updated")])
+    await change_tags(caller, "targets", SHOP, add=["lab"])
     await evaluate_all(pool)
 
     assert (await caller.http.get(tag_project)).json()["hosts"] == 5
