@@ -64,7 +64,7 @@ E2E_GROUPS = {
 
 Tests that saturate the CPU are in one group, so that they never overlap.
 """
-LONGEST_GROUPS = ("e2e-waiting", "tests/integration/scanning/checks/test_real_servers.py")
+LONGEST_GROUPS = ("e2e-waiting", "e2e-commands", "tests/integration/scanning/checks/test_real_servers.py")
 """These keep a worker busy for most of the slow tier, so they start first."""
 CONTAINER_TESTS = "tests/integration/scanning/containers/"
 """These tests run in one worker, so that they share one container engine and its images."""
