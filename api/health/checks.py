@@ -205,7 +205,9 @@ async def _check_scan_workers(site: Installation) -> str:
         "If you need none there, delete it.",
     )
     if reason := site.snapshot.no_worker:
-        raise Unhealthy(f"A run waits: {reason}. Start `runlane worker scan`, or cancel the run.")
+        raise Unhealthy(
+            f"A run waits: {reason}. Start `runlane worker scan`, undrain one, or cancel the run."
+        )
     return f"{len(usable)} online"
 
 

@@ -36,10 +36,11 @@ SELECT statement_timestamp() AS now,
   (SELECT min(blocked_reason) FROM job_histories WHERE closed_at IS NULL AND blocked_reason ~ $2) AS no_worker
 """  # noqa: S608  # Interpolates only a constant.
 
+# A person who drains a worker expects it to take no jobs. That is a fault only once a run waits for it.
 _WORKERS: Final = """
 SELECT w.name, w.status, w.refusal, w.version, w.not_polling, w.workspace_id, w.network_id, s.allow_shared
 FROM workers w LEFT JOIN workspaces s ON s.id = w.workspace_id
-WHERE w.deleted_at IS NULL AND s.deleted_at IS NULL ORDER BY w.joined_at DESC
+WHERE w.deleted_at IS NULL AND s.deleted_at IS NULL AND w.drained_at IS NULL ORDER BY w.joined_at DESC
 """
 
 

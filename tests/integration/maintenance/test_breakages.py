@@ -262,7 +262,13 @@ async def test_breakages_are_named_once_everywhere_and_load_is_not(site: Site, t
                 await expect_named(check, cause, remedy)
             await expect_healthy()
 
+        worker_id = await pool.fetchval("SELECT id FROM workers WHERE status = 'online'")
+        await pool.execute("UPDATE workers SET deleted_at = now() WHERE status = 'revoked'")
+        await site.console.submit(f"/workers/{worker_id}/drain")
+        await expect_healthy()
         run_id = await site.harness.start_run(500, {"sleep_ms": 3_600_000})
+        await expect_named("scan workers", "A run waits", "runlane worker scan")
+        await site.console.submit(f"/workers/{worker_id}/undrain")
         await until(lambda: site.harness.has_status(run_id, "in_progress", 1))
         await pool.execute(
             "UPDATE jobs SET created_at = created_at - interval '1 day' WHERE status = 'pending'"
