@@ -111,12 +111,14 @@ services:
     command:
       - sh
       - -c
-      # Valkey exits with code 1 if its files are damaged. The relay rebuilds the stream. The entry point drops root.
+      # Starts again without the files if Valkey logs that they are damaged. The relay rebuilds the stream.
+      # The entry point drops root. The log's readers ignore SIGTERM, so that they outlast the server.
       - |
         set -- $$(command -v docker-entrypoint.sh) "$$0" "$$@"
-        trap 'kill $$!; wait $$!; exit $$?' TERM
-        "$$@" & wait $$!
-        [ $$? = 1 ] && rm -r appendonlydir && exec "$$@"
+        damage='(file format|end of file) reading|FATAL AOF|(error|key found) in RDB|AOF.*stat: No such'
+        trap 'trap "" TERM; kill 0; wait; exit 0' TERM
+        "$$@" | (trap '' TERM; tee -a /dev/stderr | grep -E "$$damage") &
+        wait $$! && rm -r appendonlydir && exec "$$@"
       - valkey-server
       - /run/secrets/valkey.conf
       - --appendonly

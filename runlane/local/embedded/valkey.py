@@ -1,6 +1,7 @@
 """The embedded Valkey server, which stores the event stream."""
 
 import asyncio
+import re
 import shutil
 from typing import Final
 
@@ -11,9 +12,9 @@ import structlog
 from runlane.core import errors
 from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer
-from runlane.local.embedded.state import LOOPBACK, is_port_free
+from runlane.local.embedded.state import LOOPBACK
 
-MAX_FAILED_STARTS: Final = 2
+DAMAGE: Final = rb"(file format|end of file) reading|FATAL AOF|(error|key found) in RDB|AOF.*stat: No such"
 
 log = structlog.get_logger(__name__)
 
@@ -23,7 +24,7 @@ class ValkeyServer(EmbeddedServer):
 
     name = "valkey"
     port_names = ("redis",)
-    _failed_starts = 0
+    _log_offset: int | None = None
 
     @property
     def url(self) -> str:
@@ -59,19 +60,18 @@ class ValkeyServer(EmbeddedServer):
         return ProcessSpec(self.name, argv, self._process_env(), ready=self._ready, before_start=self._repair)
 
     def _repair(self) -> None:
-        """Delete the stream's files if the server keeps failing to start. The relay rebuilds the stream."""
-        if not is_port_free(self.state.port("redis")):  # This start fails whatever the files hold.
-            return
-        if self._failed_starts == MAX_FAILED_STARTS:
+        """Delete the stream's files if the last start logged damage to them. The relay rebuilds it."""
+        path = self.folder.parent / "logs" / f"{self.name}.log"
+        output = path.read_bytes() if path.exists() else b""
+        if self._log_offset is not None and re.search(DAMAGE, output[self._log_offset :]):
             log.warning("valkey_files_deleted", folder=str(self.folder / "appendonlydir"))
             shutil.rmtree(self.folder / "appendonlydir", ignore_errors=True)
-        self._failed_starts += 1
+        self._log_offset = len(output)
 
     async def _ready(self) -> None:
         client = redis.asyncio.Redis.from_url(self.url, socket_timeout=PROBE_TIMEOUT_S)
         try:
             await client.ping()
-            self._failed_starts = 0
         except (redis.exceptions.RedisError, OSError) as error:
             raise errors.Unavailable(f"The Valkey server is not ready: {error}") from error
         finally:

@@ -31,7 +31,6 @@ from runlane.local.embedded.shutdown import down
 from runlane.local.embedded.state import LOOPBACK, ProcessRecord, StackState, is_port_free
 from runlane.local.embedded.supervisor import SERVERS, Stack
 from runlane.local.embedded.urls import StackUrls, running_environment
-from runlane.local.embedded.valkey import MAX_FAILED_STARTS
 from tests.support.servers.sources import CONDA_FORGE, require_conda_servers, stack_environment
 from tests.support.waiting import WAIT_S, until
 
@@ -329,12 +328,29 @@ async def test_valkey_keeps_its_files_while_another_program_has_its_port(
         while not is_port_free(second.port("redis")):  # Without yielding to the monitor.
             pass
         with socket.create_server((LOOPBACK, second.port("redis"))):
-            await until(
-                lambda: second.log_path("valkey").read_text().count("Failed listening") > MAX_FAILED_STARTS
-            )
+            await until(lambda: second.log_path("valkey").read_text().count("Failed listening") > 2)
         await second.wait_for_restart("valkey", killed)
 
     assert kept.exists()
+
+
+async def test_valkey_keeps_its_files_after_a_bad_setting_despite_earlier_damage(
+    stack: Stack, clean_env: dict[str, str], tmp_path: Path
+) -> None:
+    others = {name: value for name, value in stack.environment().items() if name != "RUNLANE_REDIS_URL"}
+    config = tmp_path / "valkey/valkey.conf"
+    async with Stack.open(tmp_path, clean_env | others) as second:
+        (tmp_path / "valkey/appendonlydir/appendonly.aof.manifest").write_bytes(b"")
+        await second.wait_for_restart("valkey", second.kill("valkey"))
+        (kept := tmp_path / "valkey/appendonlydir/kept").touch()
+        settings = config.read_text()
+        config.write_text("unknown setting")
+        killed = second.kill("valkey")
+        await until(lambda: second.log_path("valkey").read_text().count("FATAL CONFIG") > 2)
+        config.write_text(settings)
+        await second.wait_for_restart("valkey", killed)
+    async with Stack.open(tmp_path, clean_env | others):
+        assert kept.exists()
 
 
 async def test_down_stops_a_supervisor_in_another_process(folder: Path, clean_env: dict[str, str]) -> None:
