@@ -23,7 +23,7 @@ def get_release(suffixes: tuple[str, ...] = (".py", ".yaml")) -> str:
     """Return Runlane's version and a checksum of the scanner's code and checks, such as `0.1.0+5f3a9c1e`."""
     paths = sorted(path for path in CATALOG.parents[2].rglob("[!.]*") if path.suffix in suffixes)
     text = "".join(path.read_text("utf-8") for path in paths)  # As text, so that line endings do not count.
-    return f"{version('runlane')}+{hashlib.sha256(text.encode()).hexdigest()[:8]}"
+    return f"{version('runlane').partition('+')[0]}+{hashlib.sha256(text.encode()).hexdigest()[:8]}"
 
 
 @cache

@@ -34,3 +34,14 @@ def test_release_follows_the_files_that_scan(
     write(CODE, b"first\n")
 
     assert (write(CHECK, b"first\n") == write(name, content)) is is_same
+
+
+@pytest.mark.parametrize(("installed", "is_same"), [("1.2.3+g0a1b2c3d.456", True), ("1.2.4", False)])
+def test_release_follows_the_version_but_not_the_revision_of_an_image(
+    monkeypatch: pytest.MonkeyPatch, installed: str, is_same: bool
+) -> None:
+    def get_release(version: str) -> str:
+        monkeypatch.setattr(checks, "version", lambda _: version)
+        return checks.get_release.__wrapped__()
+
+    assert (get_release("1.2.3") == get_release(installed)) is is_same
