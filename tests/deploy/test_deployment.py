@@ -101,6 +101,16 @@ def test_settings_reach_the_processes_that_may_see_them(site: Installation) -> N
     ]
 
 
+def test_valkey_starts_again_with_damaged_files(site: Installation) -> None:
+    site.compose("stop", "valkey")
+    assert "Exited (0)" in site.compose("ps", "--all", "valkey")
+    site.compose("run", "--rm", "volumes", "truncate --size=0 valkey/appendonlydir/*.manifest")
+
+    site.compose("up", "--wait", "valkey")
+
+    assert "Found an empty AOF manifest" in site.compose("logs", "valkey")
+
+
 def test_scan_worker_reaches_no_backing_server_or_metrics_port(site: Installation) -> None:
     assert _can_connect(site, "api", 8300)
     assert not _can_connect(site, "api", 9464)
@@ -203,6 +213,9 @@ def test_backup_restores_in_a_new_clone_without_the_volumes(site: Installation, 
     site.clone().run("deploy/restore.sh", backup)
 
     assert "The database was restored" in site.run("deploy/runlane", "policy", "pause", "list")
+    doctor = site.engine.attempt("deploy/runlane", "doctor", cwd=site.folder)
+    assert doctor.returncode == 10
+    assert re.search(r"✗ work queue .* restored --release", doctor.stdout)
     site.run("deploy/runlane", "admin", "restored", "--release")
     assert _read_data(site) == data
     _scan_intranet(site)
@@ -219,6 +232,7 @@ def test_upgrade_migrates_and_rollback_keeps_the_data(site: Installation) -> Non
 
     assert Path(backup, "SHA256SUMS").exists()
     assert _version(site) != old
+    wait_until(lambda: "branch" in site.online_workers())  # Its older image has the same scanner code.
     assert _run_task(site) == "Mouse"
 
     site.run("deploy/rollback.sh")
@@ -246,7 +260,9 @@ def _sign_in(site: Installation, link: str, cookies: Path) -> str:
 
 
 def _version(site: Installation) -> str:
-    return str(site.online_workers()["local"]["version"])
+    """Return the version of the scan worker's image, which includes its revision."""
+    assert "local" in site.online_workers()
+    return site.run("docker", "exec", "runlane-worker-scan-1", "runlane", "--version")
 
 
 def _can_connect(site: Installation, host: str, port: int) -> bool:

@@ -129,7 +129,7 @@ def test_doctor_passes_without_warnings(cluster: Cluster) -> None:
     server, scanner = (_exec(cluster, process, "runlane", "doctor") for process in ("api", "scan"))
 
     assert not re.findall(r"^[!✗].*", f"{server}\n{scanner}", re.MULTILINE)
-    assert "✓ postgres disk" in server
+    assert re.search(r"✓ postgres +accepts new data", server)
     assert re.search(r"optional nuclei .* templates v", scanner)
 
 
