@@ -17,7 +17,7 @@ from api.dependencies import PageQuery
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest
 
-MAX_COUNTED_ROWS: Final = 500
+MAX_COUNTED_ROWS: Final = 300
 """Counts cover only the newest rows, so that a long list opens as fast as a short one."""
 MAX_CHOICES: Final = 100
 MAX_BULK_ROWS: Final = 10_000

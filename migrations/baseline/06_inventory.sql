@@ -275,6 +275,8 @@ CREATE INDEX asset_services_by_expiry ON asset_services (workspace_id, tls_not_a
   WHERE tls_not_after IS NOT NULL;
 CREATE INDEX asset_services_shared ON asset_services (workspace_id, address, port, id)
   WHERE web_seen_at IS NULL AND tls IS NULL;
+-- Only for sorting. Without statistics, lookups of one host's port could pick an index of the plain column.
+CREATE INDEX asset_services_by_port ON asset_services (workspace_id, (port + 0), id);
 CREATE INDEX asset_services_closed ON asset_services (workspace_id, closed_at) WHERE closed_at IS NOT NULL;
 
 CREATE TABLE service_checks (

@@ -90,10 +90,10 @@ async def fetch_page(
     if request.after is not None:
         values = _read_cursor(request.after, sort, columns)
         varying = [n for n, column in enumerate(columns) if not any(column is key for key in fixed_keys)]
-        key, position = tuple_(*(columns[n] for n in varying)), tuple_(*(values[n] for n in varying))
-        statement = statement.where(key < position if descending else key > position)
-        if columns[-1] is joined_key:
-            key, position = tuple_(*columns[:-1]), tuple_(*values[:-1])
+        # The planner estimates by the first key alone, so with `<` it would expect no rows among ties.
+        statement = statement.where(tuple_(*reversed(columns)) != tuple_(*reversed(values)))
+        for keys in (varying, varying[:-1]) if columns[-1] is joined_key else (varying,):
+            key, position = tuple_(*(columns[n] for n in keys)), tuple_(*(values[n] for n in keys))
             statement = statement.where(key <= position if descending else key >= position)
     statement = statement.order_by(*(c.desc() if descending else c.asc() for c in columns))
     labeled = [column.label(f"_key{number}") for number, column in enumerate(columns)]
@@ -141,10 +141,7 @@ def _read_value(value: object, column: SortKey) -> object:
     if kind is datetime:
         moment = datetime.fromisoformat(str(value))
         if moment.tzinfo is None or moment.year not in _YEARS:
-            raise ValueError(
-                "The timestamp in the pagination cursor has no time zone or is out of range. Pass the "
-                "previous page's `next` value unchanged."
-            )
+            raise ValueError("The cursor's timestamp has no time zone or is out of range.")
         return moment
     maximum = 2**63 if isinstance(column.type, BigInteger) else 2**31
     match value:
@@ -153,7 +150,4 @@ def _read_value(value: object, column: SortKey) -> object:
         case int() if kind is int and not isinstance(value, bool) and abs(value) < maximum:
             return value
         case _:
-            raise TypeError(
-                "A value in the pagination cursor does not match the type of the sort column. Pass the "
-                "previous page's `next` value unchanged."
-            )
+            raise TypeError("The cursor's value does not have the type of the sort column.")

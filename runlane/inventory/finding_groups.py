@@ -6,7 +6,7 @@ from typing import Final
 from uuid import UUID
 
 from pydantic import computed_field
-from sqlalchemy import Integer, cast, func, select
+from sqlalchemy import Integer, cast, func, select, union_all
 
 from runlane.core.errors import Invalid
 from runlane.core.read_models import described, internal, read_model
@@ -14,7 +14,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.tables import members, vulnerabilities
-from runlane.inventory.lifecycle import OPEN_STATUSES
+from runlane.db.tables.inventory import COUNTED_RISK, OPEN_RISK
 from runlane.inventory.queries import (
     UNASSIGNED,
     Finding,
@@ -153,14 +153,13 @@ async def _count(
     )
 
 
-async def count_by_severity(conn: Connection, workspace_id: UUID, scope: Scope) -> dict[str, int]:
-    """Count a resolved scope's open findings of each severity, except `possible` exposures."""
-    rank = vulnerabilities.c.severity_rank
-    statement = select_findings(
-        workspace_id, InventoryFilter(scope, status=OPEN_STATUSES), rank, func.count()
-    )
-    statement = statement.where(is_counted(vulnerabilities)).group_by(rank)
-    found = {row[0]: row[1] for row in await query.fetch_records(conn, statement)}
+async def count_by_severity(conn: Connection, workspace_id: UUID, scope: Scope, limit: int) -> dict[str, int]:
+    """Count a resolved scope's open findings except `possible` ones, up to any `limit` per severity."""
+    rank, risk = vulnerabilities.c.severity_rank, vulnerabilities.c.risk
+    rows = select_findings(workspace_id, InventoryFilter(scope), rank).where(risk >= OPEN_RISK + COUNTED_RISK)
+    parts = [rows.where(rank == n).order_by(risk).limit(limit) for n, _ in enumerate(RecordSeverity, 1)]
+    [key] = (union_all(*parts) if limit else rows).subquery().c
+    found = {r[0]: r[1] for r in await query.fetch_records(conn, select(key, func.count()).group_by(key))}
     return {severity.value: found.get(rank, 0) for rank, severity in enumerate(RecordSeverity, 1)}
 
 

@@ -82,7 +82,7 @@ ASSET_ORDERS: Final[Orders] = {
 SERVICE_ORDERS: Final[Orders] = {
     "created_at": (asset_services.c.id,),
     "last_seen": (asset_services.c.last_seen, asset_services.c.id),
-    "port": (asset_services.c.port, asset_services.c.id),
+    "port": (asset_services.c.port + literal_column("0", Integer), asset_services.c.id),
     "certificate_expiry": (asset_services.c.tls_not_after, asset_services.c.id),
 }
 URL_ORDERS: Final[Orders] = {"created_at": (urls.c.id,), "last_seen": (urls.c.last_seen, urls.c.id)}
@@ -414,12 +414,8 @@ async def list_services(
     all_hosts: bool = False,
 ) -> Page[Service]:
     """List each site, and each other service under its first matching host, or else `per_host`."""
-    statement = select_services(
-        workspace_id,
-        await resolve_filter(conn, workspace_id, filters),
-        per_host=per_host,
-        all_hosts=all_hosts,
-    )
+    filters = await resolve_filter(conn, workspace_id, filters)
+    statement = select_services(workspace_id, filters, per_host=per_host, all_hosts=all_hosts)
     if (page.sort or "").endswith("certificate_expiry"):
         statement = statement.where(asset_services.c.tls_not_after.is_not(None))
     return await fetch_page(conn, statement, SERVICE_ORDERS, page, Service)
@@ -450,7 +446,11 @@ def select_services(
         checked_at=_last_check(),
     )
     statement = statement.join(_OWN, true()).where(*conditions)
-    return statement if per_host else statement.where(~earlier.where(~_HAS_OTHER_ADDRESS).exists())
+    is_first = true() if per_host else ~earlier.where(~_HAS_OTHER_ADDRESS).exists()
+    # The planner takes the filter of a hash join to be free, and so reads all matches. That suits a scope.
+    if per_host or filters.scope:
+        return statement.where(is_first)
+    return statement.join(select(true()).where(is_first).suffix_with(AS_LOOKUP).lateral(), true())
 
 
 async def list_urls(
@@ -675,7 +675,8 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
     deleted = select(targets.c.id).where(
         targets.c.workspace_id == workspace_id, targets.c.deleted_at.is_not(None)
     )
-    is_listed = ~deleted.where(targets.c.id == assets.c.target_id).exists()
+    # With NOT EXISTS, the planner would expect no rows if one target has all hosts, and would sort them all.
+    is_listed: query.Condition = assets.c.target_id.not_in(deleted)
     at_address = [_listens_in] if table is asset_services or table is screenshots else []
     if table is vulnerabilities:  # Without deleted targets, counting findings reads no hosts.
         host, at_address = assets.alias(), [_is_found_in]

@@ -21,6 +21,7 @@ from runlane.inventory.counts import Counts, count_open
 from runlane.inventory.queries import Host, InventoryFilter, resolve_filter, select_assets
 
 MAX_SORTED_HOSTS: Final = 2_000
+MAX_RECENT_PORTS: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,11 +162,12 @@ async def get_listeners(
 
 async def list_changes(
     conn: Connection, workspace_id: UUID, target_id: UUID, limit: int
-) -> list[SurfaceChange]:
+) -> tuple[list[SurfaceChange], bool]:
     """List the hosts and ports of a target that appeared or went last, and the names that got a new address.
 
     The newest come first. They are read from the current inventory, so a change that was undone is missing.
-    `history.diff_run` has everything that one run changed.
+    `history.diff_run` has everything that one run changed. The flag says that the target is large, so that
+    new ports were sought only among the workspace's last `MAX_RECENT_PORTS`.
     """
     host, service, address = assets.c, asset_services.c, asset_addresses.c
     shared = select(host.value.label("host"), host.addresses).where(
@@ -176,16 +178,18 @@ async def list_changes(
         service.workspace_id == workspace_id, service.asset_id == host.id
     )
     moved = hosts.where(address.workspace_id == workspace_id, address.asset_id == host.id)
+    # An index has all targets' rows, so it pays only for a large target. The others are sorted by time.
+    is_large = await query.fetch_value(conn, select(shared.offset(MAX_SORTED_HOSTS).exists()))
+    latest = select(service.id).filter_by(workspace_id=workspace_id).order_by(service.id.desc())
+    is_recent = service.id.in_(latest.limit(MAX_RECENT_PORTS).correlate(None))
     # The change, its rows, its time, and an indexed column in the order of that time.
     sources: list[tuple[str, Statement, ColumnElement[Any], ColumnElement[Any]]] = [
         ("gone", hosts, host.gone_at, host.gone_at),
         ("closed", services, service.closed_at, service.closed_at),
         ("moved", moved, address.moved_at, address.moved_at),
         ("new", hosts.where(_IS_IN_USE), host.first_seen, host.id),
-        ("new", services, service.first_seen, service.id),
+        ("new", services.where(is_recent) if is_large else services, service.first_seen, service.id),
     ]
-    # That index has all targets' rows, so it pays only for a large target. The others are sorted by time.
-    is_large = await query.fetch_value(conn, select(shared.offset(MAX_SORTED_HOSTS).exists()))
     changes: dict[tuple[str, UUID], SurfaceChange] = {}
     for change, rows, time, order in sources:
         statement = rows.add_columns(query.inline(change).label("change"), time.label("at"))
@@ -193,4 +197,4 @@ async def list_changes(
         statement = statement.where(order.is_not(None)).order_by(order.desc()).limit(limit)
         for row in await query.fetch_all(conn, statement, SurfaceChange):
             changes.setdefault((change, row.id), row)
-    return sorted(changes.values(), key=lambda each: each.at, reverse=True)[:limit]
+    return sorted(changes.values(), key=lambda each: each.at, reverse=True)[:limit], is_large

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final, Literal
 from uuid import UUID
 
@@ -247,7 +248,7 @@ async def _list_view(
         filters = await add_counts(
             context,
             filters,
-            queries.list_services,
+            partial(queries.list_services, per_host=counted_by == "host_id"),
             counted_by,
             port=lambda service: [service.port],
             product=lambda service: [service.product],

@@ -73,14 +73,16 @@ async def load_surface(context: Context, target: Target, run_id: UUID | None) ->
         empty="Nothing matches these filters." if query.filters.names else "Nothing has been found yet.",
         more=Link("All hosts", f"/inventory?target={target.id}"),
     )
+    rows, is_partial = await surface.list_changes(*args, MAX_CHANGES)
     changes = Table(
-        await surface.list_changes(*args, MAX_CHANGES),
+        rows,
         [
             Column("Change", lambda row: Status(row.change), "xs"),
             Column("Host or port", _describe_change),
             Column("When", "at", "xs"),
         ],
         title="Recent changes",
+        note=f"New ports: only the workspace's {surface.MAX_RECENT_PORTS} newest." if is_partial else "",
         empty="Nothing has been found yet.",
         key="number",  # Rows have no such key and are numbered, because one host can have several changes.
         more=Link("Changes of the latest run", f"/runs/{run_id}/changes") if run_id else None,

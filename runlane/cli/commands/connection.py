@@ -2,6 +2,7 @@
 
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -53,10 +54,17 @@ def connect(url: Annotated[str, typer.Argument(help="The address of the installa
 
 @with_scope
 def status(scope: Json, as_json: JsonFlag = False) -> None:
-    """Show the open runs and open findings."""
+    """Show the open runs and open findings, and any pauses or failing health checks."""
     with open_client() as client:
         found = client.get("/v1/workspace/summary", scope_query(scope)) | {"console_url": console_url("/")}
-    counts = [f"{n} {name}" for name, n in get_field(found, "findings", dict[str, int]).items() if n]
+        with suppress(CommandError):  # The key may not be allowed to read pauses.
+            for name in get_field({"warnings": []} | client.get("/readyz"), "warnings", list[str]):
+                note(f"The health check {name} fails. Run `runlane doctor`.")
+            for pause in get_field(client.get("/v1/pauses"), "items", list[Json]):
+                note(f"Paused ({pause['level']}). {pause['reason'] or 'See `runlane policy pause list`.'}")
+    totals = get_field(found, "findings", dict[str, int])
+    stop = max(totals.values()) if found["is_partial"] else None
+    counts = [f"{n}{'+' if n == stop else ''} {name}" for name, n in totals.items() if n]
     fields = [
         ("CONSOLE", found["console_url"]),
         *((name.upper(), found[name]) for name in ("targets", "hosts", "services")),

@@ -179,6 +179,7 @@ asset_services = table(
         "workspace_id, address, port, id",
         where="web_seen_at IS NULL AND tls IS NULL",
     ),
+    index("asset_services_by_port", "workspace_id, (port + 0), id"),
     index("asset_services_closed", "workspace_id, closed_at", where="closed_at IS NOT NULL"),
     tenant_fk("asset_id", "assets", ondelete="CASCADE"),
     tenant_fk("run_id", "job_histories", ondelete="SET NULL"),
@@ -251,10 +252,10 @@ technologies = table(
 )
 
 _RANK = "array_position('{info,low,medium,high,critical}'::text[], coalesce(severity_override, severity))"
-OPEN_RISK = 10_000_000
+OPEN_RISK, COUNTED_RISK = 10_000_000, 2_000_000
 _RISK = (
     f"(status = ANY (ARRAY['open', 'confirmed']))::int * {OPEN_RISK}"
-    " + (verdict IS DISTINCT FROM 'possible')::int * 2000000"
+    f" + (verdict IS DISTINCT FROM 'possible')::int * {COUNTED_RISK}"
     f" + is_exploited::int * 1000000 + {_RANK} * 100000"
     " + (coalesce(epss_score, 0) * 10000)::int"
 )

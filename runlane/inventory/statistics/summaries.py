@@ -19,6 +19,7 @@ from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.inventory.counts import MAX_COUNTED
 from runlane.inventory.finding_groups import count_by_severity
 from runlane.inventory.locations import finding_sql, of_host_sql
 from runlane.inventory.scopes import Scope
@@ -69,6 +70,7 @@ class WorkspaceSummary(_Summary):
 
     targets: int
     runs_open: int = described("The number of unfinished runs.")
+    is_partial: bool = described("Whether a severity's count stopped at 1,000 findings.", default=False)
     today: dict[str, int] = described(
         "Job counters since midnight UTC, by metric name.", default_factory=dict
     )
@@ -343,4 +345,5 @@ async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> Workspa
     """
     # Uses the index job_histories_open_by_workspace.
     [totals] = await conn.fetch(_WORKSPACE_SUMMARY, workspace_id)
-    return WorkspaceSummary(**totals, findings=await count_by_severity(conn, workspace_id, Scope()))
+    findings = await count_by_severity(conn, workspace_id, Scope(), MAX_COUNTED)
+    return WorkspaceSummary(**totals, findings=findings, is_partial=MAX_COUNTED in findings.values())

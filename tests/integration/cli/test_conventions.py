@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -127,6 +128,28 @@ async def test_login_stores_only_a_key_that_works(
         assert (terminal.cwd / ".runlane").exists() == (code == ExitCode.OK)
 
     assert f"{terminal.url}/console/" in (await asyncio.to_thread(run_cli, "status", cwd=terminal.cwd)).out
+
+
+async def test_status_tells_of_pauses_and_failing_checks(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "Paused" not in (await terminal.run("status")).err
+    await terminal.run("policy", "pause", "create", "--reason", "Audit week.")
+    monkeypatch.setattr("api.health.routes.list_failures", lambda _: {"s3": "The bucket is missing."})
+
+    assert (await terminal.run("status")).err.splitlines() == [
+        "The health check s3 fails. Run `runlane doctor`.",
+        "Paused (workspace). Audit week.",
+    ]
+
+
+async def test_status_marks_only_the_counts_that_stopped(
+    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for low, text in ((999, "3 high, 999 low"), (1_000, "3 high, 1000+ low")):
+        counts = AsyncMock(return_value={"low": low, "high": 3})
+        monkeypatch.setattr("runlane.inventory.statistics.summaries.count_by_severity", counts)
+        assert text in (await terminal.run("status")).out
 
 
 async def test_started_run_links_to_the_console(terminal: Terminal) -> None:

@@ -1,13 +1,18 @@
-"""A late page of an inventory list costs about as much as its first page."""
+"""A page of the inventory costs what it shows, however large the inventory is."""
 
+from collections.abc import Awaitable, Callable
 from uuid import UUID
 
 import pytest
 
 from benchmarks.growth import count_buffers
-from runlane.db.connection import Pool, open_connection
+from runlane.db.connection import Connection, Pool, open_connection
 from runlane.db.pagination import PageRequest
-from runlane.inventory.queries import InventoryFilter, list_findings
+from runlane.inventory.counts import MAX_COUNTED
+from runlane.inventory.finding_groups import count_by_severity
+from runlane.inventory.queries import InventoryFilter, list_assets, list_findings, list_services
+from runlane.inventory.scopes import Scope
+from runlane.inventory.statistics.summaries import get_workspace_summary
 from runlane.inventory.surface import list_changes
 from tests.support.databases import Database
 from tests.support.factories import LOCATE_FINDINGS, insert_target
@@ -58,9 +63,99 @@ WITH added AS (
   SELECT workspace_id, id, 'h' || n || '.' || value, now(), now() FROM targets, generate_series(1, $2) n
   WHERE id = $1 RETURNING workspace_id, id
 )
-INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
-SELECT workspace_id, id, 80, 'tcp', now(), now() FROM added
+INSERT INTO asset_services (workspace_id, asset_id, address, port, protocol, first_seen, last_seen)
+SELECT workspace_id, id, '10.0.0.0'::inet + row_number() OVER (), 80, 'tcp', now(), now() FROM added
 """
+
+
+async def count_rows(pool: Pool, table: str, read: Callable[[Connection], Awaitable[object]]) -> int:
+    """Return how many rows of a table and entries of its indexes `read` goes through."""
+    statement = """SELECT sum(pg_stat_get_xact_tuples_returned(oid))::int FROM pg_class
+      WHERE oid = $1::text::regclass
+         OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = $1::regclass)"""
+    async with pool.acquire() as conn, conn.transaction():
+        before = await conn.fetchval(statement, table)
+        await read(conn)
+        return int(await conn.fetchval(statement, table) - before)
+
+
+async def add_target(pool: Pool, database: Database, workspace_id: UUID, name: str, hosts: int) -> UUID:
+    target_id = await insert_target(pool, workspace_id, "domain", name)
+    await pool.execute(ADD_HOSTS, target_id, hosts)
+    async with open_connection(database.owner) as owner:
+        await owner.execute("ANALYZE targets, assets, asset_services")
+    return target_id
+
+
+@pytest.mark.parametrize("sort", [None, "port", "-port"])
+async def test_page_of_services_reads_only_its_own_rows(
+    pool: Pool, database: Database, workspace_id: UUID, sort: str | None
+) -> None:
+    await add_target(pool, database, workspace_id, "large.test", 6_000)
+    args = workspace_id, InventoryFilter()
+    async with pool.acquire() as conn:
+        first = await list_services(conn, *args, PageRequest(300, sort=sort))
+    page = PageRequest(300, first.next, sort)
+
+    assert await count_rows(pool, "asset_services", lambda conn: list_services(conn, *args, page)) < 2_000
+
+
+async def test_later_page_among_equal_sort_keys_looks_up_no_row_twice(
+    pool: Pool, database: Database, workspace_id: UUID
+) -> None:
+    await add_target(pool, database, workspace_id, "large.test", 6_000)
+    args = workspace_id, InventoryFilter()
+    async with pool.acquire() as conn:
+        first = await list_assets(conn, *args, PageRequest(2, sort="-last_seen"))
+    page = PageRequest(2, first.next, "-last_seen")
+
+    assert await count_buffers(pool, lambda conn: list_assets(conn, *args, page)) < 1_000
+
+
+async def test_workspace_summary_stops_counting_findings_and_says_so(
+    pool: Pool, database: Database, merge_harness: MergeHarness
+) -> None:
+    workspace_id = merge_harness.workspace_id
+    async with open_connection(database.owner) as owner, pool.acquire() as conn:
+        assert not (await get_workspace_summary(conn, workspace_id)).is_partial
+        await conn.execute(INSERT_FINDINGS, workspace_id, merge_harness.asset_id, PER_SEVERITY)
+        await conn.execute(
+            """UPDATE vulnerabilities SET severity = 'medium'
+               WHERE id = (SELECT id FROM vulnerabilities LIMIT 1)"""
+        )
+        await owner.execute("ANALYZE vulnerabilities")
+        summary = await get_workspace_summary(conn, workspace_id)
+        exact = await count_by_severity(conn, workspace_id, Scope(), limit=0)
+
+    assert summary.is_partial
+    assert summary.findings == {"info": 0, "medium": 1} | dict.fromkeys(
+        ("low", "high", "critical"), MAX_COUNTED
+    )
+    assert sum(exact.values()) == 3 * PER_SEVERITY
+    rows = await count_rows(pool, "vulnerabilities", lambda conn: get_workspace_summary(conn, workspace_id))
+    assert rows < 4 * MAX_COUNTED
+
+
+async def test_changes_of_a_large_old_target_skip_the_ports_of_newer_ones_and_say_so(
+    pool: Pool, database: Database, workspace_id: UUID
+) -> None:
+    old = await add_target(pool, database, workspace_id, "old.test", 3_000)
+    small = await add_target(pool, database, workspace_id, "small.test", 1)
+    await add_target(pool, database, workspace_id, "new.test", 6_000)
+    await pool.execute(
+        """INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
+           SELECT workspace_id, id, 22, 'tcp', now(), now() FROM assets WHERE value = 'h1.old.test'"""
+    )
+    async with pool.acquire() as conn:
+        changes, is_partial = await list_changes(conn, workspace_id, old, 5)
+        all_changes, is_small_partial = await list_changes(conn, workspace_id, small, 5)
+
+    assert (changes[0].port, len(changes), is_partial) == (22, 5, True)
+    assert ({each.port for each in all_changes}, is_small_partial) == ({None, 80}, False)
+    assert (
+        await count_rows(pool, "asset_services", lambda conn: list_changes(conn, workspace_id, old, 5))
+        < 2_000
+    )
 
 
 async def test_changes_of_a_target_are_found_without_reading_the_other_targets(
