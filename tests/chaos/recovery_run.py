@@ -170,6 +170,7 @@ class _Scenario:
         assert await self._pool.fetchval(_ARE_DONE, [item]), "the lease expired"
 
     async def frozen_leader(self) -> None:
+        """A takeover needs no operator. `doctor` must fail once the second process is frozen too."""
         await self._stack.start_process(
             ProcessSpec("standby", python_argv("runlane.cli", "admin", "serve", "lanes"))
         )
@@ -178,12 +179,15 @@ class _Scenario:
             " WHERE application_name = 'runlane-relay' AND state_change > now() - interval '2 s'"
         )
         os.kill(leader := self._stack.pid("lanes"), signal.SIGSTOP)
+        standby = self._stack.pid("standby")
         try:
             async with self._timed(30):
-                await self._expect_doctor("lanes")
                 await self._round_trip()
+            os.kill(standby, signal.SIGSTOP)
+            await self._expect_doctor("lanes")
         finally:
             os.kill(leader, signal.SIGCONT)
+            os.kill(standby, signal.SIGCONT)
         await self._round_trip()
         await self._stack.stop_process("standby")
 
