@@ -115,7 +115,7 @@ services:
       # The entry point drops root. The log's readers ignore SIGTERM, so that they outlast the server.
       - |
         set -- $$(command -v docker-entrypoint.sh) "$$0" "$$@"
-        damage='(file format|end of file) reading|FATAL AOF|(error|key found) in RDB|AOF.*stat: No such'
+        damage='(format|of file|Error|command .*) reading the app|FATAL AOF|(error|key found) in RDB|AOF.*stat: No such'
         trap 'trap "" TERM; kill 0; wait; exit 0' TERM
         "$$@" | (trap '' TERM; tee -a /dev/stderr | grep -E "$$damage") &
         wait $$! && rm -r appendonlydir && exec "$$@"

@@ -70,6 +70,14 @@ async def test_damaged_files_are_deleted(folder: Path, pattern: str, damage: str
 
 
 @pytest.mark.parametrize("pattern", ["*.incr.aof", "*.base.rdb"])
+async def test_files_with_one_wrong_letter_are_deleted(folder: Path, pattern: str) -> None:
+    path = find_file(folder, pattern)
+    path.write_bytes(path.read_bytes().replace(b"INCRBY", b"INCRBX").replace(b"ctime", b"xtime"))
+
+    assert await count_start(folder) == 1
+
+
+@pytest.mark.parametrize("pattern", ["*.incr.aof", "*.base.rdb"])
 async def test_incomplete_set_of_files_is_deleted(folder: Path, pattern: str) -> None:
     find_file(folder, pattern).unlink()
 
