@@ -152,9 +152,10 @@ SELECT a.id AS asset_id, (array_agg(h.id ORDER BY h.hops DESC))[1] AS run_id,
 FROM unnest($2::uuid[], $3::uuid[], $4::uuid[], $5::uuid[]) AS e (asset_id, service_id, finding_id, run_id)
 LEFT JOIN {lookup_sql("asset_services", "id = e.service_id")} s ON s.workspace_id = $1
 LEFT JOIN {lookup_sql("finding_locations", "finding_id = e.finding_id")} at ON at.workspace_id = $1
-JOIN {lookup_sql("assets", "id = coalesce(at.asset_id, e.asset_id, s.asset_id)")} a ON a.workspace_id = $1
+JOIN {lookup_sql("assets", "id = (SELECT coalesce(at.asset_id, e.asset_id, s.asset_id))")} a
+  ON a.workspace_id = $1
 LEFT JOIN {lookup_sql("vulnerabilities", "id = e.finding_id")} v ON v.workspace_id = $1
-LEFT JOIN {lookup_sql("job_histories", "id = coalesce(e.run_id, v.run_id, s.run_id, a.run_id)")} h
+LEFT JOIN {lookup_sql("job_histories", "id = (SELECT coalesce(e.run_id, v.run_id, s.run_id, a.run_id))")} h
   ON h.workspace_id = $1
 GROUP BY a.id
 """

@@ -146,6 +146,23 @@ async def test_membership_reads_only_the_chosen_assets(pool: Pool, new: UUID) ->
     assert max(discarded.values()) <= 20 * CHOSEN, discarded  # Six facts per asset meet three rules.
 
 
+async def test_origins_of_changes_are_looked_up_under_row_level_security(
+    pool: Pool, database: Database, workspace_id: UUID
+) -> None:
+    await populate(pool, workspace_id)
+    async with open_connection(database.owner) as owner:
+        await owner.execute("ANALYZE")
+    services, nulls = await choose(pool, workspace_id, "asset_services"), [None] * CHOSEN
+    statement = (membership._ASSET_ORIGINS, workspace_id, nulls, services, nulls, nulls)
+
+    async with (
+        await open_pool(database.api, size=1, name="test") as api_pool,
+        workspace_transaction(api_pool, workspace_id) as conn,
+    ):
+        assert len(await conn.fetch(*statement)) == CHOSEN
+        assert await count_discarded_rows(conn, *statement) <= CHOSEN
+
+
 async def test_no_statement_of_triage_reads_a_finding_twice(
     pool: Pool, database: Database, planner: Mapping[str, str], new: UUID
 ) -> None:
