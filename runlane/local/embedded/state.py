@@ -101,6 +101,8 @@ class StackState:
         try:
             raw = json.loads(path.read_text())
             processes = {name: ProcessRecord(**record) for name, record in raw["processes"].items()}
+            if raw.get("folder") not in (None, _identify(folder)):  # A copy lists the original's processes.
+                processes = {}
             return cls(path, dict(raw["ports"]), _new_secrets() | raw["secrets"], processes)
         except FileNotFoundError:
             return cls(path, {}, _new_secrets(), {})
@@ -111,6 +113,7 @@ class StackState:
 
     def save(self) -> None:
         body = {
+            "folder": _identify(self._path.parent),
             "ports": self._ports,
             "secrets": self._secrets,
             "processes": {name: asdict(record) for name, record in self._processes.items()},
@@ -227,6 +230,10 @@ def find_by_argv(argv: Sequence[str], stop_signal: int) -> ProcessRecord | None:
         if has_argv(pid, argv):
             return ProcessRecord.from_pid(pid, stop_signal)
     return None
+
+
+def _identify(folder: Path) -> str:
+    return "{0.st_dev}:{0.st_ino}".format(folder.stat())
 
 
 def _new_secrets() -> dict[str, str]:

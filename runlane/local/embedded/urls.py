@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from runlane.local.embedded.errors import StackError
+from runlane.local.embedded.state import StackState
 
 EXTERNAL_VARIABLES: Final[Mapping[str, tuple[str, ...]]] = {
     "postgres": ("RUNLANE_DATABASE_URL", "RUNLANE_DATABASE_API_URL", "RUNLANE_DATABASE_SYSTEM_URL"),
@@ -75,10 +76,11 @@ def environment_file(folder: Path) -> Path:
 def running_environment(state_dir: Path) -> dict[str, str]:
     """Read a local installation's RUNLANE_* variables, or return an empty dict if it is not running."""
     try:
-        values = json.loads(environment_file(state_dir).read_text())
+        values: dict[str, str] = json.loads(environment_file(state_dir).read_text())
     except (FileNotFoundError, PermissionError):
         return {}
-    return {str(name): str(value) for name, value in values.items()}
+    # The file survives a power cut, and is part of a copy that was made while Runlane ran.
+    return values if any(each.is_alive() for each in StackState.load(state_dir).processes.values()) else {}
 
 
 def adopt_running_stack(state_dir: Path) -> None:

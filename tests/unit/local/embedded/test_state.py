@@ -1,6 +1,7 @@
 """The state folder: saved ports and secrets, the supervisor lock and process records."""
 
 import os
+import shutil
 import socket
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +19,7 @@ from runlane.local.embedded.state import (
     lock_holder,
     prepare_folder,
 )
+from runlane.local.embedded.urls import environment_file, running_environment
 
 
 @pytest.fixture
@@ -90,6 +92,43 @@ def test_processes_are_recorded_in_start_order(folder: Path) -> None:
         state.record(name, me)
 
     assert list(StackState.load(folder).processes) == ["b", "a"]
+
+
+def _pretend_running(folder: Path) -> ProcessRecord:
+    me = ProcessRecord.from_pid(os.getpid())
+    assert me is not None
+    StackState.load(folder).record("postgres", me)
+    environment_file(folder).write_text('{"RUNLANE_REDIS_URL": "redis://original"}')
+    return me
+
+
+def test_copy_of_a_running_folder_has_neither_its_processes_nor_its_servers(folder: Path) -> None:
+    _pretend_running(folder)
+
+    copy = shutil.copytree(folder, folder.with_name("copy"))
+
+    assert StackState.load(copy).processes == {}
+    assert running_environment(copy) == {}
+    assert StackState.load(copy).secret("postgres") == StackState.load(folder).secret("postgres")
+
+
+def test_renamed_or_linked_folder_keeps_its_processes_and_servers(folder: Path) -> None:
+    me = _pretend_running(folder)
+
+    renamed = folder.rename(folder.with_name("renamed"))
+    folder.symlink_to(renamed)
+
+    for path in (renamed, folder):
+        assert StackState.load(path).processes == {"postgres": me}
+        assert running_environment(path) == {"RUNLANE_REDIS_URL": "redis://original"}
+
+
+def test_folder_is_not_running_after_a_power_cut(folder: Path) -> None:
+    me = _pretend_running(folder)
+
+    StackState.load(folder).record("postgres", replace(me, started_at=me.started_at - 60))
+
+    assert running_environment(folder) == {}
 
 
 def test_lock_conflict_reports_holder_pid(folder: Path) -> None:
