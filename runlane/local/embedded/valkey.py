@@ -14,7 +14,10 @@ from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.services import PROBE_TIMEOUT_S, EmbeddedServer
 from runlane.local.embedded.state import LOOPBACK
 
-DAMAGE: Final = rb"(format|of file|Error|command .*) reading the app|FATAL AOF|(error|key found) in RDB|AOF.*stat: No such"
+DAMAGE: Final = (
+    rb"(format|of file|Error|command .*) reading the app|"
+    rb"FATAL AOF|(error|key found) in RDB|AOF.*stat: No such"
+)
 
 log = structlog.get_logger(__name__)
 
