@@ -121,7 +121,7 @@ async def _run(options: DemoOptions) -> bool:
                 await asyncio.Event().wait()
     if not options.keep_running:
         command = ["runlane" if shutil.which("runlane") else sys.argv[0], "up", "--state-dir"]
-        note(f"Open them in the console: {shlex.join([*command, str(options.state_dir)])}")
+        note(f"Open them in the console, until Ctrl-C: {shlex.join([*command, str(options.state_dir)])}")
     return result.succeeded
 
 
