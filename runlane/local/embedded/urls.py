@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final, Self
 
 from runlane.local.embedded.errors import StackError
-from runlane.local.embedded.state import StackState
 
 EXTERNAL_VARIABLES: Final[Mapping[str, tuple[str, ...]]] = {
     "postgres": ("RUNLANE_DATABASE_URL", "RUNLANE_DATABASE_API_URL", "RUNLANE_DATABASE_SYSTEM_URL"),
@@ -79,6 +78,8 @@ def running_environment(state_dir: Path) -> dict[str, str]:
         values: dict[str, str] = json.loads(environment_file(state_dir).read_text())
     except (FileNotFoundError, PermissionError):
         return {}
+    from runlane.local.embedded.state import StackState  # Needs the `embedded` extra.
+
     # The file survives a power cut, and is part of a copy that was made while Runlane ran.
     return values if any(each.is_alive() for each in StackState.load(state_dir).processes.values()) else {}
 
