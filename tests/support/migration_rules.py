@@ -33,8 +33,13 @@ _COLUMN: Final = r"\badd\s+(?:column\s+)?(?!constraint|check|foreign|unique|prim
 _CONSTRAINT: Final = r"\badd\s+(?:constraint\s+\w+\s+)?"
 RULES: Final = (
     _rule(r"^drop\s+table\b", "a table is dropped two releases after its last use", on_new=False),
-    _rule(_ON + r"\bdrop\s+column\b", "a column is dropped two releases after its last use"),
-    _rule(_ON + r"\brename\b", "do not rename: add, copy, drop later"),
+    _rule(
+        _ON + r"\bdrop\s+(?!constraint\b|not\s+null\b)\w",
+        "a column or its default is dropped two releases after its last use",
+    ),
+    _rule(
+        rf"^(?:{_ON}|alter\b.*)\b(?:rename|set\s+schema)\b", "do not rename or move: add, copy, drop later"
+    ),
     _rule(
         _ON + r"\balter\s+(?:column\s+)?\w+\s+(?:set\s+data\s+)?type\b", "a change of type rewrites the table"
     ),
@@ -56,7 +61,8 @@ RULES: Final = (
         "create the index CONCURRENTLY in an autocommit block, so that writes can continue",
     ),
     _rule(r"^drop\s+index\s+(?!concurrently\b)", "an index is dropped CONCURRENTLY", on_new=False),
-    _rule(r"^drop\s+(?:function|trigger|view|policy|type|schema|sequence)\b", "older processes may use it"),
+    _rule(r"^drop\s+(?!table\b|index\b)\w", "older processes may use it"),
+    _rule(r"^do\b", "these rules cannot see what it runs, so write plain statements"),
     _rule(r"^(?:update|delete\s+from)\s+(?P<table>\w+)", "rows are changed by a sweep, in batches"),
     _rule(r"^(?:lock\s+table|truncate|vacuum\s+full|cluster|reindex)\b", "this holds a long lock"),
     _rule(r"^revoke\b.*\bfrom\b", "older processes may need the privilege", on_new=False),
@@ -74,7 +80,7 @@ def find_violations(sql: str) -> list[str]:
 def _check_statement(statement: str, new_tables: set[str]) -> Iterator[str]:
     if EXEMPTION.search(statement):
         return
-    text = _COMMENT.sub("", statement).strip()
+    text = _COMMENT.sub("", statement).replace('"', "").strip()
     for rule in RULES:
         match = rule.pattern.search(text)
         if match is None:
@@ -86,5 +92,5 @@ def _check_statement(statement: str, new_tables: set[str]) -> Iterator[str]:
 
 
 def _statements(sql: str) -> list[str]:
-    """Split SQL into statements, omitting function bodies, which do not run during the migration."""
+    """Split SQL into statements, omitting the bodies of functions and code blocks."""
     return [entry for entry in _BODY.sub("''", sql).split(";") if entry.strip()]

@@ -134,7 +134,7 @@ def migrate(
         asyncio.run(_check_schema(settings))
     else:
         asyncio.run(migrate_database(settings))
-    print_result({"revision": head()}, f"The schema is at revision {head()}.", as_json=as_json)
+    print_result({"required_revision": head()}, "No migrations are pending.", as_json=as_json)
 
 
 def init(

@@ -1,11 +1,16 @@
 """Migrations after the first release must allow an upgrade without downtime."""
 
 import ast
+import io
 import re
+import runpy
 import sys
+from pathlib import Path
 from typing import Final
 
 import pytest
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
 
 from runlane.db.tables import vulnerabilities
 from tests.contracts import freeze
@@ -16,29 +21,21 @@ MIGRATIONS: Final = ROOT / "migrations"
 FILES: Final = sorted((MIGRATIONS / "versions").glob("*.py"))
 
 
-def extract_sql(source: str) -> str:
-    """Return all string literals of a migration except its docstrings."""
-    tree = ast.parse(source)
-    documents = {
-        id(node.body[0].value)
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Module | ast.FunctionDef | ast.ClassDef)
-        and node.body
-        and isinstance(node.body[0], ast.Expr)
-    }
-    texts = [
-        node.value
-        for node in ast.walk(tree)
-        if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in documents
-    ]
-    return ";\n".join(texts)
+def render_sql(migration: Path) -> str:
+    """Return the statements that a migration would run."""
+    output = io.StringIO()
+    options = {"as_sql": True, "output_buffer": output}
+    context = MigrationContext.configure(dialect_name="postgresql", opts=options)
+    with Operations.context(context):
+        runpy.run_path(str(migration))["upgrade"]()
+    return output.getvalue()
 
 
 def test_unreleased_migrations_are_additive() -> None:
     released = freeze.MIGRATIONS.read_digests()
     unreleased = [path for path in FILES if f"versions/{path.name}" not in released]
 
-    assert [each for path in unreleased for each in find_violations(extract_sql(path.read_text()))] == []
+    assert [each for path in unreleased for each in find_violations(render_sql(path))] == []
 
 
 def test_migrations_import_no_code_that_may_change() -> None:
@@ -57,6 +54,13 @@ def test_migrations_import_no_code_that_may_change() -> None:
     [
         "DROP TABLE jobs",
         "ALTER TABLE jobs DROP COLUMN spec",
+        'ALTER TABLE "jobs" DROP "spec"',
+        "ALTER TABLE jobs DROP CONSTRAINT short, DROP IF EXISTS spec",
+        "ALTER TABLE jobs ALTER attempt DROP DEFAULT",
+        "ALTER TABLE jobs SET SCHEMA archive",
+        "ALTER FUNCTION runlane_path RENAME TO path_of",
+        "DROP PROCEDURE tidy",
+        "DO $$ BEGIN DROP TABLE jobs; END $$",
         "ALTER TABLE jobs RENAME COLUMN spec TO input",
         "ALTER TABLE jobs RENAME TO work",
         "ALTER TABLE jobs ALTER COLUMN attempt TYPE bigint",
@@ -88,11 +92,14 @@ def test_incompatible_or_blocking_statement_is_rejected(sql: str) -> None:
         "ALTER TABLE jobs ADD COLUMN colour text NOT NULL DEFAULT 'red'",
         "ALTER TABLE jobs ADD COLUMN colour text DEFAULT 'red' NOT NULL, ADD size integer",
         "ALTER TABLE jobs ADD CONSTRAINT short CHECK (length(reason) < 100) NOT VALID",
+        "ALTER TABLE jobs DROP  CONSTRAINT short, ALTER attempt DROP NOT NULL",
+        "CREATE TABLE colours (id uuid, name text); ALTER TABLE colours DROP name",
         "ALTER TABLE jobs VALIDATE CONSTRAINT short",
         "ALTER TABLE jobs ADD CONSTRAINT one UNIQUE USING INDEX jobs_one",
         "CREATE INDEX CONCURRENTLY jobs_reason ON jobs (reason)",
         "DROP INDEX CONCURRENTLY jobs_reason",
         "CREATE FUNCTION f() RETURNS void LANGUAGE sql AS $$ DELETE FROM jobs; $$",
+        "CREATE TABLE colours (id uuid); CALL runlane_enable_row_security('colours')",
         "GRANT SELECT ON jobs TO runlane_api",
         "DROP TABLE jobs -- expand-only: nothing has used it since 0.3",
     ],
@@ -101,10 +108,25 @@ def test_additive_statement_is_accepted(sql: str) -> None:
     assert find_violations(sql) == []
 
 
-def test_sql_is_extracted_from_constants_but_not_docstrings() -> None:
-    source = '"""DROP TABLE a"""\nSQL = "DROP TABLE b"\ndef upgrade():\n    """DROP TABLE c."""\n'
+@pytest.mark.parametrize(
+    ("code", "violations"),
+    [
+        ("op.drop_table('jobs')", 1),
+        ("op.drop_column('jobs', 'reason')", 1),
+        ("op.add_column('jobs', sa.Column('colour', sa.Text, nullable=False))", 1),
+        ("for name in ('jobs', 'pauses'): execute(f'ALTER TABLE {name} DROP reason')", 2),
+        ("op.add_column('jobs', sa.Column('colour', sa.Text))", 0),
+        ("execute('DROP TABLE jobs -- expand-only: nothing has used it since 0.3')", 0),
+        ("with op.get_context().autocommit_block(): execute('CREATE INDEX CONCURRENTLY i ON jobs (id)')", 0),
+    ],
+)
+def test_migration_is_judged_by_the_statements_that_it_runs(
+    code: str, violations: int, tmp_path: Path
+) -> None:
+    imports = "import sqlalchemy as sa\nfrom alembic import op\nfrom migrations.sql import execute"
+    (path := tmp_path / "next.py").write_text(f"{imports}\ndef upgrade():\n    {code}")
 
-    assert len(find_violations(extract_sql(source))) == 1
+    assert len(find_violations(render_sql(path))) == violations
 
 
 def test_member_views_list_only_columns_that_exist() -> None:
