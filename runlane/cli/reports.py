@@ -233,8 +233,7 @@ def _print_table(heading: str, rows: Sequence[Json], columns: Sequence[Column]) 
 
 def _describe_coverage(report: Json) -> Iterator[str]:
     checks = get_field(report, "checks", Json)
-    distinct, total = (get_field(checks, name, int) for name in ("distinct", "total"))
-    yield f"{_count(distinct, 'check')} ran, {_count(total, 'time')} in all."
+    yield f"{_count(get_field(checks, 'distinct', int), 'check')} ran."
     if unchecked := get_field(checks, "unchecked", list[str]):
         yield escape_controls(f"No check ran on {_count(len(unchecked), 'service')}, such as {unchecked[0]}.")
     if exposures := sum(bool(row["upgrade"]) for row in get_field(report, "findings", list[Json])):

@@ -18,7 +18,7 @@ from runlane.knowledge.model import EXPLOITATION
 
 MATCHED: Final = "matched against"
 NOT_MATCHED: Final = "not matched with advisories"
-NO_CVE_DATA: Final = "No CVE data is loaded, so versions were not checked against public advisories."
+NO_CVE_DATA: Final = "No public CVE data is loaded, so versions were not checked against it."
 _HOW_TO_LOAD: Final = "An operator can load it in the console, under Settings › Advisories."
 
 

@@ -75,7 +75,7 @@ class CheckSummary:
         vacuous = {check.id for check in builtin_checks().values() if check.http and check.http.names_only}
         completed = set(self.names) - vacuous
         classes = [name for name, ids in list_classes().items() if completed.isdisjoint(ids)]
-        uncovered = f"Classes in which no check applied or was completed: {len(classes)}."
+        uncovered = f"No check applied or finished in {len(classes)} of the classes of weakness."
         return [uncovered, f"  {', '.join(classes)}", *_NEVER_COVERED] if classes else [*_NEVER_COVERED]
 
 

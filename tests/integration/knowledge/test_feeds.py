@@ -377,7 +377,7 @@ async def test_coverage_tells_unchecked_from_safe(pipeline: Pipeline) -> None:
         await pipeline.add_service(f"host{number}.test", server)
     ids = [row[0] for row in await pipeline.rows("id", "asset_services")]
     async with pipeline.session() as session:
-        assert "No CVE data is loaded" in await coverage.describe_data(session.conn)
+        assert "No public CVE data is loaded" in await coverage.describe_data(session.conn)
 
     await load(pipeline, nvd=nvd(NGINX, entries=2))
 

@@ -178,7 +178,7 @@ async def test_service_page_shows_exposures_and_coverage(
 async def test_cve_data_says_when_it_is_missing_failed_or_loaded(
     api: ApiHarness, caller: Caller, console: ConsoleClient
 ) -> None:
-    assert "No CVE data is loaded" in text_of(await console.open("/findings"))
+    assert "No public CVE data is loaded" in text_of(await console.open("/findings"))
     async with signed_in(api, caller.workspace_id, "admins", "bo@acme.test") as member:
         assert "Ask an operator to load it." in text_of(await member.open("/advisories"))
         assert (await member.http.get("/advisories/sync")).status_code == 403
@@ -193,7 +193,7 @@ async def test_cve_data_says_when_it_is_missing_failed_or_loaded(
     await api.pool.execute("UPDATE feeds SET status = 'loaded', records = 1200, uri = 'https://mirror.test'")
     loaded = text_of(await console.open("/advisories"))
     assert "NVD ✓ Loaded 1,200" in loaded
-    assert "No CVE data" not in loaded + text_of(await console.open("/findings"))
+    assert "No public CVE data" not in loaded + text_of(await console.open("/findings"))
     await console.submit("/advisories/sync", {"feeds": "nvd"})
     assert await api.pool.fetchval("SELECT uri FROM feeds") == "https://mirror.test"
 

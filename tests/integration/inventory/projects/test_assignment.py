@@ -485,6 +485,6 @@ async def test_console_shows_who_owns_what(company: Company, api: ApiHarness) ->
     assert f"{ANA} Days to fix Critical 7, High 0, Medium 90, Low 180 Weekly summary On Mondays" in page
     assert "nightly" in page
     assert "Critical 0 High 1 Medium 0 Low 0 Overdue 0" in page
-    assert "No CVE data is loaded" in overview
+    assert "No public CVE data is loaded" in overview
     assert all(f"Project shop Project owner {ANA}" in each for each in details)
     assert "Overdue 0 No due date: 1" in overview
