@@ -42,7 +42,8 @@ daemon off;
 pid nginx.pid;
 user root;
 worker_rlimit_nofile 16384;
-events {{ worker_connections 8192; }}
+worker_priority -20;
+events {{ worker_connections 8192; multi_accept on; }}
 http {{
   types {{ text/html html; text/css css; text/javascript js; text/xml xml; }}
   log_format tabs '$msec\\t$server_addr\\t$server_port\\t$host\\t$request_method\\t$request_uri\\t$status';
@@ -125,6 +126,9 @@ class Estate:
         )
         web.write("nginx.conf", _NGINX)
         web.serve("nginx -p $DIR -c nginx.conf -e stderr", {})
+        # Real sites do not compete with their scanner for the CPU. Linux may share it by session: sched(7).
+        with suppress(OSError):
+            Path(f"/proc/{web.servers[0].pid}/autogroup").write_text("-20")
         self._run_nft([_FIREWALL])
         self._open_ports(sites)
         self._resolver = start_resolver(folder, self._list_records())

@@ -199,7 +199,7 @@ class _Trial:
 
     def _measure_lasting_sizes(self) -> Counter[str]:
         """Run the nightly sweeps, and return the bytes of each table that keeps rows beyond a week."""
-        for sweep in ("jobs", "rows"):
+        for sweep in ("frequent", "jobs", "rows"):  # Only a run whose outcome is saved can be compacted.
             self._run("admin", "sweep", "run", sweep)
         self.query(f"VACUUM FULL {', '.join(_AGING_TABLES)}")  # Aging rewrites them, which real days do not.
         self.query("VACUUM")  # As autovacuum would during the day.
