@@ -45,7 +45,7 @@ from runlane.inventory.upserts import (
     presence_sql,
     to_json,
 )
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from runlane.scanning.tools.portlists import MAX_PORT, PROTOCOLS, Ranges
 from runlane.scanning.tools.products import NON_WEB_SERVICES, VAGUE_VERSION
 from runlane.scanning.tools.records import PortRecord
@@ -410,7 +410,7 @@ def _list_tries(job: MergeJob, host: _ScannedHost) -> list[PortScan]:
     reached, silent = ((), coverage.addresses) if is_silent else (coverage.addresses, coverage.unscanned)
     is_filtered = job.reason in (None, JobReason.WITHHELD)
     unsure = () if is_filtered else coverage.inconclusive
-    untried = coverage.inconclusive if job.coverage.get("timed_out") else ()
+    untried = coverage.inconclusive if job.coverage.get(INTERRUPTED) else ()
     ranges = map(_multirange, (coverage.ports, untried, unsure))
     return [PortScan(*source, coverage.protocol, array_literal(reached), array_literal(silent), *ranges)]
 

@@ -11,7 +11,7 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.observations import MergeJob, check_coverage, columns
 from runlane.scanning.tools import Category
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 
 ROTATING_CATEGORIES: Final = (Category.VULNERABILITIES, Category.URL_DISCOVERY, Category.SCREENSHOT)
 """The tools that a scan by change may leave out for a service. All others detect the changes."""
@@ -70,10 +70,11 @@ async def record_checks(conn: Connection, category: Category, jobs: Sequence[Mer
 def _judge(category: Category, job: MergeJob) -> tuple[bool, bool]:
     """Return whether a repetition would find nothing more, and whether the job has completed its checks."""
     if category is Category.PORTS_SCANNER:
-        is_settled = job.is_exhaustive and job.reason in _PORT_RESULTS and "timed_out" not in job.coverage
+        is_settled = job.is_exhaustive and job.reason in _PORT_RESULTS and INTERRUPTED not in job.coverage
         return is_settled, is_settled and job.reachable
     is_at_limit = category is Category.URL_DISCOVERY and job.reason is JobReason.INCOMPLETE
     is_whole = job.is_exhaustive and job.reason in _HARMLESS_REASONS
     is_settled = job.reachable and (is_whole or is_at_limit or job.reason in _LASTING_OBSTACLES)
+    is_settled &= INTERRUPTED not in job.coverage
     coverage = check_coverage(job.coverage) if job.reachable and is_whole else None
     return is_settled, bool(coverage and (coverage.profile or set(coverage.checks) - {OPEN_PROXY_CHECK}))

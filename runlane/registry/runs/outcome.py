@@ -40,7 +40,7 @@ from runlane.registry.runs.lookups import RUN_HINT
 from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category, FanOut
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from runlane.scanning.tools.portlists import MAX_PORT, MalformedPorts, parse_ports
 
 MAX_SUBJECTS: Final = 20
@@ -213,7 +213,7 @@ _GAPS: Final = f"""
 WITH ended AS (
   SELECT j.id, j.attempt, j.step_id, j.status, j.spec,
     CASE WHEN j.status = '{JobStatus.CANCELLED}' THEN j.status
-      WHEN {_IS_SILENT_RANGE} THEN CASE WHEN a.coverage ? 'timed_out' THEN '{JobReason.INCOMPLETE}' END
+      WHEN {_IS_SILENT_RANGE} THEN CASE WHEN a.coverage ? '{INTERRUPTED}' THEN '{JobReason.INCOMPLETE}' END
       WHEN a.coverage ? 'moved_to' AND (j.reason <> '{JobReason.REDIRECTED}') IS NOT TRUE THEN CASE WHEN (
         SELECT jsonb_object_agg(concat(host.value, ':', d.spec ->> 'port'), true) FROM jobs d,
           jsonb_array_elements_text(coalesce(d.spec -> 'shared_with', '[]') || to_jsonb(d.asset_id)) name,

@@ -37,7 +37,7 @@ from runlane.scanning.probes.zone_transfers import find_unlisted_transfer
 from runlane.scanning.tools import Category, Expectation, FanOut, Probe, Tool
 from runlane.scanning.tools.authorities import AUTHORITIES, read_authorities
 from runlane.scanning.tools.checks.model import Check, Proof, search
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from runlane.scanning.tools.portlists import PRINTER_PORTS
 
 _MAX_CONNECTIONS: Final = 16
@@ -112,6 +112,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     coverage = await emit_findings(
         checks, checker.results, checker.proofs, {"host": host, "port": port}, emit
     )
+    if reason is JobReason.INCOMPLETE:
+        coverage[INTERRUPTED] = True
     coverage["ruled_out"] = sorted(checker.ruled_out)
     is_own = checker.subject == host
     coverage["verified"] = [

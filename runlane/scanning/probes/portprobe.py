@@ -15,7 +15,7 @@ from runlane.scanning.probes.port_discovery import PortDiscovery, retry_exhauste
 from runlane.scanning.probes.tls import note_certificate_omissions
 from runlane.scanning.tools import OPEN_PORT, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import PORTS, integer
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from runlane.scanning.tools.portlists import PRINTER_PORTS, format_ports, parse_ports
 from runlane.scanning.tools.workloads import SEND_FRACTION
 
@@ -137,7 +137,7 @@ def _conclude(
     if silent := {port for scan in reached.values() for port in scan.silent}:
         coverage["inconclusive"] = format_ports(sorted(silent))
     if JobReason.INCOMPLETE in problems:
-        coverage["timed_out"] = True
+        coverage[INTERRUPTED] = True
     # Ports that stay silent while no answer is lost are filtered. That is a result, not a gap in the scan.
     if lost := {port for scan in scans if scan.is_lossy for port in scan.silent}:
         note = f"{len(lost)} of {len(ports)} ports did not respond. Try a lower rate limit."

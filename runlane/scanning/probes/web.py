@@ -26,7 +26,7 @@ from runlane.scanning.probes.responses import USER_AGENT, Inconclusive, WebReque
 from runlane.scanning.probes.tls import TlsSession, permissive_context, read_session
 from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_plain, is_private_address
 from runlane.scanning.tools.headers import has_credentials
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from runlane.scanning.tools.paths import select_start_urls
 from runlane.scanning.tools.urls import MalformedUrl, Url, parse_url
 
@@ -122,6 +122,8 @@ def web_result(
     """
     if problem is None:
         return ProbeResult(reachable=reachable, coverage=coverage)
+    if problem.reason is JobReason.INCOMPLETE:
+        coverage = {**coverage, INTERRUPTED: True}
     return ProbeResult(
         error=problem.detail, reason=problem.reason, complete=False, reachable=reachable, coverage=coverage
     )
@@ -315,6 +317,8 @@ class WebClient:
                     sock=sock, limit=MAX_HEAD_BYTES, ssl=self._context, server_hostname=url.host
                 )
         except OSError as error:
+            if self._target.tls and isinstance(error, TimeoutError):
+                raise NoHttpResponse(url, _describe(error)) from error
             if _is_tls_refusal(error) or self._target.tls:
                 raise NoHttpResponse(url, _describe(error), JobReason.TLS_REJECTED) from error
             raise OtherProtocol(url, _describe(error)) from error

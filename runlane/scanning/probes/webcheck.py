@@ -177,7 +177,7 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
         return result
     # The crawl's coverage is left out unless it can show that a URL has gone.
     if crawl.complete and len(str(crawl.coverage)) <= _MAX_HIDDEN_LENGTH:
-        result.coverage = {**coverage, "crawl": crawl.coverage}
+        result.coverage = {**result.coverage, "crawl": crawl.coverage}
     return result if result.reason else replace(result, reason=crawl.reason, error=crawl.error)
 
 

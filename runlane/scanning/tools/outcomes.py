@@ -20,6 +20,8 @@ COVERAGE_DROPPED: Final = (
 )
 DENIED: Final = "denied"
 """The witness of a directory that now refuses access, which is a fix whatever was in it."""
+INTERRUPTED: Final = "interrupted"
+"""The coverage key of a job that ran out of time or lost responses, so that a repetition may find more."""
 FINDING_KEY_PREFIX: Final = "check "
 
 

@@ -205,7 +205,7 @@ PORT_SCANS: dict[str, tuple[list[object], dict[str, object], str]] = {
     "another address": ([], {"coverage": ALL_PORTS | {"address": "192.0.2.9"}}, "open"),
     "out of time": (
         [OTHER],
-        {"coverage": FILTERED | {"timed_out": True}, "reason": JobReason.INCOMPLETE},
+        {"coverage": FILTERED | {"interrupted": True}, "reason": JobReason.INCOMPLETE},
         "open",
     ),
 }

@@ -11,7 +11,7 @@ import pytest
 from runlane.maintenance.restore import hold_work
 from runlane.registry.jobs import rotation
 from runlane.scanning.tools.checks import builtin_checks, get_release
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.estate import ENV, REDIS, Estate
 
@@ -173,6 +173,27 @@ async def test_unfinished_checks_and_returned_services_are_repeated(estate: Esta
     await estate.scan("lab.test", changed=True, config={"*": {"timeout_s": 50}})
     estate.servers[B] = set()
     assert await rescan(estate) == all_checks(B)
+
+
+@pytest.mark.usefixtures("_no_turns")
+async def test_interrupted_checks_are_repeated_but_not_those_that_reached_a_limit(estate: Estate) -> None:
+    estate.partial = {"a.lab.test": {INTERRUPTED: True}, "b.lab.test": {}}
+    await estate.scan("lab.test")
+    estate.partial = {}
+
+    assert await rescan(estate) == all_checks(A)
+    assert await rescan(estate) == []
+
+
+@pytest.mark.usefixtures("_no_turns")
+async def test_interrupted_checks_are_all_repeated_although_they_found_something(estate: Estate) -> None:
+    estate.servers[A], estate.partial = {ENV}, {"a.lab.test": {INTERRUPTED: True}}
+    await estate.scan("lab.test")
+
+    run_id = await estate.scan("lab.test", changed=True)
+
+    only = "SELECT spec -> 'only' FROM jobs WHERE run_id = $1 AND tool_id = 'webcheck'"
+    assert [row[0] for row in await estate.api.pool.fetch(only, run_id)] == [None]
 
 
 @pytest.mark.usefixtures("_no_turns")

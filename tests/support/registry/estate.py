@@ -54,6 +54,8 @@ class Estate:
     """The fields in which a host's front page differs."""
     reasons: dict[str, JobReason] = field(default_factory=dict)
     """What keeps a host's checks from finishing."""
+    partial: dict[str, dict[str, object]] = field(default_factory=dict)
+    """The hosts whose checks leave out a part, and what that adds to their coverage."""
     events: Counter[str] = field(default_factory=Counter)
     envelopes: list[Envelope] = field(default_factory=list)
     checked: list[tuple[str, str, int]] = field(default_factory=list)
@@ -122,6 +124,9 @@ class Estate:
                 result = harness.job(category, *records, coverage=coverage, **details)
                 if category is Category.VULNERABILITIES and (reason := self.reasons.get(job["spec"]["host"])):
                     result = replace(result, complete=False, reason=reason)
+                if category is Category.VULNERABILITIES and job["spec"]["host"] in self.partial:
+                    added = self.partial[job["spec"]["host"]]
+                    result = replace(result, coverage={**coverage, **added}, reason=JobReason.INCOMPLETE)
                 merged = await harness.merge(category, result)
                 self.events.update(types(merged))
                 self.envelopes += merged.envelopes

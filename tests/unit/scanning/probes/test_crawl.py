@@ -25,7 +25,9 @@ def site(pages: Mapping[str, Reply | str]) -> Callable[[Request], Reply]:
     return respond
 
 
-async def crawl(server: WebServer, **options: Any) -> tuple[dict[str, UrlRecord], Any]:
+async def crawl(
+    server: WebServer, *, is_interrupted: bool = False, **options: Any
+) -> tuple[dict[str, UrlRecord], Any]:
     origin = f"http://app.test:{server.port}"
     target = {"host": "app.test", "address": server.host, "port": server.port, "url": f"{origin}/"}
     records, done = await run_job(webcrawl.run_job, target, **options)
@@ -33,7 +35,7 @@ async def crawl(server: WebServer, **options: Any) -> tuple[dict[str, UrlRecord]
     assert parsed.reasons == {}
     urls = [record for record in parsed.records if isinstance(record, UrlRecord)]
     assert len({record.url for record in urls}) == len(urls)
-    assert done.coverage == {"prefix": f"{origin}/"}
+    assert done.coverage == {"prefix": f"{origin}/"} | ({"interrupted": True} if is_interrupted else {})
     return {record.url.removeprefix(origin): record for record in urls}, done
 
 
@@ -161,7 +163,7 @@ async def test_failed_page_is_reported_without_a_status() -> None:
         return b"" if request.target == "/broken" else page('<a href="/broken"></a>')
 
     async with serve_http(respond) as server:
-        found, done = await crawl(server)
+        found, done = await crawl(server, is_interrupted=True)
 
     assert found["/broken"].status is None
     assert (done.complete, done.reachable) == (False, True)

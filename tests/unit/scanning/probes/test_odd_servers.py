@@ -1,6 +1,8 @@
 """The web probes against nginx, and against scripted responses that nginx cannot produce."""
 
 import gzip
+import itertools
+import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -10,9 +12,11 @@ from typing import Any
 import brotli
 import pytest
 
-from runlane.scanning.probes import web, webcheck, webcrawl, webprobe
+from runlane.scanning.probes import netcheck, web, webcheck, webcrawl, webprobe
+from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.job import EgressDenied, ProbeResult, RunJob
 from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.outcomes import INTERRUPTED
 from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http, server_context
 from tests.support.servers.nginx import Nginx, run_nginx, write_files
@@ -261,6 +265,52 @@ async def test_rejected_handshake_is_not_plain_http(tmp_path: Path, tls: bool | 
         records, result = await site.scan(webprobe.run_job)
 
     assert (records, result.reason, result.complete) == ([], "tls_rejected", False)
+
+
+@pytest.mark.parametrize("probe", PROBES)
+async def test_slow_handshake_is_not_a_rejection(monkeypatch: pytest.MonkeyPatch, probe: RunJob) -> None:
+    monkeypatch.setattr(web, "REQUEST_TIMEOUT_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as overloaded:  # It never accepts what the kernel has queued.
+        _, result = await Site(overloaded.getsockname()[1], tls=True).scan(probe)
+
+    assert (result.reason, result.complete) == ("unreachable", False)
+
+
+@pytest.mark.parametrize("probe", [webcrawl.run_job, webcheck.run_job])
+@pytest.mark.parametrize(("last_page", "max_pages"), [(b"", 10), (page("<title>Last</title>"), 1)])
+async def test_lost_response_interrupts_a_job_but_a_limit_does_not(
+    probe: RunJob, last_page: Reply | bytes, max_pages: int
+) -> None:
+    pages = {"/": page("<title>Shop</title><a href=/last>Last</a>"), "/last": last_page}
+    async with serve_http(lambda request: pages.get(request.target, Reply(status=404))) as server:
+        _, result = await Site(server.port).scan(probe, max_pages=max_pages)
+
+    assert (result.reason, INTERRUPTED in result.coverage) == ("incomplete", last_page == b"")
+
+
+async def test_lost_response_of_a_check_interrupts_a_job_whose_crawl_is_complete() -> None:
+    pages: dict[str, Reply | bytes] = {"/": page("<title>Shop</title>"), "/.env": b"\0\0\r\n\r\n"}
+    async with serve_http(lambda request: pages.get(request.target, Reply(status=404))) as server:
+        _, result = await Site(server.port).scan(webcheck.run_job, report_urls=True)
+
+    assert {"crawl", INTERRUPTED} <= result.coverage.keys()
+
+
+async def test_service_that_stops_during_its_checks_interrupts_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect, attempts = Egress.connect, itertools.count()
+
+    async def connect_once(self: Egress, address: str, port: int, *options: Any) -> socket.socket:
+        return await connect(self, address, free_port() if next(attempts) else port, *options)
+
+    with serve(tmp_path, tls=True) as (site, _nginx):
+        site.tls = True
+        _, whole = await site.scan(netcheck.run_job)
+        monkeypatch.setattr(Egress, "connect", connect_once)
+        _, result = await site.scan(netcheck.run_job)
+
+    assert (INTERRUPTED in whole.coverage, INTERRUPTED in result.coverage) == (False, True)
 
 
 @pytest.mark.parametrize(
