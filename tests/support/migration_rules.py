@@ -1,96 +1,67 @@
-"""Rules that keep migrations compatible with the previous version and free of long locks.
+"""The rule that keeps a migration compatible with the previous version and free of long locks: it only adds.
 
-The rules match SQL text conservatively. Exempt a safe statement with `-- expand-only: <reason>`.
+Any other statement needs the comment `-- expand-only: <reason>`. That includes a new constraint on an
+existing table, because even one that is `NOT VALID` can reject the previous version's writes.
 """
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import Final
 
-EXEMPTION: Final = re.compile(r"--\s*expand-only:\s*\S+")
-_COMMENT: Final = re.compile(r"--[^\n]*")
-_BODY: Final = re.compile(r"\$(\w*)\$.*?\$\1\$", re.DOTALL)
-_NEW_TABLE: Final = re.compile(r"create\s+table\s+(?:if\s+not\s+exists\s+)?(\w+)", re.IGNORECASE)
-
-
-@dataclass(frozen=True, slots=True)
-class Rule:
-    """A forbidden statement pattern and its remedy."""
-
-    pattern: re.Pattern[str]
-    remedy: str
-    is_allowed_on_new_tables: bool = True
-    """No running process uses a table that the same migration creates."""
-
-
-def _rule(pattern: str, remedy: str, *, on_new: bool = True) -> Rule:
-    return Rule(re.compile(pattern, re.IGNORECASE | re.DOTALL), remedy, on_new)
-
-
-_ON: Final = r"alter\s+table\s+(?:only\s+)?(?:if\s+exists\s+)?(?P<table>\w+)\b[^;]*?"
-_COLUMN: Final = r"\badd\s+(?:column\s+)?(?!constraint|check|foreign|unique|primary)\w+\b"
-_CONSTRAINT: Final = r"\badd\s+(?:constraint\s+\w+\s+)?"
-RULES: Final = (
-    _rule(r"^drop\s+table\b", "a table is dropped two releases after its last use", on_new=False),
-    _rule(
-        _ON + r"\bdrop\s+(?!constraint\b|not\s+null\b)\w",
-        "a column or its default is dropped two releases after its last use",
-    ),
-    _rule(
-        rf"^(?:{_ON}|alter\b.*)\b(?:rename|set\s+schema)\b", "do not rename or move: add, copy, drop later"
-    ),
-    _rule(
-        _ON + r"\balter\s+(?:column\s+)?\w+\s+(?:set\s+data\s+)?type\b", "a change of type rewrites the table"
-    ),
-    _rule(_ON + r"\bset\s+not\s+null\b", "add a CHECK NOT VALID, validate it, SET NOT NULL a release later"),
-    _rule(
-        _ON + _COLUMN + r"(?![^,;]*\bdefault\b)[^,;]*?\bnot\s+null\b",
-        "give a new NOT NULL column a default, because older processes do not write it",
-    ),
-    _rule(
-        _ON + _CONSTRAINT + r"(?:check|foreign\s+key)\b(?![^;]*\bnot\s+valid\b)",
-        "a constraint is added NOT VALID and validated later: the scan must not hold the lock",
-    ),
-    _rule(
-        _ON + _CONSTRAINT + r"(?:unique|primary\s+key)\b(?!\s+using\s+index)",
-        "make the index CONCURRENTLY, then add the constraint USING INDEX",
-    ),
-    _rule(
-        r"^create\s+(?:unique\s+)?index\s+(?!concurrently\b).*?\bon\s+(?:only\s+)?(?P<table>\w+)",
-        "create the index CONCURRENTLY in an autocommit block, so that writes can continue",
-    ),
-    _rule(r"^drop\s+index\s+(?!concurrently\b)", "an index is dropped CONCURRENTLY", on_new=False),
-    _rule(r"^drop\s+(?!table\b|index\b)\w", "older processes may use it"),
-    _rule(r"^do\b", "these rules cannot see what it runs, so write plain statements"),
-    _rule(r"^(?:update|delete\s+from)\s+(?P<table>\w+)", "rows are changed by a sweep, in batches"),
-    _rule(r"^(?:lock\s+table|truncate|vacuum\s+full|cluster|reindex)\b", "this holds a long lock"),
-    _rule(r"^revoke\b.*\bfrom\b", "older processes may need the privilege", on_new=False),
+REMEDY: Final = (
+    "These statements may break the previous version or hold a long lock. If one does neither, end it with "
+    "`-- expand-only: <reason>`. See docs/guides/extending.md."
 )
+
+# Alembic appends the semicolon even to a comment.
+_TOKEN: Final = re.compile(r"--.*?(?=;?\n)|/\*.*?\*/|'[^']*'|\$(\w*)\$.*?\$\1\$|.", re.DOTALL)
+_CREATED: Final = re.compile(r"create (?:table|view|function|procedure) (?:if not exists )?(\w+)")
+_CHANGED: Final = re.compile(
+    r"(?:alter table |update |delete from |call runlane_enable_row_security ?\( ?'"
+    r"|(?:revoke|create (?:unique index|index|policy|trigger)).*? on (?:table |function |procedure )?)"
+    r"(\w+)\b(?! ?,)"
+)
+_ADDITION: Final = re.compile(
+    r"(?:begin|commit|comment on|grant|analyze|insert(?!.* do update)"
+    r"|create (?:table|view|function|procedure|sequence|type|statistics|index concurrently))\b"
+)
+# PostgreSQL rewrites or indexes the whole table for such a column. Most functions are volatile.
+_COSTLY_COLUMN: Final = re.compile(r" (?:unique|primary|stored|identity|\w*serial)\b| default (?!now\()\w+\(")
 
 
 def find_violations(sql: str) -> list[str]:
-    """Return the rule violations in a migration's SQL."""
-    new_tables = {name.lower() for name in _NEW_TABLE.findall(_COMMENT.sub("", sql))}
-    return [
-        violation for statement in _statements(sql) for violation in _check_statement(statement, new_tables)
-    ]
+    """Return the statements of a migration that do more than add, in lower case."""
+    statements = list(_split(sql))
+    created = {match[1] for each in statements if (match := _CREATED.match(each))}
+    return [each for each in statements if not _only_adds(each, created)]
 
 
-def _check_statement(statement: str, new_tables: set[str]) -> Iterator[str]:
-    if EXEMPTION.search(statement):
-        return
-    text = _COMMENT.sub("", statement).replace('"', "").strip()
-    for rule in RULES:
-        match = rule.pattern.search(text)
-        if match is None:
-            continue
-        table = match.groupdict().get("table")
-        if rule.is_allowed_on_new_tables and table and table.lower() in new_tables:
-            continue
-        yield f"{rule.remedy}: {' '.join(text.split())[:120]}"
+def _only_adds(statement: str, created: set[str]) -> bool:
+    if (changed := _CHANGED.match(statement)) and changed[1] in created:
+        return True  # No running process uses it yet.
+    if altered := re.match(r"alter table (?:if exists )?(?:only )?\w+ (.*)", statement):
+        actions = map(str.strip, altered[1].split(","))
+        return all(each.startswith("validate constraint ") or _adds_optional_column(each) for each in actions)
+    return bool(_ADDITION.match(statement))
 
 
-def _statements(sql: str) -> list[str]:
-    """Split SQL into statements, omitting the bodies of functions and code blocks."""
-    return [entry for entry in _BODY.sub("''", sql).split(";") if entry.strip()]
+def _adds_optional_column(action: str) -> bool:
+    is_column = re.match(r"add (?!(?:constraint|check|foreign|exclude)\b)", action) is not None
+    is_optional = " default " in action or " not null" not in action
+    return is_column and is_optional and not _COSTLY_COLUMN.search(action)
+
+
+def _split(sql: str) -> Iterator[str]:
+    """Yield the statements that are not exempt, without comments, bodies, sentences and nested commas."""
+    text, depth, is_exempt = "", 0, False
+    for token in (match[0] for match in _TOKEN.finditer(f"{sql}\n;")):
+        depth += (token in ("(", "[")) - (token in (")", "]"))
+        is_exempt |= bool(text.strip() and re.match(r"--\s*expand-only:\s*\w", token))
+        if token == ";":
+            if text.strip() and not is_exempt:
+                yield " ".join(text.lower().replace('"', "").replace("public.", "").split())
+            text, is_exempt = "", False
+        elif token.startswith("'"):
+            text += token if re.fullmatch(r"'\w*'", token) else "''"
+        else:
+            text += " " if len(token) > 1 or (depth and token == ",") else token

@@ -14,7 +14,7 @@ from alembic.operations import Operations
 
 from runlane.db.tables import vulnerabilities
 from tests.contracts import freeze
-from tests.support.migration_rules import find_violations
+from tests.support.migration_rules import REMEDY, find_violations
 from tests.support.paths import ROOT
 
 MIGRATIONS: Final = ROOT / "migrations"
@@ -35,7 +35,7 @@ def test_unreleased_migrations_are_additive() -> None:
     released = freeze.MIGRATIONS.read_digests()
     unreleased = [path for path in FILES if f"versions/{path.name}" not in released]
 
-    assert [each for path in unreleased for each in find_violations(render_sql(path))] == []
+    assert [each for path in unreleased for each in find_violations(render_sql(path))] == [], REMEDY
 
 
 def test_migrations_import_no_code_that_may_change() -> None:
@@ -77,10 +77,26 @@ def test_migrations_import_no_code_that_may_change() -> None:
         "LOCK TABLE jobs",
         "REVOKE UPDATE ON jobs FROM runlane_system",
         "DROP FUNCTION runlane_drop_outbox_partition",
+        "ALTER TABLE jobs ADD CONSTRAINT short CHECK (length(reason) < 100) NOT VALID",
+        "ALTER TABLE jobs DROP  CONSTRAINT short, ALTER attempt DROP NOT NULL",
+        "ALTER TABLE jobs ADD CONSTRAINT one UNIQUE USING INDEX jobs_one",
+        "DROP INDEX CONCURRENTLY jobs_reason",
+        "CREATE UNIQUE INDEX CONCURRENTLY jobs_reason ON jobs (reason)",
+        "ALTER TABLE jobs ADD budget numeric(10, 2) NOT NULL",
+        "ALTER TABLE jobs ADD checksum text NOT NULL",
+        "ALTER TABLE jobs ADD token uuid DEFAULT uuidv7()",
+        "ALTER POLICY tenant ON jobs USING (false)",
+        "CREATE OR REPLACE FUNCTION runlane_path() RETURNS int RETURN 1",
+        "WITH old AS (SELECT id FROM jobs) DELETE FROM jobs USING old",
+        "/* unused */ DROP TABLE jobs",
+        "-- Unused; remove it\nDROP TABLE jobs",
+        "-- expand-only: this is about the previous statement\nDROP TABLE jobs",
+        "CREATE TABLE public.colours (id uuid); ALTER TABLE public.jobs DROP spec",
+        "CREATE TABLE colours (id uuid); REVOKE UPDATE ON colours, jobs FROM runlane_api",
     ],
 )
 def test_incompatible_or_blocking_statement_is_rejected(sql: str) -> None:
-    assert len(find_violations(f"SELECT 1; {sql};")) == 1
+    assert len(find_violations(f"BEGIN; {sql};")) == 1
 
 
 @pytest.mark.parametrize(
@@ -91,16 +107,17 @@ def test_incompatible_or_blocking_statement_is_rejected(sql: str) -> None:
         "ALTER TABLE jobs ADD COLUMN colour text",
         "ALTER TABLE jobs ADD COLUMN colour text NOT NULL DEFAULT 'red'",
         "ALTER TABLE jobs ADD COLUMN colour text DEFAULT 'red' NOT NULL, ADD size integer",
-        "ALTER TABLE jobs ADD CONSTRAINT short CHECK (length(reason) < 100) NOT VALID",
-        "ALTER TABLE jobs DROP  CONSTRAINT short, ALTER attempt DROP NOT NULL",
         "CREATE TABLE colours (id uuid, name text); ALTER TABLE colours DROP name",
         "ALTER TABLE jobs VALIDATE CONSTRAINT short",
-        "ALTER TABLE jobs ADD CONSTRAINT one UNIQUE USING INDEX jobs_one",
         "CREATE INDEX CONCURRENTLY jobs_reason ON jobs (reason)",
-        "DROP INDEX CONCURRENTLY jobs_reason",
         "CREATE FUNCTION f() RETURNS void LANGUAGE sql AS $$ DELETE FROM jobs; $$",
         "CREATE TABLE colours (id uuid); CALL runlane_enable_row_security('colours')",
         "GRANT SELECT ON jobs TO runlane_api",
+        "CREATE TABLE colours (id uuid); REVOKE UPDATE ON colours FROM runlane_api",
+        "CREATE FUNCTION f() RETURNS int RETURN 1; REVOKE ALL ON FUNCTION f() FROM PUBLIC",
+        "COMMENT ON TABLE jobs IS 'Internal; do not edit.'",
+        "ALTER TABLE jobs ADD kind text DEFAULT 'unique', ADD budget numeric(10, 2) NOT NULL DEFAULT 0",
+        "ALTER TABLE jobs ADD seen_at timestamptz NOT NULL DEFAULT now()",
         "DROP TABLE jobs -- expand-only: nothing has used it since 0.3",
     ],
 )
@@ -112,6 +129,7 @@ def test_additive_statement_is_accepted(sql: str) -> None:
     ("code", "violations"),
     [
         ("op.drop_table('jobs')", 1),
+        ("op.execute('DELETE FROM pauses -- expand-only: there are few'); op.drop_table('jobs')", 1),
         ("op.drop_column('jobs', 'reason')", 1),
         ("op.add_column('jobs', sa.Column('colour', sa.Text, nullable=False))", 1),
         ("for name in ('jobs', 'pauses'): execute(f'ALTER TABLE {name} DROP reason')", 2),
