@@ -105,6 +105,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
             reason = JobReason.INCOMPLETE if checker.has_responded else JobReason.UNREACHABLE
             note = f"Not all checks of {host}:{port} could run: {str(error) or 'The connection timed out.'}"
     if reason is None and (unanswered := checker.list_unanswered()):
+        reason = JobReason.INCOMPLETE
         job.omissions.add("The service gave no usable answer. Check it by hand.", *unanswered)
     if reason is None and checker.is_withheld:
         reason, note = JobReason.WITHHELD, "The protocol is unknown, so only the port's usual checks ran."

@@ -163,7 +163,7 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
     if unsettled:
         coverage["inconclusive"] = sorted(unsettled)
     problem = site.problem
-    if problem and site.is_reachable and problem.reason is JobReason.UNREACHABLE:
+    if problem and site.is_reachable and problem.reason in (JobReason.UNREACHABLE, JobReason.TLS_REJECTED):
         problem = replace(problem, reason=JobReason.INCOMPLETE)
     # The coverage is accurate despite any problem, provided that the job lists every earlier finding.
     is_complete = bool(site.covered)

@@ -1,5 +1,6 @@
 """The web probes against nginx, and against scripted responses that nginx cannot produce."""
 
+import asyncio
 import gzip
 import itertools
 import socket
@@ -20,6 +21,7 @@ from runlane.scanning.tools.outcomes import INTERRUPTED
 from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http, server_context
 from tests.support.servers.nginx import Nginx, run_nginx, write_files
+from tests.support.tcp import serve_tcp
 
 pytestmark = pytest.mark.slow
 
@@ -294,6 +296,39 @@ async def test_lost_response_of_a_check_interrupts_a_job_whose_crawl_is_complete
         _, result = await Site(server.port).scan(webcheck.run_job, report_urls=True)
 
     assert {"crawl", INTERRUPTED} <= result.coverage.keys()
+
+
+@pytest.mark.parametrize("probe", [webcrawl.run_job, webcheck.run_job])
+@pytest.mark.parametrize(("accepted", "reason"), [(0, "tls_rejected"), (2, "incomplete")])
+async def test_failed_handshake_is_a_rejection_only_if_none_succeeds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, probe: RunJob, accepted: int, reason: str
+) -> None:
+    connect, attempts = Egress.connect, itertools.count()
+    files = {"index.html": "<title>Shop</title><a href=/a>A</a><a href=/b>B</a>"}
+
+    async def limit_connections(self: Egress, address: str, port: int, *options: Any) -> socket.socket:
+        return await connect(self, address, port if next(attempts) < accepted else closing, *options)
+
+    monkeypatch.setattr(Egress, "connect", limit_connections)
+    async with serve_tcp(lambda *_: asyncio.sleep(0)) as closing:
+        with serve(tmp_path, "keepalive_timeout 0;", files, tls=True) as (site, _nginx):
+            site.tls = True
+            _, result = await site.scan(probe)
+
+    assert (result.reason, INTERRUPTED in result.coverage) == (reason, accepted > 0)
+
+
+@pytest.mark.parametrize("reply", [b"", b"CLIENT_ERROR unauthenticated\r\n"])
+async def test_proxy_without_a_backend_interrupts_checks_but_a_denial_does_not(reply: bytes) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1_024)
+        writer.write(reply)
+
+    async with serve_tcp(respond) as port:
+        target = {"host": "127.0.0.1", "port": port, "service": "memcached", "tls": False}
+        _, result = await run_job(netcheck.run_job, target)
+
+    assert (INTERRUPTED in result.coverage) == (reply == b"")
 
 
 async def test_service_that_stops_during_its_checks_interrupts_them(
