@@ -29,7 +29,14 @@ from benchmarks.scan.hosts import (
     wait_for_servers,
 )
 from benchmarks.scan.scanners import run_httpx, run_nmap, run_runlane, start_runlane
-from benchmarks.scan.scoring import WEAKNESSES, ScanResults, count_protocols, list_false, list_missed
+from benchmarks.scan.scoring import (
+    SERVICE_COUNT,
+    WEAKNESSES,
+    ScanResults,
+    count_protocols,
+    list_false,
+    list_missed,
+)
 from benchmarks.scan.state import list_changes, take_snapshot
 from runlane.scanning.tools.adapters.nmap_scripts import SERVICE_SCRIPTS, TLS_SCRIPTS
 from runlane.scanning.tools.portlists import format_ports, parse_ports
@@ -87,6 +94,8 @@ def measure(hosts: Sequence[Host], scanner: str, scan: Callable[[], ScanResults]
 
 def compare_on_estate(folder: Path) -> tuple[list[dict[str, object]], list[Bound]]:
     hosts = estate.start_estate(folder)
+    if (count := sum(len(host.protocols) for host in hosts)) != SERVICE_COUNT:
+        sys.exit(f"The estate has {count} services, not {SERVICE_COUNT}. Update SERVICE_COUNT in scoring.py.")
     scan = partial(run_runlane, folder, ZONE, "--default-logins")
     with start_runlane(folder):
         before = take_snapshot(hosts)

@@ -4,12 +4,17 @@ from typing import Final
 
 from benchmarks.publishing import Document, describe_origin, markdown_table
 from benchmarks.report import Bound, bounds_table
+from benchmarks.scan.scoring import SERVICE_COUNT, WEAKNESSES
 
 _COSTS: Final = {"Packets": "{packets:,}", "CPU": "{cpu_s:.0f} s", "Time": "{wall_s:.0f} s"}
 
 
 def estate_table(document: Document) -> str:
-    scores = {"Weaknesses (of 32)": "{found}", "False": "{false}", "Protocols (of 41)": "{protocols}"}
+    scores = {
+        f"Weaknesses (of {len(WEAKNESSES)})": "{found}",
+        "False": "{false}",
+        f"Protocols (of {SERVICE_COUNT})": "{protocols}",
+    }
     return _table(document["estate"], {"Scanner": "{scanner}", **scores, **_COSTS})
 
 

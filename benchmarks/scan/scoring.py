@@ -52,6 +52,9 @@ WEAKNESSES: Final = (
     Weakness("old", None, "dangling CNAME", "dangling|takeover"),
 )
 
+SERVICE_COUNT: Final = 43
+"""The TCP services of all hosts, including the twins."""
+
 
 class Finding(NamedTuple):
     host: str
