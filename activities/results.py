@@ -28,10 +28,11 @@ from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.db.connection import Connection, Pool
-from runlane.inventory import merge, trigger_queue
-from runlane.inventory.observations import MAX_MENTIONS, MergeJob, MergeSummary
+from runlane.inventory import trigger_queue
+from runlane.inventory.merging import merge
+from runlane.inventory.merging.observations import MAX_MENTIONS, MergeJob, MergeSummary
+from runlane.inventory.merging.subjects import lock_subjects
 from runlane.inventory.related_domains import MAX_PENDING_PER_HOST
-from runlane.inventory.subjects import lock_subjects
 from runlane.inventory.trigger_queue import Discoverer
 from runlane.registry.fleet import presence
 from runlane.registry.jobs import finalization

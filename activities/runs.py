@@ -22,7 +22,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db.connection import Connection, Pool
-from runlane.knowledge import exposures
+from runlane.knowledge.exposures import service as exposures
 from runlane.registry.jobs import admission, dispatch, finalization
 from runlane.registry.jobs.admission import AdmissionResult
 from runlane.registry.lifecycle.states import STEPS, Priority, RunStatus, StepStatus

@@ -16,7 +16,7 @@ from uuid import UUID
 import orjson
 
 from runlane.clients.storage import CorruptObject, Storage
-from runlane.inventory.observations import LazyRecords
+from runlane.inventory.merging.observations import LazyRecords
 from runlane.registry.jobs.finalization import MAX_PARTIAL_CHARS, OpenAttempt, StagedBody
 from runlane.scanning.tools import Category, ParsedRecords, Record, parse_records
 from runlane.scanning.tools.outcomes import Outcome, sum_rejections

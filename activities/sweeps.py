@@ -31,11 +31,12 @@ from runlane.core import names
 from runlane.core.errors import RunlaneError, Unavailable
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_unavailable
-from runlane.inventory import staleness, triage
+from runlane.inventory import staleness
+from runlane.inventory.findings import triage
 from runlane.inventory.projects import reminders
 from runlane.inventory.sources import service as sources
-from runlane.knowledge import exposures
-from runlane.knowledge import maintenance as knowledge
+from runlane.knowledge.documents import maintenance as knowledge
+from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds import service as feeds
 from runlane.maintenance import compaction, purge, recovery, retention, workers, workflow_health
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart

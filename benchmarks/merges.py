@@ -38,7 +38,7 @@ from runlane.core import names
 from runlane.core.config import StorageConfig
 from runlane.db import tables
 from runlane.db.connection import Connection, open_connection, open_pool
-from runlane.inventory.assets import ensure_primary_assets
+from runlane.inventory.merging.assets import ensure_primary_assets
 from runlane.local.embedded.supervisor import Stack
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, claim_jobs

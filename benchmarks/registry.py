@@ -13,7 +13,7 @@ from benchmarks.waiting import TIMEOUT_S
 from runlane.cli.platform import Platform
 from runlane.core import names
 from runlane.db.connection import Pool
-from runlane.inventory.assets import ensure_primary_assets
+from runlane.inventory.merging.assets import ensure_primary_assets
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.runs.start import StartRun, start_run
 from workflows.starters import RunToStart, start_run_workflow

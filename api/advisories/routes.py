@@ -32,9 +32,9 @@ from api.schemas import Name, ReasonQuery
 from runlane.clients.egress_policy import EgressPolicy, ForbiddenEndpoint
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.pagination import Page
-from runlane.knowledge import patches, queries, service
-from runlane.knowledge.pack import check_pack, default_pack_text
-from runlane.knowledge.queries import (
+from runlane.knowledge import service
+from runlane.knowledge.documents import patches, queries
+from runlane.knowledge.documents.queries import (
     ArticleRow,
     ClaimRow,
     PublicationRow,
@@ -42,6 +42,7 @@ from runlane.knowledge.queries import (
     SubjectDetail,
     SubjectRow,
 )
+from runlane.knowledge.pack import check_pack, default_pack_text
 from runlane.knowledge.service import AdvisoryStatus, NewPublication
 from runlane.knowledge.session import Session, read_session, write_session
 from runlane.workspaces.api_keys import Permission, Principal

@@ -7,9 +7,9 @@ from pydantic import Field, StringConstraints
 
 from api.dependencies import PageQuery
 from api.schemas import Name, Printable, ReasonRequest, RequestModel, ResponseModel
+from runlane.knowledge.documents.patches import Patch
 from runlane.knowledge.model import ClaimStatus, IngestMode, PublicationStatus, PublisherRank, RequestedMode
 from runlane.knowledge.pack import MAX_PACK_BYTES
-from runlane.knowledge.patches import Patch
 from runlane.knowledge.service import MAX_URI_BYTES, NewPublication
 
 Uri = Annotated[Printable, StringConstraints(min_length=1, max_length=MAX_URI_BYTES)]

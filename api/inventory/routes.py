@@ -31,14 +31,16 @@ from runlane.core.errors import Conflict, NotFound, Unavailable
 from runlane.core.read_models import get_values
 from runlane.db.pagination import Page
 from runlane.db.project_limits import whole_workspace
-from runlane.inventory import deletion, finding_groups, queries, triage
+from runlane.inventory import deletion
 from runlane.inventory.deletion import DeletedHost
-from runlane.inventory.finding_groups import FindingGroup
-from runlane.inventory.lifecycle import FindingStatus
-from runlane.inventory.queries import Finding, Host, Screenshot, Service, Url
-from runlane.inventory.triage import FindingActivity
-from runlane.knowledge.coverage import describe_service
-from runlane.knowledge.queries import find_subjects
+from runlane.inventory.findings import triage
+from runlane.inventory.findings.lifecycle import FindingStatus
+from runlane.inventory.findings.triage import FindingActivity
+from runlane.inventory.lists import finding_groups, queries
+from runlane.inventory.lists.finding_groups import FindingGroup
+from runlane.inventory.lists.queries import Finding, Host, Screenshot, Service, Url
+from runlane.knowledge.documents.queries import find_subjects
+from runlane.knowledge.exposures.coverage import describe_service
 from runlane.registry.runs import rescans
 from runlane.workspaces.api_keys import Permission
 

@@ -14,8 +14,9 @@ from api.schemas import Printable, RequestModel, ResponseModel, ScopeParams
 from runlane.alerts.integrations.tickets import FindingTicket
 from runlane.core.errors import Invalid
 from runlane.core.read_models import described, read_model
-from runlane.inventory.lifecycle import OPEN_STATUSES, FindingStatus
-from runlane.inventory.queries import (
+from runlane.inventory.findings.lifecycle import OPEN_STATUSES, FindingStatus
+from runlane.inventory.findings.triage import MAX_FINDINGS, FindingChanges, ManualStatus
+from runlane.inventory.lists.queries import (
     Finding,
     InventoryFilter,
     Service,
@@ -23,8 +24,7 @@ from runlane.inventory.queries import (
     Verdict,
 )
 from runlane.inventory.sources.marks import HostMark
-from runlane.inventory.triage import MAX_FINDINGS, FindingChanges, ManualStatus
-from runlane.knowledge.queries import SubjectRow
+from runlane.knowledge.documents.queries import SubjectRow
 from runlane.workspaces.api_keys import Principal
 
 StatusFilter = Literal["open", "confirmed", "resolved", "closed", "accepted", "false_positive", "any"]

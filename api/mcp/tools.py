@@ -25,9 +25,9 @@ from api.schemas import DefinitionRef, ReasonRequest, RequestModel, ResponseMode
 from api.work_items.schemas import ItemId, WorkItemChanged, WorkQuery
 from runlane.core.read_models import described, from_json, get_values, read_model, to_json
 from runlane.db.pagination import Page
-from runlane.inventory import queries as inventory
-from runlane.inventory.queries import Finding, Host, Service
-from runlane.knowledge import queries as knowledge
+from runlane.inventory.lists import queries as inventory
+from runlane.inventory.lists.queries import Finding, Host, Service
+from runlane.knowledge.documents import queries as knowledge
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs import start
 from runlane.work import admin, queries

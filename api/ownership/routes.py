@@ -17,9 +17,10 @@ from api.schemas import Items
 from api.targets.schemas import UpdateTagsRequest, UpdateTagsResult
 from runlane.core.errors import Conflict, NotFound
 from runlane.db.pagination import Page
-from runlane.inventory import annotations, origins, related_domains
+from runlane.inventory import annotations, related_domains
 from runlane.inventory.annotations import HostAnnotations
-from runlane.inventory.origins import Origin
+from runlane.inventory.merging import origins
+from runlane.inventory.merging.origins import Origin
 from runlane.inventory.related_domains import RelatedDomain
 from runlane.inventory.targets.service import TagUpdate
 

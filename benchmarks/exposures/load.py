@@ -14,7 +14,7 @@ from benchmarks import cpu
 from benchmarks.installation import announce
 from runlane.cli.platform import Platform
 from runlane.db.connection import Pool
-from runlane.knowledge import exposures
+from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds import files, service
 from runlane.knowledge.feeds.model import FeedFiles
 from tests.support.factories import insert_workspace

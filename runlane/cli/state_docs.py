@@ -4,7 +4,7 @@ from enum import StrEnum
 from typing import TypeVar
 
 from runlane.core.state_machine import StateMachine
-from runlane.inventory.lifecycle import FINDINGS
+from runlane.inventory.findings.lifecycle import FINDINGS
 from runlane.registry.lifecycle.states import (
     JOBS,
     MAX_FAILURES,

@@ -16,7 +16,7 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import asset_services, assets, screenshots
-from runlane.inventory.locations import release_hosts
+from runlane.inventory.findings.locations import release_hosts
 from runlane.inventory.scopes import find_protecting_policy
 from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.inventory.targets.service import lock_idle_target

@@ -11,7 +11,7 @@ from uuid import UUID
 from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.core import names
 from runlane.db.connection import Record
-from runlane.inventory.observations import Observation, RecordT
+from runlane.inventory.merging.observations import Observation, RecordT
 
 _SUBJECTS: Final = {
     "vulnerability_id": names.vulnerability_subject,

@@ -25,8 +25,8 @@ from runlane.db.containment import containing_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import related_domains, targets
-from runlane.inventory.mentions import Doubt, Lead
-from runlane.inventory.observations import MergeTracker
+from runlane.inventory.merging.mentions import Doubt, Lead
+from runlane.inventory.merging.observations import MergeTracker
 from runlane.inventory.targets.overlaps import lock_for_addition
 from runlane.inventory.targets.service import create_target, find_target
 

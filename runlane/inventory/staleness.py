@@ -16,7 +16,7 @@ from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.events import entry_event
-from runlane.inventory.triage import IS_OPEN
+from runlane.inventory.findings.triage import IS_OPEN
 
 STALE_AFTER_DAYS: Final = 30
 

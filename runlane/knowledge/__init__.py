@@ -1,11 +1,9 @@
 """The advisory pipeline, which extracts facts from security advisories and finds vulnerable services.
 
-`handlers` is the entry point. It parses documents in handler processes, using `readers`, `renderers` and
-`extraction`. The queue worker stores the results through `ingestion`, `claims`, `truth`, `patches`, `wiki`
-and `maintenance`. The API uses `service`, `queries` and `coverage`.
+`handlers` is the entry point. It parses advisories in handler processes, and the queue worker stores the
+results. Both use the stages in `documents`. The API uses `service`.
 
-Public data takes a shorter path, through `feeds`. `exposures` compares both with each service's `software`,
-by the rules in `matching`.
+Public data takes a shorter path, through `feeds`. `exposures` compares both with each service's software.
 
 Terms:
     subject: The topic of a fact, such as a CVE.

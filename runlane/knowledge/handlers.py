@@ -83,7 +83,7 @@ async def ingest_source_stub(context: HandlerContext[payloads.PublicationStub]) 
 @handler(kinds.TRIAGE_SOURCE)
 async def triage_source(context: HandlerContext[payloads.Publication]) -> None:
     """Detect a document's format, and decide whether to skip it, make it searchable or extract its facts."""
-    from runlane.knowledge import planning
+    from runlane.knowledge.documents import planning
 
     document = await context.call(ops.LOAD_PUBLICATION, context.item.payload)
     with parsing():
@@ -96,7 +96,7 @@ async def ingest_metadata(context: HandlerContext[payloads.Publication]) -> None
 
     The values are stored, and a later work item validates them.
     """
-    from runlane.knowledge import renderers
+    from runlane.knowledge.documents import renderers
 
     document = await context.call(ops.LOAD_PUBLICATION, context.item.payload)
     with parsing():
@@ -113,7 +113,7 @@ async def upgrade_ingest_mode(context: HandlerContext[payloads.ModeUpgrade]) -> 
 @handler(kinds.RENDER_DOC)
 async def render_doc(context: HandlerContext[payloads.Document]) -> None:
     """Split a document into a tree of searchable nodes."""
-    from runlane.knowledge import renderers
+    from runlane.knowledge.documents import renderers
 
     document = await context.call(ops.LOAD_DOCUMENT, context.item.payload)
     with parsing():
@@ -124,7 +124,7 @@ async def render_doc(context: HandlerContext[payloads.Document]) -> None:
 @handler(kinds.PLAN_EXTRACTION)
 async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
     """Select the nodes for extraction, and estimate the language model tokens needed."""
-    from runlane.knowledge import planning
+    from runlane.knowledge.documents import planning
 
     revision = await context.call(ops.LOAD_REVISION, context.item.payload)
     with parsing():
@@ -134,7 +134,7 @@ async def plan_extraction(context: HandlerContext[payloads.Revision]) -> None:
 @handler(kinds.EXTRACT_ASSERTIONS)
 async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> None:
     """Extract candidates from a node and save them for validation."""
-    from runlane.knowledge import extraction, model_extraction
+    from runlane.knowledge.documents import extraction, model_extraction
     from runlane.knowledge.pack import load_pack
 
     loaded = await context.call(ops.LOAD_NODE, context.item.payload)
@@ -161,7 +161,7 @@ async def extract_assertions(context: HandlerContext[payloads.PlannedNode]) -> N
 @handler(kinds.VALIDATE_ARTIFACTS)
 async def validate_artifacts(context: HandlerContext[payloads.ArtifactBundle]) -> None:
     """Validate the data extracted from a document, such as its title or the vulnerable versions it lists."""
-    from runlane.knowledge import extraction
+    from runlane.knowledge.documents import extraction
     from runlane.knowledge.pack import load_pack
 
     loaded = await context.call(ops.LOAD_BUNDLE, context.item.payload)

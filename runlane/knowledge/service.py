@@ -19,11 +19,13 @@ from runlane.db.connection import Connection
 from runlane.db.tables import knowledge_publications as publications
 from runlane.db.tables import knowledge_slots as slots
 from runlane.db.tables import work_dead_letters, work_items
-from runlane.knowledge import claims, documents, exposures, ingestion, maintenance, truth, wiki
+from runlane.knowledge.documents import claims, ingestion, maintenance, truth, wiki
+from runlane.knowledge.documents import storage as documents
+from runlane.knowledge.documents.patches import audit_change
+from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds.service import FeedStatus, list_statuses
 from runlane.knowledge.model import MAX_DOCUMENT_BYTES, IngestMode, ModelConfig, PublisherRank
 from runlane.knowledge.pack import load_pack
-from runlane.knowledge.patches import audit_change
 from runlane.knowledge.session import KnowledgeSettings, Session, find_settings
 from runlane.work import kinds, payloads
 from runlane.work.queries import error_message

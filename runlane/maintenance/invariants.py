@@ -18,7 +18,7 @@ from runlane.bridge.events import EVENT_POLICY, Lane
 from runlane.core import names
 from runlane.db import query, tables
 from runlane.db.connection import Connection
-from runlane.inventory.triage import IS_OPEN
+from runlane.inventory.findings.triage import IS_OPEN
 from runlane.maintenance.retention import OUTBOX_DAYS
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS

@@ -19,7 +19,7 @@ from runlane.core.errors import Invalid, Refused
 from runlane.core.tasks import run_supervised, unless_stopped
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
-from runlane.inventory import task_functions as inventory_functions
+from runlane.inventory.lists import task_functions as inventory_functions
 from runlane.inventory.scopes import resolve_scope
 from runlane.inventory.sources.sync import SourceSyncer
 from runlane.knowledge import worker as knowledge

@@ -11,8 +11,8 @@ from runlane.core.hosts import format_endpoint
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
-from runlane.inventory.queries import Service
-from runlane.inventory.service_checks import OPEN_PROXY_CHECK
+from runlane.inventory.lists.queries import Service
+from runlane.inventory.merging.service_checks import OPEN_PROXY_CHECK
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.scanning.catalog import TOOLS

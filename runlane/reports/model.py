@@ -18,15 +18,16 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import Page, PageRequest
 from runlane.db.project_limits import is_limited, read_as_team, whole_workspace
 from runlane.db.tables import run_targets, targets
-from runlane.inventory import history, queries
+from runlane.inventory import history
+from runlane.inventory.findings.lifecycle import DISMISSED_STATUSES, OPEN_STATUSES, FindingStatus
 from runlane.inventory.history import RunDiff
-from runlane.inventory.lifecycle import DISMISSED_STATUSES, OPEN_STATUSES, FindingStatus
+from runlane.inventory.lists import queries
+from runlane.inventory.lists.queries import Finding, Host, InventoryFilter, Service
 from runlane.inventory.projects.service import OTHER_TEAM, list_other_teams
-from runlane.inventory.queries import Finding, Host, InventoryFilter, Service
 from runlane.inventory.scopes import name_scope
 from runlane.inventory.statistics.progress import DEFAULT_DAYS
 from runlane.inventory.targets.selection import targets_in
-from runlane.knowledge import coverage
+from runlane.knowledge.exposures import coverage
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.optional_steps import ProgramStatus
 from runlane.registry.runs.outcome import RunOutcome, describe_port_scan, get_run_outcome

@@ -7,8 +7,8 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Connection
-from runlane.inventory.machines import Machine, Risk, load_hosts, rank_machines
-from runlane.inventory.queries import Finding, InventoryFilter
+from runlane.inventory.lists.machines import Machine, Risk, load_hosts, rank_machines
+from runlane.inventory.lists.queries import Finding, InventoryFilter
 from runlane.inventory.statistics.progress import Progress, Standing, read_progress, read_standings
 from runlane.scanning.tools.records import SEVERITIES
 

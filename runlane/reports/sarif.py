@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import quote
 
 from runlane.core.hosts import format_endpoint
-from runlane.inventory.queries import Finding
+from runlane.inventory.lists.queries import Finding
 from runlane.reports.model import FINDING_FIELDS, Report
 
 _SCHEMA: Final = "https://docs.oasis-open.org/sarif/sarif/v2.1.0/errata01/os/schemas/sarif-schema-2.1.0.json"

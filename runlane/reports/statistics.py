@@ -13,8 +13,8 @@ from runlane.core.errors import Invalid
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import asset_services, assets, job_histories, jobs, ports, targets, urls
-from runlane.inventory.finding_groups import count_by_severity
-from runlane.inventory.queries import InventoryFilter, select_assets, select_services
+from runlane.inventory.lists.finding_groups import count_by_severity
+from runlane.inventory.lists.queries import InventoryFilter, select_assets, select_services
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.statistics.daily import SeriesQuery, StatisticPoint
 from runlane.inventory.statistics.model import StatisticKind

@@ -9,10 +9,10 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import run_observations, vulnerabilities
 from runlane.inventory import history
-from runlane.inventory.lifecycle import DISMISSED_STATUSES
-from runlane.inventory.queries import InventoryFilter, select_findings, select_services
-from runlane.inventory.triage import is_counted
-from runlane.knowledge.coverage import has_exploitation_data
+from runlane.inventory.findings.lifecycle import DISMISSED_STATUSES
+from runlane.inventory.findings.triage import is_counted
+from runlane.inventory.lists.queries import InventoryFilter, select_findings, select_services
+from runlane.knowledge.exposures.coverage import has_exploitation_data
 from runlane.registry.runs.queries import get_run_summary
 from runlane.scanning.tools.records import SEVERITIES
 

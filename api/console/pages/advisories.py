@@ -34,11 +34,11 @@ from api.inventory.schemas import FindingQuery
 from api.schemas import Name, RequestModel
 from runlane.bridge.bus.audit import AuditAction, AuditEntry, record_audit
 from runlane.core.names import workspace_subject
-from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
+from runlane.knowledge.documents.queries import ClaimRow, FactRow
+from runlane.knowledge.exposures.coverage import NO_CVE_DATA, has_cve_data
 from runlane.knowledge.feeds import service as feeds
 from runlane.knowledge.feeds.model import FEEDS
 from runlane.knowledge.model import EXPLOITATION, MAX_DOCUMENT_BYTES, SEVERITY
-from runlane.knowledge.queries import ClaimRow, FactRow
 from runlane.knowledge.service import NewPublication
 from runlane.workspaces.api_keys import Permission
 

@@ -41,11 +41,11 @@ from runlane.alerts.integrations.tickets import list_offered_trackers, list_tick
 from runlane.core.names import MANUAL_TOOL
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.db.tables import vulnerabilities
-from runlane.inventory.finding_groups import FindingCounts, FindingGroup, count_findings
-from runlane.inventory.lifecycle import OPEN_STATUSES, FindingStatus
+from runlane.inventory.findings.lifecycle import OPEN_STATUSES, FindingStatus
+from runlane.inventory.lists.finding_groups import FindingCounts, FindingGroup, count_findings
+from runlane.inventory.lists.queries import UNASSIGNED, Finding
 from runlane.inventory.projects.service import list_projects, list_projects_of
-from runlane.inventory.queries import UNASSIGNED, Finding
-from runlane.knowledge.coverage import NO_CVE_DATA, has_cve_data
+from runlane.knowledge.exposures.coverage import NO_CVE_DATA, has_cve_data
 from runlane.registry.runs.rescans import MANUAL_FINDING_NOTE
 from runlane.workspaces.api_keys import Permission
 

@@ -50,10 +50,10 @@ from runlane.core.read_models import get_values
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT
 from runlane.db.tables import assets
-from runlane.inventory import counts, queries, surface
-from runlane.inventory.check_states import load_checks
+from runlane.inventory.lists import counts, queries, surface
+from runlane.inventory.lists.check_states import load_checks
+from runlane.inventory.lists.queries import Host, Screenshot, Service
 from runlane.inventory.projects.service import list_projects_of
-from runlane.inventory.queries import Host, Screenshot, Service
 from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.registry.runs.exclusions import find_excluded_assets

@@ -40,11 +40,11 @@ from api.work_items.routes import list_work_dead_letters
 from api.work_items.schemas import WorkDeadLetterQuery
 from runlane.alerts.integrations.service import list_all_integrations
 from runlane.db.pagination import PageRequest
-from runlane.inventory import surface
-from runlane.inventory.check_states import CheckState, load_checks
-from runlane.inventory.finding_groups import FindingCounts, FindingGroup, count_findings, list_groups
-from runlane.inventory.lifecycle import OPEN_STATUSES
-from runlane.inventory.queries import InventoryFilter, list_findings
+from runlane.inventory.findings.lifecycle import OPEN_STATUSES
+from runlane.inventory.lists import surface
+from runlane.inventory.lists.check_states import CheckState, load_checks
+from runlane.inventory.lists.finding_groups import FindingCounts, FindingGroup, count_findings, list_groups
+from runlane.inventory.lists.queries import InventoryFilter, list_findings
 from runlane.inventory.statistics.progress import read_progress, read_standings
 from runlane.inventory.statistics.summaries import list_unscanned_targets
 from runlane.registry.runs.approvals import list_waiting

@@ -10,8 +10,8 @@ from api.console.routing import Context, action, page
 from api.ownership import routes as rest
 from api.ownership.schemas import AnnotateHostRequest, DecideDomainsRequest, RelatedDomainQuery
 from runlane.inventory.annotations import get_annotations
+from runlane.inventory.lists.queries import Host
 from runlane.inventory.projects.service import Project
-from runlane.inventory.queries import Host
 from runlane.inventory.related_domains import RelatedStatus, get_related_domains
 from runlane.workspaces.api_keys import Permission
 

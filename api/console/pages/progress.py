@@ -28,7 +28,7 @@ from api.schemas import RequestModel
 from api.statistics.routes import get_progress
 from api.statistics.schemas import ProgressQuery
 from runlane.db.pagination import MAX_LIMIT, PageRequest
-from runlane.inventory.finding_groups import FindingCounts
+from runlane.inventory.lists.finding_groups import FindingCounts
 from runlane.inventory.projects.service import list_projects
 from runlane.inventory.statistics.model import MAX_DAYS
 from runlane.inventory.statistics.progress import DEFAULT_DAYS, Progress, ProgressFigures

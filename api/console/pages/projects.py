@@ -33,9 +33,9 @@ from api.projects.schemas import Days, NewProject, Owner, ProjectName, ProjectPa
 from api.schemas import ReasonRequest, ShortValue
 from runlane.alerts.integrations.model import IntegrationKind
 from runlane.alerts.integrations.service import list_all_integrations
+from runlane.inventory.lists.queries import InventoryFilter
 from runlane.inventory.projects.model import MAX_RULES, MembershipRule, RuleKind, parse_rules
 from runlane.inventory.projects.service import Project, ProjectDetail
-from runlane.inventory.queries import InventoryFilter
 from runlane.inventory.statistics.progress import Standing, read_standings
 from runlane.reports.progress_labels import format_on_time
 from runlane.workspaces.api_keys import Permission

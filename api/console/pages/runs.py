@@ -39,7 +39,8 @@ from api.runs import routes as rest
 from api.runs.schemas import RerunRun, RunDetail, RunQuery
 from api.schemas import ScopeParams
 from runlane.core import names
-from runlane.inventory import counts, history
+from runlane.inventory import history
+from runlane.inventory.lists import counts
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
 from runlane.registry.lifecycle.states import JOBS, RUNS, Priority, RunStatus
 from runlane.registry.lifecycle.step_graph import plan_cancellation, plan_rerun

@@ -22,9 +22,9 @@ from api.targets.routes import list_targets
 from api.targets.schemas import TargetQuery
 from runlane.db import query
 from runlane.db.pagination import PageRequest
-from runlane.inventory import queries
-from runlane.inventory.lifecycle import OPEN_STATUSES
-from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.findings.lifecycle import OPEN_STATUSES
+from runlane.inventory.lists import queries
+from runlane.inventory.lists.queries import InventoryFilter
 from runlane.workspaces.api_keys import Permission
 
 NEWEST_HOSTS: Final = 1_000

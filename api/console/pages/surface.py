@@ -31,9 +31,9 @@ from api.inventory.schemas import InventoryQuery
 from api.targets.routes import get_target
 from runlane.core.hosts import format_endpoint
 from runlane.db.pagination import MAX_LIMIT, PageRequest
-from runlane.inventory import counts, surface
-from runlane.inventory.check_states import load_checks
-from runlane.inventory.queries import Host, InventoryFilter
+from runlane.inventory.lists import counts, surface
+from runlane.inventory.lists.check_states import load_checks
+from runlane.inventory.lists.queries import Host, InventoryFilter
 from runlane.inventory.targets.service import Target
 from runlane.registry.runs.exclusions import find_excluded_assets
 from runlane.workspaces.api_keys import Permission

@@ -33,7 +33,7 @@ from api.targets import routes as rest
 from api.targets.schemas import TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
 from runlane.inventory import scopes
-from runlane.inventory.check_states import CheckState, find_blocked_targets
+from runlane.inventory.lists.check_states import CheckState, find_blocked_targets
 from runlane.inventory.statistics.summaries import TargetSummary, get_target_summaries
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import Target, count_assets, get_target_values

@@ -9,7 +9,7 @@ from api.console.routing import Context, action
 from api.inventory import routes as rest
 from api.inventory.schemas import TicketRequest
 from runlane.alerts.integrations.tickets import FindingTicket, TicketState, list_offered_trackers
-from runlane.inventory.queries import get_finding
+from runlane.inventory.lists.queries import get_finding
 from runlane.workspaces.api_keys import Permission
 
 _STATES: Final = {

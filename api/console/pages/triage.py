@@ -15,9 +15,9 @@ from api.inventory import routes as rest
 from api.inventory.schemas import BulkTriageRequest, FindingFilters, FindingQuery
 from api.schemas import RequestModel
 from runlane.core.errors import Conflict
-from runlane.inventory.lifecycle import FindingStatus
-from runlane.inventory.queries import Finding
-from runlane.inventory.triage import ManualStatus
+from runlane.inventory.findings.lifecycle import FindingStatus
+from runlane.inventory.findings.triage import ManualStatus
+from runlane.inventory.lists.queries import Finding
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.members import list_member_names
 

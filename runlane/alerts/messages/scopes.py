@@ -16,7 +16,7 @@ from runlane.bridge.events import Envelope
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.event_filters import select_ids
-from runlane.inventory.locations import MAX_LISTED
+from runlane.inventory.findings.locations import MAX_LISTED
 from runlane.inventory.projects.service import OTHER_TEAM, list_other_teams
 from runlane_sdk.scope import Scope
 

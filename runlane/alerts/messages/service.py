@@ -23,7 +23,7 @@ from runlane.core.hosts import format_endpoint
 from runlane.core.names import is_uuid
 from runlane.core.redaction.scrub import scrub, scrub_excerpt
 from runlane.db.connection import Connection
-from runlane.inventory.locations import affected_sql
+from runlane.inventory.findings.locations import affected_sql
 from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH
 
 _PLACES: Final = affected_sql("r")

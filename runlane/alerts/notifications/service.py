@@ -55,8 +55,8 @@ from runlane.db.project_limits import whole_workspace
 from runlane.db.query import Condition
 from runlane.db.tables import notifications
 from runlane.inventory.event_filters import locate_events, select_events
+from runlane.inventory.merging.upserts import to_json
 from runlane.inventory.scopes import Scope, resolve_scope
-from runlane.inventory.upserts import to_json
 from runlane.workspaces.api_keys import MAX_RECIPIENTS
 from runlane_sdk.event_filter import EventFilter
 

@@ -98,7 +98,10 @@ def show_finding(
 def set_status(
     filters: Query,
     value: Annotated[
-        str, typer.Argument(metavar="STATUS", help=f"{choices('runlane.inventory.triage:ManualStatus')}.")
+        str,
+        typer.Argument(
+            metavar="STATUS", help=f"{choices('runlane.inventory.findings.triage:ManualStatus')}."
+        ),
     ],
     reason: RequiredReason,
     ids: Ids = None,

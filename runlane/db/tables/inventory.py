@@ -357,7 +357,7 @@ vulnerabilities = table(
     index("vulnerabilities_asset", "workspace_id, asset_id"),
 )
 
-# A host that has or had a finding, on one address and port. See `runlane.inventory.locations`.
+# A host that has or had a finding, on one address and port. See `runlane.inventory.findings.locations`.
 finding_locations = table(
     "finding_locations",
     uuid_pk(),

@@ -214,7 +214,7 @@ service_coverage = table(
     "service_coverage",
     workspace_id(),
     required("service_id", sa.Uuid),
-    required("products", JSONB),  # See `runlane.knowledge.coverage.ProductCoverage`.
+    required("products", JSONB),  # See `runlane.knowledge.exposures.coverage.ProductCoverage`.
     required("digest", sa.Text),  # Of what was last written, so that an unchanged service is skipped.
     sa.PrimaryKeyConstraint("workspace_id", "service_id"),
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),

@@ -19,12 +19,12 @@ from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import vulnerabilities
-from runlane.inventory.lifecycle import OPEN_STATUSES
+from runlane.inventory.findings.lifecycle import OPEN_STATUSES
+from runlane.inventory.findings.triage import IS_OPEN, TODAY_SQL, get_deadline, is_counted, is_overdue
+from runlane.inventory.lists.queries import InventoryFilter, select_findings
 from runlane.inventory.projects.assignment import assignment_columns_sql, emit_assignments, owner_sql
-from runlane.inventory.queries import InventoryFilter, select_findings
 from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.progress import count_changes
-from runlane.inventory.triage import IS_OPEN, TODAY_SQL, get_deadline, is_counted, is_overdue
 
 DUE_SOON_DAYS: Final = 3
 

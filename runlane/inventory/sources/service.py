@@ -25,7 +25,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import secrets, sources, work_dead_letters, work_items, workspaces
-from runlane.inventory.origins import Listing, record_listing
+from runlane.inventory.merging.origins import Listing, record_listing
 from runlane.inventory.sources import marks
 from runlane.inventory.sources.model import FILE_KINDS, KINDS, SourceKind
 from runlane.inventory.targets.networks import get_address_space

@@ -23,8 +23,8 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 from runlane.db.tables import sources, targets
-from runlane.inventory.origins import Listing, record_listing
-from runlane.inventory.planner_statistics import analyze_outgrown_tables
+from runlane.inventory.merging.origins import Listing, record_listing
+from runlane.inventory.merging.planner_statistics import analyze_outgrown_tables
 from runlane.inventory.sources import aws, marks, providers, service
 from runlane.inventory.sources.handlers import SYNC
 from runlane.inventory.sources.model import (

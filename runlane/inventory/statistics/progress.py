@@ -29,9 +29,9 @@ from sqlalchemy import (
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import finding_activity, finding_locations, project_assets, projects, vulnerabilities
-from runlane.inventory.lifecycle import OPEN_STATUSES, CauseKind, FindingStatus
-from runlane.inventory.queries import InventoryFilter, resolve_filter, select_findings
-from runlane.inventory.triage import TODAY, is_counted, is_overdue, is_postponed
+from runlane.inventory.findings.lifecycle import OPEN_STATUSES, CauseKind, FindingStatus
+from runlane.inventory.findings.triage import TODAY, is_counted, is_overdue, is_postponed
+from runlane.inventory.lists.queries import InventoryFilter, resolve_filter, select_findings
 from runlane.scanning.tools.records import SEVERITIES
 
 DEFAULT_DAYS: Final = 30

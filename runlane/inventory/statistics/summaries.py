@@ -19,13 +19,13 @@ from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.inventory.counts import MAX_COUNTED
-from runlane.inventory.finding_groups import count_by_severity
-from runlane.inventory.locations import finding_sql, of_host_sql
+from runlane.inventory.findings.locations import finding_sql, of_host_sql
+from runlane.inventory.findings.triage import counted_sql
+from runlane.inventory.lists.counts import MAX_COUNTED
+from runlane.inventory.lists.finding_groups import count_by_severity
 from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.model import AffectedResources
 from runlane.inventory.targets.overlaps import request_recount
-from runlane.inventory.triage import counted_sql
 from runlane.scanning.tools.records import RecordSeverity
 
 RUNS_PER_CHUNK: Final = 10

@@ -28,7 +28,7 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import assets, targets
 from runlane.inventory import trigger_queue
-from runlane.inventory.locations import release_hosts
+from runlane.inventory.findings.locations import release_hosts
 from runlane.inventory.projects.membership import reevaluate_hosts
 from runlane.inventory.scopes import ListScope, Scope, require_unprotected, resolve_list_scope, resolve_scope
 from runlane.inventory.targets import overlaps

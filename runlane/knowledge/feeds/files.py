@@ -24,10 +24,10 @@ from typing import Any, Final
 import ijson  # type: ignore[import-untyped]
 import orjson
 
+from runlane.knowledge.documents.readers import Json
 from runlane.knowledge.feeds.formats import READERS
 from runlane.knowledge.feeds.model import Batch, FeedFiles
 from runlane.knowledge.model import MalformedDocument, one_line
-from runlane.knowledge.readers import Json
 from runlane.scanning.tools.fingerprints import recog
 
 BATCH_SIZE: Final = 1_000

@@ -11,11 +11,12 @@ from typing import Final
 
 import orjson
 
-from runlane.knowledge import model, readers
+from runlane.knowledge import model
+from runlane.knowledge.documents import readers
+from runlane.knowledge.documents.readers import CVE_ID, Json
 from runlane.knowledge.feeds.model import Range, RangeStatus, Record, split_product
 from runlane.knowledge.model import Bundle, DocumentFormat, PublisherRank, one_line
 from runlane.knowledge.pack import load_pack, normalize_product
-from runlane.knowledge.readers import CVE_ID, Json
 from runlane.knowledge.versions import VersionRange
 from runlane.scanning.tools.fingerprints import recog
 from runlane.scanning.tools.products import parse_cpe

@@ -24,8 +24,9 @@ from runlane.core.errors import Conflict, Forbidden
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.tables import advisories, feeds
-from runlane.knowledge import exposures, maintenance, readers
 from runlane.knowledge import operations as ops
+from runlane.knowledge.documents import maintenance, readers
+from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds import files, service
 from runlane.knowledge.feeds.model import FEEDS, Batch, FeedFiles, Range, Record
 from runlane.knowledge.feeds.service import FeedRow

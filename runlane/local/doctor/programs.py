@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import orjson
 
-from runlane.inventory.observations import check_coverage
+from runlane.inventory.merging.observations import check_coverage
 from runlane.local.lab.server import Lab
 from runlane.scanning.catalog import TOOLS, required_programs
 from runlane.scanning.protocol import AttemptResult, ClaimedJob

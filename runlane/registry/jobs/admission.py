@@ -31,11 +31,11 @@ from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql, run_assets_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory import trigger_queue
-from runlane.inventory.assets import ensure_primary_assets
-from runlane.inventory.locations import finding_sql, of_host_sql
-from runlane.inventory.service_checks import ROTATING_CATEGORIES
+from runlane.inventory.findings.locations import finding_sql, of_host_sql
+from runlane.inventory.findings.triage import IS_OPEN
+from runlane.inventory.merging.assets import ensure_primary_assets
+from runlane.inventory.merging.service_checks import ROTATING_CATEGORIES
 from runlane.inventory.targets.selection import CIDR_SIZE
-from runlane.inventory.triage import IS_OPEN
 from runlane.inventory.trigger_queue import Discoverer
 from runlane.registry.definitions.connectors import get_tool
 from runlane.registry.jobs import check_jobs, elements, port_jobs, rotation

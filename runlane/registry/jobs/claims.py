@@ -29,7 +29,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.lookups import lookup_sql
 from runlane.db.tables import dispatches
-from runlane.inventory.assets import list_known_names
+from runlane.inventory.merging.assets import list_known_names
 from runlane.registry.definitions import connectors
 from runlane.registry.jobs.staging import JobOutcome, ResultSubmission, stage_results
 from runlane.registry.jobs.web_context import get_web_context

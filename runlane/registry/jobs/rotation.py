@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Scanning by change: which services get a job, and which addresses get all default ports scanned.
 
-Every job gets `spec.digests`, of its options and of the service's state. `inventory.service_checks` stores
+Every job gets `spec.digests`, of its options and of the service's state. `merging.service_checks` stores
 them when the job ends, and a run with `max_age_days` leaves out the jobs whose digests are the same. The
 third entry is the release whose checks the state describes. A claim by any other release clears the state.
 
@@ -19,7 +19,7 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.inventory.locations import finding_sql, of_host_sql
+from runlane.inventory.findings.locations import finding_sql, of_host_sql
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
 from runlane.scanning.tools.checks import EXPIRY_WARNING, Check, builtin_checks, get_release, list_classes

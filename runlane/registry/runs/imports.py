@@ -33,7 +33,7 @@ from runlane.db.commands import enqueue_start
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import dispatches, job_attempts, job_histories, jobs, run_steps, workers
-from runlane.inventory.assets import insert_imported
+from runlane.inventory.merging.assets import insert_imported
 from runlane.inventory.targets.host_targets import find_host_targets, outermost_hosts
 from runlane.inventory.targets.networks import AddressSpace, get_address_space
 from runlane.inventory.targets.overlaps import lock_for_addition

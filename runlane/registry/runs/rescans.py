@@ -25,11 +25,11 @@ from runlane.db.connection import Connection, Record
 from runlane.db.crud import require_found
 from runlane.db.project_limits import whole_workspace
 from runlane.inventory import history
-from runlane.inventory.lifecycle import CauseKind, FindingStatus, NotSeen
-from runlane.inventory.queries import Finding, get_finding
+from runlane.inventory.findings.lifecycle import CauseKind, FindingStatus, NotSeen
+from runlane.inventory.findings.transitions import apply_causes
+from runlane.inventory.findings.triage import UNCHECKABLE
+from runlane.inventory.lists.queries import Finding, get_finding
 from runlane.inventory.targets.selection import selection_from_hosts
-from runlane.inventory.transitions import apply_causes
-from runlane.inventory.triage import UNCHECKABLE
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.definitions.service import read_definition

@@ -3,7 +3,7 @@
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.inventory.assets import ensure_primary_assets
+from runlane.inventory.merging.assets import ensure_primary_assets
 from tests.support.cli import Terminal
 from tests.support.factories import insert_related_domain
 

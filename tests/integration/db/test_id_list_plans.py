@@ -11,10 +11,12 @@ import pytest_asyncio
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool, open_connection, open_pool, workspace_transaction
 from runlane.db.query import to_sql
-from runlane.inventory import assets, triage, trigger_queue
-from runlane.inventory.lifecycle import FindingStatus
+from runlane.inventory import trigger_queue
+from runlane.inventory.findings import triage
+from runlane.inventory.findings.lifecycle import FindingStatus
+from runlane.inventory.merging import assets
 from runlane.inventory.projects import membership
-from runlane.knowledge import truth
+from runlane.knowledge.documents import truth
 from runlane.registry.policies import rate_limits
 from tests.support.databases import Database
 from tests.support.factories import LOCATE_FINDINGS, insert_workspace

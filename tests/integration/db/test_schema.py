@@ -10,8 +10,8 @@ from runlane.bridge.events.payloads.base import FindingSeverity
 from runlane.core.state_machine import StateMachine
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Pool
-from runlane.inventory import queries as inventory_queries
-from runlane.inventory.lifecycle import FindingStatus
+from runlane.inventory.findings.lifecycle import FindingStatus
+from runlane.inventory.lists import queries as inventory_queries
 from runlane.registry.fleet.service import WorkerStatus
 from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS

@@ -14,11 +14,11 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
-from runlane.inventory import triage
-from runlane.inventory.lifecycle import OPEN_STATUSES, CauseKind, FixReported
+from runlane.inventory.findings import triage
+from runlane.inventory.findings.lifecycle import OPEN_STATUSES, CauseKind, FixReported
+from runlane.inventory.findings.transitions import apply_causes
 from runlane.inventory.projects import reminders
-from runlane.inventory.transitions import apply_causes
-from runlane.knowledge import exposures
+from runlane.knowledge.exposures import service as exposures
 from tests.support.api_harness import ApiHarness
 from tests.support.knowledge.advisories import CVE, osv
 from tests.support.knowledge.pipeline import Pipeline

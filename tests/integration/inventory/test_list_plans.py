@@ -8,12 +8,12 @@ import pytest
 from benchmarks.growth import count_buffers
 from runlane.db.connection import Connection, Pool, open_connection
 from runlane.db.pagination import PageRequest
-from runlane.inventory.counts import MAX_COUNTED
-from runlane.inventory.finding_groups import count_by_severity
-from runlane.inventory.queries import InventoryFilter, list_assets, list_findings, list_services
+from runlane.inventory.lists.counts import MAX_COUNTED
+from runlane.inventory.lists.finding_groups import count_by_severity
+from runlane.inventory.lists.queries import InventoryFilter, list_assets, list_findings, list_services
+from runlane.inventory.lists.surface import list_changes
 from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.summaries import get_workspace_summary
-from runlane.inventory.surface import list_changes
 from tests.support.databases import Database
 from tests.support.factories import LOCATE_FINDINGS, insert_target
 from tests.support.registry.merge_harness import MergeHarness

@@ -7,7 +7,7 @@ import pytest
 import pytest_asyncio
 
 from runlane.db.connection import Pool
-from runlane.inventory.origins import Listing, ListingResult, record_listing
+from runlane.inventory.merging.origins import Listing, ListingResult, record_listing
 from tests.support.registry.merge_harness import MergeHarness
 
 pytestmark = pytest.mark.integration

@@ -9,9 +9,9 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Connection
-from runlane.inventory.merge import merge
-from runlane.inventory.observations import MergeJob
-from runlane.inventory.subjects import lock_subjects
+from runlane.inventory.merging.merge import merge
+from runlane.inventory.merging.observations import MergeJob
+from runlane.inventory.merging.subjects import lock_subjects
 from runlane.scanning.tools import Category
 from tests.support.registry.merge_harness import (
     TOOL_BY_CATEGORY,

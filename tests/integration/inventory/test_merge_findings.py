@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from runlane.inventory.observations import CHUNK_SIZE
+from runlane.inventory.merging.observations import CHUNK_SIZE
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.adapters.nuclei import read_finding
 from runlane.scanning.tools.outcomes import JobReason

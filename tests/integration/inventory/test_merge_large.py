@@ -7,7 +7,7 @@ from typing import overload
 
 import pytest
 
-from runlane.inventory.merge import merge
+from runlane.inventory.merging.merge import merge
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.records import UrlRecord, digest
 from tests.support.registry.merge_harness import MergeHarness, discard_events

@@ -8,8 +8,8 @@ import pytest
 import pytest_asyncio
 
 from runlane.inventory import staleness
-from runlane.inventory.assets import list_known_names
 from runlane.inventory.history import diff_run
+from runlane.inventory.merging.assets import list_known_names
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason
 from tests.support.registry.merge_harness import START, MergeHarness, types

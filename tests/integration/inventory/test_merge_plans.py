@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from runlane.db.connection import Connection, Pool, open_connection
-from runlane.inventory.merge import merge
+from runlane.inventory.merging.merge import merge
 from runlane.scanning.tools import Category
 from tests.support.databases import Database
 from tests.support.registry.merge_harness import MergeHarness, discard_events

@@ -7,7 +7,7 @@ import pytest
 import pytest_asyncio
 
 from runlane.db.connection import Pool, Record, open_pool
-from runlane.inventory.assets import ensure_primary_assets
+from runlane.inventory.merging.assets import ensure_primary_assets
 from runlane.scanning.tools import Category
 from tests.support.databases import Database
 from tests.support.registry.merge_harness import START, MergeHarness, at, types

@@ -9,7 +9,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from runlane.db.connection import Connection
-from runlane.inventory.merge import merge
+from runlane.inventory.merging.merge import merge
 from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem

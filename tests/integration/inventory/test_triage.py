@@ -12,8 +12,8 @@ from lanes.tasks import summaries
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Envelope
 from runlane.db.connection import Pool
-from runlane.inventory.lifecycle import FindingStatus
-from runlane.inventory.triage import FindingChanges, update_findings
+from runlane.inventory.findings.lifecycle import FindingStatus
+from runlane.inventory.findings.triage import FindingChanges, update_findings
 from runlane.registry.runs import rescans
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served

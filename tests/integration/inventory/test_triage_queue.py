@@ -12,8 +12,9 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.inventory import finding_groups, triage
-from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.findings import triage
+from runlane.inventory.lists import finding_groups
+from runlane.inventory.lists.queries import InventoryFilter
 from runlane.scanning.tools import Category
 from runlane.workspaces.members import save_member
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served

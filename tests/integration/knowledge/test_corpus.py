@@ -10,7 +10,7 @@ from collections.abc import Callable
 import psutil
 import pytest
 
-from runlane.knowledge.readers import resolve_pointer
+from runlane.knowledge.documents.readers import resolve_pointer
 from tests.support.factories import insert_workspace
 from tests.support.knowledge.advisories import CORPUS, corpus_expectations, read_files
 from tests.support.knowledge.pipeline import Pipeline

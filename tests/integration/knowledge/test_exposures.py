@@ -10,13 +10,13 @@ from temporalio.testing import ActivityEnvironment
 from activities.runs import AdvanceInput, RunActivities, RunRef
 from lanes.tasks.backlogs import evaluate_projects
 from runlane.bridge.bus.audit import AuditContext
-from runlane.inventory.lifecycle import FindingStatus
+from runlane.inventory.findings.lifecycle import FindingStatus
+from runlane.inventory.findings.triage import FindingChanges, update_findings
+from runlane.inventory.lists.queries import InventoryFilter
 from runlane.inventory.projects.model import MembershipRule, RuleKind
 from runlane.inventory.projects.service import create_project
-from runlane.inventory.queries import InventoryFilter
 from runlane.inventory.statistics.progress import read_progress
-from runlane.inventory.triage import FindingChanges, update_findings
-from runlane.knowledge import exposures
+from runlane.knowledge.exposures import service as exposures
 from runlane.maintenance.model import SweepPart
 from runlane.registry.runs.advance import AdvanceRequest, find_pending_matches
 from runlane.scanning.tools.records import RecordSeverity

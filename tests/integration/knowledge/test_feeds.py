@@ -12,11 +12,12 @@ import pytest
 from runlane.bridge.bus.audit import AuditContext
 from runlane.cli.feed_sync import choose_uris
 from runlane.db.connection import Pool
-from runlane.inventory import counts, triage
-from runlane.inventory.lifecycle import FindingStatus
-from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.findings import triage
+from runlane.inventory.findings.lifecycle import FindingStatus
+from runlane.inventory.lists import counts
+from runlane.inventory.lists.queries import InventoryFilter
 from runlane.inventory.statistics import summaries
-from runlane.knowledge import coverage
+from runlane.knowledge.exposures import coverage
 from runlane.knowledge.feeds import files, loader, service
 from runlane.knowledge.feeds.model import Batch
 from runlane.maintenance.model import SweepPart

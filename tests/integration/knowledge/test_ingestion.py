@@ -6,7 +6,8 @@ import json
 import pytest
 
 from runlane.bridge.bus.audit import AuditContext
-from runlane.knowledge import maintenance, queries, service, worker
+from runlane.knowledge import service, worker
+from runlane.knowledge.documents import maintenance, queries
 from runlane.knowledge.model import IngestMode, PublisherRank
 from tests.support.bus.receivers import Reply, receiver
 from tests.support.knowledge.advisories import CVE, cve, kev, osv, pdf

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from runlane.knowledge import llm
+from runlane.knowledge.documents import llm
 from runlane.knowledge.model import ModelConfig, Question
 from runlane_sdk import PermanentError, TransientError
 from tests.support.bus.receivers import Received, Reply, Respond, receiver, reply

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from runlane.knowledge import maintenance
+from runlane.knowledge.documents import maintenance
 from runlane.work.kinds import DOCUMENT_KINDS, UPGRADE_INGEST_MODE
 from runlane.work.payloads import ModeUpgrade
 from runlane.work.states import GRACE

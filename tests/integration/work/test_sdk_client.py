@@ -11,7 +11,7 @@ from datetime import date, timedelta
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.inventory import queries as inventory
+from runlane.inventory.lists import queries as inventory
 from runlane.work.applications import register_kinds
 from runlane_sdk import ApiError, Client, Scope, WorkFailed, task
 from runlane_sdk.models import Finding

@@ -20,8 +20,10 @@ from pydantic import TypeAdapter
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.db.pagination import PageRequest
-from runlane.inventory.queries import Finding, InventoryFilter, list_findings
-from runlane.knowledge import exposures, handlers, patches, queries, service, worker
+from runlane.inventory.lists.queries import Finding, InventoryFilter, list_findings
+from runlane.knowledge import handlers, service, worker
+from runlane.knowledge.documents import patches, queries
+from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.knowledge.model import ModelConfig
 from runlane.knowledge.session import Session, write_session

@@ -9,7 +9,7 @@ from uuid import UUID, uuid4
 from lanes.sinks.integrations import IntegrationsSink
 from runlane.bridge.events import BusEvent, Envelope
 from runlane.db.connection import Record
-from runlane.inventory.assets import list_known_names
+from runlane.inventory.merging.assets import list_known_names
 from runlane.registry.jobs import admission
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason

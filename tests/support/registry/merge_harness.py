@@ -9,8 +9,8 @@ from uuid import UUID, uuid4
 
 from runlane.bridge.events import Envelope
 from runlane.db.connection import Pool, Record
-from runlane.inventory.merge import merge
-from runlane.inventory.observations import MergeJob, MergeSummary
+from runlane.inventory.merging.merge import merge
+from runlane.inventory.merging.observations import MergeJob, MergeSummary
 from runlane.scanning.tools import Category, parse_records
 from runlane.scanning.tools import Record as ToolRecord
 from tests.support.factories import insert_target, insert_workspace

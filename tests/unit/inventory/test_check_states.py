@@ -4,7 +4,7 @@ from uuid import UUID
 
 import pytest
 
-from runlane.inventory.check_states import Attempt, CheckState, judge
+from runlane.inventory.lists.check_states import Attempt, CheckState, judge
 
 
 def ports(reason: str | None = None) -> Attempt:

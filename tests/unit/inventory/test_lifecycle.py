@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.inventory.lifecycle import (
+from runlane.inventory.findings.lifecycle import (
     DISMISSED_STATUSES,
     ENDED_STATUSES,
     OPEN_STATUSES,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.inventory.machines import RankedHost, Risk, rank_machines
+from runlane.inventory.lists.machines import RankedHost, Risk, rank_machines
 
 SEVERITIES = {"redis": "critical", "env": "critical", "git": "high", "tls": "medium", "hsts": "low"}
 """By the start of a finding's name. `tls` is the proxy's, and every other is of a server."""

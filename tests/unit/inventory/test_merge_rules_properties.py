@@ -10,8 +10,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from runlane.core.errors import Defect
-from runlane.inventory.merge import MERGERS
-from runlane.inventory.observations import (
+from runlane.inventory.merging.merge import MERGERS
+from runlane.inventory.merging.observations import (
     MergeJob,
     MergeTracker,
     Observation,

@@ -7,7 +7,8 @@ from datetime import timedelta
 import pytest
 
 from runlane.core.errors import Invalid
-from runlane.knowledge import cvss, extraction, renderers
+from runlane.knowledge import cvss
+from runlane.knowledge.documents import extraction, renderers
 from runlane.knowledge.handlers import parsing
 from runlane.knowledge.model import Bundle, DocumentFormat, DocumentTopic, MalformedDocument
 from runlane.knowledge.pack import check_pack, compile_pattern, default_pack_text, load_pack

@@ -9,13 +9,13 @@ from xml.etree.ElementTree import Element, SubElement
 import pytest
 
 from runlane.knowledge import cvss
+from runlane.knowledge.exposures.matching import Statement, assess
+from runlane.knowledge.exposures.software import Fingerprint, identify
+from runlane.knowledge.exposures.upgrades import Upgrade, is_retired, list_lines, plan_upgrade
 from runlane.knowledge.feeds import files
 from runlane.knowledge.feeds.model import FeedFiles, Record
-from runlane.knowledge.matching import Statement, assess
 from runlane.knowledge.model import MalformedDocument
 from runlane.knowledge.pack import load_pack
-from runlane.knowledge.software import Fingerprint, identify
-from runlane.knowledge.upgrades import Upgrade, is_retired, list_lines, plan_upgrade
 from runlane.scanning.tools.adapters.nmap_xml import read_port
 from runlane.scanning.tools.records import parse_port_record
 from tests.support.knowledge.advisories import (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from runlane.knowledge import extraction, model_extraction
+from runlane.knowledge.documents import extraction, model_extraction
 from runlane.knowledge.model import Bundle, DocumentFormat, DocumentTopic, Node
 from runlane.knowledge.pack import load_pack
 from tests.support.knowledge.advisories import CVE

@@ -2,9 +2,9 @@
 
 import pytest
 
-from runlane.knowledge.matching import nearest_fix
+from runlane.knowledge.exposures.matching import nearest_fix
+from runlane.knowledge.exposures.software import Fingerprint, identify
 from runlane.knowledge.pack import load_pack
-from runlane.knowledge.software import Fingerprint, identify
 from runlane.knowledge.versions import Scheme, VersionRange
 
 

@@ -1,4 +1,4 @@
-"""Only `runlane.inventory.transitions` writes the status of a finding."""
+"""Only `runlane.inventory.findings.transitions` writes the status of a finding."""
 
 import ast
 import re
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-WRITER = ROOT / "runlane/inventory/transitions.py"
+WRITER = ROOT / "runlane/inventory/findings/transitions.py"
 
 _SQL_WRITE = re.compile(r"\b(?:UPDATE|INSERT\s+INTO|MERGE\s+INTO)\s+(?:public\.)?vulnerabilities\b", re.I)
 # The lists of columns of a statement, and its assignments. A comparison follows neither SET nor a comma.

@@ -11,8 +11,8 @@ _AUDIT: Final = "runlane.bridge.bus.audit"
 _MERGE: Final = "runlane.inventory.events"
 _REMINDERS: Final = "runlane.inventory.projects.reminders"
 _SCANS: Final = "runlane.registry.runs.events"
-_TRANSITIONS: Final = "runlane.inventory.transitions"
-_TRIAGE: Final = "runlane.inventory.triage"
+_TRANSITIONS: Final = "runlane.inventory.findings.transitions"
+_TRIAGE: Final = "runlane.inventory.findings.triage"
 
 
 class _TargetScan(Branch):
@@ -49,34 +49,44 @@ class _AssetService(Branch):
         "asset.service.discovered", inventory.AssetServiceDiscovered, Severity.INFO, _MERGE, outbound=True
     )
     closed: Final = transient(
-        "asset.service.closed", inventory.AssetServicePayload, Severity.NONE, "runlane.inventory.cascade"
+        "asset.service.closed",
+        inventory.AssetServicePayload,
+        Severity.NONE,
+        "runlane.inventory.merging.cascade",
     )
 
 
 class _AssetPort(Branch):
     opened: Final = transient(
-        "asset.port.opened", inventory.AssetPortOpened, Severity.LOW, "runlane.inventory.ports", outbound=True
+        "asset.port.opened",
+        inventory.AssetPortOpened,
+        Severity.LOW,
+        "runlane.inventory.merging.ports",
+        outbound=True,
     )
     closed: Final = transient(
-        "asset.port.closed", inventory.AssetPortClosed, Severity.NONE, "runlane.inventory.cascade"
+        "asset.port.closed", inventory.AssetPortClosed, Severity.NONE, "runlane.inventory.merging.cascade"
     )
 
 
 class _AssetUrl(Branch):
     discovered: Final = transient(
-        "asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, "runlane.inventory.urls"
+        "asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, "runlane.inventory.merging.urls"
     )
 
 
 class _AssetTechnology(Branch):
     detected: Final = transient(
-        "asset.technology.detected", inventory.AssetTechnologyDetected, Severity.NONE, "runlane.inventory.web"
+        "asset.technology.detected",
+        inventory.AssetTechnologyDetected,
+        Severity.NONE,
+        "runlane.inventory.merging.web",
     )
     removed: Final = transient(
         "asset.technology.removed",
         inventory.AssetTechnologyRemoved,
         Severity.NONE,
-        "runlane.inventory.cascade",
+        "runlane.inventory.merging.cascade",
     )
 
 
@@ -91,7 +101,7 @@ class _AssetScreenshot(Branch):
         "asset.screenshot.captured",
         inventory.AssetScreenshotCaptured,
         Severity.NONE,
-        "runlane.inventory.screenshots",
+        "runlane.inventory.merging.screenshots",
     )
 
 
@@ -100,10 +110,14 @@ class AssetEvents(Branch):
         "asset.discovered", inventory.AssetDiscovered, Severity.INFO, _MERGE, outbound=True
     )
     updated: Final = transient(
-        "asset.updated", inventory.AssetUpdated, Severity.NONE, "runlane.inventory.assets"
+        "asset.updated", inventory.AssetUpdated, Severity.NONE, "runlane.inventory.merging.assets"
     )
     disappeared: Final = transient(
-        "asset.disappeared", inventory.AssetPayload, Severity.LOW, "runlane.inventory.assets", outbound=True
+        "asset.disappeared",
+        inventory.AssetPayload,
+        Severity.LOW,
+        "runlane.inventory.merging.assets",
+        outbound=True,
     )
     deleted: Final = audited(
         "asset.deleted",
@@ -138,7 +152,7 @@ class VulnerabilityEvents(Branch):
         "vulnerability.detected",
         inventory.VulnerabilityDetected,
         Severity.HIGH,
-        "runlane.inventory.findings",
+        "runlane.inventory.merging.findings",
         outbound=True,
     )
     reopened: Final = transient(

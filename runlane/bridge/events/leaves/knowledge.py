@@ -9,6 +9,8 @@ from runlane.bridge.events.policy import Severity
 
 class AdvisoryEvents(Branch):
     committed: Final = transient(
-        "advisory.committed", DocumentCommitted, Severity.NONE, "runlane.knowledge.claims"
+        "advisory.committed", DocumentCommitted, Severity.NONE, "runlane.knowledge.documents.claims"
     )
-    changed: Final = transient("advisory.changed", FactChanged, Severity.NONE, "runlane.knowledge.truth")
+    changed: Final = transient(
+        "advisory.changed", FactChanged, Severity.NONE, "runlane.knowledge.documents.truth"
+    )

@@ -10,9 +10,9 @@ from runlane.alerts.messages.service import load_titles
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Envelope
-from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.findings.triage import update_findings
+from runlane.inventory.lists.queries import InventoryFilter
 from runlane.inventory.statistics.progress import read_progress
-from runlane.inventory.triage import update_findings
 from runlane.scanning.tools import Category
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness
 from tests.support.registry.merge_harness import MergeHarness

@@ -19,10 +19,10 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Actor, BusEvent, Envelope
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
-from runlane.inventory.lifecycle import CauseKind, NotSeen, Seen
+from runlane.inventory.findings.lifecycle import CauseKind, NotSeen, Seen
+from runlane.inventory.findings.transitions import apply_causes
+from runlane.inventory.findings.triage import update_findings
 from runlane.inventory.projects import reminders
-from runlane.inventory.transitions import apply_causes
-from runlane.inventory.triage import update_findings
 from runlane.settings import Settings
 from runlane.workspaces import members
 from tests.support.api_harness import ApiHarness, Caller, assert_problem

@@ -13,7 +13,7 @@ import pytest
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import Envelope
 from runlane.inventory.history import count_reopened
-from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.lists.queries import InventoryFilter
 from runlane.inventory.statistics import summaries
 from runlane.inventory.statistics.progress import count_changes, read_progress
 from runlane.inventory.targets.overlaps import request_recount

@@ -8,7 +8,7 @@ import pytest
 
 from runlane.db import query
 from runlane.db.connection import Pool
-from runlane.inventory import assets
+from runlane.inventory.merging import assets
 from runlane.inventory.targets import selection
 from runlane_sdk import Scope
 from tests.support.factories import insert_workspace

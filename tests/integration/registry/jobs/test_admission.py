@@ -10,7 +10,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.db.query import to_sql
-from runlane.inventory.assets import ensure_primary_assets
+from runlane.inventory.merging.assets import ensure_primary_assets
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.admission import admit_chunk, open_step

@@ -10,7 +10,7 @@ from activities.results import OUTSIDE_SUBJECT, EndedBatch, FinalizeInput, Resul
 from api.worker_protocol.schemas import JobOutcomeBody
 from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
-from runlane.inventory.merge import merge
+from runlane.inventory.merging.merge import merge
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.staging import ResultSubmission
 from runlane.registry.runs.start import StartRun, start_run

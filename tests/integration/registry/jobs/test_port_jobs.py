@@ -9,8 +9,8 @@ import pytest
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core.errors import Invalid
 from runlane.db.connection import Record
-from runlane.inventory import ports as port_merge
-from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.lists.queries import InventoryFilter
+from runlane.inventory.merging import ports as port_merge
 from runlane.registry.definitions.connectors import NewConnector, save_connector
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs import admission, port_jobs

@@ -7,7 +7,7 @@ import pytest
 
 from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
-from runlane.inventory.queries import InventoryFilter
+from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.runs.service import RunState, adopt_run, close_step

@@ -13,8 +13,8 @@ import pytest
 
 from benchmarks.scan.estate import find_missing_packages
 from benchmarks.scan.hosts import CACHE, ISOLATE, PASSWORD
+from runlane.knowledge.exposures.software import Fingerprint, identify
 from runlane.knowledge.pack import load_pack
-from runlane.knowledge.software import Fingerprint, identify
 from runlane.scanning.tools.checks import builtin_checks, list_classes
 from tests.support.servers import check_servers
 from tests.support.servers.check_servers import SEARCH_PATH, SERVERS

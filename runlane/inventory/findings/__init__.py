@@ -1,0 +1,1 @@
+"""The life of a stored finding: its locations, rechecks, triage and status."""

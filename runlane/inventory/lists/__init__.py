@@ -1,0 +1,1 @@
+"""The read-only lists and totals of the inventory."""

@@ -1,0 +1,212 @@
+"""The totals and groups of the triage queue. Exact ones take time in proportion to the matching findings."""
+
+from collections import Counter
+from dataclasses import asdict, dataclass, replace
+from typing import Final
+from uuid import UUID
+
+from pydantic import computed_field
+from sqlalchemy import Integer, cast, func, select, union_all
+
+from runlane.core.errors import Invalid
+from runlane.core.read_models import described, internal, read_model
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.pagination import Page, PageRequest, fetch_page
+from runlane.db.tables import members, vulnerabilities
+from runlane.db.tables.inventory import COUNTED_RISK, OPEN_RISK
+from runlane.inventory.findings.triage import get_deadline, is_counted, is_overdue
+from runlane.inventory.lists.queries import (
+    UNASSIGNED,
+    Finding,
+    InventoryFilter,
+    facet_conditions,
+    resolve_filter,
+    select_findings,
+)
+from runlane.inventory.scopes import Scope
+from runlane.scanning.tools.records import RecordSeverity
+
+MAX_MATCHES: Final = 10_000
+"""Findings per action on all matches. They stay locked against merges until it commits."""
+
+_FACETS: Final = ("severity", "status", "kind", "verdict", "assignee", "exploited", "overdue", "undated")
+_COLUMNS: Final = (
+    "risk",
+    "status",
+    "severity_rank",
+    "is_exploited",
+    "verdict",
+    "assignee_id",
+    "due_on",
+    "project_due_on",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class FindingCounts:
+    """The number of matching findings, and how many each value of a filter would match instead of its own."""
+
+    total: int
+    possible: int
+    """The `possible` exposures. Like all totals, `total`, `severity`, `exploited` and `overdue` omit them."""
+    severity: dict[str, int]
+    status: dict[str, int]
+    kind: dict[str, int]
+    verdict: dict[str, int]
+    assignee: dict[str, int]
+    exploited: int
+    overdue: int
+    undated: int
+    is_partial: bool
+    """Whether counting stopped at the limit, so that all numbers are lower bounds."""
+
+
+@read_model
+class _GroupTotals:
+    key: str = described("Pass as `group` to list or triage these findings.")
+    max_rank: int = internal()
+    findings: int
+    exploited: int
+    overdue: int
+    unassigned: int
+    worst_id: UUID = internal()
+
+
+@read_model
+class FindingGroup(_GroupTotals):
+    """The matching findings of one check, or the exposures that one upgrade closes."""
+
+    worst: Finding
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def severity(self) -> RecordSeverity:
+        """The highest severity. `worst` has a lower one if only that finding is exploited."""
+        return list(RecordSeverity)[self.max_rank - 1]
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def title(self) -> str:
+        return self.worst.upgrade or self.worst.name
+
+
+async def count_findings(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, limit: int | None = None
+) -> FindingCounts:
+    """Count findings. With a `limit`, read about that many, the riskiest first."""
+    filters = await resolve_filter(conn, workspace_id, filters)
+    counts = await _count(conn, workspace_id, filters, filters.without(*_FACETS), limit)
+    if counts.is_partial and limit and counts.total + counts.possible < limit // 2:
+        # The riskiest findings may have none of the wanted severity or status.
+        return replace(await _count(conn, workspace_id, filters, filters, limit), is_partial=True)
+    return counts
+
+
+async def _count(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, read: InventoryFilter, limit: int | None
+) -> FindingCounts:
+    v = vulnerabilities.c
+    matches = select_findings(workspace_id, read, *v[_COLUMNS])
+    source = (matches.order_by(v.risk.desc()).limit(limit + 1) if limit else matches).subquery()
+    counts = select(source, func.count().label("findings")).group_by(*source.c).subquery()
+    conditions = facet_conditions(counts, workspace_id, filters)
+    shown = [
+        *counts.c["status", "severity_rank", "verdict", "is_exploited"],
+        select(members.c.subject)
+        .filter_by(workspace_id=workspace_id, id=counts.c.assignee_id)
+        .label("assignee"),
+        is_overdue(counts).label("is_overdue"),
+        is_counted(counts).label("is_counted"),
+        get_deadline(counts).is_(None).label("is_undated"),
+        *(condition.label(f"matches_{name}") for name, condition in conditions.items()),
+    ]
+    total = cast(func.sum(counts.c.findings), Integer)
+    statement = select(*shown, total.label("findings")).group_by(*(each.name for each in shown))
+    rows = await query.fetch_records(conn, statement)
+    facets: dict[str, Counter[str]] = {name: Counter() for name in ("total", "possible", *_FACETS)}
+    for row in rows:
+        values = {
+            "status": row["status"],
+            "kind": "exposure" if row["verdict"] else "finding",
+            "verdict": row["verdict"],
+            "assignee": row["assignee"] or UNASSIGNED,
+            "total" if row["is_counted"] else "possible": "all",
+        }
+        if row["is_counted"]:
+            severity = list(RecordSeverity)[row["severity_rank"] - 1].value
+            values |= {"severity": severity, "exploited": row["is_exploited"], "overdue": row["is_overdue"]}
+            values["undated"] = row["is_undated"]
+        failed = {name for name in conditions if not row[f"matches_{name}"]}
+        for name, value in values.items():
+            if value and failed <= {name}:
+                facets[name][value] += row["findings"]
+    is_cut = limit is not None and sum(row["findings"] for row in rows) > limit
+    return FindingCounts(
+        total=facets.pop("total").total(),
+        possible=facets.pop("possible").total(),
+        exploited=facets.pop("exploited").total(),
+        overdue=facets.pop("overdue").total(),
+        undated=facets.pop("undated").total(),
+        is_partial=is_cut,
+        **{name: dict(counted) for name, counted in facets.items()},
+    )
+
+
+async def count_by_severity(conn: Connection, workspace_id: UUID, scope: Scope, limit: int) -> dict[str, int]:
+    """Count a resolved scope's open findings except `possible` ones, up to any `limit` per severity."""
+    rank, risk = vulnerabilities.c.severity_rank, vulnerabilities.c.risk
+    rows = select_findings(workspace_id, InventoryFilter(scope), rank).where(risk >= OPEN_RISK + COUNTED_RISK)
+    parts = [rows.where(rank == n).order_by(risk).limit(limit) for n, _ in enumerate(RecordSeverity, 1)]
+    [key] = (union_all(*parts) if limit else rows).subquery().c
+    found = {r[0]: r[1] for r in await query.fetch_records(conn, select(key, func.count()).group_by(key))}
+    return {severity.value: found.get(rank, 0) for rank, severity in enumerate(RecordSeverity, 1)}
+
+
+async def list_groups(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, page: PageRequest
+) -> Page[FindingGroup]:
+    """List the groups of the matching findings. Sort by `risk`, that of their worst, or by `findings`."""
+    filters = await resolve_filter(conn, workspace_id, filters)
+    v, total = vulnerabilities.c, func.count()
+    columns = {
+        "key": v.group_key,
+        "risk": func.max(v.risk),
+        "max_rank": func.max(v.severity_rank),
+        "findings": total,
+        "exploited": total.filter(v.is_exploited),
+        "overdue": total.filter(is_overdue(vulnerabilities)),
+        "unassigned": total.filter(v.assignee_id.is_(None)),
+    }
+    matches = select_findings(workspace_id, filters, *(each.label(name) for name, each in columns.items()))
+    groups = matches.group_by(v.group_key).subquery()
+    worst = select_findings(workspace_id, filters, v.id).where(
+        v.group_key == groups.c.key, v.risk == groups.c.risk
+    )
+    statement = select(groups, worst.order_by(get_deadline(vulnerabilities), v.id).limit(1).label("worst_id"))
+    # The last five digits of a risk are its EPSS score, which ranks below being overdue.
+    urgency = groups.c.risk // 100_000 * 2 + cast(groups.c.overdue > 0, Integer)
+    orders = {"risk": (urgency, *groups.c["risk", "key"]), "findings": tuple(groups.c["findings", "key"])}
+    found = await fetch_page(conn, statement, orders, page, _GroupTotals)
+    details = select_findings(workspace_id, InventoryFilter()).where(
+        query.any_of(v.id, (each.worst_id for each in found.items))
+    )
+    rows = {row.id: row for row in await query.fetch_all(conn, details, Finding)}
+    # A finding may have been deleted between the two statements.
+    items = [
+        FindingGroup(**asdict(each), worst=rows[each.worst_id])
+        for each in found.items
+        if each.worst_id in rows
+    ]
+    return Page(items, found.next)
+
+
+async def find_matches(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> list[UUID]:
+    """Return the IDs of all matching findings, or raise `finding.too_many` above `MAX_MATCHES`."""
+    filters = await resolve_filter(conn, workspace_id, filters)
+    statement = select_findings(workspace_id, filters, vulnerabilities.c.id).limit(MAX_MATCHES + 1)
+    ids = await query.fetch_values(conn, statement)
+    if len(ids) > MAX_MATCHES:
+        detail = f"More than {MAX_MATCHES:,} findings match. Narrow the filters, for example by severity."
+        raise Invalid(detail, code="finding.too_many")
+    return ids

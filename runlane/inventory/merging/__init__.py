@@ -1,0 +1,1 @@
+"""Merging of scan results into the inventory. `merge` is the entry point."""

@@ -1,0 +1,1 @@
+"""Matching of advisories against the software that scans have found."""
