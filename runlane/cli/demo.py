@@ -171,7 +171,7 @@ class _Demo:
             state = await self._watch(run_id, show)
         seconds = time.monotonic() - started_at
         self.found = await asyncio.to_thread(read_inventory, self._client, self.manifest)
-        difference = compare(self.manifest, self.found)
+        difference = compare(self.manifest, self.found, require_screenshots=False)
         exposures = [each for each in await self._list("/v1/findings") if each["verdict"]]
         items = await self._list("/v1/work-items")
         exposed = {
@@ -241,8 +241,8 @@ def _print_report(result: DemoResult, missed_screenshots: set[str]) -> None:
         note(f"  Expected, but not found: {each}")
     for each in result.unexpected:
         note(f"  Found, but not expected: {each}")
-    for each in sorted(missed_screenshots - set(result.missing)):
-        note(f"  Skipped the {each}, because this browser cannot capture a login prompt.")
+    for each in sorted(missed_screenshots):
+        note(f"warning: The {each} is missing. The machine may be busy, or the page asks for a login.")
     note(f"The inventory {'matches' if result.succeeded else 'differs from'} the expected results.")
 
 

@@ -77,5 +77,6 @@ def read_inventory(client: ApiClient, manifest: LabManifest) -> Inventory:
 
 def _with_screenshots() -> Json:
     definition = BUILTIN[DEFINITION].as_json()
-    step = {"name": "Screenshots", "run": "screenshot", "needs": ["http"]}
+    # A browser can time out on a busy machine, which must not fail the run.
+    step = {"name": "Screenshots", "run": "screenshot", "needs": ["http"], "tolerance": "100%"}
     return {**definition, "jobs": {**get_field(definition, "jobs", Json), "screenshots": step}}

@@ -11,11 +11,10 @@ from typing import Final
 from uuid import UUID
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG
 from runlane.db import locks, query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
-from runlane.inventory.events import entry_event
+from runlane.inventory.events import asset_stale
 from runlane.inventory.findings.triage import IS_OPEN
 
 STALE_AFTER_DAYS: Final = 30
@@ -101,17 +100,6 @@ async def mark_stale(conn: Connection, asset_ids: Sequence[UUID], days: int) -> 
     for table, statement in _MARK.items():
         for asset_id, count in await query.fetch_records(conn, statement, days=days, ids=asset_ids):
             counts[asset_id][table] = count
-    events = [
-        entry_event(
-            EVENT_CATALOG.asset.stale,
-            asset,
-            includes_asset=bool(marked["assets"]),
-            services=marked["asset_services"],
-            urls=marked["urls"],
-            findings=marked["vulnerabilities"],
-        )
-        for asset in assets
-        if (marked := counts.get(asset["id"]))
-    ]
+    events = [asset_stale(asset, counts[asset["id"]]) for asset in assets if asset["id"] in counts]
     await outbox.insert(conn, events)
     return list(counts)

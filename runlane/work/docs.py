@@ -1,7 +1,6 @@
 """Generator of the reference page for the built-in work kinds, and of the SDK's event classes."""
 
 import inspect
-from collections import Counter
 from datetime import timedelta
 from typing import Any, cast
 
@@ -65,29 +64,13 @@ def render_event_classes() -> str:
         '"""The arguments of tasks with `on=`. docs/generated/events.md describes the fields."""\n\n'
         "from typing import Any\nfrom uuid import UUID\n\nfrom runlane_sdk.models import EventPayload"
     ]
-    events = {name: LEAVES[name].payload for name in sorted(filter(starts_tasks, LEAVES))}
-    # The fields that several events share are declared once, in a base class.
-    uses = Counter(
-        each
-        for payload in events.values()
-        for each in payload.__mro__[::-1]
-        if getattr(each, "model_fields", None)
-    )
-    bases = {each: f"_{each.__name__}" for each, count in uses.items() if count > 1}
-    for model, name in bases.items():
-        parts.append(_render_class(name, model, {key: bases[key] for key in bases if key is not model}))
-    for name, model in events.items():
-        parts.append(_render_class(name.title().replace(".", "").replace("_", ""), model, bases))
-    return "\n\n\n".join(parts) + "\n"
-
-
-def _render_class(name: str, model: Any, bases: dict[Any, str]) -> str:
-    base, lines = next((each for each in model.__mro__ if each in bases), None), []
-    for field, schema in model.model_json_schema()["properties"].items():
-        if not (base and field in base.model_fields):
+    for name in sorted(filter(starts_tasks, LEAVES)):
+        lines = [f"class {name.title().replace('.', '').replace('_', '')}(EventPayload):"]
+        for field, schema in LEAVES[name].payload.model_json_schema()["properties"].items():
             hint = _python_type(schema)
-            lines.append(f"\n    {field}: {hint}{' = None' if hint.endswith('None') else ''}")
-    return f"class {name}({bases.get(base, 'EventPayload')}):{''.join(lines) or ' ...'}"
+            lines.append(f"    {field}: {hint}{' = None' if hint.endswith('None') else ''}")
+        parts.append("\n".join(lines))
+    return "\n\n\n".join(parts) + "\n"
 
 
 def _python_type(schema: dict[str, Any]) -> str:

@@ -7,121 +7,6 @@ from uuid import UUID
 from runlane_sdk.models import EventPayload
 
 
-class _AssetPayload(EventPayload):
-    asset_id: UUID
-    target_id: UUID
-    value: str
-
-
-class _AssetPortClosed(EventPayload):
-    asset_id: UUID
-    address: str
-    port: int
-    protocol: str
-
-
-class _AssetServicePayload(EventPayload):
-    service_id: UUID
-    asset_id: UUID
-    value: str
-    port: int
-    protocol: str
-
-
-class _IntegrationPayload(EventPayload):
-    integration_id: UUID
-    kind: str
-    name: str
-
-
-class _JobPayload(EventPayload):
-    job_id: UUID
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    attempt: int
-
-
-class _ProjectPayload(EventPayload):
-    project_id: UUID
-    name: str
-
-
-class _ProjectAssets(_ProjectPayload):
-    assets: int
-    sample: list[UUID]
-
-
-class _ProjectRun(_ProjectPayload):
-    run_id: UUID
-    reason: str | None = None
-
-
-class _SchedulePayload(EventPayload):
-    schedule_id: UUID
-    name: str
-
-
-class _TargetScanPayload(EventPayload):
-    target_id: UUID
-    run_id: UUID
-    reason: str | None = None
-
-
-class _ActionPayload(EventPayload):
-    action: str
-    resource_id: UUID
-    value: str | None = None
-    jobs: int | None = None
-    reason: str | None = None
-
-
-class _VulnerabilityPayload(EventPayload):
-    vulnerability_id: UUID
-    asset_id: UUID
-    check_id: str
-    severity: str
-    host: str | None = None
-    port: int | None = None
-
-
-class _VulnerabilityAssignment(_VulnerabilityPayload):
-    member_id: UUID | None = None
-    assignee: str | None = None
-    due_on: str | None = None
-    comment: str | None = None
-
-
-class _VulnerabilityChanged(_VulnerabilityPayload):
-    run_id: UUID | None = None
-    cause: str | None = None
-    reason: str | None = None
-
-
-class _WorkItemPayload(EventPayload):
-    item_id: UUID
-    kind: str
-    attempt: int
-
-
-class _WorkflowPayload(_ActionPayload): ...
-
-
-class _RunPayload(EventPayload):
-    run_id: UUID
-    name: str
-    kind: str
-    reason: str | None = None
-
-
-class _StepPayload(EventPayload):
-    run_id: UUID
-    step_id: str
-    tool_id: str
-    jobs_total: int
-    jobs_failed: int
-
-
 class ApplicationEmitted(EventPayload):
     name: str
     data: Any
@@ -137,21 +22,38 @@ class AssetCertificateExpired(EventPayload):
     run_id: UUID
 
 
-class AssetDeleted(_AssetPayload):
+class AssetDeleted(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
     reason: str | None = None
 
 
-class AssetDisappeared(_AssetPayload): ...
+class AssetDisappeared(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
 
 
-class AssetDiscovered(_AssetPayload):
+class AssetDiscovered(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
     run_id: UUID | None = None
 
 
-class AssetPortClosed(_AssetPortClosed): ...
+class AssetPortClosed(EventPayload):
+    asset_id: UUID
+    address: str
+    port: int
+    protocol: str
 
 
-class AssetPortOpened(_AssetPortClosed):
+class AssetPortOpened(EventPayload):
+    asset_id: UUID
+    address: str
+    port: int
+    protocol: str
     run_id: UUID | None = None
 
 
@@ -161,14 +63,27 @@ class AssetScreenshotCaptured(EventPayload):
     run_id: UUID
 
 
-class AssetServiceClosed(_AssetServicePayload): ...
+class AssetServiceClosed(EventPayload):
+    service_id: UUID
+    asset_id: UUID
+    value: str
+    port: int
+    protocol: str
 
 
-class AssetServiceDiscovered(_AssetServicePayload):
+class AssetServiceDiscovered(EventPayload):
+    service_id: UUID
+    asset_id: UUID
+    value: str
+    port: int
+    protocol: str
     run_id: UUID | None = None
 
 
-class AssetStale(_AssetPayload):
+class AssetStale(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
     includes_asset: bool
     services: int
     urls: int
@@ -188,7 +103,10 @@ class AssetTechnologyRemoved(EventPayload):
     version: str | None = None
 
 
-class AssetUpdated(_AssetPayload):
+class AssetUpdated(EventPayload):
+    asset_id: UUID
+    target_id: UUID
+    value: str
     changes: list[str]
     run_id: UUID | None = None
 
@@ -205,44 +123,83 @@ class HealthFailed(EventPayload):
     description: str | None = None
 
 
-class IntegrationConnected(_IntegrationPayload): ...
+class IntegrationConnected(EventPayload):
+    integration_id: UUID
+    kind: str
+    name: str
 
 
-class IntegrationDisconnected(_IntegrationPayload): ...
+class IntegrationDisconnected(EventPayload):
+    integration_id: UUID
+    kind: str
+    name: str
 
 
-class IntegrationSettingsUpdated(_IntegrationPayload):
+class IntegrationSettingsUpdated(EventPayload):
+    integration_id: UUID
+    kind: str
+    name: str
     changes: list[str]
 
 
-class JobCancelled(_JobPayload):
+class JobCancelled(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
     reason: str | None = None
 
 
-class JobCompleted(_JobPayload):
+class JobCompleted(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
     records: int
     quarantined: int
     new: int
 
 
-class JobCreated(_JobPayload):
+class JobCreated(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
     category: str
     target_id: UUID | None = None
     asset_id: UUID | None = None
 
 
-class JobFailed(_JobPayload):
+class JobFailed(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
     reason: str
     error_code: str | None = None
     failures: int
 
 
-class JobReleased(_JobPayload):
+class JobReleased(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
     outcome: str
     free_attempts: int
 
 
-class JobResetStuck(_JobPayload):
+class JobResetStuck(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
     retry_job_id: UUID
 
 
@@ -251,43 +208,84 @@ class JobResultCleaned(EventPayload):
     run_id: UUID | None = None
 
 
-class JobRetried(_JobPayload):
+class JobRetried(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
     failures: int
     due_at: str
     error_code: str | None = None
     retry_job_id: UUID | None = None
 
 
-class JobSkipped(_JobPayload):
+class JobSkipped(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
     reason: str
 
 
-class JobStarted(_JobPayload):
+class JobStarted(EventPayload):
+    job_id: UUID
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    attempt: int
     worker_id: UUID | None = None
 
 
-class ProjectAssetsAdded(_ProjectAssets): ...
+class ProjectAssetsAdded(EventPayload):
+    project_id: UUID
+    name: str
+    assets: int
+    sample: list[UUID]
 
 
-class ProjectAssetsRemoved(_ProjectAssets): ...
+class ProjectAssetsRemoved(EventPayload):
+    project_id: UUID
+    name: str
+    assets: int
+    sample: list[UUID]
 
 
-class ProjectCreated(_ProjectPayload): ...
+class ProjectCreated(EventPayload):
+    project_id: UUID
+    name: str
 
 
-class ProjectDeleted(_ProjectPayload): ...
+class ProjectDeleted(EventPayload):
+    project_id: UUID
+    name: str
 
 
-class ProjectRunCompleted(_ProjectRun): ...
+class ProjectRunCompleted(EventPayload):
+    project_id: UUID
+    name: str
+    run_id: UUID
+    reason: str | None = None
 
 
-class ProjectRunFailed(_ProjectRun): ...
+class ProjectRunFailed(EventPayload):
+    project_id: UUID
+    name: str
+    run_id: UUID
+    reason: str | None = None
 
 
-class ProjectRunStarted(_ProjectRun): ...
+class ProjectRunStarted(EventPayload):
+    project_id: UUID
+    name: str
+    run_id: UUID
+    reason: str | None = None
 
 
-class ProjectSummarized(_ProjectPayload):
+class ProjectSummarized(EventPayload):
+    project_id: UUID
+    name: str
     member_id: UUID | None = None
     open_findings: int
     urgent_findings: int
@@ -298,38 +296,54 @@ class ProjectSummarized(_ProjectPayload):
     no_longer_seen_findings: int
 
 
-class ProjectTriggerMatched(_ProjectPayload):
+class ProjectTriggerMatched(EventPayload):
+    project_id: UUID
+    name: str
     cause: str
     definition_id: UUID
 
 
-class ProjectUpdated(_ProjectPayload): ...
+class ProjectUpdated(EventPayload):
+    project_id: UUID
+    name: str
 
 
-class ScanScheduleCreated(_SchedulePayload): ...
+class ScanScheduleCreated(EventPayload):
+    schedule_id: UUID
+    name: str
 
 
-class ScanScheduleDeleted(_SchedulePayload):
+class ScanScheduleDeleted(EventPayload):
+    schedule_id: UUID
+    name: str
     reason: str | None = None
 
 
-class ScanScheduleFired(_SchedulePayload):
+class ScanScheduleFired(EventPayload):
+    schedule_id: UUID
+    name: str
     due_at: str
     run_id: UUID
 
 
-class ScanScheduleMissed(_SchedulePayload):
+class ScanScheduleMissed(EventPayload):
+    schedule_id: UUID
+    name: str
     fires: int
     first_due_at: str
     last_due_at: str
 
 
-class ScanScheduleSkipped(_SchedulePayload):
+class ScanScheduleSkipped(EventPayload):
+    schedule_id: UUID
+    name: str
     due_at: str
     reason: str
 
 
-class ScanScheduleUpdated(_SchedulePayload):
+class ScanScheduleUpdated(EventPayload):
+    schedule_id: UUID
+    name: str
     change: str
     reason: str | None = None
 
@@ -347,19 +361,43 @@ class TargetDeleted(EventPayload):
     value: str
 
 
-class TargetScanCompleted(_TargetScanPayload): ...
+class TargetScanCompleted(EventPayload):
+    target_id: UUID
+    run_id: UUID
+    reason: str | None = None
 
 
-class TargetScanFailed(_TargetScanPayload): ...
+class TargetScanFailed(EventPayload):
+    target_id: UUID
+    run_id: UUID
+    reason: str | None = None
 
 
-class TargetScanStarted(_TargetScanPayload): ...
+class TargetScanStarted(EventPayload):
+    target_id: UUID
+    run_id: UUID
+    reason: str | None = None
 
 
-class TargetUpdated(_ActionPayload): ...
+class TargetUpdated(EventPayload):
+    action: str
+    resource_id: UUID
+    value: str | None = None
+    jobs: int | None = None
+    reason: str | None = None
 
 
-class VulnerabilityAssigned(_VulnerabilityAssignment): ...
+class VulnerabilityAssigned(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
+    member_id: UUID | None = None
+    assignee: str | None = None
+    due_on: str | None = None
+    comment: str | None = None
 
 
 class VulnerabilityBulkUpdated(EventPayload):
@@ -368,55 +406,138 @@ class VulnerabilityBulkUpdated(EventPayload):
     reason: str | None = None
 
 
-class VulnerabilityCleared(_VulnerabilityPayload):
+class VulnerabilityCleared(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
     reason: str | None = None
 
 
-class VulnerabilityClosed(_VulnerabilityChanged): ...
+class VulnerabilityClosed(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
+    run_id: UUID | None = None
+    cause: str | None = None
+    reason: str | None = None
 
 
-class VulnerabilityDetected(_VulnerabilityPayload):
+class VulnerabilityDetected(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
     url: str | None = None
     run_id: UUID | None = None
     previous_severity: str | None = None
 
 
-class VulnerabilityDueSoon(_VulnerabilityAssignment): ...
+class VulnerabilityDueSoon(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
+    member_id: UUID | None = None
+    assignee: str | None = None
+    due_on: str | None = None
+    comment: str | None = None
 
 
-class VulnerabilityMentioned(_VulnerabilityPayload):
+class VulnerabilityMentioned(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
     member_id: UUID
     member: str
     mentioned_by: str
     comment: str
 
 
-class VulnerabilityOverdue(_VulnerabilityAssignment): ...
+class VulnerabilityOverdue(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
+    member_id: UUID | None = None
+    assignee: str | None = None
+    due_on: str | None = None
+    comment: str | None = None
 
 
-class VulnerabilityReopened(_VulnerabilityChanged): ...
+class VulnerabilityReopened(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
+    run_id: UUID | None = None
+    cause: str | None = None
+    reason: str | None = None
 
 
-class VulnerabilityResolved(_VulnerabilityChanged): ...
+class VulnerabilityResolved(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
+    run_id: UUID | None = None
+    cause: str | None = None
+    reason: str | None = None
 
 
-class VulnerabilityStatusUpdated(_VulnerabilityPayload):
+class VulnerabilityStatusUpdated(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
     before: str
     after: str
     reason: str | None = None
 
 
-class VulnerabilityUpdated(_VulnerabilityPayload):
+class VulnerabilityUpdated(EventPayload):
+    vulnerability_id: UUID
+    asset_id: UUID
+    check_id: str
+    severity: str
+    host: str | None = None
+    port: int | None = None
     changes: list[str]
     comment: str | None = None
     member_id: UUID | None = None
 
 
-class WorkItemCancelled(_WorkItemPayload):
+class WorkItemCancelled(EventPayload):
+    item_id: UUID
+    kind: str
+    attempt: int
     reason: str | None = None
 
 
-class WorkItemFailed(_WorkItemPayload):
+class WorkItemFailed(EventPayload):
+    item_id: UUID
+    kind: str
+    attempt: int
     reason: str
     error_type: str | None = None
     error_code: str | None = None
@@ -430,34 +551,80 @@ class WorkflowApprovalRequested(EventPayload):
     question: str | None = None
 
 
-class WorkflowCreated(_WorkflowPayload): ...
+class WorkflowCreated(EventPayload):
+    action: str
+    resource_id: UUID
+    value: str | None = None
+    jobs: int | None = None
+    reason: str | None = None
 
 
-class WorkflowDeleted(_WorkflowPayload): ...
+class WorkflowDeleted(EventPayload):
+    action: str
+    resource_id: UUID
+    value: str | None = None
+    jobs: int | None = None
+    reason: str | None = None
 
 
-class WorkflowRunCancelled(_RunPayload): ...
+class WorkflowRunCancelled(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
 
 
-class WorkflowRunCompleted(_RunPayload): ...
+class WorkflowRunCompleted(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
 
 
-class WorkflowRunFailed(_RunPayload): ...
+class WorkflowRunFailed(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
 
 
-class WorkflowRunStarted(_RunPayload): ...
+class WorkflowRunStarted(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
 
 
-class WorkflowStepCancelled(_StepPayload): ...
+class WorkflowStepCancelled(EventPayload):
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    jobs_total: int
+    jobs_failed: int
 
 
-class WorkflowStepCompleted(_StepPayload): ...
+class WorkflowStepCompleted(EventPayload):
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    jobs_total: int
+    jobs_failed: int
 
 
-class WorkflowStepFailed(_StepPayload): ...
+class WorkflowStepFailed(EventPayload):
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    jobs_total: int
+    jobs_failed: int
 
 
-class WorkflowStepSkipped(_StepPayload): ...
+class WorkflowStepSkipped(EventPayload):
+    run_id: UUID
+    step_id: str
+    tool_id: str
+    jobs_total: int
+    jobs_failed: int
 
 
 class WorkflowTriggerStopped(EventPayload):
@@ -470,4 +637,9 @@ class WorkflowTriggerStopped(EventPayload):
     run_id: UUID | None = None
 
 
-class WorkflowUpdated(_WorkflowPayload): ...
+class WorkflowUpdated(EventPayload):
+    action: str
+    resource_id: UUID
+    value: str | None = None
+    jobs: int | None = None
+    reason: str | None = None

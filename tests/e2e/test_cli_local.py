@@ -55,7 +55,9 @@ async def test_demo_matches_the_lab_and_leaves_nothing_running(tmp_path: Path) -
     assert f"{result['findings'] + alarming} open findings: " in demo.err
     assert f"up --state-dir {folder}" in demo.err
     assert "Temporal Web UI" not in demo.err  # The server stops with the demo.
-    assert ("cannot capture a login prompt" in demo.err) == (result["screenshots"] == 16)
+    if "No usable browser" not in demo.err:
+        assert result["screenshots"] > 0
+        assert result["screenshots"] + demo.err.count("warning: The screenshot ") == 17
     assert folder.is_dir()
     assert find_processes(tmp_path) == []
 

@@ -4,16 +4,23 @@
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Envelope
+from runlane.bridge.events.payloads.inventory import VulnerabilityChanged, VulnerabilityStatusUpdated
 from runlane.core.offload import run_in_thread
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import lookup_sql
-from runlane.inventory.events import entry_event, finding_columns_sql
+from runlane.inventory.events import (
+    EventAttributes,
+    finding_cleared,
+    finding_columns_sql,
+    finding_event,
+    get_finding_fields,
+)
 from runlane.inventory.findings.lifecycle import (
     OPEN_STATUSES,
     Cause,
@@ -76,7 +83,7 @@ ON CONFLICT DO NOTHING
 
 _CLEARED_HOSTS: Final = f"""
 SELECT DISTINCT ON (v.id, a.id) v.workspace_id, v.id, v.check_id, v.effective_severity AS severity,
-  l.asset_id, a.value AS host, a.value AS name, l.port, l.status_reason AS reason, l.ended_at AS at
+  l.asset_id, a.value AS host, l.port, l.status_reason AS reason, l.ended_at AS at
 FROM unnest($1::uuid[]) wanted, {lookup_sql("finding_locations", "id = wanted")} l, {finding_sql("l")} v,
   {lookup_sql("assets", "id = l.asset_id")} a
 WHERE (v.verdict IS NULL OR v.is_alerted) AND NOT EXISTS (
@@ -98,8 +105,7 @@ class Remarks:
     comment: str | None = None
     changes: Mapping[UUID, Mapping[str, object]] = field(default_factory=dict)
     """The other new values, by finding ID."""
-    attributes: Mapping[str, Any] = field(default_factory=dict)
-    """Arguments of `envelope`, such as `actor`."""
+    attributes: EventAttributes | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +186,7 @@ async def _save_locations(
     await _save(conn, _SAVE_LOCATIONS, changed, _LOCATION_COLUMNS)
     await choose_hosts(conn, ended)
     rows = await conn.fetch(_CLEARED_HOSTS, cleared) if cleared else ()
-    return [entry_event(EVENT_CATALOG.vulnerability.cleared, row) for row in rows]
+    return [finding_cleared(row) for row in rows]
 
 
 async def _save(conn: Connection, sql: str, states: Mapping[UUID, object], names: list[str]) -> list[Record]:
@@ -214,13 +220,17 @@ def _build_events(
     leaves = EVENT_CATALOG.vulnerability
     by_status = {FindingStatus.RESOLVED: leaves.resolved, FindingStatus.CLOSED: leaves.closed}
     for change in changes:
-        cause, before, after = change.cause, change.before.status, FindingStatus(change.after.status)
+        cause = change.cause
+        before = change.before.status
+        after = FindingStatus(change.after.status)
         row = rows[cause.finding_id]
-        about = {"ordinal": cause.at.isoformat(), **remarks.attributes}
+        finding = get_finding_fields(row)
+        about = remarks.attributes or EventAttributes(ordinal=cause.at.isoformat())
         if isinstance(cause, Triaged):
-            yield entry_event(
-                leaves.status.updated, row, about, before=before, after=after, reason=cause.reason
-            )
+            updated = VulnerabilityStatusUpdated(**finding, before=before, after=after, reason=cause.reason)
+            yield finding_event(leaves.status.updated, updated, row, **about)
         elif after != before and row["is_announced"]:
-            details = {"run_id": cause.run_id, "cause": cause.kind, "reason": change.explanation}
-            yield entry_event(by_status.get(after, leaves.reopened), row, about, **details)
+            changed = VulnerabilityChanged(
+                **finding, run_id=cause.run_id, cause=cause.kind, reason=change.explanation
+            )
+            yield finding_event(by_status.get(after, leaves.reopened), changed, row, **about)

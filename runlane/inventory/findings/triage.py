@@ -6,6 +6,7 @@ Later scans change only the status. `lifecycle` decides about that, also for a p
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import date, datetime
 from typing import Any, Final, Literal, TypedDict
 from uuid import UUID
@@ -16,7 +17,13 @@ from sqlalchemy import ColumnElement, Date, FromClause, case, cast, func, litera
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
-from runlane.bridge.events.payloads.inventory import VulnerabilitiesUpdated
+from runlane.bridge.events.payloads.inventory import (
+    VulnerabilitiesUpdated,
+    VulnerabilityAssignment,
+    VulnerabilityDetected,
+    VulnerabilityMention,
+    VulnerabilityUpdated,
+)
 from runlane.bridge.events.policy import CAUSE_BULK
 from runlane.core import names
 from runlane.core.errors import Invalid, NotFound
@@ -30,7 +37,7 @@ from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, members, vulnerabilities
 from runlane.db.tables.inventory import OPEN_RISK
-from runlane.inventory.events import entry_event, finding_columns_sql
+from runlane.inventory.events import EventAttributes, finding_columns_sql, finding_event, get_finding_fields
 from runlane.inventory.findings.lifecycle import (
     DISMISSED_STATUSES,
     OPEN_STATUSES,
@@ -236,9 +243,10 @@ async def _apply_changes(
         detail = f"Give a reason for moving or removing the due date of {moved} of these findings."
         raise Invalid(detail, code="finding.reason", fields={"reason": detail})
     values = {name: value for name, value in changes.items() if name in ("due_on", "severity_override")}
+    assignee = changes.get("assignee")
+    assignee_id = await _find_assignee(conn, workspace_id, ids, assignee) if assignee else None
     if "assignee" in changes:
-        name = changes["assignee"]
-        values["assignee_id"] = await _find_assignee(conn, workspace_id, ids, name) if name else None
+        values["assignee_id"] = assignee_id
     now: datetime = await query.fetch_value(conn, select(query.clock_timestamp()))
     wanted: dict[str, Any] = dict(changes)
     if changes.get("status") == FindingStatus.RESOLVED:
@@ -266,22 +274,18 @@ async def _apply_changes(
     )
     text = "\n".join(filter(None, (reason, comment))) or None
     decided = [row for row, difference in entries if difference.keys() & _DECIDED]
-    shared: dict[str, Any] = {"ordinal": now.isoformat(), "actor": audit.actor}
-    about = shared | {"cause": CAUSE_BULK if len(ids) > 1 else None}
+    shared = EventAttributes(ordinal=now.isoformat(), actor=audit.actor)
+    about = shared.copy()
+    if len(ids) > 1:
+        about["cause"] = CAUSE_BULK
     causes = [cause for row in decided for cause in _list_causes(row, wanted, audit, now)]
     await apply_causes(conn, causes, remarks=Remarks(text, differences, about))
     others = {str(row["id"]): each for row, each in entries if not each.keys() & _DECIDED}
     await conn.execute(_RECORD_ACTIVITY, workspace_id, audit.name, text, others)
-    request = {
-        "comment": comment,
-        "member_id": values.get("assignee_id"),
-        "mentioned_by": audit.name or "Someone",
-    }
-    pending = (event for entry in entries for event in _build_events(*entry, request, mentioned, about))
-    events, subject = (
-        await run_in_thread(workspace_id, lambda: list(pending)),
-        names.workspace_subject(workspace_id),
-    )
+    request = _Request(audit.name or "Someone", comment, mentioned, assignee_id, about)
+    pending = (event for row, difference in entries for event in _build_events(row, difference, request))
+    events = await run_in_thread(workspace_id, lambda: list(pending))
+    subject = names.workspace_subject(workspace_id)
     if len(ids) > 1 and (count := sum("status" in each for _, each in entries)):
         total = VulnerabilitiesUpdated(vulnerabilities=count, after=wanted["status"], reason=reason)
         leaf = EVENT_CATALOG.vulnerability.bulk_updated
@@ -407,28 +411,57 @@ def _is_raised(row: Record, changes: Mapping[str, object]) -> bool:
     return after["status"] in OPEN_STATUSES and rank(severity) > rank(row["previous_severity"])
 
 
-def _build_events(
-    row: Record,
-    changes: Mapping[str, Any],
-    request: Mapping[str, Any],
-    mentioned: Mapping[UUID, str],
-    about: Mapping[str, Any],
-) -> Iterator[Envelope]:
-    """Yield a finding's events, but for its status. `request` has the fields that all findings share."""
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """The parts of a person's request that the events of all its findings share."""
+
+    author: str
+    comment: str | None
+    mentioned: Mapping[UUID, str]
+    assignee_id: UUID | None
+    attributes: EventAttributes
+
+
+def _build_events(row: Record, changes: Mapping[str, Any], request: _Request) -> Iterator[Envelope]:
+    """Yield a finding's events, but for its status."""
     leaves = EVENT_CATALOG.vulnerability
-    finding = {**row, **changes, **request}
-    finding["severity"] = finding["severity_override"] or row["reported_severity"]
+    finding = get_finding_fields(row)
+    override = changes.get("severity_override", row["severity_override"])
+    finding["severity"] = override or row["reported_severity"]
     others = {name: value for name, value in changes.items() if name != "status"}
     if _is_raised(row, changes):
         others.pop("severity_override", None)
-        yield entry_event(leaves.detected, finding, about)
-    if changes.get("assignee"):
-        yield entry_event(
-            leaves.assigned, finding, about, due_on=finding["due_on"] and str(finding["due_on"])
+        detected = VulnerabilityDetected(
+            **finding, url=row["url"], previous_severity=row["previous_severity"]
         )
-    for member_id, name in mentioned.items():
-        own = {**about, "ordinal": f"{about['ordinal']}/{member_id}"}
-        yield entry_event(leaves.mentioned, finding, own, member_id=member_id, member=name)
-    if others or request["comment"]:
-        told = None if "assignee" in changes or row["assignee_id"] in mentioned else row["assignee_id"]
-        yield entry_event(leaves.updated, finding, about, changes=_describe(others), member_id=told)
+        yield finding_event(leaves.detected, detected, row, **request.attributes)
+    if changes.get("assignee"):
+        due_on = changes.get("due_on", row["due_on"])
+        assigned = VulnerabilityAssignment(
+            **finding,
+            member_id=request.assignee_id,
+            assignee=changes["assignee"],
+            due_on=str(due_on) if due_on else None,
+            comment=request.comment,
+        )
+        yield finding_event(leaves.assigned, assigned, row, **request.attributes)
+    for member_id, name in request.mentioned.items():
+        mention = VulnerabilityMention(
+            **finding,
+            member_id=member_id,
+            member=name,
+            mentioned_by=request.author,
+            comment=request.comment or "",
+        )
+        attributes = request.attributes.copy()
+        attributes["ordinal"] += f"/{member_id}"
+        yield finding_event(leaves.mentioned, mention, row, **attributes)
+    if others or request.comment:
+        is_notified = "assignee" in changes or row["assignee_id"] in request.mentioned
+        updated = VulnerabilityUpdated(
+            **finding,
+            changes=_describe(others),
+            comment=request.comment,
+            member_id=None if is_notified else row["assignee_id"],
+        )
+        yield finding_event(leaves.updated, updated, row, **request.attributes)

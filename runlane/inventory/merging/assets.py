@@ -9,7 +9,7 @@ from uuid import UUID
 
 import orjson
 
-from runlane.bridge.events import EVENT_CATALOG, Envelope
+from runlane.bridge.events import Envelope
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import is_under
 from runlane.core.offload import run_in_thread
@@ -18,7 +18,7 @@ from runlane.db.connection import Connection
 from runlane.db.containment import contained_sql, containing_sql, domain_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory import history
-from runlane.inventory.events import asset_discovered, entry_event
+from runlane.inventory.events import asset_disappeared, asset_discovered, asset_reappeared
 from runlane.inventory.findings.rechecks import apply_deleted_names
 from runlane.inventory.merging.cascade import cascade_closures
 from runlane.inventory.merging.mentions import OriginKind
@@ -209,7 +209,6 @@ UPDATE assets a SET addresses = m.addresses,
 FROM moved m WHERE a.id = m.id
 """
 
-_REAPPEARED: Final = ("reappeared",)
 _Key: TypeAlias = tuple[UUID, UUID | None, str]
 """An asset's workspace, network and value."""
 
@@ -274,7 +273,7 @@ async def confirm_assets(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
     rows = [(job.workspace_id, job.asset_id, job.run_id, job.observed_at) for job in jobs if job.records]
     for row in await conn.fetch(_CONFIRM, *columns(rows)) if rows else ():
         if row["is_back"]:
-            tracker.events.append(entry_event(EVENT_CATALOG.asset.updated, row, changes=_REAPPEARED))
+            tracker.events.append(asset_reappeared(row, row["run_id"]))
 
 
 async def merge_subdomains(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTracker) -> None:
@@ -342,8 +341,7 @@ async def _upsert(
                     asset_discovered(job.workspace_id, job.run_id, row["id"], row["target_id"], row["value"])
                 )
             elif row["is_back"]:
-                leaf, run_id = EVENT_CATALOG.asset.updated, unique[key].newest.run_id
-                tracker.events.append(entry_event(leaf, row, changes=_REAPPEARED, run_id=run_id))
+                tracker.events.append(asset_reappeared(row, unique[key].newest.run_id))
 
     tracker.defer(build_events)
     return {key: row["id"] for key, row in rows.items()}
@@ -369,7 +367,7 @@ async def _close(
     if rows:
         missing = await conn.fetch(_CLOSE, *columns(rows), MISSES_TO_CLOSE)
         gone = [row for row in missing if row["at"]]
-        tracker.events += [entry_event(EVENT_CATALOG.asset.disappeared, row) for row in gone]
+        tracker.events += [asset_disappeared(row) for row in gone]
         await cascade_closures(conn, [(row["workspace_id"], row["id"]) for row in gone], tracker)
         await apply_deleted_names(conn, missing, tracker)
 

@@ -10,11 +10,10 @@ from collections.abc import Iterable
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
-from runlane.inventory.events import entry_event
+from runlane.inventory.events import port_closed, service_closed, technology_removed
 from runlane.inventory.merging.observations import MergeTracker
 from runlane.inventory.merging.planner_statistics import of_asset_sql
 
@@ -83,12 +82,10 @@ async def cascade_closures(
     if not affected:
         return
     keys = query.arrays(affected, *keys)
-    for leaf, statement in (
-        (EVENT_CATALOG.asset.port.closed, _CLOSE_PORTS),
-        (EVENT_CATALOG.asset.service.closed, _CLOSE_SERVICES),
-        (EVENT_CATALOG.asset.technology.removed, _REMOVE_TECHNOLOGIES),
-    ):
-        tracker.events += [
-            entry_event(leaf, row) for row in await query.fetch_records(conn, statement, **keys)
-        ]
+    for row in await query.fetch_records(conn, _CLOSE_PORTS, **keys):
+        tracker.events.append(port_closed(row))
+    for row in await query.fetch_records(conn, _CLOSE_SERVICES, **keys):
+        tracker.events.append(service_closed(row))
+    for row in await query.fetch_records(conn, _REMOVE_TECHNOLOGIES, **keys):
+        tracker.events.append(technology_removed(row))
     await query.execute(conn, _CLOSE_URLS, **keys)

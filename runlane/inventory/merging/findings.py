@@ -7,7 +7,6 @@ from dataclasses import fields, replace
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG
 from runlane.core.names import MANUAL_TOOL
 from runlane.core.offload import run_in_thread
 from runlane.core.redaction.scrub import scrub_text
@@ -16,7 +15,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import vulnerabilities
 from runlane.inventory import history
-from runlane.inventory.events import entry_event, finding_columns_sql
+from runlane.inventory.events import finding_columns_sql, finding_detected
 from runlane.inventory.findings import rechecks
 from runlane.inventory.findings.lifecycle import CauseKind, Seen
 from runlane.inventory.findings.locations import ANY_NAME, choose_hosts, has_left_sql
@@ -254,9 +253,7 @@ async def _upsert(conn: Connection, seen: Sequence[Sighting], tracker: MergeTrac
             if row["is_new"]:
                 tracker.count_new(job)
             if row["is_new"] or row["is_raised"]:
-                tracker.events.append(
-                    entry_event(EVENT_CATALOG.vulnerability.detected, row, run_id=job.run_id)
-                )
+                tracker.events.append(finding_detected(row, job.run_id))
 
     tracker.defer(build_events)
     return {row["fingerprint"]: row for row in rows}

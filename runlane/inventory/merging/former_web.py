@@ -10,11 +10,10 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.inventory import history
-from runlane.inventory.events import entry_event
+from runlane.inventory.events import technology_removed
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
 from runlane.inventory.findings.rechecks import IS_TRACKED, Evidence, apply_evidence
 from runlane.inventory.merging.observations import (
@@ -107,7 +106,7 @@ async def clear_web_details(
     await query.execute(conn, _CLOSE_URLS, **keys)
     for row in await query.fetch_records(conn, _REMOVE_TECHNOLOGIES, **keys):
         if row["at"] is not None:
-            tracker.events.append(entry_event(EVENT_CATALOG.asset.technology.removed, row))
+            tracker.events.append(technology_removed(row))
     evidence = [
         Evidence.from_row(row, f"Port {row['port']} no longer speaks HTTP.")
         for row in await query.fetch_records(conn, _WEB_FINDINGS, **keys)

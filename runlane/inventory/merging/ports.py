@@ -7,13 +7,11 @@ from dataclasses import dataclass, replace
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG
 from runlane.core.hosts import normalize_host
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory import events, history
-from runlane.inventory.events import entry_event
 from runlane.inventory.findings.rechecks import PortScan, apply_port_scans
 from runlane.inventory.merging.former_web import clear_web_details
 from runlane.inventory.merging.observations import (
@@ -296,8 +294,8 @@ async def _upsert_ports(conn: Connection, seen: Sequence[_Seen], tracker: MergeT
             if row["is_new"]:
                 tracker.count_new(job)
             if not row["has_moved"]:
-                leaf, run_id = EVENT_CATALOG.asset.port.opened, job.run_id if row["is_new"] else None
-                tracker.events.append(entry_event(leaf, row, address=str(row["address"]), run_id=run_id))
+                run_id = job.run_id if row["is_new"] else None
+                tracker.events.append(events.port_opened(row, run_id))
 
     tracker.defer(build_events)
 
@@ -380,11 +378,10 @@ async def _close(
     if rows:
         names = "workspace_ids", "asset_ids", "addresses", "unscanned", "protocols", "ports", "inconclusive"
         scans = query.arrays(rows, *names, "times")
-        leaves = EVENT_CATALOG.asset
-        for leaf, sql in ((leaves.port.closed, _CLOSE_PORTS), (leaves.service.closed, _CLOSE_SERVICES)):
-            tracker.events += [
-                entry_event(leaf, row) for row in await query.fetch_records(conn, sql, **scans)
-            ]
+        for row in await query.fetch_records(conn, _CLOSE_PORTS, **scans):
+            tracker.events.append(events.port_closed(row))
+        for row in await query.fetch_records(conn, _CLOSE_SERVICES, **scans):
+            tracker.events.append(events.service_closed(row))
 
 
 def _get_coverage(job: MergeJob) -> list[PortCoverage]:

@@ -5,11 +5,10 @@ from collections.abc import Sequence
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG
 from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.inventory.events import entry_event
+from runlane.inventory.events import screenshot_captured
 from runlane.inventory.merging.observations import MergeJob, MergeTracker, chunks
 from runlane.inventory.merging.subjects import filter_own_records, find_services, pin_assets
 from runlane.scanning.tools.records import ScreenshotRecord
@@ -40,6 +39,7 @@ async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker:
     assets = await pin_assets(conn, jobs)
     services = await find_services(conn, jobs)
     accepted: dict[UUID, tuple[MergeJob, UUID, ScreenshotRecord]] = {}
+    asset_ids: dict[UUID, UUID] = {}
     for chunk in chunks(jobs, ScreenshotRecord):
         for asset_id, job, record in filter_own_records(chunk, assets, tracker):
             service = services.get((asset_id, record.port))
@@ -47,6 +47,7 @@ async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker:
                 tracker.count_outside(job)
             else:
                 accepted[job.job_id] = (job, service["id"], record)
+                asset_ids[job.job_id] = asset_id
     if not accepted:
         return
     owners, service_ids, records = zip(*accepted.values(), strict=True)
@@ -66,6 +67,6 @@ async def merge_screenshots(conn: Connection, jobs: Sequence[MergeJob], tracker:
         observed_at=[job.observed_at for job in owners],
     ):
         if row["is_new"]:
-            job, leaf = accepted[row["job_id"]][0], EVENT_CATALOG.asset.screenshot.captured
+            job = accepted[row["job_id"]][0]
             tracker.count_new(job)
-            tracker.events.append(entry_event(leaf, row, {"ordinal": str(job.job_id)}, asset_id=job.asset_id))
+            tracker.events.append(screenshot_captured(row, asset_ids[job.job_id]))

@@ -7,11 +7,10 @@ from datetime import datetime
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP
-from runlane.inventory.events import entry_event
+from runlane.inventory.events import url_discovered
 from runlane.inventory.merging.mentions import OriginKind
 from runlane.inventory.merging.observations import (
     INCONCLUSIVE_STATUSES,
@@ -148,7 +147,7 @@ async def _upsert(
         for row in rows:
             if row["is_new"]:
                 tracker.count_new(unique[row["asset_id"], row["url_sha256"]].oldest)
-                tracker.events.append(entry_event(EVENT_CATALOG.asset.url.discovered, row))
+                tracker.events.append(url_discovered(row))
 
     tracker.defer(build_events)
     return {(row["asset_id"], row["url_sha256"]): row["id"] for row in rows}

@@ -8,12 +8,10 @@ from dataclasses import fields
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory import events, history
-from runlane.inventory.events import entry_event
 from runlane.inventory.merging.former_web import merge_former_web_services
 from runlane.inventory.merging.mentions import list_mentions
 from runlane.inventory.merging.observations import (
@@ -197,7 +195,7 @@ async def _remove_technologies(
     ]
     if rows:
         removed = await conn.fetch(_REMOVE_TECHNOLOGIES, *columns(rows), MISSES_TO_CLOSE)
-        tracker.events += [entry_event(EVENT_CATALOG.asset.technology.removed, row) for row in removed]
+        tracker.events += [events.technology_removed(row) for row in removed]
 
 
 async def _upsert(
@@ -279,9 +277,7 @@ async def _upsert_technologies(
         for row in rows:
             observed = unique[row["service_id"], row["name"]]
             job = observed.oldest if row["is_new"] else observed.newest
-            seen = {**row, "workspace_id": job.workspace_id, "run_id": job.run_id, "at": job.observed_at}
-            leaf = EVENT_CATALOG.asset.technology.detected
-            tracker.events.append(entry_event(leaf, seen, version=observed.record.version))
+            tracker.events.append(events.technology_detected(job, row["service_id"], observed.record))
 
     tracker.defer(build_events)
 

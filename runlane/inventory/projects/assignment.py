@@ -20,7 +20,7 @@ from runlane.bridge.events.policy import CAUSE_BULK
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.inventory.events import entry_event, finding_columns_sql
+from runlane.inventory.events import finding_assignment, finding_columns_sql
 from runlane.inventory.findings.locations import of_host_sql
 from runlane.inventory.findings.triage import TODAY_SQL, counted_sql, projects_of_sql
 
@@ -122,5 +122,5 @@ async def emit_assignments(
     """Emit an event for each row of `assignment_columns_sql`. Several for one member become a digest."""
     counts = Counter(row["member_id"] for row in rows)
     causes = {member_id: CAUSE_BULK for member_id, count in counts.items() if count > 1}
-    events = [entry_event(leaf, row, {"cause": causes.get(row["member_id"])}) for row in rows]
+    events = [finding_assignment(leaf, row, causes.get(row["member_id"])) for row in rows]
     await outbox.insert(conn, events)

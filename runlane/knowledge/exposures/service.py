@@ -19,7 +19,6 @@ from uuid import UUID
 from sqlalchemy import ColumnElement, any_, func, insert, literal, literal_column, select, union
 
 from runlane.bridge.bus import outbox
-from runlane.bridge.events import EVENT_CATALOG
 from runlane.core.addresses import Address
 from runlane.core.names import END_OF_LIFE
 from runlane.core.offload import run_in_thread
@@ -39,7 +38,7 @@ from runlane.db.tables import (
 from runlane.db.tables import asset_services as services
 from runlane.db.tables import knowledge_names as names
 from runlane.db.tables import knowledge_slots as slots
-from runlane.inventory.events import entry_event, finding_columns_sql
+from runlane.inventory.events import exposure_detected, exposure_reopened, finding_columns_sql
 from runlane.inventory.findings.lifecycle import Cause, CauseKind, Duplicate, NotSeen, Proof, Seen
 from runlane.inventory.findings.locations import place_exposures
 from runlane.inventory.findings.transitions import apply_causes
@@ -671,11 +670,5 @@ async def _alert(
         if row["is_seen"] and (row["id"] in news or (row["service_id"], row["product"]) not in announced)
     }.values()
     await conn.execute(_SET_ALERTED, workspace_id, [row["id"] for row in worst])
-    leaves = EVENT_CATALOG.vulnerability
-    events = [
-        entry_event(
-            leaves.reopened if row["id"] in returned else leaves.detected, row, cause=CauseKind.ADVISORY
-        )
-        for row in worst
-    ]
+    events = [exposure_reopened(row) if row["id"] in returned else exposure_detected(row) for row in worst]
     await outbox.insert(conn, events)

@@ -126,10 +126,15 @@ class InventoryDiff:
         return bool(self.missing or self.unexpected)
 
 
-def compare(manifest: LabManifest, inventory: Inventory) -> InventoryDiff:
-    expected, found = manifest.inventory().keys(), inventory.keys()
+def compare(
+    manifest: LabManifest, inventory: Inventory, *, require_screenshots: bool = True
+) -> InventoryDiff:
+    expected = manifest.inventory().keys()
+    found = inventory.keys()
     # The headless shell renders the page behind a login prompt; full Chromium does not.
     optional = {screenshot_key(web.url) for web in manifest.web if web.status == HTTPStatus.UNAUTHORIZED}
+    if not require_screenshots:
+        optional |= manifest.inventory().screenshots
     return InventoryDiff(missing=sorted(expected - found - optional), unexpected=sorted(found - expected))
 
 

@@ -8,7 +8,7 @@ from runlane.bridge.events.payloads import inventory
 from runlane.bridge.events.policy import Severity
 
 _AUDIT: Final = "runlane.bridge.bus.audit"
-_MERGE: Final = "runlane.inventory.events"
+_BUILDERS: Final = "runlane.inventory.events"
 _REMINDERS: Final = "runlane.inventory.projects.reminders"
 _SCANS: Final = "runlane.registry.runs.events"
 _TRANSITIONS: Final = "runlane.inventory.findings.transitions"
@@ -46,78 +46,56 @@ class TargetEvents(Branch):
 
 class _AssetService(Branch):
     discovered: Final = transient(
-        "asset.service.discovered", inventory.AssetServiceDiscovered, Severity.INFO, _MERGE, outbound=True
+        "asset.service.discovered", inventory.AssetServiceDiscovered, Severity.INFO, _BUILDERS, outbound=True
     )
-    closed: Final = transient(
-        "asset.service.closed",
-        inventory.AssetServicePayload,
-        Severity.NONE,
-        "runlane.inventory.merging.cascade",
-    )
+    closed: Final = transient("asset.service.closed", inventory.AssetServicePayload, Severity.NONE, _BUILDERS)
 
 
 class _AssetPort(Branch):
     opened: Final = transient(
-        "asset.port.opened",
-        inventory.AssetPortOpened,
-        Severity.LOW,
-        "runlane.inventory.merging.ports",
-        outbound=True,
+        "asset.port.opened", inventory.AssetPortOpened, Severity.LOW, _BUILDERS, outbound=True
     )
-    closed: Final = transient(
-        "asset.port.closed", inventory.AssetPortClosed, Severity.NONE, "runlane.inventory.merging.cascade"
-    )
+    closed: Final = transient("asset.port.closed", inventory.AssetPortClosed, Severity.NONE, _BUILDERS)
 
 
 class _AssetUrl(Branch):
     discovered: Final = transient(
-        "asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, "runlane.inventory.merging.urls"
+        "asset.url.discovered", inventory.AssetUrlDiscovered, Severity.NONE, _BUILDERS
     )
 
 
 class _AssetTechnology(Branch):
     detected: Final = transient(
-        "asset.technology.detected",
-        inventory.AssetTechnologyDetected,
-        Severity.NONE,
-        "runlane.inventory.merging.web",
+        "asset.technology.detected", inventory.AssetTechnologyDetected, Severity.NONE, _BUILDERS
     )
     removed: Final = transient(
-        "asset.technology.removed",
-        inventory.AssetTechnologyRemoved,
-        Severity.NONE,
-        "runlane.inventory.merging.cascade",
+        "asset.technology.removed", inventory.AssetTechnologyRemoved, Severity.NONE, _BUILDERS
     )
 
 
 class _AssetCertificate(Branch):
     expired: Final = transient(
-        "asset.certificate.expired", inventory.AssetCertificateExpired, Severity.MEDIUM, _MERGE, outbound=True
+        "asset.certificate.expired",
+        inventory.AssetCertificateExpired,
+        Severity.MEDIUM,
+        _BUILDERS,
+        outbound=True,
     )
 
 
 class _AssetScreenshot(Branch):
     captured: Final = transient(
-        "asset.screenshot.captured",
-        inventory.AssetScreenshotCaptured,
-        Severity.NONE,
-        "runlane.inventory.merging.screenshots",
+        "asset.screenshot.captured", inventory.AssetScreenshotCaptured, Severity.NONE, _BUILDERS
     )
 
 
 class AssetEvents(Branch):
     discovered: Final = transient(
-        "asset.discovered", inventory.AssetDiscovered, Severity.INFO, _MERGE, outbound=True
+        "asset.discovered", inventory.AssetDiscovered, Severity.INFO, _BUILDERS, outbound=True
     )
-    updated: Final = transient(
-        "asset.updated", inventory.AssetUpdated, Severity.NONE, "runlane.inventory.merging.assets"
-    )
+    updated: Final = transient("asset.updated", inventory.AssetUpdated, Severity.NONE, _BUILDERS)
     disappeared: Final = transient(
-        "asset.disappeared",
-        inventory.AssetPayload,
-        Severity.LOW,
-        "runlane.inventory.merging.assets",
-        outbound=True,
+        "asset.disappeared", inventory.AssetPayload, Severity.LOW, _BUILDERS, outbound=True
     )
     deleted: Final = audited(
         "asset.deleted",
@@ -126,9 +104,7 @@ class AssetEvents(Branch):
         "runlane.inventory.deletion",
         outbound=True,
     )
-    stale: Final = transient(
-        "asset.stale", inventory.AssetStale, Severity.INFO, "runlane.inventory.staleness", outbound=True
-    )
+    stale: Final = transient("asset.stale", inventory.AssetStale, Severity.INFO, _BUILDERS, outbound=True)
     service: Final = _AssetService()
     port: Final = _AssetPort()
     url: Final = _AssetUrl()
@@ -149,11 +125,7 @@ class _VulnerabilityStatus(Branch):
 
 class VulnerabilityEvents(Branch):
     detected: Final = transient(
-        "vulnerability.detected",
-        inventory.VulnerabilityDetected,
-        Severity.HIGH,
-        "runlane.inventory.merging.findings",
-        outbound=True,
+        "vulnerability.detected", inventory.VulnerabilityDetected, Severity.HIGH, _BUILDERS, outbound=True
     )
     reopened: Final = transient(
         "vulnerability.reopened", inventory.VulnerabilityChanged, Severity.MEDIUM, _TRANSITIONS, outbound=True
@@ -165,7 +137,7 @@ class VulnerabilityEvents(Branch):
         "vulnerability.closed", inventory.VulnerabilityChanged, Severity.INFO, _TRANSITIONS, outbound=True
     )
     cleared: Final = transient(
-        "vulnerability.cleared", inventory.VulnerabilityCleared, Severity.INFO, _TRANSITIONS, outbound=True
+        "vulnerability.cleared", inventory.VulnerabilityCleared, Severity.INFO, _BUILDERS, outbound=True
     )
     updated: Final = transient(
         "vulnerability.updated", inventory.VulnerabilityUpdated, Severity.INFO, _TRIAGE, outbound=True

@@ -233,3 +233,10 @@ def test_only_screenshots_of_login_prompts_are_optional(full: LabManifest) -> No
     missing = compare(manifest, full.inventory()).missing
 
     assert manifest.inventory().screenshots - set(missing) == {"screenshot http://admin.lab.test:18080/"}
+
+
+def test_only_screenshots_become_optional(full: LabManifest) -> None:
+    found = full.inventory()
+    lost = found.hosts.pop()
+
+    assert compare(full.with_screenshots(), found, require_screenshots=False).missing == [lost]
