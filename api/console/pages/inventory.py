@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, Literal
 from uuid import UUID
@@ -57,13 +57,14 @@ from runlane.inventory.projects.service import list_projects_of
 from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
 from runlane.registry.runs.exclusions import find_excluded_assets
+from runlane.scanning.tools.certificate_expiry import is_expiring
 from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Permission
 
 _SEARCH_FIELDS: Final = ("search", "port", "product", "technology", "project", "tag", "mark")
 _IDENTIFICATION: Final = ("service", "scheme", "status", "title", "banner", "product", "server", "tls")
 _EMPTY: Final = "Nothing has been found yet. Start a run to build the inventory."
-EXPIRY_WARNING_DAYS: Final = 30
+EXPIRY_NOTICE: Final = timedelta(days=30)
 
 
 class CertificateQuery(ServiceQuery):
@@ -106,10 +107,10 @@ def get_expiry(service: Service) -> datetime:
 
 
 def rate_certificate(service: Service) -> Status:
-    left = get_expiry(service) - datetime.now(UTC)
-    return Status(
-        "expired" if left.days < 0 else "expiring" if left.days < EXPIRY_WARNING_DAYS else "current"
-    )
+    now = datetime.now(UTC)
+    if get_expiry(service) < now:
+        return Status("expired")
+    return Status("expiring" if is_expiring(service.tls or {}, now, EXPIRY_NOTICE) else "current")
 
 
 CERTIFICATE_COLUMNS: Final = (

@@ -190,6 +190,8 @@ def _findings(endpoint: _Endpoint) -> Iterator[ExpectedFinding]:
     site = web.site_for(endpoint.host)
     if site.login is not None:
         yield ExpectedFinding(_DEFAULT_LOGIN, origin.url("/"))
+        if origin.scheme == "http":
+            yield ExpectedFinding("cleartext-password-form", origin.url("/"))
         return  # The other checks do not log in.
     for page in site.pages:
         if page.finding is not None:

@@ -22,7 +22,8 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
-from runlane.scanning.tools.checks import EXPIRY_WARNING, Check, builtin_checks, get_release, list_classes
+from runlane.scanning.tools.certificate_expiry import EXPIRY_WARNING, is_expiring
+from runlane.scanning.tools.checks import Check, builtin_checks, get_release, list_classes
 from runlane.scanning.tools.portlists import builtin_ports, format_ports, parse_ports
 from runlane.scanning.tools.records import digest
 
@@ -45,13 +46,13 @@ WITH RECURSIVE earlier AS (
   SELECT array_agg(step_id) AS steps, array_agg(tool_id) AS tools FROM run_steps
   WHERE run_id = $run_id AND copied_from IS NULL AND step_id IN (SELECT needs FROM earlier)
 )
-SELECT s.id, jsonb_build_array(
-  s.tls -> 'subject_cn', s.tls -> 'not_after', s.tls -> 'expired', s.tls_not_after < $soon,
+SELECT s.id, s.tls ->> 'not_before' AS not_before, s.tls_not_after AS not_after, jsonb_build_array(
+  s.tls -> 'subject_cn', s.tls -> 'not_after', s.tls -> 'expired',
   (SELECT (SELECT jsonb_object_agg(key, value) FROM jsonb_each(o.attributes) WHERE key = ANY (own.tools))
    FROM run_observations o WHERE o.run_id = $run_id AND o.entry_id = s.id),
   (SELECT min(r.response #>> '{{headers,etag}}') FROM http_responses r
    WHERE r.run_id = $run_id AND r.service_id = s.id AND r.response #>> '{{headers,etag}}' ^@ '"'
-     AND (SELECT step_id FROM jobs WHERE id = r.job_id) = ANY (own.steps)))::text
+     AND (SELECT step_id FROM jobs WHERE id = r.job_id) = ANY (own.steps)))::text AS state
 FROM own, unnest($service_ids::uuid[]) wanted,
   {lookup_sql("asset_services", "workspace_id = $workspace_id AND id = wanted")} s
 """
@@ -99,12 +100,13 @@ async def select_due(conn: Connection, step: Record, tool: Tool, jobs: list[Subj
     """
     context = {name: step[name] for name in ("workspace_id", "run_id")}
     context["service_ids"] = list({each["service_id"] for each in jobs})
-    soon = (datetime.now(UTC) + EXPIRY_WARNING).isoformat()
-    rows = await query.fetch_records(conn, _STATES, step_id=step["step_id"], soon=soon, **context)
+    rows = await query.fetch_records(conn, _STATES, step_id=step["step_id"], **context)
     config = step["config"]
     if isinstance(tool.runner, Probe):  # A connector's option of this name can hold anything.
         config = config | {"checks": [each | _NO_WORDING for each in config.get("checks") or ()]}
-    states, options = {row[0]: row[1] for row in rows}, _hash(config)
+    now = datetime.now(UTC)
+    states = {row["id"]: (row["state"], is_expiring(dict(row), now, EXPIRY_WARNING)) for row in rows}
+    options = _hash(config)
     for each in jobs:
         spec = each["spec"]
         checks = _hash_checks(tool.name, spec["port"], spec["service"])

@@ -29,7 +29,7 @@ from cryptography.x509.verification import (
 from runlane.core.addresses import parse_address
 from runlane.scanning.probes.network_checks import CheckResults
 from runlane.scanning.probes.tls import TlsSession, describe_session
-from runlane.scanning.tools.checks import EXPIRY_WARNING
+from runlane.scanning.tools.certificate_expiry import EXPIRY_WARNING, is_expiring
 
 E = TypeVar("E", bound=x509.ExtensionType)
 
@@ -104,7 +104,7 @@ def check_certificate(session: TlsSession, host: str, now: datetime) -> CheckRes
     if "not_after" in fields:
         remaining = datetime.fromisoformat(fields["not_after"]) - now
         failed["tls-expired"] = remaining < timedelta(0)
-        failed["tls-expiring"] = timedelta(0) <= remaining < EXPIRY_WARNING
+        failed["tls-expiring"] = is_expiring(fields, now, EXPIRY_WARNING)
     if "self_signed" in fields:
         failed["tls-self-signed"] = fields["self_signed"]
     if fields.get("san") or fields.keys() >= {"san", "subject_cn"}:
@@ -116,6 +116,11 @@ def check_certificate(session: TlsSession, host: str, now: datetime) -> CheckRes
         f"Names: {', '.join(names)}"
     )
     return {check: evidence if has_failed else None for check, has_failed in failed.items()}
+
+
+def is_renewal_urgent(sessions: Iterable[TlsSession], now: datetime) -> bool:
+    """Return whether a certificate is in the second half of the period in which `tls-expiring` fails."""
+    return any(is_expiring(describe_session(each, now), now, EXPIRY_WARNING, share=0.5) for each in sessions)
 
 
 def _check_chain(

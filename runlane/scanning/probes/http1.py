@@ -25,6 +25,7 @@ _STATUS_LINE: Final = re.compile(
 )
 _CHUNK_SIZE: Final = re.compile(rb"\s*([0-9a-fA-F]{1,16})\s*(?:;|$)")
 _LENGTH: Final = re.compile(r"[0-9]{1,18}")
+_CONTROL_BYTE: Final = re.compile(rb"[\x00-\x08\x0e-\x1f]")
 _GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
 _RAW_DEFLATE: Final = -zlib.MAX_WBITS
 _UNSUPPORTED_ENCODINGS: Final = frozenset({"zstd", "compress"})
@@ -33,7 +34,7 @@ _UNSUPPORTED_ENCODINGS: Final = frozenset({"zstd", "compress"})
 class BoundedBody:
     """A buffer for at most `limit` bytes of a body, counted after decompression to stop zip bombs.
 
-    A meaningless Content-Encoding, such as `utf-8`, is ignored.
+    A meaningless Content-Encoding, such as `utf-8`, is ignored. So is any on a body that is plain text.
     """
 
     def __init__(self, limit: int, encoding: str) -> None:
@@ -47,6 +48,10 @@ class BoundedBody:
             self._decompress = lambda chunk, size: decoder.process(chunk, output_buffer_limit=size)
         self._bytes = bytearray()
         self._received_bytes = 0
+        self._undecoded = bytearray()
+        """The start of the body, until some of it has been decoded."""
+        self.is_mislabeled = False
+        """Whether the body is plain text, although it is declared as compressed."""
         self.is_truncated = False
         """Whether the body exceeded the limit."""
 
@@ -58,10 +63,16 @@ class BoundedBody:
         if self._encoding in _UNSUPPORTED_ENCODINGS:
             raise ValueError(f"Content-Encoding {self._encoding} is not supported.")
         remaining = self._limit - len(self._bytes)
+        if self._encoding and not self._bytes:
+            self._undecoded += chunk
         try:
             data = self._decode(chunk, remaining + 1)
         except (zlib.error, brotli.error) as error:
-            raise ValueError(f"The response body is not valid {self._encoding} data.") from error
+            if self._bytes or _CONTROL_BYTE.search(self._undecoded):
+                raise ValueError(f"The response body is not valid {self._encoding} data.") from error
+            self.is_mislabeled = True
+            self._decompress = lambda chunk, _: chunk
+            data = bytes(self._undecoded)
         self._bytes += data[:remaining]
         # zlib buffers whatever follows the end of its stream, so the input needs a limit too.
         self._received_bytes += len(chunk)

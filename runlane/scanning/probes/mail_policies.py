@@ -148,7 +148,9 @@ async def check_dmarc(resolver: Resolver, host: str) -> CheckResults:
             "dmarc-claimable-reports": None,
         }
     tags = {name.lower(): value.lower() for name, value in re.findall(r"(\w+)\s*=\s*([^;\s]*)", records[0])}
-    policies = {tags.get("sp", tags.get("p")), *([tags.get("p")] if owner == host else [])}
+    policies = {tags.get("p")} if owner == host else set()
+    if owner != host or host == domain:  # Receivers ignore `sp` in a subdomain's own record (section 6.3).
+        policies.add(tags.get("sp", tags.get("p")))
     is_valid = policies <= {"none", "quarantine", "reject"}
     is_partial = tags.get("t") == "y" or re.fullmatch("[0-9]{1,2}", tags.get("pct", "")) is not None
     evidence = f"_dmarc.{owner}: {re.sub(r'mailto:[^;]*', '...', records[0])}"

@@ -16,7 +16,12 @@ from runlane.core.addresses import is_private
 from runlane.core.hosts import format_endpoint
 from runlane.scanning.probes import exchanges
 from runlane.scanning.probes.banners import decode_banner, identify, read_banner
-from runlane.scanning.probes.certificate_checks import check_certificate, check_certificates, find_subject
+from runlane.scanning.probes.certificate_checks import (
+    check_certificate,
+    check_certificates,
+    find_subject,
+    is_renewal_urgent,
+)
 from runlane.scanning.probes.egress import Egress, target_host
 from runlane.scanning.probes.exchanges import TcpService, raise_if_busy, retry_while_busy, run_exchanges
 from runlane.scanning.probes.handshakes import (
@@ -89,7 +94,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         each for each in job.options.checks("netcheck") if each.detector == "tls" or not job.target.site_only
     ]
     if job.options.is_bound or is_private(address) or ip_address(address).is_loopback:
-        checks = [each for each in checks if each.detector != "exposure"]
+        # An internal network may offer any protocol, except one that sends passwords in clear text.
+        checks = [each for each in checks if each.detector != "exposure" or "CWE-319" in each.cwe]
     checker = _ServiceChecker(egress, job, address, port, checks)
     reason = note = None
     with job.omissions.isolate(f"Port {port}"):
@@ -110,6 +116,8 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     if reason is None and checker.is_withheld:
         reason, note = JobReason.WITHHELD, "The protocol is unknown, so only the port's usual checks ran."
     checker.judge_exposure()
+    if checker.is_renewal_urgent:
+        checks = [replace(each, severity="medium") if each.id == "tls-expiring" else each for each in checks]
     coverage = await emit_findings(
         checks, checker.results, checker.proofs, {"host": host, "port": port}, emit
     )
@@ -143,6 +151,7 @@ class _ServiceChecker:
         """The name that the service's certificate is for."""
         self.has_responded = False
         self.is_withheld = False
+        self.is_renewal_urgent = False
         self._egress = egress
         self._job = job
         self._host = target_host(job.target)
@@ -175,12 +184,12 @@ class _ServiceChecker:
                 self.has_responded = True
 
     def judge_exposure(self) -> None:
-        """Report a protocol that should not face the internet, unless it is reported as open to anyone."""
+        """Report a protocol that should not be offered, unless it is reported as open to anyone."""
         (address, port), failed = self._endpoint, [each for each in self._checks if self.results.get(each.id)]
         is_open = any(each.default_login or "CWE-306" in each.cwe for each in failed)
         for check in self._exposure_checks if self.has_responded else ():
             if self._service in check.services and not is_open:
-                self.results[check.id] = f"The protocol {self._service} answers on a public address."
+                self.results[check.id] = f"The protocol {self._service} accepts connections."
                 command = join_command("nmap", "-n", "-Pn", *["-6"] * (":" in address), "-p", port, address)
                 self.proofs[check.id] = Proof(f"> Connection to port {port}\n< {self._service}", command)
             else:
@@ -363,6 +372,8 @@ class _ServiceChecker:
                 results = judge(sessions)
                 self.results |= {check: found for check, found in results.items() if found or is_complete}
                 self.subject = find_subject(sessions[0], self._host)
+                if results.get("tls-expiring"):
+                    self.is_renewal_urgent = is_renewal_urgent(sessions, datetime.now(UTC))
                 for session in sessions if any(results.values()) else ():
                     key_type = None if session is handshake.session else find_key_type(session)
                     proof = prove_certificate(endpoint, session, starttls, key_type=key_type)

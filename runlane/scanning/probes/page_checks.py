@@ -1,5 +1,6 @@
 """The checks that start from a crawled page: its parameters, copies of its source, and its scripts' hosts."""
 
+import re
 from collections.abc import Container, Iterator
 from dataclasses import replace
 from typing import Final
@@ -7,12 +8,15 @@ from urllib.parse import quote
 
 from runlane.core.addresses import parse_address
 from runlane.scanning.probes import dns_targets
-from runlane.scanning.probes.proofs import prove_lookup
+from runlane.scanning.probes.job import EgressDenied
+from runlane.scanning.probes.proofs import prove_http, prove_lookup
 from runlane.scanning.probes.proxy_paths import Found
 from runlane.scanning.probes.resolver import DnsLookupError, QueryLog, Resolver
 from runlane.scanning.probes.responses import WebResponse
+from runlane.scanning.probes.web import MAX_SCRIPT_BYTES, NoHttpResponse
 from runlane.scanning.probes.web_detectors import find_match, list_scripts
 from runlane.scanning.probes.web_site import Site, Unanswered
+from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, Proof
 from runlane.scanning.tools.harmless import is_file
 from runlane.scanning.tools.urls import Url
@@ -22,6 +26,12 @@ MAX_PAGES: Final = 20
 MAX_PARAMETERS: Final = 5
 """The parameters of a page that one check tests."""
 MAX_SCRIPT_HOSTS: Final = 50
+
+_STORAGE_HOST: Final = re.compile(
+    r"(?:^|\.)(?:s3(?:[.-][\w.-]+)?\.amazonaws|storage\.googleapis|digitaloceanspaces"
+    r"|oss-[\w-]+\.aliyuncs|cos\.[\w-]+\.myqcloud)\.com$"
+)
+"""The providers whose names resolve even if the bucket has been deleted."""
 
 
 class PageChecks:
@@ -35,6 +45,8 @@ class PageChecks:
         """The link by which each HTML page was first read."""
         self._script_hosts: dict[str, list[Url]] = {}
         """The pages that load a script from each other host."""
+        self._scripts: dict[str, Url] = {}
+        """One script on each of these hosts."""
         self._claims: dict[str, Proof | None] = {}
 
     def add(self, response: WebResponse) -> None:
@@ -50,9 +62,10 @@ class PageChecks:
                 self._site.client.withheld.append(f"{link.path}?{link.query}")
         if response.status == 200 and response.is_html:
             self._pages.setdefault(page, url)
-            for host in dict.fromkeys(each.host for each in list_scripts(response)):
+            for host, script in {each.host: each for each in list_scripts(response)}.items():
                 if host != url.host and parse_address(host) is None:
                     self._script_hosts.setdefault(host, []).append(page)
+                    self._scripts.setdefault(host, script)
 
     def select(self, check: Check, rule: HttpRule, earlier: Container[Url]) -> list[Url]:
         """Return the pages to test, beginning with those of earlier findings that the crawl saw again."""
@@ -100,14 +113,21 @@ class PageChecks:
                 yield f"Parameter {name:.50}", link, replace(link, query="&".join(pairs))
 
     async def _find_claimable_script(self, page: Url) -> Found | None:
+        failure = None
         for host in (host for host, pages in self._script_hosts.items() if page in pages):
             if host not in self._claims:
                 if len(self._claims) >= MAX_SCRIPT_HOSTS:
                     raise Unanswered(f"looked up only {MAX_SCRIPT_HOSTS} hosts of scripts")
-                self._claims[host] = await self._prove_claimable(host)
+                try:
+                    self._claims[host] = await self._prove_claimable(host)
+                except Unanswered as error:  # Another host may still give a finding.
+                    failure = error
+                    continue
             if proof := self._claims[host]:
-                evidence = f"The page loads a script from {host}, a missing name that anyone can register."
+                evidence = f"The page loads a script from {host}, whose name or bucket anyone can register."
                 return evidence, [await self._site.require(self._pages[page]), proof]
+        if failure:
+            raise failure
         return None
 
     async def _prove_claimable(self, host: str) -> Proof | None:
@@ -115,7 +135,7 @@ class PageChecks:
         resolver = Resolver(self._site.job.options.resolver, log)
         try:
             if await resolver.addresses(host):
-                return None
+                return await self._prove_missing_bucket(self._scripts[host])
             name = (await dns_targets.find_dangling_alias(resolver, host) or [host])[-1]
             if await resolver.records(name, "A") is not None or not await dns_targets.is_claimable(
                 resolver, name
@@ -126,6 +146,26 @@ class PageChecks:
             return proof if await resolver.records(name.rpartition(".")[2], "SOA") else None
         except DnsLookupError as error:
             raise Unanswered from error
+
+    async def _prove_missing_bucket(self, script: Url) -> Proof | None:
+        """Request a script from another host of the target. A bucket outside the scope is only listed."""
+        if not script.path.endswith((".js", ".mjs")):
+            return None
+        try:
+            response = await self._site.client.get(
+                replace(script, query=""), MAX_SCRIPT_BYTES, is_anonymous=True
+            )
+        except EgressDenied:
+            if _STORAGE_HOST.search(script.host):
+                note = "The script's storage bucket is outside the scan's scope. Check that it still exists."
+                self._site.job.omissions.add(note, replace(script, query=""))
+            return None
+        except NoHttpResponse as error:
+            raise Unanswered(f"got no response from {script.host}") from error
+        if response.inconclusive:
+            raise Unanswered(f"got no usable answer from {script.host}")
+        check = builtin_checks()["unclaimed-bucket"]
+        return prove_http(check, response) if check.http and find_match(check.http, response) else None
 
 
 def fill_forms(response: WebResponse) -> Iterator[Url]:

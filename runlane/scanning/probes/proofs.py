@@ -83,7 +83,8 @@ def prove_http(check: Check | None, response: WebResponse, *, verifies_tls: bool
         *("curl", "-sS" if verifies_tls else "-sSk", "-m", 15, "--noproxy", "*", "-A", USER_AGENT),
         *("--path-as-is", "--connect-to", f"::{format_endpoint(response.address, url.port)}"),
     ]
-    note, feed, login, options = "", "", "", ["-i", "--http1.1", "--compressed"]
+    note, feed, login, options = "", "", "", ["-i", "--http1.1"]
+    options += () if response.is_mislabeled else ("--compressed",)
     masked = list(request.private_headers)
     if check and check.default_login and (basic := headers.get("Authorization", "")).startswith("Basic "):
         del headers["Authorization"]

@@ -114,6 +114,8 @@ class WebResponse:
     request: WebRequest | None = field(default=None, repr=False, compare=False)
     address: str = ""
     """The server's IP address."""
+    is_mislabeled: bool = False
+    """Whether the body came as plain text, although it was declared as compressed."""
 
     @property
     def content_type(self) -> str:

@@ -378,6 +378,7 @@ class WebClient:
             error=_describe(failure) if failure else None,
             request=request,
             address=address,
+            is_mislabeled=reader.body.is_mislabeled,
         )
         if reader.body.is_truncated and response.is_text:
             self.omissions.add(f"Only the first {max_body} bytes were read. Review the rest by hand.", url)

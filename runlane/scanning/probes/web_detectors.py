@@ -32,6 +32,12 @@ _LISTING_TITLE: Final = re.compile(
     re.IGNORECASE,
 )
 """The titles used by Apache, nginx, lighttpd, Python, Tomcat, Jetty, Express, IIS, Caddy and rclone."""
+_LISTING_MARKUP: Final = (
+    r'<a href="\?sort=namedirfirst&'
+    r'|^(<!doctype html>\n<meta [^<>]*>\n)?<pre>\n(<a href="[^"]*">[^<]*</a>\n)+</pre>\n$'
+)
+"""The listings whose title has no path: Caddy's of a folder, and those of Go's `http.FileServer`."""
+_BASIC_CHALLENGE: Final = re.compile(r"(?i)(?:^|,)\s?basic(?:\s+\w+\s*=|\s*,|$)")
 _LISTING_DATA: Final = re.compile(
     r'^(?:\{ "name":"([^"]*)", "type":"\w+", "mtime":"|<(?:file|directory) mtime="[^<>]*>([^<]*)<)',
     re.MULTILINE,
@@ -173,17 +179,21 @@ def find_listing(response: WebResponse) -> str | None:
         entries = ["".join(groups) for groups in _LISTING_DATA.findall(response.text)]
         return f"Index of {response.url.path}: {', '.join(entries)}" if entries else None
     page = response.page
-    match = _LISTING_TITLE.fullmatch(page.title or "")
-    if match is None or not unquote(response.url.path).endswith(unquote(match[2]).rstrip("/") + "/"):
-        return None
-    if not match[1] and not re.search("(?i)<(pre|table)", response.text):  # Any site can name its path.
+    if not (_has_listing_title(response) or find(_LISTING_MARKUP, response.body)):
         return None
     references = [tag.attributes["href"] for tag in page.tags if tag.name == "a" and "href" in tag.attributes]
     del references[_LISTING_SAMPLE:]
     entries = [reference for reference in references if _is_entry(response.url, reference)]
     if 2 * len(entries) <= len(references):
         return None
-    return f"{page.title}: {', '.join(entries)}"
+    return f"{page.title or response.url.path}: {', '.join(entries)}"
+
+
+def _has_listing_title(response: WebResponse) -> bool:
+    match = _LISTING_TITLE.fullmatch(response.page.title or "")
+    if match is None or not unquote(response.url.path).endswith(unquote(match[2]).rstrip("/") + "/"):
+        return False
+    return bool(match[1] or re.search("(?i)<(pre|table)", response.text))  # Any site can name its path.
 
 
 def find_missing_headers(response: WebResponse) -> str | None:
@@ -199,7 +209,12 @@ def find_missing_headers(response: WebResponse) -> str | None:
 
 
 def find_cleartext_password(response: WebResponse) -> str | None:
-    """Return evidence if a page with a password field is served, or submits its form, over plain HTTP."""
+    """Return evidence if a page asks for a password, or submits one, over plain HTTP."""
+    is_basic = response.status == 401 and _BASIC_CHALLENGE.search(
+        response.headers.get("www-authenticate", "")
+    )
+    if is_basic and response.url.scheme == "http":
+        return "The page asks for Basic authentication over plain HTTP."
     action = None
     for tag in () if response.next_url else response.page.tags:
         if tag.name == "form":

@@ -14,7 +14,7 @@ from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.redirects import follow_redirects
 from runlane.scanning.probes.responses import PAGE_START, Inconclusive, WebResponse
 from runlane.scanning.probes.web import MAX_BODY_BYTES, ClosedWithoutResponse, NoHttpResponse, WebClient
-from runlane.scanning.probes.web_detectors import find_match, shows_product
+from runlane.scanning.probes.web_detectors import find_listing, find_match, shows_product
 from runlane.scanning.probes.web_witness import Witness, request_page
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_pattern, find_all
@@ -295,7 +295,7 @@ async def _try_url(site: Site, check: Check, directory: str, path: str) -> bool 
     if rule.detector == "headers" and response.error and not response.body:
         return None  # The missing headers may have been cut off.
     if find_match(rule, response):
-        if await _matches_anywhere(site, rule, directory, path, response):
+        if _is_download(site, check, url) or await _matches_anywhere(site, rule, directory, path, response):
             return False
         if check.lacks_login and site.job.options.headers():
             # Authentication is not missing if the job's own credentials opened the page.
@@ -308,6 +308,20 @@ async def _try_url(site: Site, check: Check, directory: str, path: str) -> bool 
         if all(page.response.body != response.body for page in known):
             await check_page(site, response, is_guess=True)
     return await report(site, check, response)
+
+
+def _is_download(site: Site, check: Check, url: Url) -> bool:
+    """Return whether a supposed backup is only named after the site, and a front page offers it."""
+    name = url.path.rpartition("/")[2].partition(".")[0]
+    if "CWE-530" not in check.cwe or name not in url.host.removeprefix("www.").split("."):
+        return False
+    pages = (each.front.response for each in site.applications.values() if each.front)
+    return any(
+        page.links.resolve(page.url, tag.attributes.get("href", "")) == url
+        for page in pages
+        if not find_listing(page)
+        for tag in page.page.tags
+    )
 
 
 async def _matches_anywhere(

@@ -7,12 +7,13 @@ URLs are reported too, so that no step has to crawl the site again.
 """
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
+from runlane.core.addresses import parse_address
 from runlane.scanning.probes.job import Emit, ProbeJob, ProbeResult
 from runlane.scanning.probes.options import CHECK_OPTIONS, CRAWL_OPTIONS
 from runlane.scanning.probes.page_checks import PageChecks
@@ -43,7 +44,7 @@ from runlane.scanning.probes.web_witness import Page, Witness, choose_missing, d
 from runlane.scanning.probes.webcrawl import Crawler, Link, UrlReport, restrict_site
 from runlane.scanning.tools import GIT_REPOSITORY, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import FLAG, integer
-from runlane.scanning.tools.checks.model import PATH_DETECTORS, Check, Proof
+from runlane.scanning.tools.checks.model import PATH_DETECTORS, Check, HttpRule, Proof
 from runlane.scanning.tools.harmless import is_file, replace_destination
 from runlane.scanning.tools.headers import has_credentials
 from runlane.scanning.tools.outcomes import JobReason
@@ -104,12 +105,26 @@ class _Survey:
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
     async with WebClient(job) as client:
-        rules = {check: check.http for check in job.options.checks("webcheck") if check.http}
+        rules = dict(_list_rules(job, client.start.host))
         path_rules = {check: rule for check, rule in rules.items() if rule.detector in PATH_DETECTORS}
         # The few checks of every directory go first, in case a firewall bans the scanner after a while.
         ordered = sorted(rules.items(), key=lambda each: each[1].applies_to != "directories")
         rules = {check: rule for check, rule in ordered if check not in path_rules}
         return await _check_site(Site(client, job, emit, parse_url(client.start.origin), rules, path_rules))
+
+
+def _list_rules(job: ProbeJob, host: str) -> Iterator[tuple[Check, HttpRule]]:
+    """Yield the job's checks with their paths on one site. An address gets no path that needs a name."""
+    domain = job.target.domain or host
+    name = domain.removeprefix("www.").partition(".")[0]
+    variables = {} if parse_address(host) else {"host": host, "domain": domain, "name": name}
+    for check in job.options.checks("webcheck"):
+        if (rule := check.http) is None:
+            continue
+        if "{{" not in "".join(rule.paths):
+            yield check, rule
+        elif paths := rule.expand_paths(variables):
+            yield check, replace(rule, paths=paths)
 
 
 async def _check_site(site: Site) -> ProbeResult:

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from runlane.scanning.tools.checks.model import Check
+from runlane.scanning.tools.checks.model import PATH_VARIABLES, Check
 from runlane.scanning.tools.harmless import has_harmless_query, is_plain, is_program
 from runlane.scanning.tools.urls import MalformedUrl, parse_url
 
@@ -21,8 +21,9 @@ def only_reads(check: Check) -> bool:
     """Return whether a custom check only waits for a greeting or sends plain GETs for plain URLs."""
     if (rule := check.http) is None:
         return not check.udp and not any(exchange.send for exchange in check.exchanges)
+    paths = rule.expand_paths(dict.fromkeys(PATH_VARIABLES, "example"))
     try:
-        urls = [parse_url(f"http://host.invalid{path}") for path in rule.paths]
+        urls = [parse_url(f"http://host.invalid{path}") for path in paths]
     except MalformedUrl:
         return False
     return rule.is_plain and all(is_plain(url) and not is_program(url) for url in urls)

@@ -23,7 +23,9 @@ AUTHORITY_PEM: Final = (
 """The issuer of the certificates that are not self-signed."""
 
 
-def nginx_certificate(folder: Path, *names: str, days: int = 90, self_signed: bool = False) -> str:
+def nginx_certificate(
+    folder: Path, *names: str, days: int = 90, age_days: int = 60, self_signed: bool = False
+) -> str:
     """Write a certificate for `names` that expires in `days`, and return the nginx directives that use it."""
     key, subject = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string(f"CN={names[0]}")
     now = datetime.now(UTC)
@@ -31,7 +33,7 @@ def nginx_certificate(folder: Path, *names: str, days: int = 90, self_signed: bo
         x509.CertificateBuilder(subject_name=subject, issuer_name=subject if self_signed else _AUTHORITY)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - timedelta(days=60))
+        .not_valid_before(now - timedelta(days=age_days))
         .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.SubjectAlternativeName(map(x509.DNSName, names)), critical=False)
         .sign(key if self_signed else _AUTHORITY_KEY, hashes.SHA256())

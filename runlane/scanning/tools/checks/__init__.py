@@ -2,7 +2,6 @@
 
 import hashlib
 from collections.abc import Mapping
-from datetime import timedelta
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
@@ -15,7 +14,6 @@ from runlane.scanning.tools.checks.model import Check
 __all__ = ["Check"]  # A re-export.
 
 CATALOG: Final = Path(__file__).with_name("catalog")
-EXPIRY_WARNING: Final = timedelta(days=14)
 
 
 @cache

@@ -15,6 +15,9 @@ CRAWLED: Final = ("pages", "endpoints", "redirects")
 """The `applies_to` values that use the crawl. `pages` examines its responses, `endpoints` requests its JSON
 URLs again, and `redirects` requests its links with another site as their destination."""
 
+PATH_VARIABLES: Final = ("host", "domain", "name")
+"""The variables in `paths`, such as `www.example.com`, `example.com` and `example`."""
+
 _MAX_PATTERN_BYTES: Final = 1024 * 1024
 
 PLACEHOLDER: Final = re.compile(r"\{\{(\w+)\}\}")
@@ -78,6 +81,11 @@ class HttpRule(_Section):
     def is_plain(self) -> bool:
         """Whether the request is an ordinary GET, whose response all checks can share."""
         return self.method == "GET" and not (self.headers or self.body)
+
+    def expand_paths(self, variables: Mapping[str, str]) -> list[str]:
+        """Return the distinct `paths` with their variables replaced, except those that need another one."""
+        usable = (path for path in self.paths if variables.keys() >= set(PLACEHOLDER.findall(path)))
+        return list(dict.fromkeys(PLACEHOLDER.sub(lambda name: variables[name[1]], path) for path in usable))
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import (
     CRAWLED,
     PATH_DETECTORS,
+    PATH_VARIABLES,
     PLACEHOLDER,
     Check,
     HttpRule,
@@ -101,6 +102,8 @@ def _find_http_problems(rule: HttpRule) -> Iterator[str]:
     for path in rule.paths:
         if not re.fullmatch(r"/(?!/)[!-~]{0,500}", path) or re.search(r"[#\\]|/\.\.?(/|$)", path):
             yield f"http.paths: Use a percent-encoded path such as /status?full=1 (got {path!r:.80})"
+        for name in sorted(set(PLACEHOLDER.findall(path)).difference(PATH_VARIABLES)):
+            yield f"http.paths: Variable {name!r:.80} is not defined. Use one of: {', '.join(PATH_VARIABLES)}"
     for name, value in rule.headers.items():
         if not re.fullmatch("[A-Za-z0-9-]+", name) or not value.isprintable():
             yield f"http.headers: Header {name!r:.80} needs a plain name and a value on one line"

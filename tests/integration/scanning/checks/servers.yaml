@@ -103,6 +103,22 @@ Caddy:
         file_server «browse¦»
       }
 
+Caddy, with a listed folder:
+  needs: caddy
+  ports: [80]
+  weak: [directory-listing]
+  run: caddy run
+  files:
+    index.html: <title>Shop</title>
+    files/prices.txt: "1"
+    Caddyfile: |
+      {
+        admin off
+      }
+      :80 {
+        file_server «browse¦»
+      }
+
 ClickHouse:
   needs: clickhouse-server
   ports: [8123, 9000]
@@ -571,9 +587,13 @@ nginx, with TLS:
   ports: [443]
   weak: [default-login, tls-anonymous-cipher, tls-expiring, tls-weak-cipher, tls-weak-signature]
   run: |
-    openssl req -x509 -noenc -subj /CN=web -keyout key -out crt «-sha1 -days 3¦»
+    touch issued
+    openssl req -new -noenc -subj /CN=web -keyout key -out csr
+    openssl ca -batch -config ca.conf -name ca -selfsign -keyfile key -in csr -out crt -outdir . -rand_serial \
+      «-md sha1 -startdate 20200101000000Z¦-md sha256» -days 3
     nginx -p $DIR -c nginx.conf -e stderr
   files:
+    ca.conf: "[ca]\ndatabase = issued\nserial = serial\npolicy = names\n[names]\ncommonName = supplied\n"
     html/index.html: Welcome
     users: admin:{PLAIN}«admin¦$PASSWORD»
     nginx.conf: |

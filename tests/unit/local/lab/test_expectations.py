@@ -39,6 +39,7 @@ def test_full_scenario_is_as_large_as_documented(full: LabManifest) -> None:
 
 def test_full_scenario_plants_every_check(full: LabManifest) -> None:
     assert {finding.check for finding in full.findings} == {
+        "cleartext-password-form",
         "exposed-git",
         "exposed-env",
         "directory-listing",
@@ -186,6 +187,7 @@ def test_pages_behind_a_login_are_not_expected(full: LabManifest) -> None:
     everything = full.inventory().keys()
 
     assert sorted(key for key in everything if "admin.lab.test:18080" in key) == [
+        "finding cleartext-password-form http://admin.lab.test:18080/",
         "finding default-login http://admin.lab.test:18080/",
         "service admin.lab.test:18080/tcp",
         "url http://admin.lab.test:18080/",

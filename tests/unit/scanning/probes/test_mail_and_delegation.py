@@ -64,7 +64,7 @@ DMARC = {
     "CNAME _dmarc": "",
     'TXT "unrelated"': "",  # The parent's record applies.
     'TXT "v=DMARC1; p=none"': "dmarc-not-enforced",
-    'TXT "v=DMARC1; p=reject; sp=none"': "dmarc-not-enforced",
+    'TXT "v=DMARC1; p=reject; sp=none"': "",  # It counts only in the record of a registered domain.
     'TXT "v=DMARC1; p=reject; pct=0"': "dmarc-not-enforced",
     'TXT "v=DMARC1; p=block"': "dmarc-missing",
 }

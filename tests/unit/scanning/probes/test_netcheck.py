@@ -279,3 +279,31 @@ async def test_a_protocol_that_no_longer_answers_is_not_exposed(monkeypatch: pyt
 )
 def test_telnet_is_recognized_by_its_prompt_or_options(greeting: bytes, service: str | None) -> None:
     assert banners.identify(banners.decode_banner(greeting)).get("service") == service
+
+
+@pytest.mark.parametrize(
+    ("age_days", "days", "severities"),
+    [(0, 7, []), (4, 3, []), (6, 1, ["low"]), (75, 15, []), (80, 10, ["low"]), (87, 3, ["medium"])],
+)
+async def test_expiry_is_judged_by_the_lifetime(
+    tmp_path: Path, age_days: int, days: int, severities: list[str]
+) -> None:
+    port = free_port()
+    certificate = nginx_certificate(tmp_path, "app.test", days=days, age_days=age_days)
+    with run_nginx(tmp_path, f"server {{ listen 127.0.0.1:{port} ssl; {certificate} }}"):
+        found, _ = await run_job(netcheck.run_job, {"host": "127.0.0.1", "port": port}, only=["tls-expiring"])
+
+    assert [each["severity"] for each in found] == severities
+
+
+@pytest.mark.parametrize(("service", "expected"), [("telnet", ["cleartext-shell-exposed"]), ("mysql", [])])
+async def test_only_cleartext_shells_are_exposed_on_an_internal_network(
+    service: str, expected: list[str]
+) -> None:
+    async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"login: ")
+
+    async with serve_tcp(greet) as port:
+        found, _ = await check({"cleartext-shell-exposed", "database-exposed"}, port=port, service=service)
+
+    assert list(found) == expected

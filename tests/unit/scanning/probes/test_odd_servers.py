@@ -471,7 +471,7 @@ async def test_malformed_response_is_read_as_in_browsers(raw: bytes) -> None:
     ("reply", "is_complete"),
     [
         (Reply(b"data: 1\n\n", 200, {"Content-Type": "text/event-stream", "Content-Length": ""}), True),
-        (Reply(b"corrupt", 200, {"Content-Encoding": "gzip"}), False),
+        (Reply(b"\x1f\x8bcorrupt", 200, {"Content-Encoding": "gzip"}), False),
         (OK + b"X: " + b"a" * 300_000, False),
         (OK + b"no colon\r\n" * 30_000, False),
     ],

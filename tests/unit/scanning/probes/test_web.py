@@ -239,7 +239,7 @@ class TestBody:
         body = BoundedBody(100, "gzip")
 
         with pytest.raises(ValueError, match="not valid gzip"):
-            body.feed(b"not gzip")
+            body.feed(b"\x1f\x8bnot gzip")
 
 
 class TestProbe:

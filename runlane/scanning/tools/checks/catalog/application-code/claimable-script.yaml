@@ -1,8 +1,9 @@
 id: claimable-script
-name: Script from a domain that anyone can register
+name: Script from a domain or bucket that anyone can register
 severity: high
 description: >-
-  The page loads a script from a name that does not exist. Whoever registers it runs code on this site.
+  The page loads a script from a name or storage bucket that does not exist.
+  Whoever registers it runs code on this site.
 remediation: >-
   Remove the `<script>` tag, or serve the script yourself. Give other external scripts an `integrity`
   attribute.

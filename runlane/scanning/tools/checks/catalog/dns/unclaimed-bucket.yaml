@@ -9,6 +9,7 @@ cwe: [CWE-672]
 references: ['https://github.com/EdOverflow/can-i-take-over-xyz']
 http:
   paths: [/]
+  also_at: '\.m?js '
   names_only: true
   status: [404]
   # Only a public provider lets a stranger create the bucket.

@@ -19,6 +19,10 @@ http:
     - /site.tar.gz
     - /www.zip
     - /www.tar.gz
+    - /{{name}}.zip
+    - /{{name}}.tar.gz
+    - /{{domain}}.zip
+    - /{{host}}.zip
     - /backup.sql.gz
     - /dump.sql.gz
     - /db.sql.gz

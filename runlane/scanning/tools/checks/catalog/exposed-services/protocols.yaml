@@ -1,12 +1,13 @@
 # The protocols that should not face the internet, by the names that port scans give them.
 # Each entry is a check that fails if one of its `services` answers on a public address.
+# One with CWE-319 (clear text) fails on every network.
 
 id: cleartext-shell-exposed
-name: Telnet or rsh reachable from the internet
+name: Telnet or rsh login without encryption
 severity: high
 services: [telnet, login, shell, exec]
 ports: [23, 2323]
-description: Anyone can try passwords for a shell, and logins and sessions cross the internet without encryption.
+description: Anyone can try passwords for a shell, and logins and sessions cross the network without encryption.
 remediation: >-
   Use SSH instead. Remove `telnetd`, or set `transport input ssh` on Cisco devices, and change the passwords
   that were used.
