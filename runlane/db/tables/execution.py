@@ -81,6 +81,8 @@ jobs = table(
     nullable("retry_of", sa.Uuid),
     nullable("cause", sa.Text),
     created_at(),
+    required("is_outcome_unknown", sa.Boolean, default="false"),  # Its task may have had its effect.
+    nullable("copied_from", sa.Uuid),  # The earlier run whose job's outcome it keeps.
     nullable("work_item_id", sa.Uuid),  # The work item that runs the job of a task step.
     nullable("result", JSONB),  # The return value of a task, or the decision on an approval.
     index("jobs_enqueued", "run_id, step_id, id", where="completed_at IS NULL AND work_item_id IS NOT NULL"),

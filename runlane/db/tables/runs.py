@@ -46,6 +46,9 @@ job_histories = table(
     nullable("timeout_s", sa.Integer),
     nullable("scheduled_at", Timestamp),
     nullable("failure", sa.Text),  # Why the run failed, if no job did: it timed out, or could not start.
+    required("owed_undos", ARRAY(sa.Text), default="'{}'"),  # Until they are settled, or a rerun takes them.
+    required("supplied_by", ARRAY(sa.Text), default="'{}'"),  # Who chose the input and the overrides.
+    required("overrides", JSONB, default="'{}'"),  # By step, the options that replaced the definition's.
     required("priority", sa.SmallInteger, default="2"),
     nullable("created_by", sa.Text),
     nullable("blocked_reason", sa.Text),
@@ -130,6 +133,11 @@ run_steps = table(
         "resumes", ARRAY(sa.Uuid)
     ),  # The earlier runs whose finished jobs of this step are not repeated.
     required("is_cancelling", sa.Boolean, default="false"),  # Its started jobs may finish first.
+    required("fail_fast", sa.Boolean, default="false"),
+    required("handles_unknown", sa.Boolean, default="false"),
+    required("is_forced", sa.Boolean, default="false"),  # A person runs this undo for unknown outcomes too.
+    nullable("key_seed", sa.Uuid),  # The earlier run whose idempotency keys the step keeps.
+    nullable("settlement", sa.Text),  # Who settled an owed undo, and why.
     sa.PrimaryKeyConstraint("run_id", "step_id"),
     unique("workspace_id", "run_id", "step_id"),
     index("run_steps_tasks", "run_id", where="task IS NOT NULL AND status = 'running'"),

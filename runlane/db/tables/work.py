@@ -47,6 +47,8 @@ work_items = table(
     nullable("limit_key", sa.BigInteger),  # Hash of the payload field that the kind's `per` names.
     nullable("predecessor_id", sa.Uuid),  # Previous holder of the key, which must end first.
     required("is_unrepeatable", sa.Boolean, default="false"),  # An at-most-once attempt has started.
+    # Attempts that did not start, or whose handler raised `Skip` or `PermanentError`.
+    required("attempts_without_effect", sa.Integer, default="0"),
     nullable("held_limits", ARRAY(sa.Text)),  # The limits toward which the latest claim counts while it runs.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
