@@ -65,3 +65,22 @@ install_optional() (
         update-rc.d "$service" disable || true
     done
 )
+
+# Selects the programs that the tests outside `make test` use, apart from the servers of the checks.
+select_test_programs() {
+    optional nmap nmap
+    optional ip iproute2
+    optional iptables iptables
+    optional_server nginx nginx nginx
+    optional_server squid squid squid
+    optional_server nsd nsd nsd
+    optional_server sshd openssh-server ssh
+    optional_server pgbouncer pgbouncer pgbouncer
+    optional chromium chromium
+    optional chromium-headless-shell chromium-headless-shell
+    optional dockerd docker.io
+    optional busybox busybox-static
+    optional redis-server redis-server
+    optional rclone rclone
+    optional_server promtool prometheus prometheus
+}

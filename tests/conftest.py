@@ -65,7 +65,7 @@ E2E_GROUPS = {
 Tests that saturate the CPU are in one group, so that they never overlap.
 """
 LONGEST_GROUPS = ("e2e-waiting", "e2e-commands", "tests/integration/scanning/checks/test_real_servers.py")
-"""These keep a worker busy for most of the slow tier, so they start first."""
+"""These keep a worker busy for most of a run, so they start first."""
 CONTAINER_TESTS = "tests/integration/scanning/containers/"
 """These tests run in one worker, so that they share one container engine and its images."""
 
@@ -93,7 +93,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Run busy end-to-end tests late, because their processes would starve tests that use short timeouts.
 
     Synchronous unit tests have no such timeouts. They go last, to use the CPU time that those leave idle.
-    The fast tier mixes its files in a fixed order, because neighbors would all wait at the same time.
+    Fast tests mix their files in a fixed order, because neighbors would all wait at the same time.
     """
     async_files = {item.path for item in items if pytest_asyncio.is_async_test(item)}
 
@@ -105,7 +105,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return 2 if group.startswith("e2e-") else 1
 
     paths = sorted({item.path for item in items})
-    if config.getoption("markexpr") == "not slow":
+    if config.getoption("tier") or config.getoption("markexpr") == "not slow":
         paths.sort(key=lambda path: crc32(path.name.encode()))
     if (seed := config.getoption("shuffle")) is not None:
         random.Random(seed).shuffle(paths)

@@ -200,9 +200,11 @@ def test_gateway_is_routed_at_the_address_that_workers_get(helm: Path, grpc_host
 
 
 async def test_actionlint_accepts_the_release_workflow() -> None:
+    """And the other hosted workflows."""
     await require_conda_servers(LINTERS)
     folder = conda.prefix(LINTERS, os.environ) / "bin"
-    argv = [f"{folder}/actionlint", f"-shellcheck={folder}/shellcheck", ".github/workflows/release.yml"]
+    workflows = [".github/workflows/release.yml", ".github/workflows/test.yml"]
+    argv = [f"{folder}/actionlint", f"-shellcheck={folder}/shellcheck", *workflows]
 
     assert await (await asyncio.create_subprocess_exec(*argv, cwd=ROOT)).wait() == 0
 

@@ -15,7 +15,7 @@ def render_checks() -> str:
         "Their servers were not found in Debian 12, or from the maker on PyPI or npm. "
         "conda-forge and Maven were searched for only some of them.",
         "The others are tested against the named server, and against its secure configuration if it has one.",
-        "CI runs most of these tests, and `make test-checks` runs the rest.",
+        "`make test-all` runs most of these tests, and `make test-checks` runs the rest.",
         "All TCP and web checks are tested against a site that answers 200 to everything.",
         "See [Checks](../guides/checks.md) for how they run and how to add your own.",
     ]

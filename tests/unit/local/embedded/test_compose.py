@@ -351,4 +351,4 @@ def test_scanner_image_and_ci_pin_the_versions_that_the_adapters_are_written_for
 
     assert pinned.keys() == {"dnsx", "httpx", "nuclei", "subfinder"}
     assert all(f"{name}@{version}" in programs[name].install for name, version in pinned.items())
-    assert f"httpx_version={pinned['httpx']}\n" in (ROOT / ".ci/run").read_text()
+    assert f"httpx_version={pinned['httpx']}\n" in (ROOT / ".ci/install-test-servers").read_text()
