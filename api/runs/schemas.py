@@ -4,7 +4,7 @@ from datetime import datetime
 from typing import Annotated
 from uuid import UUID
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
 from api.schemas import (
@@ -31,6 +31,8 @@ from runlane.registry.runs.exclusions import MAX_EXCLUSIONS
 from runlane.registry.runs.outcome import RunOutcome
 from runlane.registry.runs.progress import Estimate
 from runlane.registry.runs.queries import RunDetails, RunFilter
+from runlane.registry.runs.start import MAX_TARGETS
+from runlane.scanning.tools.urls import parse_url
 from runlane_sdk.scope import RunScope
 
 Exclusions = Annotated[
@@ -81,6 +83,11 @@ class NewRun(RunOptions):
     """A request to start a run. Tags and projects are evaluated when the run starts."""
 
     scope: RunScope = Field(default_factory=RunScope)
+    urls: list[Annotated[str, AfterValidator(lambda text: parse_url(text).origin)]] = Field(
+        default_factory=list,
+        max_length=MAX_TARGETS,
+        description="The URLs by which the user named targets. They may get credentials even without TLS.",
+    )
     input: RunInput = Field(default_factory=dict)
 
 

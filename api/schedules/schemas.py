@@ -60,7 +60,7 @@ CatchUpSeconds = Annotated[
     ),
 ]
 
-_RUN_FIELDS: Final = set(NewRun.model_fields) - {"name"}
+_RUN_FIELDS: Final = set(NewRun.model_fields) - {"name", "urls"}
 """The fields of the run template. All others except `name` define the timing."""
 
 

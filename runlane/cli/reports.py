@@ -6,13 +6,14 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from runlane.cli.client import ApiClient, Json, Query, get_field
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import Column, escape_controls, print_rows
 from runlane.core.names import TASKS_KIND
 from runlane.reports.formats import ReportFormat
+from runlane.scanning.tools.login_sites import describe_login_sites
 
 MAX_RESULTS: Final = 20
 MAX_SUBJECTS: Final = 10
@@ -114,6 +115,7 @@ def describe_summary(run: Json, *, is_detailed: bool = False) -> Iterator[str]:
     summary = get_field(run, "summary", Json)
     gaps = get_field(summary, "gaps", list[Json])
     yield from _describe_programs(summary, is_detailed=is_detailed)
+    yield from _describe_logins(summary)
     if run.get("kind") == TASKS_KIND:
         # The causes already have the jobs that are a whole step.
         each = {step["step_id"] for step in get_field(run, "steps", list[Json]) if step["for_each"]}
@@ -130,6 +132,10 @@ def describe_summary(run: Json, *, is_detailed: bool = False) -> Iterator[str]:
         )
     if summary["warning"]:
         yield f"warning: {summary['warning']}"
+
+
+def _describe_logins(summary: Json) -> list[str]:
+    return describe_login_sites(cast("list[str] | None", summary.get("login_sites")))
 
 
 def _describe_programs(summary: Json, *, is_detailed: bool = False) -> Iterator[str]:
@@ -180,6 +186,8 @@ def print_report(report: Json, totals: Json) -> None:
         print(f"\nChanges: `runlane run diff {run_id}`\nFindings: `runlane finding list --run {run_id}`")
     summary = get_field(report, "summary", Json)
     print("", *_describe_gaps(get_field(summary, "gaps", list[Json])), *_describe_programs(summary), sep="\n")
+    for line in _describe_logins(summary):
+        print(line)
     severities = Counter[object]()
     for group in get_field(totals, "findings", list[Json]):
         severities[group["severity"] if group["is_counted"] else None] += get_field(group, "count", int)

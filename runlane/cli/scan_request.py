@@ -69,6 +69,8 @@ class _Endpoint(NamedTuple):
     target: str
     port: int | None = None
     start_url: str | None = None
+    plain_origin: str | None = None
+    """The site's root if the user wrote `http://`, which allows credentials without TLS."""
 
 
 def parse_request(  # One argument per option of the command.
@@ -145,6 +147,7 @@ def parse_request(  # One argument per option of the command.
             )
     if baseline and fail_on is None:
         fail_on = RecordSeverity.LOW
+    urls = sorted({each.plain_origin for each in endpoints if each.plain_origin})
     return ScanRequest(
         targets=list(dict.fromkeys(each.target for each in endpoints)),
         allow=tuple(_parse_network(text) for text in _split_commas(allow)),
@@ -152,6 +155,7 @@ def parse_request(  # One argument per option of the command.
         config=config,
         scope=scope or {},
         limits={"exclude": _parse_lists(exclude, _parse_exclusion), "rate_per_s": rate_per_s, "exact": exact}
+        | ({"urls": urls} if urls else {})
         | (rotation or {}),
         reports={path: infer_format(path) for path in reports},
         fail_on=() if fail_on is None else _parse_fail_on(fail_on),
@@ -281,11 +285,12 @@ def _parse_endpoint(text: str) -> _Endpoint:
         return _Endpoint(value)
     parts = urlsplit(text if "://" in text else f"//{text}")
     port = port or DEFAULT_PORTS.get(parts.scheme)
+    plain_origin = f"http://{format_endpoint(value, port)}/" if parts.scheme == "http" else None
     if parts.scheme not in ("", *DEFAULT_PORTS) or (parts.path in ("", "/") and not parts.query):
-        return _Endpoint(value, port)
-    parts = parts._replace(scheme=parts.scheme or "http", netloc=format_endpoint(value, port or 80))
+        return _Endpoint(value, port, plain_origin=plain_origin)
+    parts = parts._replace(scheme=parts.scheme or "https", netloc=format_endpoint(value, port or 443))
     try:
-        return _Endpoint(value, port, str(parse_url(parts.geturl())))
+        return _Endpoint(value, port, str(parse_url(parts.geturl())), plain_origin)
     except MalformedUrl as error:
         raise _usage(f"Invalid target {text!r}: {error}") from error
 

@@ -34,6 +34,7 @@ from runlane.registry.runs.outcome import RunOutcome, describe_port_scan, get_ru
 from runlane.registry.runs.queries import Run, get_run_summary
 from runlane.reports.check_summary import CheckSummary, summarize_checks
 from runlane.reports.overview import Overview, build_overview, risk_order
+from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.scanning.tools.records import SEVERITIES
 
 MAX_ENTRIES: Final = 50_000
@@ -146,6 +147,7 @@ async def _build_run_report(
             f"Rejected tool records: {summary.rejected_records}. Their jobs list the reasons."
         )
     report.coverage[:0] = await describe_port_scan(conn, workspace_id, run_id)
+    report.coverage.extend(describe_login_sites(summary.login_sites))
     diff = await history.diff_run(conn, workspace_id, run_id)
     return replace(report, not_rechecked=unchecked, run=run, summary=summary, diff=diff)
 

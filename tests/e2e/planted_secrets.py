@@ -84,7 +84,8 @@ async def plant_secrets(installation: Installation, endpoint: Receiver) -> dict[
         target = await send("POST", "/targets", value="127.0.0.1")
         ports = {"run": "portprobe", "config": {"ports": str(site.port)}}
         headers = {"X-Tenant": {"secret_ref": "site"}}
-        web = {"run": "webprobe", "needs": ["ports"], "config": {"headers": headers}}
+        config = {"headers": headers, "login_sites": [f"http://127.0.0.1:{site.port}"]}
+        web = {"run": "webprobe", "needs": ["ports"], "config": config}
         definition = {"name": f"with --token {NAME_SECRET}", "jobs": {"ports": ports, "web": web}}
         run = await send("POST", "/runs", definition=definition, scope={"targets": [target["id"]]})
         run_id = UUID(run["run_id"])

@@ -49,6 +49,7 @@ from runlane.registry.runs.imports import get_import
 from runlane.registry.runs.lookups import load_steps
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize_error
 from runlane.registry.runs.queries import Run
+from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
 
 
@@ -202,6 +203,7 @@ async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutco
             parts.append(f"about {duration(left_s)} left")
     if outcome:
         parts += [f"{program.name} {program.status}" for program in outcome.programs]
+        parts += describe_login_sites(outcome.login_sites)
     if outcome and outcome.rejected_records:
         parts.append(f"{plural(outcome.rejected_records, 'result')} rejected")
     if outcome and outcome.gaps:

@@ -38,6 +38,7 @@ from runlane.registry.automation.schedules import (
 )
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle.states import Priority
+from runlane.registry.policies.logins import add_login_sites
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.start import StartRun, get_sole_project, start_run
 from runlane.scanning.tools.exclusions import infer_exclusion
@@ -353,7 +354,7 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
     )
     start = StartRun(
         workspace_id=schedule.workspace_id,
-        definition=resolved.definition,
+        definition=await add_login_sites(conn, schedule.workspace_id, resolved.definition, schedule.scope),
         target_ids=(),
         selection=selection_from_scope(schedule.scope),
         project_id=get_sole_project(schedule.scope),

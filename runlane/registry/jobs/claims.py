@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from sqlalchemy import bindparam, select
@@ -37,9 +37,11 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS, PENDING, job_allows_s
 from runlane.registry.lifecycle.retry_backoff import UNCLAIMED_DELAY
 from runlane.registry.lifecycle.states import JOBS, MAX_CLAIM_SIZE, JobVerb
 from runlane.registry.policies import blackouts, exclusions, fair_share, pauses, rate_limits
+from runlane.registry.policies.logins import has_login
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.connectors.manifest import read_manifest
+from runlane.scanning.tools.login_sites import LoginSites, list_credential_headers
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.targets import TargetKind
 from runlane.workspaces.secrets import decrypt_secrets
@@ -330,7 +332,21 @@ async def _build_result(
         if row["id"] in shares:
             spec["rate_per_s"] = shares[row["id"]]
         jobs.append(ClaimedJobRow(row["id"], row["attempt"], spec))
+    if has_login(tool_id, options):
+        jobs = _restrict_credentials(jobs, options)
     return ClaimResult(dispatch_id, tool_id, rows[0]["category"], rows[0]["run_id"], options, manifest, jobs)
+
+
+def _restrict_credentials(jobs: Sequence[ClaimedJobRow], options: Mapping[str, Any]) -> list[ClaimedJobRow]:
+    """Tell each job which headers hold credentials, and over which schemes its service may get them."""
+    headers = list_credential_headers(options)
+    sites = LoginSites.parse(options.get("login_sites"))
+    restricted = []
+    for job in jobs:
+        spec: dict[str, Any] = {**job.spec, "login_headers": headers}
+        spec["login_schemes"] = sites.list_schemes(spec["host"], spec["port"])
+        restricted.append(job._replace(spec=spec))
+    return restricted
 
 
 async def _list_known_names(

@@ -36,6 +36,7 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
 )
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
+from runlane.registry.policies.logins import list_login_sites
 from runlane.registry.runs.lookups import RUN_HINT
 from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
 from runlane.scanning.catalog import TOOLS
@@ -135,6 +136,9 @@ class RunOutcome:
     programs: list[ProgramUsage]
     gaps: list[CoverageGap]
     rejected_records: int = described("Tool records that were malformed or out of scope.")
+    login_sites: list[str] | None = described(
+        "The sites that were sent the credentials in `headers`. Null if the run had none.", default=None
+    )
 
 
 _OUTCOME: Final = TypeAdapter(RunOutcome)
@@ -332,7 +336,14 @@ async def get_run_outcome(
             gaps[key] = CoverageGap(*key, REASON_DESCRIPTIONS[reason], jobs, subjects)
     programs = await list_program_usage(conn, workspace_id, run_id)
     found = list(gaps.values())
-    return RunOutcome(_find_causes(run, found), _warning(run), programs, found, run["rejected_records"])
+    return RunOutcome(
+        _find_causes(run, found),
+        _warning(run),
+        programs,
+        found,
+        run["rejected_records"],
+        login_sites=await list_login_sites(conn, workspace_id, run_id),
+    )
 
 
 async def save_run_outcome(conn: Connection, workspace_id: UUID, run_id: UUID) -> None:

@@ -41,6 +41,7 @@ from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS
 from runlane.registry.lifecycle.states import Priority, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 from runlane.registry.policies import pauses
+from runlane.registry.policies.logins import add_login_sites
 from runlane.registry.policies.rate_limits import check_rates_sufficient
 from runlane.registry.runs.lookups import LockedRun, lock_run
 from runlane.scanning.tools import Category
@@ -91,6 +92,8 @@ class RunRequest:
     timeout_s: int | None = None
     may_intrude: bool = False
     may_enqueue: bool = False
+    urls: Sequence[str] = ()
+    """The URLs by which the user named targets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +222,9 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
     scope = await resolve_scope(conn, request.workspace_id, request.scope, discovered=True)
     return StartRun(
         workspace_id=request.workspace_id,
-        definition=resolved.definition,
+        definition=await add_login_sites(
+            conn, request.workspace_id, resolved.definition, scope, request.urls
+        ),
         target_ids=list(map(UUID, scope.targets)),
         name=request.name or await _default_name(conn, request.workspace_id, scope, resolved.definition),
         priority=request.priority,

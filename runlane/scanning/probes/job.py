@@ -24,7 +24,16 @@ MAX_ERROR_LENGTH: Final = 2_000
 _MAX_LISTED_NOTES: Final = 6
 _MAX_LISTED_SUBJECTS: Final = 3
 _TARGET_TEXTS: Final = ("address", "ports", "url", "service", "domain")
-_TARGET_LISTS: Final = ("products", "known_names", "unconfirmed", "known_findings", "zones", "ranges")
+_TARGET_LISTS: Final = (
+    "products",
+    "known_names",
+    "unconfirmed",
+    "known_findings",
+    "zones",
+    "ranges",
+    "login_headers",
+    "login_schemes",
+)
 
 
 class BadInput(ValueError):
@@ -169,6 +178,10 @@ class ProbeTarget:
     """For a DNS server, the domain targets that it may serve."""
     ranges: tuple[str, ...] = ()
     """For subdomain jobs, the addresses and CIDRs whose PTR records may name subdomains."""
+    login_headers: tuple[str, ...] = ()
+    """The names of the `headers` that hold credentials."""
+    login_schemes: tuple[str, ...] = ()
+    """The URL schemes over which this service may get those headers."""
 
 
 @dataclass(frozen=True, slots=True)

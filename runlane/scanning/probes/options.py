@@ -7,7 +7,7 @@ from pydantic import AfterValidator
 from runlane.scanning.tools.adapters.options import (
     EXCLUDE_PATHS,
     FLAG,
-    HEADERS,
+    HEADER_OPTIONS,
     START_URLS,
     integer,
     strict,
@@ -19,7 +19,7 @@ PATH_OPTIONS: Final = {"exclude_paths": EXCLUDE_PATHS, "unsafe_links": FLAG}
 CRAWL_OPTIONS: Final = {
     **PATH_OPTIONS,
     "start_urls": START_URLS,
-    "headers": HEADERS,
+    **HEADER_OPTIONS,
     "max_pages": integer(1, 5_000),
     "max_depth": integer(1, 20),
 }

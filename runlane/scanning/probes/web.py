@@ -133,7 +133,8 @@ class WebClient:
     """An HTTP client for one scan job, used with `async with`.
 
     Entering the block resolves the target's host name, and raises `EgressDenied` if the job may not contact
-    the target. The job's custom headers are sent only to the target's own host and port.
+    the target. The job's custom headers are sent only to the target's own host and port, and those with
+    credentials only over the target's `login_schemes`.
     """
 
     def __init__(self, job: ProbeJob) -> None:
@@ -150,11 +151,14 @@ class WebClient:
         self._target = job.target
         self._egress = Egress(job.options)
         self._custom_headers = job.options.headers()
-        is_restricted = is_private_address(self.start) or has_credentials(self._custom_headers)
+        is_restricted = is_private_address(self.start) or has_credentials(self.select_headers(self.start))
         self.restricted = {"/"} if is_restricted else set[str]()
         """The path prefixes below which a link may be a button, so that no plain link is followed."""
-        self._cookies: dict[str, dict[str, str]] = defaultdict(dict)
-        """The values by host and name."""
+        self._cookies: dict[tuple[str, ...], dict[str, str]] = defaultdict(dict)
+        """The values by name, for each host and set of custom headers.
+
+        A cookie that was given for credentials may stand in for them, so it goes only where they go.
+        """
         self._cookie_urls: dict[tuple[str, str], Url] = {}
         """By host and name, the first harmless URL that set each cookie with a header."""
         self._context = permissive_context()
@@ -201,8 +205,7 @@ class WebClient:
             EgressDenied: The URL is excluded or out of scope.
         """
         self._check_path(url)
-        is_own_service = (url.host, url.port) == (self.start.host, self.start.port)
-        custom = self._custom_headers if is_own_service and not is_anonymous else {}
+        custom = {} if is_anonymous else self.select_headers(url, headers)
         if "{{address}}" in headers.values() and self._scope is not None:
             address = format_endpoint(await self._scope.resolve(url.host, url.port), url.port)
             headers = {name: value.replace("{{address}}", address) for name, value in headers.items()}
@@ -210,8 +213,7 @@ class WebClient:
             name: value.replace("{{host}}", url.host).replace("{{domain}}", self._target.domain or url.host)
             for name, value in headers.items()
         }
-        # A cookie that was given for credentials may stand in for them.
-        cookies = {} if is_anonymous and self._custom_headers else self._cookies[url.host]
+        cookies = self._cookies[url.host, *custom]
         private = _add_cookies(custom, cookies)
         sources = [self._cookie_urls.get((url.host, name)) for name in cookies]
         request = WebRequest(
@@ -237,6 +239,16 @@ class WebClient:
                 response = await send()
                 self._failed_retries = self._failed_retries + 1 if response.status in _THROTTLED else 0
         return response
+
+    def select_headers(self, url: Url, added: Mapping[str, str] = _NO_HEADERS) -> Mapping[str, str]:
+        """Return the job's custom headers that a request may carry. `added` are its own headers."""
+        if not self._custom_headers or (url.host, url.port) != (self.start.host, self.start.port):
+            return _NO_HEADERS
+        # With another `Host`, the server may pass the request to another site.
+        if url.scheme in self._target.login_schemes and "host" not in map(str.lower, added):
+            return self._custom_headers
+        withheld = self._target.login_headers
+        return {name: value for name, value in self._custom_headers.items() if name not in withheld}
 
     def may_follow(self, url: Url) -> bool:
         """Return whether the scan may request a URL that a page refers to."""
@@ -388,7 +400,8 @@ class WebClient:
                 if _COOKIE.fullmatch(f"{name}={value}") and (name in cookies or len(cookies) < _MAX_COOKIES):
                     cookies[name] = value
                     may_repeat = not self.is_intrusive or is_plain(url) or url.path in self.entry_redirects
-                    if name in reader.cookies and cookies is self._cookies[url.host] and may_repeat:
+                    is_kept = any(cookies is each for each in self._cookies.values())
+                    if name in reader.cookies and is_kept and may_repeat:
                         self._cookie_urls.setdefault((url.host, name), url)
         return response
 

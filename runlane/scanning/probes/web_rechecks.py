@@ -171,7 +171,7 @@ async def _is_ordinary(site: Site, check: Check, url: Url, page: Page) -> bool:
 
 async def _has_lost_session(site: Site, url: Url, page: Page) -> bool:
     """Return whether a refusal may be due to the job's credentials, rather than to a denied path."""
-    if not has_credentials(site.job.options.headers()):
+    if not has_credentials(site.client.select_headers(site.root)):
         return False
     if page.is_login or page.response.url != url:
         return True

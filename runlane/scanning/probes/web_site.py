@@ -297,7 +297,7 @@ async def _try_url(site: Site, check: Check, directory: str, path: str) -> bool 
     if find_match(rule, response):
         if _is_download(site, check, url) or await _matches_anywhere(site, rule, directory, path, response):
             return False
-        if check.lacks_login and site.job.options.headers():
+        if check.lacks_login and site.client.select_headers(site.root):
             # Authentication is not missing if the job's own credentials opened the page.
             anonymous = await site.get(url, rule, is_anonymous=True)
             if anonymous is None:

@@ -157,7 +157,9 @@ class Witness:
         url, target = self.front.response.url, self.missing.response.redirect
         is_uniform = self.front.description == self.missing.description
         if self.missing.is_login and (is_uniform or self.missing.response.status not in (404, 410)):
-            detail = f"{url.origin} asks for a login on any path. Pass credentials in the option 'headers'."
+            detail = (
+                f"{url.origin} asks for a login on any path. Set the options 'headers' and 'login_sites'."
+            )
             return Inconclusive(JobReason.LOGIN_REQUIRED, detail)
         if not is_uniform:
             return None

@@ -165,7 +165,7 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
         has_content = is_application or len(survey.pages) >= _MIN_PAGES
         site.note(each.find_obstacle(site.job.target.domain, has_content=has_content))
     site.note(site.client.describe_withheld())
-    if has_credentials(site.job.options.headers()):
+    if has_credentials(site.client.select_headers(site.root)):
         witness["the scan's login"] = "sent"
     coverage: dict[str, object] = {
         "url": site.root.origin,

@@ -27,7 +27,7 @@ from runlane.scanning.probes.web import (
 )
 from runlane.scanning.probes.webcrawl import find_names
 from runlane.scanning.tools import WEBSITE, Category, FanOut, Probe, Tool
-from runlane.scanning.tools.adapters.options import HEADERS
+from runlane.scanning.tools.adapters.options import HEADER_OPTIONS
 from runlane.scanning.tools.harmless import is_file
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.urls import Url
@@ -151,7 +151,7 @@ TOOL: Final = Tool(
     "webprobe",
     Category.HTTP_PROBE,
     FanOut.SERVICES,
-    Probe(run_job, {**PATH_OPTIONS, "headers": HEADERS}, uses_uvloop=True),
+    Probe(run_job, {**PATH_OPTIONS, **HEADER_OPTIONS}, uses_uvloop=True),
     lab=WEBSITE,
     timeout_s=60,
     parallelism=25,

@@ -1,7 +1,7 @@
 """Validation of the custom HTTP headers that a user configures for the requests of a scan step."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from runlane.core.secret_refs import is_reference
@@ -44,8 +44,8 @@ def read_headers(value: object) -> dict[str, str]:
     return dict(value)
 
 
-def has_credentials(headers: Mapping[str, str]) -> bool:
-    return any(map(_CREDENTIAL_HEADER.search, headers))
+def has_credentials(names: Iterable[str]) -> bool:
+    return any(map(_CREDENTIAL_HEADER.search, names))
 
 
 def validate_headers(value: object) -> None:

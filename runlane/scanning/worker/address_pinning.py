@@ -1,8 +1,8 @@
 """Validation and DNS resolution of a job's target before it is passed to an external program."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import Any, cast
 
 from runlane.scanning.probes.egress import Egress
 from runlane.scanning.probes.job import BadInput, EgressDenied
@@ -73,18 +73,31 @@ async def pin_address(job: ClaimedJob, adapter: Adapter, options: ToolOptions) -
 
 
 def apply_job_options(options: ToolOptions, job: ClaimedJob) -> ToolOptions:
-    """Return a copy of a batch's tool options with one job's exclusions, rate limit and part of the ports.
+    """Return a copy of a batch's tool options with one job's exclusions, rate limit, ports and headers.
 
     Raises:
         BadInput: The job's exclusions are invalid.
     """
     if ports := job.target.get("ports"):
         options = replace(options, values={**options.values, "ports": ports})
+    if withheld := list_withheld_headers(job):
+        headers = {name: value for name, value in options.headers("headers").items() if name not in withheld}
+        options = replace(options, values={**options.values, "headers": headers})
     try:
         deny = (*options.deny, *read_denied(job.target.get("deny")))
         return replace(options, deny=deny, rate_per_s=get_job_rate(job))
     except ValueError as error:
         raise BadInput(f"The job's list of scan exclusions (`target.deny`) is invalid: {error}") from error
+
+
+def list_withheld_headers(job: ClaimedJob) -> tuple[str, ...]:
+    """Return the names of the headers with credentials that a program must not get for this job."""
+    target = cast("Mapping[str, Any]", job.target)
+    # Unless the port is known to speak TLS, a program may fall back to plain HTTP.
+    is_tls = target.get("tls") and not (target.get("url") or "").startswith("http:")
+    if ("https" if is_tls else "http") in target.get("login_schemes", ()):
+        return ()
+    return tuple(target.get("login_headers", ()))
 
 
 def get_job_rate(job: ClaimedJob) -> int | None:

@@ -25,7 +25,13 @@ from runlane.scanning.tools.adapters.options import BadOption, ToolOptions, read
 from runlane.scanning.tools.exclusions import read_denied
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.tools.records import describe_rejection
-from runlane.scanning.worker.address_pinning import EarlyOutcome, apply_job_options, get_job_rate, pin_address
+from runlane.scanning.worker.address_pinning import (
+    EarlyOutcome,
+    apply_job_options,
+    get_job_rate,
+    list_withheld_headers,
+    pin_address,
+)
 from runlane.scanning.worker.batch import MAX_LAUNCHER_LOSSES, BatchSpec, ToolBatch
 from runlane.scanning.worker.lines import append_stderr
 from runlane.scanning.worker.program_network import ProgramNetwork, open_network
@@ -268,8 +274,8 @@ class SharedProcessBatch(ProgramBatch):
     def _group_jobs(self) -> list[list[ToolJob]]:
         """Divide the batch's jobs into groups that can each share one process of the scan program.
 
-        Jobs share a process only if they have the same scan exclusions. A job with a rate limit runs alone,
-        because the program cannot limit the rate per target.
+        Jobs share a process only if they have the same scan exclusions and headers. A job with a rate limit
+        runs alone, because the program cannot limit the rate per target.
         """
         groups: dict[Hashable, list[ToolJob]] = {}
         addresses: dict[str, str | None] = {}
@@ -280,7 +286,8 @@ class SharedProcessBatch(ProgramBatch):
                 self._adapter.needs_proxy and addresses.setdefault(job.host, job.address) != job.address
             )
             exclusive_key = (job_id,) if conflicts or get_job_rate(claimed) else ()
-            key = (self._mode.group_key(job), *read_denied(claimed.target.get("deny")), *exclusive_key)
+            denied = read_denied(claimed.target.get("deny"))
+            key = (self._mode.group_key(job), list_withheld_headers(claimed), *denied, *exclusive_key)
             groups.setdefault(key, []).append(job)
         return list(groups.values())
 

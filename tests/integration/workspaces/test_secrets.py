@@ -278,7 +278,8 @@ async def test_scan_uses_the_secret_without_storing_it_anywhere(
         return page(f"<title>inside for {VALUE}</title>", {"X-Debug": VALUE})
 
     async with serve_http(respond) as server:
-        web = {"run": "webprobe", "needs": ["ports"], "config": {"headers": HEADERS}}
+        config = {"headers": HEADERS, "login_sites": [f"http://127.0.0.1:{server.port}"]}
+        web = {"run": "webprobe", "needs": ["ports"], "config": config}
         ports = {"run": "portprobe", "config": {"ports": str(server.port)}}
         definition = parse_definition({"name": "t", "jobs": {"ports": ports, "web": web}})
         async with running.scan_worker(), running.pool.acquire() as conn:

@@ -41,13 +41,19 @@ def test_targets_are_normalized(text: str, targets: list[str], ports: str) -> No
     ("text", "url"),
     [
         ("https://A.test:8443/login?next=a,b#c", "https://a.test:8443/login?next=a,b"),
-        ("a.test/robots.txt", "http://a.test/robots.txt"),
-        ("localhost:3000/app/", "http://127.0.0.1:3000/app/"),
+        ("a.test/robots.txt", "https://a.test/robots.txt"),
+        ("localhost:3000/app/", "https://127.0.0.1:3000/app/"),
         ("https://[::1]/app", "https://[::1]/app"),
     ],
 )
 def test_path_becomes_a_start_url(text: str, url: str) -> None:
     assert parse_request([text]).config["*"] == {"start_urls": [url]}
+
+
+def test_only_a_written_scheme_names_a_plain_http_site() -> None:
+    texts = ["http://a.test", "HTTP://b.test:81/app", "c.test:80", "d.test/app", "https://e.test"]
+
+    assert parse_request(texts).limits["urls"] == ["http://a.test:80/", "http://b.test:81/"]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

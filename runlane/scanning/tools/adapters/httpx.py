@@ -21,7 +21,7 @@ from runlane.scanning.tools.adapters.adapter import (
     ToolOutcome,
     require_port,
 )
-from runlane.scanning.tools.adapters.options import HEADERS, ToolOptions, integer
+from runlane.scanning.tools.adapters.options import HEADER_OPTIONS, ToolOptions, integer
 from runlane.scanning.tools.adapters.projectdiscovery import (
     GO_ADDRESS_SPACE,
     header_files,
@@ -167,7 +167,7 @@ def _milliseconds(text: str) -> int | None:
 ADAPTER: Final = Adapter(
     programs=(program("httpx", "1.9.0"),),
     schema={
-        "headers": HEADERS,
+        **HEADER_OPTIONS,
         "threads": integer(1, 500),
         "rate": integer(1, 10_000),
         "request_s": integer(1, 60),

@@ -35,7 +35,7 @@ from runlane.scanning.tools.adapters.adapter import (
 )
 from runlane.scanning.tools.adapters.equivalents import translate_finding, translate_id
 from runlane.scanning.tools.adapters.nuclei_templates import SELECTION_OPTIONS, select_templates
-from runlane.scanning.tools.adapters.options import HEADERS, START_URLS, ToolOptions, integer
+from runlane.scanning.tools.adapters.options import HEADER_OPTIONS, START_URLS, ToolOptions, integer
 from runlane.scanning.tools.adapters.projectdiscovery import (
     GO_ADDRESS_SPACE,
     header_files,
@@ -329,7 +329,7 @@ ADAPTER: Final = Adapter(
         replace(_PROGRAM, install=f"{_PROGRAM.install} && nuclei -update-templates", templates=_TEMPLATES),
     ),
     schema={
-        "headers": HEADERS,
+        **HEADER_OPTIONS,
         "start_urls": START_URLS,
         **SELECTION_OPTIONS,
         "rate": integer(1, 1_000),

@@ -18,6 +18,7 @@ from runlane.core.secret_refs import is_reference
 from runlane.core.validation import field_errors
 from runlane.scanning.tools.exclusions import DenyList, parse_denied, read_denied
 from runlane.scanning.tools.headers import read_headers, validate_headers
+from runlane.scanning.tools.login_sites import MAX_LOGIN_SITES, parse_login_site
 from runlane.scanning.tools.paths import MAX_START_URLS, read_excluded_paths
 from runlane.scanning.tools.portlists import parse_ports
 from runlane.scanning.tools.urls import parse_url
@@ -134,6 +135,10 @@ START_URLS: Final = strict(
     Annotated[list[Annotated[str, AfterValidator(parse_url)]], Field(max_length=MAX_START_URLS)]
 )
 HEADERS: Final = strict(Annotated[object, AfterValidator(validate_headers)])
+LOGIN_SITES: Final = strict(
+    Annotated[list[Annotated[str, AfterValidator(parse_login_site)]], Field(max_length=MAX_LOGIN_SITES)]
+)
+HEADER_OPTIONS: Final[Schema] = {"headers": HEADERS, "login_sites": LOGIN_SITES}
 PROVIDER_KEYS: Final = strict(Annotated[object, AfterValidator(validate_provider_keys)])
 
 COMMON: Final[Schema] = {

@@ -71,6 +71,30 @@ async def test_custom_headers_are_sent_only_to_the_target_service() -> None:
     assert [request.headers.get("authorization") for request in other.requests] == [None]
 
 
+@pytest.mark.parametrize(("schemes", "sent"), [([], None), (["https"], None), (["https", "http"], "a")])
+async def test_credentials_are_sent_only_over_the_allowed_schemes(
+    schemes: list[str], sent: str | None
+) -> None:
+    async with serve_http(lambda _: page("x")) as server:
+        target = {"host": server.host, "port": server.port, "tls": False}
+        target |= {"login_headers": ["X-Tenant"], "login_schemes": schemes}
+        await run_job(webprobe.run_job, target, headers={"X-Tenant": "a", "From": "b"})
+
+    assert {(each.headers.get("x-tenant"), each.headers["from"]) for each in server.requests} == {(sent, "b")}
+
+
+async def test_cookie_that_was_given_for_credentials_stays_with_them() -> None:
+    def respond(_request: Request) -> Reply:
+        return Reply(
+            status=302, headers={"Location": f"http://app.test:{other.port}/", "Set-Cookie": "sid=1"}
+        )
+
+    async with serve_http(lambda _: page("x")) as other, serve_http(respond) as server:
+        await probe(server, headers={"Authorization": "Bearer x"})
+
+    assert [request.headers.get("cookie") for request in other.requests] == [None]
+
+
 @pytest.mark.parametrize(
     "headers",
     [
