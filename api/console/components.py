@@ -26,7 +26,7 @@ _STATUSES: dict[Tone, str] = {
     "reopened unlisted dangling expiring unreachable moved needs_approval partly_checked partly_failed "
     "no_response",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
-    "expired exploited outdated wrong_clock",
+    "expired exploited outdated wrong_clock undo_owed",
     "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
 }
 _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}

@@ -103,7 +103,10 @@ async def get_job(access: ReadJobs, job_id: JobId) -> JobDetail:
 
 @router.post("/jobs/{job_id}/cancel", responses=problems(NotFound, Conflict))
 async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | None = None) -> JobCancelled:
-    """Cancel a job, and stop its scan tool if it is running. The worker's other jobs are not affected."""
+    """Cancel a job, and stop its scan tool if it is running. The worker's other jobs are not affected.
+
+    The job of a task, wait or approval also needs `work_items:write`.
+    """
     audit = access.audit_context(get_reason(body))
     is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, audit)
     return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)

@@ -13,6 +13,7 @@ from api.dependencies import (
     IdempotencyKey,
     ReadRuns,
     WriteRuns,
+    WriteWorkItems,
     idempotent_request,
 )
 from api.problems import problems
@@ -28,9 +29,11 @@ from api.runs.schemas import (
     RunProgress,
     RunQuery,
     RunRef,
+    SettleUndo,
     StartQuery,
     StepCancelled,
     StepDecided,
+    UndoSettled,
 )
 from api.schemas import ReasonRequest, get_reason
 from runlane.bridge.bus.audit import StepIdentity
@@ -43,7 +46,7 @@ from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause, Pause
-from runlane.registry.runs import approvals, cancel, rerun, start
+from runlane.registry.runs import approvals, cancel, rerun, settlements, start
 from runlane.registry.runs import queries as run_queries
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.plan import RunPlan, build_plan, draft_run
@@ -134,7 +137,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
     """Cancel a run and its unfinished jobs, discarding those jobs' results. This cannot be undone.
 
     The first 1,000 jobs are cancelled immediately. The rest are cancelled in the background and cannot start
-    in the meantime. Steps with `if` or `undoes` are spared, and can be cancelled one by one. If only those
+    in the meantime. Clean-up steps and undos are spared, and can be cancelled one by one. If only those
     are left and nothing has failed, it is too late to cancel the run (`run.finishing`).
     """
     audit = access.audit_context(get_reason(body))
@@ -185,7 +188,8 @@ async def rerun_run(
 ) -> Rerun:
     """Start a new run that repeats this one, entirely, from one step or from its failed steps.
 
-    Approvals above a repeated step are asked again. A failed or cancelled run can be rerun once.
+    Approvals above a repeated step are asked again. A failed or cancelled run can be rerun once. While it
+    owes an undo, a rerun repeats only that.
     """
     options = body or RerunRun()
     conn, audit = access.conn, access.audit_context(options.reason)
@@ -204,7 +208,10 @@ async def rerun_run(
 async def cancel_step(
     access: WriteRuns, run_id: RunId, step_id: StepId, body: ReasonRequest | None = None
 ) -> StepCancelled:
-    """Cancel a step and its unfinished jobs. Dependent steps are skipped, and other branches continue."""
+    """Cancel a step and its unfinished jobs. Dependent steps are skipped.
+
+    Other branches continue, except in a saga. A task, wait or approval also needs `work_items:write`.
+    """
     audit = access.audit_context(get_reason(body))
     result = await cancel.cancel_step(access.conn, StepIdentity(access.workspace_id, run_id, step_id), audit)
     status = StepStatus.RUNNING if result.is_open else StepStatus.CANCELLED
@@ -232,6 +239,19 @@ async def refuse_step(
     step, audit = StepIdentity(access.workspace_id, run_id, step_id), access.audit_context(get_reason(body))
     await approvals.decide(access.conn, step, audit, is_approved=False)
     return StepDecided(run_id=run_id, step_id=step_id, approved=False)
+
+
+@router.post("/runs/{run_id}/steps/{step_id}/settle", responses=problems(NotFound, Conflict))
+async def settle_undo(
+    access: WriteWorkItems, run_id: RunId, step_id: StepId, body: SettleUndo
+) -> UndoSettled:
+    """Settle an owed undo without running it, because the effect never happened or was taken back by hand.
+
+    To run it instead, rerun the run from that step.
+    """
+    step = StepIdentity(access.workspace_id, run_id, step_id)
+    owed = await settlements.settle_undo(access.conn, step, access.audit_context(body.reason))
+    return UndoSettled(run_id=run_id, step_id=step_id, owed_undos=owed)
 
 
 @router.get("/runs/{run_id}/progress", responses=problems(NotFound))

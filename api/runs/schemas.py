@@ -11,6 +11,7 @@ from api.schemas import (
     DefinitionRef,
     Name,
     Printable,
+    Reason,
     ReasonRequest,
     RequestModel,
     ResponseModel,
@@ -104,7 +105,7 @@ class RunCancelled(RunRef):
     jobs: int = Field(description="The number of jobs cancelled; 0 if the run was already cancelled.")
     finishing: list[str] = Field(description="The steps whose started tasks finish first, to be undone.")
     clean_up: list[str] = Field(
-        description="The steps with `if` or `undoes` that will run, in order, unless more fails. "
+        description="The clean-up steps and undos that will run, in order, unless more fails. "
         "The run ends after them."
     )
 
@@ -121,7 +122,9 @@ class RerunRun(ReasonRequest):
 
     from_step: StepName | None = Field(default=None, description="Repeat this step and its dependents.")
     failed: bool = Field(
-        default=False, description="Repeat the failed, cancelled and undone steps and their dependents."
+        default=False,
+        description="Repeat the failed, cancelled and undone steps and their dependents, and the task jobs "
+        "that failed within a tolerance.",
     )
 
 
@@ -131,6 +134,20 @@ class StepDecided(ResponseModel):
     run_id: UUID
     step_id: str
     approved: bool
+
+
+class SettleUndo(RequestModel):
+    """A request to settle an owed undo."""
+
+    reason: Reason = Field(pattern=r"\S", description="Why nothing is left to take back.")
+
+
+class UndoSettled(ResponseModel):
+    """The result of settling an owed undo."""
+
+    run_id: UUID
+    step_id: str
+    owed_undos: list[str] = Field(description="The undo steps that the run still owes.")
 
 
 class StepCancelled(ResponseModel):
@@ -185,11 +202,19 @@ class RunQuery(ScopeParams, PageQuery):
     started_by: Printable | None = Field(None, max_length=200, description="The name of the run's creator.")
     since: Timestamp | None = Field(None, description="Only runs created at or after this time.")
     until: Timestamp | None = Field(None, description="Only runs created before this time.")
+    owes_undo: bool = Field(False, description="Only runs with an undo that a person must run or settle.")
 
     @property
     def filters(self) -> RunFilter:
         return RunFilter(
-            self.status, self.kind, self.name, self.started_by, self.since, self.until, self.scope
+            self.status,
+            self.kind,
+            self.name,
+            self.started_by,
+            self.since,
+            self.until,
+            self.scope,
+            self.owes_undo,
         )
 
 

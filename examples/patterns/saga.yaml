@@ -1,8 +1,9 @@
 name: saga
 jobs:
-  flight: {run: "task:saga.book_flight"}
-  hotel: {run: "task:saga.book_hotel", needs: [flight]}
-  car: {run: "task:saga.book_car", needs: [hotel]}
+  flight: {run: "task:saga.book", config: {kind: flight}}
+  hotel: {run: "task:saga.book", config: {kind: hotel}, needs: [flight]}
+  car: {run: "task:saga.book", config: {kind: car}, needs: [hotel]}
 
-  cancel_flight: {run: "task:saga.cancel_flight", undoes: flight}
-  cancel_hotel: {run: "task:saga.cancel_hotel", undoes: hotel}
+  cancel_flight: {run: "task:saga.cancel", undoes: flight, handles_unknown: true}
+  cancel_hotel: {run: "task:saga.cancel", undoes: hotel, handles_unknown: true}
+  cancel_car: {run: "task:saga.cancel", undoes: car, handles_unknown: true}

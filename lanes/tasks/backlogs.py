@@ -25,8 +25,6 @@ from runlane.registry.runs import events as run_events
 
 log = structlog.get_logger(__name__)
 
-_ITEM_CANCELLED: Final = AuditContext(reason="Its work item was cancelled.")
-
 POLL_INTERVAL: Final = timedelta(seconds=10)
 """New work is announced. Polling picks up what a crashed process left unfinished."""
 PROJECTS_POLL: Final = timedelta(seconds=30)
@@ -85,8 +83,8 @@ async def _advance_task_step(conn: Connection, run_id: UUID, step_id: str) -> bo
     """Return False if the step was locked."""
     async with conn.transaction():
         cancelled = await task_jobs.advance_step(conn, run_id, step_id)
-        for workspace_id, job_ids in (cancelled or {}).items():
-            await cancel.cancel_jobs(conn, workspace_id, job_ids, _ITEM_CANCELLED)
+        for each in cancelled or ():
+            await cancel.cancel_jobs(conn, each.workspace_id, each.job_ids, AuditContext(reason=each.reason))
     return cancelled is not None
 
 

@@ -132,6 +132,13 @@ def describe_summary(run: Json, *, is_detailed: bool = False) -> Iterator[str]:
         )
     if summary["warning"]:
         yield f"warning: {summary['warning']}"
+    if run.get("owed_undos"):
+        for step in get_field(run, "owed_undos", list[str]):
+            yield (
+                f"warning: The undo {step} is owed. Run it with "
+                f"`runlane run rerun {run['id']} --from {step}`, "
+                f"or settle it with `runlane run step settle {run['id']} {step} --reason TEXT`."
+            )
 
 
 def _describe_logins(summary: Json) -> list[str]:

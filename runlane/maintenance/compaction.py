@@ -111,7 +111,7 @@ async def delete_responses(conn: Connection, ids: Sequence[UUID]) -> list[UUID]:
 _EXPIRED_RUNS: Final = f"""
 SELECT id FROM job_histories h
 WHERE id > $1 AND closed_at < clock_timestamp() - make_interval(days => $3) AND jobs_pruned_at IS NULL
-  AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id {AS_LOOKUP})
+  AND cardinality(owed_undos) = 0 AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id {AS_LOOKUP})
 ORDER BY id LIMIT $2
 """
 

@@ -119,12 +119,19 @@ SELECT id FROM jobs
 WHERE id > $1 AND id < (SELECT uuidv7(make_interval(days => -$3::int)))
   AND completed_at < clock_timestamp() - make_interval(days => $3)
   AND run_id NOT IN (SELECT id FROM job_histories WHERE closed_at IS NULL)
+  AND run_id NOT IN (
+    SELECT unnest(s.resumes || coalesce(s.copied_from, s.run_id))
+    FROM job_histories h JOIN run_steps s ON s.run_id = h.id AND s.task IS NOT NULL
+    WHERE h.owed_undos <> '{}' OR h.closed_at IS NULL AND h.rerun_of IS NOT NULL)
 ORDER BY id LIMIT $2
 """
 
 
 async def find_old_jobs(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find jobs that finished more than `days` days ago, oldest first. An open run still needs its own."""
+    """Find jobs that finished more than `days` days ago, oldest first.
+
+    A run that is open or owes an undo still needs its own, and those that it has copied or resumes.
+    """
     return await query.fetch_values(conn, _OLD_JOBS, after, limit, days)
 
 

@@ -45,13 +45,13 @@ ATTEMPTS_EXHAUSTED: Final = "budget"
 # A retry clears the lease token, so that the failed attempt cannot complete the item later.
 _FAIL: Final = f"""
 WITH held AS MATERIALIZED (
-  SELECT w.workspace_id, w.id, f.token, f.error, f.usage, f.delay, f.is_transient,
+  SELECT w.workspace_id, w.id, f.token, f.error, f.usage, f.delay, f.is_transient, f.had_no_effect,
     f.is_transient AND w.failures + 1 < f.max_attempts AS is_repeated,
     f.reason = '{SKIPPED}' AS is_skipped,
     CASE WHEN f.is_transient THEN '{ATTEMPTS_EXHAUSTED}' ELSE f.reason END AS reason
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bool[], $6::int[], $7::interval[],
-              $8::text[], $9::jsonb[])
-    AS f (workspace_id, id, token, error, is_transient, max_attempts, delay, reason, usage)
+              $8::text[], $9::jsonb[], $10::bool[])
+    AS f (workspace_id, id, token, error, is_transient, max_attempts, delay, reason, usage, had_no_effect)
   JOIN work_items w ON w.workspace_id = f.workspace_id AND w.id = f.id
   WHERE w.lease_token = f.token AND {row_allows_sql(WorkVerb.FAIL)}
   ORDER BY w.id FOR NO KEY UPDATE OF w
@@ -60,6 +60,7 @@ WITH held AS MATERIALIZED (
   SET status = CASE WHEN h.is_repeated THEN '{WorkStatus.RUNNABLE}'
                     WHEN h.is_skipped THEN '{WorkStatus.CANCELLED}' ELSE '{WorkStatus.FAILED}' END,
       failures = w.failures + h.is_transient::int, losses = 0, lease_expires_at = NULL,
+      attempts_without_effect = w.attempts_without_effect + (h.had_no_effect OR h.is_skipped)::int,
       lease_token = CASE WHEN NOT h.is_repeated THEN w.lease_token END,
       run_after = CASE WHEN h.is_repeated THEN clock_timestamp() + h.delay ELSE w.run_after END,
       reason = CASE WHEN NOT h.is_repeated THEN h.reason END,
@@ -103,6 +104,7 @@ async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) ->
         [report.delay for report in failures],
         [report.reason for report in failures],
         [clean_usage(report.usage) for report in failures],
+        [report.had_no_effect for report in failures],
     )
     await sum_usage(conn, rows)
     await notify_runs(conn, rows)

@@ -47,7 +47,7 @@ WITH held AS MATERIALIZED (
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), moved AS (
   UPDATE work_items w SET status = '{WorkStatus.RUNNABLE}', lease_expires_at = NULL, losses = 0,
-    is_unrepeatable = false
+    is_unrepeatable = false, attempts_without_effect = w.attempts_without_effect + (NOT $4::bool)::int
   FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
   RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.worker
 ), noted AS (
@@ -121,13 +121,16 @@ async def find_lost_claims(conn: Connection, refs: Sequence[ClaimRef]) -> set[Cl
     return set(refs) - {ClaimRef(row["workspace_id"], row["id"], row["lease_token"]) for row in rows}
 
 
-async def release_leases(conn: Connection, refs: Sequence[ClaimRef]) -> set[UUID]:
+async def release_leases(
+    conn: Connection, refs: Sequence[ClaimRef], *, has_started: bool = True
+) -> set[UUID]:
     """Give up the leases on work items, so that they can be claimed again. No failure is counted.
 
     Returns the ids of the released items. The worker can still complete a released item until it is claimed
-    again. The caller must not release an at-most-once item whose handler was called.
+    again. The caller must not release an at-most-once item whose handler was called. `has_started` is
+    False only if no handler can have been called.
     """
-    rows = await conn.fetch(_RELEASE, *claim_arrays(refs))
+    rows = await conn.fetch(_RELEASE, *claim_arrays(refs), has_started)
     await outbox.insert(conn, [events.item_released(row, AttemptOutcome.RELEASED) for row in rows])
     if rows:
         await conn.execute(NOTIFY_WORKERS)

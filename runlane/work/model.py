@@ -159,6 +159,7 @@ class AttemptFailure:
     usage: Mapping[str, float] = field(default_factory=dict)
     error_code: str = "work.permanent"
     error_type: str | None = None  # The class of the handler's exception.
+    had_no_effect: bool = False  # The handler raised `Skip` or `PermanentError`.
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,11 @@ class TransientError(Error):
 
 
 class PermanentError(Error):
-    """An error that a handler raises to fail its work item without further attempts."""
+    """An error that a handler raises to fail its work item without further attempts.
+
+    It also says that this attempt had no effect, so a saga does not undo it. After an effect, raise any other
+    exception.
+    """
 
     default_code = "work.permanent"
 

@@ -44,6 +44,8 @@ class Run(Resource):
     name: str
     status: str  # accepted, running, completed, failed or cancelled
     key: str | None = None
+    owed_undos: list[str] = []
+    """The undo steps that a person has yet to run or settle."""
     created_at: datetime
     closed_at: datetime | None
     steps: list[RunStep] = []

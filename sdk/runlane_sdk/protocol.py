@@ -47,7 +47,7 @@ from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, cla
 from runlane_sdk.kinds import MAX_FUNCTION_LENGTH, PRIORITIES, QUEUE_NAME, KindSpec, Payload
 from runlane_sdk.tracing import TRACEPARENT
 
-PROTOCOL_VERSION: Final = 7
+PROTOCOL_VERSION: Final = 8
 UNREADABLE: Final = "work.unreadable"  # The failure code for an item that other code may be able to run.
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
 LENGTH_PREFIX: Final = struct.Struct(">I")
@@ -251,6 +251,7 @@ class FailureMessage(_ResultMessage):
     error_type: Annotated[str, Field(max_length=MAX_CODE_LENGTH)] | None = None
     is_transient: bool
     is_skip: bool = False
+    had_no_effect: bool = False
     delay_s: Annotated[float, Field(ge=0, le=MAX_REQUESTED_DELAY.total_seconds())] = 0.0
 
 
@@ -336,8 +337,20 @@ def build_failure(
         error_type=type(error).__name__[:MAX_CODE_LENGTH],
         is_transient=bool(classification.is_transient),
         is_skip=is_skip(error),
+        had_no_effect=_denies_effect(error),
         delay_s=classification.delay.total_seconds(),
     )
+
+
+def _denies_effect(error: BaseException) -> bool:
+    """Return whether the task's own code raised `PermanentError`.
+
+    Runlane raises it too, as for a result that cannot be stored, without knowing what the task has done.
+    """
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
+    # A reply of the worker is raised by its future.
+    is_own = bool(modules) and not modules[-1].startswith(("runlane_sdk.", "runlane.", "concurrent."))
+    return isinstance(error, PermanentError) and is_own
 
 
 def _classify_safely(error: BaseException) -> FailureClassification:

@@ -76,6 +76,12 @@ class Step(BaseModel, frozen=True):
 
     run_id: UUID
     step_id: str
+    idempotency_key: str
+    """A UUID that names this job's effect, for services that ignore a repeated request.
+
+    Each element has its own. It stays through attempts and reruns, until the step is undone or a completed
+    run is repeated. An undo gets the key of the job that it undoes.
+    """
     input: dict[str, Any] = {}
     scheduled_at: datetime | None = None
     """When the run's schedule was due, in UTC and without jitter. A rerun keeps it."""

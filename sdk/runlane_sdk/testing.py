@@ -151,6 +151,7 @@ class InlineQueue:
         step = Step(
             run_id=run_id,
             step_id="test",
+            idempotency_key=str(run_id),
             input=dict(input or {}),
             scheduled_at=scheduled_at,
             upstream=statuses,

@@ -27,9 +27,9 @@ from api.console.components import (
 )
 from api.console.filters import add_counts
 from api.console.formatting import duration, elapsed, humanize, plural, sentence
-from api.console.forms import REASON, Done, Field, Form
+from api.console.forms import REASON, Done, Field, Form, validate
 from api.console.pages.jobs import load_logs, rerun_responder
-from api.console.pages.steps import list_results, load_approvals
+from api.console.pages.steps import list_owed_undos, list_results, load_approvals
 from api.console.routing import Context, action, page
 from api.console.step_graph import lay_out, link_step
 from api.jobs.routes import get_job, get_run_pending_reasons
@@ -37,12 +37,12 @@ from api.jobs.schemas import StepQuery
 from api.pauses.routes import list_pauses
 from api.runs import routes as rest
 from api.runs.schemas import RerunRun, RunDetail, RunQuery
-from api.schemas import ScopeParams
+from api.schemas import ReasonRequest, ScopeParams
 from runlane.core import names
 from runlane.inventory import history
 from runlane.inventory.lists import counts
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
-from runlane.registry.lifecycle.states import JOBS, RUNS, Priority, RunStatus
+from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
 from runlane.registry.lifecycle.step_graph import plan_cancellation, plan_rerun
 from runlane.registry.runs import queries
 from runlane.registry.runs.imports import get_import
@@ -60,6 +60,8 @@ def is_blocked(run: Run) -> bool:
 
 
 def _status(run: Run) -> Status:
+    if run.owed_undos:
+        return Status("undo_owed")
     if run.blocked_reason and not run.closed_at:
         return Status("blocked" if is_blocked(run) else "needs_approval")
     return Status(run.status)
@@ -132,6 +134,7 @@ async def show_run(context: Context, run_id: UUID) -> View:
     # person comes before them.
     blocks: list[Block | None] = [
         *_explain_causes(run, outcome),
+        list_owed_undos(run) if run.owed_undos else None,
         approvals := await load_approvals(context, run_id) if is_open else None,
         await _describe_progress(context, run, outcome),
         lay_out(run.steps, run_id),
@@ -155,9 +158,10 @@ async def show_run(context: Context, run_id: UUID) -> View:
             columns = [Column("Reason", lambda row: row[0]), Column("Records", lambda row: row[1], "xs")]
             blocks.insert(0, Table(list(reasons.items()), columns, title="Not imported", wrap=True))
         actions = [f"/report?run={run_id}"] if _is_scan(run) else []
-        if not run.successor_id:
+        if not (run.successor_id or run.owed_undos):
             actions.append(f"{path}/rerun")
-            if run.status is RunStatus.FAILED:
+            has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
+            if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
     badges: list[object] = [Status("paused") if is_paused else _status(run)]
     if _is_scan(run) and context.can(Permission.INVENTORY_READ):
@@ -321,8 +325,21 @@ async def rerun_run(context: Context, run_id: UUID) -> Form:
 @action("/runs/{run_id:uuid}/rerun-failed", Permission.RUNS_WRITE, "Rerun from the failed step", "primary")
 async def rerun_failed_steps(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    repeated = plan_rerun(await load_steps(context.access.conn, run.id), failed=True)
+    repeated = plan_rerun(await load_steps(context.access.conn, run.id), failed=True).repeated
     steps = ", ".join(step.step_id for step in run.steps if step.step_id in repeated)
     text = f"Start a new run of “{run.name}” that repeats {steps}. Any other steps keep their outcomes."
     fields = [Field("failed", kind="hidden", default="true"), REASON]
     return Form(text, partial(_rerun, context, run_id), model=RerunRun, fields=fields)
+
+
+@action("/runs/{run_id:uuid}/steps/{step_id}/undo", Permission.RUNS_WRITE, "Run undo", "primary")
+async def run_undo(context: Context, run_id: UUID, step_id: str) -> Form:
+    run = await rest.get_run(context.access, context.resources, run_id)
+
+    async def submit(body: ReasonRequest) -> Done:
+        return await _rerun(
+            context, run_id, validate(RerunRun, {"from_step": step_id, "reason": body.reason})
+        )
+
+    text = f"Run the undo {step_id} of “{run.name}”? Check first that its step has had an effect."
+    return Form(text, submit)

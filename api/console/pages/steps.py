@@ -14,7 +14,7 @@ from api.dependencies import Access
 from api.jobs.routes import get_job, list_jobs
 from api.jobs.schemas import JobQuery
 from api.runs import routes as rest
-from api.runs.schemas import RunDetail
+from api.runs.schemas import RunDetail, SettleUndo
 from api.schemas import ReasonRequest
 from runlane.db.crud import require_found
 from runlane.registry.lifecycle.states import TASK_SKIPPED, JobStatus, StepStatus
@@ -59,6 +59,25 @@ async def load_approvals(context: Context, run_id: UUID) -> Table:
     )
 
 
+def list_owed_undos(run: RunDetail) -> Table:
+    """Return the undos that a run owes, with their buttons."""
+    columns = [
+        Column("Undo", lambda step: link_step(run.id, step.step_id), "m"),
+        Column("May have had an effect", lambda step: link_step(run.id, step.needs[0])),
+    ]
+    return Table(
+        [step for step in run.steps if step.step_id in run.owed_undos],
+        columns,
+        title="Owed undos",
+        note="Run each undo, or settle it if the effect never happened or you took it back by hand.",
+        key="step_id",
+        actions=lambda step: [
+            f"{link_step(run.id, step.step_id).path}/{verb}" for verb in ("settle", "undo")
+        ],
+        has_export=False,
+    )
+
+
 def list_results(run: RunDetail) -> Table:
     """Return a row for each task, wait and approval that has jobs or a copied result."""
     steps = [
@@ -77,7 +96,9 @@ def list_results(run: RunDetail) -> Table:
 
 
 def _summarize_step(step: Step) -> object:
-    if step.for_each:
+    if step.settlement:
+        return f"Settled by {step.settlement}"
+    if step.for_each or (step.result is None and sum(step.jobs.values()) > 1):
         return [f"{count:,} {humanize(status).lower()}" for status, count in step.jobs.items() if count]
     if step.tool_id == WorkflowTool.APPROVAL and isinstance(decision := step.result, dict):
         text = f"{'Approved' if decision['approved'] else 'Refused'} by {decision['by']}"
@@ -110,6 +131,7 @@ async def show_step(context: Context, run_id: UUID, step_id: str) -> View:
         "Needs": [link_step(run_id, each) for each in step.needs],
         "Copied from": step.copied_from and link_step(step.copied_from, step_id),
         "Question": step.message,
+        "Settled by": step.settlement,
         "Started": step.opened_at,
         "Duration": elapsed(step.opened_at, step.closed_at),
     }
@@ -122,7 +144,8 @@ async def show_step(context: Context, run_id: UUID, step_id: str) -> View:
         blocks += await _load_jobs(context, run_id, step)
     else:
         blocks.append(Notice(f"The step's jobs and logs need the permission '{Permission.JOBS_READ}'."))
-    cancel = None if step.closed_at else f"{link_step(run_id, step_id).path}/cancel"
+    may_cancel = step.tool_id not in WORKFLOW_TOOLS or context.access.may_enqueue
+    cancel = f"{link_step(run_id, step_id).path}/cancel" if may_cancel and not step.closed_at else None
     return View(f"Step {step.name}", blocks, badges=[get_step_status(step)], actions=[cancel])
 
 
@@ -202,3 +225,15 @@ async def refuse_step(context: Context, run_id: UUID, step_id: str) -> Form:
 async def cancel_step(context: Context, run_id: UUID, step_id: str) -> Form:
     texts = "Cancel", "The steps that need it are skipped. This cannot be undone.", "Step cancelled."
     return await _confirm(context, run_id, step_id, rest.cancel_step, texts)
+
+
+@action("/runs/{run_id:uuid}/steps/{step_id}/settle", Permission.WORK_ITEMS_WRITE, "Settle")
+async def settle_undo(context: Context, run_id: UUID, step_id: str) -> Form:
+    await _get_step(context, run_id, step_id)
+
+    async def submit(body: SettleUndo) -> Done:
+        await rest.settle_undo(context.access, run_id, step_id, body)
+        return Done("Undo settled.", f"/runs/{run_id}")
+
+    text = f"Settle the undo {step_id} without running it? Its step then counts as undone."
+    return Form(text, submit, model=SettleUndo)

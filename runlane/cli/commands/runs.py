@@ -167,6 +167,8 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
         print("", *results, sep="\n")
     for step in steps:
         name = step["step_id"]
+        if step.get("settlement"):
+            print("\n" + escape_controls(f"The undo {name} was settled by {step['settlement']}"))
         if (step["tool_id"], step["status"]) == ("approval", "running"):
             print("\n" + escape_controls(f"Step {name} awaits approval. {step['message'] or ''}".rstrip()))
             note(f"Next: runlane run step approve {found['id']} {name}")
@@ -211,6 +213,7 @@ def list_runs(
     kind: Annotated[str | None, typer.Option(help=f"{choices('runlane.core.names:RunKind')}.")] = None,
     name: Annotated[str | None, typer.Option("--name", help="Filter by part of the name.")] = None,
     started_by: Annotated[str | None, typer.Option("--by", help="Filter by creator name.")] = None,
+    owes_undo: Annotated[bool, typer.Option("--owes-undo", help="Only runs with an owed undo.")] = False,
     since: Since = None,
     until: Until = None,
     limit: Limit = 50,
@@ -220,6 +223,8 @@ def list_runs(
     """List runs, newest first."""
     query: dict[str, str | int | list[str]] = {"status": status or [], **scope_query(scope)}
     query |= without_none(kind=kind, name=name, started_by=started_by, since=since, until=until)
+    if owes_undo:
+        query["owes_undo"] = "true"
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
 
 
@@ -318,6 +323,22 @@ def refuse_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFl
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/refuse", {"reason": reason})
     print_result(result, f"Refused step {step} of run {result['run_id']}.", as_json=as_json)
+
+
+@step_app.command("settle")
+def settle_undo(
+    run: RunId,
+    step: StepId,
+    reason: Annotated[str, typer.Option("--reason", help="Why nothing is left to take back.")],
+    as_json: JsonFlag = False,
+) -> None:
+    """Settle an owed undo without running it. To run it, use `runlane run rerun --from STEP`."""
+    with open_client() as client:
+        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/settle", {"reason": reason})
+    text = f"Settled the undo {step} of run {result['run_id']}."
+    if owed := get_field(result, "owed_undos", list[str]):
+        text += f" Still owed: {', '.join(owed)}."
+    print_result(result, text, as_json=as_json)
 
 
 @step_app.command("cancel")

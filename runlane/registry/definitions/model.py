@@ -1,7 +1,8 @@
 """Parsing and validation of scan definitions, which list a scan's steps and the events that start it.
 
 A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, inputs?, key?,
-timeout?, jobs: {id: {name?, run, needs?, if?, undoes?, for_each?, config?, tolerance?, optional?}}}`.
+timeout?, jobs: {id: {name?, run, needs?, if?, undoes?, handles_unknown?, for_each?, config?, tolerance?,
+fail_fast?, optional?}}}`.
 
 `run` is a scan tool, a connector, `task:NAME`, `wait` or `approval`.
 
@@ -176,14 +177,25 @@ class _StepDocument(StrictModel):
     config: dict[str, object] = Field({})
     tolerance: str | None = None
     optional: bool = False
-    condition: Literal["success", "failure", "always"] = Field("success", alias="if")
+    condition: Literal["success", "any", "failure", "always"] = Field("success", alias="if")
     undoes: str | None = None
+    handles_unknown: bool = False
     for_each: str | None = None
+    fail_fast: bool = False
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
         if self.undoes is not None and (self.needs or self.optional or self.condition != "success"):
             raise ValueError("A step with `undoes` takes no `needs`, `if` or `optional`. Remove it")
+        if self.handles_unknown and not self.undoes:
+            raise ValueError("Only an undo takes `handles_unknown`. Move it to the step with `undoes`")
+        if self.handles_unknown and self.for_each:
+            raise ValueError(
+                "An undo with `handles_unknown` runs for each job of its step, and gets that job's return "
+                "value as `result`. Remove `for_each`"
+            )
+        if self.fail_fast and (self.undoes or not self.for_each):
+            raise ValueError("Only a step with `for_each` that is no undo takes `fail_fast`. Remove it")
         if self.undoes and self.for_each not in (None, self.undoes):
             raise ValueError(
                 f"An undo runs once or for each job that it undoes. Use {self.undoes[:64]!r} in `for_each`"
@@ -259,6 +271,10 @@ class StepDefinition:
     for_each: str | None = None
     """`host`, `service` or `finding`, which also names the task's parameter, or a step in `needs`, whose
     elements are the task's first argument. None runs the task once."""
+    fail_fast: bool = False
+    """Whether a fan-out starts no more jobs once its tolerance is exceeded."""
+    handles_unknown: bool = False
+    """Whether an undo also runs for a job that may or may not have had its effect."""
 
     @property
     def is_scan(self) -> bool:
@@ -482,6 +498,8 @@ def parse_definition(
             task=step.run.partition(":")[2] or None,
             condition=Condition.UNDO if step.undoes else Condition(step.condition),
             for_each=step.for_each,
+            fail_fast=step.fail_fast,
+            handles_unknown=step.handles_unknown,
             needs=(step.undoes,) if step.undoes else tuple(step.needs),
             config=step.config,
             tolerance=step.tolerance,
@@ -658,7 +676,7 @@ def _step_json(step: StepDefinition) -> dict[str, object]:
         raw["undoes"] = step.needs[0]
     elif step.needs:
         raw["needs"] = list(step.needs)
-    if step.condition in (Condition.FAILURE, Condition.ALWAYS):
+    if step.condition not in (Condition.SUCCESS, Condition.UNDO):
         raw["if"] = step.condition.value
     if step.for_each:
         raw["for_each"] = step.for_each
@@ -666,6 +684,10 @@ def _step_json(step: StepDefinition) -> dict[str, object]:
         raw["config"] = dict(step.config)
     if step.tolerance:
         raw["tolerance"] = step.tolerance
+    if step.fail_fast:
+        raw["fail_fast"] = True
+    if step.handles_unknown:
+        raw["handles_unknown"] = True
     if step.is_optional:
         raw["optional"] = True
     return raw

@@ -9,6 +9,7 @@ from typing import Final
 
 from runlane.core.errors import Forbidden, Invalid
 from runlane.registry.definitions.model import StepDefinition
+from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS
 from runlane.scanning.tools.intrusive import find_intrusive_options, find_unknown_requests
 from runlane.workspaces.api_keys import Permission
 
@@ -49,6 +50,20 @@ def check_task_permission(step_ids: Iterable[str], *, may_enqueue: bool) -> None
             f"Changing the step '{step_id}', or running it in any other form than the saved one, needs the "
             f"permission '{Permission.WORK_ITEMS_WRITE}'. Ask an administrator to grant it or to save the "
             "definition, and run that by its name."
+        )
+        raise Forbidden(detail, code="run.tasks")
+
+
+def check_cancel_permission(step_id: str, tool_id: str, *, may_enqueue: bool) -> None:
+    """Raise `run.tasks` if a caller who may not enqueue work items stops one task, wait or approval.
+
+    That would change the workflow, for example by removing its undo.
+    """
+    if tool_id in WORKFLOW_TOOLS and not may_enqueue:
+        detail = (
+            f"Cancelling the step '{step_id}' or one of its jobs needs the permission "
+            f"'{Permission.WORK_ITEMS_WRITE}'. Cancel the whole run instead, which undoes and cleans up, "
+            "or select only the jobs of a scan tool."
         )
         raise Forbidden(detail, code="run.tasks")
 

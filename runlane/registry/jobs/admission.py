@@ -38,11 +38,11 @@ from runlane.inventory.merging.service_checks import ROTATING_CATEGORIES
 from runlane.inventory.targets.selection import CIDR_SIZE
 from runlane.inventory.trigger_queue import Discoverer
 from runlane.registry.definitions.connectors import get_tool
-from runlane.registry.jobs import check_jobs, elements, port_jobs, rotation
+from runlane.registry.jobs import check_jobs, elements, port_jobs, rotation, undo_jobs
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
-from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLSET
+from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLSET, Condition
 from runlane.registry.policies import exclusions
 from runlane.scanning.tools import Category, FanOut, Tool
 from runlane.scanning.tools.harmless import may_send_to
@@ -137,7 +137,7 @@ SELECT s.workspace_id, s.run_id, s.step_id, s.tool_id, s.scope_as_of, s.admit_cu
        h.priority, w.allowed_networks::text[] AS allowed_networks,
        {exclusions.exists_sql("s.workspace_id", "s.run_id")} AS has_exclusions,
        {is_unprepared_sql("s.run_id")} AS is_unprepared, s.config, s.for_each, h.max_age_days,
-       s.is_flowing, s.late_since
+       s.is_flowing, s.late_since, s.condition, s.handles_unknown, s.is_forced
 FROM run_steps s
 JOIN job_histories h ON h.id = s.run_id
 JOIN workspaces w ON w.id = s.workspace_id
@@ -444,6 +444,8 @@ async def _fetch_subjects(
 
     Only the assets of one chunk can share a port scan, so such a chunk grows while it has few addresses.
     """
+    if step["condition"] == Condition.UNDO:
+        return await undo_jobs.fetch_subjects(conn, step, CHUNK_SIZE)
     if tool is None and not step["for_each"]:
         return list(await query.fetch_records(conn, _ONCE, run_id=step["run_id"])), True
     if tool is None and step["for_each"] not in INVENTORY_SUBJECTS:

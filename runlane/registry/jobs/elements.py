@@ -4,11 +4,14 @@
 If that step is a fan-out too, each of its jobs gives one element: its return value. A job without a result
 gives a job that is skipped, so that the results of both steps line up.
 
-An element's job has its position as its subject's id, and is therefore listed in the same order.
+An element's job has its position as its subject's id, and is therefore listed in the same order. Its
+idempotency key goes by its value instead, because a rerun may get the list in another order.
 """
 
+import hashlib
+from collections import Counter
 from typing import Any, Final
-from uuid import UUID
+from uuid import UUID, uuid5
 
 import orjson
 
@@ -30,7 +33,9 @@ WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.step_id = $3
 """
 
 _JOBS: Final = f"""
-SELECT subject_id, status, result, spec -> 'position' AS position FROM jobs j
+SELECT subject_id, status, result, spec -> 'position' AS position,
+  coalesce(spec ->> 'identity', subject_id::text) AS identity
+FROM jobs j
 WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND subject_id > $4 AND NOT {is_rerun("j")}
 ORDER BY subject_id LIMIT $5
 """
@@ -48,36 +53,56 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
     (source,) = await conn.fetch(_SOURCE, step["workspace_id"], step["run_id"], name)
     if source["is_pruned"]:
         error = f"The results of step {name!r} are past their retention period. Rerun the whole run."
-        return [_build_subject(_FIRST, reason=NO_LIST, error=error)], True
+        return [build_subject(_FIRST, reason=NO_LIST, error=error)], True
     start = after if source["is_fan_out"] else UUID(int=0)
     jobs = await conn.fetch(_JOBS, step["workspace_id"], source["run_id"], name, start, MAX_SOURCE_JOBS)
     missing = {"reason": NO_ELEMENT, "error": f"Step {name!r} has no result for this job."}
     if source["is_fan_out"] and (jobs or after.int or source["status"] == StepStatus.COMPLETED):
         subjects = [
-            _build_subject(
+            build_subject(
                 job["subject_id"],
                 position=job["position"],
-                **(_wrap(job["result"]) if job["status"] == JobStatus.COMPLETED else missing),
+                identity=job["identity"],
+                **({"element": job["result"]} if job["status"] == JobStatus.COMPLETED else missing),
             )
             for job in jobs
         ]
         return subjects, len(jobs) < MAX_SOURCE_JOBS
     if not jobs or jobs[0]["status"] != JobStatus.COMPLETED:
-        return [_build_subject(_FIRST, **missing)], True
+        return [build_subject(_FIRST, **missing)], True
     if (elements := list_members(result := jobs[0]["result"])) is None:
         error = (
             f"`for_each` needs a list, but step {name!r} returned {type(result).__name__}. Correct its "
             f"task, and use `runlane run rerun --from {name}`."
         )
-        return [_build_subject(_FIRST, reason=NO_LIST, error=error)], True
-    chunk = enumerate(elements[after.int : after.int + limit], after.int + 1)
-    subjects = [_build_subject(UUID(int=number), position=number, **_wrap(each)) for number, each in chunk]
-    return subjects, after.int + limit >= len(elements)
+        return [build_subject(_FIRST, reason=NO_LIST, error=error)], True
+    end = min(after.int + limit, len(elements))
+    identities = _identify(elements[:end])
+    subjects = [
+        build_subject(UUID(int=at + 1), position=at + 1, identity=identities[at], element=elements[at])
+        for at in range(after.int, end)
+    ]
+    return subjects, end == len(elements)
 
 
-def _wrap(element: object) -> dict[str, Any]:
-    return {"element": orjson.Fragment(keep_floats(encode_json(element)))}
+def _identify(elements: list[Any]) -> list[str]:
+    """Name each element by its value, and number those that are equal."""
+    seen = Counter[str]()
+    identities = []
+    for element in elements:
+        digest = hashlib.blake2s(encode_json(element).encode(), digest_size=12).hexdigest()
+        seen[digest] += 1
+        identities.append(f"{digest}/{seen[digest]}")
+    return identities
 
 
-def _build_subject(subject_id: UUID, **spec: object) -> Subject:
-    return {"subject_id": subject_id, "spec": spec, **_NO_RECORDS}
+def derive_key(seed: UUID, job: Record) -> str:
+    """Return the idempotency key of a row of `jobs`. `seed` is its step's `key_seed`, or its run's id."""
+    identity = "" if job["subject_id"] == job["run_id"] else job["spec"].get("identity", job["subject_id"])
+    return str(uuid5(seed, f"{job['step_id']}/{identity}"))
+
+
+def build_subject(subject_id: UUID, **spec: object) -> Subject:
+    """Build the subject of a task's job that concerns no host."""
+    exact = {name: orjson.Fragment(keep_floats(encode_json(value))) for name, value in spec.items()}
+    return {"subject_id": subject_id, "spec": exact, **_NO_RECORDS}

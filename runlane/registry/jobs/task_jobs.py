@@ -9,6 +9,7 @@ Source: `docs/adr/0043-run-tasks-as-steps.md`.
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
@@ -21,9 +22,11 @@ from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import jobs, run_steps, work_items
 from runlane.registry.jobs import task_arguments
+from runlane.registry.jobs.step_counts import count_step_jobs
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED, JobEnding, copy_attempts, end_jobs, start_jobs
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import TASK_SKIPPED, JobStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import Step, exceeds_tolerance
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.work.enqueue import enqueue
 from runlane.work.model import build_item
@@ -44,12 +47,20 @@ FROM jobs j, {lookup_sql("work_items", "workspace_id = j.workspace_id AND id = j
 WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL
   AND (w.ended_at IS NOT NULL OR w.attempt > j.attempt OR w.failures > j.failures)"""
 
+# A step with `fail_fast` lets no item wait for its task's concurrency limit. A worker would claim it as soon
+# as the previous one had failed.
+_FREE_WITHIN_LIMIT: Final = f"""CASE WHEN s.fail_fast THEN (
+    SELECT min((rule ->> 'concurrency')::int)
+    FROM work_kinds k, jsonb_array_elements(k.spec -> 'limits' || k.spec) rule
+    WHERE k.name = s.task AND rule ->> 'per' IS NULL AND rule ->> 'per_key' IS DISTINCT FROM 'true'
+  ) - (SELECT count(*) FROM jobs j WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL) END"""
+
 _FREE: Final = f"""CASE WHEN {is_paused_sql("s.workspace_id", "s.run_id", "'workflow'")} OR EXISTS (
     SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.status = '{JobStatus.CANCELLED}'
       AND j.completed_at > statement_timestamp() - interval '{STOP_WAIT_S} s' AND j.step_id <> s.step_id
       AND (SELECT attempt > 0 FROM work_items WHERE workspace_id = j.workspace_id AND id = j.work_item_id))
-  THEN 0 ELSE {MAX_WAITING} - (
-    SELECT count(*) FROM jobs j WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL AND j.status = {PENDING})
+  THEN 0 ELSE least({_FREE_WITHIN_LIMIT}, {MAX_WAITING} - (
+    SELECT count(*) FROM jobs j WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL AND j.status = {PENDING}))
   END"""
 
 _NOT_ENQUEUED: Final = f"""
@@ -99,15 +110,24 @@ WHERE jobs.id = u.id AND jobs.id = ANY ($1)
 """
 
 # An earlier job's item stands for the new job too, which thereby keeps its attempts and log.
+# The subject of a step that runs once is its run. An undo with a `key` is for the same job in every run.
 _LINK_EARLIER: Final = f"""
-UPDATE jobs j SET work_item_id = e.work_item_id
+UPDATE jobs j SET work_item_id = e.work_item_id, copied_from = e.run_id
 FROM jobs n, LATERAL (
-  SELECT work_item_id, status, reason, result, attempt FROM jobs
-  WHERE run_id = ANY ($2::uuid[]) AND step_id = n.step_id AND subject_id = n.subject_id
+  SELECT run_id, work_item_id, status, reason, result, attempt FROM jobs
+  WHERE run_id = ANY ($2::uuid[]) AND step_id = n.step_id
+    AND subject_id = ANY (CASE WHEN n.subject_id = n.run_id THEN $2 ELSE ARRAY[n.subject_id] END)
     AND (status = '{JobStatus.COMPLETED}' OR status = '{JobStatus.SKIPPED}' AND reason = '{TASK_SKIPPED}')
-    AND spec -> 'element' IS NOT DISTINCT FROM n.spec -> 'element' LIMIT 1) e
+    AND (n.spec ? 'key' OR spec -> 'element' IS NOT DISTINCT FROM n.spec -> 'element') LIMIT 1) e
 WHERE n.id = ANY ($1::uuid[]) AND j.id = ANY ($1) AND j.id = n.id AND n.generation = 0
 RETURNING j.id, e.reason, 'The task skipped it in an earlier run.', e.result::text, e.attempt
+"""
+
+_MARK_UNKNOWN: Final = """
+UPDATE jobs j SET is_outcome_unknown = true
+WHERE id = ANY ($1::uuid[]) AND (
+  SELECT attempt > attempts_without_effect FROM work_items
+  WHERE workspace_id = j.workspace_id AND id = j.work_item_id)
 """
 
 _OLDEST_ITEM: Final = (
@@ -132,6 +152,15 @@ _WITH_NEW_WARNING: Final = select(run_steps.c.run_id, run_steps.c.step_id).where
 )
 
 
+@dataclass(frozen=True, slots=True)
+class Cancellation:
+    """Locked jobs that the caller of `advance_step` must cancel."""
+
+    workspace_id: UUID
+    job_ids: list[UUID]
+    reason: str
+
+
 async def find_steps(conn: Connection) -> list[tuple[UUID, str]] | None:
     """Return the run and step ids of the task steps that are out of date, or None if none is running."""
     if not (rows := await conn.fetch(_OPEN_STEPS)):
@@ -152,14 +181,14 @@ async def update_warnings(conn: Connection) -> None:
                 await commands.nudge_nowait(conn, [names.run_workflow_id(run_id)])
 
 
-async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUID, list[UUID]] | None:
+async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> list[Cancellation] | None:
     """Copy the outcomes of a step's items to their jobs, and enqueue items for its next jobs. Idempotent.
 
     The workflow is nudged when the last job has ended.
 
     Returns:
-        By workspace, the jobs whose items an operator has cancelled. The caller cancels them. None if the
-        step is locked or has ended.
+        The jobs whose items an operator has cancelled, and those that `fail_fast` stops. None if the step is
+        locked or has ended.
     """
     if not (step := await conn.fetchrow(_LOCK_STEP, run_id, step_id)):
         return None
@@ -170,14 +199,58 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> dict[UUI
     await start_jobs(conn, list(started - (endings.keys() - retried)))  # `end_jobs` starts the others.
     await copy_attempts(conn, list(retried))
     await end_jobs(conn, list(endings.values()))
-    if due := await conn.fetch(_LOCK_NEXT, run_id, step_id):
-        await _enqueue(conn, step, due)
-    cancelled = [
+    await mark_unknown_outcomes(conn, [job_id for job_id, ending in endings.items() if ending.reason])
+    cancellations = []
+    if cancelled := [
         row["id"] for row in changed if row["status"] == WorkStatus.CANCELLED and row["reason"] != SKIPPED
-    ]
-    if await conn.fetchval(_COUNT_LIVE, run_id, step_id, len(cancelled) + 1) <= len(cancelled):
+    ]:
+        cancellations.append(Cancellation(step["workspace_id"], cancelled, "Its work item was cancelled."))
+    if not await _is_failing_fast(conn, step) and (due := await conn.fetch(_LOCK_NEXT, run_id, step_id)):
+        await _enqueue(conn, step, due)
+    if await _is_failing_fast(conn, step):  # Enqueuing can fail jobs too.
+        _, waiting = await lock_live_jobs(conn, step["workspace_id"], run_id, step_id)
+        cancellations.append(Cancellation(step["workspace_id"], waiting, "The step exceeded its tolerance."))
+    to_cancel = sum(len(each.job_ids) for each in cancellations)
+    if await conn.fetchval(_COUNT_LIVE, run_id, step_id, to_cancel + 1) <= to_cancel:
         await commands.nudge_nowait(conn, [names.run_workflow_id(run_id)])
-    return {step["workspace_id"]: cancelled} if cancelled else {}
+    return cancellations
+
+
+async def _is_failing_fast(conn: Connection, row: Record) -> bool:
+    if not row["fail_fast"]:
+        return False
+    is_admitted = row["admitted_at"] is not None
+    step = Step(row["step_id"], row["tool_id"], StepStatus.RUNNING, (), row["tolerance"], is_admitted)
+    return exceeds_tolerance(step, await count_step_jobs(conn, row["run_id"], row["step_id"]))
+
+
+async def lock_live_jobs(
+    conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str
+) -> tuple[list[UUID], list[UUID]]:
+    """Lock a step's unfinished jobs. Return those whose tasks run or have ended, and those that wait.
+
+    Their items are locked too, which keeps a worker from claiming one before the caller has cancelled it.
+    """
+    live = select(jobs.c.id, jobs.c.work_item_id).filter_by(run_id=run_id, step_id=step_id, completed_at=None)
+    rows = await query.fetch_records(conn, live.order_by(jobs.c.id).with_for_update())
+    items = (
+        select(work_items.c.id, work_items.c.status)
+        .filter_by(workspace_id=workspace_id)
+        .where(query.any_of(work_items.c.id, [item for _, item in rows if item]))
+        .order_by(work_items.c.id)
+        .with_for_update(key_share=True)
+    )
+    statuses = await query.fetch_records(conn, items)
+    taken = {item for item, status in statuses if status not in (WorkStatus.PENDING, WorkStatus.RUNNABLE)}
+    started = [job_id for job_id, item in rows if item in taken]
+    waiting = [job_id for job_id, item in rows if item not in taken]
+    return started, waiting
+
+
+async def mark_unknown_outcomes(conn: Connection, job_ids: Sequence[UUID]) -> None:
+    """Note which of these jobs, whose items have ended without a result for them, may have had an effect."""
+    if job_ids:
+        await conn.execute(_MARK_UNKNOWN, job_ids)
 
 
 def _find_ending(item: Record) -> JobEnding | None:
@@ -200,7 +273,7 @@ async def _enqueue(conn: Connection, step: Record, due: Sequence[Record]) -> Non
     items, endings = {}, {row["id"]: JobEnding(*row) for row in earlier}
     for job_id, spec in due:
         if "reason" in spec:
-            endings[job_id] = JobEnding(job_id, spec["reason"], spec["error"])
+            endings.setdefault(job_id, JobEnding(job_id, spec["reason"], spec["error"]))
         if job_id in endings:
             continue
         try:

@@ -64,6 +64,17 @@ and use only their status guard, which keeps them on the primary key.
 """
 
 
+def is_outcome_unknown_sql(job: str) -> str:
+    """Build a SQL condition for whether the latest job of a subject may have had an effect without a result.
+
+    `job` is an alias of `jobs`. The jobs that it replaced count too.
+    """
+    return f"""({job}.status <> {COMPLETED} AND EXISTS (
+  SELECT FROM jobs tried
+  WHERE (tried.run_id, tried.step_id, tried.subject_id) = ({job}.run_id, {job}.step_id, {job}.subject_id)
+    AND tried.is_outcome_unknown {AS_LOOKUP}))"""
+
+
 def takes_reruns_sql(step: str) -> str:
     """Build a SQL condition for whether a rerun job may join `step`, an alias of `run_steps`.
 

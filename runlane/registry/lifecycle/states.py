@@ -67,7 +67,7 @@ class StepStatus(StrEnum):
     COMPLETED = "completed"  # all jobs ended, with failures within the tolerance
     FAILED = "failed"  # too many of its jobs failed
     SKIPPED = "skipped"  # a dependency did not complete, `if` or `undoes` did not apply, or it raised Skip
-    CANCELLED = "cancelled"  # the step, its run or all of its jobs were cancelled
+    CANCELLED = "cancelled"  # it, its run or too many of its jobs were cancelled, or its saga stopped
 
 
 class StepVerb(StrEnum):
@@ -105,7 +105,7 @@ class RunStatus(StrEnum):
     ACCEPTED = "accepted"  # stored, but its workflow has not started
     RUNNING = "running"  # a workflow has adopted it
     COMPLETED = "completed"  # no step failed or was cancelled
-    FAILED = "failed"  # a step failed; independent branches still ran
+    FAILED = "failed"  # a step failed, or an undo is owed
     CANCELLED = "cancelled"  # the run was cancelled, or a step was and none failed
 
 
@@ -164,6 +164,9 @@ NO_ELEMENT: Final = "no_element"
 
 NO_LIST: Final = "no_list"
 """The failure reason of the only job of `for_each: STEP`, if that step's result is not a list."""
+
+OUTCOME_UNKNOWN: Final = "outcome_unknown"
+"""The failure reason of an undo's job that did not run, because the outcome of its step is unknown."""
 
 CHARGED_OUTCOMES: Final = frozenset({Outcome.TOOL_FAILED, Outcome.TIMED_OUT, Outcome.MERGE_FAILED})
 """Outcomes that count against the retry budget."""

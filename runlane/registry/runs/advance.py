@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The transaction that moves a run forward: it ends, skips and starts steps, and ends the run.
+"""The transaction that moves a run forward: it ends, skips, withdraws and starts steps, and ends the run.
 
 `step_graph` makes each decision from the stored state while the run is locked. A run's workflow only chooses
 when to call. Lock order: admission, run, steps, jobs.
@@ -23,11 +23,13 @@ from runlane.registry.lifecycle.step_graph import (
     Step,
     WorkflowTool,
     decide_run_end,
+    owed_undos,
     ready_steps,
     unreachable_steps,
+    withdrawn_steps,
 )
 from runlane.registry.policies.pauses import is_paused_sql
-from runlane.registry.runs import service
+from runlane.registry.runs import cancel, service
 from runlane.registry.runs.lookups import load_steps
 
 _LOCK_RUN: Final = f"""
@@ -124,12 +126,12 @@ class _Advance:
 
     async def run(self) -> None:
         result = self._result
-        while await self._end_steps() or await self._skip_or_start() or await self._admit(self._running):
+        while await self._change_steps():
             result.steps = await load_steps(self._conn, self._run_id)
         verb = decide_run_end(result.steps)
         if verb and self._request.is_idle and not await self._lacks_exposures():
             # It stays open while a cancelled step has live jobs. The bulk operation then nudges it.
-            result.status = await service.close_run(self._conn, self._run_id, verb)
+            result.status = await service.close_run(self._conn, self._run_id, verb, owed_undos(result.steps))
         reason = dispatch.join_reasons(result.blocked_reasons)
         if reason != self._run["blocked_reason"] and not any(step.is_scan for step in self._running):
             await dispatch.set_blocked_reason(self._conn, self._run_id, reason)
@@ -143,10 +145,33 @@ class _Advance:
             self._result.needs_exposures = bool(await find_pending_matches(self._conn, self._run_id, 1))
         return self._result.needs_exposures
 
-    async def _skip_or_start(self) -> bool:
+    async def _change_steps(self) -> bool:
+        """Make the first kind of change that is possible, and return whether there was one."""
+        return (
+            await self._end_steps()
+            or await self._skip()
+            or await self._withdraw()
+            or await self._start()
+            or await self._admit(self._running)
+        )
+
+    async def _skip(self) -> bool:
         if unreachable := unreachable_steps(self._result.steps):
             await service.skip_steps(self._conn, self._run_id, [step.step_id for step in unreachable])
-            return True
+        return bool(unreachable)
+
+    async def _withdraw(self) -> bool:
+        result = self._result
+        has_changed = False
+        for step in withdrawn_steps(result.steps):
+            has_changed |= await cancel.withdraw_step(self._conn, result.workspace_id, self._run_id, step)
+        if has_changed:  # The run no longer waits for these steps.
+            self._checked.clear()
+            result.deadlines.clear()
+            result.blocked_reasons.clear()
+        return has_changed
+
+    async def _start(self) -> bool:
         ready = ready_steps(self._result.steps)
         if any(step.task for step in ready) and await self._lacks_exposures():
             return False
@@ -171,14 +196,18 @@ class _Advance:
         for step in self._running:
             if step.is_admitted and step.step_id not in self._checked:
                 self._checked.add(step.step_id)
-                if step.step_id in self._request.drained if step.is_scan else await self._is_over(step):
+                if await self._is_over(step):
                     await service.close_step(self._conn, self._run_id, step.step_id)
                     has_changed = True
         return has_changed
 
     async def _is_over(self, step: Step) -> bool:
-        """Return whether a task, wait or approval has ended. If not, note what it is waiting for."""
-        conn, step_id, result = self._conn, step.step_id, self._result
+        """Return whether a step has ended. If a task, wait or approval has not, note what it waits for."""
+        conn = self._conn
+        step_id = step.step_id
+        result = self._result
+        if step.is_scan:
+            return step_id in self._request.drained
         if not await dispatch.has_live_jobs(conn, self._run_id, step_id):
             return True
         if self._run["is_paused"]:

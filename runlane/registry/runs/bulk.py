@@ -1,5 +1,3 @@
-# SQL interpolates only constants; values are bound parameters.
-# SQL interpolates only constants; values are bound parameters.
 """Bulk operations, which cancel all jobs that match a filter, one chunk per transaction.
 
 Jobs that were created after the operation began (`as_of`) are left alone. A cancelled job no longer matches
@@ -23,7 +21,9 @@ from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories, operations
 from runlane.inventory.scopes import Scope, resolve_scope
+from runlane.registry.definitions.permission import check_cancel_permission
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
+from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS
 from runlane.registry.runs import cancel
 from runlane.registry.runs.cancel import OperationRow, cancel_jobs
 
@@ -55,10 +55,10 @@ class CancelFilter:
 
 # Only open runs have live jobs. There is no ORDER BY, because sorting would dominate the cost of each chunk.
 _MATCHING_JOBS: Final = """
-SELECT j.id, h.id AS run_id
+SELECT j.*, h.id AS run_id
 FROM job_histories h
 CROSS JOIN LATERAL (
-  SELECT id FROM jobs
+  SELECT id, step_id FROM jobs
   WHERE run_id = h.id AND completed_at IS NULL
     AND ($3::text IS NULL OR step_id = $3) AND ($4::text IS NULL OR tool_id = $4)
     AND ($5::jsonb IS NULL OR runlane_in_scope($5, workspace_id, network_id, spec ->> 'host'))
@@ -85,6 +85,7 @@ async def begin_cancel(
     Raises:
         Invalid: `filter.empty` if the filter has no condition.
         NotFound: `run.not_found`, or the scope has an unknown name.
+        Forbidden: `run.tasks` if it can match a task, wait or approval, and the actor may not enqueue work.
     """
     filters = replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
     if not (conditions := filters.as_json()):
@@ -94,11 +95,22 @@ async def begin_cancel(
     if filters.run_id and not await query.exists(conn, job_histories, *is_run):
         raise not_found("run", filters.run_id, "List the existing runs with `runlane run list`.")
     operation = await cancel.create_operation(conn, workspace_id, AuditAction.JOBS_CANCEL, conditions, audit)
+    if not audit.may_enqueue:
+        await _require_scan_jobs(conn, operation)
     await record_audit(conn, audit, _audit_entry(operation, AuditAction.JOBS_CANCEL))
     operation = await _process_chunk(conn, operation)
     if operation.finished_at is None:
         await cancel.notify_operations(conn)
     return operation
+
+
+async def _require_scan_jobs(conn: Connection, operation: OperationRow) -> None:
+    for tool_id in sorted(WORKFLOW_TOOLS):
+        if operation.filter.get("tool_id", tool_id) == tool_id:
+            # A job's status can change before a later chunk.
+            filters = operation.filter | {"tool_id": tool_id, "status": None}
+            for job in await _find_jobs(conn, replace(operation, filter=filters)):
+                check_cancel_permission(job["step_id"], tool_id, may_enqueue=False)
 
 
 async def advance(conn: Connection) -> bool:

@@ -34,8 +34,10 @@ from runlane.bridge.events.payloads.scanning import JobCancelled
 from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
-from runlane.db.tables import job_attempts, job_histories, jobs, operations, run_steps, work_items
+from runlane.db.tables import job_attempts, job_histories, operations, run_steps
+from runlane.registry.definitions.permission import check_cancel_permission
 from runlane.registry.fleet.presence import notify_workers, send_control_message
+from runlane.registry.jobs import task_jobs
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
 from runlane.registry.lifecycle.guards import (
@@ -57,7 +59,7 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
-from runlane.registry.lifecycle.step_graph import plan_cancellation
+from runlane.registry.lifecycle.step_graph import Step, owed_undos, plan_cancellation
 from runlane.registry.policies import pauses
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
@@ -65,12 +67,12 @@ from runlane.registry.runs.lookups import LockedRun, is_step, load_steps, lock_r
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.admin import cancel_items
 from runlane.work.model import ItemSelector
-from runlane.work.states import WorkStatus
 
 CHUNK_SIZE: Final = 1_000
 """Jobs cancelled per transaction."""
 
 _NO_ACTOR: Final = AuditContext()
+_WITHDRAWAL: Final = AuditContext(reason="Another step of the saga failed or was cancelled.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +174,9 @@ async def cancel_run(
     steps = await load_steps(conn, run_id)
     if not force and (plan := plan_cancellation(steps)).is_too_late:
         return CancelResult(run_id, 0, is_open=True, clean_up=plan.clean_up, is_too_late=True)
-    if not force and any(step.is_overdue or (step.is_open and step.is_clean_up) for step in steps):
+    if not force and any(
+        step.is_overdue or step.undoes or (step.is_open and step.is_clean_up) for step in steps
+    ):
         total = await _cancel_steps(conn, run, plan.cancelled, audit)
         steps = await load_steps(conn, run_id)
         finishing = [step.step_id for step in steps if step.is_open and step.is_cancelling]
@@ -185,6 +189,7 @@ async def cancel_run(
         update(job_histories)
         .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.CANCEL))
         .values(status=RunStatus.CANCELLED, closed_at=query.clock_timestamp(), blocked_reason=None)
+        .values(owed_undos=owed_undos(await load_steps(conn, run_id)))
         .returning(RUN_DURATION),
     )
     leaf, subject = EVENT_CATALOG.workflow.run.cancelled, names.run_subject(run_id)
@@ -215,7 +220,7 @@ async def _cancel_steps(
     """Cancel a run apart from its clean-up steps, and return the number of jobs."""
     total = 0
     for step_id in step_ids:
-        total += (await cancel_step(conn, StepIdentity(run.workspace_id, run.id, step_id), audit)).jobs
+        total += (await _cancel_step(conn, run, step_id, audit)).jobs
     await pauses.end_run_pause(conn, run.workspace_id, run.id, audit)
     if step_ids:
         subject = names.run_subject(run.id)
@@ -227,23 +232,47 @@ async def _cancel_steps(
 async def cancel_step(conn: Connection, ref: StepIdentity, audit: AuditContext = _NO_ACTOR) -> CancelResult:
     """Cancel a step and its unfinished jobs. Idempotent.
 
-    Dependent steps are skipped, or cancelled if they have started and expect more hosts. Others continue.
-    A step that has an undo ends only after the tasks that it has started. Cancel their jobs to stop them.
+    Dependent steps are skipped, or cancelled if they have started and expect more hosts. Others continue,
+    except in a saga. A step that has an undo ends only after the tasks that it has started. Cancel their jobs
+    to stop them.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
         Conflict: `run.closed` if the run has ended; `step.closed` if the step has ended.
+        Forbidden: `run.tasks` for a task, wait or approval, unless the actor may enqueue work items.
     """
     run = await lock_run(conn, ref.workspace_id, ref.run_id)
     step = await lock_step(conn, run, ref.step_id)
+    check_cancel_permission(step.step_id, step.tool_id, may_enqueue=audit.may_enqueue)
+    return await _cancel_step(conn, run, ref.step_id, audit)
+
+
+async def withdraw_step(conn: Connection, workspace_id: UUID, run_id: UUID, step: Step) -> bool:
+    """Stop an open step of a saga that cannot complete, without interrupting a task.
+
+    Returns False if all its tasks have started. It then ends as it would have.
+    """
+    run = await lock_run(conn, workspace_id, run_id)
+    if step.task and step.is_admitted:
+        _, waiting = await task_jobs.lock_live_jobs(conn, workspace_id, run_id, step.step_id)
+        if not waiting:
+            return False
+    await _cancel_step(conn, run, step.step_id, _WITHDRAWAL, spares_tasks=bool(step.task))
+    return True
+
+
+async def _cancel_step(
+    conn: Connection, run: LockedRun, step_id: str, audit: AuditContext, *, spares_tasks: bool = False
+) -> CancelResult:
+    ref = StepIdentity(run.workspace_id, run.id, step_id)
+    step = await lock_step(conn, run, step_id)
     if step.status is StepStatus.CANCELLED:
         return CancelResult(run.id, 0)
     run.require_open()
     step.require_open()
     await commands.nudge_runs(conn, [run.id])
-    if any(each.undoes == ref.step_id and each.is_open for each in await load_steps(conn, run.id)) and (
-        result := await _let_tasks_finish(conn, ref, audit)
-    ):
+    has_undo = any(each.undoes == step_id for each in await load_steps(conn, run.id))
+    if (spares_tasks or has_undo) and (result := await _let_tasks_finish(conn, ref, audit)):
         return result
     rows, total = await _cancel_first_chunk(conn, run, ref.step_id, audit)
     (counts,) = await conn.fetch(_CLOSE_STEP, run.id, ref.step_id)
@@ -253,27 +282,16 @@ async def cancel_step(conn: Connection, ref: StepIdentity, audit: AuditContext =
     await outbox.insert(conn, [event, build_audit_event(audit, _step_audit_entry(ref, total))])
     await notify_workers(conn, rows)
     for dependent in await query.fetch_values(conn, _FLOWING_DEPENDENTS, run.id, ref.step_id):
-        total += (await cancel_step(conn, replace(ref, step_id=dependent), audit)).jobs
+        total += (await _cancel_step(conn, run, dependent, audit)).jobs
     return CancelResult(run.id, total)
 
 
 async def _let_tasks_finish(conn: Connection, ref: StepIdentity, audit: AuditContext) -> CancelResult | None:
     """Cancel a locked step apart from the jobs whose tasks have started. Return None if there are none."""
-    live = select(jobs.c.id, jobs.c.work_item_id).filter_by(
-        run_id=ref.run_id, step_id=ref.step_id, completed_at=None
-    )
-    rows = await query.fetch_records(conn, live.order_by(jobs.c.id).with_for_update())
-    # The lock keeps a worker from claiming an item between this look and its cancellation.
-    items = select(work_items.c.id, work_items.c.status).filter_by(workspace_id=ref.workspace_id)
-    items = items.where(query.any_of(work_items.c.id, [item for _, item in rows if item])).order_by(
-        work_items.c.id
-    )
-    statuses = await query.fetch_records(conn, items.with_for_update(key_share=True))
-    started = {item for item, status in statuses if status in (WorkStatus.RUNNING, WorkStatus.DONE)}
+    started, waiting = await task_jobs.lock_live_jobs(conn, ref.workspace_id, ref.run_id, ref.step_id)
     if not started:
         return None
-    others = [job_id for job_id, item in rows if item not in started]
-    total = await cancel_jobs(conn, ref.workspace_id, others, audit, CAUSE_STEP)
+    total = await cancel_jobs(conn, ref.workspace_id, waiting, audit, CAUSE_STEP)
     admitted_at = func.coalesce(run_steps.c.admitted_at, query.clock_timestamp())
     mark = update(run_steps).where(is_step(ref.run_id, ref.step_id))
     await query.execute(conn, mark.values(is_cancelling=True, admitted_at=admitted_at))
@@ -300,8 +318,10 @@ async def cancel_job(
     Raises:
         NotFound: `job.not_found`.
         Conflict: `job.final` if the job has ended in another status.
+        Forbidden: As for `cancel_step`.
     """
     job = await read_job(conn, workspace_id, job_id)
+    check_cancel_permission(job.step_id, job.tool_id, may_enqueue=audit.may_enqueue)
     if job.status not in JOBS.terminal:
         await commands.nudge_runs(conn, [job.run_id])
         if await cancel_jobs(conn, workspace_id, [job_id], audit):
@@ -389,6 +409,7 @@ async def _record_cancellations(
             conn, rows[0]["workspace_id"], ItemSelector(ids=items), audit, is_audited=False
         ):
             pass
+        await task_jobs.mark_unknown_outcomes(conn, [row["id"] for row in rows if row["work_item_id"]])
     if running := [row["id"] for row in rows if row["worker_id"]]:
         await query.execute(
             conn,

@@ -8,14 +8,16 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import and_, bindparam, case, func, select
+from sqlalchemy import and_, bindparam, case, func, literal_column, select, text
 
 from runlane.core.errors import Conflict
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP
+from runlane.db.status_guards import status_in
 from runlane.db.tables import job_histories, jobs, run_needs, run_steps
+from runlane.registry.lifecycle.guards import is_outcome_unknown_sql, is_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import Condition, Step
 
@@ -36,14 +38,28 @@ EXECUTED_IN: Final = case(
 )
 """The run that has the jobs of the current `run_steps` row."""
 
+
+def _has_job(*conditions: query.Condition) -> query.Condition:
+    """Build the condition that the current `run_steps` row is a task step with such a job."""
+    found = select(jobs.c.id).filter_by(run_id=EXECUTED_IN, step_id=run_steps.c.step_id)
+    found = found.where(*conditions, text(f"NOT {is_rerun('jobs')}"))
+    return and_(run_steps.c.task.is_not(None), found.suffix_with(AS_LOOKUP).exists())
+
+
 _UNDOS: Final = run_steps.alias("undos")
+_IS_SAGA: Final = (
+    select(_UNDOS).filter_by(run_id=bindparam("run_id"), condition=query.inline(Condition.UNDO)).exists()
+)
 _HAS_RESULTS: Final = and_(
-    select(_UNDOS).filter_by(run_id=bindparam("run_id"), condition=query.inline(Condition.UNDO)).exists(),
-    run_steps.c.task.is_not(None),
-    select(jobs)
-    .filter_by(run_id=EXECUTED_IN, step_id=run_steps.c.step_id, status=query.inline(JobStatus.COMPLETED))
-    .suffix_with(AS_LOOKUP)
-    .exists(),
+    _IS_SAGA, _has_job(status_in(jobs, JobStatus.COMPLETED), jobs.c.copied_from.is_(None))
+)
+_HAS_UNKNOWN_OUTCOME: Final = and_(
+    _IS_SAGA, run_steps.c.closed_at.is_not(None), _has_job(literal_column(is_outcome_unknown_sql("jobs")))
+)
+_HAS_TOLERATED_FAILURES: Final = and_(
+    run_steps.c.tolerance.is_not(None),
+    status_in(run_steps, StepStatus.COMPLETED),
+    _has_job(status_in(jobs, JobStatus.FAILED, JobStatus.CANCELLED)),
 )
 _IS_ADMITTED: Final = run_steps.c.admitted_at.is_not(None)
 _IS_OVERDUE: Final = (
@@ -58,6 +74,10 @@ _STEPS: Final = (
             is_admitted=_IS_ADMITTED,
             has_results=_HAS_RESULTS,
             is_overdue=_IS_OVERDUE,
+            has_unknown_outcome=_HAS_UNKNOWN_OUTCOME,
+            has_tolerated_failures=_HAS_TOLERATED_FAILURES,
+            is_settled=run_steps.c.settlement.is_not(None),
+            is_resumed=run_steps.c.resumes.is_not(None),
         )
     )
     .where(run_steps.c.run_id == bindparam("run_id"))

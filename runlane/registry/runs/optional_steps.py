@@ -12,16 +12,20 @@ from runlane.db.connection import Connection
 from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import NO_WORKER, StepStatus
+from runlane.registry.lifecycle.step_graph import Condition
 from runlane.scanning.catalog import PROGRAMS
 from runlane.scanning.tools import Toolset
 
+# A join and the ends of its branches stay, because inherited dependencies would change what it means.
 _OPTIONAL: Final = f"""
 SELECT s.step_id, t.toolset, t.enabled, w.allow_shared
 FROM run_steps s
 JOIN tools t ON t.id = s.tool_id
 JOIN workspaces w ON w.id = s.workspace_id
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.status = '{StepStatus.WAITING}' AND {is_optional_sql("s")}
-  AND s.task IS NULL
+  AND s.task IS NULL AND NOT EXISTS (
+    SELECT FROM run_needs n JOIN run_steps later USING (run_id, step_id)
+    WHERE n.run_id = $2 AND s.step_id IN (n.step_id, n.needs) AND later.condition = '{Condition.ANY}')
 """
 
 _REMOVE: Final = """

@@ -27,6 +27,7 @@ from runlane.registry.lifecycle.states import (
     NO_LIST,
     NO_WORKER,
     OUT_OF_SCOPE,
+    OUTCOME_UNKNOWN,
     QUARANTINED,
     RATE_UNSUPPORTED,
     RUNS,
@@ -81,6 +82,7 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     TASK_SKIPPED: "The task skipped it",
     NO_ELEMENT: "The earlier step had no result for it",
     NO_LIST: "The earlier step gave no list",
+    OUTCOME_UNKNOWN: "The undo did not run, because the outcome of its step is unknown",
     REFUSED: "The approval was refused",
     NOT_APPROVED: "The approval timed out",
     "upstream_failed": "An earlier step did not complete",
@@ -151,6 +153,8 @@ INSERT INTO run_outcomes (workspace_id, run_id, outcome, port_scan) VALUES ($1, 
 ON CONFLICT DO NOTHING
 """
 
+_IS_ORDINARY: Final = f"condition IN ('{Condition.SUCCESS}', '{Condition.ANY}')"
+
 # A name server can answer for a host that is down, so only port scans count if the run has any.
 _RUN: Final = f"""
 SELECT h.status, h.failure, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_KIND}' AS is_pruned,
@@ -159,10 +163,10 @@ SELECT h.status, h.failure, h.jobs_pruned_at IS NOT NULL AND h.kind <> '{TASKS_K
         ORDER BY closed_at) AS failed_steps,
   ARRAY(SELECT step_id FROM run_steps
         WHERE workspace_id = $1 AND run_id = $2 AND status = '{StepStatus.SKIPPED}'
-          AND condition = '{Condition.SUCCESS}' AND copied_from IS NULL ORDER BY position) AS skipped_steps,
+          AND {_IS_ORDINARY} AND copied_from IS NULL ORDER BY position) AS skipped_steps,
   ARRAY(SELECT step_id FROM run_steps
         WHERE workspace_id = $1 AND run_id = $2 AND status = '{StepStatus.SKIPPED}'
-          AND condition = '{Condition.SUCCESS}' AND tool_id <> ALL ($3) AND copied_from IS NULL
+          AND {_IS_ORDINARY} AND tool_id <> ALL ($3) AND copied_from IS NULL
         ORDER BY position) AS skipped_scans,
   (SELECT jsonb_object_agg(step_id, copied_from) FROM run_steps
    WHERE workspace_id = $1 AND run_id = $2 AND status IN ('{StepStatus.FAILED}', '{StepStatus.CANCELLED}')

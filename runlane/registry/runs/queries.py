@@ -238,6 +238,7 @@ class RunFilter:
     until: datetime | None = None
     scope: Scope = field(default_factory=Scope)
     """Matches the runs that selected any of its hosts."""
+    owes_undo: bool = False
 
 
 @read_model
@@ -251,7 +252,7 @@ class Run:
     trigger: str
     priority: int
     rerun_of: UUID | None
-    successor_id: UUID | None = described("The rerun of a failed or cancelled run, which has at most one.")
+    successor_id: UUID | None = described("The one rerun that continues from this run's failures.")
     definition_id: UUID | None = described("The saved definition that the run was started from.")
     definition_version: int | None
     project_id: UUID | None = described("The project that the run belongs to.")
@@ -259,6 +260,7 @@ class Run:
     key: str | None = described("No two open runs have the same key.")
     timeout_s: int | None
     scheduled_at: datetime | None = described("When its schedule was due, without jitter.")
+    owed_undos: list[str] = described("The undo steps of an ended run that a person must run or settle.")
     blocked_reason: str | None = described("A problem that blocks the run until an operator acts.")
     created_at: datetime
     started_at: datetime | None
@@ -278,6 +280,7 @@ class Step:
     copied_from: UUID | None = described("In a rerun, the earlier run whose outcome the step keeps.")
     task: str | None = described("The task's name, if `tool_id` is `task`.")
     for_each: str | None = described("`host`, `service`, `finding`, or the step that returns the elements.")
+    settlement: str | None = described("Who settled this undo when it was owed, and why.")
     message: str | None = described("The question of an approval.")
     result: object = described("The return value of a task that ran once, or an approval's decision.")
     jobs: dict[JobStatus, int]
@@ -348,6 +351,8 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
         conditions.append(runs.created_at >= filters.since)
     if filters.until is not None:
         conditions.append(runs.created_at < filters.until)
+    if filters.owes_undo:
+        conditions.append(func.cardinality(runs.owed_undos) > 0)
     if filters.scope:
         conditions.append(runs_in(workspace_id, filters.scope))
     return _RUNS.where(*conditions)
@@ -446,6 +451,7 @@ async def _list_steps(conn: Connection, workspace_id: UUID, run_id: UUID, counts
             "step_id", "name", "tool_id", "status", "opened_at", "closed_at", "condition", "task", "for_each"
         ],
         step.copied_from,
+        step.settlement,
         STEP_NEEDS.label("needs"),
         case((step.tool_id == WorkflowTool.APPROVAL, step.config["message"].astext)).label("message"),
         only_job.order_by(jobs.c.generation.desc()).limit(1).scalar_subquery().label("result"),

@@ -41,8 +41,8 @@ from runlane.registry.lifecycle.guards import takes_reruns_sql
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, JobVerb, Priority, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import (
     WORKFLOW_TOOLS,
+    RerunPlan,
     Step,
-    find_resumed,
     plan_job_rerun,
     plan_rerun,
     ready_steps,
@@ -126,12 +126,20 @@ FROM unnest($2::text[], $3::text[], $4::uuid[]) AS u (step_id, status, copied_fr
 WHERE s.run_id = $1 AND s.step_id = u.step_id
 """
 
-_RESUME_STEPS: Final = """
-UPDATE run_steps s SET resumes = earlier.resumes || earlier.run_id
-FROM run_steps last JOIN run_steps earlier
-  ON (earlier.run_id, earlier.step_id) = (coalesce(last.copied_from, last.run_id), last.step_id)
-WHERE s.run_id = $1 AND s.step_id = ANY ($3::text[]) AND s.for_each IS NOT NULL
-  AND last.run_id = $2 AND last.step_id = s.step_id
+# A resumed step with new keys was undone, so it keeps only the jobs that its last execution had kept.
+_CONTINUE_STEPS: Final = """
+UPDATE run_steps s SET
+  resumes = CASE
+    WHEN s.step_id <> ALL ($repeated::text[]) THEN executed.resumes
+    WHEN s.step_id <> ALL ($resumed::text[]) THEN NULL
+    WHEN s.step_id = ANY ($renewed::text[]) THEN executed.resumes
+    ELSE executed.resumes || executed.run_id END,
+  key_seed = CASE WHEN s.step_id <> ALL ($renewed) THEN coalesce(executed.key_seed, executed.run_id) END,
+  settlement = CASE WHEN s.step_id <> ALL ($repeated) THEN last.settlement END,
+  is_forced = s.step_id IS NOT DISTINCT FROM $forced::text
+FROM run_steps last JOIN run_steps executed
+  ON (executed.run_id, executed.step_id) = (coalesce(last.copied_from, last.run_id), last.step_id)
+WHERE s.run_id = $into AND s.task IS NOT NULL AND last.run_id = $run_id AND last.step_id = s.step_id
 """
 
 _TAKES_RERUNS: Final = f"SELECT {takes_reruns_sql('s')} FROM run_steps s WHERE (run_id, step_id) = ($1, $2)"
@@ -217,7 +225,7 @@ async def rerun_job(
         result = RerunResult(run.id)
         options = CopyOptions(run.id, CAUSE, newest["generation"] + 1)
     elif not is_scan:  # Later steps would get only this job's result.
-        detail = f"Step '{job.step_id}' has ended. Repeat the whole step with `runlane run rerun --from`."
+        detail = f"Step '{job.step_id}' has ended. Repeat its failed jobs with `runlane run rerun --failed`."
         raise Conflict(detail, code="step.closed")
     elif into:
         await query.execute(
@@ -288,8 +296,8 @@ async def rerun_run(
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
-        Conflict: `run.open` if the run has not ended; `run.has_successor` if it failed or was cancelled and
-            has been rerun; `run.no_target` if there is no target to scan; `run.imported` if the run was a
+        Conflict: `run.open` if the run has not ended; `run.has_successor` if its failures
+            have been rerun; `run.no_target` if there is no target to scan; `run.imported` if the run was a
             file import; those of `plan_rerun`.
         Forbidden: `run.intrusive`, `run.tasks`.
     """
@@ -306,28 +314,41 @@ async def rerun_run(
         detail = f"Run '{run_id}' has already been rerun. Follow or rerun its successor '{run.successor_id}'."
         raise Conflict(detail, code="run.has_successor")
     definition, steps = await _load_graph(conn, run)
-    repeated = plan_rerun(steps, from_step, failed=failed)
+    plan = plan_rerun(steps, from_step, failed=failed)
+    repeated = plan.repeated
+    if plan.forced:
+        check_task_permission([plan.forced], may_enqueue=audit.may_enqueue)
     await _check_tasks(conn, run, [s.step_id for s in steps if s.task and s.step_id in repeated], audit)
     result = await _copy_run(conn, run, definition, audit)
     await _copy_steps(
         conn, run, result.run_id, {s.step_id: s.status for s in steps if s.step_id not in repeated}
     )
-    if from_step or failed:
-        await conn.execute(
-            _RESUME_STEPS, result.run_id, run_id, list(find_resumed(steps, repeated, from_step))
-        )
+    await _continue_steps(conn, run_id, result.run_id, plan)
     scopes = select(run_steps.c.step_id, run_steps.c.scope_as_of).filter_by(run_id=run_id)
     earlier = {row[0]: row[1] for row in await query.fetch_records(conn, scopes)}
     first = ready_steps(await load_steps(conn, result.run_id))
     await open_steps(conn, result.run_id, {step.step_id: earlier.get(step.step_id) for step in first})
-    if run.status is not RunStatus.COMPLETED:
-        await query.execute(
-            conn, update(job_histories).filter_by(id=run_id).values(successor_id=result.run_id)
-        )
+    if failed or run.status is not RunStatus.COMPLETED:  # The successor takes over what is owed.
+        original = update(job_histories).filter_by(id=run_id)
+        await query.execute(conn, original.values(successor_id=result.run_id, owed_undos=[]))
     subject, new_id = names.run_subject(run_id), str(result.run_id)
     entry = AuditEntry(AuditAction.RUN_RERUN, workspace_id, subject, new_id, run_id, from_step, value=new_id)
     await record_audit(conn, audit, entry)
     return result
+
+
+async def _continue_steps(conn: Connection, run_id: UUID, into: UUID, plan: RerunPlan) -> None:
+    """Pass the finished jobs, idempotency keys and settlements of a run's task steps on to its rerun."""
+    await query.execute(
+        conn,
+        _CONTINUE_STEPS,
+        run_id=run_id,
+        into=into,
+        repeated=list(plan.repeated),
+        resumed=list(plan.resumed),
+        renewed=list(plan.renewed),
+        forced=plan.forced,
+    )
 
 
 async def _check_tasks(

@@ -1,6 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Database operations for a scan run's Temporal workflow, such as loading the run's state and ending it."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from textwrap import shorten
@@ -22,17 +23,14 @@ from runlane.db.tables import dispatches, job_histories, jobs, run_steps
 from runlane.inventory import trigger_queue
 from runlane.registry.jobs import admission, host_flow
 from runlane.registry.jobs.finalization import list_slow_batches
+from runlane.registry.jobs.step_counts import count_step_jobs
 from runlane.registry.lifecycle import wakeups
-from runlane.registry.lifecycle.events import CAUSE_EXCLUSION, job_skipped_event
-from runlane.registry.lifecycle.guards import FAILED, IN_PROGRESS, is_rerun, status_allows
+from runlane.registry.lifecycle.events import job_skipped_event
+from runlane.registry.lifecycle.guards import IN_PROGRESS, status_allows
 from runlane.registry.lifecycle.metrics import RUN_DURATION, record_run_end
 from runlane.registry.lifecycle.states import (
-    JOBS,
-    NO_ELEMENT,
-    NO_LIST,
     RUNS,
     STEPS,
-    TASK_SKIPPED,
     JobStatus,
     JobVerb,
     RunStatus,
@@ -40,7 +38,7 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
-from runlane.registry.lifecycle.step_graph import Condition, Step, StepCounts, decide_step_end
+from runlane.registry.lifecycle.step_graph import Condition, Step, decide_step_end
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
 from runlane.registry.runs.lookups import is_step, load_steps
@@ -81,6 +79,7 @@ class _RunRow:
     status: RunStatus
     hops: int
     failure: str | None
+    owed_undos: list[str]
 
 
 _RUN_COLUMNS: Final = query.columns(job_histories, _RunRow)
@@ -118,18 +117,6 @@ _EMPTY_DISPATCHES = """
 SELECT d.id FROM dispatches d
 WHERE d.run_id = $1 AND d.workflow_id = $2 AND d.closed_at IS NULL
   AND NOT EXISTS (SELECT 1 FROM jobs j WHERE j.dispatch_id = d.id AND j.completed_at IS NULL)
-"""
-
-_COUNTS = f"""
-SELECT count(*) FILTER (WHERE generation = 0) AS total, count(*) FILTER (WHERE completed_at IS NULL) AS live,
-       count(*) FILTER (WHERE status = {FAILED} AND NOT {is_rerun("j")}) AS failed,
-       count(*) FILTER (WHERE status = '{JOBS.target_status(JobVerb.CANCEL)}'
-                              AND cause IS DISTINCT FROM '{CAUSE_EXCLUSION}'
-                              AND NOT {is_rerun("j")}) AS cancelled,
-       count(*) FILTER (WHERE status = '{JobStatus.SKIPPED}' AND reason IN ('{TASK_SKIPPED}', '{NO_ELEMENT}')
-                              AND NOT {is_rerun("j")}) AS declined,
-       count(*) FILTER (WHERE status = {FAILED} AND reason = '{NO_LIST}') > 0 AS has_no_list
-FROM jobs j WHERE run_id = $1 AND step_id = $2
 """
 
 # A large cancellation may have left all of its jobs to a bulk operation.
@@ -253,7 +240,7 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
     )
     if step.status is not StepStatus.RUNNING:
         return step.status
-    counts = await query.fetch_one(conn, _COUNTS, StepCounts, run_id, step_id)
+    counts = await count_step_jobs(conn, run_id, step_id)
     verb = decide_step_end(step, counts)
     if verb is None:
         return step.status
@@ -313,13 +300,16 @@ async def set_failure(conn: Connection, run_id: UUID, failure: str) -> None:
     await query.execute(conn, update(job_histories).filter_by(id=run_id).values(failure=text))
 
 
-async def close_run(conn: Connection, run_id: UUID, verb: RunVerb) -> RunStatus:
+async def close_run(
+    conn: Connection, run_id: UUID, verb: RunVerb, owed_undos: Sequence[str] = ()
+) -> RunStatus:
     """End a run if it has no unfinished jobs, and return its current status. Idempotent."""
     has_live_jobs = select(jobs.c.id).where(_is_live_job(run_id)).exists()
     statement = (
         update(job_histories)
         .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.COMPLETE), ~has_live_jobs)
         .values(status=RUNS.target_status(verb), closed_at=query.clock_timestamp(), blocked_reason=None)
+        .values(owed_undos=list(owed_undos))
     )
     rows = await query.fetch_records(conn, statement.returning(*_RUN_COLUMNS, RUN_DURATION))
     if not rows:
@@ -362,6 +352,10 @@ async def _read_state(conn: Connection, run_id: UUID, orphans: list[UUID], slow:
 
 
 def _run_event(leaf: Leaf[RunPayload], run: _RunRow) -> Envelope:
-    payload = RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=run.failure)
+    reasons = [run.failure] if run.failure else []
+    if run.owed_undos:
+        reasons.insert(0, f"An undo is owed, so an effect may stand: {', '.join(run.owed_undos)}.")
+    reason = shorten(" ".join(reasons), MAX_FAILURE_CHARS, placeholder=" …")
+    payload = RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=reason or None)
     subject = names.run_subject(run.id)
     return envelope(leaf, payload, workspace_id=run.workspace_id, subject=subject, hops=run.hops)

@@ -182,10 +182,11 @@ FROM chosen
 
 _INSERT_STEPS = """
 INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id, config, tolerance, condition,
-                       task, for_each)
+                       task, for_each, fail_fast, handles_unknown)
 SELECT $workspace_id, $run_id, u.*
 FROM unnest($step_id::text[], $position::int[], $name::text[], $tool_id::text[], $config::jsonb[],
-            $tolerance::text[], $condition::text[], $task::text[], $for_each::text[]) u
+            $tolerance::text[], $condition::text[], $task::text[], $for_each::text[], $fail_fast::bool[],
+            $handles_unknown::bool[]) u
 """
 
 _INSERT_NEEDS = """
@@ -484,6 +485,8 @@ async def _write_steps(conn: Connection, run_id: UUID, request: StartRun) -> Non
         condition=[step.condition for step in steps],
         task=[step.task for step in steps],
         for_each=[step.for_each for step in steps],
+        fail_fast=[step.fail_fast for step in steps],
+        handles_unknown=[step.handles_unknown for step in steps],
     )
     if edges := [(step.step_id, need) for step in steps for need in step.needs]:
         step_ids, needs = zip(*edges, strict=True)

@@ -6,20 +6,26 @@ from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, Record
+from runlane.registry.jobs.elements import derive_key
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import STEPS
-from runlane.registry.lifecycle.step_graph import find_upstream
+from runlane.registry.lifecycle.step_graph import Condition, find_upstream
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.queries import RESULTS_PER_PAGE
 from runlane.work.registry import load_kinds
 from runlane_sdk.steps import GET_ELEMENT, GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
 
 # The item's provenance only finds the job. The job's own column proves that the item is its.
-_JOB: Final = """
-SELECT j.id, j.run_id, j.step_id, h.input, h.scheduled_at FROM work_item_details d
+_JOB: Final = f"""
+SELECT j.id, j.run_id, j.step_id, j.subject_id, j.spec - ARRAY['element', 'undone', 'result'] AS spec,
+  h.input, h.scheduled_at, coalesce(s.key_seed, h.id) AS seed,
+  (SELECT needs FROM run_needs n
+   WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id) AND s.condition = '{Condition.UNDO}') AS undoes
+FROM work_item_details d
 JOIN jobs j ON j.workspace_id = $1 AND j.work_item_id = $2 AND j.id = CASE
   WHEN pg_input_is_valid(d.provenance ->> 'job', 'uuid') THEN (d.provenance ->> 'job')::uuid END
 JOIN job_histories h ON h.id = j.run_id
+JOIN run_steps s ON (s.run_id, s.step_id) = (j.run_id, j.step_id)
 WHERE d.workspace_id = $1 AND d.item_id = $2
 """
 
@@ -31,12 +37,14 @@ WHERE s.workspace_id = $1 AND s.run_id = $2
 """
 
 # A page ends with a whole subject. Only scan steps, whose jobs have no value, have several jobs for one.
+# An undo ($5) does not see the jobs that its step keeps from a completed run, because their effects stand.
 _RESULTS: Final = f"""
 SELECT j.subject_id, j.spec ->> 'host' AS host, j.status, j.result AS value, coalesce(
   (SELECT message FROM job_error_logs e
    WHERE e.workspace_id = $1 AND e.job_id = j.id AND j.status IN ('failed', 'skipped')
    ORDER BY last_occurred_at DESC LIMIT 1), j.reason) AS error
 FROM (SELECT * FROM jobs j WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND NOT {is_rerun("j")}
+        AND NOT ($5 AND copied_from IS NOT NULL)
         AND subject_id > $4 ORDER BY subject_id FETCH FIRST {RESULTS_PER_PAGE} ROWS WITH TIES) j
 ORDER BY j.subject_id, j.ordinal
 """
@@ -68,7 +76,9 @@ async def _get_step(context: CallContext, _item_id: UUID) -> Step:
     async with context.pool.acquire() as conn:
         job, steps = await _load(conn, context)
         tasks = await _describe_tasks(conn, steps)
-    return Step(**job, upstream={step_id: step["status"] for step_id, step in steps.items()}, tasks=tasks)
+    key = job["spec"].get("key") or derive_key(job["seed"], job)
+    upstream = {step_id: step["status"] for step_id, step in steps.items()}
+    return Step(**job, idempotency_key=key, upstream=upstream, tasks=tasks)
 
 
 async def _describe_tasks(conn: Connection, steps: dict[str, Record]) -> dict[str, StepTask]:
@@ -104,5 +114,12 @@ async def _get_results(context: CallContext, request: tuple[str, UUID | None]) -
         if step["is_pruned"]:
             detail = f"The results of step {step_id!r} are past their retention period. Rerun the whole run."
             raise Invalid(detail, code="step.pruned")
-        rows = await conn.fetch(_RESULTS, context.workspace_id, step["run_id"], step_id, after or UUID(int=0))
+        rows = await conn.fetch(
+            _RESULTS,
+            context.workspace_id,
+            step["run_id"],
+            step_id,
+            after or UUID(int=0),
+            step_id == job["undoes"],
+        )
     return [JobResult(**row) for row in rows]

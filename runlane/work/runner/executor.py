@@ -418,7 +418,7 @@ class WorkExecutor:
                 await conn.execute("SET LOCAL lock_timeout = '3s'")
                 if must_fail:
                     await fail_attempts(conn, [interrupted_result(item)])
-                elif await release_leases(conn, [item.claimed.ref]) and refusal:
+                elif await release_leases(conn, [item.claimed.ref], has_started=has_started) and refusal:
                     await record_refusal(conn, item.claimed.ref, refusal)
                 if (kind.rate or kind.limits) and not has_started:
                     await refund_rate(conn, item.claimed.ref)

@@ -197,6 +197,7 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
         usage=item.usage,
         error_code=failure.code,
         error_type=failure.error_type,
+        had_no_effect=failure.had_no_effect,
     )
 
 

@@ -58,6 +58,7 @@ ADMIN_PERMISSIONS = {
 PATH_PERMISSIONS = {
     "POST /v1/runs/{run_id}/steps/{step_id}/approve": "runs:approve",
     "POST /v1/runs/{run_id}/steps/{step_id}/refuse": "runs:approve",
+    "POST /v1/runs/{run_id}/steps/{step_id}/settle": "work_items:write",
     "POST /v1/hosts/{host_id}/rescan": "runs:write",
     "POST /v1/findings/{finding_id}/retest": "runs:write",
     "/v1/hosts/tags": "targets:write",

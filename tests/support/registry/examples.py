@@ -117,19 +117,19 @@ EXAMPLES = (
     Example(
         "branch",
         "completed",
-        {"small": None, "refund": "Refunded 40"}
-        | dict.fromkeys(("large", "review", "refund_reviewed"), "skipped"),
+        {"small": None, "refund": "Refunded 40"} | dict.fromkeys(("large", "review"), "skipped"),
         input={"amount": 40},
     ),
     Example(
         "saga",
         "failed",
         {
-            "flight": "flight to Venice",
-            "hotel": "hotel in Venice",
+            "flight": "flight for Venice",
+            "hotel": "hotel for Venice",
             "car": "failed",
-            "cancel_hotel": "Cancelled the hotel in Venice",
-            "cancel_flight": "Cancelled the flight to Venice",
+            "cancel_car": "skipped",
+            "cancel_hotel": "Cancelled the hotel for Venice",
+            "cancel_flight": "Cancelled the flight for Venice",
         },
         input={"city": "Venice"},
     ),

@@ -11,8 +11,10 @@ from uuid import UUID
 from lanes.tasks.backlogs import run_task_steps
 from runlane.core.backoff import pause
 from runlane.registry.definitions.model import Definition, parse_definition
+from runlane.registry.runs import task_functions
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
+from runlane.work.functions import CallContext
 from runlane.work.model import WorkClaimRequest
 from runlane_sdk.handlers import find_handlers
 from tests.support.api_harness import ApiHarness, Caller
@@ -22,6 +24,7 @@ from tests.support.work import step_tasks
 from tests.support.work.work_queue_harness import QueueHarness
 
 KINDS = [each.kind for each in find_handlers([step_tasks.__name__]).values()]
+CLAIM = WorkClaimRequest("fake", {"general": 100}, {each.name: timedelta(minutes=5) for each in KINDS})
 _POLL = timedelta(milliseconds=20)
 
 _INSERT_HOSTS = """
@@ -75,6 +78,12 @@ class Runs:
         await self.api.pool.execute(LOCATE_FINDINGS)
 
 
+async def read_key(runs: Runs, item_id: UUID) -> str:
+    """Return the idempotency key that the task of a step's item gets."""
+    context = CallContext(runs.api.pool, runs.caller.workspace_id, item_id, 0)
+    return (await task_functions._get_step(context, item_id)).idempotency_key
+
+
 def echo(*needs: str, when: str = "success", **arguments: object) -> dict[str, Any]:
     return {"run": "task:steps.echo", "needs": list(needs), "if": when, "config": arguments}
 
@@ -104,15 +113,14 @@ async def lanes(harness: RunHarness) -> AsyncIterator[None]:
 async def fake_queue_worker(harness: RunHarness) -> AsyncIterator[None]:
     """Claim items, and complete each with its `value` or its payload, unless it `fails` or `holds`."""
     stop, queue = asyncio.Event(), QueueHarness(harness.pool, harness.workspace_id)
-    request = WorkClaimRequest("fake", {"general": 100}, {each.name: timedelta(minutes=5) for each in KINDS})
 
     async def work() -> None:
         while not stop.is_set():
             async with harness.pool.acquire() as conn, conn.transaction():
-                claimed = await claim_items(conn, request)
+                claimed = await claim_items(conn, CLAIM)
             for item in claimed:
                 if item.payload.get("fails"):
-                    await queue.fail(item.ref)
+                    await queue.fail(item.ref, had_no_effect=True)
                 elif not item.payload.get("holds"):
                     await queue.complete(item.ref, result=item.payload.get("value", item.payload))
             await pause(_POLL, stop)

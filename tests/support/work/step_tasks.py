@@ -85,3 +85,23 @@ def block(log: str) -> None:
 @task(name="steps.read")
 def read(log: str) -> list[Any]:
     return [Path(log).read_text(), current_step().upstream]
+
+
+@task(name="steps.charge")
+def charge(cents: int, currency: str = "EUR") -> str:
+    return f"{cents} {currency}"
+
+
+@task(name="steps.refund")
+def refund(cents: int, currency: str, result: str | None) -> None:
+    pass
+
+
+@task(name="steps.refund_receipt")
+def refund_receipt(result: str) -> None:
+    pass
+
+
+@task(name="steps.deploy", concurrency=1)
+def deploy(number: int) -> None:
+    pass

@@ -2,91 +2,136 @@
 
 import asyncio
 from dataclasses import replace
-from datetime import timedelta
 from random import Random
 from typing import Any
 from uuid import UUID
 
 import pytest
 
+from runlane.db import commands
+from runlane.registry.automation.timeouts import fail_run
+from runlane.registry.lifecycle import step_graph
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import decide_run_end, ready_steps, unreachable_steps
 from runlane.registry.runs.lookups import load_steps
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
-from runlane.work.model import ClaimRef, WorkClaimRequest
+from runlane.work.model import ClaimRef
 from runlane.work.states import SKIPPED
-from tests.support.api_harness import ApiHarness, Caller
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.run_harness import RunHarness
-from tests.support.registry.step_cases import Case, ModelEngine, Outcome, Statuses
-from tests.support.registry.task_steps import KINDS, Runs, lanes
+from tests.support.registry.step_cases import ELEMENTS, Case, Job, Outcome, State
+from tests.support.registry.step_model import ModelEngine
+from tests.support.registry.task_steps import CLAIM, KINDS, Runs, lanes, read_key
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import QueueHarness
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-SEEDS = range(8)
+SEEDS = range(30)
 
-_CLAIM = WorkClaimRequest("fake", {"general": 100}, {each.name: timedelta(minutes=5) for each in KINDS})
 _UNSTARTED = """
-SELECT count(*) FROM run_steps s WHERE run_id = $1 AND status = 'running' AND NOT EXISTS (
-  SELECT FROM jobs j WHERE (run_id, step_id) = ($1, s.step_id) AND status = 'in_progress')
+SELECT count(*) FROM run_steps s WHERE run_id = $1 AND status = 'running' AND (
+  SELECT bool_and(status = 'in_progress') FROM jobs j
+  WHERE (run_id, step_id) = ($1, s.step_id) AND completed_at IS NULL) IS NOT TRUE
 """
-_ITEM = "SELECT work_item_id FROM jobs WHERE run_id = $1 AND step_id = $2"
-_HAS_ENDED = "SELECT closed_at IS NOT NULL FROM run_steps WHERE run_id = $1 AND step_id = $2"
+_RUNNING = """
+SELECT id, work_item_id, step_id, coalesce((spec ->> 'position')::int, 0) AS element FROM jobs
+WHERE run_id = $1 AND status = 'in_progress'
+"""
+_HAS_ENDED = "SELECT completed_at IS NOT NULL FROM jobs WHERE id = $1"
+_FAILURES: dict[str, dict[str, Any]] = {
+    "skip": {"reason": SKIPPED},
+    "fail": {"had_no_effect": True},
+    "crash": {"reason": "timeout"},
+}
 
 
 class RealEngine:
     """Plays a case through the API. `claimed` has the items that any engine's claim has taken."""
 
-    def __init__(self, runs: Runs, claimed: dict[object, ClaimRef]) -> None:
-        self._runs, self._claimed, self._run_id = runs, claimed, ""
+    def __init__(self, runs: Runs, analyst: Caller, claimed: dict[object, ClaimRef]) -> None:
+        self._runs = runs
+        self._analyst = analyst
+        self._claimed = claimed
         self._queue = QueueHarness(runs.harness.pool, runs.harness.workspace_id)
+        self._run_id = ""
+        self._running: dict[Job, Any] = {}
 
     async def start(self, jobs: dict[str, Any]) -> None:
         self._run_id = await self._runs.start(jobs)
 
-    async def settle(self) -> tuple[RunStatus, Statuses]:
+    async def settle(self) -> State:
         await until(self._is_settled)
         run = await self._runs.get(self._run_id)
-        status = RunStatus(run["status"]) if run["closed_at"] else RunStatus.RUNNING
-        return status, {step["step_id"]: StepStatus(step["status"]) for step in run["steps"]}
+        rows = await self._runs.api.pool.fetch(_RUNNING, self._run_id)
+        self._running = {Job(row["step_id"], row["element"]): row for row in rows}
+        return State(
+            RunStatus(run["status"]) if run["closed_at"] else RunStatus.RUNNING,
+            {step["step_id"]: StepStatus(step["status"]) for step in run["steps"]},
+            {
+                job: await read_key(self._runs, row["work_item_id"]) if row["work_item_id"] else ""
+                for job, row in self._running.items()
+            },
+            sorted(run["owed_undos"]),
+        )
 
     async def _is_settled(self) -> bool:
         async with self._runs.api.pool.acquire() as conn:
             async with conn.transaction():
-                self._claimed |= {item.ref.id: item.ref for item in await claim_items(conn, _CLAIM)}
-            steps = await load_steps(conn, UUID(self._run_id))
-            if decide_run_end(steps):
-                return bool(
-                    await conn.fetchval("SELECT closed_at FROM job_histories WHERE id = $1", self._run_id)
+                self._claimed |= {item.ref.id: item.ref for item in await claim_items(conn, CLAIM)}
+            async with conn.transaction(isolation="repeatable_read"):
+                steps = await load_steps(conn, UUID(self._run_id))
+                if step_graph.decide_run_end(steps):
+                    closed = "SELECT closed_at FROM job_histories WHERE id = $1"
+                    return bool(await conn.fetchval(closed, self._run_id))
+                withdrawn = step_graph.withdrawn_steps(steps)
+                return not (
+                    step_graph.ready_steps(steps)
+                    or step_graph.unreachable_steps(steps)
+                    or not all(step.task and step.status is StepStatus.RUNNING for step in withdrawn)
+                    or await conn.fetchval(_UNSTARTED, self._run_id)
                 )
-            return not (
-                ready_steps(steps)
-                or unreachable_steps(steps)
-                or await conn.fetchval(_UNSTARTED, self._run_id)
-            )
 
-    async def finish(self, step_id: str, outcome: Outcome) -> None:
-        if item_id := await self._runs.harness.value(_ITEM, self._run_id, step_id):
+    async def finish(self, job: Job, outcome: Outcome) -> None:
+        row = self._running[job]
+        if item_id := row["work_item_id"]:
             await until(lambda: item_id in self._claimed)
-            ref = self._claimed[item_id]
             if outcome == "complete":
-                await self._queue.complete(ref)
+                await self._queue.complete(self._claimed[item_id], result=ELEMENTS)
             else:
-                await self._queue.fail(ref, reason=SKIPPED if outcome == "skip" else "permanent")
+                await self._queue.fail(self._claimed[item_id], **_FAILURES[outcome])
+        elif outcome == "crash":
+            async with self._runs.api.pool.acquire() as conn, conn.transaction():
+                await commands.nudge_runs(conn, [UUID(self._run_id)])
+                await conn.execute("UPDATE jobs SET due_at = now() WHERE id = $1", row["id"])
         else:
             verb = "approve" if outcome == "complete" else "refuse"
-            await self._runs.post(f"runs/{self._run_id}/steps/{step_id}/{verb}")
-        await self._runs.harness.until(_HAS_ENDED, self._run_id, step_id)
+            await self._runs.post(f"runs/{self._run_id}/steps/{job.step_id}/{verb}")
+        await self._runs.harness.until(_HAS_ENDED, row["id"])
 
-    async def cancel(self, *, is_timeout: bool) -> list[str] | None:
-        assert not is_timeout
-        answer = (await self._runs.caller.http.post(f"/v1/runs/{self._run_id}/cancel")).json()
+    async def _cancel(self, path: str, *, is_writer: bool) -> Any:
+        caller = self._runs.caller if is_writer else self._analyst
+        return await caller.http.post(f"/v1/{path}/cancel")
+
+    async def cancel(self, *, is_writer: bool) -> list[str] | None:
+        answer = (await self._cancel(f"runs/{self._run_id}", is_writer=is_writer)).json()
         return None if answer.get("code") == "run.finishing" else list(answer["clean_up"])
 
-    async def cancel_step(self, step_id: str) -> None:
-        await self._runs.post(f"runs/{self._run_id}/steps/{step_id}/cancel")
+    async def time_out(self) -> None:
+        async with self._runs.api.pool.acquire() as conn, conn.transaction():
+            await fail_run(conn, {"workspace": str(self._runs.caller.workspace_id), "run": self._run_id})
+
+    async def cancel_part(self, part: str | Job, *, is_writer: bool) -> bool:
+        if isinstance(part, str):
+            response = await self._cancel(f"runs/{self._run_id}/steps/{part}", is_writer=is_writer)
+        else:
+            response = await self._cancel(f"jobs/{self._running[part]['id']}", is_writer=is_writer)
+        if not response.is_success:
+            assert_problem(response, 403, "run.tasks")
+        return bool(response.is_success)
+
+    async def settle_undo(self, step_id: str) -> None:
+        await self._runs.post(f"runs/{self._run_id}/steps/{step_id}/settle", reason="Taken back by hand")
 
     async def rerun(self, from_step: str | None, *, failed: bool) -> str | None:
         body = {"from_step": from_step, "failed": failed}
@@ -102,11 +147,20 @@ async def test_real_runs_pass_through_the_same_states_as_the_model(
 ) -> None:
     runs = Runs(api, caller, replace(idle_harness, workspace_id=caller.workspace_id))
     claimed: dict[object, ClaimRef] = {}
+    slots = asyncio.Semaphore(8)
     async with api.pool.acquire() as conn:
         await register_kinds(conn, KINDS, "fake")
 
-    async with runs.harness.workers(), lanes(runs.harness):
-        traces = await asyncio.gather(*(Case(Random(seed)).play(RealEngine(runs, claimed)) for seed in SEEDS))
-
-    for seed, trace in zip(SEEDS, traces, strict=True):
+    async def play(seed: int) -> None:
+        async with slots:
+            trace = await Case(Random(seed)).play(RealEngine(runs, analyst, claimed))
         assert trace == await Case(Random(seed)).play(ModelEngine()), seed
+
+    async with (
+        api.caller_in(caller.workspace_id, ["runs:read", "runs:write", "jobs:write"]) as analyst,
+        runs.harness.workers(),
+        lanes(runs.harness),
+        asyncio.TaskGroup() as group,
+    ):
+        for seed in SEEDS:
+            group.create_task(play(seed))

@@ -219,7 +219,7 @@ async def test_cancelled_fan_out_finishes_and_undoes_only_what_had_started(runs:
     if started:
         queue = QueueHarness(runs.api.pool, runs.caller.workspace_id)
         await queue.complete(running[0], result="booked")
-        await queue.fail(running[1])
+        await queue.fail(running[1], had_no_effect=True)
     await runs.api.pool.execute("UPDATE commands SET due_at = clock_timestamp()")
     async with runs.harness.workers(), fake_queue_worker(runs.harness), lanes(runs.harness):
         ended = await runs.finish(run_id)

@@ -15,9 +15,10 @@ from runlane.registry.lifecycle.step_graph import (
     batch_size,
     decide_run_end,
     decide_step_end,
-    find_resumed,
+    exceeds_tolerance,
     min_batch_size,
     plan_cancellation,
+    plan_job_rerun,
     plan_rerun,
     ready_steps,
     start_to_close,
@@ -87,15 +88,15 @@ def test_rerun_keeps_a_skipped_rollback_skipped() -> None:
         replace(unlock, condition=Condition.ALWAYS),
     )
 
-    assert plan_rerun([migrate, rollback, unlock, announce], failed=True) == {announce.step_id}
+    assert plan_rerun([migrate, rollback, unlock, announce], failed=True).repeated == {announce.step_id}
 
 
 def test_refusing_a_repeated_approval_does_not_repeat_the_payment_below_it() -> None:
     gate, pay, ship = chain(F, C, S)
     gate, pay = replace(gate, tool_id="approval"), replace(pay, copied_from=UUID(int=1))
 
-    assert plan_rerun([gate, pay, ship], failed=True) == {"a", "c"}
-    assert plan_rerun([gate, pay, ship], "a") == {"a", "b", "c"}
+    assert plan_rerun([gate, pay, ship], failed=True).repeated == {"a", "c"}
+    assert plan_rerun([gate, pay, ship], "a").repeated == {"a", "b", "c"}
 
 
 def test_skipped_approval_stops_the_steps_behind_a_clean_up_step() -> None:
@@ -107,10 +108,16 @@ def test_skipped_approval_stops_the_steps_behind_a_clean_up_step() -> None:
 
 
 def test_rerun_repeats_an_undone_branch_only_if_it_can_complete() -> None:
+    """So it repeats every failure of a saga, which would stop at a copied one."""
     steps = [Step("hotel", "task", C), undo("hotel", C), Step("car", "task", F)]
 
-    assert plan_rerun(steps, "car") == {"hotel", "undo_hotel", "car"}
-    assert plan_rerun([*steps, Step("boat", "task", F)], "car") == {"car"}
+    assert plan_rerun(steps, "car").repeated == {"hotel", "undo_hotel", "car"}
+    assert plan_rerun([*steps, Step("boat", "task", F)], "car").repeated == {
+        "hotel",
+        "undo_hotel",
+        "car",
+        "boat",
+    }
 
 
 def test_run_with_an_undone_step_finishes_undoing_and_does_not_complete() -> None:
@@ -238,4 +245,87 @@ def test_rerun_keeps_finished_jobs_only_if_their_input_and_effect_stand() -> Non
     ]
 
     for from_step, resumed in {None: {"kept"}, "kept": set(), "gate": set(), "list": set()}.items():
-        assert find_resumed(steps, plan_rerun(steps, from_step, failed=True), from_step) == resumed
+        assert plan_rerun(steps, from_step, failed=True).resumed == resumed
+
+
+def branches(small: StepStatus, large: StepStatus, review: StepStatus) -> list[Step]:
+    return [
+        Step("small", "task", small),
+        Step("large", "task", large),
+        Step("review", "approval", review, ("large",)),
+    ]
+
+
+PAY = Step("pay", "task", W, ("small", "review"), condition=Condition.ANY)
+
+
+@pytest.mark.parametrize(
+    ("statuses", "starts"),
+    [
+        ((C, S, S), True),
+        ((S, C, C), True),
+        ((C, C, R), None),
+        ((S, S, S), False),
+        ((C, C, F), False),
+        ((C, C, StepStatus.CANCELLED), False),
+        ((C, StepStatus.CANCELLED, S), False),
+    ],
+)
+def test_join_needs_one_completed_branch_and_no_failure(
+    statuses: tuple[StepStatus, ...], starts: bool | None
+) -> None:
+    steps = [*branches(*statuses), PAY]
+
+    assert (PAY in ready_steps(steps), PAY in unreachable_steps(steps)) == (starts is True, starts is False)
+
+
+def test_join_is_not_reached_through_clean_up_below_a_skipped_approval() -> None:
+    log = Step("log", "task", C, ("review",), condition=Condition.ALWAYS)
+    pay = replace(PAY, needs=("small", "log"))
+
+    assert unreachable_steps([*branches(S, S, S), log, pay]) == [pay]
+    assert ready_steps([*branches(C, S, S), log, pay]) == [pay]
+
+
+def test_join_does_not_pass_an_approval_that_a_tolerated_failure_has_skipped() -> None:
+    small, large, review = branches(C, S, S)
+    price = Step("price", "task", C, tolerance="1", task="t")
+    steps = [small, replace(large, needs=("price",), for_each="price"), review]
+    partly_priced = replace(price, has_tolerated_failures=True)
+
+    assert ready_steps([price, *steps, PAY]) == [PAY]
+    assert unreachable_steps([partly_priced, *steps, PAY]) == [PAY]
+    plan = plan_rerun([partly_priced, *steps, replace(PAY, status=S)], failed=True)
+    assert plan.repeated == {"price", "large", "review", "pay"}
+
+
+def test_rerun_of_a_scan_job_ends_at_a_join() -> None:
+    ports, web, join = chain(C, C, S)
+
+    copied = plan_job_rerun([ports, web, replace(join, condition=Condition.ANY)], "a", follow=True)
+
+    assert copied == {"c": S}
+
+
+@pytest.mark.parametrize(
+    ("failed", "cancelled", "verb"),
+    [(0, 1, StepVerb.COMPLETE), (0, 2, StepVerb.CANCEL), (1, 1, StepVerb.FAIL)],
+)
+def test_cancelled_task_jobs_count_against_the_tolerance(failed: int, cancelled: int, verb: StepVerb) -> None:
+    step = Step("a", "task", R, tolerance="1", is_admitted=True)
+
+    assert decide_step_end(step, StepCounts(total=3, failed=failed, cancelled=cancelled)) is verb
+
+
+def test_undo_tolerates_no_failure() -> None:
+    step = replace(undo("a", R), tolerance="1", is_admitted=True)
+
+    assert decide_step_end(step, StepCounts(total=3, failed=1)) is StepVerb.FAIL
+
+
+def test_percentage_is_exceeded_only_once_the_total_is_known() -> None:
+    step = Step("a", "task", R, tolerance="10%")
+    counts = StepCounts(total=10, live=8, failed=2)
+
+    assert not exceeds_tolerance(step, counts)
+    assert exceeds_tolerance(replace(step, is_admitted=True), counts)

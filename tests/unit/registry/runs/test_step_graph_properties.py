@@ -8,14 +8,15 @@ from hypothesis import strategies as st
 
 from runlane.registry.lifecycle.states import STEPS, RunVerb, StepStatus, StepVerb
 from runlane.registry.lifecycle.step_graph import Step, decide_run_end, ready_steps, unreachable_steps
-from tests.support.registry.step_cases import Case, ModelEngine
+from tests.support.registry.step_cases import Case
+from tests.support.registry.step_model import ModelEngine
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.randoms(use_true_random=True))
 def test_run_means_the_same_when_it_fails_is_cancelled_or_is_rerun(rng: Random) -> None:
     """`Case` asserts the properties after each event."""
-    asyncio.run(Case(rng, has_all_faults=True).play(ModelEngine()))
+    asyncio.run(Case(rng).play(ModelEngine()))
 
 
 @st.composite

@@ -1,0 +1,29 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The job counts from which `step_graph` decides how a step ends."""
+
+from typing import Final
+from uuid import UUID
+
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.registry.lifecycle.events import CAUSE_EXCLUSION
+from runlane.registry.lifecycle.guards import FAILED, is_rerun
+from runlane.registry.lifecycle.states import JOBS, NO_ELEMENT, NO_LIST, TASK_SKIPPED, JobStatus, JobVerb
+from runlane.registry.lifecycle.step_graph import StepCounts
+
+_COUNTS: Final = f"""
+SELECT count(*) FILTER (WHERE generation = 0) AS total, count(*) FILTER (WHERE completed_at IS NULL) AS live,
+       count(*) FILTER (WHERE status = {FAILED} AND NOT {is_rerun("j")}) AS failed,
+       count(*) FILTER (WHERE status = '{JOBS.target_status(JobVerb.CANCEL)}'
+                              AND (cause IS DISTINCT FROM '{CAUSE_EXCLUSION}' OR work_item_id IS NOT NULL)
+                              AND NOT {is_rerun("j")}) AS cancelled,
+       count(*) FILTER (WHERE status = '{JobStatus.SKIPPED}' AND reason IN ('{TASK_SKIPPED}', '{NO_ELEMENT}')
+                              AND NOT {is_rerun("j")}) AS declined,
+       count(*) FILTER (WHERE status = {FAILED} AND reason = '{NO_LIST}') > 0 AS has_no_list
+FROM jobs j WHERE run_id = $1 AND step_id = $2
+"""
+
+
+async def count_step_jobs(conn: Connection, run_id: UUID, step_id: str) -> StepCounts:
+    """Count a step's jobs, without those that were rerun. This reads all of them."""
+    return await query.fetch_one(conn, _COUNTS, StepCounts, run_id, step_id)

@@ -1,0 +1,88 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The subjects of an undo step, which are the effects that its step may have had in its own run.
+
+An undo without `handles_unknown` was promised a completed job. For an unknown outcome, its job fails without
+running, so that the undo is owed.
+
+Source: `docs/adr/0054-fail-workflows-safely.md`.
+"""
+
+from typing import Final
+from uuid import UUID
+
+from runlane.db.connection import Connection, Record
+from runlane.registry.jobs.elements import MAX_SOURCE_JOBS, build_subject, derive_key, fetch_elements
+from runlane.registry.jobs.port_jobs import Subject
+from runlane.registry.lifecycle.guards import COMPLETED, is_outcome_unknown_sql, is_rerun
+from runlane.registry.lifecycle.states import NO_LIST, OUTCOME_UNKNOWN
+
+_UNDONE_STEP: Final = """
+SELECT h.id AS run_id, s.step_id, s.for_each IS NOT NULL AS is_fan_out, coalesce(s.key_seed, h.id) AS seed,
+  h.jobs_pruned_at IS NOT NULL AS is_pruned
+FROM run_needs n
+JOIN run_steps s ON (s.run_id, s.step_id) = (n.run_id, n.needs)
+JOIN job_histories h ON h.id = coalesce(s.copied_from, s.run_id)
+WHERE n.workspace_id = $1 AND n.run_id = $2 AND n.step_id = $3
+"""
+
+_EFFECTS: Final = f"""
+SELECT run_id, step_id, subject_id, spec, result, status = {COMPLETED} AS is_known FROM jobs j
+WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND copied_from IS NULL AND NOT {is_rerun("j")}
+  AND (status = {COMPLETED} OR {is_outcome_unknown_sql("j")})
+"""
+_NEXT_EFFECTS: Final = f"{_EFFECTS} AND subject_id > $4 ORDER BY subject_id LIMIT $5"
+_COUNT_EFFECTS: Final = f"""
+SELECT count(*) FILTER (WHERE is_known), count(*) FILTER (WHERE NOT is_known) FROM ({_EFFECTS}) effects
+"""
+
+_FIRST: Final = UUID(int=1)
+
+
+async def fetch_subjects(conn: Connection, undo: Record, limit: int) -> tuple[list[Subject], bool]:
+    """Return the subjects after an undo step's `admit_cursor`, and whether they are the last.
+
+    A subject's `spec` has the `reason` and `error` with which its job must fail, or else:
+
+    - `key`, the idempotency key, if it undoes exactly one job;
+    - `undone` and `result`, that job's `spec` and result, with `handles_unknown`;
+    - `element`, with `for_each`.
+    """
+    (step,) = await conn.fetch(_UNDONE_STEP, undo["workspace_id"], undo["run_id"], undo["step_id"])
+    where = undo["workspace_id"], step["run_id"], step["step_id"]
+    if step["is_pruned"]:
+        error = f"The jobs of step {step['step_id']!r} are past their retention period. Settle this undo."
+        return [build_subject(_FIRST, reason=NO_LIST, error=error)], True
+    if undo["handles_unknown"] or step["is_fan_out"] == bool(undo["for_each"]):
+        jobs = await conn.fetch(_NEXT_EFFECTS, *where, undo["admit_cursor"] or UUID(int=0), MAX_SOURCE_JOBS)
+        return [_build_for_job(undo, step, job) for job in jobs], len(jobs) < MAX_SOURCE_JOBS
+
+    # The undo runs once for a whole fan-out, or for each element of one result. So it cannot be told of a job
+    # without a result.
+    ((known, unknown),) = await conn.fetch(_COUNT_EFFECTS, *where)
+    if undo["for_each"] and not unknown:
+        return await fetch_elements(conn, undo, limit)
+    subjects = []
+    if unknown:
+        error = (
+            f"Step {step['step_id']!r} may have had an effect in {unknown} of its unfinished jobs. "
+            "This undo needs their results. Take that back by hand, and use `runlane run step settle`."
+        )
+        subjects.append(build_subject(_FIRST, reason=OUTCOME_UNKNOWN, error=error))
+    if known or not unknown:
+        subjects.append(build_subject(undo["run_id"]))
+    return subjects, True
+
+
+def _build_for_job(undo: Record, step: Record, job: Record) -> Subject:
+    spec = {"position": job["spec"].get("position"), "key": derive_key(step["seed"], job)}
+    if undo["handles_unknown"]:
+        spec |= {"undone": job["spec"], "result": job["result"]}
+    elif not (job["is_known"] or undo["is_forced"]):
+        error = (
+            f"Step {step['step_id']!r} did not complete, but may have had its effect (idempotency key "
+            f"{spec['key']}). This undo did not run, because it lacks `handles_unknown`."
+        )
+        spec |= {"reason": OUTCOME_UNKNOWN, "error": error}
+    elif undo["for_each"]:
+        spec["element"] = job["result"]
+    return build_subject(job["subject_id"] if step["is_fan_out"] else undo["run_id"], **spec)

@@ -1,0 +1,348 @@
+"""Joins, unknown outcomes, owed undos, stopping and partial reruns, advanced one transaction at a time."""
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+from uuid import UUID
+
+import pytest
+import pytest_asyncio
+
+from runlane.bridge.bus.audit import AuditContext
+from runlane.maintenance.retention import find_old_jobs
+from runlane.registry.jobs import task_jobs
+from runlane.registry.runs import service, task_functions
+from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.runs.cancel import cancel_jobs
+from runlane.work.applications import register_kinds
+from runlane.work.claims import claim_items
+from runlane.work.functions import CallContext
+from runlane.work.leases import release_leases
+from runlane.work.model import ClaimedItem
+from runlane.work.states import SKIPPED
+from tests.support.api_harness import ApiHarness, Caller, assert_problem
+from tests.support.registry.run_harness import RunHarness
+from tests.support.registry.task_steps import CLAIM, KINDS, Runs, echo, read_key
+from tests.support.work.work_queue_harness import QueueHarness
+
+pytestmark = pytest.mark.integration
+
+CHARGE = {"run": "task:steps.charge", "config": {"cents": 500}}
+CHARGE_EACH = {"run": "task:steps.charge", "for_each": "list"}
+REFUND = {"run": "task:steps.refund", "undoes": "charge", "handles_unknown": True}
+PLAIN_REFUND = echo() | {"undoes": "charge"}
+
+
+class Flow:
+    """Acts as the workflow, the lanes and the queue worker of a run, and then of its latest rerun."""
+
+    def __init__(self, runs: Runs) -> None:
+        self.runs = runs
+        self.queue = QueueHarness(runs.api.pool, runs.caller.workspace_id)
+        self.id = ""
+
+    async def start(self, elements: list[int] | None = None, **steps: Any) -> None:
+        """With `elements`, the run also has the step `list`, which has returned them."""
+        self.id = await self.runs.start(steps | ({"list": echo()} if elements else {}))
+        if elements:
+            await self.complete(result=elements)
+
+    async def post(self, verb: str, caller: Caller | None = None, **body: object) -> Any:
+        return await (caller or self.runs.caller).http.post(f"/v1/runs/{self.id}/{verb}", json=body)
+
+    async def rerun(self, **body: object) -> None:
+        await self.advance()
+        self.id = (await self.runs.post(f"runs/{self.id}/rerun", **body))["run_id"]
+
+    async def advance(self) -> None:
+        run_id = UUID(self.id)
+        async with self.runs.api.pool.acquire() as conn, conn.transaction():
+            # Cancelled tasks have had their time to stop.
+            await conn.execute(
+                "UPDATE jobs SET completed_at = now() - interval '1 min' WHERE status = 'cancelled'"
+            )
+            await service.adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
+            await advance_run(conn, AdvanceRequest(run_id, "test"))
+            while steps := await task_jobs.find_steps(conn):
+                for step in steps:
+                    for each in await task_jobs.advance_step(conn, *step) or ():
+                        await cancel_jobs(conn, each.workspace_id, each.job_ids, AuditContext())
+                await advance_run(conn, AdvanceRequest(run_id, "test"))
+
+    async def claim(self, slots: int = 100) -> list[ClaimedItem]:
+        await self.advance()
+        async with self.runs.api.pool.acquire() as conn, conn.transaction():
+            return await claim_items(conn, replace(CLAIM, capacity={"general": slots}))
+
+    async def complete(self, result: object = None) -> list[ClaimedItem]:
+        items = await self.claim()
+        await self.queue.complete(*(item.ref for item in items), result=result)
+        return items
+
+    async def crash(self) -> ClaimedItem:
+        (item,) = await self.claim()
+        await self.queue.fail(item.ref, reason="timeout")
+        return item
+
+    async def key(self, item: ClaimedItem) -> str:
+        return await read_key(self.runs, item.id)
+
+    async def state(self) -> tuple[str, list[str]]:
+        """Return the run's status and its owed undos."""
+        await self.advance()
+        run = await self.runs.get(self.id)
+        return run["status"], run["owed_undos"]
+
+    async def statuses(self, *step_ids: str) -> list[str]:
+        await self.advance()
+        found = {step["step_id"]: step["status"] for step in (await self.runs.get(self.id))["steps"]}
+        return [found[step_id] for step_id in step_ids]
+
+
+@pytest_asyncio.fixture
+async def flow(api: ApiHarness, caller: Caller, idle_harness: RunHarness) -> Flow:
+    async with api.pool.acquire() as conn:
+        await register_kinds(conn, KINDS, "fake")
+    return Flow(Runs(api, caller, replace(idle_harness, workspace_id=caller.workspace_id)))
+
+
+@pytest_asyncio.fixture
+async def analyst(api: ApiHarness, caller: Caller) -> AsyncIterator[Caller]:
+    async with api.caller_in(caller.workspace_id, ["runs:read", "runs:write", "jobs:write"]) as analyst:
+        yield analyst
+
+
+@pytest.mark.parametrize(
+    ("action", "status"),
+    [
+        (None, "completed"),
+        ("steps/review/approve", "completed"),
+        ("steps/review/refuse", "failed"),
+        ("cancel", "cancelled"),
+    ],
+)
+async def test_join_pays_only_for_a_small_or_approved_order(
+    flow: Flow, action: str | None, status: str
+) -> None:
+    review = {"run": "approval", "needs": ["large"]}
+    pay = echo("total", "review", when="any")
+    await flow.start(total=echo(), large=echo("total"), review=review, pay=pay, ship=echo("pay"))
+    await flow.complete()
+    (large,) = await flow.claim()
+    if action:
+        await flow.queue.complete(large.ref)
+        assert not await flow.claim()
+        await flow.post(action)
+    else:
+        await flow.queue.fail(large.ref, reason=SKIPPED)
+
+    executed = [*await flow.complete(), *await flow.complete()]
+
+    assert len(executed) == (2 if status == "completed" else 0)
+    assert await flow.state() == (status, [])
+
+
+async def test_analyst_cancels_only_the_whole_run_which_is_undone(flow: Flow, analyst: Caller) -> None:
+    await flow.start(charge=CHARGE, refund=REFUND, ship=echo("charge"))
+    await flow.complete()
+    await flow.advance()
+    job_id = await flow.runs.harness.value("SELECT id FROM jobs WHERE step_id = 'ship'")
+
+    assert_problem(await flow.post("steps/refund/cancel", analyst), 403, "run.tasks")
+    assert_problem(await analyst.http.post(f"/v1/jobs/{job_id}/cancel"), 403, "run.tasks")
+    assert_problem(await analyst.http.post("/v1/jobs/cancel", json={"run": flow.id}), 403, "run.tasks")
+    assert (await analyst.http.post("/v1/jobs/cancel", json={"tool": "noop"})).is_success
+    await flow.post("cancel", analyst)
+
+    assert [item.kind for item in await flow.complete()] == ["steps.refund"]
+    assert await flow.state() == ("cancelled", [])
+
+
+async def test_undo_gets_the_arguments_result_and_key_of_each_possible_effect(flow: Flow) -> None:
+    await flow.start([1, 2, 3, 4, 5], charge=CHARGE_EACH, refund=REFUND)
+    done, crashed, declined, retried, unstarted = await flow.claim()
+    await flow.queue.complete(done.ref, result="receipt")
+    await flow.queue.fail(crashed.ref, reason="timeout")
+    await flow.queue.fail(declined.ref, had_no_effect=True)
+    await flow.queue.fail(retried.ref, transient=True)
+    async with flow.runs.api.pool.acquire() as conn, conn.transaction():
+        await release_leases(conn, [unstarted.ref], has_started=False)
+    await flow.queue.fail(*(item.ref for item in await flow.claim()), reason=SKIPPED)
+
+    refunds = await flow.complete()
+
+    assert {await flow.key(item): item.payload for item in refunds} == {
+        await flow.key(done): {"cents": 1, "currency": "EUR", "result": "receipt"},
+        await flow.key(crashed): {"cents": 2, "currency": "EUR", "result": None},
+        await flow.key(retried): {"cents": 4, "currency": "EUR", "result": None},
+    }
+    assert await flow.state() == ("failed", [])
+
+
+async def test_undo_must_accept_a_missing_result(flow: Flow) -> None:
+    jobs = {"charge": CHARGE, "refund": REFUND | {"run": "task:steps.refund_receipt"}}
+
+    response = await flow.runs.caller.http.post("/v1/runs", json={"definition": {"name": "t", "jobs": jobs}})
+
+    assert "Add `| None`" in response.text
+
+
+async def test_key_follows_its_element_through_reruns_until_the_run_completes(flow: Flow) -> None:
+    async def read_keys(items: list[ClaimedItem]) -> dict[str, object]:
+        return {await flow.key(item): item.payload["cents"] for item in items}
+
+    await flow.start([1, 1, 2], charge=CHARGE_EACH)
+    items = await flow.claim()
+    await flow.queue.fail(*(item.ref for item in items))
+    first = await read_keys(items)
+    assert len(first) == 3
+
+    await flow.rerun()
+    await flow.complete(result=[2, 1, 1])
+    assert await read_keys(await flow.complete()) == first
+    await flow.rerun(from_step="charge")
+    assert len(first | await read_keys(await flow.complete())) == 6
+
+
+async def test_unknown_outcome_is_owed_until_a_writer_runs_the_undo(flow: Flow, analyst: Caller) -> None:
+    definition = {"name": "order", "jobs": {"charge": CHARGE, "refund": PLAIN_REFUND}}
+    await flow.runs.caller.http.put("/v1/definitions", json={"definition": definition})
+    flow.id = (await flow.runs.post("runs", definition="order"))["run_id"]
+    key = await flow.key(await flow.crash())
+
+    assert await flow.state() == ("failed", ["refund"])
+    alert = "SELECT data ->> 'reason' FROM outbox WHERE type LIKE '%workflow.run.failed'"
+    assert await flow.runs.harness.value(alert) == "An undo is owed, so an effect may stand: refund."
+    assert len((await analyst.http.get("/v1/runs?owes_undo=true")).json()["items"]) == 1
+    for body in list[dict[str, Any]]([{}, {"failed": True}, {"from_step": "charge"}]):
+        assert_problem(await flow.post("rerun", **body), 409, "run.not_undone")
+    assert_problem(await flow.post("rerun", analyst, from_step="refund"), 403, "run.tasks")
+
+    await flow.rerun(from_step="refund")
+    assert [await flow.key(item) for item in await flow.complete()] == [key]
+    await flow.rerun(failed=True)
+    assert await flow.key(*await flow.complete()) != key
+    assert await flow.state() == ("completed", [])
+    assert (await analyst.http.get("/v1/runs?owes_undo=true")).json()["items"] == []
+
+
+@pytest.mark.checks_route_event("POST /v1/runs/{run_id}/steps/{step_id}/settle")
+async def test_failed_undo_keeps_its_jobs_until_it_is_settled(flow: Flow) -> None:
+    async def count_expired_jobs() -> int:
+        async with flow.runs.api.pool.acquire() as conn:
+            return len(await find_old_jobs(conn, UUID(int=0), 10, -1))
+
+    await flow.start(charge=CHARGE, refund=REFUND)
+    await flow.crash()
+    await flow.crash()
+    await flow.rerun(failed=True)
+    assert_problem(await flow.post("steps/refund/settle", reason="Soon"), 409, "run.open")
+    await flow.crash()
+    assert await flow.state() == ("failed", ["refund"])
+    assert await count_expired_jobs() == 0
+    assert (await flow.post("steps/refund/settle", reason=" ")).status_code == 422
+    assert_problem(await flow.post("steps/charge/settle", reason="By hand"), 409, "step.not_owed")
+
+    await flow.post("steps/refund/settle", reason="By hand")
+
+    assert await flow.state() == ("failed", [])
+    assert (await flow.runs.get(flow.id))["steps"][1]["settlement"] == "test: By hand"
+    audited = "SELECT data ->> 'reason' FROM outbox WHERE data ->> 'action' = 'step.settle'"
+    assert await flow.runs.harness.value(audited) == "By hand"
+    assert await count_expired_jobs() == 3
+    await flow.rerun()
+    assert [item.kind for item in await flow.claim()] == ["steps.charge"]
+
+
+async def test_undo_of_a_whole_fan_out_runs_once_and_owes_the_unknown_job(flow: Flow) -> None:
+    await flow.start([1, 2], charge=CHARGE_EACH, refund=PLAIN_REFUND)
+    done, crashed = await flow.claim()
+    await flow.queue.complete(done.ref)
+    await flow.queue.fail(crashed.ref)
+
+    assert len(await flow.complete()) == 1
+    assert await flow.state() == ("failed", ["refund"])
+    await flow.rerun(from_step="refund")
+    assert await flow.state() == ("failed", ["refund"])
+
+
+async def test_failed_saga_lets_running_tasks_end_and_withdraws_the_rest(flow: Flow) -> None:
+    wait = {"run": "wait", "config": {"duration": "1d"}}
+    others = {"stock": echo(value="stock"), "mail": echo(), "review": {"run": "approval"}, "wait": wait}
+    await flow.start(None, charge=CHARGE, refund=REFUND, queued=echo("charge"), ship=echo("mail"), **others)
+    charge, mail, stock = sorted(await flow.claim(), key=lambda item: (item.kind, len(item.payload)))
+    await flow.queue.complete(charge.ref)
+    await flow.advance()
+
+    await flow.queue.fail(stock.ref)
+
+    assert not await flow.claim()
+    assert await flow.statuses("review", "wait", "queued", "ship") == ["cancelled"] * 4
+    assert (await flow.runs.get(flow.id))["blocked_reason"] is None
+    await flow.queue.complete(mail.ref)
+    assert [item.kind for item in await flow.complete()] == ["steps.refund"]
+    assert await flow.statuses("mail") == ["completed"]
+    assert await flow.state() == ("failed", [])
+
+
+@pytest.mark.parametrize(("fail_fast", "executed"), [(True, 2), (False, 5)])
+async def test_serial_fan_out_can_stop_at_its_tolerance(flow: Flow, fail_fast: bool, executed: int) -> None:
+    deploy = {"run": "task:steps.deploy", "for_each": "list", "tolerance": 1, "fail_fast": fail_fast}
+    await flow.start([1, 2, 3, 4, 5], deploy=deploy)
+
+    while items := await flow.claim():
+        await flow.queue.fail(*(item.ref for item in items))
+
+    assert await flow.runs.harness.value("SELECT count(*) FROM jobs WHERE status = 'failed'") == executed
+    assert await flow.state() == ("failed", [])
+
+
+async def test_rerun_within_a_tolerance_repeats_only_the_failed_element(flow: Flow) -> None:
+    receipts = echo() | {"for_each": "charge"}
+    await flow.start([1, 2], charge=CHARGE_EACH | {"tolerance": 1}, receipt=receipts, ship=echo("receipt"))
+    done, crashed = await flow.claim()
+    await flow.queue.complete(done.ref, result="first")
+    await flow.queue.fail(crashed.ref)
+    await flow.complete()
+    await flow.complete()
+    original = flow.id
+
+    await flow.rerun(failed=True)
+
+    assert await flow.key(*await flow.complete(result="second")) == await flow.key(crashed)
+    assert [item.payload for item in await flow.complete()] == [{"value": "second"}]
+    assert await flow.state() == ("completed", [])
+    again = await flow.runs.caller.http.post(f"/v1/runs/{original}/rerun", json={"failed": True})
+    assert_problem(again, 409, "run.has_successor")
+
+
+async def test_rerun_within_a_tolerance_undoes_only_its_own_job(flow: Flow) -> None:
+    await flow.start([1, 2], charge=CHARGE_EACH | {"tolerance": 1}, refund=PLAIN_REFUND)
+    done, declined = await flow.claim()
+    await flow.queue.complete(done.ref, result="first")
+    await flow.queue.fail(declined.ref, had_no_effect=True)
+    await flow.rerun(failed=True)
+    (second,) = await flow.claim()
+    await flow.post("cancel")
+    await flow.queue.complete(second.ref, result="second")
+
+    (refund,) = await flow.complete()
+
+    context = CallContext(flow.runs.api.pool, refund.workspace_id, refund.id, 0)
+    assert [job.value for job in await task_functions._get_results(context, ("charge", None))] == ["second"]
+    await flow.rerun(failed=True)
+    assert [item.payload for item in await flow.claim()] == [{"cents": 2}]
+
+
+async def test_rerun_takes_a_lock_again_that_an_undo_has_released(flow: Flow) -> None:
+    release = echo(value="unlock") | {"undoes": "lock", "handles_unknown": True}
+    unlock = echo("work", value="unlock")
+    await flow.start(lock=echo(value="lock"), work=echo("lock", value="work"), unlock=unlock, release=release)
+    executed = [*await flow.complete(), await flow.crash(), *await flow.complete()]
+
+    await flow.rerun(failed=True)
+    while items := await flow.complete():
+        executed += items
+
+    assert [item.payload["value"] for item in executed] == ["lock", "work", "unlock"] * 2
