@@ -8,6 +8,7 @@ from typing import Final
 
 from runlane.scanning.probes.job import Omissions
 from runlane.scanning.probes.responses import WebResponse
+from runlane.scanning.probes.script_methods import MethodReader
 from runlane.scanning.tools.checks.model import compile_pattern
 from runlane.scanning.tools.urls import Url
 
@@ -22,11 +23,12 @@ _QUOTE: Final = "[\"'`]"
 _PATH: Final = r"(?:https?://[\w.:-]+)?/[\w/%-]+"
 _FILE: Final = rf"(?:{_QUOTE}|\}}|sourceMappingURL=)([\w@~+./:-]*\w{_FILE_TYPE})(?:{_QUOTE}|\?|\s*$)"
 _JSON_LINK: Final = rf'"({_PATH})"'
-_API_PATH: Final = (
-    rf"(\.(?:post|put|patch|delete)\()?(?:{_QUOTE}|\}})((?:{_PATH}/|/)?(?:api|rest|v[0-9])(?:/[\w/-]*)?)"
-    rf"(?:{_QUOTE}(,\s*\{{\s*method:\s*.[PD])?|\?)"
-)
-"""A path of an API. The first or the last group shows that its request is no GET."""
+_API_PATH: Final = rf"(?:{_QUOTE}|\}})((?:{_PATH}/|/)?(?:api|rest|v[0-9])(?:/[\w/-]*)?)(?:{_QUOTE}|\?)"
+_SCRIPT_TYPES: Final = (".js", ".mjs", ".map")
+_AFTER_VARIABLE: Final = re.compile(rb"(?:\+\s*[\"'`]|\})$")
+_END_OF_NAME: Final = re.compile(r"[._-]\w[^/]*")
+_CHUNK_BRANCH: Final = r'===? ?"?([\w-]+)"?\) ?return ?"([\w/.-]*)" ?\+ ?\w+ ?\+ ?"([\w.-]*\.js)"'
+"""A branch of webpack's runtime for one chunk: its ID, and the text before and after that in its name."""
 _READ_CALL: Final = (
     rf"(?:fetch|\.get)\((?:`\$\{{[\w.]+\}}|(?:[\w.]+\s*\+\s*)?{_QUOTE})({_PATH})(?:{_QUOTE}\)|\?)"
 )
@@ -70,34 +72,50 @@ class ScriptReader:
             source = response.body if (is_json or is_script) and not url.path.endswith(".map") else b""
         if not (source := source.replace(rb"\/", b"/")):
             return
-        files = [(url, name) for name, *_ in self._find(_FILE, source, url)]
+        methods = MethodReader(source)
+        files = [(url, name) for name in self._find_readable(_FILE, methods, url)]
         for script, name in dict.fromkeys((*files, *self._list_chunks(source, url))):
             for base in _choose_bases(name, script, document):
                 if found := response.links.resolve(base, name):
                     yield found, True
-        links = [each[0] for each in self._find(_JSON_LINK, source, url)] if is_json else []
-        for path in dict.fromkeys((*links, *self._list_api_paths(source, url))):
+        links = self._find_readable(_JSON_LINK, methods, url) if is_json else ()
+        for path in dict.fromkeys((*links, *self._list_api_paths(methods, url))):
             if found := response.links.resolve(document, path):
                 yield found, False
+        if methods.is_exhausted:
+            note = "The file is too complex to read all of its URLs. Pass the others in start_urls."
+            self._omissions.add(note, url)
+
+    def _find_readable(self, pattern: str, methods: MethodReader, url: Url) -> Iterator[str]:
+        """Yield the first group of each match, if it is a whole name and may be meant for a GET request."""
+        for match in self._search(pattern, methods.source, url):
+            name = match[1].decode(errors="replace")
+            start = match.start(1)
+            if _END_OF_NAME.fullmatch(name) and _AFTER_VARIABLE.search(methods.source, start - 20, start):
+                continue
+            if pattern == _API_PATH and _API_ROOT.fullmatch(name):
+                self._api_root = name.rstrip("/")
+            if name.endswith(_SCRIPT_TYPES) or methods.may_get(start):
+                yield name
 
     def _find(self, pattern: str, source: bytes, url: Url) -> list[list[str]]:
         """Return the groups of each match."""
+        matches = self._search(pattern, source, url)
+        return [[group.decode(errors="replace") for group in each.groups(b"")] for each in matches]
+
+    def _search(self, pattern: str, source: bytes, url: Url) -> list[re.Match[bytes]]:
         matches = list(islice(compile_pattern(pattern).finditer(source), MAX_REFERENCES))
         if len(matches) == MAX_REFERENCES:
             note = f"Only {MAX_REFERENCES} of the file's URLs were read. Pass the others in start_urls."
             self._omissions.add(note, url)
-        return [[group.decode(errors="replace") for group in each.groups(b"")] for each in matches]
+        return matches
 
-    def _list_api_paths(self, source: bytes, url: Url) -> Iterator[str]:
-        if compile_pattern(_COMPUTED_CALL).search(source):
+    def _list_api_paths(self, methods: MethodReader, url: Url) -> Iterator[str]:
+        if compile_pattern(_COMPUTED_CALL).search(methods.source):
             note = "The script computes URLs, so its API was not fully explored. Pass them in start_urls."
             self._omissions.add(note, url)
-        for is_write, path, has_method in self._find(_API_PATH, source, url):
-            if _API_ROOT.fullmatch(path):
-                self._api_root = path.rstrip("/")
-            if "/" in path and not (is_write or has_method):
-                yield path
-        for path, *_ in self._find(_READ_CALL, source, url):
+        yield from (path for path in self._find_readable(_API_PATH, methods, url) if "/" in path)
+        for path in self._find_readable(_READ_CALL, methods, url):
             is_whole = path.startswith("http") or _API_ROOT.match(path)
             yield from (path,) if is_whole else (path, self._api_root + path)
 
@@ -105,6 +123,10 @@ class ScriptReader:
         """Yield the name of each of webpack's lazy chunks, with the script that would load it."""
         ids = []
         for expression, *_ in self._find(_CHUNK_NAME, source, url)[:1]:
+            for key, before, after in self._find(_CHUNK_BRANCH, source, url):
+                yield url, before + key + after
+            if re.match(r"\s*\{\s*if\b", expression):
+                continue
             # A template literal is read as the sum of its parts.
             sum_ = re.sub(r"\$\{([^{}]*+(?:\{[^{}]*+\}[^{}]*+)?)\}", r'"+\1+"', expression[:200_000]).replace(
                 "`", '"'
@@ -120,6 +142,11 @@ class ScriptReader:
             for key in dict.fromkeys((*ids, *(each[0] for each in self._find(_CHUNK_ID, source, url)))):
                 parts = (term if isinstance(term, str) else term.get(key, key) for term in self._chunk_terms)
                 yield self._runtime, "".join(parts)
+
+
+def is_api_path(url: Url) -> bool:
+    """Return whether a URL belongs to an API, where even `/api/reindex.json` may be an action."""
+    return "/api/" in url.path and not url.path.endswith(_SCRIPT_TYPES)
 
 
 def _choose_bases(name: str, script: Url, document: Url) -> list[Url]:

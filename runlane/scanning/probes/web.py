@@ -23,6 +23,7 @@ from runlane.scanning.probes.http1 import MAX_HEAD_BYTES, READ_BYTES, ResponseRe
 from runlane.scanning.probes.job import BadInput, EgressDenied, ProbeJob, ProbeResult, ProbeTarget
 from runlane.scanning.probes.resolver import DnsLookupError
 from runlane.scanning.probes.responses import USER_AGENT, Inconclusive, WebRequest, WebResponse
+from runlane.scanning.probes.robots import RobotsPolicy
 from runlane.scanning.probes.tls import TlsSession, permissive_context, read_session
 from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, is_plain, is_private_address
 from runlane.scanning.tools.headers import has_credentials
@@ -141,6 +142,9 @@ class WebClient:
         self.start = candidate_urls(job.target)[0]
         self.start_urls = list(select_start_urls(job.options.texts("start_urls") or (), self.start))
         """Further pages at which a crawl begins."""
+        findings = (self.start.join(each.partition(" ")[2]) for each in job.target.known_findings)
+        finding_paths = frozenset(url.path for url in findings if url)
+        self.robots = RobotsPolicy([self.start, *self.start_urls], finding_paths)
         self.entry_redirects: dict[str, Url] = {}
         """By path, the pages to which the site redirects any visitor, such as its login page."""
         self.withheld: list[str] = []
@@ -253,7 +257,7 @@ class WebClient:
     def may_follow(self, url: Url) -> bool:
         """Return whether the scan may request a URL that a page refers to."""
         is_open = url.path == "/" or not url.path.startswith(tuple(self.restricted))
-        return self.is_intrusive or (is_open and is_plain(url))
+        return self.is_intrusive or (is_open and is_plain(url) and not self.robots.disallows_link(url))
 
     def describe_withheld(self) -> Inconclusive | None:
         if not (paths := set(self.withheld)):

@@ -8,7 +8,17 @@ skips non-GET forms, excluded paths and links such as `/logout`.
 import asyncio
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -21,7 +31,8 @@ from runlane.scanning.probes.options import CRAWL_OPTIONS
 from runlane.scanning.probes.page_checks import fill_forms
 from runlane.scanning.probes.redirects import follow_redirects, leads_inside, skip_handshake
 from runlane.scanning.probes.responses import Inconclusive, WebResponse
-from runlane.scanning.probes.script_links import FILE_NAME, ScriptReader
+from runlane.scanning.probes.robots import MAX_RULES, parse_lines, select_rules
+from runlane.scanning.probes.script_links import FILE_NAME, ScriptReader, is_api_path
 from runlane.scanning.probes.technologies import is_appliance
 from runlane.scanning.probes.web import (
     MAX_BODY_BYTES,
@@ -32,7 +43,7 @@ from runlane.scanning.probes.web import (
 )
 from runlane.scanning.probes.web_detectors import find_listing, is_control_panel
 from runlane.scanning.tools import LINKED_PAGE, Category, FanOut, Probe, Tool
-from runlane.scanning.tools.harmless import has_harmless_query, is_file, is_plain, is_program
+from runlane.scanning.tools.harmless import has_harmless_query, is_file, is_plain, is_program, is_script
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.records import MAX_LINKED_NAMES
 from runlane.scanning.tools.urls import Url
@@ -55,7 +66,9 @@ _LOCATION: Final = re.compile(
     r"<(?:\w{1,20}:)?loc>(?:\s*<!\[CDATA\[([^<>]{1,4000})\]\]>\s*|([^<]{1,4000}))</", re.IGNORECASE
 )
 _SITEMAP: Final = re.compile(r"\.xml(\.gz)?$")
-_ROBOTS_LINE: Final = re.compile(r"^(allow|disallow|sitemap)\s*:\s*([^\s#]{1,4096})", re.IGNORECASE)
+_MAX_MISSES: Final = 10
+"""The missing files in a row after which a script's other names of the same form are not requested."""
+_LONG_SUFFIX: Final = re.compile(r"[.-][\w-]{8,32}\.")
 _HOST: Final = re.compile(r"""(?://|\\/\\/|[@"'`\s>(,])([a-z0-9_][a-z0-9_-]{0,62}+\.[a-z0-9_.-]{1,250})""")
 """A name in a URL or a mail address, or on its own as in a Content-Security-Policy."""
 _DEFAULT_PAGE: Final = re.compile(
@@ -84,10 +97,20 @@ class Link:
     """Whether this is a string that may only look like a link. It is reported only if it exists."""
     document: Url | None = None
     """For a script or a data file, the page that loads it."""
+    named_by: Url | None = None
+    """For a guess, the script, page or JSON document that has the string."""
 
     @property
     def is_file(self) -> bool:
         return self.found_in == "script"
+
+    @property
+    def guess_kind(self) -> Hashable:
+        """What a guessed file shares with those that are probably missing if it is. None for other links."""
+        if not (self.named_by and self.is_file):
+            return None
+        directory, _, name = self.url.path.rpartition("/")
+        return self.named_by, directory, name.rpartition(".")[2], bool(_LONG_SUFFIX.search(name))
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
@@ -165,6 +188,8 @@ class Crawler:
         self._on_url = on_url
         self._found = {self._start}
         self._known = known or {}
+        self._misses = Counter[Hashable]()
+        """The missing files since the last one that existed, by `Link.guess_kind`."""
         self._refusal: WebResponse | None = None
         self._followed: dict[Url, WebResponse] = {}
         """The responses to which the start pages redirect, until the crawl gets to them."""
@@ -222,7 +247,17 @@ class Crawler:
                 break
             self._found.add(link.url)
             other = trusted.get(link.url, link)
-            yield replace(link, is_trusted=other.is_trusted, is_entry=other.is_entry, depth=depth)
+            taken = replace(link, is_trusted=other.is_trusted, is_entry=other.is_entry, depth=depth)
+            if self._is_disallowed(other):
+                # It is listed whether or not it exists, so that the user can decide about it.
+                taken = replace(taken, is_trusted=False, is_withheld=True, is_guess=False)
+            yield taken
+
+    def _is_disallowed(self, link: Link) -> bool:
+        """Apply robots.txt to the links that `WebClient.may_follow` cannot judge by their URL alone."""
+        if link.named_by and (not link.is_file or is_api_path(link.url)):
+            return self.client.robots.disallows(link.url)
+        return link.found_in == "sitemap" and self.client.robots.disallows_link(link.url)
 
     async def _visit(self, links: Sequence[Link]) -> list[Link]:
         """Request the links concurrently, pass each response to `on_url`, and return the pages' links."""
@@ -231,6 +266,8 @@ class Crawler:
         found: list[Link] = []
         for link, visit in zip(links, visits, strict=True):
             response = visit.result()
+            if response and (kind := link.guess_kind):
+                self._misses[kind] = 0 if _exists(link, response) else self._misses[kind] + 1
             if link.is_guess and not _exists(link, response):
                 continue
             async with self._reading(link.url, response):
@@ -251,7 +288,9 @@ class Crawler:
         if parent.url.path.endswith(".js") and response.status == 200 and not parent.is_guess:
             named.append((replace(parent.url, path=f"{parent.url.path}.map", query=""), True))  # A hidden map
         return [
-            Link(url, "script" if is_static else "link", is_guess=True, document=document)
+            Link(
+                url, "script" if is_static else "link", is_guess=True, document=document, named_by=parent.url
+            )
             for url, is_static in named
         ]
 
@@ -265,6 +304,10 @@ class Crawler:
         may_follow = self.client.is_intrusive if link.is_withheld else self.client.may_follow(link.url)
         if not (link.is_trusted or may_follow):
             self.client.withheld.append(link.url.path + ("?…" if link.url.query else ""))
+            return None
+        if self._misses[link.guess_kind] >= _MAX_MISSES:
+            note = f"After {_MAX_MISSES} missing files, similar ones were skipped. Pass them in start_urls."
+            self._omit(note, link.named_by)
             return None
         if self._left[link.is_file] <= 0:
             self._omit("The crawl stopped at its page limit. Raise max_pages.")
@@ -320,9 +363,13 @@ class Crawler:
         robots = await self._get_index(replace(self._start, path="/robots.txt", query=""))
         if not self.is_reachable:
             return []
+        moved = robots.redirect if robots else None
+        if moved and moved.origin == self.origin and moved.path.endswith("/robots.txt"):
+            robots = await self._get_index(moved)
         links, sitemaps = [], [replace(self._start, path="/sitemap.xml", query="")]
         if robots is not None and robots.status == 200:
             async with self._reading(robots.url, robots):
+                self._adopt_rules(robots)
                 for kind, url in _read_robots(robots):
                     if kind == "sitemap":
                         sitemaps.append(url)
@@ -334,6 +381,13 @@ class Crawler:
                             links.append(Link(replace(url, path=f"{url.path}/"), "robots", is_guess=True))
         listed = await self._read_sitemaps(sitemaps)
         return links + [Link(url, "sitemap", is_trusted=has_harmless_query(url)) for url in listed]
+
+    def _adopt_rules(self, robots: WebResponse) -> None:
+        rules = [] if self.client.is_intrusive else list(select_rules(parse_lines(robots.text)))
+        if len(rules) > MAX_RULES:
+            note = f"Only {MAX_RULES} rules were applied. Pass the others in exclude_paths."
+            self.client.omissions.add(note, robots.url)
+        self.client.robots.rules = rules[:MAX_RULES]
 
     async def _read_sitemaps(self, queue: list[Url]) -> list[Url]:
         found: list[Url] = []
@@ -445,7 +499,8 @@ def _mark_origin(links: Iterable[Link], parent: Link, page: WebResponse, *, is_p
             is_trusted |= leads_inside(page.url, url)
             yield replace(link, is_trusted=is_trusted, is_entry=parent.is_entry)
         elif link.is_file:
-            yield replace(link, is_trusted=is_file(url) or bool(FILE_NAME.search(url.path) and is_plain(url)))
+            is_trusted = is_file(url) or bool(FILE_NAME.search(url.path) and is_plain(url))
+            yield replace(link, is_trusted=is_trusted or (is_script(url) and not link.is_guess))
         elif is_listing:
             is_entry = url.path.startswith(page.url.path) and not url.query
             yield replace(link, is_trusted=is_entry and not is_program(url), is_withheld=is_entry)
@@ -483,10 +538,10 @@ def _keep_near(domain: str, text: str) -> str:
 
 def _read_robots(response: WebResponse) -> Iterator[tuple[str, Url]]:
     """Yield the lower-case directive and the URL of each line of a robots.txt."""
-    for line in () if response.page.tags else response.text.splitlines():
-        match = _ROBOTS_LINE.match(line.strip())
-        if match and (url := response.links.resolve(response.url, match[2].partition("*")[0].rstrip("$"))):
-            yield match[1].lower(), url
+    for directive, value in () if response.page.tags else parse_lines(response.text):
+        prefix = value.partition("*")[0].rstrip("$")
+        if prefix and directive != "user-agent" and (url := response.links.resolve(response.url, prefix)):
+            yield directive, url
 
 
 def _read_sitemap(response: WebResponse, text: str) -> Iterator[Url]:

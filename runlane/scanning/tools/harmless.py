@@ -85,6 +85,11 @@ def is_file(url: Url) -> bool:
     return bool(_FILE.fullmatch(url.path) and _VERSION.fullmatch(url.query))
 
 
+def is_script(url: Url) -> bool:
+    """Return whether a URL names a script. Whatever its query, every visitor of its page loads it."""
+    return url.path.endswith((".js", ".mjs"))
+
+
 def is_program(url: Url) -> bool:
     """Return whether a URL names a file that the server runs, other than a directory's front page."""
     return _PROGRAM.search(url.path) is not None

@@ -83,7 +83,9 @@ def _is_excluded(path: str, query: str, globs: tuple[str, ...], allows_unsafe: b
     # Servers decode escapes and merge slashes, so neither may hide an excluded path.
     target = re.sub(r"[/\\]+", "/", unquote(path)) + (f"?{unquote(query)}" if query else "")
     # Bundlers name a script after its screen, as in `ResetPassword-4f2a.js`.
-    if not allows_unsafe and _UNSAFE_URL.match(re.sub(r"/[\w.-]+\.m?js(\.map)?$", "/", target)):
+    if not allows_unsafe and _UNSAFE_URL.match(
+        re.sub(r"^([^?]*/)[\w.-]+\.m?js(\.map)?(?=\?|$)", r"\1", target)
+    ):
         return True
     patterns = (re.sub(r"[?\[]", r"[\g<0>]", unquote(glob).lower()) + "*" for glob in globs)
     return any(fnmatchcase(target.lower(), pattern) for pattern in patterns)

@@ -51,6 +51,7 @@ from runlane.scanning.probes.proofs import Endpoint, prove_http
 from runlane.scanning.probes.protocol_detectors import DETECTORS
 from runlane.scanning.probes.resolver import DnsLookupError, Resolver, transfer_zone
 from runlane.scanning.probes.responses import WebRequest, WebResponse
+from runlane.scanning.probes.robots import RobotsPolicy, parse_lines, select_rules
 from runlane.scanning.probes.script_links import ScriptReader
 from runlane.scanning.probes.technologies import recognize
 from runlane.scanning.probes.tls import describe_session
@@ -262,7 +263,9 @@ async def read_http(head: bytes, body: bytes) -> None:
         *webcrawl._read_sitemap(response, response.text),
         response.next_url or url,
     ]
+    policy = RobotsPolicy([url], frozenset(), list(select_rules(parse_lines(response.text))))
     for each in urls:
+        assert policy.disallows(each) or not policy.disallows_link(each)
         assert_storable(Category.URL_DISCOVERY, {"url": str(each), "depth": 1, "found_in": "link"})
     record = {
         "title": response.page.title,

@@ -306,3 +306,81 @@ async def test_new_build_with_the_same_key_is_no_fix(name: str, is_fixed: bool) 
     _, done = await check(serve_files(files), "token-in-page /assets/Pay-2UYvqkDm.js", only=["token-in-page"])
 
     assert ("inconclusive" not in done.coverage) is is_fixed
+
+
+WRITES = (
+    'fetch("/api/x",{headers:{"Content-Type":"a"},body:JSON.stringify({a:f(1)}),method:"POST"})',
+    "fetch('/api/x?now=1', {\n  method: 'put'\n})",
+    'fetch("/x?a=1",{"method":a?"POST":"DELETE"})',
+    'fetch("".concat(b,"/api/x"),{method:"PATCH"})',
+    'fetch("/api/x/"+f(a),{method:"DELETE"})',
+    'x.open("POST","/api/x")',
+    '$.ajax({type:"POST",url:"/api/x",success:function(){g("get")}})',
+    'axios({url:"/api/x",data:{},method:"post"})',
+    "a.post(`${base}/api/x`)",
+    'a["delete"](base + "/api/x")',
+    '$.post( "/x.json")',
+    'postJSON("/api/x")',
+    'navigator.sendBeacon("/api/x")',
+    'const SEND = "/api/x"; function f() { fetch(SEND, {method: "POST"}) }',
+    'const u={send:"/api/x"};a.post(`${u.send}/now`)',
+    '{"paths":{"/api/x":{"post":{}},"/b":{"get":{}}}}',
+)
+
+
+@pytest.mark.parametrize("source", WRITES)
+def test_path_for_another_method_is_left_out_but_its_neighbors_are_not(source: str) -> None:
+    assert read(f'function a(){{load("/api/a");{source};load("/api/b")}}') == {"/api/a", "/api/b"}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'a.post("/api/x");useQuery(["/api/x"])',
+        'a.post("/api/y").then(()=>fetch("/api/x"))',
+        '$.post("/api/y",function(){load("/api/x")})',
+        '$.ajax({url:"/api/x",success(){send({type:"POST"})}})',
+        'a.get("/api/x",{type:"post"})',
+        'x.open("GET","/api/x")',
+        'const URL="/api/x";a.post(URL);fetch(URL)',
+        'make({list:{url:"/api/x"},add:{url:"/api/y",method:"POST"}})',
+        '{"/api/x":{"post":{},"get":{}}}',
+    ],
+)
+def test_path_that_may_be_read_is_kept(source: str) -> None:
+    assert "/api/x" in read(source)
+
+
+def test_bracket_limit_is_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("runlane.scanning.probes.script_methods.MAX_BRACKETS", 1)
+
+    assert read('load("/api/a");load("/api/b")', omissions := Omissions()) == {"/api/a"}
+    assert omissions
+
+
+def test_end_of_a_name_is_not_taken_for_a_file() -> None:
+    runtime = 'n.u=t=>{if(t==="chart")return"js/"+t+".d6fe3d02.js";if(t===7)return"js/"+t+".ab.js"};n.e(7);'
+
+    found = read(runtime + 'load(`${a}-worker.js`,base+"/config.json")')
+
+    assert found == {"/app/static/js/chart.d6fe3d02.js", "/app/static/js/7.ab.js", "/config.json"}
+
+
+async def test_missing_files_end_only_their_own_kind_of_guess() -> None:
+    names = [*(f"./l{number}.js" for number in range(300)), "./Pay-2UYvqkDm.js"]
+    files = {"/assets/main.js": json.dumps(names), "/assets/Pay-2UYvqkDm.js": KEY}
+
+    found, done = await check(serve_files(files), only=["token-in-page"])
+
+    assert found == ["token-in-page /assets/Pay-2UYvqkDm.js"]
+    assert "After 10 missing files" in str(done.error)
+
+
+@pytest.mark.parametrize("path", ["/program/js/app.min.js?s=1688210976", "/js/reset.js?build=a&b=c"])
+async def test_script_of_a_page_is_read_whatever_its_query(path: str) -> None:
+    script = Reply(KEY.encode(), headers={"Content-Type": "text/javascript"})
+    files = {"/": page(f'<script src="{path}"></script>'), path: script}
+
+    found, _ = await check(serve_files(files), only=["token-in-page"])
+
+    assert found == [f"token-in-page {path}"]
