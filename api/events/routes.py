@@ -59,16 +59,14 @@ async def emit_event(access: WriteEvents, body: NewEvent, key: IdempotencyKey = 
             names.application_subject(uuid4()),
             ApplicationEmitted(name=body.name, data=body.data),
         )
-        hops = await chains.load_hops(
-            access.conn, access.workspace_id, [body.caused_by] if body.caused_by else []
-        )
+        chain = await chains.load_chain(access.conn, access.workspace_id, body.caused_by)
         (event_id,) = await application_events.publish(
             access.conn,
             access.workspace_id,
             subject,
             [payload],
             access.actor,
-            emitter_hops=sum(hops.values()),
+            emitter=chain.with_supplier(access.principal.name),
         )
         return StoredResponse(202, {"id": str(event_id)})
 

@@ -218,13 +218,19 @@ async def cancel_step(
     return StepCancelled(run_id=run_id, step_id=step_id, status=status, jobs=result.jobs)
 
 
+@router.get("/runs/{run_id}/steps/{step_id}/approval", responses=problems(NotFound, Conflict))
+async def get_approval(access: ReadRuns, run_id: RunId, step_id: StepId) -> approvals.Approval:
+    """Get what an approval covers: the input and overrides, the results above it and the steps below it."""
+    return await approvals.get_approval(access.conn, StepIdentity(access.workspace_id, run_id, step_id))
+
+
 @router.post("/runs/{run_id}/steps/{step_id}/approve", responses=problems(NotFound, Conflict))
 async def approve_step(
     access: ApproveRuns, run_id: RunId, step_id: StepId, body: ReasonRequest | None = None
 ) -> StepDecided:
     """Approve a step, so that the run continues. The first decision stands.
 
-    The run's `created_by` and `input` say who asks for what.
+    The step's `approval` says who asks for what.
     """
     step, audit = StepIdentity(access.workspace_id, run_id, step_id), access.audit_context(get_reason(body))
     await approvals.decide(access.conn, step, audit, is_approved=True)

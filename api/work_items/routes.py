@@ -179,7 +179,10 @@ def _validate_items(
     validated: list[NewItem] = []
     first: Invalid | None = None
     errors: dict[str, str] = {}
-    provenance: dict[str, object] = {access.principal.actor_type: str(access.principal.id)}
+    provenance: dict[str, object] = {
+        access.principal.actor_type: str(access.principal.id),
+        "supplied_by": [access.principal.name],
+    }
     if access.traceparent:
         provenance["traceparent"] = access.traceparent
     get_validator = cache(lambda name: build_payload_validator(kinds[name]))

@@ -12,14 +12,14 @@ from runlane.bridge.events.payloads.work import ApplicationEmitted
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, encode_json
 from runlane.work import triggers
-from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS, report_stop
+from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS, NEW_CHAIN, Chain, list_suppliers, report_stop
 from runlane.work.model import keep_floats
 from runlane_sdk.kinds import EMITTED_PREFIX
 
 # `runlane.registry.automation.event_runs` starts the runs, in the order of these rows.
 _QUEUE_RUNS: Final = """
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, input)
-SELECT d.workspace_id, d.id, $4, e.name, e.data::jsonb
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, input, supplied_by)
+SELECT d.workspace_id, d.id, $4, e.name, e.data::jsonb, $5::text[]
 FROM unnest($2::text[], $3::text[]) WITH ORDINALITY AS e (name, data, ordinal)
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
   AND (d.body -> 'on' ? e.name
@@ -35,19 +35,19 @@ async def publish(
     payloads: Sequence[ApplicationEmitted],
     actor: Actor | None = None,
     traceparent: str = "",
-    emitter_hops: int = 0,
+    emitter: Chain = NEW_CHAIN,
 ) -> list[UUID]:
     """Publish redacted events, queue their tasks and runs with the original data, and return the ids.
 
     The ids are derived from `subject`, so use each subject only once. `traceparent` is a task's trace, and
-    `emitter_hops` its place in a chain (see `chains`).
+    `emitter` the chain that the events continue.
 
     Raises:
         Invalid: `event.name` if redaction would mask a name, so that no filter could select it.
     """
     # `outbox.insert` needs a transaction that already has an id.
     now = await conn.fetchval("SELECT clock_timestamp(), pg_current_xact_id()::text")
-    redacted, originals, hops = [], [], emitter_hops + 1
+    redacted, originals, hops = [], [], emitter.hops + 1
     for index, payload in enumerate(payloads):
         leaf = EVENT_CATALOG.application.emitted
         event = envelope(
@@ -65,9 +65,10 @@ async def publish(
     # The bus holds only redacted data, so tasks and runs cannot get these events from it.
     names = [f"{EMITTED_PREFIX}{each.name}" for each in payloads]
     data = [keep_floats(encode_json(each.envelope.data["data"])) for each in originals]
-    await conn.execute(_QUEUE_RUNS, workspace_id, names, data, hops)
+    suppliers = await list_suppliers(conn, workspace_id, emitter)
+    await conn.execute(_QUEUE_RUNS, workspace_id, names, data, hops, suppliers)
     if hops <= MAX_EVENT_HOPS:
-        await triggers.enqueue_for_events(conn, originals)
+        await triggers.enqueue_for_events(conn, originals, emitter=emitter)
     else:
         for each, kind in await triggers.match_events(conn, originals):
             cause, ordinal = each.facts.patterns[-1], f"{each.envelope.id}/{kind.name}"

@@ -2,11 +2,13 @@
 
 Each run and work item has `hops`, the number of triggers that led to it. A run passes it on to its steps'
 items, an item to those that it enqueues, and both to the subscribers of their events. Emitting adds one.
+
+A chain also carries who supplied its data, so that they cannot approve a run that it starts.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from typing import Final
+from dataclasses import dataclass, replace
+from typing import Final, Self
 from uuid import UUID
 
 import structlog
@@ -15,9 +17,10 @@ from sqlalchemy import select
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads.automation import TriggerStopped
+from runlane.core.names import is_uuid
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.tables import job_histories, work_item_details
+from runlane.db.tables import job_histories, jobs, work_item_details
 from runlane.work.model import NewItem
 
 log = structlog.get_logger(__name__)
@@ -29,15 +32,59 @@ HOP_LIMIT: Final = "hop_limit"
 """The reason for stopping a chain."""
 
 
-def get_hops(provenance: Mapping[str, object]) -> int:
-    return hops if isinstance(hops := provenance.get("hops"), int) else 0
+@dataclass(frozen=True, slots=True)
+class Chain:
+    """The part of a work item's provenance that it passes on to the items and events that it causes."""
+
+    hops: int = 0
+    supplied_by: tuple[str, ...] = ()
+    """The names of the members and keys that enqueued an item or emitted an event along the way."""
+    origin_job: str | None = None
+    """The id of the job whose task began the chain, if a step of a run did."""
+
+    @classmethod
+    def of(cls, provenance: Mapping[str, object]) -> Self:
+        hops = provenance.get("hops")
+        suppliers = provenance.get("supplied_by")
+        job = provenance.get("job") or provenance.get("origin_job")
+        return cls(
+            hops if isinstance(hops, int) else 0,
+            tuple(suppliers) if isinstance(suppliers, list | tuple) else (),
+            job if isinstance(job, str) and is_uuid(job) else None,
+        )
+
+    def with_supplier(self, name: str) -> Self:
+        return replace(self, supplied_by=tuple(sorted({*self.supplied_by, name})))
+
+    def pass_to(self, item: NewItem) -> NewItem:
+        """Return a copy of a new item that continues this chain."""
+        values = {"hops": self.hops, "supplied_by": list(self.supplied_by), "origin_job": self.origin_job}
+        inherited = {name: value for name, value in values.items() if value}
+        return replace(item, provenance={**item.provenance, **inherited}) if inherited else item
 
 
-def with_hops(item: NewItem, hops: int) -> NewItem:
-    return replace(item, provenance={**item.provenance, "hops": hops}) if hops else item
+NEW_CHAIN: Final = Chain()
 
 
-async def load_hops(conn: Connection, workspace_id: UUID, ids: Sequence[UUID]) -> dict[UUID, int]:
+async def load_chain(conn: Connection, workspace_id: UUID, item_id: UUID | None) -> Chain:
+    """Return the chain of a work item, or a new one if there is no such item."""
+    if item_id is None:
+        return NEW_CHAIN
+    statement = select(work_item_details.c.provenance).filter_by(workspace_id=workspace_id, item_id=item_id)
+    return Chain.of(await query.fetch_value(conn, statement) or {})
+
+
+async def list_suppliers(conn: Connection, workspace_id: UUID, chain: Chain) -> list[str]:
+    """Return the sorted names of a chain's suppliers, with those of the run whose step began it."""
+    suppliers = set(chain.supplied_by)
+    if chain.origin_job:
+        job = select(jobs.c.run_id).filter_by(workspace_id=workspace_id, id=UUID(chain.origin_job))
+        run = select(job_histories.c.supplied_by).filter_by(id=job.scalar_subquery())
+        suppliers.update(await query.fetch_value(conn, run) or ())
+    return sorted(suppliers)
+
+
+async def _load_hops(conn: Connection, workspace_id: UUID, ids: Sequence[UUID]) -> dict[UUID, int]:
     """Return the hops of those among the runs and work items with these ids that are part of a chain."""
     if not ids:
         return {}
@@ -54,7 +101,7 @@ async def find_event_hops(conn: Connection, workspace_id: UUID, events: Sequence
         None if "hops" in each.attributes else each.data.get("run_id") or each.data.get("item_id")
         for each in events
     ]
-    loaded = await load_hops(conn, workspace_id, [UUID(str(each)) for each in set(sources) if each])
+    loaded = await _load_hops(conn, workspace_id, [UUID(str(each)) for each in set(sources) if each])
     return [
         loaded.get(UUID(str(source)), 0) if source else int(event.attributes.get("hops", 0))
         for event, source in zip(events, sources, strict=True)

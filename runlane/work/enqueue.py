@@ -190,10 +190,13 @@ _RELEASE_KEYS: Final = """
 UPDATE work_items SET key = NULL, body_hash = NULL WHERE workspace_id = $1 AND id = ANY($2::uuid[])
 """
 
+_PAYLOAD_PROVENANCE: Final = ("defaults", "supplied_by", "origin_job")
+"""The fields of an item's provenance that describe its payload, and are replaced with it."""
+
 _REPLACE: Final = f"""
 WITH details AS (
   UPDATE work_item_details SET payload = $3::text::jsonb,
-    provenance = provenance - 'defaults' || jsonb_strip_nulls(jsonb_build_object('defaults', $9::jsonb))
+    provenance = jsonb_strip_nulls(provenance || $9::jsonb)
   WHERE workspace_id = $1 AND item_id = $2
 )
 UPDATE work_items
@@ -309,8 +312,10 @@ async def _resolve_keys(
             continue
         if item.debounce is not None and item.kind == row["kind"]:
             values = (plan.hashes[index], item.priority, item.label, _total_delay(item), item.limit_key)
-            payload, defaults = keep_floats(item.payload), item.provenance.get("defaults")
-            await conn.execute(_REPLACE, workspace_id, row["id"], payload, *values, defaults)
+            provenance = {name: item.provenance.get(name) for name in _PAYLOAD_PROVENANCE}
+            await conn.execute(
+                _REPLACE, workspace_id, row["id"], keep_floats(item.payload), *values, provenance
+            )
         elif row["body_hash"] != plan.hashes[index]:
             raise _body_mismatch(row["key"])
         existing[index] = EnqueueResult(row["id"], WorkStatus(row["status"]), is_new=False)

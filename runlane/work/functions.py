@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from uuid import UUID
 
 from runlane.db.connection import Connection, Pool
+from runlane.work.chains import NEW_CHAIN, Chain
 from runlane_sdk.effects import ArgsT, AttemptEffects, FollowUp, FollowUpOptions, Function, ResultT, Writer
 from runlane_sdk.errors import PermanentError
 from runlane_sdk.kinds import Payload, WorkKind
@@ -24,8 +25,7 @@ class CallContext:
     pool: Pool
     workspace_id: UUID
     item_id: UUID
-    hops: int = 0
-    """The item's place in a chain; see `runlane.work.chains`."""
+    chain: Chain = NEW_CHAIN
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ worker. A missed event would be lost, so a subscription lasts until its version 
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, TypeAlias
 from uuid import UUID
@@ -28,7 +28,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.tables import work_items, workspaces
 from runlane.work.applications import replaces_sql
-from runlane.work.chains import find_event_hops, with_hops
+from runlane.work.chains import NEW_CHAIN, Chain, find_event_hops
 from runlane.work.enqueue import enqueue
 from runlane.work.kinds import AnyKind
 from runlane.work.model import MAX_ITEMS, build_item
@@ -170,9 +170,12 @@ def is_subscribed(kind: AnyKind, patterns: Sequence[str]) -> bool:
 
 
 async def enqueue_for_events(
-    conn: Connection, events: Sequence[TaskEvent], locate: Locator | None = None
+    conn: Connection, events: Sequence[TaskEvent], locate: Locator | None = None, emitter: Chain = NEW_CHAIN
 ) -> None:
-    """Enqueue an item per event and subscribed task. The caller's transaction must deduplicate the events."""
+    """Enqueue an item per event and subscribed task. The caller's transaction must deduplicate the events.
+
+    The items continue the chain `emitter`, with the hops of their events.
+    """
     if not (pairs := await match_events(conn, events, locate)):
         return
     kinds = await load_kinds(conn, {version.name for _, version in pairs})
@@ -196,7 +199,9 @@ async def enqueue_for_events(
         by_workspace[envelope.workspace_id].append((envelope, item))
     for workspace_id, own in by_workspace.items():
         hops = await find_event_hops(conn, workspace_id, [envelope for envelope, _ in own])
-        items = list(map(with_hops, (item for _, item in own), hops))
+        items = [
+            replace(emitter, hops=count).pass_to(item) for (_, item), count in zip(own, hops, strict=True)
+        ]
         for start in range(0, len(items), MAX_ITEMS):
             await enqueue(conn, workspace_id, items[start : start + MAX_ITEMS])
 

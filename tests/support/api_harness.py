@@ -50,12 +50,12 @@ class ApiHarness:
 
     @asynccontextmanager
     async def caller_in(
-        self, workspace_id: UUID, permissions: Sequence[str] = ("*",)
+        self, workspace_id: UUID, permissions: Sequence[str] = ("*",), name: str = "test"
     ) -> AsyncIterator[Caller]:
         """Create a caller in an existing workspace."""
         pepper = check_pepper(self.settings.key_pepper.get_secret_value())
         async with self.pool.acquire() as conn, conn.transaction():
-            key = await create_key(conn, NewKey("test", workspace_id, permissions), pepper)
+            key = await create_key(conn, NewKey(name, workspace_id, permissions), pepper)
         async with self.client(key.plaintext) as http:
             yield Caller(http, workspace_id, key.plaintext)
 

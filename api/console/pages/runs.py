@@ -29,7 +29,7 @@ from api.console.filters import add_counts
 from api.console.formatting import duration, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, validate
 from api.console.pages.jobs import load_logs, rerun_responder
-from api.console.pages.steps import list_owed_undos, list_results, load_approvals
+from api.console.pages.steps import describe_suppliers, list_owed_undos, list_results, load_approvals
 from api.console.routing import Context, action, page
 from api.console.step_graph import lay_out, link_step
 from api.jobs.routes import get_job, get_run_pending_reasons
@@ -140,6 +140,7 @@ async def show_run(context: Context, run_id: UUID) -> View:
         lay_out(run.steps, run_id),
         _describe_run(context, run),
         Text("Input", run.input),
+        Text("Overrides", run.overrides),
         list_results(run),
     ]
     if context.can(Permission.JOBS_READ) and run.status is RunStatus.FAILED and outcome:
@@ -250,6 +251,7 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
     facts = {
         "Targets": targets,
         "Started by": run.created_by or run.trigger,
+        "Supplied by": describe_suppliers(run),
         "Created": run.created_at,
         "Duration": elapsed(run.started_at, run.closed_at) or "Not started",
         "Priority": humanize(list(Priority)[run.priority]),

@@ -16,6 +16,7 @@ from api.jobs.schemas import JobQuery
 from api.runs import routes as rest
 from api.runs.schemas import RunDetail, SettleUndo
 from api.schemas import ReasonRequest
+from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
 from runlane.registry.lifecycle.states import TASK_SKIPPED, JobStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WorkflowTool
@@ -130,13 +131,14 @@ async def show_step(context: Context, run_id: UUID, step_id: str) -> View:
         "Runs": Lines(Mono(step.run), describe_modifiers(step)),
         "Needs": [link_step(run_id, each) for each in step.needs],
         "Copied from": step.copied_from and link_step(step.copied_from, step_id),
-        "Question": step.message,
         "Settled by": step.settlement,
         "Started": step.opened_at,
         "Duration": elapsed(step.opened_at, step.closed_at),
     }
+    is_approval = step.tool_id == WorkflowTool.APPROVAL
     blocks: list[Block | None] = [
-        await load_approvals(context, run_id) if step.tool_id == WorkflowTool.APPROVAL else None,
+        await load_approvals(context, run_id) if is_approval else None,
+        await _describe_approval(context, run, step_id) if is_approval else None,
         Facts(facts),
         Text("Result", format_result(step.result)),
     ]
@@ -197,12 +199,34 @@ async def _confirm(
         return Done(message, f"/runs/{run_id}")
 
     text = f"{verb} the step {step_id} of “{run.name}”? {consequence}"
-    request = {
-        "Question": step.message,
+    is_approval = step.tool_id == WorkflowTool.APPROVAL
+    return Form(
+        text, submit, preview=await _describe_approval(context, run, step_id) if is_approval else None
+    )
+
+
+async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> Facts:
+    approval = await rest.get_approval(context.access, run.id, step_id)
+    facts: dict[str, object] = {
+        "Question": approval.question,
         "Started by": run.created_by or run.trigger,
-        "Input": Mono(format_result(run.input)) if run.input else None,
+        "Supplied by": describe_suppliers(run),
+        "Input": Mono(format_result(approval.input)) if approval.input else None,
     }
-    return Form(text, submit, preview=Facts(request) if step.tool_id == WorkflowTool.APPROVAL else None)
+    for name, options in approval.overrides.items():
+        facts |= {f"Override {name}.{option}": Mono(encode_json(value)) for option, value in options.items()}
+    for each in approval.results:
+        facts[f"Result of {each.label}"] = Mono(format_result(each.result) or "None")
+    for step in approval.next_steps:
+        facts[f"Then {step.step_id}"] = Mono(
+            f"{step.run} {encode_json(step.config)}" if step.config else step.run
+        )
+    return Facts(facts, "What this approval covers")
+
+
+def describe_suppliers(run: RunDetail) -> str | None:
+    """Name those who supplied a run's input, unless that is only its starter."""
+    return None if run.supplied_by == [run.created_by] else ", ".join(run.supplied_by)
 
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/approve", Permission.RUNS_APPROVE, "Approve", "primary")

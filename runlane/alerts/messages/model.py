@@ -98,6 +98,9 @@ _STEP_JOB_TITLE: Final = "Job {verb}: step {step_id} of {run}"
 _FACTS: Final = {
     "question": "Question",
     "input": "Input",
+    "overrides": "Overrides",
+    "supplied_by": "Supplied by",
+    "step_results": "Results",
     "url": "URL",
     "changes": "Changes",
     "change": "Change",

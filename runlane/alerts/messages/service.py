@@ -17,18 +17,21 @@ from runlane.alerts.messages.model import (
     Message,
     describe,
 )
+from runlane.bridge.bus.audit import StepIdentity
 from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.digests import ANNOUNCEMENTS, SEVERITY_ORDER, get_severity, severity_rank_sql
+from runlane.core.errors import Refused
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import is_uuid
 from runlane.core.redaction.scrub import scrub, scrub_excerpt
 from runlane.db.connection import Connection
 from runlane.inventory.findings.locations import affected_sql
+from runlane.registry.runs.approvals import get_approval
 from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH
 
 _PLACES: Final = affected_sql("r")
 _LOOKUPS: Final = {
-    "run": """SELECT r.name AS run, r.created_by AS started_by, nullif(r.input, '{}') AS input, array(
+    "run": """SELECT r.name AS run, r.created_by AS started_by, array(
         SELECT t.value FROM run_targets rt JOIN targets t ON t.id = rt.target_id WHERE rt.run_id = r.id
         LIMIT 6) AS run_targets FROM job_histories r""",
     "target": "SELECT r.value AS target FROM targets r",
@@ -84,8 +87,8 @@ async def describe_events(
     for event, found in zip(events, details, strict=True):
         is_announcement = has_advice and event.type in (*ANNOUNCEMENTS, TICKET_REQUESTED)
         omitted = [] if is_announcement else [*_ADVICE]
-        if event.type != EVENT_CATALOG.workflow.approval.requested.name:
-            omitted.append("input")
+        if event.type == EVENT_CATALOG.workflow.approval.requested.name and "run" in found:
+            found.update(await _load_approval(conn, event))
         fields: dict[str, Any] = {"finding": event.data.get("check_id"), **event.data}
         # The payload was redacted when it was published, but these values were not.
         fields |= {name: _redact(value) for name, value in found.items() if value and name not in omitted}
@@ -100,6 +103,20 @@ async def describe_events(
                     del fields[name]
         messages.append(describe(event, fields, base_url))
     return messages
+
+
+async def _load_approval(conn: Connection, event: EventSummary) -> dict[str, object]:
+    ref = StepIdentity(event.workspace_id, UUID(str(event.data["run_id"])), str(event.data["step_id"]))
+    try:
+        approval = await get_approval(conn, ref)
+    except Refused:  # Retention has deleted the run or its steps.
+        return {}
+    return {
+        "input": approval.input,
+        "overrides": approval.overrides,
+        "supplied_by": ", ".join(approval.supplied_by),
+        "step_results": {each.label: each.result for each in approval.results},
+    }
 
 
 async def load_titles(conn: Connection, events: Sequence[Envelope]) -> dict[UUID, str]:

@@ -1,13 +1,14 @@
 """The `runlane run` commands."""
 
 import json
+from collections.abc import Iterator
 from typing import Annotated
 from uuid import UUID
 
 import typer
 
 from runlane.cli.choices import choices
-from runlane.cli.client import Json, console_url, get_field, load_profile, open_client
+from runlane.cli.client import ApiClient, Json, console_url, get_field, load_profile, open_client
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
     PRIORITIES,
@@ -137,6 +138,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
             reasons = [str(reason) for reason in (found["blocked_reason"], problem) if reason]
             found["blocked_reason"] = ". ".join(reasons) or None
         results = [] if as_json else list(describe_results(client, found))
+        approvals = {} if as_json else _load_approvals(client, found)
     if as_json:
         print_json(found)
         return
@@ -150,8 +152,9 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     if found["successor_id"]:
         fields.append(("RERUN AS", found["successor_id"]))
     fields += [(name.upper(), found[name]) for name in ("key", "timeout_s", "scheduled_at") if found[name]]
-    if found["input"]:
-        fields.append(("INPUT", json.dumps(found["input"], ensure_ascii=False)))
+    fields += [(name.upper(), _as_text(found[name])) for name in ("input", "overrides") if found[name]]
+    if found["supplied_by"] not in ([], [found["created_by"]]):
+        fields.append(("SUPPLIED BY", ", ".join(get_field(found, "supplied_by", list[str]))))
     if compacted := found.get("compacted_jobs"):
         fields.append(("COMPACTED JOBS", f"{compacted} found nothing new and are no longer listed"))
     fields.append(("CONSOLE", console_url(f"/runs/{found['id']}")))
@@ -169,11 +172,33 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
         name = step["step_id"]
         if step.get("settlement"):
             print("\n" + escape_controls(f"The undo {name} was settled by {step['settlement']}"))
-        if (step["tool_id"], step["status"]) == ("approval", "running"):
-            print("\n" + escape_controls(f"Step {name} awaits approval. {step['message'] or ''}".rstrip()))
-            note(f"Next: runlane run step approve {found['id']} {name}")
+    for name, approval in approvals.items():
+        print("", *map(escape_controls, _describe_approval(name, approval)), sep="\n")
+        note(f"Next: runlane run step approve {found['id']} {name}")
     if lines := list(describe_summary(found, is_detailed=True)):
         print("", *lines, sep="\n")
+
+
+def _load_approvals(client: ApiClient, run: Json) -> dict[str, Json]:
+    """Return what each waiting approval of a run covers, by step."""
+    return {
+        str(step["step_id"]): client.get(f"{PATH}/{run['id']}/steps/{step['step_id']}/approval")
+        for step in get_field(run, "steps", list[Json])
+        if (step["tool_id"], step["status"]) == ("approval", "running")
+    }
+
+
+def _describe_approval(step_id: str, approval: Json) -> Iterator[str]:
+    yield f"Step {step_id} awaits approval. {approval['question'] or ''}".rstrip()
+    for each in get_field(approval, "results", list[Json]):
+        yield f"  After {each['label']}: {_as_text(each['result'])}"
+    for step in get_field(approval, "next_steps", list[Json]):
+        options = f" {_as_text(step['config'])}" if step["config"] else ""
+        yield f"  Then {step['step_id']}: {step['run']}{options}"
+
+
+def _as_text(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)
 
 
 @app.command("diff")
@@ -311,7 +336,7 @@ def _reason_rows(step: Json) -> list[Json]:
 
 @step_app.command("approve")
 def approve_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Approve a step, so that the run continues."""
+    """Approve a step, so that the run continues. `runlane run show` shows what that covers."""
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/approve", {"reason": reason})
     print_result(result, f"Approved step {step} of run {result['run_id']}.", as_json=as_json)

@@ -1,7 +1,7 @@
 """Tables for schedules and event triggers."""
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
 from runlane.db.tables.base import (
     NOW,
@@ -29,6 +29,7 @@ schedules = table(
     required("is_intrusive", sa.Boolean, default="false"),
     required("version", sa.Integer, default="1"),
     nullable("created_by", sa.Text),
+    required("editors", JSONB, default="'{}'"),  # By part of `run`, the names of those whose edits stand.
     nullable("expected_at", Timestamp),  # Earliest firing not yet recorded, if any.
     nullable("paused_at", Timestamp),
     created_at(),
@@ -69,6 +70,7 @@ pending_triggers = table(
     nullable("host", sa.Text),  # Null if the event is about the whole target, or the trigger has no scope.
     nullable("project_id", sa.Uuid),  # Project of the run to start, if any.
     nullable("input", JSONB),
+    required("supplied_by", ARRAY(sa.Text), default="'{}'"),  # Who chose the input.
     nullable("key", sa.Text),  # The run key that the event waits for.
     required("queued_at", Timestamp, default=NOW),
     sa.PrimaryKeyConstraint("id"),

@@ -52,6 +52,7 @@ class _Event:
     hops: int
     input: dict[str, object]
     key: str | None
+    supplied_by: list[str]
 
 
 # Indexes: pending_triggers_events, job_histories_key.
@@ -71,7 +72,7 @@ ON CONFLICT (request_id) DO NOTHING
 """
 
 _DUE_EVENTS: Final = f"""
-SELECT id, event, hops, input, key FROM pending_triggers g
+SELECT id, event, hops, input, key, supplied_by FROM pending_triggers g
 WHERE workspace_id = $1 AND definition_id = $2 AND {_IS_DUE} ORDER BY id LIMIT {BATCH_SIZE}
 """
 
@@ -125,6 +126,7 @@ def _for_event(request: StartRun, event: _Event, scopes: Sequence[Scope]) -> Sta
         created_by=f"event {event.event}",
         hops=event.hops,
         input=event.input,
+        supplied_by=event.supplied_by,
         selection=selection_from_scope(Scope().model_copy(update=union)),
     )
 

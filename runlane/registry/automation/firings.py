@@ -367,6 +367,8 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         definition_version=resolved.version,
         may_intrude=schedule.is_intrusive,
         input=template.get("input", {}),
+        overrides=template["config"],
+        supplied_by=schedule.supplied_by,
         key=template.get("key"),
         timeout_s=template.get("timeout_s"),
         scheduled_at=firing.due_at,

@@ -29,6 +29,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
 from runlane.inventory import scopes
 from runlane.inventory.event_filters import select_ids
+from runlane.registry.automation.editors import record_edit
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.service import configure_definition
 from runlane.registry.lifecycle import wakeups
@@ -77,6 +78,7 @@ class ScheduleRow:
     """Whether its scan was intrusive when the schedule was saved. If not, an intrusive one is skipped."""
     version: int
     created_by: str | None
+    editors: dict[str, list[str]]
     created_at: datetime
     expected_at: datetime | None
     paused_at: datetime | None
@@ -94,6 +96,12 @@ class ScheduleRow:
         with suppress(Invalid):  # The firing records why it is skipped.
             source, config = self.run["definition"], self.run["config"]
             await configure_definition(conn, self.workspace_id, source, config, may_enqueue=audit.may_enqueue)
+
+    @property
+    def supplied_by(self) -> list[str]:
+        """The names of its creator and of the editors whose choices stand."""
+        editors = [name for each in self.editors.values() for name in each]
+        return [self.created_by, *editors] if self.created_by else editors
 
     @property
     def scope(self) -> scopes.Scope:
@@ -170,6 +178,8 @@ async def update_schedule(
     run, spec = {**current.run, **changes.run}, {**current.spec, **changes.spec}
     request = NewSchedule(workspace_id, changes.name or current.name, run, spec)
     values = await _validate(conn, request, current.as_of, audit, has_new_scope="scope" in changes.run)
+    if audit.name:
+        values["editors"] = record_edit(current.editors, current.run, values["run"], audit.name)
     if request.name != current.name:
         await QUOTA.reserve_name(conn, request.workspace_id, request.name, _IS_LIVE)
     if spec != current.spec and current.paused_at is None:
@@ -272,7 +282,7 @@ async def lock_desired_schedules(
 
 async def _validate(
     conn: Connection, request: NewSchedule, now: datetime, audit: AuditContext, *, has_new_scope: bool = True
-) -> dict[str, object]:
+) -> dict[str, Any]:
     """Validate a schedule request and return its column values.
 
     An unchanged scope is not validated again, so that a deleted target does not block other edits.

@@ -34,7 +34,7 @@ class ApprovalOptions(StrictModel):
     message: str = Field("", max_length=1_000)
     """The question for the approver."""
     prevent_self_approval: bool = False
-    """Whether those who started the run, or a run that it repeats, are barred from approving."""
+    """Whether those who started the run, or supplied its input or overrides, are barred from approving."""
 
 
 CONTROL_OPTIONS: Final[dict[str, type[StrictModel]]] = {

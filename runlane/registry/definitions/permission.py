@@ -4,12 +4,12 @@ Both are checked whenever a run is stored or repeated, and when a definition or 
 these later start runs without a caller.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from runlane.core.errors import Forbidden, Invalid
 from runlane.registry.definitions.model import StepDefinition
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS
+from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WorkflowTool
 from runlane.scanning.tools.intrusive import find_intrusive_options, find_unknown_requests
 from runlane.workspaces.api_keys import Permission
 
@@ -66,6 +66,20 @@ def check_cancel_permission(step_id: str, tool_id: str, *, may_enqueue: bool) ->
             "or select only the jobs of a scan tool."
         )
         raise Forbidden(detail, code="run.tasks")
+
+
+def check_second_person_kept(
+    steps: Iterable[StepDefinition], overrides: Mapping[str, Mapping[str, object]]
+) -> None:
+    """Raise `definition.invalid` if an override would let its own author approve."""
+    option = "prevent_self_approval"
+    for step in steps:
+        needs_second_person = step.tool_id == WorkflowTool.APPROVAL and step.config.get(option)
+        if needs_second_person and overrides.get(step.step_id, {}).get(option, True) is not True:
+            detail = f"A run cannot turn off `{option}` of step '{step.step_id}'. Change the definition."
+            raise Invalid(
+                detail, code="definition.invalid", fields={f"config.{step.step_id}.{option}": detail}
+            )
 
 
 def check_opt_in(steps: Iterable[StepDefinition]) -> None:

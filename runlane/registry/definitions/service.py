@@ -30,7 +30,11 @@ from runlane.registry.definitions.model import (
     load_definition,
     parse_definition,
 )
-from runlane.registry.definitions.permission import check_permission, check_task_permission
+from runlane.registry.definitions.permission import (
+    check_permission,
+    check_second_person_kept,
+    check_task_permission,
+)
 from runlane.workspaces.api_keys import Permission
 
 QUOTA: Final = Quota("definition", workflow_definitions, 100)
@@ -146,6 +150,7 @@ async def configure_definition(
         if (not step.is_scan and step.step_id in config) or (step.task and not found.definition_id)
     )
     check_task_permission(written, may_enqueue=may_enqueue)
+    check_second_person_kept(found.definition.steps, config)
     configured = await run_in_thread(workspace_id, lambda: found.definition.with_config(config))
     return replace(found, definition=configured)
 

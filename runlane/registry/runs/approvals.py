@@ -1,23 +1,76 @@
-"""The approval steps of runs: those that wait, and decisions on them."""
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The approval steps of runs: those that wait, what they cover, and decisions on them."""
 
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Final
 from uuid import UUID
 
+from pydantic import computed_field
 from sqlalchemy import and_, case, select
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, StepIdentity, record_audit
 from runlane.core.errors import Conflict, Forbidden
+from runlane.core.read_models import described, get_values, read_model
 from runlane.db import commands, query
-from runlane.db.connection import Connection, encode_json
+from runlane.db.connection import Connection, Record, encode_json
+from runlane.db.crud import require_found
 from runlane.db.tables import job_histories, jobs, run_steps
 from runlane.registry.definitions.control_options import ApprovalOptions
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.workflow_jobs import REFUSED, JobEnding, advance_control_job, end_jobs
-from runlane.registry.lifecycle.states import StepStatus
-from runlane.registry.lifecycle.step_graph import WorkflowTool
-from runlane.registry.runs.lookups import is_step, lock_run, lock_step
+from runlane.registry.lifecycle.guards import is_rerun
+from runlane.registry.lifecycle.states import JobStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import TASK_PREFIX, WorkflowTool, find_upstream
+from runlane.registry.runs.choices import RunChoices, load_choices
+from runlane.registry.runs.lookups import EXECUTED_IN, STEP_NEEDS, is_step, lock_run, lock_step
 from runlane.registry.runs.start import check_approval_limit
+from runlane_sdk.effects import MAX_VALUE_BYTES
+from runlane_sdk.untyped import as_plain_json
+
+MAX_VALUES: Final = 20
+"""The return values of one fan-out that an approval shows."""
+
+
+@read_model
+class UpstreamResult:
+    """The outcome of a task step above an approval."""
+
+    step_id: str
+    status: StepStatus
+    for_each: str | None
+    result: object = described("The return value. With `for_each`, a list of the first jobs' values.")
+    unlisted: int = described("Completed jobs that the list leaves out, after 20 values or 256 KiB.")
+    not_completed: int = described("Jobs without a value, such as failures within the tolerance.")
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def label(self) -> str:
+        """The step's id, followed by what `result` does not show."""
+        notes = [] if self.status is StepStatus.COMPLETED else [str(self.status)]
+        if self.for_each and self.not_completed:
+            notes.append(f"{self.not_completed:,} not completed")
+        if self.unlisted:
+            notes.append(f"{self.unlisted:,} more not shown")
+        return f"{self.step_id} ({', '.join(notes)})" if notes else self.step_id
+
+
+@read_model
+class DownstreamStep:
+    """A step below an approval."""
+
+    step_id: str
+    run: str = described("The tool, or `task:NAME`.")
+    config: dict[str, object] = described("Its options, with the run's overrides applied.")
+
+
+@read_model
+class Approval(RunChoices):
+    """The facts that an approver decides on."""
+
+    question: str | None
+    results: list[UpstreamResult] = described("The tasks above the approval, with its own needs first.")
+    next_steps: list[DownstreamStep]
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +111,73 @@ async def list_waiting(
     return await query.fetch_all(conn, statement.order_by(step.opened_at).limit(limit), WaitingApproval)
 
 
+_IN_STEP: Final = f"workspace_id = $1 AND run_id = $2 AND step_id = $3 AND NOT {is_rerun('j')}"
+_VALUES: Final = f"""
+SELECT result FROM (
+  SELECT *, sum(octet_length(result::text)) OVER (
+    ORDER BY subject_id ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS bytes_before
+  FROM (SELECT subject_id, result FROM jobs j WHERE {_IN_STEP} AND status = '{JobStatus.COMPLETED}'
+        ORDER BY subject_id LIMIT {MAX_VALUES}) first) measured
+WHERE coalesce(bytes_before, 0) < {MAX_VALUE_BYTES} ORDER BY subject_id
+"""
+_COUNTS: Final = f"""
+SELECT count(*), count(*) FILTER (WHERE status = '{JobStatus.COMPLETED}') FROM jobs j WHERE {_IN_STEP}
+"""
+
+
+async def get_approval(conn: Connection, ref: StepIdentity) -> Approval:
+    """Return what an approval covers, whether or not it has been decided.
+
+    Raises:
+        NotFound: `run.not_found`, `step.not_found`.
+        Conflict: `step.not_approval`.
+    """
+    choices = await load_choices(conn, ref.workspace_id, ref.run_id)
+    statement = (
+        select(run_steps, STEP_NEEDS.label("needs"), EXECUTED_IN.label("executed_in"))
+        .where(run_steps.c.workspace_id == ref.workspace_id, run_steps.c.run_id == ref.run_id)
+        .order_by(run_steps.c.position)
+    )
+    steps = {row["step_id"]: row for row in await query.fetch_records(conn, statement)}
+    own = require_found(steps.get(ref.step_id), "step", ref.step_id)
+    _require_approval(ref, own["tool_id"])
+    needs = {step_id: step["needs"] for step_id, step in steps.items()}
+    above = sorted(find_upstream(needs, ref.step_id), key=lambda each: (each not in own["needs"], each))
+    below = [step for step_id, step in steps.items() if ref.step_id in find_upstream(needs, step_id)]
+    return Approval(
+        **get_values(choices),
+        question=own["config"].get("message"),
+        results=[await _load_result(conn, steps[each]) for each in above if steps[each]["task"]],
+        next_steps=[_describe_step(step) for step in below],
+    )
+
+
+async def _load_result(conn: Connection, step: Record) -> UpstreamResult:
+    key = (step["workspace_id"], step["executed_in"], step["step_id"])
+    values = [_without_tags(value) for value in await query.fetch_values(conn, _VALUES, *key)]
+    ((total, completed),) = await conn.fetch(_COUNTS, *key)
+    return UpstreamResult(
+        step_id=step["step_id"],
+        status=step["status"],
+        for_each=step["for_each"],
+        result=values if step["for_each"] else next(iter(values), None),
+        unlisted=completed - len(values),
+        not_completed=total - completed,
+    )
+
+
+def _without_tags(value: object) -> object:
+    try:
+        return as_plain_json(value)
+    except ValueError:
+        return value
+
+
+def _describe_step(step: Record) -> DownstreamStep:
+    run = f"{TASK_PREFIX}{step['task']}" if step["task"] else step["tool_id"]
+    return DownstreamStep(step["step_id"], run, step["config"])
+
+
 async def decide(conn: Connection, ref: StepIdentity, audit: AuditContext, *, is_approved: bool) -> None:
     """Approve or refuse a step, and record that in the audit log. The first decision stands.
 
@@ -71,9 +191,7 @@ async def decide(conn: Connection, ref: StepIdentity, audit: AuditContext, *, is
     """
     await admission.lock_admission(conn, ref.run_id)
     step = await lock_step(conn, await lock_run(conn, ref.workspace_id, ref.run_id), ref.step_id)
-    if step.tool_id != WorkflowTool.APPROVAL:
-        detail = f"Step '{ref.step_id}' is not an approval. See `runlane run show {ref.run_id}`."
-        raise Conflict(detail, code="step.not_approval")
+    _require_approval(ref, step.tool_id)
     step.require_open()
     if step.status is StepStatus.WAITING:
         detail = f"Step '{ref.step_id}' cannot be decided yet. Wait for the steps that it needs."
@@ -97,15 +215,17 @@ async def decide(conn: Connection, ref: StepIdentity, audit: AuditContext, *, is
 
 async def _check_approver(conn: Connection, ref: StepIdentity, name: str | None) -> None:
     config = await query.fetch_value(conn, select(run_steps.c.config).where(is_step(ref.run_id, ref.step_id)))
-    run_id = ref.run_id if ApprovalOptions.model_validate(config).prevent_self_approval else None
-    while run_id:  # A rerun has the input that the original's starter chose.
-        run = select(*job_histories.c["created_by", "rerun_of"]).filter_by(
-            workspace_id=ref.workspace_id, id=run_id
+    if not ApprovalOptions.model_validate(config).prevent_self_approval:
+        return
+    if name in (await load_choices(conn, ref.workspace_id, ref.run_id)).supplied_by:
+        detail = (
+            f"'{name}' started this run or supplied its input, and step '{ref.step_id}' has "
+            "`prevent_self_approval`. Ask someone else to approve it."
         )
-        ((starter, run_id),) = await query.fetch_records(conn, run)
-        if starter == name:
-            detail = (
-                f"'{name}' started this run or one that it repeats, and step '{ref.step_id}' has "
-                "`prevent_self_approval`. Ask someone else to approve it."
-            )
-            raise Forbidden(detail, code="step.own_run")
+        raise Forbidden(detail, code="step.own_run")
+
+
+def _require_approval(ref: StepIdentity, tool_id: str) -> None:
+    if tool_id != WorkflowTool.APPROVAL:
+        detail = f"Step '{ref.step_id}' is not an approval. See `runlane run show {ref.run_id}`."
+        raise Conflict(detail, code="step.not_approval")

@@ -32,6 +32,7 @@ from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.step_graph import TASK_PREFIX, Condition, WorkflowTool
 from runlane.registry.runs.attempts import Attempt, JobError, list_attempts, list_errors
+from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS
 from runlane.registry.runs.progress import (
     Estimate,
@@ -301,6 +302,8 @@ class RunDetails(Run):
     target_values: list[str] = described("Domains, addresses or networks of the first 10 targets.")
     targets_total: int
     input: dict[str, object]
+    overrides: dict[str, dict[str, object]] = described(OVERRIDES)
+    supplied_by: list[str] = described(SUPPLIED_BY)
     jobs: dict[JobStatus, int]
     compacted_jobs: int = described("Completed jobs that found nothing new and are no longer listed.")
     steps: list[Step]
@@ -403,7 +406,7 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
         targets=target_ids,
         target_values=await query.fetch_values(conn, values.order_by(targets.c.id)),
         targets_total=await query.count(conn, run_targets, *in_run),
-        input=await query.fetch_value(conn, select(job_histories.c.input).filter_by(id=run.id)),
+        **asdict(await load_choices(conn, workspace_id, run_id)),
     )
 
 

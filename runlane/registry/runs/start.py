@@ -43,6 +43,7 @@ from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 from runlane.registry.policies import pauses
 from runlane.registry.policies.logins import add_login_sites
 from runlane.registry.policies.rate_limits import check_rates_sufficient
+from runlane.registry.runs.choices import RunChoices, load_choices
 from runlane.registry.runs.lookups import LockedRun, lock_run
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.exclusions import Exclusion, infer_exclusion
@@ -132,6 +133,10 @@ class StartRun:
     """Whether someone with the permission `runs:intrusive` asked for the run."""
     input: Mapping[str, object] = field(default_factory=dict)
     """JSON values for the run's tasks."""
+    overrides: Mapping[str, Mapping[str, object]] = field(default_factory=dict)
+    """By step, the options in `definition` that were chosen for this run. A rerun gets its original's."""
+    supplied_by: Sequence[str] = ()
+    """Who chose the input and the overrides, besides `created_by` and those of a rerun's original."""
     key: str | None = None
     """No two open runs of a workspace have the same key. Only for a definition that has none."""
     timeout_s: int | None = None
@@ -240,6 +245,7 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         max_age_days=request.max_age_days if request.changed else None,
         may_intrude=request.may_intrude,
         input=request.input,
+        overrides=request.config,
         key=request.key,
         timeout_s=request.timeout_s,
     )
@@ -312,6 +318,7 @@ async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = F
 async def insert_run(conn: Connection, request: StartRun) -> UUID:
     """Store a run and its steps, without targets. It checks only the key, and raises `run.key_taken`."""
     run = job_histories.c
+    choices = await _collect_choices(conn, request)
     statement = insert(job_histories).values(
         workspace_id=request.workspace_id,
         name=request.name,
@@ -333,6 +340,8 @@ async def insert_run(conn: Connection, request: StartRun) -> UUID:
         port=request.port,
         rescan_of=request.rescan_of,
         input=dict(request.input),
+        overrides=choices.overrides,
+        supplied_by=choices.supplied_by,
         key=request.key,
         timeout_s=request.timeout_s,
         scheduled_at=request.scheduled_at,
@@ -346,6 +355,18 @@ async def insert_run(conn: Connection, request: StartRun) -> UUID:
             raise Conflict(detail, code=KEY_TAKEN)
     await _write_steps(conn, run_id, request)
     return cast("UUID", run_id)
+
+
+async def _collect_choices(conn: Connection, request: StartRun) -> RunChoices:
+    overrides = {step_id: dict(options) for step_id, options in request.overrides.items() if options}
+    suppliers = set(request.supplied_by)
+    if request.created_by and request.trigger != "event":  # There it names the event.
+        suppliers.add(request.created_by)
+    if request.rerun_of:
+        original = await load_choices(conn, request.workspace_id, request.rerun_of)
+        overrides = original.overrides
+        suppliers.update(original.supplied_by)
+    return RunChoices(dict(request.input), overrides, sorted(suppliers))
 
 
 async def open_steps(conn: Connection, run_id: UUID, scopes: Mapping[str, datetime | None]) -> int:

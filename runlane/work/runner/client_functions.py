@@ -7,7 +7,6 @@ from uuid import UUID
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core.errors import Conflict
 from runlane.work import admin, queries
-from runlane.work.chains import with_hops
 from runlane.work.enqueue import enqueue
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.registry import load_kinds
@@ -32,7 +31,7 @@ async def _enqueue(context: CallContext, specs: list[FollowUpSpec]) -> list[tupl
         kinds = await load_kinds(conn, {spec.kind for spec in specs})
         parent = {"parent": str(context.item_id)}
         items = [
-            with_hops(replace(item, provenance={**parent, **item.provenance}), context.hops)
+            context.chain.pass_to(replace(item, provenance={**parent, **item.provenance}))
             for item in follow_up_items(specs, kinds)
         ]
         return [(result.id, result.is_new) for result in await enqueue(conn, context.workspace_id, items)]

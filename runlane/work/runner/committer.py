@@ -16,7 +16,7 @@ from runlane.core.tasks import new_backoff
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_timeout, is_unavailable
 from runlane.work import application_events
-from runlane.work.chains import get_hops
+from runlane.work.chains import Chain
 from runlane.work.completion import complete_items, enqueue_follow_ups
 from runlane.work.functions import CommitContext, WorkerFunctions
 from runlane.work.kinds import AnyKind
@@ -131,7 +131,7 @@ async def _publish(conn: Connection, item: ClaimedItem, specs: Sequence[EventSpe
         subject,
         payloads,
         traceparent=str(traceparent or ""),
-        emitter_hops=get_hops(item.provenance),
+        emitter=Chain.of(item.provenance),
     )
 
 

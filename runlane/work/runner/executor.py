@@ -25,7 +25,7 @@ from runlane.core.tasks import run_supervised
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS, is_unavailable
 from runlane.telemetry import health
-from runlane.work.chains import get_hops
+from runlane.work.chains import Chain
 from runlane.work.claims import claim_items, time_until_due
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.functions import CallContext, WorkerFunctions
@@ -629,7 +629,7 @@ class WorkExecutor:
                 value = await self._renewer.extend(item, timedelta(seconds=request.duration_s))
             else:
                 claimed, pool = item.claimed, self._committer.pool
-                context = CallContext(pool, claimed.workspace_id, claimed.id, get_hops(claimed.provenance))
+                context = CallContext(pool, claimed.workspace_id, claimed.id, Chain.of(claimed.provenance))
                 value = await self._config.functions.call(context, request.name, request.args)
         except Exception as error:  # noqa: BLE001  # The error is raised in the handler.
             failure = build_failure(error).model_dump()

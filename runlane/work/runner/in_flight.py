@@ -12,7 +12,7 @@ from runlane.core import names
 from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.json_values import find_unstorable
 from runlane.core.redaction.scrub import scrub_excerpt
-from runlane.work.chains import get_hops, with_hops
+from runlane.work.chains import Chain
 from runlane.work.kinds import AnyKind, AttemptLimits
 from runlane.work.logs import AttemptLog
 from runlane.work.model import (
@@ -123,8 +123,8 @@ def success_result(
 
     Raises `Invalid` if the handler's return value, or a new work item that it requested, is not valid.
     """
-    hops = get_hops(item.claimed.provenance)
-    follow_ups = tuple(with_hops(each, hops) for each in follow_up_items(message.follow_ups, kinds))
+    chain = Chain.of(item.claimed.provenance)
+    follow_ups = tuple(chain.pass_to(each) for each in follow_up_items(message.follow_ups, kinds))
     return AttemptSuccess(item.claimed.ref, item.usage, follow_ups, parse_storable(message.result, "result"))
 
 

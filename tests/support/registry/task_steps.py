@@ -11,11 +11,12 @@ from uuid import UUID
 from lanes.tasks.backlogs import run_task_steps
 from runlane.core.backoff import pause
 from runlane.registry.definitions.model import Definition, parse_definition
+from runlane.registry.jobs.task_jobs import advance_step
 from runlane.registry.runs import task_functions
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
-from runlane.work.model import WorkClaimRequest
+from runlane.work.model import ClaimedItem, WorkClaimRequest
 from runlane_sdk.handlers import find_handlers
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.factories import LOCATE_FINDINGS
@@ -71,6 +72,18 @@ class Runs:
     async def until_started(self, run_id: str, step_id: str) -> None:
         statement = "SELECT true FROM jobs WHERE run_id = $1 AND step_id = $2 AND status = 'in_progress'"
         await self.harness.until(statement, run_id, step_id)
+
+    async def claim(self, slots: int = 100) -> list[ClaimedItem]:
+        """Bring the running task steps up to date, as the lanes process does, and claim work items."""
+        leases = {each.name: timedelta(minutes=5) for each in KINDS}
+        async with self.api.pool.acquire() as conn, conn.transaction():
+            for step in await conn.fetch("SELECT run_id, step_id FROM run_steps ORDER BY run_id, position"):
+                await advance_step(conn, *step)
+            return await claim_items(conn, WorkClaimRequest("fake", {"general": slots}, leases))
+
+    @property
+    def queue(self) -> QueueHarness:
+        return QueueHarness(self.api.pool, self.caller.workspace_id)
 
     async def add_hosts(self, domain: str, *labels: str) -> None:
         target_id, hosts = await self.api.add_target(self.caller, domain), [f"{x}.{domain}" for x in labels]

@@ -79,6 +79,11 @@ async def test_every_loop_ends_and_a_chain_of_the_same_length_does_not_notice(ru
     assert [items[f"chain.{name}"] for name in ("follow", "enqueue", "after_stop")] == [half, half, 3]
     stopped = await pool.fetch("SELECT data ->> 'name' FROM outbox WHERE type = 'workflow.trigger.stopped'")
     assert sorted(name for (name,) in stopped) == ["bus", "chain.follow", "ping"]
+    suppliers = await pool.fetch("""
+        SELECT to_jsonb(supplied_by) FROM job_histories WHERE name <> 'bus'
+        UNION SELECT provenance -> 'supplied_by' FROM work_item_details JOIN work_items ON id = item_id
+        WHERE kind IN ('chain.follow', 'chain.enqueue')""")
+    assert [names for (names,) in suppliers] == [["test"]]
 
 
 async def test_event_that_a_task_sends_through_the_api_continues_its_chain(runs: Runs) -> None:
