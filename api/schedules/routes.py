@@ -10,7 +10,7 @@ from api.dependencies import Access, IdempotencyKey, Paging, ReadRuns, WriteRuns
 from api.etags import IfMatch, etag, parse_if_match
 from api.problems import problems
 from api.routers import create_router
-from api.schedules.schemas import NewSchedule, Schedule, ScheduleQuery, ScheduleUpdate
+from api.schedules.schemas import NewSchedule, PausedSchedule, Schedule, ScheduleQuery, ScheduleUpdate
 from api.schemas import ReasonQuery, ReasonRequest, get_reason
 from runlane.core.errors import Conflict, NotFound, PreconditionRequired, Stale
 from runlane.core.read_models import from_json, to_json
@@ -117,11 +117,11 @@ async def list_schedule_firings(
 @router.post("/schedules/{schedule_id}/pause", responses=problems(NotFound))
 async def pause_schedule(
     access: WriteRuns, schedule_id: ScheduleId, body: ReasonRequest | None = None
-) -> Schedule:
+) -> PausedSchedule:
     """Pause a schedule. Runs that it has already started continue."""
     audit = access.audit_context(get_reason(body))
     row = await schedules.pause_schedule(access.conn, access.workspace_id, schedule_id, audit)
-    return await _to_response(access, row)
+    return PausedSchedule(**dict(await _to_response(access, row)), continues="Its open runs continue.")
 
 
 @router.post("/schedules/{schedule_id}/resume", responses=problems(NotFound))

@@ -186,3 +186,9 @@ class Schedule(ResponseModel):
     paused_at: datetime | None
     deleted_at: datetime | None
     next_firings: list[datetime] = Field(description="Upcoming times without jitter; empty while paused.")
+
+
+class PausedSchedule(Schedule):
+    """The result of pausing a schedule."""
+
+    continues: str = Field(description="The work that this pause does not stop, in words.")

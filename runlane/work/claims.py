@@ -40,6 +40,7 @@ from runlane.work.states import (
     WorkStatus,
     WorkVerb,
     has_no_predecessor_sql,
+    has_paused_run_sql,
     is_held_sql,
     row_allows_sql,
     runnable_sql,
@@ -123,6 +124,7 @@ def _is_eligible_sql(has_limits: bool) -> str:
     built_in = ", ".join(f"'{kind.name}'" for kind in BUILT_IN_KINDS)
     return f"""w.kind = ANY($kinds::text[]) AND ($worker = ANY(w.refused_by)) IS NOT TRUE
   AND ({is_held_sql("w.workspace_id")} AND w.kind NOT IN ({built_in})) IS NOT TRUE
+  AND {has_paused_run_sql("w")} IS NOT TRUE
   AND {limits.HAS_CAPACITY if has_limits else "true"} AND {has_no_predecessor_sql("w")}"""
 
 

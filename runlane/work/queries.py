@@ -27,7 +27,7 @@ from runlane.work.dead_letters import WorkDeadLetterSummary, list_item_dead_lett
 from runlane.work.kinds import BUILT_IN_KINDS
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.registry import BUILT_IN, IS_LIVE
-from runlane.work.states import ENDED, WorkStatus, is_held_sql, runnable_sql, running_sql
+from runlane.work.states import ENDED, WorkStatus, has_paused_run_sql, is_held_sql, runnable_sql, running_sql
 from runlane_sdk.effects import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
 
 MAX_LIST_LENGTH: Final = 1_000
@@ -83,7 +83,7 @@ class WorkItem:
     lease_expires_at: datetime | None
     reason: str | None = described("Why the item failed or was cancelled.")
     last_error: str | None
-    warning: str | None = described("Why the item is not making progress, if a worker is missing.")
+    warning: str | None = described("Why the item is not making progress, if it is paused or lacks a worker.")
     created_at: datetime
     ended_at: datetime | None
     archived_at: datetime | None
@@ -233,7 +233,9 @@ _STALLED_WORKER_AHEAD: Final = (
 _RELEASE_HINT: Final = " has stopped responding. If it is dead, run: runlane work release "
 ITEM_WARNING: Final = case(
     (IS_STALLED, "Its worker" + _RELEASE_HINT + work_items.c.worker),
-    ((work_items.c.status != WorkStatus.RUNNABLE) | query.any_of(work_items.c.kind, list(BUILT_IN)), None),
+    (work_items.c.status != WorkStatus.RUNNABLE, None),
+    (text(has_paused_run_sql("work_items")), "Its run is paused. See: runlane policy pause list"),
+    (query.any_of(work_items.c.kind, list(BUILT_IN)), None),
     (text(is_held_sql("work_items.workspace_id")), "Paused after a restore. See: runlane policy pause list"),
     (
         ~_HAS_WORKER,
@@ -397,6 +399,7 @@ _UNCLAIMED_KINDS: Final = f"""
 SELECT DISTINCT due.kind FROM (
   SELECT DISTINCT w.kind, w.lane FROM work_items w
   WHERE {runnable_sql("w")} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
+    AND {has_paused_run_sql("w")} IS NOT TRUE
 ) due
 WHERE NOT EXISTS (SELECT FROM work_kinds k WHERE k.name = due.kind AND k.live_until > statement_timestamp()
                     AND (k.lanes = '{{}}' OR due.lane = ANY (k.lanes)))

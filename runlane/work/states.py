@@ -8,6 +8,7 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import Final, Literal
 
+from runlane.core.names import RUN_PREFIX
 from runlane.core.state_machine import StateMachine
 from runlane_sdk.errors import Skip
 
@@ -107,6 +108,19 @@ def is_held_sql(workspace: str) -> str:
     """Build the condition that a workspace has the pause of `runlane.maintenance.restore`."""
     paused = "SELECT workspace_id FROM pauses WHERE resumed_at IS NULL AND level = 'restore'"
     return f"{workspace} = ANY(ARRAY({paused}))"
+
+
+def has_paused_run_sql(item: str) -> str:
+    """Build the condition that an item has the label of a run, and that the run or its toolset is paused.
+
+    It is null for an item without a label. The pauses are read once per statement, and only for such labels.
+    """
+    active = "FROM pauses WHERE resumed_at IS NULL"
+    runs = f"SELECT workspace_id || '{RUN_PREFIX}' || run_id {active} AND run_id IS NOT NULL"
+    workspaces = f"SELECT workspace_id {active} AND toolset = 'workflow'"
+    return f"""({item}.label LIKE '{RUN_PREFIX}________-____-____-____-____________' AND (
+  {item}.workspace_id = ANY(ARRAY({workspaces}))
+  OR {item}.workspace_id || {item}.label = ANY(ARRAY({runs}))))"""
 
 
 def runnable_sql(item: str) -> str:

@@ -86,7 +86,7 @@ async def pause_lane(context: Context, lane: str) -> Form:
             await rest.pause_lane(platform, lane, body)
 
     text = f"Pause the {lane} lane for all workspaces? Resume it within 7 days, or it will lose events."
-    return Form(text, submit, "Lane paused.")
+    return Form(text, submit, "Lane paused. Runs and the other lanes continue.")
 
 
 @action("/health/lanes/{lane}/resume", Permission.PLATFORM_ADMIN, "Resume")

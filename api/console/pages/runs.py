@@ -301,7 +301,12 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
 async def pause_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     text = f"Running jobs of “{run.name}” will finish. No new ones start until you resume it."
-    return Form(text, partial(rest.pause_run, context.access, run_id), "Run paused.")
+
+    async def submit(body: ReasonRequest) -> Done:
+        pause = await rest.pause_run(context.access, run_id, body)
+        return Done(f"Run paused. {pause.continues}")
+
+    return Form(text, submit)
 
 
 @action("/runs/{run_id:uuid}/resume", Permission.RUNS_WRITE, "Resume", "primary")

@@ -212,7 +212,11 @@ async def trigger_schedule(context: Context, schedule_id: UUID) -> Form:
 async def pause_schedule(context: Context, schedule_id: UUID) -> Form:
     schedule = await rest.get_schedule(context.access, schedule_id, Response())
     text = f"Pause “{schedule.name}”? Its open runs continue."
-    return Form(text, partial(rest.pause_schedule, context.access, schedule_id), "Schedule paused.")
+    return Form(
+        text,
+        partial(rest.pause_schedule, context.access, schedule_id),
+        "Schedule paused. Its open runs continue.",
+    )
 
 
 @action("/schedules/{schedule_id:uuid}/resume", Permission.RUNS_WRITE, "Resume")

@@ -18,7 +18,7 @@ from api.console.components import (
     id_link,
 )
 from api.console.formatting import duration, humanize, plural
-from api.console.forms import REASON, Field, Form, scope_fields
+from api.console.forms import REASON, Done, Field, Form, scope_fields
 from api.console.routing import Context, Reauthentication, action, page
 from api.dependencies import PageQuery
 from api.jobs.routes import get_backlog
@@ -186,12 +186,15 @@ class PauseForm(ScopeParams, ReasonRequest):
 
 @action("/workers/pause", Permission.POLICIES_WRITE, "Pause scanning")
 async def create_pause(context: Context) -> Form:
+    async def submit(body: PauseForm) -> Done:
+        request = PauseRequest(toolset=body.toolset, scope=body.scope, reason=body.reason)
+        pause = await pauses.create_pause(context.access, request)
+        subject = f"Toolset {pause.toolset}" if pause.toolset else "Scanning"
+        return Done(f"{subject} paused. {pause.continues}")
+
     return Form(
         "Running jobs will finish. No new ones start until you end the pause.",
-        lambda body: pauses.create_pause(
-            context.access, PauseRequest(toolset=body.toolset, scope=body.scope, reason=body.reason)
-        ),
-        "Scanning paused.",
+        submit,
         model=PauseForm,
         fields=[*scope_fields(), Field("toolset", help="Instead of hosts, pause only this toolset."), REASON],
     )

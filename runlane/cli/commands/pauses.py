@@ -40,7 +40,7 @@ def create(
     body: Json = {"reason": reason} if platform else {"reason": reason, "toolset": toolset, "scope": scope}
     with open_client() as client:
         result = client.post(_path(platform, toolset is not None or scope), body)
-    print_result(result, f"Paused {_describe(result)}.", as_json=as_json)
+    print_result(result, f"Paused {_describe(result)}. {result['continues']}", as_json=as_json)
 
 
 @app.command("delete")

@@ -271,9 +271,8 @@ def pause(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Pause a run. Running jobs finish, but no new jobs start."""
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/pause", {"reason": reason})
-    print_result(
-        result, f"Paused run {result['run_id']}. Continue it with `runlane run resume`.", as_json=as_json
-    )
+    text = f"Paused run {result['run_id']}. {result['continues']} Resume it with `runlane run resume`."
+    print_result(result, text, as_json=as_json)
 
 
 @app.command("resume")

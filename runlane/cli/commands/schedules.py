@@ -190,7 +190,8 @@ def delete(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = Fals
 def _perform(schedule: str, action: str, reason: str | None, *, as_json: bool) -> None:
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve_name(PATH, schedule)}/{action}", {"reason": reason})
-    print_result(result, f"{action.capitalize()}d schedule {result['name']}.", as_json=as_json)
+    text = f"{action.capitalize()}d schedule {result['name']}. {result.get('continues', '')}"
+    print_result(result, text.rstrip(), as_json=as_json)
 
 
 def _print(found: Json, as_json: bool) -> None:

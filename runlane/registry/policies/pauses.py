@@ -7,6 +7,7 @@ affected runs, so that it takes effect at once.
 
 A pause with a scope covers single jobs instead of whole steps, so `blackouts` applies it like a window.
 Tasks, waits and approvals scan nothing, so only a pause of their run or of their toolset holds them back.
+The work queue then claims none of their items (see `runlane.work.states.has_paused_run_sql`).
 The pause after a restore holds them and intrusive scans. The work queue and the deliveries obey it too.
 """
 
@@ -15,6 +16,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
+from pydantic import computed_field
 from sqlalchemy import select, update
 from sqlalchemy.dialects.postgresql import insert
 
@@ -41,6 +43,8 @@ from runlane.work.enqueue import NOTIFY_WORKERS
 
 QUOTA: Final = Quota("pause", pauses, 100)
 """Active pauses with a scope. Each is compared with every job."""
+
+_CLAIMED_JOBS: Final = "Jobs that a worker has already claimed finish."
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +83,23 @@ class Pause:
     created_at: datetime
     resumed_at: datetime | None
     resumed_by: str | None
+
+    @computed_field  # type: ignore[prop-decorator]
+    @property
+    def continues(self) -> str:
+        """The work that this pause does not stop, in words."""
+        if self.level is PauseLevel.RESTORE:
+            return "Scans that are not intrusive continue, and so does Runlane's own background work."
+        if self.level is PauseLevel.RUN:
+            return f"{_CLAIMED_JOBS} Work items that its tasks have enqueued continue, and so do timeouts."
+        if self.toolset == WORKFLOW_TOOLSET:
+            return f"{_CLAIMED_JOBS} Scans, timeouts and work items that are not steps continue."
+        parts = [_CLAIMED_JOBS]
+        if self.toolset or self.scope:
+            parts.append(f"Scans {'with other toolsets' if self.toolset else 'of other hosts'} continue.")
+        parts.append("Tasks, waits and approvals continue, also in new runs.")
+        parts.append(f"To hold those, pause the toolset '{WORKFLOW_TOOLSET}'.")
+        return " ".join(parts)
 
 
 @dataclass(frozen=True, slots=True)

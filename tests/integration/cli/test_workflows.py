@@ -19,3 +19,20 @@ async def test_run_shows_what_its_approval_covers(terminal: Terminal, caller: Ca
 
     assert '{"rest": {"duration": "1s"}}' in shown
     assert 'Step gate awaits approval.\n  Then rest: wait {"duration": "1s"}' in shown
+
+
+async def test_each_pause_says_what_continues(terminal: Terminal, caller: Caller) -> None:
+    await save(caller, "release", jobs=STEPS)
+    await terminal.run("run", "start", "-d", "release")
+    await terminal.run("schedule", "create", "daily", "-d", "release", "--cron", "0 6 * * *")
+    answers = {
+        "run pause @last": "Work items that its tasks have enqueued continue",
+        "policy pause create": "Tasks, waits and approvals continue",
+        "policy pause create --toolset probe": "Scans with other toolsets continue",
+        "policy pause create --toolset workflow": "work items that are not steps continue",
+        "schedule pause daily": "Its open runs continue",
+    }
+
+    for command, expected in answers.items():
+        result = await terminal.run(*command.split())
+        assert expected in result.out + result.err
