@@ -56,7 +56,14 @@ class Access:
         return self.principal.has(Permission.WORK_ITEMS_WRITE)
 
     def audit_context(self, reason: str | None) -> AuditContext:
-        return AuditContext(self.actor, self.principal.name, reason, self.may_intrude, self.may_enqueue)
+        return AuditContext(
+            self.actor,
+            self.principal.name,
+            reason,
+            may_intrude=self.may_intrude,
+            may_enqueue=self.may_enqueue,
+            may_read_events=self.principal.has(Permission.EVENTS_READ),
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,16 +5,18 @@ from uuid import UUID
 
 from fastapi import Path
 
-from api.definitions.schemas import NewDefinition
+from api.definitions.schemas import DefinitionSaved, NewDefinition
 from api.dependencies import Access, Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import ReasonQuery
 from runlane.core.errors import Conflict, NotFound
+from runlane.core.read_models import get_values
 from runlane.db.pagination import Page
 from runlane.inventory.scopes import Scope, name_scope
 from runlane.registry.definitions import service as definition_service
 from runlane.registry.definitions.service import DefinitionDetail, DefinitionVersion, SavedDefinition
+from runlane.registry.definitions.warnings import list_warnings
 
 router = create_router("definitions")
 
@@ -23,12 +25,16 @@ DefinitionId = Annotated[UUID, Path(description="The saved definition's id.")]
 
 
 @router.put("/definitions", responses=problems(NotFound, Conflict))
-async def save_definition(access: WriteRuns, body: NewDefinition) -> SavedDefinition:
-    """Save a scan definition. If the name is in use, this saves a new version."""
+async def save_definition(access: WriteRuns, body: NewDefinition) -> DefinitionSaved:
+    """Save a scan definition. If the name is in use, this saves a new version.
+
+    A definition with `on` also needs the permission `events:read`.
+    """
     conn, workspace_id = access.conn, access.workspace_id
     definition = await definition_service.read_definition(conn, workspace_id, body.definition)
     row = await definition_service.save_definition(conn, workspace_id, definition, access.audit_context(None))
-    return await _name_scopes(access, row)
+    warnings = await list_warnings(conn, workspace_id, definition)
+    return await _name_scopes(access, DefinitionSaved(**get_values(row), warnings=warnings))
 
 
 @router.get("/definitions")

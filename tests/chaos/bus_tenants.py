@@ -89,7 +89,9 @@ async def make_tenants(
         async with pool.acquire() as conn, conn.transaction():
             tenants.append(await _populate(conn, platform, webhooks, workspace_id, number))
             if has_runs:
-                await save_definition(conn, workspace_id, parse_definition(_SCAN), AuditContext())
+                await save_definition(
+                    conn, workspace_id, parse_definition(_SCAN), AuditContext(may_read_events=True)
+                )
     return tenants
 
 

@@ -8,7 +8,7 @@ from uuid import UUID
 import pydantic
 import yaml
 
-from api.console.components import Chips, Column, Lines, Link, Pager, Table, Text, View
+from api.console.components import Chips, Column, Lines, Link, Notice, Pager, Table, Text, View
 from api.console.formatting import with_query
 from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields
 from api.console.pages.scan_form import INPUT, SCAN_TYPES, build_start_form, describe_missing_programs
@@ -17,9 +17,11 @@ from api.definitions import routes as rest
 from api.definitions.schemas import NewDefinition
 from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, RequestModel
+from runlane.core.errors import Invalid
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
 from runlane.registry.definitions.service import SavedDefinition, read_definition
+from runlane.registry.definitions.warnings import list_warnings
 from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS
 from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Permission
@@ -100,12 +102,22 @@ async def show_definition(context: Context, definition_id: UUID) -> View:
     return View(
         saved.name,
         [
+            *await _load_warnings(context, saved),
             Text("Definition", _as_yaml(saved.body)),
             Table(versions.items, columns, title="History", key="version"),
             Pager(versions.next),
         ],
         actions=[f"{path}/delete", f"{path}/edit", _get_start_path(saved)],
     )
+
+
+async def _load_warnings(context: Context, saved: SavedDefinition) -> list[Notice]:
+    conn = context.access.conn
+    try:
+        definition = await read_definition(conn, saved.workspace_id, saved.body)
+    except Invalid as error:  # For example, its connector has been deleted.
+        return [Notice(error.describe(), "bad")]
+    return [Notice(text, "warn") for text in await list_warnings(conn, saved.workspace_id, definition)]
 
 
 @action("/definitions/{definition_id:uuid}/start", Permission.RUNS_WRITE, "Start run", "primary")

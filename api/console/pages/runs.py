@@ -248,7 +248,7 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
     ]
     if unlisted := run.targets_total - len(targets):
         targets.append(f"and {unlisted:,} more")
-    facts = {
+    facts: dict[str, object] = {
         "Targets": targets,
         "Started by": run.created_by or run.trigger,
         "Supplied by": describe_suppliers(run),

@@ -161,6 +161,8 @@ class AuditContext:
     """Whether the actor has the permission `runs:intrusive`."""
     may_enqueue: bool = False
     """Whether the actor has the permission `work_items:write`."""
+    may_read_events: bool = False
+    """Whether the actor has the permission `events:read`."""
 
     @property
     def clean_reason(self) -> str | None:

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
-from runlane.cli.client import Json, open_client
+from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Limit, Reason, Sort, read_definition
 from runlane.cli.output import Column, Listing, note, print_json, print_list, print_result
@@ -39,6 +39,8 @@ def save(
     with open_client() as client:
         saved = client.put(PATH, {"definition": read_definition(f"@{file.removeprefix('@')}")})
     print_result(saved, f"Saved definition {saved['name']}, version {saved['version']}.", as_json=as_json)
+    for warning in get_field(saved, "warnings", list[str]):
+        note(f"warning: {warning}")
 
 
 @app.command("edit")

@@ -7,6 +7,7 @@ from typing import Final
 from api.health.checks import check_health
 from api.health.model import CheckLevel, CheckResult
 from runlane.clients import temporal
+from runlane.local.doctor.definitions import check_definitions
 from runlane.local.doctor.host import check_installation
 from runlane.local.doctor.servers import check_owner, check_postgres, check_redis
 from runlane.local.doctor.temporal import check_gateway, check_temporal
@@ -18,6 +19,7 @@ Diagnostic = Callable[[Settings], Awaitable[list[CheckResult]]]
 SETUP_CHECKS: Final[Sequence[tuple[str, Diagnostic]]] = (
     ("postgres", check_owner),
     ("postgres", check_postgres),
+    ("postgres", check_definitions),
     ("redis", check_redis),
     ("temporal", check_temporal),
     ("gateway", check_gateway),

@@ -95,7 +95,14 @@ class ScheduleRow:
             raise Forbidden(detail, code="run.intrusive")
         with suppress(Invalid):  # The firing records why it is skipped.
             source, config = self.run["definition"], self.run["config"]
-            await configure_definition(conn, self.workspace_id, source, config, may_enqueue=audit.may_enqueue)
+            await configure_definition(
+                conn,
+                self.workspace_id,
+                source,
+                config,
+                key=self.run.get("key"),
+                may_enqueue=audit.may_enqueue,
+            )
 
     @property
     def supplied_by(self) -> list[str]:
@@ -292,7 +299,12 @@ async def _validate(
     is_intrusive, needs_targets = False, True
     try:
         resolved = await configure_definition(
-            conn, request.workspace_id, run["definition"], run["config"], may_enqueue=audit.may_enqueue
+            conn,
+            request.workspace_id,
+            run["definition"],
+            run["config"],
+            key=run.get("key"),
+            may_enqueue=audit.may_enqueue,
         )
         steps, needs_targets = resolved.definition.steps, resolved.definition.needs_targets
         is_intrusive = check_permission(steps, may_intrude=audit.may_intrude)

@@ -23,6 +23,7 @@ from runlane.db.tables import definition_versions, pending_triggers, schedules, 
 from runlane.inventory import scopes
 from runlane.registry.definitions import connectors
 from runlane.registry.definitions.builtin import BUILTIN
+from runlane.registry.definitions.keys import check_key_permission
 from runlane.registry.definitions.model import (
     Definition,
     connector_slugs,
@@ -137,11 +138,13 @@ async def configure_definition(
     source: str | Mapping[str, object],
     config: Mapping[str, Mapping[str, object]],
     *,
+    key: str | None = None,
     may_enqueue: bool = False,
 ) -> ResolvedDefinition:
     """Apply `find_definition` and then `Definition.with_config`, which takes a second for large options.
 
-    Raises `run.tasks` for an inline task step, or options for any but a scan step, unless `may_enqueue`.
+    Unless `may_enqueue`, raises `run.tasks` for an inline task step or options for any but a scan step, and
+    `run.key_reserved` if the run's `key` or the definition's would block a workflow with tasks.
     """
     found = await find_definition(conn, workspace_id, source)
     written = (
@@ -150,6 +153,9 @@ async def configure_definition(
         if (not step.is_scan and step.step_id in config) or (step.task and not found.definition_id)
     )
     check_task_permission(written, may_enqueue=may_enqueue)
+    await check_key_permission(
+        conn, workspace_id, found.definition, key, definition_id=found.definition_id, may_enqueue=may_enqueue
+    )
     check_second_person_kept(found.definition.steps, config)
     configured = await run_in_thread(workspace_id, lambda: found.definition.with_config(config))
     return replace(found, definition=configured)
@@ -180,8 +186,15 @@ async def save_definition(
         Invalid: `name.ambiguous` if the name looks like an ID.
         NotFound: The scope of a trigger has an unknown name.
         Conflict: `definition.builtin` if the name is that of a built-in definition; `definition.too_many`.
-        Forbidden: `run.intrusive`, `run.tasks`.
+        Forbidden: `run.intrusive`, `run.tasks`, `run.key_reserved`; `definition.events` if it has `on` and
+            the actor may not read events.
     """
+    if definition.on and not audit.may_read_events:
+        detail = (
+            f"The runs of '{definition.name}' would show the events in its `on`, so saving it needs the "
+            f"permission '{Permission.EVENTS_READ}'. Ask an administrator to grant it, or remove `on`."
+        )
+        raise Forbidden(detail, code="definition.events")
     triggers = [
         each.model_copy(update={"scope": await scopes.resolve_scope(conn, workspace_id, each.scope)})
         for each in definition.on
@@ -201,6 +214,7 @@ async def save_definition(
     same_name = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, name=name)
     if replaced := await query.fetch_optional(conn, same_name, SavedDefinition):
         check_task_permission(list_task_steps(replaced.body), may_enqueue=audit.may_enqueue)
+    await check_key_permission(conn, workspace_id, definition, may_enqueue=audit.may_enqueue)
     changes = {"body": body, "version": workflow_definitions.c.version + 1}
     upsert = (
         insert(workflow_definitions)

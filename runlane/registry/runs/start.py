@@ -223,7 +223,12 @@ async def resolve_request(conn: Connection, request: RunRequest) -> StartRun:
         NotFound: The scope has an unknown name.
     """
     resolved = await configure_definition(
-        conn, request.workspace_id, request.definition, request.config, may_enqueue=request.may_enqueue
+        conn,
+        request.workspace_id,
+        request.definition,
+        request.config,
+        key=request.key,
+        may_enqueue=request.may_enqueue,
     )
     scope = await resolve_scope(conn, request.workspace_id, request.scope, discovered=True)
     return StartRun(

@@ -395,11 +395,17 @@ async def test_operations_reject_ids_of_another_workspace(api: ApiHarness) -> No
     async with api.caller("ours") as ours, api.caller("theirs") as theirs:
         ids = await create_resources(api, theirs) | {"workspace_id": str(theirs.workspace_id)}
         named = [entry for entry in operations(api) if "{" in entry[1] and entry not in MAKES_ITS_OWN]
+        gate = {"name": "gate", "jobs": {ids["step_id"]: {"run": "approval"}}}
+        waiting = (await theirs.http.post("/v1/runs", json={"definition": gate})).json()["run_id"]
+        ids_by_path = {path: ids for _, path in named}
+        ids_by_path["/v1/runs/{run_id}/steps/{step_id}/approval"] = ids | {"run_id": waiting}
         before = await dump_database(api.pool, theirs.workspace_id)
-        responses = {(method, path): await call(ours.http, method, path, ids) for method, path in named}
+        responses = {
+            (method, path): await call(ours.http, method, path, ids_by_path[path]) for method, path in named
+        }
         assert await dump_database(api.pool, theirs.workspace_id) == before
         owned = {
-            path: (await call(theirs.http, "GET", path, ids)).status_code
+            path: (await call(theirs.http, "GET", path, ids_by_path[path])).status_code
             for method, path in named
             if method == "GET" and path not in NOT_A_DOCUMENT
         }

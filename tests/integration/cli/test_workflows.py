@@ -1,5 +1,7 @@
 """What commands say about approvals, pauses and definitions."""
 
+from pathlib import Path
+
 import pytest
 
 from tests.support.api_harness import Caller
@@ -36,3 +38,13 @@ async def test_each_pause_says_what_continues(terminal: Terminal, caller: Caller
     for command, expected in answers.items():
         result = await terminal.run(*command.split())
         assert expected in result.out + result.err
+
+
+async def test_saving_warns_of_an_unknown_task(terminal: Terminal, tmp_path: Path) -> None:
+    file = tmp_path / "order.yaml"
+    file.write_text('name: order\njobs: {ship: {run: "task:shop.shpi"}}')
+
+    saved = await terminal.run("config", "definition", "save", str(file))
+
+    assert saved.code == 0
+    assert "warning: No worker has loaded the task 'shop.shpi'" in saved.err

@@ -61,7 +61,9 @@ async def start_by_events(harness: RunHarness, example: "Example") -> UUID:
     workspace_id, definition = harness.workspace_id, example.definition
     event = ApplicationEmitted(name=definition.on[0].types[0].partition(":")[2], data=dict(example.input))
     async with harness.pool.acquire() as conn, conn.transaction():
-        await save_definition(conn, workspace_id, definition, AuditContext(may_enqueue=True))
+        await save_definition(
+            conn, workspace_id, definition, AuditContext(may_enqueue=True, may_read_events=True)
+        )
         await publish(conn, workspace_id, names.application_subject(uuid4()), [event, event])
 
     async def have_started() -> bool:

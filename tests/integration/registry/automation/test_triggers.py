@@ -209,7 +209,7 @@ async def test_merge_queues_triggers_with_its_run_and_tool(
         entry = {"types": ["asset.discovered"], "tools": tools}
         definition = parse_definition({"name": name, "on": [entry], "jobs": STEP})
         async with pool.acquire() as conn, conn.transaction():
-            await save_definition(conn, workspace_id, definition, AuditContext())
+            await save_definition(conn, workspace_id, definition, AuditContext(may_read_events=True))
     host = await enroll(pool, workspace_id)
     (job,) = (await host.claim(run.dispatches[0], "key", 1)).jobs
     found = FakeResult(records=[{"name": "app.a.test"}, {"name": "www.a.test"}])
