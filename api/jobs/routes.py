@@ -53,6 +53,7 @@ from runlane.registry.runs.attempts import (
     result_gone,
 )
 from runlane.registry.runs.bulk import CancelFilter
+from runlane.registry.runs.enqueued_items import describe_continuing
 from runlane.registry.runs.explain import BacklogEntry, JobDiagnosis, explain_job, explain_run, list_backlog
 from runlane.registry.runs.queries import Job, JobDetail
 from runlane.scanning.tools.staged import TooManyBytes, filter_lines
@@ -76,7 +77,7 @@ async def list_jobs(access: ReadJobs, query: Annotated[JobQuery, Query()]) -> Pa
 async def cancel_jobs(
     access: WriteJobs, body: CancelJobs, response: Response, key: IdempotencyKey = None
 ) -> Operation:
-    """Cancel all unfinished jobs that match a filter.
+    """Cancel all unfinished jobs that match a filter. Work items that their tasks have enqueued continue.
 
     The `Location` header has a URL to poll for progress.
     """
@@ -109,7 +110,8 @@ async def cancel_job(access: WriteJobs, job_id: JobId, body: ReasonRequest | Non
     """
     audit = access.audit_context(get_reason(body))
     is_changed = await cancel.cancel_job(access.conn, access.workspace_id, job_id, audit)
-    return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed)
+    continues = await describe_continuing(access.conn, access.workspace_id, id=job_id)
+    return JobCancelled(job_id=job_id, status=JobStatus.CANCELLED, changed=is_changed, continues=continues)
 
 
 @router.post(

@@ -8,6 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, ResponseModel, ScopeField, ScopeParams, StepName, ToolId
 from runlane.registry.lifecycle.states import JobStatus, RunStatus, UnfinishedJobStatus
+from runlane.registry.runs.enqueued_items import CONTINUES
 from runlane.registry.runs.explain import StepDiagnosis
 from runlane.registry.runs.queries import JobFilter
 from runlane.scanning.tools import Category
@@ -46,6 +47,7 @@ class JobCancelled(ResponseModel):
     job_id: UUID
     status: JobStatus
     changed: bool = Field(description="False if the job was already cancelled.")
+    continues: str | None = Field(description=CONTINUES)
 
 
 class Operation(ResponseModel):

@@ -48,6 +48,7 @@ from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause, Pause
 from runlane.registry.runs import approvals, cancel, rerun, settlements, start
 from runlane.registry.runs import queries as run_queries
+from runlane.registry.runs.enqueued_items import describe_continuing
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.plan import RunPlan, build_plan, draft_run
 from runlane.registry.runs.queries import Run, get_progress
@@ -151,6 +152,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
         jobs=result.jobs,
         finishing=list(result.finishing),
         clean_up=list(result.clean_up),
+        continues=await describe_continuing(access.conn, access.workspace_id, run_id=run_id),
     )
 
 
@@ -215,7 +217,8 @@ async def cancel_step(
     audit = access.audit_context(get_reason(body))
     result = await cancel.cancel_step(access.conn, StepIdentity(access.workspace_id, run_id, step_id), audit)
     status = StepStatus.RUNNING if result.is_open else StepStatus.CANCELLED
-    return StepCancelled(run_id=run_id, step_id=step_id, status=status, jobs=result.jobs)
+    continues = await describe_continuing(access.conn, access.workspace_id, run_id=run_id, step_id=step_id)
+    return StepCancelled(run_id=run_id, step_id=step_id, status=status, jobs=result.jobs, continues=continues)
 
 
 @router.get("/runs/{run_id}/steps/{step_id}/approval", responses=problems(NotFound, Conflict))

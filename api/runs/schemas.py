@@ -28,6 +28,7 @@ from runlane.registry.definitions.control_options import MAX_DURATION
 from runlane.registry.definitions.model import MAX_KEY_CHARS
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS, MAX_AGE_DAYS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
+from runlane.registry.runs.enqueued_items import CONTINUES
 from runlane.registry.runs.exclusions import MAX_EXCLUSIONS
 from runlane.registry.runs.outcome import RunOutcome
 from runlane.registry.runs.progress import Estimate
@@ -103,6 +104,7 @@ class RunCancelled(RunRef):
     """The result of cancelling a run."""
 
     jobs: int = Field(description="The number of jobs cancelled; 0 if the run was already cancelled.")
+    continues: str | None = Field(description=CONTINUES)
     finishing: list[str] = Field(description="The steps whose started tasks finish first, to be undone.")
     clean_up: list[str] = Field(
         description="The clean-up steps and undos that will run, in order, unless more fails. "
@@ -157,6 +159,7 @@ class StepCancelled(ResponseModel):
     step_id: str
     status: StepStatus = Field(description="`running` while the started tasks of a step with an undo finish.")
     jobs: int = Field(description="The number of jobs cancelled; 0 if the step was already cancelled.")
+    continues: str | None = Field(description=CONTINUES)
 
 
 class Rerun(ResponseModel):

@@ -224,7 +224,12 @@ async def download_result(context: Context, job_id: UUID) -> Deferred:
 async def cancel_job(context: Context, job_id: UUID) -> Form:
     job = await rest.get_job(context.access, job_id)
     text = f"Stop {_describe_job(job)} and discard its result? The run's other jobs continue."
-    return Form(text, partial(rest.cancel_job, context.access, job_id), "Job cancelled.")
+
+    async def submit(body: ReasonRequest) -> Done:
+        result = await rest.cancel_job(context.access, job_id, body)
+        return Done(f"Job cancelled. {result.continues or ''}".rstrip())
+
+    return Form(text, submit)
 
 
 @action("/jobs/{job_id:uuid}/rerun", Permission.RUNS_WRITE, "Run again", "primary")

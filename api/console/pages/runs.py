@@ -294,7 +294,12 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
     if spared := plan_cancellation(await load_steps(context.access.conn, run.id)).clean_up:
         text += f" The run ends after its clean-up steps: {', '.join(spared)}. Stop one on its own page."
         message = "Run cancelled. It ends after its clean-up steps."
-    return Form(text, partial(rest.cancel_run, context.access, run_id), message, count=count)
+
+    async def submit(body: ReasonRequest) -> Done:
+        result = await rest.cancel_run(context.access, run_id, body)
+        return Done(f"{message} {result.continues or ''}".rstrip())
+
+    return Form(text, submit, count=count)
 
 
 @action("/runs/{run_id:uuid}/pause", Permission.RUNS_WRITE, "Pause")

@@ -14,7 +14,7 @@ from api.dependencies import Access
 from api.jobs.routes import get_job, list_jobs
 from api.jobs.schemas import JobQuery
 from api.runs import routes as rest
-from api.runs.schemas import RunDetail, SettleUndo
+from api.runs.schemas import RunDetail, SettleUndo, StepCancelled
 from api.schemas import ReasonRequest
 from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
@@ -195,7 +195,9 @@ async def _confirm(
     verb, consequence, message = texts
 
     async def submit(body: ReasonRequest) -> Done:
-        await route(context.access, run_id, step_id, body)
+        result = await route(context.access, run_id, step_id, body)
+        if isinstance(result, StepCancelled) and result.continues:
+            return Done(f"{message} {result.continues}", f"/runs/{run_id}")
         return Done(message, f"/runs/{run_id}")
 
     text = f"{verb} the step {step_id} of “{run.name}”? {consequence}"

@@ -145,6 +145,8 @@ def cancel(
                 if result["changed"]
                 else "The job was already cancelled."
             )
+            if result["continues"]:
+                message += f" {result['continues']}"
             print_result(result, message, as_json=as_json)
             return
         if run is not None:

@@ -263,6 +263,8 @@ def cancel(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None
         text += f" The started tasks of {', '.join(steps)} finish first, so that they can be undone."
     if steps := get_field(result, "clean_up", list[str]):
         text += f" It ends after its clean-up: {', '.join(steps)}. Stop that with `runlane run step cancel`."
+    if result["continues"]:
+        text += f" {result['continues']}"
     print_result(result, text, as_json=as_json)
 
 
@@ -377,6 +379,8 @@ def cancel_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFl
     text = f"Cancelled step {result['step_id']} of run {result['run_id']} and {result['jobs']} jobs."
     if result["status"] == "running":
         text += " Its started tasks finish first. Stop one with `runlane job cancel`."
+    if result["continues"]:
+        text += f" {result['continues']}"
     print_result(result, text, as_json=as_json)
 
 

@@ -243,6 +243,7 @@ async def test_run_cancellation_is_immediate_and_idempotent(
         "jobs": 1,
         "finishing": [],
         "clean_up": [],
+        "continues": None,
     }
     assert again.json() == first.json() | {"jobs": 0}
     run = (await caller.http.get(f"/v1/runs/{run_id}")).json()
