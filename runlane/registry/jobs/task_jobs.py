@@ -34,7 +34,7 @@ from runlane.work.queries import ITEM_WARNING
 from runlane.work.states import SKIPPED, WorkStatus
 
 MAX_WAITING: Final = 100
-"""Items of one step that wait in the work queue. Its other jobs can still be paused."""
+"""Items of one step that wait in the work queue."""
 
 STOP_WAIT_S: Final = 7
 """A cancelled task has five seconds to clean up. Its run starts no other task until it has stopped."""

@@ -32,9 +32,15 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.tables import job_histories, job_results, jobs, run_steps, run_targets, targets
 from runlane.inventory.targets.selection import selection_from_run
+from runlane.registry.definitions.keys import check_key_permission
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.permission import check_task_permission
-from runlane.registry.definitions.service import is_saved_as, read_definition
+from runlane.registry.definitions.service import (
+    LIVE_DEFINITIONS,
+    SavedDefinition,
+    is_saved_as,
+    read_definition,
+)
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.events import job_created_event
 from runlane.registry.lifecycle.guards import takes_reruns_sql
@@ -180,7 +186,7 @@ async def rerun_job(
         Conflict: `job.not_final` if the job has not ended; `job.no_target` if its target or asset is gone;
             `run.imported` if the run was a file import; `step.closed` for a task, wait or approval whose
             step has ended; `job.completed` for one that has completed.
-        Forbidden: `run.intrusive`, `run.tasks`.
+        Forbidden: `run.intrusive`, `run.tasks`, `run.key_reserved`.
         Invalid: As for `start_run`, if a new run is needed.
     """
     job = await read_job(conn, workspace_id, job_id)
@@ -294,12 +300,14 @@ async def rerun_run(
 ) -> RerunResult:
     """Start a new run that repeats an ended run, or the steps of it that `plan_rerun` selects.
 
+    A run that could not start is repeated whole, with the current version of its saved definition.
+
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
         Conflict: `run.open` if the run has not ended; `run.has_successor` if its failures
             have been rerun; `run.no_target` if there is no target to scan; `run.imported` if the run was a
             file import; those of `plan_rerun`.
-        Forbidden: `run.intrusive`, `run.tasks`.
+        Forbidden: `run.intrusive`, `run.tasks`, `run.key_reserved`.
     """
     run = await lock_run(conn, workspace_id, run_id)  # Concurrent requests see each other's successor.
     _refuse_import(run)
@@ -313,6 +321,44 @@ async def rerun_run(
     if run.successor_id:
         detail = f"Run '{run_id}' has already been rerun. Follow or rerun its successor '{run.successor_id}'."
         raise Conflict(detail, code="run.has_successor")
+    if saved := await _find_current_version(conn, run):
+        result = await _start_anew(conn, run, saved, audit)
+    else:
+        result = await _repeat_steps(conn, run, audit, from_step, failed=failed)
+    if failed or run.status is not RunStatus.COMPLETED:  # The successor takes over what is owed.
+        original = update(job_histories).filter_by(id=run_id)
+        await query.execute(conn, original.values(successor_id=result.run_id, owed_undos=[]))
+    subject, new_id = names.run_subject(run_id), str(result.run_id)
+    entry = AuditEntry(AuditAction.RUN_RERUN, workspace_id, subject, new_id, run_id, from_step, value=new_id)
+    await record_audit(conn, audit, entry)
+    return result
+
+
+async def _find_current_version(conn: Connection, run: LockedRun) -> SavedDefinition | None:
+    """Return the saved definition of a run that could not start. Only an event leaves such a run."""
+    if run.status is not RunStatus.FAILED:
+        return None
+    has_begun = run_steps.c.opened_at.is_not(None) | run_steps.c.copied_from.is_not(None)
+    if await query.exists(conn, run_steps, run_steps.c.run_id == run.id, has_begun):
+        return None
+    statement = LIVE_DEFINITIONS.filter_by(workspace_id=run.workspace_id, id=run.definition_id)
+    return await query.fetch_optional(conn, statement, SavedDefinition)
+
+
+async def _start_anew(
+    conn: Connection, run: LockedRun, saved: SavedDefinition, audit: AuditContext
+) -> RerunResult:
+    """Start every step of a saved definition, with the input and targets of `run`."""
+    definition = replace(await read_definition(conn, run.workspace_id, saved.body), on=())
+    current = replace(run, kind="workflow", definition_version=saved.version)  # It may have gained a scan.
+    result = await _copy_run(conn, current, definition, audit)
+    await open_steps(conn, result.run_id, {step.step_id: None for step in definition.steps if not step.needs})
+    return result
+
+
+async def _repeat_steps(
+    conn: Connection, run: LockedRun, audit: AuditContext, from_step: str | None, *, failed: bool
+) -> RerunResult:
     definition, steps = await _load_graph(conn, run)
     plan = plan_rerun(steps, from_step, failed=failed)
     repeated = plan.repeated
@@ -323,17 +369,11 @@ async def rerun_run(
     await _copy_steps(
         conn, run, result.run_id, {s.step_id: s.status for s in steps if s.step_id not in repeated}
     )
-    await _continue_steps(conn, run_id, result.run_id, plan)
-    scopes = select(run_steps.c.step_id, run_steps.c.scope_as_of).filter_by(run_id=run_id)
+    await _continue_steps(conn, run.id, result.run_id, plan)
+    scopes = select(run_steps.c.step_id, run_steps.c.scope_as_of).filter_by(run_id=run.id)
     earlier = {row[0]: row[1] for row in await query.fetch_records(conn, scopes)}
     first = ready_steps(await load_steps(conn, result.run_id))
     await open_steps(conn, result.run_id, {step.step_id: earlier.get(step.step_id) for step in first})
-    if failed or run.status is not RunStatus.COMPLETED:  # The successor takes over what is owed.
-        original = update(job_histories).filter_by(id=run_id)
-        await query.execute(conn, original.values(successor_id=result.run_id, owed_undos=[]))
-    subject, new_id = names.run_subject(run_id), str(result.run_id)
-    entry = AuditEntry(AuditAction.RUN_RERUN, workspace_id, subject, new_id, run_id, from_step, value=new_id)
-    await record_audit(conn, audit, entry)
     return result
 
 
@@ -533,6 +573,15 @@ async def _copy_run(
         timeout_s=run.timeout_s,
         scheduled_at=run.scheduled_at,
     )
+    if not merge_only:
+        await check_key_permission(
+            conn,
+            run.workspace_id,
+            definition,
+            start.key,
+            definition_id=run.definition_id,
+            may_enqueue=audit.may_enqueue,
+        )
     run_id = await write_run(conn, start, merge_only=merge_only)
     await enqueue_start(conn, run.workspace_id, run_id, delay_s=RELAY_DELAY_S)
     return RerunResult(run_id, started=start)

@@ -93,7 +93,7 @@ class Runs:
 
 async def read_key(runs: Runs, item_id: UUID) -> str:
     """Return the idempotency key that the task of a step's item gets."""
-    context = CallContext(runs.api.pool, runs.caller.workspace_id, item_id, 0)
+    context = CallContext(runs.api.pool, runs.caller.workspace_id, item_id)
     return (await task_functions._get_step(context, item_id)).idempotency_key
 
 

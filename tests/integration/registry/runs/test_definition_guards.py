@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from lanes.tasks.triggers import start_triggered
 from runlane.local.doctor.definitions import check_definitions
 from tests.support.api_harness import assert_problem
 from tests.support.console.client import signed_in, text_of
@@ -75,7 +76,9 @@ async def test_key_of_a_workflow_with_tasks_is_reserved(runs: Runs, analyst: Run
         assert_problem(await http.post("/v1/runs", json=body), 403, "run.key_reserved")
         assert_problem(await http.post("/v1/schedules", json={**body, **DAILY}), 403, "run.key_reserved")
     assert_problem(await put(analyst, **WAIT, key=key), 403, "run.key_reserved")
-    await runs.post("runs", definition=WAIT, key=key)
+    run_id = (await runs.post("runs", definition=WAIT, key=key))["run_id"]
+    await runs.post(f"runs/{run_id}/cancel")
+    assert_problem(await http.post(f"/v1/runs/{run_id}/rerun"), 403, "run.key_reserved")
 
 
 async def test_analyst_starts_keyed_workflows_and_uses_other_keys(runs: Runs, analyst: Runs) -> None:
@@ -96,3 +99,25 @@ async def test_saving_warns_of_an_earlier_use_of_the_key(runs: Runs, analyst: Ru
     (warning,) = (await put(runs, name="release", key="deploy", jobs=TASKS)).json()["warnings"]
 
     assert warning.startswith("The schedule 'daily' has the same key")
+
+
+@pytest.mark.parametrize("options", [{}, {"failed": True}])
+async def test_only_a_run_that_could_not_start_is_rerun_with_the_current_version(
+    runs: Runs, analyst: Runs, options: dict[str, bool]
+) -> None:
+    await save(runs.caller, "order", on="emitted:placed", jobs={"typo": {"run": "task:steps.ehco"}})
+    await runs.post("events", name="placed", data={"order": 7})
+    await start_triggered(runs.api.pool)
+    refused = await runs.harness.value("SELECT id FROM job_histories WHERE status = 'failed'")
+    await save(runs.caller, "order", on="emitted:placed", jobs=TASKS)
+
+    rerun = await runs.get((await analyst.post(f"runs/{refused}/rerun", **options))["run_id"])
+
+    assert (rerun["definition_version"], rerun["input"]) == (2, {"order": 7})
+    assert len(await runs.claim()) == 1
+    assert_problem(await runs.caller.http.post(f"/v1/runs/{refused}/rerun"), 409, "run.has_successor")
+
+    await runs.post(f"runs/{rerun['id']}/cancel")
+    await save(runs.caller, "order", jobs={"other": echo()})
+    second = await runs.get((await runs.post(f"runs/{rerun['id']}/rerun", **options))["run_id"])
+    assert [step["step_id"] for step in second["steps"]] == ["ship"]

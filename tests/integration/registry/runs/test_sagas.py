@@ -329,7 +329,7 @@ async def test_rerun_within_a_tolerance_undoes_only_its_own_job(flow: Flow) -> N
 
     (refund,) = await flow.complete()
 
-    context = CallContext(flow.runs.api.pool, refund.workspace_id, refund.id, 0)
+    context = CallContext(flow.runs.api.pool, refund.workspace_id, refund.id)
     assert [job.value for job in await task_functions._get_results(context, ("charge", None))] == ["second"]
     await flow.rerun(failed=True)
     assert [item.payload for item in await flow.claim()] == [{"cents": 2}]

@@ -20,7 +20,7 @@ def test_join_around_an_approval_is_reported(needs: str) -> None:
     (warning,) = describe_unguarded_joins(define(**STEPS, pay=echo(*needs.split(), when="always")))
 
     assert all(part in warning for part in ("'pay'", "'review'", "`if: any`"))
-    for condition in ("success", "failure"):
+    for condition in ("success", "any", "failure"):
         assert not list(describe_unguarded_joins(define(**STEPS, pay=echo(*needs.split(), when=condition))))
 
 
