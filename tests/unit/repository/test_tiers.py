@@ -13,9 +13,9 @@ from tests.support.paths import ROOT
 @pytest.mark.parametrize("tier", ["core", "ci"])
 def test_every_entry_exists(tier: str) -> None:
     for entry in tiers.read_list(tier):
-        path, _, name = entry.partition("::")
+        path, *names = entry.split("::")
         assert (ROOT / path).exists(), entry
-        assert not name or f"def {name.partition('[')[0]}(" in (ROOT / path).read_text(), entry
+        assert not names or f"def {names[-1].partition('[')[0]}(" in (ROOT / path).read_text(), entry
 
 
 @pytest.mark.parametrize(
