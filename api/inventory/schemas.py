@@ -181,9 +181,7 @@ class FindingFilters(EntryFilters):
     kind: Literal["finding", "exposure"] | None = Field(
         None, description="Reported by a scanner, or inferred from a version."
     )
-    verdict: Annotated[list[Verdict], _COMMAS] = Field(
-        [], max_length=5, description="Filter exposures by verdict."
-    )
+    verdict: Annotated[list[Verdict], _COMMAS] = Field([], max_length=5, description="Filter by verdict.")
     assignee: SearchText | None = Field(None, description="A member's email address, `me` or `none`.")
     exploited: bool | None = Field(None, description="Known to be exploited by attackers.")
     overdue: bool | None = Field(None, description="Open after its due date.")

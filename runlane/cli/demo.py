@@ -172,7 +172,7 @@ class _Demo:
         seconds = time.monotonic() - started_at
         self.found = await asyncio.to_thread(read_inventory, self._client, self.manifest)
         difference = compare(self.manifest, self.found, require_screenshots=False)
-        exposures = [each for each in await self._list("/v1/findings") if each["verdict"]]
+        exposures = [each for each in await self._list("/v1/findings") if each["upgrade"]]
         items = await self._list("/v1/work-items")
         exposed = {
             f"{each['check_id']} on {host}:{each['port']}"

@@ -20,7 +20,7 @@ MAX_SUBJECTS: Final = 10
 """Hosts to print per step and reason for not being scanned."""
 
 MAX_ROWS: Final = 50
-"""Changes or findings to print."""
+"""Changes or findings to print, unless more are high or critical."""
 MAX_DETAIL_ROWS: Final = 20
 """Services to print."""
 
@@ -169,7 +169,10 @@ def _describe_gaps(
     for (status, description), group in groups.items():
         jobs = sum(get_field(gap, "jobs", int) for gap in group)
         extent = f"{_count(jobs, 'job')} {status}".removesuffix(" completed") if jobs else "not run"
-        yield f"  {description} ({extent} in {', '.join(str(gap['step_id']) for gap in group)})"
+        if action := group[0].get("action"):
+            yield escape_controls(f"  {description}: {_name_subjects(group)}. {action}")
+        else:
+            yield f"  {description} ({extent} in {', '.join(str(gap['step_id']) for gap in group)})"
         subjects = [each for gap in group for each in get_field(gap, "subjects", list[Json])[:MAX_SUBJECTS]]
         if full_list and subjects:
             # `runlane job show` has the traceback.
@@ -181,9 +184,20 @@ def _describe_gaps(
                 yield f"    and {jobs - len(subjects)} more, listed by `{full_list}`"
 
 
-def print_report(report: Json, totals: Json) -> None:
-    """Print a run's results. The length is bounded, and totals and warnings come last to stay in view.
+def _name_subjects(gaps: Sequence[Json]) -> str:
+    """Name the first hosts or sites of some gaps. Each counts once, whatever its steps and addresses."""
+    subjects = [each for gap in gaps for each in get_field(gap, "subjects", list[Json])]
+    names = list(dict.fromkeys(str(each["subject"]).partition(" (")[0] for each in subjects))
+    first = ", ".join(names[:MAX_EQUAL_ROWS])
+    if len(subjects) < sum(get_field(gap, "jobs", int) for gap in gaps):
+        return f"{first} and others"
+    return f"{first} and {len(others)} more" if (others := names[MAX_EQUAL_ROWS:]) else first
 
+
+def print_report(report: Json, totals: Json, *, suggests_report: bool) -> None:
+    """Print a run's results. Totals and warnings come last, to stay in view.
+
+    Every high and critical finding gets a row, `info` ones are only counted, and the rest is bounded.
     If the server has refused the report, `report` has only `run`, `summary` and `warnings`.
     """
     run_id, is_whole = get_field(report, "run", Json)["id"], "findings" in report
@@ -197,19 +211,22 @@ def print_report(report: Json, totals: Json) -> None:
         print(line)
     severities = Counter[object]()
     for group in get_field(totals, "findings", list[Json]):
-        severities[group["severity"] if group["is_counted"] else None] += get_field(group, "count", int)
+        severities[None if group["is_possible"] else group["severity"]] += get_field(group, "count", int)
     possible = severities.pop(None, 0)
-    if (services := get_field(totals, "services", int)) or severities or possible:
+    if totals["services"] or severities or possible:
         counts = ", ".join(f"{count} {name}" for name, count in severities.items())
-        total = f"{_count(services, 'service')}, {_count(severities.total(), 'finding')}"
+        ports = get_field(totals, "ports", dict[str, int])
+        extent = f"{_count(ports['open'], 'open port')} on {_count(ports['addresses'], 'address', 'es')}"
+        total = f"{extent}, {_count(severities.total(), 'finding')}"
         print(f"{total} ({counts})." if counts else f"{total}.")
         if possible:
-            print(f"Not counted: {_count(possible, 'possible exposure')}.")
+            print(f"Not counted: {_count(possible, 'possible finding')}.")
         if is_whole:
             print(*_describe_coverage(report), sep="\n")
     if is_whole and (suppressed := get_field(report, "suppressed", list[Json])):
         print(f"Not shown: {_count(len(suppressed), 'finding')} triaged as accepted or false positive.")
-    print("For evidence, fixes and the details of each gap, add --report report.html.")
+    if suggests_report:
+        print("For evidence, fixes and the details of each gap, add --report report.html.")
     for warning in get_field(report, "warnings", list[str]):
         print(f"warning: {escape_controls(warning)}")
 
@@ -228,16 +245,21 @@ def _print_tables(report: Json) -> None:
         ("Changes since the last run", changes, CHANGE_COLUMNS, f"runlane run diff {run_id}"),
         ("Findings", located, _FINDING_COLUMNS, list_findings),
     ):
-        grouped = _group_equal(rows, columns, "location")
-        _print_table(heading, grouped[:MAX_ROWS], columns)
-        if hidden := grouped[MAX_ROWS:]:
-            print(f"and {_count(len(hidden), 'more row')}, listed by `{command}`")
+        grouped = _group_equal([row for row in rows if row["severity"] != "info"], columns, "location")
+        shown = [row for index, row in enumerate(grouped) if index < MAX_ROWS or _is_serious(row)]
+        _print_table(heading, shown, columns)
+        if hidden := len(grouped) - len(shown):
+            print(f"and {_count(hidden, 'more row')}, listed by `{command}`")
     services = [row | {"host": _describe_hosts(row)} for row in get_field(report, "services", list[Json])]
     if len(grouped := _group_equal(services, SERVICE_COLUMNS, "host")) <= MAX_DETAIL_ROWS:
         _print_table("Services", grouped, SERVICE_COLUMNS)
     else:
         command = f"runlane host service list --run {run_id} --limit {len(services)}"
-        print(f"\n{len(services)} services, listed by `{command}`")
+        print(f"\nThe services are listed by `{command}`")
+
+
+def _is_serious(row: Json) -> bool:
+    return row.get("severity") in ("critical", "high")
 
 
 def _print_table(heading: str, rows: Sequence[Json], columns: Sequence[Column]) -> None:
@@ -304,19 +326,21 @@ def _group_upgrades(report: Json) -> list[Json]:
         verb = "may close" if first["verdict"] == "possible" else "closes"
         name = f"{first['upgrade']}: {verb} {len(rows)}" + (f", {exploited} exploited" if exploited else "")
         severity = min((str(row["severity"]) for row in rows), key=severities.index)
-        shown.append(first | {"name": name, "severity": severity} if first["upgrade"] else first)
+        if not first["upgrade"]:
+            name = f"{first['name']} (possible)" if first["verdict"] == "possible" else str(first["name"])
+        shown.append(first | {"name": name, "severity": severity})
     return shown
 
 
 def _group_equal(rows: Sequence[Json], columns: Sequence[Column], location: str) -> list[Json]:
-    """Replace many rows that differ only in the column `location` with one that names a few and counts."""
+    """Replace many minor rows that differ only in the column `location` with one that names a few."""
     keys = [tuple(str(row[column.key]) for column in columns if column.key != location) for row in rows]
     groups: dict[tuple[str, ...], list[Json]] = defaultdict(list)
     for key, row in zip(keys, rows, strict=True):
         groups[key].append(row)
     shown = []
     for key, row in zip(keys, rows, strict=True):
-        if (others := len(groups[key]) - MAX_EQUAL_ROWS) <= 0:
+        if (others := len(groups[key]) - MAX_EQUAL_ROWS) <= 0 or _is_serious(row):
             shown.append(row)
         elif row is groups[key][0]:
             first = ", ".join(str(each[location]) for each in groups[key][:MAX_EQUAL_ROWS])
@@ -324,5 +348,5 @@ def _group_equal(rows: Sequence[Json], columns: Sequence[Column], location: str)
     return shown
 
 
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
+def _count(number: int, noun: str, plural: str = "s") -> str:
+    return f"{number} {noun}{'' if number == 1 else plural}"

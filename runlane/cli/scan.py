@@ -82,7 +82,7 @@ def run_scan(request: ScanRequest, state_dir: Path, *, as_json: bool) -> ExitCod
         for warning in get_field(report, "warnings", list[str]):
             note(f"warning: {warning}")
     else:
-        print_report(report, result.totals)
+        print_report(report, result.totals, suggests_report=not request.reports)
     sys.stdout.flush()
     if networks := _missing_networks(_refused_addresses(report), request.allow):
         note(f"To include the private addresses, run: {_allow_command(networks)}")

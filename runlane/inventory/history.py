@@ -24,7 +24,7 @@ from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.comparison import Attributes, describe_changes, flatten
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
-from runlane.inventory.findings.triage import IS_OPEN
+from runlane.inventory.findings.triage import IS_OPEN, UNCOUNTED_VERDICT
 from runlane.inventory.merging.observations import MergeJob, columns
 from runlane.inventory.merging.planner_statistics import of_asset_sql
 from runlane.scanning.catalog import TOOLS
@@ -320,7 +320,7 @@ async def count_reopened(conn: Connection, workspace_id: UUID, run_id: UUID) -> 
 _DIFF: Final = f"""
 SELECT e.entry_id, after.kind, before.is_present AS was_present, after.is_present,
   coalesce(before.attributes, '{{}}') AS before, after.attributes AS after,
-  a.value AS host, coalesce(v.port, s.port) AS port, s.protocol, v.url, v.name, v.discriminator,
+  a.value AS host, coalesce(v.port, s.port) AS port, s.protocol, v.url, v.name, v.discriminator, v.verdict,
   reopening.is_reopened, CASE WHEN NOT after.is_present AND v.{IS_OPEN}
     THEN concat_ws(' ', 'The finding is still open.', v.status_reason) END AS caveat
 FROM (SELECT DISTINCT entry_id FROM run_observations
@@ -395,6 +395,8 @@ def _to_change(row: Record) -> InventoryChange:
     attributes = flatten(row["before"]) | flatten(row["after"])
     suffix = "/udp" if row["protocol"] == "udp" else ""
     name = f"{row['name']} ({row['discriminator']})" if row["discriminator"] else row["name"]
+    if row["verdict"] == UNCOUNTED_VERDICT:
+        name += " (possible)"
     return InventoryChange(
         change=change,
         kind=EntryKind(row["kind"]),

@@ -59,7 +59,7 @@ class Baseline:
 
 
 def is_possible(finding: Finding) -> bool:
-    return "possible" in (finding["verdict"], *finding["tags"])
+    return bool(finding["verdict"] == "possible")
 
 
 def _list_places(finding: Finding) -> list[tuple[object, ...]]:

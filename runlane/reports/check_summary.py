@@ -20,8 +20,9 @@ from runlane.scanning.tools import Category
 from runlane.scanning.tools.checks import builtin_checks, list_classes
 
 _NEVER_COVERED: Final = (
-    "No built-in check covers exploits of single CVEs, or most flaws in an application's own code.",
-    "  Nor revoked certificates. A site that only redirects gets only some checks, unless all_paths is set.",
+    "Only --intrusive tries exploits such as Heartbleed. No check covers most flaws in a site's own code.",
+    "  No built-in check covers exploits of single CVEs, or revoked certificates.",
+    "  A site that only redirects gets only some checks, unless all_paths is set.",
 )
 _CHECK_JOBS: Final = f"""
 SELECT j.run_id, j.tool_id, a.coverage -> 'checks' AS checks, (j.spec ->> 'port')::int AS port,
@@ -75,8 +76,8 @@ class CheckSummary:
         vacuous = {check.id for check in builtin_checks().values() if check.http and check.http.names_only}
         completed = set(self.names) - vacuous
         classes = [name for name, ids in list_classes().items() if completed.isdisjoint(ids)]
-        uncovered = f"No check applied or finished in {len(classes)} of the classes of weakness."
-        return [uncovered, f"  {', '.join(classes)}", *_NEVER_COVERED] if classes else [*_NEVER_COVERED]
+        uncovered = f"  No check applied or finished in these classes of weakness: {', '.join(classes)}."
+        return [*_NEVER_COVERED, uncovered] if classes else [*_NEVER_COVERED]
 
 
 async def summarize_checks(

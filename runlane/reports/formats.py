@@ -77,7 +77,8 @@ def _render_html(report: "Report") -> bytes:
     groups = defaultdict(list)
     for row in report.findings:
         groups[
-            row.upgrade or (row.severity, row.check_id, row.name, row.description, row.remediation)
+            row.upgrade
+            or (row.severity, row.verdict, row.check_id, row.name, row.description, row.remediation)
         ].append(row)
     return _load_template().render(report=report, groups=list(groups.values())).encode()
 

@@ -34,6 +34,7 @@ from runlane.registry.runs.outcome import RunOutcome, describe_port_scan, get_ru
 from runlane.registry.runs.queries import Run, get_run_summary
 from runlane.reports.check_summary import CheckSummary, summarize_checks
 from runlane.reports.overview import Overview, build_overview, risk_order
+from runlane.reports.totals import PortCount, count_ports
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.scanning.tools.records import SEVERITIES
 
@@ -72,7 +73,7 @@ class Report:
     warnings: list[str]
     """Reasons not to take the absence of findings as a clean result."""
     severities: dict[str, int]
-    """The number of `findings` of each severity, most severe first, without `possible` exposures."""
+    """The number of `findings` of each severity, most severe first, without `possible` findings."""
     findings: list[Finding]
     """Including exposures, the riskiest first."""
     suppressed: list[Finding]
@@ -82,6 +83,7 @@ class Report:
     closed: list[Finding]
     """Findings that are no longer seen. Likewise empty unless the filters ask for them."""
     services: list[Service]
+    ports: PortCount
     hosts: list[Host]
     """All host names, and the addresses that have a service or a finding."""
     has_exploitation_data: bool = False
@@ -218,6 +220,7 @@ async def _read_inventory(
             *await _describe_advisories(conn, workspace_id, services),
         ],
         services=sorted(services, key=lambda row: (_host_order(row.host), row.port)),
+        ports=await count_ports(conn, workspace_id, [row.id for row in services]),
         hosts=sorted(hosts, key=lambda row: _host_order(row.value)),
     )
 

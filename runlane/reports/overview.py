@@ -10,6 +10,7 @@ from runlane.db.connection import Connection
 from runlane.inventory.lists.machines import Machine, Risk, load_hosts, rank_machines
 from runlane.inventory.lists.queries import Finding, InventoryFilter
 from runlane.inventory.statistics.progress import Progress, Standing, read_progress, read_standings
+from runlane.knowledge.exposures.coverage import has_exploitation_data
 from runlane.scanning.tools.records import SEVERITIES
 
 MAX_MACHINES: Final = 5
@@ -19,10 +20,12 @@ _FIRST_CWES: Final = (1392, 306, 1336, 89, 22, 798, 538, 530, 527, 672, 668, 319
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """A summary of a report's open findings. Only `possible` counts the possible exposures."""
+    """A summary of a report's open findings. Only `possible` counts the possible findings."""
 
     affected_machines: int
-    exploited: int
+    """Two sites on one address count twice, unless their findings show them to be one server."""
+    exploited: int | None
+    """None if no data says what is exploited."""
     possible: int
     overdue: int
     max_age_days: int
@@ -59,9 +62,10 @@ async def build_overview(
     risks = {row.id: Risk(row.severity, row.is_exploited) for row in certain}
     hosts = [each for each in await load_hosts(conn, workspace_id, risks) if each.id in host_ids]
     machines = rank_machines(hosts, risks)
+    exploited = sum(row.is_exploited for row in certain)
     return Overview(
         affected_machines=len(machines),
-        exploited=sum(row.is_exploited for row in certain),
+        exploited=exploited if exploited or await has_exploitation_data(conn, workspace_id) else None,
         possible=len(findings) - len(certain),
         overdue=sum(row.is_overdue for row in certain),
         max_age_days=(now - min([now, *(row.opened_at for row in certain)])).days,

@@ -66,10 +66,11 @@ def _result(finding: Finding) -> dict[str, object]:
     # GitHub rejects a whole log that has an absolute URI, and reads only its own kind of fingerprint.
     location = {"artifactLocation": {"uri": _to_relative(uri)}, "region": {"startLine": 1}}
     evidence = f"\nEvidence: {finding.evidence}" if finding.evidence else ""
+    doubt = "" if finding.is_counted else " (possible)"
     return {
         "ruleId": finding.check_id,
         "level": _LEVELS[finding.severity],
-        "message": _message(f"{finding.name} at {finding.location}{evidence}"),
+        "message": _message(f"{finding.name}{doubt} at {finding.location}{evidence}"),
         "locations": [{"physicalLocation": location}],
         "partialFingerprints": {"runlane/v1": fingerprint, "primaryLocationLineHash": fingerprint},
         "properties": {name: value for name in _PROPERTIES if (value := getattr(finding, name)) is not None},
@@ -108,6 +109,6 @@ def _notifications(report: Report) -> Iterator[str]:
         subjects = ", ".join(
             each.subject + (f" ({each.detail})" if each.detail else "") for each in gap.subjects
         )
-        yield f"Step {gap.step_id}: {gap.description}." + (
+        yield f"Step {gap.step_id}: {gap.description}. {gap.action}".rstrip() + (
             f" Jobs ({gap.jobs}): {subjects}" if subjects else ""
         )

@@ -114,7 +114,7 @@ LOCATIONS = """
 SELECT check_id || ' ' || coalesce(l.url, concat_ws(':', a.value, l.port)),
   CASE WHEN v.status = 'open' THEN l.status ELSE v.status END
 FROM vulnerabilities v JOIN finding_locations l ON l.finding_id = v.id JOIN assets a ON a.id = l.asset_id
-WHERE verdict IS NULL
+WHERE upgrade IS NULL
 """
 """The status of each finding on each of its hosts."""
 

@@ -105,7 +105,7 @@ async def insert_related_domain(pool: Pool, workspace_id: UUID, value: str) -> s
 LOCATE_FINDINGS = """
 INSERT INTO finding_locations (workspace_id, finding_id, asset_id, service_id, observed_id, key, url, tool_id,
                                port, first_seen, last_seen)
-SELECT workspace_id, id, asset_id, service_id, coalesce(CASE WHEN verdict NOTNULL THEN service_id END, id),
+SELECT workspace_id, id, asset_id, service_id, coalesce(CASE WHEN upgrade NOTNULL THEN service_id END, id),
   fingerprint, url, tool_id, port, first_seen, last_seen
 FROM vulnerabilities v WHERE NOT EXISTS (SELECT FROM finding_locations WHERE finding_id = v.id)
 """

@@ -64,7 +64,7 @@ def _title(finding: Finding) -> str:
 
 
 def _flags(finding: Finding) -> list[Status]:
-    doubts = [Status(name) for name in ("possible", "disputed") if name in (finding.verdict, *finding.tags)]
+    doubts = [Status(name) for name in ("possible", "disputed") if name == finding.verdict]
     return [Status("exploited"), *doubts] if finding.is_exploited else doubts
 
 

@@ -118,6 +118,8 @@ async def _load_worst_findings(context: Context, totals: FindingCounts, limit: i
         late = group.overdue and f"{group.overdue:,} of {group.findings:,} late"
         share = late or (group.unassigned and f"{group.unassigned:,} unassigned")
         note = share if group.findings > 1 else findings.describe_assignee(group.worst)
+        if not group.worst.is_counted:
+            return Lines(findings.describe_due(group.worst), Status("possible"))
         return Lines(findings.describe_due(group.worst), Status("exploited") if group.exploited else note)
 
     severity = Column("Severity", lambda group: Severity(group.severity), "xs")

@@ -226,7 +226,7 @@ def _explain_gaps(run: RunDetail, outcome: RunOutcome) -> Table:
     columns = [
         Column("Step", "step_id", "s"),
         Column("Jobs", "jobs", "xs"),
-        Column("Reason", "description"),
+        Column("Reason", lambda gap: f"{gap.description}. {gap.action}" if gap.action else gap.description),
         Column(
             "Examples",
             lambda gap: [

@@ -116,6 +116,7 @@ _FACTS: Final = {
     "reason": "Reason",
     "next_step": "Next step",
     "advisory": "Advisory",
+    "verdict": "Verdict",
     "is_exploited": "Exploited in the wild",
     "evidence": "Evidence",
     "remediation": "Fix",

@@ -46,6 +46,7 @@ _LOOKUPS: Final = {
     "vulnerability": f"""SELECT coalesce(r.upgrade, r.name) AS finding, r.name AS advisory, r.port, r.url,
         split_part(r.evidence, E'\\n\\n', 1) AS evidence, r.remediation, r.description, r.cve,
         r.reproduction, r.due_on, r.is_exploited, {_PLACES["hosts"]} AS hosts,
+        CASE r.verdict WHEN 'possible' THEN r.verdict END AS verdict,
         nullif({_PLACES["ports"]}, ARRAY[r.port]) AS ports,
         {_PLACES["addresses"]} AS addresses FROM vulnerabilities r""",
 }

@@ -48,7 +48,7 @@ _with_filters = with_filters(
     postponed=Annotated[bool | None, typer.Option("--postponed", help="Only those that a person put off.")],
     exploited=Annotated[bool | None, typer.Option("--exploited", help="Only what attackers exploit.")],
     kind=Annotated[str | None, typer.Option(help="Either finding (from a scanner) or exposure.")],
-    verdict=Annotated[list[str] | None, typer.Option(help="Filter exposures by verdicts.")],
+    verdict=Annotated[list[str] | None, typer.Option(help="Filter by verdicts, such as possible.")],
     check=Annotated[str | None, typer.Option(help="Filter by check ID.")],
     cve=Annotated[str | None, typer.Option(help="Filter by CVE ID.")],
     group=Annotated[str | None, typer.Option(help="Filter by a key from `runlane api GET findings/groups`.")],

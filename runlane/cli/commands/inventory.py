@@ -67,7 +67,8 @@ _ORIGIN_COLUMNS: Final = (
 )  # fmt: skip
 FINDING_COLUMNS: Final = (
     Column("SEVERITY", "severity"), Column("CHECK", "check_id"), Column("LOCATION", "location"),
-    Column("STATUS", "status"), Column("ASSIGNEE", "assignee"), Column("DUE", "due_on"), Column("ID", "id"),
+    Column("STATUS", "status"), Column("VERDICT", "verdict"), Column("ASSIGNEE", "assignee"),
+    Column("DUE", "due_on"), Column("ID", "id"),
 )  # fmt: skip
 
 

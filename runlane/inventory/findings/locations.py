@@ -96,8 +96,8 @@ UPDATE vulnerabilities v SET (asset_id, service_id, url, port) = (
   ORDER BY l.status <> 'open', {_NAME_RANK}, l.id LIMIT 1)
 WHERE v.id = ANY ($1::uuid[]) AND (
   SELECT bool_and(NOT is_own)
-    OR v.verdict IS NULL AND bool_or(l.status = 'open') AND bool_and(NOT is_own OR l.status <> 'open')
-    OR v.verdict IS NULL AND min(rank) FILTER (WHERE l.status = 'open') < min(rank) FILTER (WHERE is_own)
+    OR v.upgrade IS NULL AND bool_or(l.status = 'open') AND bool_and(NOT is_own OR l.status <> 'open')
+    OR v.upgrade IS NULL AND min(rank) FILTER (WHERE l.status = 'open') < min(rank) FILTER (WHERE is_own)
   FROM finding_locations l,
     LATERAL (SELECT l.asset_id = v.asset_id AND (l.port <> v.port) IS NOT TRUE AS is_own,
                {_NAME_RANK} AS rank) own
@@ -158,7 +158,7 @@ INSERT INTO finding_locations AS l (workspace_id, finding_id, asset_id, service_
 SELECT $workspace_id, v.id, r.asset_id, r.service_id, r.service_id, r.address, v.port,
   sha256(convert_to(r.site, 'UTF8')), v.fingerprint, v.last_seen, v.last_seen
 FROM {_PLACES},
-  {lookup_sql("vulnerabilities", "service_id = r.owner_id AND verdict IS NOT NULL")} v
+  {lookup_sql("vulnerabilities", "service_id = r.owner_id AND upgrade IS NOT NULL")} v
 ON CONFLICT (workspace_id, asset_id, key, address) DO UPDATE SET site = excluded.site
 WHERE l.site IS DISTINCT FROM excluded.site
 """

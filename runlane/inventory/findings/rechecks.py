@@ -50,7 +50,7 @@ _MAX_REASON_LENGTH: Final = 1_000
 # No scan could reopen a finding that a person entered. Matching locks exposures in another order, so one that
 # it holds is left to the next scan.
 IS_TRACKED: Final = f"""(v.{IS_OPEN} OR l.status <> 'resolved' AND v.ended_at IS NULL)
-  AND v.tool_id IS DISTINCT FROM '{MANUAL_TOOL}' AND (v.verdict IS NULL OR EXISTS (
+  AND v.tool_id IS DISTINCT FROM '{MANUAL_TOOL}' AND (v.upgrade IS NULL OR EXISTS (
     SELECT FROM vulnerabilities WHERE id = v.id FOR NO KEY UPDATE SKIP LOCKED))"""
 """The SQL condition that the location `l` of the finding `v` needs evidence."""
 

@@ -69,7 +69,7 @@ UPDATE vulnerabilities t SET (is_alerted, {", ".join(_FINDING_COLUMNS)}) = (
   FROM jsonb_populate_record(NULL::vulnerabilities, {_VALUES}))
 WHERE id = ANY ($2::uuid[])
 RETURNING {finding_columns_sql("t")},
-  verdict IS NULL OR old.is_alerted AND (verdict <> 'possible' OR ended_at IS NOT NULL) AS is_announced
+  upgrade IS NULL OR old.is_alerted AND (verdict <> 'possible' OR ended_at IS NOT NULL) AS is_announced
 """
 
 # A duplicate gives its locations away. This one, which no scan matches, keeps it in its host's projects.
@@ -86,7 +86,7 @@ SELECT DISTINCT ON (v.id, a.id) v.workspace_id, v.id, v.check_id, v.effective_se
   l.asset_id, a.value AS host, l.port, l.status_reason AS reason, l.ended_at AS at
 FROM unnest($1::uuid[]) wanted, {lookup_sql("finding_locations", "id = wanted")} l, {finding_sql("l")} v,
   {lookup_sql("assets", "id = l.asset_id")} a
-WHERE (v.verdict IS NULL OR v.is_alerted) AND NOT EXISTS (
+WHERE (v.upgrade IS NULL OR v.is_alerted) AND NOT EXISTS (
   SELECT FROM {of_host_sql("a.workspace_id", "a.id")} o WHERE o.finding_id = v.id AND o.status = 'open')
 """
 _ENTRY_COLUMNS: Final = """workspace_id, finding_id, actor, changes, comment, created_at, cause,

@@ -78,9 +78,9 @@ IS_DISMISSED: Final = f"status IN {tuple(map(str, DISMISSED_STATUSES))}"
 UNCHECKABLE: Final = "A person reported the fix, and no scan can check it."
 
 UNCOUNTED_VERDICT: Final = "possible"
-"""The one rule for totals: they count each open finding once, except the exposures with this verdict.
+"""The one rule for totals: they count each open finding once, except those with this verdict.
 
-A patched host can have many of those, so they are listed and counted separately.
+They are hints, of which a patched host can have many, so they are listed and counted separately.
 """
 
 MANUAL_VALUES: Final = """num_nonnulls(triage, severity_override,

@@ -36,6 +36,7 @@ _OBSTACLES: Final[dict[str | None, CheckState]] = {
     JobReason.LOGIN_REQUIRED: CheckState.BLOCKED,
     JobReason.TLS_REJECTED: CheckState.BLOCKED,
     JobReason.ALL_PORTS_OPEN: CheckState.BLOCKED,
+    JobReason.CATCH_ALL: CheckState.PARTLY_CHECKED,
     JobReason.UNREACHABLE: CheckState.NO_RESPONSE,
     JobReason.UNRESOLVED: CheckState.NO_ADDRESS,
 }

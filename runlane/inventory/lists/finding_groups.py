@@ -37,6 +37,7 @@ _COLUMNS: Final = (
     "severity_rank",
     "is_exploited",
     "verdict",
+    "upgrade",
     "assignee_id",
     "due_on",
     "project_due_on",
@@ -49,7 +50,7 @@ class FindingCounts:
 
     total: int
     possible: int
-    """The `possible` exposures. Like all totals, `total`, `severity`, `exploited` and `overdue` omit them."""
+    """The `possible` findings. Like all totals, `total`, `severity`, `exploited` and `overdue` omit them."""
     severity: dict[str, int]
     status: dict[str, int]
     kind: dict[str, int]
@@ -116,6 +117,7 @@ async def _count(
         select(members.c.subject)
         .filter_by(workspace_id=workspace_id, id=counts.c.assignee_id)
         .label("assignee"),
+        counts.c.upgrade.is_not(None).label("is_exposure"),
         is_overdue(counts).label("is_overdue"),
         is_counted(counts).label("is_counted"),
         get_deadline(counts).is_(None).label("is_undated"),
@@ -128,7 +130,7 @@ async def _count(
     for row in rows:
         values = {
             "status": row["status"],
-            "kind": "exposure" if row["verdict"] else "finding",
+            "kind": "exposure" if row["is_exposure"] else "finding",
             "verdict": row["verdict"],
             "assignee": row["assignee"] or UNASSIGNED,
             "total" if row["is_counted"] else "possible": "all",

@@ -321,8 +321,8 @@ class Finding(_HostEntry):
     accepted_until: date | None
     is_exploited: bool = described("Whether attackers are known to exploit the vulnerability.")
     group_key: str
-    verdict: Verdict | None = described("Set for an exposure, which was inferred from a version.")
-    upgrade: str | None
+    verdict: Verdict | None = described("Every exposure has one. A scanner's finding has `possible` or none.")
+    upgrade: str | None = described("Set for an exposure, which was inferred from a version.")
     product: str | None
     version: str | None
     fixed_in: str | None
@@ -536,7 +536,7 @@ def facet_conditions(
     if filters.verdict:
         conditions["verdict"] = table.c.verdict.in_(filters.verdict)
     if filters.kind is not None:
-        is_exposure = table.c.verdict.is_not(None)
+        is_exposure = table.c.upgrade.is_not(None)
         conditions["kind"] = is_exposure if filters.kind == "exposure" else ~is_exposure
     if filters.assignee is not None:
         member = _select_member(workspace_id, filters.assignee).scalar_subquery()
@@ -789,7 +789,7 @@ def _is_seen_by(table: FromClause, workspace_id: UUID, run_id: UUID) -> query.Co
     if table is not vulnerabilities:
         return table.c.id.in_(seen)
     # A run sees an exposure by seeing its service.
-    is_current = table.c.verdict.is_(None) | table.c.ended_at.is_(None)
+    is_current = table.c.upgrade.is_(None) | table.c.ended_at.is_(None)
     places = finding_locations.c
     return and_(is_current, table.c.id.in_(select(places.finding_id).where(places.observed_id.in_(seen))))
 

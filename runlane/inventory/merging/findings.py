@@ -114,7 +114,8 @@ ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   {entry_presence_sql("v")}
 RETURNING {finding_columns_sql("v")}, v.fingerprint,
           v.last_seen AS at, old.effective_severity AS previous_severity,
-          v.{IS_OPEN} AND v.severity_rank > old.severity_rank AS is_raised,
+          v.{IS_OPEN} AND (v.severity_rank > old.severity_rank
+            OR old.verdict IS NOT NULL AND v.verdict IS NULL) AS is_raised,
           old.id IS NULL AS is_new, NOT v.{IS_OPEN} OR v.status_reason IS NOT NULL AS needs_decision
 """
 

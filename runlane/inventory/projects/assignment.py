@@ -106,7 +106,7 @@ async def assign_findings_of_hosts(conn: Connection, workspace_id: UUID, asset_i
 async def assign_findings(conn: Connection, workspace_id: UUID, finding_ids: Sequence[UUID]) -> None:
     """Update the assignee and due date of findings from their projects, and notify new assignees. Idempotent.
 
-    A finding that is in no project, is not open or is only a `possible` exposure stays as it is.
+    A finding that is in no project, is not open or is only a `possible` finding stays as it is.
     """
     # The second statement sees what a user changed while the first waited for its locks.
     if finding_ids and (

@@ -92,7 +92,7 @@ class ProgressFigures:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Progress over a period that ends now. `possible` exposures are not counted."""
+    """Progress over a period that ends now. `possible` findings are not counted."""
 
     total: ProgressFigures
     severities: dict[str, ProgressFigures]

@@ -38,7 +38,7 @@ class _Summary:
     hosts: int = described("The number of live hosts.")
     ports: int = described("Open ports of live hosts, counted once per address.")
     services: int = described("Open services of live hosts. HTTP and TLS count once per name.")
-    findings: dict[str, int] = described("Open findings of each severity, without `possible` exposures.")
+    findings: dict[str, int] = described("Open findings of each severity, without `possible` findings.")
     scanned_at: datetime | None = described("The time the last successful run finished.")
     stale_since: datetime | None = described("The time of the oldest change not yet counted.")
 

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Exposures: findings that come from comparing a service's software version with advisories.
 
-Each is a row of `vulnerabilities` that has a `verdict`. They are updated when advisories change, and for
+Each is a row of `vulnerabilities` that has an `upgrade`. They are updated when advisories change, and for
 the hosts in `pending_matches`: before their run ends, or else by a sweep.
 
 Hosts that reach the same software on one address and port share its exposures. One of their services, the
@@ -139,7 +139,7 @@ class _Stored:
 
 
 async def count_open(conn: Connection, workspace_id: UUID) -> int:
-    statement = f"SELECT count(verdict) FROM vulnerabilities WHERE workspace_id = $1 AND {IS_OPEN}"
+    statement = f"SELECT count(upgrade) FROM vulnerabilities WHERE workspace_id = $1 AND {IS_OPEN}"
     return int(await conn.fetchval(statement, workspace_id))
 
 
@@ -233,7 +233,7 @@ _ADDRESS: Final = (
 _STANDING: Final[ColumnElement[int]] = literal_column(f"""(
   SELECT coalesce(max(1 + sign({MANUAL_VALUES})), 0)::int
   FROM vulnerabilities
-  WHERE service_id = asset_services.id AND verdict IS NOT NULL AND ended_at IS NULL)""")
+  WHERE service_id = asset_services.id AND upgrade IS NOT NULL AND ended_at IS NULL)""")
 _EXPOSED_AT: Final[ColumnElement[Any]] = literal_column(f"""ARRAY(
   SELECT DISTINCT address FROM finding_locations WHERE observed_id = asset_services.id {AS_LOOKUP})""")
 _SERVICES: Final = (
@@ -291,12 +291,12 @@ async def _load_services(session: Session, conditions: Sequence[Condition]) -> l
 
 
 _OF_SERVICES: Final = """
-SELECT id FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
+SELECT id FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND upgrade IS NOT NULL
 """
 
 _HAND_OVER: Final = """
 UPDATE vulnerabilities SET service_id = $3, asset_id = $4
-WHERE workspace_id = $1 AND service_id = $2 AND verdict IS NOT NULL
+WHERE workspace_id = $1 AND service_id = $2 AND upgrade IS NOT NULL
 """
 
 
@@ -359,7 +359,7 @@ def _omit_repeated_releases(found: Sequence[_Service]) -> None:
 
 _SCANNER_FINDINGS: Final = """
 SELECT id, service_id, cve, is_exploited, epss_score FROM vulnerabilities
-WHERE workspace_id = $1 AND asset_id = ANY ($2) AND verdict IS NULL AND cve <> '{}'
+WHERE workspace_id = $1 AND asset_id = ANY ($2) AND upgrade IS NULL AND cve <> '{}'
   AND ended_at IS NULL AND status <> 'false_positive'
 """
 # Waiting for a merge's lock could deadlock. Its run ends with another match.
@@ -479,7 +479,8 @@ def _describe(
 ) -> Iterator[_Exposure]:
     product, version = software.product, _format_version(software)
     exploited = sum(advisories[subject].is_exploited for subject in plan.closed)
-    advice = f" Upgrade to {plan.target}: closes {len(plan.closed)}, {exploited} exploited."
+    advice = f" Upgrade to {plan.target}: closes {len(plan.closed)}"
+    advice += f", {exploited} exploited." if exploited else "."
     if plan.remaining:
         advice += f" Advisories that affect {plan.target} too: {plan.remaining}."
     for subject, each in assessed.items():
@@ -548,7 +549,7 @@ RETURNING v.id, old.id IS NULL AND v.verdict = 'fixed' AS never_applied,
 _STORED: Final = f"""
 SELECT id, service_id, product, check_id, encode(fingerprint, 'hex') AS fingerprint, version, last_seen,
   missed, ended_at IS NOT NULL AS has_ended, NOT {IS_OPEN} OR status_reason IS NOT NULL AS needs_decision
-FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
+FROM vulnerabilities WHERE workspace_id = $1 AND service_id = ANY ($2) AND upgrade IS NOT NULL
 ORDER BY ended_at NULLS LAST
 """
 
@@ -558,7 +559,7 @@ _ACTIVE: Final = f"""
 SELECT * FROM (
   SELECT {finding_columns_sql("v")}, service_id, product, is_alerted, clock_timestamp() AS at,
     {IS_OPEN} AND verdict NOT IN ('possible', 'fixed') AND status_reason IS NULL AS is_seen
-  FROM vulnerabilities v WHERE workspace_id = $1 AND service_id = ANY ($2) AND verdict IS NOT NULL
+  FROM vulnerabilities v WHERE workspace_id = $1 AND service_id = ANY ($2) AND upgrade IS NOT NULL
   ORDER BY severity_rank, risk, check_id) v
 WHERE is_seen OR is_alerted
 """

@@ -59,15 +59,16 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     JobReason.UNRESOLVED: "The name did not resolve",
     JobReason.RATE_LIMITED: "The server limited the request rate",
     JobReason.SERVER_ERROR: "The server returned errors",
-    JobReason.BLOCKED: "A firewall or access rule refused the scanner",
+    JobReason.BLOCKED: "The site refused the scanner, or showed another page in place of its own",
+    JobReason.CATCH_ALL: "The site answers every path with the same page",
     JobReason.LOGIN_REQUIRED: "The site is behind a login, so its pages were not checked",
     JobReason.REDIRECTED: "The site redirects every path elsewhere, so its pages were not checked",
     JobReason.SILENT_PORTS: "The host dropped some attempts, so open ports may have been missed",
     JobReason.ALL_PORTS_OPEN: "The host accepts most ports, so only those that sent data are listed",
     JobReason.TLS_REJECTED: "The server rejected the TLS handshake",
-    JobReason.NO_APPLICATION: "No application was found. If it is under a path, scan that URL",
+    JobReason.NO_APPLICATION: "No application was found",
     JobReason.NO_SCREENSHOT: "The page could not be captured",
-    JobReason.WITHHELD: "Requests that might change the target were left out. --intrusive sends them",
+    JobReason.WITHHELD: "Requests that might change the target were left out",
     JobReason.INCOMPLETE: "The result is incomplete",
     JobReason.PARTLY_FAILED: "A port, page or check failed with an unexpected error",
     OUT_OF_SCOPE: "Excluded, or outside the allowed networks",
@@ -86,11 +87,38 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     REFUSED: "The approval was refused",
     NOT_APPROVED: "The approval timed out",
     "upstream_failed": "An earlier step did not complete",
-    _FOUND_LATE: "Found too late for this run. Scan again to include it",
+    _FOUND_LATE: "Found too late for this run",
     _DEFERRED: f"A site is checked on {MAX_SITE_ADDRESSES} addresses per run. Later runs check these in turn",
     _UNCHANGED: "Unchanged and recently checked, so only open findings were checked again",
     _COMMON_PORTS: "Only the common and known ports were scanned, because the others were recently",
 }
+
+_ACTIONS: Final[dict[str, str]] = {
+    JobReason.UNREACHABLE: "Check that it is up, and that the scanner has a route to it.",
+    JobReason.UNRESOLVED: "Check its DNS records, or pass --resolver.",
+    JobReason.RATE_LIMITED: "Scan it with a lower --rate.",
+    JobReason.SERVER_ERROR: "Check the server's log, and scan it again.",
+    JobReason.BLOCKED: "If it works in a browser, allow the scanner's address.",
+    JobReason.CATCH_ALL: "If it has other pages, scan their URLs.",
+    JobReason.LOGIN_REQUIRED: "Pass credentials in the option `headers`.",
+    JobReason.REDIRECTED: "If the destination is yours, scan it too.",
+    JobReason.SILENT_PORTS: "Scan it with a lower --rate.",
+    JobReason.ALL_PORTS_OPEN: "Name its real ports with --ports.",
+    JobReason.TLS_REJECTED: "Scan it under the name that its clients use.",
+    JobReason.NO_APPLICATION: "If it is under a path, scan that URL.",
+    JobReason.NO_SCREENSHOT: "Open it in a browser.",
+    JobReason.WITHHELD: "--intrusive sends them.",
+    JobReason.INCOMPLETE: "Follow the advice in the details.",
+    JobReason.PARTLY_FAILED: "Scan it again, and report the error if it remains.",
+    OUT_OF_SCOPE: "To scan it, remove the exclusion or pass --allow.",
+    QUARANTINED: "Check the worker's log.",
+    NO_WORKER: "Install the tool on a worker in that network.",
+    RATE_UNSUPPORTED: "Remove the rate limit, or use a built-in tool.",
+    **dict.fromkeys(("fatal", "budget", "merge"), "Fix the error in the details, and scan it again."),
+    "infrastructure": "Check the workers, and scan it again.",
+    _FOUND_LATE: "Scan again to include it.",
+}
+"""What a user can do about each kind of gap. Those that later runs close by themselves need nothing."""
 
 
 @read_model
@@ -117,6 +145,7 @@ class CoverageGap:
     description: str
     jobs: int = described("The number of jobs; 0 if the step never started.")
     subjects: list[GapSubject] = described("The first 20 jobs. The run's report lists the others.")
+    action: str = described("What would close the gap. It may be empty.")
 
 
 @read_model
@@ -311,6 +340,7 @@ async def get_run_outcome(
     ):
         for gap in saved["gaps"]:
             del gap["subjects"][max_subjects:]
+            gap.setdefault("action", "")
         subjects = [
             e for gap in saved["gaps"] if gap["status"] == JobStatus.COMPLETED for e in gap["subjects"]
         ]
@@ -330,14 +360,16 @@ async def get_run_outcome(
             description = (
                 REASON_DESCRIPTIONS.get(row["reason"]) or row["reason"].replace("_", " ").capitalize()
             )
-            gaps[key] = CoverageGap(*key, description, row["jobs"], [])
+            gaps[key] = CoverageGap(*key, description, row["jobs"], [], _ACTIONS.get(row["reason"], ""))
         if row["job_id"] is not None:
             gaps[key].subjects.append(GapSubject(row["job_id"], _format_subject(row), row["detail"]))
     for statement in (_LATE_NAMES, _DEFERRED_SITES, _UNCHANGED_SERVICES):
         for step_id, reason, jobs, names in await query.fetch_records(conn, statement, **values):
             key = (step_id, JobStatus.SKIPPED, reason)
             subjects = [GapSubject(None, name, None) for name in names]
-            gaps[key] = CoverageGap(*key, REASON_DESCRIPTIONS[reason], jobs, subjects)
+            gaps[key] = CoverageGap(
+                *key, REASON_DESCRIPTIONS[reason], jobs, subjects, _ACTIONS.get(reason, "")
+            )
     programs = await list_program_usage(conn, workspace_id, run_id)
     found = list(gaps.values())
     return RunOutcome(

@@ -104,7 +104,7 @@ FROM assets a WHERE a.workspace_id = $1 AND a.id = $2 AND a.deleted_at IS NULL
 # An exposure needs only the host that it is named after.
 _RETESTED_HOSTS: Final = """
 SELECT a.id, a.value FROM finding_locations l
-JOIN vulnerabilities v ON v.id = l.finding_id AND v.verdict IS NULL JOIN assets a ON a.id = l.asset_id
+JOIN vulnerabilities v ON v.id = l.finding_id AND v.upgrade IS NULL JOIN assets a ON a.id = l.asset_id
 WHERE l.workspace_id = $1 AND l.finding_id = $2
 """
 
@@ -341,9 +341,9 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
         if run is None:
             return None
         [evidence] = await conn.fetch(_EVIDENCE, workspace_id, finding_id, run.run_id)
-        problems = await _list_problems(conn, workspace_id, run.run_id, with_programs=not finding.verdict)
+        problems = await _list_problems(conn, workspace_id, run.run_id, with_programs=not finding.upgrade)
     version = None
-    if finding.verdict and evidence["is_port_open"] and not problems:
+    if finding.upgrade and evidence["is_port_open"] and not problems:
         key = "release" if finding.check_id == END_OF_LIFE else "version"
         async with whole_workspace(conn):
             version = await conn.fetchval(_VERSION, workspace_id, finding.service_id, finding.product, key)

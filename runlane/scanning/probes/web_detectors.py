@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from email.utils import parsedate
 from functools import cache
+from itertools import islice
 from typing import Final
 from urllib.parse import unquote
 
@@ -12,7 +13,15 @@ from runlane.core.addresses import parse_address
 from runlane.core.hosts import is_under
 from runlane.scanning.probes.responses import PAGE_START, WebResponse, resolve_link
 from runlane.scanning.tools.checks import builtin_checks
-from runlane.scanning.tools.checks.model import Check, HttpRule, compile_set, find, format_evidence, search
+from runlane.scanning.tools.checks.model import (
+    Check,
+    HttpRule,
+    compile_set,
+    find,
+    find_all,
+    format_evidence,
+    search,
+)
 from runlane.scanning.tools.urls import Url
 
 _JSON_START: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+[{\[]")
@@ -56,6 +65,17 @@ _RECORDS_START: Final = re.compile(rb'\s*+(?:\{(?!\s*"(?:openapi|swagger)")[^\[]
 _PERSONAL_FIELD: Final = re.compile(
     r'(?i)"(password(?:_?hash|_?digest)?)":\s*+"[^"]|"([\w-]{1,40}+)":\s*+"([\w.+-]{1,64}+@[\w.-]{1,250}+)"'
 )
+
+_PRIVATE_FIELD: Final = (
+    r'(?i)"(?:(?P<credential>(?:hashed_?)?pass(?:word|wd)(?:_?hash|_?digest)?|ssn|social_?security\w{0,10})'
+    r'":\s*"[^"\s*]{4,}"|(?P<detail>birth_?(?:date|day)|date_?of_?birth|dob|\w{0,10}salary|iban)'
+    r'":\s*"?[^"\s,}]{0,3}[1-9])'
+)
+_PASSWORD_LABEL: Final = r'(?i)"(?:password|\W?(?:redacted|filtered|hidden)\W?)"$'  # noqa: S105
+_NAME_FIELD: Final = r'(?i)"(?:(?:first|last|full|sur|user)?_?name|login|user|employee)":\s*"[^"]'
+_OWN_ADDRESS: Final = r'(?i)"(?:work|user|private)?_?e?[_-]?mail(?:_?address)?":\s*"([\w.+-]+@[\w.-]+)"'
+_RECORDS_SAMPLE: Final = 200
+"""The number of fields from which a list is judged."""
 
 
 def find_match(rule: HttpRule, response: WebResponse) -> str | None:
@@ -244,10 +264,12 @@ def find_cookie_faults(response: WebResponse) -> str | None:
 
 
 def find_personal_records(response: WebResponse) -> str | None:
-    """Return evidence if a JSON list has passwords, or the email addresses of users or of several outsiders.
+    """Return evidence if a JSON list has private fields, or the email addresses of users or of outsiders.
 
     A site publishes its own addresses on purpose, as in a list of its shops.
     """
+    if private := list_private_fields(response):
+        return f"The response lists records with the field {private[0]}."
     outsiders: dict[str, str] = {}
     for match in _PERSONAL_FIELD.finditer(response.text) if _RECORDS_START.match(response.body) else ():
         password, field, address = match.groups("")
@@ -256,6 +278,26 @@ def find_personal_records(response: WebResponse) -> str | None:
         if password or is_second or response.url.path.rstrip("/").endswith("/users"):
             return f"The response lists records with the field {password or field}."
     return None
+
+
+def list_private_fields(response: WebResponse) -> list[str]:
+    """Return the fields that make a JSON list a certain leak, such as the salaries of people.
+
+    One such detail is not enough without the people's own email addresses. Job offers have salaries too, and
+    a club publishes its players' birth dates.
+    """
+    body = response.body
+    if not _RECORDS_START.match(body):
+        return []
+    matches = list(islice(find_all(_PRIVATE_FIELD, body, _PASSWORD_LABEL), _RECORDS_SAMPLE))
+    fields = sorted({(match[1] or match[2]).decode() for match in matches})
+    addresses = [match[1] for match in islice(find_all(_OWN_ADDRESS, body), _RECORDS_SAMPLE)]
+    has_own_addresses = 2 * len(set(addresses)) > len(addresses)
+    has_names = find(_NAME_FIELD, body) is not None
+    kinds = {"salary" if "salary" in name.lower() else name for name in fields}
+    if len(kinds) > 1 or any(match[1] for match in matches):
+        return fields if has_names or has_own_addresses else []
+    return fields if has_own_addresses and (has_names or b'"title"' not in body) else []
 
 
 def find_mixed_script(response: WebResponse) -> str | None:

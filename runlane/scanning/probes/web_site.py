@@ -14,7 +14,7 @@ from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.redirects import follow_redirects
 from runlane.scanning.probes.responses import PAGE_START, Inconclusive, WebResponse
 from runlane.scanning.probes.web import MAX_BODY_BYTES, ClosedWithoutResponse, NoHttpResponse, WebClient
-from runlane.scanning.probes.web_detectors import find_listing, find_match, shows_product
+from runlane.scanning.probes.web_detectors import find_listing, find_match, list_private_fields, shows_product
 from runlane.scanning.probes.web_witness import Witness, request_page
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_pattern, find_all
@@ -175,11 +175,12 @@ class Site:
     def may_request(self, directory: str) -> bool:
         return self.directories.get(directory) or self.client.may_follow(self.locate(directory, "/"))
 
-    async def record(self, check: Check, url: Url, evidence: str, proof: Proof, etag: str = "") -> None:
+    async def record(self, check: Check, url: Url, evidence: str, proof: Proof, **fields: object) -> None:
+        """Emit a finding once. `fields` are added to its record, or replace those of the check."""
         if not self.results.get((check, url)):
             self.results[check, url] = True
             finding = check.finding(evidence, proof, url=str(url), host=url.host, port=url.port)
-            await self.emit(finding | ({"etag": etag[:200]} if etag else {}))
+            await self.emit(finding | fields)
 
 
 async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -> None:
@@ -380,8 +381,12 @@ async def report(site: Site, check: Check, response: WebResponse, summary: str |
     rule = site.rules[check]
     if evidence := find_match(rule, response):
         site.reported |= _identify(check, rule, response, evidence)
-        etag = response.headers.get("etag", "")
-        await site.record(check, response.url, summary or evidence, prove_http(check, response), etag)
+        fields: dict[str, object] = {}
+        if etag := response.headers.get("etag"):
+            fields["etag"] = etag[:200]
+        if rule.detector == "records" and list_private_fields(response):
+            fields["verdict"] = None
+        await site.record(check, response.url, summary or evidence, prove_http(check, response), **fields)
         return True
     if response.redirect and "Host" in rule.headers:
         response = site.index or response  # The redirect names the other host, so it cannot be followed.

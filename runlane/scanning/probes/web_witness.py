@@ -150,7 +150,7 @@ class Witness:
     def find_obstacle(self, domain: str | None, *, has_content: bool) -> Inconclusive | None:
         """Return what keeps the scanner from the application's pages, if anything.
 
-        One page on every path counts as a block, unless `has_content` says that the scan got past it.
+        One page on every path counts as an obstacle, unless `has_content` says that the scan got past it.
         """
         if not (self.front and self.missing):
             return None
@@ -164,9 +164,12 @@ class Witness:
         if not is_uniform:
             return None
         is_page = 200 <= self.front.response.status < 300 and bool(self.front.response.page.tags)
-        if self.front.is_interstitial or (is_page and not has_content):
+        if self.front.is_interstitial:
             detail = f"{url.origin} answers every path with {self.front.description}, as a block page does."
             return Inconclusive(JobReason.BLOCKED, detail)
+        if is_page and not has_content:
+            detail = f"{url.origin} answers every path with {self.front.description}."
+            return Inconclusive(JobReason.CATCH_ALL, detail)
         # A site may move to HTTPS or to another of the target's names, which gets its own scan.
         if target is None or target.host == url.host:
             return None

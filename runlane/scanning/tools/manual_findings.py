@@ -49,6 +49,7 @@ _HEADINGS: Final = {
     "check": "checkid",
     "discriminator": "discriminator",
     "verdict": "verdict",
+    "product": "product",
     "status": "status",
     "Active": "active",
     "FalsePositive": "falsepositive",
@@ -153,7 +154,7 @@ def read_finding(values: Mapping[str, str]) -> RawRecord:
         "severity": severity,
         "description": _shorten("\n\n".join(filter(None, (values.get("description"), impact)))),
         **{key: _shorten(values.get(key, "")) for key in ("evidence", "reproduction", "remediation")},
-        **{key: values.get(key) for key in ("discriminator", "cvss_vector")},
+        **{key: values.get(key) for key in ("discriminator", "cvss_vector", "verdict")},
         "references": re.findall(r"https?://[^\s\"<>]*[^\s\"<>,;.]", values.get("references", "")),
         "cve": re.findall("CVE-[0-9]{4}-[0-9]+", values.get("cve", "").upper()),
         "cwe": [f"CWE-{number}" for number in re.findall("[1-9][0-9]*", values.get("cwe", ""))],
@@ -181,7 +182,7 @@ def _invalid(field: str, value: str, remedy: str) -> MalformedRecord:
 
 
 def _require_open(values: Mapping[str, str]) -> None:
-    if "verdict" in values:
+    if "verdict" in values and ("product" in values or values["verdict"] != "possible"):
         raise MalformedRecord("The row is an exposure, which comes from CVE data. Scan the host instead.")
     for name, accepted in _OPEN_VALUES.items():
         if (value := values.get(name, accepted[0])).lower() not in accepted:

@@ -31,7 +31,8 @@ class JobReason(StrEnum):
     UNREACHABLE = "unreachable"
     UNRESOLVED = "unresolved"  # the name has no address
     RATE_LIMITED = "rate_limited"
-    BLOCKED = "blocked"  # a firewall or access rule refuses the scanner
+    BLOCKED = "blocked"  # a site refuses the scanner, or shows it a page in place of its own
+    CATCH_ALL = "catch_all"  # every path of a site gets one page, which may or may not be its own
     LOGIN_REQUIRED = "login_required"  # a site asks for a login even on a random path
     REDIRECTED = "redirected"  # every path of a site leads to another site
     SILENT_PORTS = "silent_ports"  # answers were lost, so ports that did not respond may be open

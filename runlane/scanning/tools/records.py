@@ -549,6 +549,8 @@ class FindingRecord:
     tags: tuple[str, ...] = ()
     etag: str | None = None
     """The ETag of the response at `url`, which tells apart similar files of different sites."""
+    verdict: str | None = None
+    """`possible` if the match is only a hint."""
 
 
 def parse_finding_record(raw: object) -> FindingRecord:
@@ -570,6 +572,8 @@ def parse_finding_record(raw: object) -> FindingRecord:
     port = url.port if url else fields.integer_or_none("port", 1, 65_535)
     protocol = "tcp" if url or not fields.values.get("protocol") else fields.one_of("protocol", PROTOCOLS)
     discriminator = fields.excerpt("discriminator", 500)
+    tags = fields.texts("tags", 100, 50)
+    is_possible = "possible" in (fields.values.get("verdict"), *tags)  # Tools for 0.1.0 send it as a tag.
     return FindingRecord(
         key=digest(check, port or "", url.path if url else protocol, discriminator or ""),
         check=check,
@@ -593,7 +597,8 @@ def parse_finding_record(raw: object) -> FindingRecord:
         cvss_vector=fields.excerpt("cvss_vector", 300),
         epss_score=fields.score("epss_score", 1),
         cpe=fields.texts("cpe", 300, 20),
-        tags=fields.texts("tags", 100, 50),
+        tags=tuple(tag for tag in tags if tag != "possible"),
+        verdict="possible" if is_possible else None,
         etag=fields.excerpt("etag", 200),
     )
 

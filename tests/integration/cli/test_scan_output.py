@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -67,7 +68,7 @@ async def test_totals_agree_with_the_report(merge_harness: MergeHarness, owner: 
 
     counts = [(each["severity"], each["is_possible"], each["count"]) for each in totals["findings"]]
     assert counts == [("critical", False, 1), ("medium", False, 1), ("low", True, 1)]
-    assert report["severities"] == {"critical": 1, "high": 0, "medium": 1, "low": 1, "info": 0}
+    assert report["severities"] == {"critical": 1, "high": 0, "medium": 1, "low": 0, "info": 0}
     assert totals["services"] == len(report["services"]) == 2
 
 
@@ -75,7 +76,7 @@ async def test_long_output_is_cut_after_the_worst_rows(
     merge_harness: MergeHarness, terminal: Terminal, end_with: Callable[[UUID], None]
 ) -> None:
     await scan(merge_harness, 1)
-    notes = (finding(f"n{n}", f"{ORIGIN}{n}", name=f"A note {n}", severity="info") for n in range(60))
+    notes = (finding(f"n{n}", f"{ORIGIN}{n}", name=f"A note {n}", severity="low") for n in range(60))
     run_id = await scan(merge_harness, 2, *notes, EXPOSED_ENV, ports=range(8060, 8090))
     end_with(run_id)
 
@@ -87,9 +88,48 @@ async def test_long_output_is_cut_after_the_worst_rows(
     assert "Exposed .env" in findings[2]
     assert changes[52:] == [f"and 13 more rows, listed by `runlane run diff {run_id}`"]
     assert findings[52:] == [f"and 11 more rows, listed by `runlane finding list --run {run_id} --limit 61`"]
-    assert services == [f"30 services, listed by `runlane host service list --run {run_id} --limit 30`"]
-    assert "30 services, 61 findings (1 critical, 60 info)." in done.out
-    assert len(done.out.partition("30 services, 61 findings")[2].splitlines()) <= 12
+    assert services == [f"The services are listed by `runlane host service list --run {run_id} --limit 30`"]
+    assert "30 open ports on 1 address, 61 findings (1 critical, 60 low)." in done.out
+    assert len(done.out.partition("61 findings")[2].splitlines()) <= 12
+
+
+async def test_every_serious_location_is_printed_and_info_is_only_counted(
+    merge_harness: MergeHarness, terminal: Terminal, end_with: Callable[[UUID], None]
+) -> None:
+    urls = [f"{ORIGIN}{n}/.env" for n in range(55)]
+    advice = finding("advice", ORIGIN, name="Some advice", severity="info")
+    end_with(
+        await scan(
+            merge_harness, 1, advice, *(finding("exposed-env", each, severity="high") for each in urls)
+        )
+    )
+
+    done = await terminal.run("scan", "lab.test", "--report", "out.html")
+
+    assert [each for each in urls if each not in done.out] == []
+    assert "(55 high, 1 info)" in done.out
+    assert "Some advice" not in done.out
+    assert "add --report" not in done.out
+    assert "exploited: unknown" in (terminal.cwd / "out.html").read_text()
+
+
+async def test_hint_is_possible_everywhere_until_a_scan_is_certain(
+    merge_harness: MergeHarness, owner: Caller, terminal: Terminal, end_with: Callable[[UUID], None]
+) -> None:
+    leak = partial(finding, "leak", f"{ORIGIN}people", name="A leak", severity="high")
+    end_with(await scan(merge_harness, 1, leak(verdict="possible")))
+    hinted = await terminal.run("scan", "lab.test", "--fail-on", "high")
+    listed = await terminal.run("finding", "list", "--kind", "finding")
+    counts = await get(owner, "findings/counts")
+    end_with(await scan(merge_harness, 2, leak()))
+    certain = await terminal.run("scan", "lab.test", "--fail-on", "high")
+
+    assert (hinted.code, certain.code) == (0, ExitCode.CHECK_FAILED)
+    assert "A leak (possible)" in hinted.out
+    assert "0 findings.\nNot counted: 1 possible finding." in hinted.out
+    assert "\tpossible\t" in listed.out
+    assert (counts["total"], counts["possible"], counts["kind"]) == (0, 1, {"finding": 1})
+    assert "1 finding (1 high)." in certain.out
 
 
 async def test_baseline_fails_only_on_findings_that_it_lacks(
@@ -129,7 +169,7 @@ async def test_refused_report_does_not_hide_the_verdict(
     unwritten = await terminal.run("scan", "lab.test", "--report", "out.html")
 
     assert (failed.code, passed.code, unwritten.code) == (ExitCode.CHECK_FAILED, 0, ExitCode.REFUSED)
-    assert "2 services, 1 finding (1 high)." in failed.out
+    assert "2 open ports on 1 address, 1 finding (1 high)." in failed.out
     assert "Cannot write out.html. The report has more than 1 services." in failed.err
     assert set(passed.json) == {"run", "summary", "warnings", "totals"}
     assert "The run passed." in unwritten.err

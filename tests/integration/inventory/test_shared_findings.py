@@ -364,7 +364,7 @@ async def test_lists_say_that_they_omit_hosts_and_reports_have_all(estate: Estat
         assert [{each["host"], *each["other_hosts"]} for each in report["services"]] == [{*estate.names}] * 2
         assert not any(each["has_more_hosts"] for each in report["services"])
         assert [each["hosts"] for each in report["findings"]] == [sorted(estate.names)]
-        assert all(text in page for text in ("on 1 machine", "and 4 more", "and 5 more"))
+        assert all(text in page for text in ("on 1 site or server", "and 4 more", "and 5 more"))
 
 
 async def test_lists_count_the_addresses_that_they_omit_and_reports_have_all(estate: Estate) -> None:
@@ -460,3 +460,14 @@ async def test_weakness_has_one_finding_and_alert_in_any_order(api: ApiHarness, 
         statement = "SELECT subject FROM deliveries WHERE workspace_id = $1 AND type LIKE '%.detected'"
         tickets = [row[0] for row in await api.pool.fetch(statement, caller.workspace_id)]
         assert sorted(tickets) == sorted(f"vulnerability/{each['id']}" for each in await estate.findings())
+
+
+async def test_names_of_one_address_do_not_multiply_its_ports(estate: Estate) -> None:
+    addresses = ["127.3.0.1", "127.3.0.2"]
+    estate.names = {"a.lab.test": addresses[:1], "b.lab.test": addresses[:1], "c.lab.test": addresses}
+    estate.servers = {address: set() for address in addresses}
+
+    run_id = await estate.scan("lab.test")
+
+    for path in (f"/v1/runs/{run_id}/totals", "/v1/report"):
+        assert (await estate.caller.http.get(path)).json()["ports"] == {"open": 4, "addresses": 2}

@@ -299,9 +299,10 @@ async def test_report_opens_with_a_summary(queue: Queue) -> None:
     fixed = await queue.get("report?status=closed")
 
     for text in (
-        "5 open findings on 2 machines, 4 of them critical or high. Attackers are known to exploit 1.",
+        "5 open findings on 2 sites or servers, 4 of them critical or high. "
+        "Attackers are known to exploit 1.",
         "The oldest was found 40 days ago.",
-        "Listed but not counted: 1 possible exposure",
+        "Listed but not counted: 1 possible finding",
         "From 1 to 5 open findings: 5 new, 0 reopened, 0 fixed and verified by a scan, 1 no longer seen",
         f"high {UPGRADE} closes 3 Exploited",
         "Worst machines app.lab.test 1 critical 2 high 1 medium shop.lab.test",
@@ -338,7 +339,7 @@ async def test_cli_works_the_queue(queue: Queue, api: ApiHarness, tmp_path: Path
         f"finding comment Asked {short}": "updated: 1",
         f"finding show {short}": "Accepted until 2999-01-01.\n  Later",
         "finding comment Oops --severity high": "Give either",
-        "report --project sales --format html": "1 open finding on 1 machine",
+        "report --project sales --format html": "1 open finding on 1 site or server",
     }
     async with served(api.app) as url:
         terminal = Terminal(url, queue.caller.key, tmp_path, api.settings)

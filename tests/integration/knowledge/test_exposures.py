@@ -357,7 +357,7 @@ async def test_only_changes_that_matching_reads_request_a_match(
         (SEEN, {("exposed.test", False)}),
         ("UPDATE assets SET last_seen = now(), note = 'x'", set()),
         (FINDING % "", set()),
-        (f"DELETE FROM vulnerabilities WHERE verdict IS NULL; {FINDING % CVE}", both),
+        (f"DELETE FROM vulnerabilities WHERE upgrade IS NULL; {FINDING % CVE}", both),
         (f"UPDATE vulnerabilities SET fix_reported_at = now(); {SEEN}", {("exposed.test", True)}),
         (TECHNOLOGY, both),
         ("UPDATE technologies SET last_seen = now()", set()),

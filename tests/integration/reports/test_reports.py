@@ -161,7 +161,9 @@ async def test_proxy_test_or_nmap_script_alone_leaves_a_service_unchecked(
     assert (checks["total"], len(checks["unchecked"])) == (1, unchecked)
     assert checks["names"] == [check]
     classes = (await get(owner, "report", run=run_id))["coverage"]
-    classes = next(line for line in classes if line.startswith(" ")).strip().split(", ")
+    classes = (
+        next(line for line in classes if "classes of" in line).partition(": ")[2].rstrip(".").split(", ")
+    )
     assert (
         set(classes) == {name for name, ids in list_classes().items() if check not in ids} > {"mail-domains"}
     )
@@ -342,7 +344,7 @@ async def test_commands_show_details_and_write_reports(
 
 @pytest.mark.parametrize(("check", "is_listed"), [("unclaimed-site", True), ("dangling-cname", False)])
 def test_check_that_passes_on_any_address_does_not_cover_its_class(check: str, is_listed: bool) -> None:
-    _, uncovered, *_ = CheckSummary(1, 1, [], [check]).describe_uncovered()
+    *_, uncovered = CheckSummary(1, 1, [], [check]).describe_uncovered()
 
     assert (" dns," in uncovered) is is_listed
 

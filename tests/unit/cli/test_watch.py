@@ -155,3 +155,16 @@ def test_piped_progress_omits_steps_without_jobs(capsys: pytest.CaptureFixture[s
         watch_run(client, "x", timeout_s=30, is_json=False)
 
     assert "ports" not in capsys.readouterr().err
+
+
+def test_gap_names_each_site_once_with_an_action() -> None:
+    subjects = [
+        {"subject": f"{name}.test:80 (192.0.2.{n})", "detail": None} for name in "abcd" for n in (1, 2)
+    ]
+    gap = {"status": "completed", "description": "Reason", "action": "Act.", "jobs": 8, "subjects": subjects}
+    gaps = [gap | {"step_id": step} for step in ("http", "findings")]
+    summary = {"warning": None, "gaps": gaps, "rejected_records": 0, "programs": []}
+
+    lines = list(describe_summary({"id": "x", "summary": summary}))
+
+    assert lines[1] == "  Reason: a.test:80, b.test:80, c.test:80 and 1 more. Act."

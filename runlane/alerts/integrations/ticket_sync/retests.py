@@ -60,7 +60,7 @@ SELECT t.subject, v.id AS finding_id, t.closed_at, t.handled_closure, v.ended_at
   {_IS_NEW_CLOSURE} AS is_new_closure
 FROM {WITH_FINDINGS}, LATERAL (SELECT CASE
   WHEN t.retest = 'running' THEN 'report'
-  WHEN v.verdict IS NOT NULL AND v.ended_at > coalesce(t.handled_end, '-infinity') THEN 'close'
+  WHEN v.upgrade IS NOT NULL AND v.ended_at > coalesce(t.handled_end, '-infinity') THEN 'close'
   WHEN NOT v.{IS_OPEN} THEN CASE WHEN {_IS_NEW_CLOSURE} THEN 'skip' END
   WHEN {_IS_NEW_CLOSURE} OR t.state = 'closed' AND t.handled_end IS NOT NULL THEN 'start'
   WHEN t.state = 'closed' AND t.retest = 'inconclusive' AND v.tool_id IS NOT NULL
@@ -72,7 +72,7 @@ WHERE t.workspace_id = $workspace_id AND t.integration_id = $integration_id AND 
 _COVERED: Final = f"""
 SELECT $2::uuid UNION SELECT v.id FROM vulnerabilities own
 JOIN vulnerabilities v USING (workspace_id, service_id, upgrade)
-WHERE workspace_id = $1 AND own.id = $2 AND v.verdict IS NOT NULL AND v.{IS_OPEN}
+WHERE workspace_id = $1 AND own.id = $2 AND v.upgrade IS NOT NULL AND v.{IS_OPEN}
 """
 
 

@@ -89,15 +89,14 @@ def run_scripts(job: ToolJob, options: ToolOptions, _context: ToolContext) -> tu
         *(("-sV", "--version-light") if job.tls and job.service in SERVICE_SCRIPTS and port != 443 else ()),
     )
     command = nmap.build_command(require_address(job), str(port), options, *arguments)
-    return command, _ScriptReader(job, scripts, _list_withheld(job, options))
+    return command, _ScriptReader(job, scripts)
 
 
 class _ScriptReader(nmap.NmapXmlReader):
-    def __init__(self, job: ToolJob, scripts: Sequence[str], withheld: Sequence[str]) -> None:
+    def __init__(self, job: ToolJob, scripts: Sequence[str]) -> None:
         super().__init__(require_address(job), str(job.port))
         self._target = ScriptTarget(job.host, job.port, is_tls=bool(job.tls))
         self._scripts = scripts
-        self._withheld = withheld
         self._failed: list[str] = []
         self._is_open = False
 
@@ -118,10 +117,6 @@ class _ScriptReader(nmap.NmapXmlReader):
         if self._failed:
             note = f"These scripts failed: {', '.join(self._failed)}."
             outcome = replace(outcome, complete=False, reason=JobReason.INCOMPLETE, note=note)
-        elif self._withheld and outcome.complete:
-            outcome = replace(
-                outcome, reason=JobReason.WITHHELD, note=f"Not run: {', '.join(self._withheld)}."
-            )
         coverage = {
             "host": self._target.host,
             "port": self._target.port,

@@ -129,7 +129,6 @@ class NucleiReader:
     def __init__(self, jobs: Sequence[ToolJob], options: ToolOptions) -> None:
         self._jobs = sorted(jobs, key=require_port)
         self._selection = select_templates(jobs, options)
-        self._is_intrusive = options.is_intrusive
         self._is_in_statistics = False
         self._statuses = Counter[int]()
         self._errors: list[Fields] | None = None
@@ -184,9 +183,6 @@ class NucleiReader:
         outcome = ToolOutcome(complete=True, reachable=True, coverage=coverage)
         if self._selection.note:
             return replace(outcome, reason=JobReason.INCOMPLETE, note=self._selection.note)
-        if not self._is_intrusive:
-            note = f"{', '.join(job.products[:5]) or 'The service'} was not tested for exploits."
-            return replace(outcome, reason=JobReason.WITHHELD, note=note)
         return outcome
 
     def _find_problem(self, job: ToolJob, errors: Sequence[Fields]) -> tuple[JobReason, str] | None:

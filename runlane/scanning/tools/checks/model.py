@@ -133,7 +133,7 @@ class Check(_Section):
     passwords: Sequence[str] = ()
     """The passwords in a login's requests, which findings mask. They default to those of `values`."""
     possible: bool = False
-    """Whether a match is only a hint, like a `possible` exposure. Its findings get the tag `possible`."""
+    """Whether a match is only a hint. Its findings get the verdict `possible`."""
     plaintext_only: bool = False
     """Whether a TCP service passes the check by using TLS."""
     nmap: Sequence[str] = ()
@@ -197,7 +197,7 @@ class Check(_Section):
             "remediation": self.remediation,
             "references": list(self.references),
             "cwe": list(self.cwe),
-            **({"tags": ["possible"]} if self.possible else {}),
+            **({"verdict": "possible"} if self.possible else {}),
             **location,
         }
 

@@ -353,7 +353,7 @@ async def test_issue_with_the_same_number_in_another_repository_is_left_alone(
 @pytest.mark.parametrize("team", [IntegrationKind.GITHUB], indirect=True)
 async def test_exposure_that_ends_and_returns_without_an_event_moves_its_ticket(team: Team) -> None:
     await team.request()
-    change = """UPDATE vulnerabilities SET verdict = 'possible', status = $1,
+    change = """UPDATE vulnerabilities SET verdict = 'possible', upgrade = 'Upgrade nginx', status = $1,
         ended_at = CASE WHEN $2 THEN now() END"""
     await team.harness.pool.execute(change, "resolved", True)
     for _ in range(2):

@@ -179,7 +179,7 @@ SITES = {  # The configuration, and the findings above low
     "pages": ("""return 404 "<p>There isn't a GitHub Pages site here.";""", "unclaimed-site /"),
     "article": ("""location = / { return 200 "<p>There isn't a GitHub Pages site here."; }""", ""),
 }
-REASONS = dict.fromkeys(("catch-all", "denied-site", "forwarded-site"), "blocked")
+REASONS = dict.fromkeys(("denied-site", "forwarded-site"), "blocked") | {"catch-all": "catch_all"}
 REASONS |= dict.fromkeys(("cors-script", "next", "next-slash", "next-ok"), "withheld")
 SCRIPT_HOSTS = {
     "cdn.lapsed.example": ["claimable-script"],

@@ -112,8 +112,8 @@ async def test_catch_all_for_part_of_a_site_is_not_reported(check: str, part: st
     assert not await is_reported(check, respond)
 
 
-def test_guesses_are_tagged_as_possible() -> None:
-    assert builtin_checks()["admin-page-no-auth"].finding("", None, host="a.test")["tags"] == ["possible"]
+def test_guesses_have_the_verdict_possible() -> None:
+    assert builtin_checks()["admin-page-no-auth"].finding("", None, host="a.test")["verdict"] == "possible"
 
 
 @pytest.mark.parametrize(

@@ -148,3 +148,31 @@ async def test_subdomain_policy_of_a_registered_domain_counts(host: str) -> None
         results = await mail_policies.check_dmarc(resolver, host)
 
     assert results["dmarc-not-enforced"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "verdicts"),
+    [
+        ('"name": "Dealer #", "email": "a@dealer#.test"', ["possible"]),
+        ('"name": "P#", "email": "p#@example.test", "salary": 5#000', [None]),
+        ('"email": "p#@mail.test", "dateOfBirth": "0#.02.1990"', [None]),
+        ('"name": "P#", "salary": "5#000", "birth_date": "1990-01-0#"', [None]),
+        ('"username": "p#", "password_hash": "$2b$12$abc#"', [None]),
+        ('"name": "Shop #", "email": "shop#@example.test"', []),
+        ('"name": "Player #", "birth_date": "1990-01-0#"', []),
+        ('"name": "Cook #", "min_salary": 1, "max_salary": 2, "email": "jobs@example.test"', []),
+        ('"name": "P#", "email": "p#@example.test", "salary": null, "password": ""', []),
+    ],
+)
+async def test_list_of_people_is_certain_only_with_private_fields(
+    fields: str, verdicts: list[object]
+) -> None:
+    records = ", ".join("{" + fields.replace("#", number) + "}" for number in "12")
+    site = {
+        "/": page('<title>Shop</title><a href="/list.json">'),
+        "/list.json": Reply(f"[{records}]".encode(), 200, {"Content-Type": "application/json"}),
+    }
+    async with serve_http(lambda request: site.get(request.target, Reply(status=404))) as server:
+        found, _ = await run_job(webcheck.run_job, SITE | {"port": server.port}, only=["api-data-no-auth"])
+
+    assert [each["verdict"] for each in found] == verdicts

@@ -117,7 +117,7 @@ async def test_nuclei_is_conclusive_only_if_the_service_answers_normally(scanner
     assert without_templates.outcome is Outcome.TOOL_FAILED
     assert "nuclei -update-templates" in str(without_templates.error)
     assert [(result.complete, result.reason) for result in results] == [
-        (True, JobReason.WITHHELD),
+        (True, None),
         (False, JobReason.RATE_LIMITED),
         (False, JobReason.SERVER_ERROR),
         (False, JobReason.UNREACHABLE),
@@ -175,7 +175,7 @@ async def test_nuclei_runs_exploits_only_in_an_intrusive_scan(scanner: Scanner, 
 
     expected = {f"/{name}" for name in (kinds if intrusive else ["panel"])}
     assert set(server.targets) == expected
-    assert result.error == (None if intrusive else "Apache Tomcat was not tested for exploits.")
+    assert (result.reason, result.error) == (None, None)  # A report says so once, and not as a gap.
 
 
 @pytest.mark.parametrize("tool", ["nuclei", "nmapcheck"])

@@ -2,7 +2,8 @@ id: api-data-no-auth
 name: API returns user records without authentication
 severity: high
 description: >-
-  A JSON API hands out user records with email addresses or passwords. The product is not verified.
+  A JSON API hands out records about people. With private fields, such as passwords or salaries, the leak is
+  certain. A list of email addresses alone may be public on purpose.
 remediation: Answer `401` to requests without a login, and leave password fields out of all responses.
 cwe: [CWE-306]
 references: ['https://owasp.org/API-Security/editions/2023/en/0xa2-broken-authentication/']
