@@ -23,9 +23,9 @@ _UNFINISHED: Final = ", ".join(f"'{status}'" for status in WorkStatus if status 
 _COUNT: Final = f"""
 SELECT count(*), count(*) FILTER (WHERE is_own), string_agg(DISTINCT kind, ', ') FILTER (WHERE is_own)
 FROM (
-  SELECT w.kind, d.provenance ->> 'origin_job' IN (SELECT unnest($2::text[])) AS is_own
-  FROM work_items w, {lookup_sql("work_item_details", "workspace_id = $1 AND item_id = w.id")} d
-  WHERE w.workspace_id = $1 AND w.status IN ({_UNFINISHED}) LIMIT $3) examined
+  SELECT w.kind, d.provenance ->> 'origin_job' IN (SELECT unnest($job_ids::text[])) AS is_own
+  FROM work_items w, {lookup_sql("work_item_details", "workspace_id = $workspace_id AND item_id = w.id")} d
+  WHERE w.workspace_id = $workspace_id AND w.status IN ({_UNFINISHED}) LIMIT $limit) examined
 """
 
 
@@ -37,7 +37,9 @@ async def describe_continuing(conn: Connection, workspace_id: UUID, **job_filter
     statement = select(jobs.c.id.cast(Text)).filter_by(workspace_id=workspace_id, **job_filter)
     if not (job_ids := await query.fetch_values(conn, statement.where(jobs.c.work_item_id.is_not(None)))):
         return None
-    ((examined, count, kinds),) = await conn.fetch(_COUNT, workspace_id, job_ids, MAX_EXAMINED)
+    ((examined, count, kinds),) = await query.fetch_records(
+        conn, _COUNT, workspace_id=workspace_id, job_ids=job_ids, limit=MAX_EXAMINED
+    )
     remedy = "Stop them with `runlane work cancel`."
     if examined == MAX_EXAMINED:
         return f"Any work items that its tasks have enqueued continue. {remedy}"
