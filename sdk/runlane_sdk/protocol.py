@@ -139,6 +139,8 @@ class ReadyMessage(Payload):
     kinds: tuple[KindSpec, ...] = ()
     statements: frozenset[str] = frozenset()
     has_stop_hooks: bool = False
+    retried_timeouts: frozenset[str] = frozenset()
+    """The kinds whose `retry_on` names `TimeoutError`."""
 
 
 class ProgressMessage(Payload):

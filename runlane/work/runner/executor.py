@@ -537,10 +537,10 @@ class WorkExecutor:
         if message is None:
             exit_status = await child.kill()
             self._log.warning("work_child_lost", **item.log_fields, exit_status=exit_status)
-            return timeout_result(item) if item.is_timed_out else crash_result(item, exit_status)
+            return timeout_result(item, child.ready) if item.is_timed_out else crash_result(item, exit_status)
         if item.is_timed_out:
             await child.kill()
-            return timeout_result(item)
+            return timeout_result(item, child.ready)
         if isinstance(message, FailureMessage):
             if message.code != UNREADABLE or item.claimed.kind in BUILT_IN:
                 return failure_result(item, message)

@@ -30,7 +30,7 @@ from runlane.work.retry_backoff import retry_delay
 from runlane.work.runner.process import HandlerProcess
 from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR, SKIPPED
 from runlane_sdk.errors import TransientError
-from runlane_sdk.protocol import FailureMessage, FollowUpSpec, SuccessMessage
+from runlane_sdk.protocol import FailureMessage, FollowUpSpec, ReadyMessage, SuccessMessage
 
 _MAX_MESSAGE: Final = 2_000
 """Leaves space for the traceback within the stored error's size limit."""
@@ -149,10 +149,19 @@ def crash_result(item: InFlightItem, exit_status: str) -> AttemptReport:
     )
 
 
-def timeout_result(item: InFlightItem) -> AttemptFailure:
-    """Build the report for a work item that timed out, which is a permanent failure."""
+def timeout_result(item: InFlightItem, ready: ReadyMessage) -> AttemptFailure:
+    """Build the report for a work item that timed out. That is permanent, unless its task asks for a retry."""
     error = f"The attempt exceeded its timeout of {item.limits.timeout.total_seconds():g} s."
-    return replace(_permanent_failure(item, "work.timed_out", error), reason="timeout")
+    failure = replace(_permanent_failure(item, "work.timed_out", error), reason="timeout")
+    if item.claimed.kind not in ready.retried_timeouts:
+        return failure
+    return replace(failure, is_transient=True, max_attempts=item.limits.max_attempts, delay=_next_delay(item))
+
+
+def _next_delay(item: InFlightItem, min_delay: timedelta = timedelta(0)) -> timedelta:
+    claimed = item.claimed
+    seed = f"{claimed.ref.id}/{claimed.attempt}"
+    return retry_delay(claimed.failures + 1, seed, min_delay, item.limits.backoff)
 
 
 def interrupted_result(item: InFlightItem) -> AttemptFailure:
@@ -191,9 +200,7 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
         "\n".join([message, *(f"  {line}" for line in failure.traceback)]),
         failure.is_transient,
         item.limits.max_attempts,
-        delay=retry_delay(
-            claimed.failures + 1, f"{claimed.ref.id}/{claimed.attempt}", min_delay, item.limits.backoff
-        ),
+        delay=_next_delay(item, min_delay),
         usage=item.usage,
         error_code=failure.code,
         error_type=failure.error_type,

@@ -421,7 +421,12 @@ def serve(config_json: str) -> None:
     baseline = Baseline(loop, config["recycle_memory_mb"])
     channel.send(
         ReadyMessage(
-            kinds=kinds, statements=frozenset(Statement.declared), has_stop_hooks=bool(HOOKS["stop"])
+            kinds=kinds,
+            statements=frozenset(Statement.declared),
+            has_stop_hooks=bool(HOOKS["stop"]),
+            retried_timeouts=frozenset(
+                name for name, each in handlers.items() if TimeoutError in each.retry_on
+            ),
         )
     )
     retire = ""

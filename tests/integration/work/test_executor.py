@@ -10,7 +10,8 @@ import pytest
 
 from runlane.work.runner.executor import WorkExecutor
 from tests.support.waiting import is_process_alive, until
-from tests.support.work.work_runner_harness import RunnerHarness
+from tests.support.work import hanging_tasks
+from tests.support.work.work_runner_harness import RunnerHarness, program_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -88,6 +89,23 @@ async def test_timeout_fails_the_item_and_kills_its_process(work_runner: RunnerH
         assert not is_process_alive(int(entry.split()[1]))
     assert row["reason"] == "timeout"
     assert "work.timed_out" in (await work_runner.details(item))["last_error"]
+
+
+async def test_timeout_is_retried_only_if_the_task_names_it(work_runner: RunnerHarness) -> None:
+    runner = replace(work_runner, program=program_of(hanging_tasks))
+    retried = await runner.enqueue("hang", kind="retried")
+    by_default = await runner.enqueue("hang", kind="by_default")
+    async with runner.executor(total=2) as executor:
+        await executor.claim("general")
+        await runner.wait_for_status(by_default, "failed")
+        await runner.wait_for_status(retried, "runnable")
+        await runner.queue.make_due()
+        await until(lambda: executor.claim("general"))
+        await runner.wait_for_status(retried, "failed")
+
+    assert await runner.queue.outcomes(by_default) == ["failed"]
+    assert await runner.queue.outcomes(retried) == ["retried", "failed"]
+    assert "work.timed_out" in (await runner.details(retried))["last_error"]
 
 
 async def test_cancelled_item_stops_its_handler_without_waiting_for_a_renewal(
