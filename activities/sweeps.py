@@ -1,8 +1,8 @@
 """The activity that runs the parts of sweeps, such as deleting old rows.
 
 Each call does a limited amount of work and returns a cursor from which to continue. Rows are changed one page
-per transaction. If a page fails, its rows are retried one by one, so that a bad row cannot block the rest. A
-row that still fails is left for the next sweep.
+per transaction. A row that fails is parked, so that it cannot block the rest, and the next sweep tries it
+again. See `runlane.db.parking`.
 """
 
 import asyncio
@@ -15,8 +15,6 @@ from itertools import product
 from typing import Any, Final, TypeAlias, TypeVar
 from uuid import UUID
 
-import asyncpg
-import structlog
 from temporalio import activity
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
@@ -28,9 +26,10 @@ from runlane.alerts.integrations import deliveries, tickets
 from runlane.bridge.bus.audit_log import MAX_ARCHIVE_EVENTS, build_archive
 from runlane.clients.storage import Storage, keys_older_than, parse_workspace_id
 from runlane.core import names
-from runlane.core.errors import RunlaneError, Unavailable
+from runlane.core.errors import Unavailable
+from runlane.db import parking
 from runlane.db.connection import Connection, Pool
-from runlane.db.errors import is_unavailable
+from runlane.db.parking import Loop
 from runlane.inventory import staleness
 from runlane.inventory.findings import triage
 from runlane.inventory.projects import reminders
@@ -39,14 +38,12 @@ from runlane.knowledge.documents import maintenance as knowledge
 from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds import service as feeds
 from runlane.maintenance import compaction, purge, recovery, retention, workers, workflow_health
-from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
+from runlane.maintenance.model import SWEEPS, SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.runs import rescans
 from runlane.work import sweeps, triggers
-
-log = structlog.get_logger(__name__)
 
 PAGE_SIZE: Final = 1_000  # Rows per transaction.
 TIME_BUDGET_S: Final = 20.0  # A call starts no new page after this long.
@@ -60,7 +57,10 @@ PageFinder: TypeAlias = Callable[[Connection, UUID, int], Awaitable[list[UUID]]]
 """Returns up to `limit` ids after a given id, in order."""
 PageAction: TypeAlias = Callable[[Connection, Sequence[UUID]], Awaitable[Sequence[ResultT]]]
 """Changes the given rows in one transaction and returns one value per changed row."""
-PartRunner: TypeAlias = Callable[[str], Awaitable[SweepCounts]]
+PartRunner: TypeAlias = Callable[[Loop, str], Awaitable[SweepCounts]]
+"""Takes the loop under which it parks rows, and a cursor."""
+
+_LOOPS: Final = {part: Loop(f"sweep {part}", each.every) for each in SWEEPS.values() for part in each.parts}
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,12 +186,25 @@ class SweepActivities:
                 await asyncio.wait([task], timeout=BUSY_WAIT_S)
             if part in self._running:
                 return SweepCounts()
-            self._running[part] = clock(), asyncio.ensure_future(self._parts[part](request.cursor))
+            self._running[part] = clock(), asyncio.ensure_future(self._run_part(part, request.cursor))
             self._running[part][1].add_done_callback(lambda _: self._running.pop(part))
             return await self._running[part][1]
 
+    async def _run_part(self, part: SweepPart, cursor: str) -> SweepCounts:
+        counts = await self._parts[part](_LOOPS[part], cursor)
+        is_whole_pass = not cursor and not counts.cursor
+        if is_whole_pass and not counts.failed:  # A daily sweep's records would take days to expire.
+            async with self._pool.acquire() as conn:
+                await parking.unpark_all(conn, _LOOPS[part])
+        return counts
+
     async def _process_pages(
-        self, find: PageFinder, action: PageAction[ResultT], cursor: str, page_size: int | None = None
+        self,
+        find: PageFinder,
+        action: PageAction[ResultT],
+        loop: Loop,
+        cursor: str,
+        page_size: int | None = None,
     ) -> SweepCounts:
         """Find rows and apply an action to them, page by page, until none are left or the time is up."""
         clock, page_size = asyncio.get_running_loop().time, page_size or PAGE_SIZE
@@ -199,7 +212,7 @@ class SweepActivities:
         while True:
             async with self._pool.acquire() as conn:
                 found = await find(conn, after, page_size)
-            done, failed = await self._apply(found, action)
+            done, failed = await self._apply(loop, found, action)
             counts += SweepCounts(len(found), len(done), failed)
             if len(found) < page_size:
                 return counts
@@ -207,42 +220,32 @@ class SweepActivities:
             if clock() - started_at > TIME_BUDGET_S:
                 return replace(counts, cursor=str(after))
 
-    async def _apply(self, found: Sequence[UUID], action: PageAction[ResultT]) -> tuple[list[ResultT], int]:
-        """Apply an action to all rows in one transaction. If that fails, retry with one transaction per row.
+    async def _apply(
+        self, loop: Loop, found: Sequence[UUID], action: PageAction[ResultT]
+    ) -> tuple[list[ResultT], int]:
+        """Apply an action to rows, and return its results and the number of rows that were parked."""
+        async with self._pool.acquire() as conn:
+            outcome = await parking.isolate_batch(conn, loop, found, action)
+        return [each for part in outcome.results for each in part], len(outcome.errors)
 
-        Returns the action's results and the number of rows for which it failed.
-        """
-        try:
-            return list(await self._in_transaction(found, action)) if found else [], 0
-        except (asyncpg.PostgresError, RunlaneError) as error:
-            if _is_outage(error):
-                raise
-            log.warning("sweep_rows_failed", first=str(found[0]), rows=len(found), error=_summarize(error))
-        if len(found) == 1:
-            return [], 1
-        singly = [await self._apply([row_id], action) for row_id in found]
-        return [each for done, _ in singly for each in done], sum(failed for _, failed in singly)
-
-    async def _in_transaction(self, found: Sequence[UUID], action: PageAction[ResultT]) -> Sequence[ResultT]:
-        async with self._pool.acquire() as conn, conn.transaction():
-            return await action(conn, found)
-
-    async def _once(self, change: Callable[[Connection], Awaitable[int]], _cursor: str) -> SweepCounts:
+    async def _once(
+        self, change: Callable[[Connection], Awaitable[int]], _loop: Loop, _cursor: str
+    ) -> SweepCounts:
         async with self._pool.acquire() as conn, conn.transaction():
             count = await change(conn)
         return SweepCounts(count, count)
 
-    async def _reschedule_far_future(self, cursor: str) -> SweepCounts:
+    async def _reschedule_far_future(self, loop: Loop, cursor: str) -> SweepCounts:
         """Make scan jobs and commands due now if their due time is implausibly far away.
 
         This can happen after the database's clock jumps.
         """
-        counts = await self._once(partial(recovery.reschedule_commands, limit=PAGE_SIZE), cursor)
+        counts = await self._once(partial(recovery.reschedule_commands, limit=PAGE_SIZE), loop, cursor)
         return counts + await self._process_pages(
-            recovery.find_far_future_runs, recovery.reschedule_jobs, cursor
+            recovery.find_far_future_runs, recovery.reschedule_jobs, loop, cursor
         )
 
-    async def _restart_lost_workflows(self, cursor: str) -> SweepCounts:
+    async def _restart_lost_workflows(self, loop: Loop, cursor: str) -> SweepCounts:
         """Start a new Temporal workflow for each unfinished scan run whose workflow is missing or stuck.
 
         The run keeps its existing jobs.
@@ -258,7 +261,7 @@ class SweepActivities:
                 "Temporal is unavailable. Check that the Temporal server is running."
             ) from error
         lost = [run_id for run_id, problem in problems.items() if problem.needs_new_workflow]
-        started, failed = await self._apply(lost, recovery.restart_runs)
+        started, failed = await self._apply(loop, lost, recovery.restart_runs)
         return _page_result(found, SweepCounts(len(found), len(started), failed))
 
     async def _terminate_stuck_workflows(self, except_for: set[UUID]) -> None:
@@ -269,7 +272,7 @@ class SweepActivities:
                 if (run_id := UUID(workflow.id.removeprefix(names.RUN_PREFIX))) not in except_for:
                     await workflow_health.terminate_if_stuck(self._temporal, run_id)
 
-    async def _recover_orphans(self, cursor: str) -> SweepCounts:
+    async def _recover_orphans(self, loop: Loop, cursor: str) -> SweepCounts:
         """Recover batches of scan jobs whose scan worker or Temporal workflow is gone.
 
         If the worker is gone, this signals the workflow to recover the jobs. If the workflow is gone, this
@@ -280,10 +283,10 @@ class SweepActivities:
             found = await recovery.find_orphaned(conn, _parse_cursor(cursor), PAGE_SIZE)
         counts = SweepCounts(nudged, nudged)
         for start in range(0, len(found), FINALIZE_BATCH_SIZE):
-            counts += await self._finalize(found[start : start + FINALIZE_BATCH_SIZE])
+            counts += await self._finalize(loop, found[start : start + FINALIZE_BATCH_SIZE])
         return _page_result(found, counts)
 
-    async def _finalize(self, dispatch_ids: Sequence[UUID]) -> SweepCounts:
+    async def _finalize(self, loop: Loop, dispatch_ids: Sequence[UUID]) -> SweepCounts:
         """Record the outcomes of scan jobs in batches that were abandoned by their Temporal workflow.
 
         The scan runs that own these batches are then signaled to reload their state.
@@ -292,23 +295,25 @@ class SweepActivities:
             run_ids = await recovery.find_dispatch_runs(conn, dispatch_ids)
         batches = [EndedBatch(str(dispatch_id), BatchEnding.RELEASED) for dispatch_id in dispatch_ids]
         finalized = await self._results.finalize_batches(FinalizeInput(batches))
-        await self._in_transaction(run_ids, recovery.nudge_runs)
+        _, failed = await self._apply(loop, run_ids, recovery.nudge_runs)
         left = len(finalized.retry)
-        return SweepCounts(len(batches), len(batches) - left, left)
+        return SweepCounts(len(batches), len(batches) - left, left + failed)
 
-    async def _remove_stored(self, find: PageFinder, delete: PageAction[str], cursor: str) -> SweepCounts:
+    async def _remove_stored(
+        self, find: PageFinder, delete: PageAction[str], loop: Loop, cursor: str
+    ) -> SweepCounts:
         """Delete a page of rows, and then the objects whose keys `delete` returns.
 
         If the process crashes in between, `_remove_objects` deletes the objects later.
         """
         async with self._pool.acquire() as conn:
             found = await find(conn, _parse_cursor(cursor), PAGE_SIZE)
-        keys, failed = await self._apply(found, delete)
+        keys, failed = await self._apply(loop, found, delete)
         await self._storage.discard([key for key in keys if key])
         return _page_result(found, SweepCounts(len(found), len(found) - failed, failed))
 
     async def _remove_objects(
-        self, bucket: Storage, is_own: Callable[[str], object], cursor: str
+        self, bucket: Storage, is_own: Callable[[str], object], _loop: Loop, cursor: str
     ) -> SweepCounts:
         """Delete the old objects that no database row refers to. The rows of recent ones may be yet to come.
 
@@ -325,7 +330,7 @@ class SweepActivities:
         next_key = objects[-1].key if len(objects) == PAGE_SIZE else ""
         return SweepCounts(len(objects), len(orphans), cursor=next_key)
 
-    async def _archive_audit(self, _cursor: str) -> SweepCounts:
+    async def _archive_audit(self, _loop: Loop, _cursor: str) -> SweepCounts:
         """Archive the oldest audit events, verify the archive, and only then delete the rows."""
         async with self._pool.acquire() as conn:
             rows = await retention.find_old_audit_events(conn, MAX_ARCHIVE_EVENTS, self._periods.audit_days)
@@ -341,7 +346,7 @@ class SweepActivities:
         cursor = str(archive.last_id) if len(rows) == MAX_ARCHIVE_EVENTS else ""
         return SweepCounts(len(rows), len(rows), cursor=cursor)
 
-    async def _prune_outbox(self, cursor: str) -> SweepCounts:
+    async def _prune_outbox(self, _loop: Loop, cursor: str) -> SweepCounts:
         """Drop old partitions of the event outbox, and delete old rows from its default partition.
 
         A partition that cannot be locked is left for the next sweep.
@@ -356,23 +361,19 @@ class SweepActivities:
             pruned = await retention.prune_default_partition(conn, PAGE_SIZE)
         return counts + SweepCounts(pruned, pruned, cursor="default_partition" if pruned == PAGE_SIZE else "")
 
-    async def _prune_rows(self, cursor: str) -> SweepCounts:
+    async def _prune_rows(self, loop: Loop, cursor: str) -> SweepCounts:
         """Delete one page of expired rows from one table. If that fails, move on to the next table."""
         rules = retention.build_prune_rules(self._periods)
-        index, pruned, failed = int(cursor or 0), 0, 0
+        index = int(cursor or 0)
         limit = rules[index].page_size or PAGE_SIZE
-        try:
-            async with self._pool.acquire() as conn, conn.transaction():
-                pruned = await retention.prune_rows(conn, rules[index], limit)
-        except asyncpg.PostgresError as error:
-            if _is_outage(error):
-                raise
-            log.warning("sweep_table_failed", table=rules[index].table, error=_summarize(error))
-            failed = 1
+        pruned = 0
+        async with self._pool.acquire() as conn, parking.isolate(conn, loop, rules[index].table) as outcome:
+            pruned = await retention.prune_rows(conn, rules[index], limit)
+        failed = int(outcome.is_parked)
         next_index = index if pruned == limit else index + 1
         return SweepCounts(pruned, pruned, failed, str(next_index) if next_index < len(rules) else "")
 
-    async def _purge_workspaces(self, _cursor: str) -> SweepCounts:
+    async def _purge_workspaces(self, loop: Loop, _cursor: str) -> SweepCounts:
         """Stop the work of all deleted workspaces, then remove their data. One that fails is skipped."""
         clock = asyncio.get_running_loop().time
         started_at, counts = clock(), SweepCounts()
@@ -385,11 +386,12 @@ class SweepActivities:
                         counts += SweepCounts(changed, changed)
                         if clock() - started_at > TIME_BUDGET_S:
                             return replace(counts, cursor=str(workspace_id))
-            except (asyncpg.PostgresError, RunlaneError) as error:
-                if _is_outage(error):
+            except Exception as error:
+                if parking.is_outage(error) or isinstance(error, RPCError):
                     raise
                 counts += SweepCounts(failed=1)
-                log.warning("sweep_rows_failed", first=str(workspace_id), error=_summarize(error))
+                async with self._pool.acquire() as conn:
+                    await parking.park(conn, loop, workspace_id, error)
         return counts
 
     async def _stop_workspace(self, workspace_id: UUID) -> AsyncGenerator[int, None]:
@@ -455,12 +457,3 @@ def _page_result(found: Sequence[UUID], counts: SweepCounts) -> SweepCounts:
 
 def _parse_cursor(cursor: str) -> UUID:
     return UUID(cursor) if cursor else UUID(int=0)
-
-
-def _summarize(error: Exception) -> str:
-    return str(error).partition("\n")[0][:200]  # Later lines may contain row data.
-
-
-def _is_outage(error: Exception) -> bool:
-    """Return whether the error is caused by an unavailable server and not by a particular row."""
-    return isinstance(error, Unavailable) or is_unavailable(error)

@@ -25,9 +25,10 @@ from lanes.tasks.outage_monitor import run_outage_monitor
 from lanes.tasks.summaries import run_summaries
 from lanes.tasks.triggers import run_triggers
 from runlane.bridge.bus import stream
-from runlane.core.errors import Refused
+from runlane.core.errors import Invalid
 from runlane.core.tasks import run_supervised
-from runlane.db.connection import open_pool
+from runlane.db.connection import Pool, open_pool
+from runlane.db.parking import report_loop_failure
 from runlane.settings import Settings
 from runlane.telemetry import health
 from runlane.telemetry.metrics import register_collector
@@ -62,8 +63,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     """Run the lanes, relays and background tasks until `stop` is set, restarting any that fail.
 
     Raises:
-        ExceptionGroup: A task failed with `Refused`, which a restart cannot fix, for example because the
-            Redis version is unsupported. `stop` is then set.
+        ExceptionGroup: The Redis server was unsupported at the start. `stop` is then set.
     """
     database_url, redis_url = settings.session_database_url, settings.redis_url
     config = LaneConfig(database_url, redis_url)
@@ -87,17 +87,30 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         stack.enter_context(register_collector(partial(collect_bus_metrics, pool, redis_url)))
         for name in MONITORED_LOOPS:
             stack.enter_context(health.expect_progress(name))
+        check = group.create_task(_require_supported_redis(redis_url, stop))
+        # Libraries can swallow the group's cancellation, so a failed check also sets `stop`.
+        check.add_done_callback(lambda _: stop.set())
         for name, task in tasks.items():
-            # Libraries can swallow the group's cancellation, so the end of one task also sets `stop`.
-            group.create_task(supervise(name, task, stop), name=name).add_done_callback(lambda _: stop.set())
+            group.create_task(supervise(name, task, stop, pool), name=name)
         log.info("lanes_started")
 
 
-async def supervise(name: str, task: BackgroundTask, stop: asyncio.Event) -> None:
-    """Run a background task until `stop` is set, restarting it after errors.
+async def _require_supported_redis(url: str, stop: asyncio.Event) -> None:
+    """Check Redis once, as soon as it answers, and return when `stop` is set. Raises `Invalid`."""
 
-    A `Refused` error is raised instead, because it reports a problem that a restart cannot fix, such as an
-    unsupported Redis version.
+    async def check() -> None:
+        async with stream.open_client(url) as redis:
+            stream.require_supported(await redis.info())
+        await stop.wait()
+
+    await run_supervised("redis_check", check, stop, is_transient=is_transient, fatal=(Invalid,))
+
+
+async def supervise(name: str, task: BackgroundTask, stop: asyncio.Event, pool: Pool | None = None) -> None:
+    """Run a background task until `stop` is set, restarting it after any error.
+
+    With a `pool`, unexpected errors are stored for the health checks.
     """
     run = partial(task, stop)
-    await run_supervised(name, run, stop, backoff=new_backoff(), is_transient=is_transient, fatal=(Refused,))
+    report = partial(report_loop_failure, pool) if pool else None
+    await run_supervised(name, run, stop, backoff=new_backoff(), is_transient=is_transient, on_failure=report)

@@ -6,6 +6,8 @@ Calls raise `RPCError` if Temporal is unavailable.
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import StrEnum
+from operator import attrgetter
+from typing import Final
 from uuid import UUID
 
 import structlog
@@ -19,12 +21,17 @@ from temporalio.client import (
 from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.core import names
-from runlane.db.connection import Pool
+from runlane.db import parking
+from runlane.db.connection import Connection, Pool
 from runlane.registry.automation import firings
 from runlane.registry.automation.schedules import ScheduleRow, list_all_schedules
 from workflows.schedules import PAUSE_NOTE, build_spec
 
 log = structlog.get_logger(__name__)
+
+_TIMING_LOOP: Final = parking.Loop("schedule timings")
+_REPAIR_LOOP: Final = parking.Loop("schedule repair")
+_CATCH_UP_LOOP: Final = parking.Loop("schedule catch-up")
 
 
 class Drift(StrEnum):
@@ -40,19 +47,29 @@ async def reconcile_schedules(pool: Pool, client: Client) -> None:
     """
     async with pool.acquire() as conn:
         rows = await list_all_schedules(conn)
-    if drift := await find_drift(client, rows):
+        checked = await parking.isolate_batch(conn, _TIMING_LOOP, rows, _check_timings, attrgetter("id"))
+    rows = [row for part in checked.results for row in part]
+    drift = await find_drift(client, rows)
+    for unreadable, _ in checked.errors:
+        drift.pop(unreadable.id, None)  # It would count as orphaned.
+    if drift:
         log.warning("schedules_drifted", count=len(drift))
         # The command relay reads each row again under a lock, so a concurrent change is not undone.
-        async with pool.acquire() as conn, conn.transaction():
-            await firings.request_resync(conn, list(drift))
+        async with pool.acquire() as conn:
+            await parking.isolate_batch(conn, _REPAIR_LOOP, list(drift), firings.request_resync)
     for row in filter(firings.list_late_firings, rows):
         found = await _describe(client, row.id)
         is_paused = found is not None and found.state.paused and found.state.note != PAUSE_NOTE
-        try:
-            async with pool.acquire() as conn, conn.transaction():
-                await firings.catch_up(conn, row.id, is_paused_in_temporal=is_paused)
-        except Exception:  # One schedule must not block the others.
-            log.exception("schedule_catch_up_failed", schedule=str(row.id))
+        async with pool.acquire() as conn, parking.isolate(conn, _CATCH_UP_LOOP, row.id):
+            await firings.catch_up(conn, row.id, is_paused_in_temporal=is_paused)
+
+
+async def _check_timings(_conn: Connection, rows: Sequence[ScheduleRow]) -> Sequence[ScheduleRow]:
+    """Return `rows`, or raise if one has a timing that cannot be evaluated, such as a removed time zone."""
+    for row in rows:
+        build_spec(row.timing)
+        row.timing.next_firing(row.as_of)
+    return rows
 
 
 async def find_drift(client: Client, rows: Sequence[ScheduleRow]) -> dict[UUID, Drift]:

@@ -173,9 +173,17 @@ async def _check_lanes(site: Installation) -> str:
 
 
 async def _check_commands(site: Installation) -> str:
-    if site.snapshot.are_commands_delayed or site.snapshot.bus.commands_parked:
+    if site.snapshot.are_commands_delayed:
         raise Unhealthy(f"Queued requests, such as starts of runs, do not reach Temporal. {_LANES_REMEDY}")
     return "reach Temporal"
+
+
+async def _check_background_work(site: Installation) -> str:
+    _fail_if_any(
+        [each.describe() for each in site.snapshot.parked],
+        "Runlane keeps trying. Repair the cause, or cancel or delete what is named. The logs have details.",
+    )
+    return "Nothing is parked."
 
 
 async def _check_gateway(site: Installation) -> str:
@@ -287,6 +295,7 @@ QUEUE_CHECKS: Final[tuple[HealthCheck[Installation], ...]] = (
         "Start PostgreSQL, or correct RUNLANE_DATABASE_API_URL and RUNLANE_DATABASE_SYSTEM_URL.",
     ),
     HealthCheck("work queue", _check_work_queue, ("postgres",)),
+    HealthCheck("background work", _check_background_work, ("postgres",)),
 )
 HEALTH_CHECKS: Final = (
     *QUEUE_CHECKS,

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
 from prometheus_client.core import GaugeMetricFamily
@@ -23,6 +24,7 @@ from runlane.core.tasks import run_supervised
 from runlane.db import query
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import is_transient
+from runlane.db.parking import report_loop_failure
 from runlane.db.tables import lane_checkpoints, members, permission_groups
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import Permission
@@ -60,7 +62,8 @@ class HealthMonitor:
             while True:
                 await asyncio.gather(self.refresh(), asyncio.sleep(INTERVAL_S))
 
-        await run_supervised("health", repeat, is_transient=is_transient)
+        report = partial(report_loop_failure, self.pool)
+        await run_supervised("health", repeat, is_transient=is_transient, on_failure=report)
 
     async def refresh(self) -> None:
         """Evaluate the checks once, and notify operators of newly confirmed failures."""

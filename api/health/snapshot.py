@@ -12,6 +12,7 @@ from runlane.bridge.bus.checkpoints import BusStatus, get_bus_status
 from runlane.core.errors import Unavailable
 from runlane.db import query
 from runlane.db.connection import Connection, Record, register_codecs
+from runlane.db.parking import ParkedUnit, list_parked
 from runlane.knowledge.feeds.service import FeedRow, list_feeds
 from runlane.maintenance import migrate
 from runlane.maintenance.db_health import probe_disk
@@ -57,6 +58,7 @@ class Snapshot:
     """The `blocked_reason` of a run that waits for a scan worker."""
     workers: list[Record]
     bus: BusStatus
+    parked: list[ParkedUnit]
     unclaimed_kinds: list[str]
     open_runs: dict[UUID, RunStatus]
     schedules: list[ScheduleRow]
@@ -79,6 +81,7 @@ async def load_snapshot(conn: Connection) -> Snapshot:
         **progress,
         workers=await conn.fetch(_WORKERS),
         bus=await get_bus_status(conn),
+        parked=await list_parked(conn),
         unclaimed_kinds=await find_unclaimed_kinds(conn, MAX_SILENCE),
         open_runs=await list_open_runs(conn, MAX_CHECKED_RUNS),
         schedules=await list_all_schedules(conn),

@@ -6,7 +6,7 @@ it.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -16,7 +16,8 @@ import structlog
 
 from runlane.alerts.notifications.feeds import Feed, FeedFilter, FeedItem
 from runlane.core.errors import Conflict, Unavailable
-from runlane.db.connection import Pool
+from runlane.db.connection import Connection, Pool
+from runlane.db.parking import is_outage, report_loop_failure
 
 log = structlog.get_logger(__name__)
 
@@ -164,6 +165,7 @@ class FeedHub:
                 await self._advance()
             except Exception as error:  # noqa: BLE001  # Nothing else would restart polling.
                 log.warning("feed_interrupted", feed=self.feed.name, error=repr(error))
+                await report_loop_failure(self._pool, f"live {self.feed.name}", error)
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _advance(self) -> None:
@@ -181,8 +183,21 @@ class FeedHub:
                 # More clients can subscribe while a filter's scope is being looked up.
                 while pending := self._subscribers - selected.keys():
                     for subscriber in pending:
-                        selected[subscriber] = await subscriber.feed_filter.select(conn, items)
+                        selected[subscriber] = await self._select(conn, subscriber, items)
                 for subscriber, found in selected.items():
                     for item in found:
                         subscriber.push(item)
                 self._position = chunk_end
+
+    async def _select(
+        self, conn: Connection, subscriber: FeedSubscriber, items: Sequence[FeedItem]
+    ) -> list[FeedItem]:
+        """Apply a subscriber's filter. If that fails, end only this subscription."""
+        try:
+            return await subscriber.feed_filter.select(conn, items)
+        except Exception as error:
+            if is_outage(error):
+                raise
+            log.exception("feed_filter_failed", feed=self.feed.name)
+            subscriber.close(CloseReason.RESYNC)
+            return []

@@ -19,6 +19,7 @@ from runlane.core import names
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.listener import listen_forever
+from runlane.db.parking import report_loop_failure
 from runlane.maintenance.workers import record_replica_health
 from runlane.registry.fleet import presence
 from runlane.registry.fleet.service import Worker, notify_gateways, stale_incarnation
@@ -201,6 +202,7 @@ class ControlHub:
             except Exception as error:  # noqa: BLE001  # The loop must survive to detect lost workers.
                 self._healthy_since = None
                 log.warning("presence_not_updated", error=repr(error))
+                await report_loop_failure(self._pool, "worker presence", error)
             await asyncio.sleep(PING_S)
 
     async def _confirm(self) -> None:

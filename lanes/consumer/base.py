@@ -22,7 +22,7 @@ from prometheus_client import Histogram
 from redis.asyncio import Redis
 
 from lanes.consumer.counters import LaneCounters
-from lanes.consumer.dead_letters import DeadLetterWriter, describe_error
+from lanes.consumer.dead_letters import DeadLetterWriter
 from lanes.consumer.entries import LaneMessage, classify_entry, consecutive_prefix, reject_sequence
 from lanes.consumer.redrive import Redriver
 from lanes.consumer.sink import Sink
@@ -35,6 +35,7 @@ from runlane.bridge.bus.stream import StreamEntry
 from runlane.bridge.events import EVENT_POLICY, BusEvent, is_subscribed
 from runlane.core.backoff import pause
 from runlane.db.connection import Connection
+from runlane.db.parking import describe_error
 from runlane.telemetry import health
 
 log = structlog.get_logger(__name__)

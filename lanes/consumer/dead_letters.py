@@ -101,11 +101,6 @@ def dead_letter_key(lane: str, event_id: object) -> str:
     return f"{lane}/{event_id}"
 
 
-def describe_error(error: Exception) -> str:
-    """Format an error's type and message for storage, redacted and truncated."""
-    return clean_text(scrub_text(f"{type(error).__name__}: {error}"), MAX_ERROR_LENGTH)
-
-
 def _sanitize_fields(fields: Fields) -> dict[str, str]:
     """Decode, truncate and redact the fields of an untrusted Redis stream entry."""
     texts = {

@@ -9,7 +9,7 @@ from typing import Final
 
 import structlog
 
-from lanes.consumer.dead_letters import dead_letter_key, describe_error
+from lanes.consumer.dead_letters import dead_letter_key
 from lanes.consumer.sink import Sink
 from lanes.outages import is_outage, is_transient
 from runlane.bridge.bus import checkpoints, dead_letters
@@ -17,6 +17,7 @@ from runlane.bridge.bus.retries import CRASH_ERROR, FailureTracker
 from runlane.bridge.bus.stream import LaneReader
 from runlane.bridge.events.wire import decode
 from runlane.db.connection import Connection
+from runlane.db.parking import describe_error
 
 log = structlog.get_logger(__name__)
 

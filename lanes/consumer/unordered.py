@@ -16,12 +16,12 @@ import structlog
 
 from lanes.consumer import base
 from lanes.consumer.base import MAX_ATTEMPTS, HandledBatch, LaneConsumer, SinkCall
-from lanes.consumer.dead_letters import describe_error
 from lanes.consumer.entries import NO_SEQUENCE, LaneMessage, consecutive_prefix
 from lanes.outages import is_outage
 from runlane.bridge.bus import checkpoints
 from runlane.bridge.bus.checkpoints import LanePosition
 from runlane.bridge.events import BusEvent
+from runlane.db.parking import describe_error
 
 log = structlog.get_logger(__name__)
 

@@ -16,7 +16,6 @@ import structlog
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from lanes.consumer.dead_letters import describe_error
 from lanes.outages import STALL_SETTINGS
 from runlane.clients import temporal
 from runlane.core import names, tracing
@@ -27,6 +26,7 @@ from runlane.db import commands, query
 from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Pool, open_pool
 from runlane.db.listener import run_on_notify
+from runlane.db.parking import describe_error
 from runlane.db.tables import commands as table
 from runlane.maintenance.workflow_health import terminate_if_stuck
 from runlane.registry.automation import schedules
@@ -148,7 +148,8 @@ async def _send(context: _SendContext, command: TemporalCommand) -> _SendError |
         log.warning(
             "command_not_relayed", command=command.command_id, kind=command.kind, error=str(error)[:200]
         )
-        return _SendError(scrub_text(str(error))[:500])
+        is_rejected = error.status is RPCStatusCode.INVALID_ARGUMENT
+        return _SendError(scrub_text(str(error))[:500], is_expected=not is_rejected)
     except Exception as error:
         log.exception("command_parked", command=command.command_id, kind=command.kind)
         return _SendError(describe_error(error), is_expected=False)
@@ -167,8 +168,7 @@ async def _call_temporal(context: _SendContext, command: TemporalCommand) -> Non
         case CommandKind.NUDGE:
             await client.get_workflow_handle(command.workflow_id).signal(names.NUDGE_SIGNAL)
         case CommandKind.SCHEDULE:
-            if command.schedule_id is not None:
-                await sync_schedule(client, context.plans[command.schedule_id])
+            await sync_schedule(client, context.plans[names.parse_schedule_id(command.workflow_id)])
         case CommandKind.FIRE:
             await start_firing_workflow(client, command.workflow_id, command.payload)
         case CommandKind.DELIVER:

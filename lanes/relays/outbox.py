@@ -30,6 +30,7 @@ from runlane.bridge.events.wire import to_fields, validate
 from runlane.core import names
 from runlane.core.backoff import Backoff, pause
 from runlane.core.errors import Defect
+from runlane.db import parking
 from runlane.db.connection import Connection, open_pool
 from runlane.db.listener import listening
 from runlane.telemetry import health
@@ -64,6 +65,7 @@ HOUSEKEEPING_INTERVAL: Final = timedelta(hours=1)
 MEMORY_CHECK_INTERVAL: Final = timedelta(seconds=2)
 FULL_SCAN_INTERVAL: Final = timedelta(minutes=1)
 PRUNE_BATCH_SIZE: Final = 5000
+_PRUNING: Final = parking.Loop("bus pruning", HOUSEKEEPING_INTERVAL)
 
 # On new partitions, the planner would otherwise sort the whole backlog instead of reading its first rows.
 PLANNER_SETTINGS: Final = {"enable_sort": "off", "enable_bitmapscan": "off", "enable_hashjoin": "off"}
@@ -348,9 +350,11 @@ class OutboxRelay:
 
         Returns True if there may be more to delete.
         """
-        inbox_rows = await checkpoints.prune_inbox(self._conn, PRUNE_BATCH_SIZE)
-        letters = await dead_letters.prune(self._conn, PRUNE_BATCH_SIZE)
-        return max(inbox_rows, letters) >= PRUNE_BATCH_SIZE
+        has_more = False
+        for table, prune in (("lane_inbox", checkpoints.prune_inbox), ("dead_letters", dead_letters.prune)):
+            async with parking.isolate(self._conn, _PRUNING, table):
+                has_more |= await prune(self._conn, PRUNE_BATCH_SIZE) >= PRUNE_BATCH_SIZE
+        return has_more
 
     def _linger(self, published: int, publish_s: float) -> timedelta:
         if published >= BUSY_EVENTS:

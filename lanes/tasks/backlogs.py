@@ -16,6 +16,7 @@ import structlog
 from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.backoff import pause
+from runlane.db import parking
 from runlane.db.connection import Connection, Pool
 from runlane.db.listener import run_on_notify
 from runlane.inventory.projects import membership
@@ -81,11 +82,11 @@ async def run_task_steps(pool: Pool, stop: asyncio.Event) -> None:
 
 async def _advance_task_step(conn: Connection, run_id: UUID, step_id: str) -> bool:
     """Return False if the step was locked."""
-    async with conn.transaction():
+    async with parking.isolate(conn, task_jobs.LOOP, f"{run_id}/{step_id}") as outcome:
         cancelled = await task_jobs.advance_step(conn, run_id, step_id)
         for each in cancelled or ():
             await cancel.cancel_jobs(conn, each.workspace_id, each.job_ids, AuditContext(reason=each.reason))
-    return cancelled is not None
+    return outcome.is_parked or cancelled is not None
 
 
 async def run_projects(pool: Pool, stop: asyncio.Event) -> None:

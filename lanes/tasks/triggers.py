@@ -10,13 +10,12 @@ from typing import Final
 
 import structlog
 
-from lanes.consumer.dead_letters import describe_error
-from lanes.outages import is_outage
 from runlane.core.backoff import pause
 from runlane.core.errors import Conflict
 from runlane.db import commands
 from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Connection, Pool
+from runlane.db.parking import describe_error, is_outage
 from runlane.registry.automation import event_runs, timeouts, triggers
 
 log = structlog.get_logger(__name__)

@@ -47,11 +47,13 @@ async def run_supervised(
     backoff: Backoff | None = None,
     is_transient: Callable[[Exception], bool] = lambda _: False,
     fatal: tuple[type[Exception], ...] = (),
+    on_failure: Callable[[str, Exception], Awaitable[None]] | None = None,
 ) -> None:
     """Keep a background task running: whenever `run` returns or fails, call it again after a back-off.
 
-    This ends when `stop` is set, the caller is cancelled or `run` raises one of the `fatal` types. Other
-    errors are logged, without a traceback if `is_transient` returns True.
+    This ends when `stop` is set, the caller is cancelled or `run` raises one of the `fatal` types, which are
+    only for start-up checks. Other errors are logged. Unless `is_transient` returns True, they get a
+    traceback and are passed to `on_failure` with `name`. That function must not raise.
     """
     stop, backoff = stop or asyncio.Event(), backoff or new_backoff()
     clock = asyncio.get_running_loop().time
@@ -68,6 +70,8 @@ async def run_supervised(
                 log.warning("task_interrupted", task=name, error=str(error), error_type=type(error).__name__)
             else:
                 log.exception("task_failed", task=name)
+                if on_failure:
+                    await on_failure(name, error)
         if clock() - started > STABLE_AFTER_S:
             backoff.reset()
         await pause(backoff.next(), stop)

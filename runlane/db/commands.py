@@ -14,6 +14,7 @@ workflow could reload just before the commit and miss the change.
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
@@ -111,7 +112,9 @@ SELECT c.id, c.kind, c.workflow_id, c.payload, c.workspace_id, h.id AS run_id, h
        {_RUN_LABEL}
 FROM commands c
 LEFT JOIN job_histories h ON c.kind = '{CommandKind.START_RUN}' AND h.workspace_id = c.workspace_id
-  AND '{names.RUN_PREFIX}' || h.id = c.workflow_id AND h.id = split_part(c.workflow_id, '/', 2)::uuid
+  AND '{names.RUN_PREFIX}' || h.id = c.workflow_id
+  AND h.id = CASE WHEN pg_input_is_valid(split_part(c.workflow_id, '/', 2), 'uuid')
+                  THEN split_part(c.workflow_id, '/', 2)::uuid END
   AND h.closed_at IS NULL
 WHERE c.done_at IS NULL AND c.due_at <= clock_timestamp()
   AND c.kind = ANY($2::text[])
@@ -244,7 +247,10 @@ def _to_command(row: Record) -> TemporalCommand:
     if row["run_id"] is not None:
         run = OpenRun(row["run_id"], workspace_id, _to_label(row), row["run_kind"])
     kind, workflow_id = CommandKind(row["kind"]), row["workflow_id"]
-    schedule_id = names.parse_schedule_id(workflow_id) if kind is CommandKind.SCHEDULE else None
+    schedule_id = None
+    if kind is CommandKind.SCHEDULE:
+        with suppress(ValueError):  # Sending it raises the same error, which then parks only this command.
+            schedule_id = names.parse_schedule_id(workflow_id)
     return TemporalCommand(row["id"], kind, workflow_id, run, schedule_id, row["payload"], workspace_id)
 
 

@@ -14,7 +14,7 @@ import structlog
 
 from runlane.core.backoff import Backoff, pause
 from runlane.db.connection import Connection, Pool
-from runlane.db.errors import DRIVER_ERRORS
+from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.db.watchdog import is_read_only
 
 log = structlog.get_logger(__name__)
@@ -116,6 +116,10 @@ async def _listen_until_lost(
                     await pending
             except ValueError:
                 log.warning("notify_payload_malformed", channel=channel, size_bytes=len(payload.encode()))
+            except Exception as error:  # Reconnecting would lose the notifications that wait behind this one.
+                if is_transient(error):
+                    raise
+                log.exception("notify_handler_failed", channel=channel)
 
 
 async def run_on_notify(

@@ -200,6 +200,7 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
         PruneRule("rate_shares", unshared),
         PruneRule("rate_waiters", older("checked_at", 1)),
         PruneRule("api_replicas", older("seen_at", 1)),
+        PruneRule("parked_units", older("expires_at", 1)),
         PruneRule("gateway_replicas", older("seen_at", 1)),
         PruneRule("work_items", f"{older('ended_at', periods.jobs_days)} AND {unneeded}"),
         PruneRule("urls", f"{older('last_seen', periods.jobs_days)} AND {replaced}"),

@@ -11,12 +11,14 @@ from uuid import UUID, uuid4
 
 import structlog
 
+from activities.sweeps import PageAction, PageFinder
 from runlane.alerts.integrations.ticket_sync.sync import TicketSyncer
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.backoff import pause
 from runlane.core.crypto import Keyring
 from runlane.core.errors import Invalid, Refused
 from runlane.core.tasks import run_supervised, unless_stopped
+from runlane.db import parking
 from runlane.db.connection import Connection, Pool, open_pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.inventory.lists import task_functions as inventory_functions
@@ -24,6 +26,7 @@ from runlane.inventory.scopes import resolve_scope
 from runlane.inventory.sources.sync import SourceSyncer
 from runlane.knowledge import worker as knowledge
 from runlane.knowledge.feeds.loader import FeedLoader
+from runlane.maintenance.model import SweepPart
 from runlane.processes.temporal_workers import connect_database, monitor_database
 from runlane.registry.runs import task_functions as run_functions
 from runlane.settings import Settings
@@ -145,6 +148,9 @@ async def _load_versions(
                 yield await register_application(settings, python)
             except Invalid as error:
                 log.warning("work_reload_failed", reason=error.detail)
+            except DRIVER_ERRORS as error:
+                log.warning("work_reload_failed", reason=parking.summarize_error(error))
+                times = previous  # Try again.
         await pause(RELOAD_INTERVAL, stop)
 
 
@@ -166,19 +172,25 @@ async def _register(pool: Pool, executor: WorkExecutor, program: Program, queues
 
 async def _sweep_forever(pool: Pool, aging_interval_s: int) -> None:
     """Do the work queue's sweeps after each full minute, as Temporal would. All are safe to run twice."""
-    paged = (
-        (sweeps.find_overdue, sweeps.raise_priorities, aging_interval_s),
-        (sweeps.find_archivable, sweeps.archive_items, sweeps.ARCHIVE_AFTER_DAYS),
-    )
+    paged: dict[SweepPart, tuple[PageFinder, PageAction[UUID]]] = {
+        SweepPart.WAITING_WORK: (
+            partial(sweeps.find_overdue, step_s=aging_interval_s),
+            partial(sweeps.raise_priorities, step_s=aging_interval_s),
+        ),
+        SweepPart.ENDED_WORK: (
+            partial(sweeps.find_archivable, days=sweeps.ARCHIVE_AFTER_DAYS),
+            partial(sweeps.archive_items, days=sweeps.ARCHIVE_AFTER_DAYS),
+        ),
+    }
     while True:
         async with pool.acquire() as conn:
             async with conn.transaction():
                 now = await conn.fetchval("SELECT clock_timestamp()")
                 await triggers.enqueue_scheduled(conn, now)
-            for find, change, period in paged:
+            for part, (find, change) in paged.items():
                 ids = [UUID(int=0)]
-                while ids := await find(conn, ids[-1], SWEEP_PAGE_SIZE, period):
-                    await change(conn, ids, period)
+                while ids := await find(conn, ids[-1], SWEEP_PAGE_SIZE):
+                    await parking.isolate_batch(conn, parking.Loop(f"sweep {part}"), ids, change)
         await asyncio.sleep(61 - now.second)
 
 
@@ -225,21 +237,21 @@ async def _serve(
         queues=queues,
     )
     recover = partial(watch_for_dead_workers, pool, lock_folder)
+    report = partial(parking.report_loop_failure, pool)
+    supervise = partial(run_supervised, is_transient=is_transient, on_failure=report)
     try:
         async with WorkExecutor.open(pool, config) as executor:
             heartbeats = []
             if application:  # Another application may have taken a name since this one was loaded.
                 await _register(pool, executor, application, queues)
                 renew = partial(_keep_registered, pool, executor, application, queues)
-                heartbeats.append(
-                    asyncio.create_task(run_supervised("kinds", renew, is_transient=is_transient))
-                )
+                heartbeats.append(asyncio.create_task(supervise("kinds", renew)))
             log.info("worker_started", worker="work", slots=slots.total, kinds=len(executor.kinds))
             loops = [asyncio.create_task(executor.claim_forever(claim_lane)) for claim_lane in ClaimLane]
-            loops.append(asyncio.create_task(run_supervised("dead_workers", recover)))
+            loops.append(asyncio.create_task(supervise("dead_workers", recover)))
             if not settings.temporal_address:
                 sweep = partial(_sweep_forever, function_pool, settings.work_aging_interval_s)
-                loops.append(asyncio.create_task(run_supervised("sweeps", sweep, is_transient=is_transient)))
+                loops.append(asyncio.create_task(supervise("sweeps", sweep)))
             with _cancelling(heartbeats):  # The items of a draining worker are not stalled.
                 with _cancelling(loops), monitor_database(pool):
                     yield

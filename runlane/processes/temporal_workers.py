@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
+from functools import partial
 from importlib.metadata import version
 from typing import TypeVar
 
@@ -36,6 +37,7 @@ from runlane.core.crypto import Keyring
 from runlane.core.tasks import run_supervised, unless_stopped
 from runlane.db.connection import Pool, open_pool
 from runlane.db.errors import is_transient
+from runlane.db.parking import report_loop_failure
 from runlane.maintenance.db_health import is_writable
 from runlane.registry.lifecycle.metrics import initialize_job_metrics, initialize_run_metrics
 from runlane.settings import Settings
@@ -144,6 +146,7 @@ async def maintain_schedules(settings: Settings) -> None:
             "schedules",
             keep_checking,
             is_transient=lambda error: isinstance(error, RPCError) or is_transient(error),
+            on_failure=partial(report_loop_failure, pool),
         )
 
 

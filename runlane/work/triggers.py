@@ -24,7 +24,7 @@ from runlane.bridge.events.filters import EventFacts, check_filter, list_pattern
 from runlane.bridge.events.policy import starts_tasks
 from runlane.core.errors import Invalid
 from runlane.core.schedule_spec import Overlap, parse_timing, validate_spec
-from runlane.db import query
+from runlane.db import parking, query
 from runlane.db.connection import Connection, encode_json
 from runlane.db.tables import work_items, workspaces
 from runlane.work.applications import replaces_sql
@@ -41,13 +41,16 @@ log = structlog.get_logger(__name__)
 _LOOK_BACK: Final = (timedelta(minutes=1), timedelta(hours=1), timedelta(days=1), timedelta(days=366))
 """Growing periods in which to search for a schedule's latest time."""
 
+_LOOP: Final = parking.Loop("cron tasks")
+
 _EMITTED: Final = EVENT_CATALOG.application.emitted.name
 
 
 # One row per version, in the order of `runlane.work.registry.CURRENT_FIRST`.
 def _triggers_sql(condition: str) -> str:
     return f"""
-SELECT k.spec::text, min(k.triggered_since) AS since FROM work_kinds k WHERE {condition} GROUP BY k.spec
+SELECT min(k.name) AS name, k.spec::text, min(k.triggered_since) AS since
+FROM work_kinds k WHERE {condition} GROUP BY k.spec
 ORDER BY max(least(k.live_until, statement_timestamp())) DESC, max(k.registered_at) DESC
 """
 
@@ -62,6 +65,7 @@ _SCHEDULES: Final = _triggers_sql(
 
 @dataclass(frozen=True, slots=True)
 class _TriggerRow:
+    name: str
     spec: str
     since: datetime
 
@@ -103,26 +107,46 @@ async def enqueue_scheduled(conn: Connection, now: datetime) -> int:
 
     Idempotent. A task is left for a later call while its previous scheduled item is unfinished.
     """
-    due: dict[tuple[str, UUID], datetime] = {}
+    versions = defaultdict(list)
     for trigger in await query.fetch_all(conn, _SCHEDULES, _TriggerRow):
+        versions[trigger.name].append(trigger)
+    count = 0
+    for name in sorted(versions):
+        async with parking.isolate(conn, _LOOP, name):
+            count += await _enqueue_task(conn, name, versions[name], now)
+    return count
+
+
+async def _enqueue_task(conn: Connection, name: str, versions: Sequence[_TriggerRow], now: datetime) -> int:
+    due: dict[UUID, datetime] = {}
+    for trigger in versions:
         version = parse_version(trigger.spec)
         if due_at := _find_latest_time(version, trigger.since, now):
             for workspace_id in await find_workspaces(conn, version, version.workspace):
-                due[version.name, workspace_id] = max(due_at, due.get((version.name, workspace_id), due_at))
-    count, item, kinds = 0, work_items.c, await load_kinds(conn, {name for name, _ in due})
-    for (name, workspace_id), due_at in due.items():
-        if name not in kinds:  # It has just been removed.
-            continue
-        label = f"cron/{name}"
-        key = f"{label}/{due_at:%Y-%m-%dT%H:%MZ}"
-        provenance = {"scheduled_at": due_at.astimezone(ZoneInfo(kinds[name].time_zone)).isoformat()}
-        new = build_item(kinds[name], "{}", label=label, key=key, provenance=provenance)
-        unfinished = select(item.ended_at.is_(None)).where(item.workspace_id == workspace_id)
-        previous = unfinished.where(item.label == label).order_by(item.id.desc()).limit(1)
-        is_enqueued = unfinished.where(item.key == new.key).exists()
-        if not await query.fetch_value(conn, select(is_enqueued | previous.scalar_subquery())):
-            count += (await enqueue(conn, workspace_id, [new]))[0].is_new
-    return count
+                due[workspace_id] = max(due_at, due.get(workspace_id, due_at))
+    kind = (await load_kinds(conn, [name])).get(name)
+    if kind is None:  # It has just been removed.
+        return 0
+
+    async def enqueue_in(conn: Connection, workspace_ids: Sequence[UUID]) -> int:
+        return sum([await _enqueue_time(conn, kind, each, due[each]) for each in workspace_ids])
+
+    outcome = await parking.isolate_batch(conn, _LOOP, list(due), enqueue_in, lambda each: f"{name}/{each}")
+    return sum(outcome.results)
+
+
+async def _enqueue_time(conn: Connection, kind: AnyKind, workspace_id: UUID, due_at: datetime) -> bool:
+    item = work_items.c
+    label = f"cron/{kind.name}"
+    key = f"{label}/{due_at:%Y-%m-%dT%H:%MZ}"
+    provenance = {"scheduled_at": due_at.astimezone(ZoneInfo(kind.time_zone)).isoformat()}
+    new = build_item(kind, "{}", label=label, key=key, provenance=provenance)
+    unfinished = select(item.ended_at.is_(None)).where(item.workspace_id == workspace_id)
+    previous = unfinished.where(item.label == label).order_by(item.id.desc()).limit(1)
+    is_enqueued = unfinished.where(item.key == new.key).exists()
+    if await query.fetch_value(conn, select(is_enqueued | previous.scalar_subquery())):
+        return False
+    return (await enqueue(conn, workspace_id, [new]))[0].is_new
 
 
 def from_bus(events: Sequence[BusEvent]) -> list[TaskEvent]:

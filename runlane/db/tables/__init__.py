@@ -36,6 +36,7 @@ from runlane.db.tables.fleet import (
     api_replicas,
     gateway_replicas,
     outages,
+    parked_units,
     worker_losses,
     worker_polls,
     workers,

@@ -100,3 +100,15 @@ outages = table(
     nullable("ended_at", Timestamp),
     index("outages_open", "server", where="ended_at IS NULL"),
 )
+
+# A unit of background work whose latest attempt raised an unexpected error.
+parked_units = table(
+    "parked_units",
+    required("loop", sa.Text),
+    required("unit", sa.Text),  # Empty if the loop failed outside any unit.
+    required("error", sa.Text),
+    required("attempts", sa.Integer),
+    required("retry_at", Timestamp),
+    required("expires_at", Timestamp),  # A unit that has not failed again by then no longer exists.
+    sa.PrimaryKeyConstraint("loop", "unit"),
+)

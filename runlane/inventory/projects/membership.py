@@ -19,7 +19,7 @@ from runlane.bridge.events import EVENT_CATALOG, envelope
 from runlane.bridge.events.digests import minimums_met_sql
 from runlane.bridge.events.payloads.automation import ProjectAssets, ProjectTriggerMatched
 from runlane.core import names
-from runlane.db import query
+from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, containing_sql, domain_sql
 from runlane.db.lookups import lookup_sql
@@ -160,9 +160,11 @@ LEFT JOIN {lookup_sql("job_histories", "id = (SELECT coalesce(e.run_id, v.run_id
 GROUP BY a.id
 """
 
-NEXT_DUE: Final = """
+_LOOP: Final = parking.Loop("project membership")
+
+NEXT_DUE: Final = f"""
 SELECT id, workspace_id, name, updated_at, evaluation_cursor FROM projects
-WHERE deleted_at IS NULL AND due_at <= statement_timestamp()
+WHERE deleted_at IS NULL AND due_at <= statement_timestamp() AND {parking.is_due_sql(_LOOP, "id")}
 ORDER BY due_at
 LIMIT 1
 FOR NO KEY UPDATE SKIP LOCKED
@@ -294,6 +296,12 @@ async def evaluate_next_chunk(conn: Connection) -> bool:
     project = await conn.fetchrow(NEXT_DUE)
     if project is None:
         return False
+    async with parking.isolate(conn, _LOOP, project["id"]):
+        await _evaluate_chunk(conn, project)
+    return True
+
+
+async def _evaluate_chunk(conn: Connection, project: Record) -> None:
     project_id, workspace_id, name, updated_at, cursor = project
     assets = await query.fetch_all(
         conn, NEXT_ASSETS, _AssetOrigin, workspace_id, cursor, updated_at, CHUNK_SIZE
@@ -304,7 +312,6 @@ async def evaluate_next_chunk(conn: Connection) -> bool:
     await assign_findings_of_hosts(conn, workspace_id, {*changed, *await query.fetch_values(conn, own)})
     cursor = assets[-1].asset_id if len(assets) == CHUNK_SIZE else None
     await conn.execute(_ADVANCE_CURSOR, project_id, cursor)
-    return True
 
 
 async def _sync_membership(

@@ -18,6 +18,7 @@ from runlane.bridge.events.payloads.automation import StatisticSnapshotCreated
 from runlane.bridge.events.wire import format_time
 from runlane.core import names
 from runlane.core.read_models import described, read_model
+from runlane.db import parking, query
 from runlane.db.connection import Connection
 from runlane.db.containment import OUTERMOST_TARGETS
 from runlane.db.lookups import AS_LOOKUP
@@ -65,14 +66,21 @@ GROUP BY s.metric, since
 ORDER BY s.metric, since
 """
 
+_LOOP: Final = parking.Loop("daily statistics")
+_TODAY: Final = "(SELECT (clock_timestamp() AT TIME ZONE 'UTC')::date AS day) AS today"
+
+_DUE_WORKSPACES: Final = f"""
+SELECT w.id FROM workspaces w, {_TODAY}
+WHERE w.deleted_at IS NULL AND w.created_at < today.day AT TIME ZONE 'UTC'
+  AND NOT EXISTS (SELECT FROM daily_statistics s
+                  WHERE s.workspace_id = w.id AND s.metric = 'live.targets' AND s.day = today.day)
+  AND {parking.is_due_sql(_LOOP, "w.id")}
+LIMIT $1
+"""
+
 _SNAPSHOT: Final = f"""
 WITH due AS (
-  SELECT w.id, today.day
-  FROM workspaces w, (SELECT (clock_timestamp() AT TIME ZONE 'UTC')::date AS day) AS today
-  WHERE w.deleted_at IS NULL AND w.created_at < today.day AT TIME ZONE 'UTC'
-    AND NOT EXISTS (SELECT FROM daily_statistics s
-                    WHERE s.workspace_id = w.id AND s.metric = 'live.targets' AND s.day = today.day)
-  LIMIT $1
+  SELECT w.id, today.day FROM unnest($1::uuid[]) AS w (id), {_TODAY}
 ), counted AS (
   SELECT due.id, due.day, count(t.id) AS targets, sum(s.assets) AS assets, sum(s.own_ports) AS ports,
          sum(s.own_services) AS services
@@ -121,6 +129,12 @@ async def take_snapshots(conn: Connection, limit: int) -> int:
     A workspace is skipped if its counts for today (UTC) are already saved. It is also skipped if it was
     created today, because the counts represent the start of the day.
     """
+    due = await query.fetch_values(conn, _DUE_WORKSPACES, limit)
+    outcome = await parking.isolate_batch(conn, _LOOP, due, _save_snapshots)
+    return sum(outcome.results)
+
+
+async def _save_snapshots(conn: Connection, workspace_ids: Sequence[UUID]) -> int:
     events = [
         envelope(
             EVENT_CATALOG.statistic.snapshot.created,
@@ -129,7 +143,7 @@ async def take_snapshots(conn: Connection, limit: int) -> int:
             subject=names.workspace_subject(workspace_id),
             ordinal=day.isoformat(),
         )
-        for workspace_id, day, taken_at in await conn.fetch(_SNAPSHOT, limit)
+        for workspace_id, day, taken_at in await conn.fetch(_SNAPSHOT, workspace_ids)
     ]
     await outbox.insert(conn, events)
     return len(events)

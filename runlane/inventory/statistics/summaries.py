@@ -8,14 +8,15 @@ Each summary's "latest run" is also updated in the background, in chunks, becaus
 targets.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import datetime
+from operator import itemgetter
 from typing import Final
 from uuid import UUID
 
 from runlane.core.read_models import described, from_json, read_model
-from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db import parking, query
+from runlane.db.connection import Connection, Record
 from runlane.db.containment import OUTERMOST_TARGETS, contained_sql
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
@@ -31,6 +32,9 @@ from runlane.scanning.tools.records import RecordSeverity
 RUNS_PER_CHUNK: Final = 10
 TARGETS_PER_RUN: Final = 1_000
 """Targets of one run per chunk. A larger run then moves to the end of the queue."""
+
+_RUNS_LOOP: Final = parking.Loop("run summaries")
+_TARGETS_LOOP: Final = parking.Loop("target summaries")
 
 
 @read_model
@@ -106,14 +110,15 @@ async def queue_runs(conn: Connection, runs: Collection[tuple[UUID, UUID]]) -> N
 
 
 # Skips the runs that the lane is queueing right now instead of waiting for it.
-_CLAIM_RUNS: Final = """
+_CLAIM_RUNS: Final = f"""
 WITH taken AS MATERIALIZED (
   SELECT workspace_id, run_id, after_id FROM pending_summary_runs
+  WHERE {parking.is_due_sql(_RUNS_LOOP, "run_id")}
   ORDER BY due_at LIMIT $1 FOR UPDATE SKIP LOCKED
 )
 SELECT q.workspace_id, q.run_id, r.target_ids
 FROM taken q CROSS JOIN LATERAL (
-  SELECT coalesce(array_agg(target_id ORDER BY target_id), '{}') AS target_ids FROM (
+  SELECT coalesce(array_agg(target_id ORDER BY target_id), '{{}}') AS target_ids FROM (
     SELECT target_id FROM run_targets
     WHERE workspace_id = q.workspace_id AND run_id = q.run_id AND target_id > q.after_id
     ORDER BY target_id LIMIT $2
@@ -168,21 +173,28 @@ async def apply_queued_runs(conn: Connection) -> int:
     could be missed.
     """
     # Uses the index pending_summary_runs_due.
-    targets, cursors = [], []
-    for workspace_id, run_id, target_ids in await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN):
+    runs = await conn.fetch(_CLAIM_RUNS, RUNS_PER_CHUNK, TARGETS_PER_RUN)
+    outcome = await parking.isolate_batch(conn, _RUNS_LOOP, runs, _apply_runs, itemgetter("run_id"))
+    return sum(outcome.results)
+
+
+async def _apply_runs(conn: Connection, runs: Sequence[Record]) -> int:
+    targets = []
+    cursors = []
+    for workspace_id, run_id, target_ids in runs:
         targets += [(workspace_id, run_id, target_id) for target_id in target_ids]
         cursors.append((workspace_id, run_id, None if len(target_ids) < TARGETS_PER_RUN else target_ids[-1]))
     if targets:
         rows = await conn.fetch(_RECORD_RUNS, *zip(*targets, strict=True))
         await request_recount(conn, [(row[0], row[1]) for row in rows if row["needs_recount"]])
-    if cursors:
-        await conn.execute(_ADVANCE_RUNS, *zip(*cursors, strict=True))
+    await conn.execute(_ADVANCE_RUNS, *zip(*cursors, strict=True))
     return len(targets)
 
 
-_STALE: Final = """
+_STALE: Final = f"""
 SELECT workspace_id, target_id, invalidations FROM target_summaries
-WHERE stale_since IS NOT NULL ORDER BY stale_since LIMIT $1
+WHERE stale_since IS NOT NULL AND {parking.is_due_sql(_TARGETS_LOOP, "target_id")}
+ORDER BY stale_since LIMIT $1
 """
 
 _IS_SHARED: Final = "web_seen_at IS NULL AND tls IS NULL AND address IS NOT NULL"
@@ -253,7 +265,12 @@ async def refresh_stale(conn: Connection, limit: int) -> int:
     """
     # Uses the index target_summaries_stale.
     stale = await conn.fetch(_STALE, limit)
-    return await query.execute(conn, _RECOUNT, *zip(*stale, strict=True)) if stale else 0
+    outcome = await parking.isolate_batch(conn, _TARGETS_LOOP, stale, _recount, itemgetter("target_id"))
+    return sum(outcome.results)
+
+
+async def _recount(conn: Connection, stale: Sequence[Record]) -> int:
+    return await query.execute(conn, _RECOUNT, *zip(*stale, strict=True))
 
 
 _REBUILD: Final = """

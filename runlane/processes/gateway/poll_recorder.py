@@ -13,6 +13,7 @@ from uuid import uuid4
 import structlog
 
 from runlane.db.connection import Pool
+from runlane.db.parking import report_loop_failure
 from runlane.registry.fleet.polls import WorkerPoll, record_gateway_health, record_polls
 from runlane.telemetry import health
 
@@ -59,6 +60,7 @@ class PollRecorder:
             except Exception as error:  # noqa: BLE001  # If this loop died, no worker would appear to poll.
                 self._healthy_since_s = None
                 log.warning("poll_recording_failed", error=repr(error))
+                await report_loop_failure(self._pool, "gateway polls", error)
             await asyncio.sleep(RECORD_INTERVAL_S)
 
     async def _record(self) -> None:

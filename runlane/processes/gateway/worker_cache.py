@@ -19,6 +19,7 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.listener import listen_forever
+from runlane.db.parking import report_loop_failure
 from runlane.processes.gateway.errors import GatewayError, resource_exhausted, unauthenticated, unavailable
 from runlane.processes.gateway.rate_limiter import CallRateLimiter
 from runlane.registry.fleet import queries as fleet_queries
@@ -281,6 +282,7 @@ class WorkerCache:
                 await self._refresh_many(key for key, entry in self._entries.items() if entry.is_due)
             except Exception as error:  # noqa: BLE001  # This loop must survive to abort lost workers' polls.
                 log.warning("worker_cache_refresh_failed", error=repr(error))
+                await report_loop_failure(self._pool, "gateway cache", error)
             await asyncio.sleep(REFRESH_INTERVAL_S)
 
     def _evict_idle(self) -> None:

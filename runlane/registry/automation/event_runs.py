@@ -9,6 +9,7 @@ lost nor doubled. A definition has one open command, whose lock makes its events
 | can start | becomes its input |
 | would exceed a limit on open runs, or its key is taken | waits |
 | can never start as it is | becomes the input of a failed run, which says why |
+| raises an unexpected error | is parked, and only later events with its key wait for it |
 | would be too far down a chain, or is no longer wanted | is dropped, with `workflow.trigger.stopped` |
 
 Source: `docs/adr/0049-start-one-run-per-event.md`.
@@ -24,7 +25,7 @@ from sqlalchemy import delete, update
 
 from runlane.core import names
 from runlane.core.errors import Conflict, Refused
-from runlane.db import query
+from runlane.db import parking, query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.tables import pending_triggers
@@ -44,6 +45,8 @@ BATCH_SIZE: Final = 25
 UNSUBSCRIBED: Final = "unsubscribed"
 """The reason for dropping the events that waited for a deleted definition or a removed trigger."""
 
+_LOOP: Final = parking.Loop("event runs")
+
 
 @dataclass(frozen=True, slots=True)
 class _Event:
@@ -56,9 +59,13 @@ class _Event:
 
 
 # Indexes: pending_triggers_events, job_histories_key.
-_IS_DUE: Final = """g.target_id IS NULL AND NOT EXISTS (
+_IS_DUE: Final = f"""g.target_id IS NULL AND NOT EXISTS (
   SELECT FROM job_histories h
-  WHERE h.workspace_id = g.workspace_id AND h.key = g.key AND h.closed_at IS NULL)"""
+  WHERE h.workspace_id = g.workspace_id AND h.key = g.key AND h.closed_at IS NULL)
+  AND {parking.is_due_sql(_LOOP, "g.id")}
+  AND (g.key IS NULL OR (g.workspace_id, g.key) NOT IN (
+    SELECT workspace_id, key FROM pending_triggers
+    WHERE target_id IS NULL AND key IS NOT NULL AND NOT {parking.is_due_sql(_LOOP, "id")}))"""
 
 _REQUEST_ID: Final = f"'{names.TRIGGER_PREFIX}' || definition_id"
 
@@ -108,15 +115,15 @@ async def start_runs(conn: Connection, payload: Mapping[str, Any]) -> None:
         elif event.hops > MAX_EVENT_HOPS:
             await discard_triggers(conn, definition_id, HOP_LIMIT, is_own & (row.id == event.id))
         elif event.key not in taken:
-            try:
-                await _start_run(conn, _for_event(request, event, scopes), event)
-            except Conflict as error:
-                if error.code == KEY_TAKEN:
-                    taken.add(event.key)
-                elif event is events[0]:
-                    raise
-                else:
-                    return
+            conflict = None
+            async with parking.isolate(conn, _LOOP, event.id) as outcome:
+                conflict = await _start_run(conn, _for_event(request, event, scopes), event)
+            if (outcome.is_parked and event.key) or (conflict and conflict.code == KEY_TAKEN):
+                taken.add(event.key)
+            elif conflict and event is events[0]:
+                raise conflict
+            elif conflict:
+                return
 
 
 def _for_event(request: StartRun, event: _Event, scopes: Sequence[Scope]) -> StartRun:
@@ -131,30 +138,35 @@ def _for_event(request: StartRun, event: _Event, scopes: Sequence[Scope]) -> Sta
     )
 
 
-async def _start_run(conn: Connection, request: StartRun, event: _Event) -> None:
-    """Replace an event with its run. Raises `Conflict` if the event has to wait."""
+async def _start_run(conn: Connection, request: StartRun, event: _Event) -> Conflict | None:
+    """Replace an event with its run, or return the conflict because of which it has to wait."""
     is_event = (pending_triggers.c.workspace_id == request.workspace_id, pending_triggers.c.id == event.id)
     try:
         # An event with a key only joins the line for it. Starting now could overtake an earlier one.
         if (key := request.definition.prepare_start(request.input)[1]) != event.key:
             await query.execute(conn, update(pending_triggers).where(*is_event).values(key=key))
-            return
+            return None
         async with conn.transaction():
             await start_run(conn, request)
-    except Conflict:
-        raise
+    except Conflict as conflict:
+        return conflict
     except Refused as error:
-        await _record_refusal(conn, request, error)
+        await _record_refusal(conn, request, error.describe())
+    except Exception as error:
+        if not parking.is_permanent(error):
+            raise
+        await _record_refusal(conn, request, parking.summarize_error(error))
     await query.execute(conn, delete(pending_triggers).where(*is_event))
+    return None
 
 
-async def _record_refusal(conn: Connection, request: StartRun, error: Refused) -> None:
+async def _record_refusal(conn: Connection, request: StartRun, reason: str) -> None:
     """Store a run that fails without running a step, so that the event's data and the reason are kept."""
     run_id = await insert_run(conn, request)
     with suppress(Refused):  # A rerun needs the targets, unless they are the problem.
         async with conn.transaction():
             await write_targets(conn, run_id, request)
     await service.mark_running(conn, run_id)
-    await service.set_failure(conn, run_id, f"The run could not start. {error.describe()}")
+    await service.set_failure(conn, run_id, f"The run could not start. {reason}")
     await cancel_open_steps(conn, run_id)
     await service.close_run(conn, run_id, RunVerb.FAIL)

@@ -25,7 +25,7 @@ from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.payloads.scanning import WorkerTimedOut
 from runlane.core import names
-from runlane.db import query
+from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.status_guards import status_in
 from runlane.db.tables import job_histories, outages, workers
@@ -111,9 +111,10 @@ WHERE w.id = s.worker_id AND w.incarnation = s.incarnation AND w.status <> 'revo
 RETURNING w.id, old.status = 'offline' AND new.status = 'online' AS is_back
 """
 
+_IS_CONNECTED: Final = status_in(workers, WorkerStatus.ONLINE, WorkerStatus.DRAINING)
 _DISCONNECT: Final = (
     update(workers)
-    .where(status_in(workers, WorkerStatus.ONLINE, WorkerStatus.DRAINING))
+    .where(_IS_CONNECTED)
     .values(status=WorkerStatus.OFFLINE, stream_seen_at=None)
     .returning(workers, _NOW.label("gone_at"))
 )
@@ -247,7 +248,15 @@ async def disconnect_silent(conn: Connection, silent_s: float) -> list[UUID]:
     last_contact = func.greatest(workers.c.heartbeat_at, workers.c.joined_at)
     is_silent = func.coalesce(workers.c.stream_seen_at, last_contact) < _NOW - timedelta(seconds=silent_s)
     statement = _DISCONNECT.where(workers.c.deleted_at.is_(None), is_silent)
-    return await handle_lost_workers(conn, await query.fetch_records(conn, statement), "silent")
+
+    async def disconnect(conn: Connection, worker_ids: Sequence[UUID]) -> list[UUID]:
+        rows = await query.fetch_records(conn, statement.where(query.any_of(workers.c.id, worker_ids)))
+        return await handle_lost_workers(conn, rows, "silent")
+
+    candidates = select(workers.c.id).filter_by(deleted_at=None).where(is_silent, _IS_CONNECTED)
+    silent = await query.fetch_values(conn, candidates)
+    outcome = await parking.isolate_batch(conn, parking.Loop("worker presence"), silent, disconnect)
+    return [worker_id for part in outcome.results for worker_id in part]
 
 
 async def find_run_workspace(conn: Connection, run_id: UUID) -> UUID | None:

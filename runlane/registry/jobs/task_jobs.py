@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import select, update
+from sqlalchemy import func, select, update
 
 from runlane.core import names
 from runlane.core.errors import Invalid
-from runlane.db import commands, query
+from runlane.db import commands, parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.db.tables import jobs, run_steps, work_items
+from runlane.db.tables import jobs, parked_units, run_steps, work_items
 from runlane.registry.jobs import task_arguments
 from runlane.registry.jobs.step_counts import count_step_jobs
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED, JobEnding, copy_attempts, end_jobs, start_jobs
@@ -38,6 +38,10 @@ MAX_WAITING: Final = 100
 
 STOP_WAIT_S: Final = 7
 """A cancelled task has five seconds to clean up. Its run starts no other task until it has stopped."""
+
+LOOP: Final = parking.Loop("task steps")
+_WARNINGS_LOOP: Final = parking.Loop("step warnings")
+_IS_DUE: Final = parking.is_due_sql(LOOP, "s.run_id || '/' || s.step_id")
 
 _IS_RUNNING: Final = f"s.task IS NOT NULL AND s.status = '{StepStatus.RUNNING}'"
 _IN_STEP: Final = f"j.run_id = s.run_id AND j.step_id = s.step_id AND j.{LIVE_JOB}"
@@ -67,9 +71,9 @@ _NOT_ENQUEUED: Final = f"""
 FROM jobs j WHERE {_IN_STEP} AND j.dispatch_id IS NULL AND j.work_item_id IS NULL
 ORDER BY j.priority, j.created_at, j.id"""
 
-# Index: run_steps_tasks. The random order keeps a step that always fails from holding up the others.
+# Index: run_steps_tasks. The random order keeps concurrent processes on different steps.
 _OPEN_STEPS: Final = f"""
-SELECT s.run_id, s.step_id,
+SELECT s.run_id, s.step_id, {_IS_DUE} AS is_due,
   EXISTS (SELECT {_CHANGED}) OR (SELECT {_FREE} > 0 {_NOT_ENQUEUED} LIMIT 1) IS TRUE AS has_work
 FROM run_steps s WHERE {_IS_RUNNING} ORDER BY random()
 """
@@ -139,12 +143,20 @@ _OLDEST_ITEM: Final = (
     .correlate(run_steps)
     .scalar_subquery()
 )
-_WARNING: Final = (
+_ITEM_WARNING: Final = (
     select(ITEM_WARNING)
     .where(work_items.c.workspace_id == run_steps.c.workspace_id, work_items.c.id == _OLDEST_ITEM)
     .correlate(run_steps)
     .scalar_subquery()
 )
+_PARKED_WARNING: Final = (
+    select(query.inline("An internal error holds up this step. `runlane doctor` shows it."))
+    .where(parked_units.c.loop == query.inline(LOOP.name), parked_units.c.expires_at > func.now())
+    .where(parked_units.c.unit == func.concat(run_steps.c.run_id, query.inline("/"), run_steps.c.step_id))
+    .correlate(run_steps)
+    .scalar_subquery()
+)
+_WARNING: Final = func.coalesce(_PARKED_WARNING, _ITEM_WARNING)
 _WITH_NEW_WARNING: Final = select(run_steps.c.run_id, run_steps.c.step_id).where(
     run_steps.c.task.is_not(None),
     run_steps.c.status == query.inline(StepStatus.RUNNING),
@@ -165,7 +177,7 @@ async def find_steps(conn: Connection) -> list[tuple[UUID, str]] | None:
     """Return the run and step ids of the task steps that are out of date, or None if none is running."""
     if not (rows := await conn.fetch(_OPEN_STEPS)):
         return None
-    return [(row["run_id"], row["step_id"]) for row in rows if row["has_work"]]
+    return [(row["run_id"], row["step_id"]) for row in rows if row["has_work"] and row["is_due"]]
 
 
 async def update_warnings(conn: Connection) -> None:
@@ -174,7 +186,7 @@ async def update_warnings(conn: Connection) -> None:
     Each step has its own transaction. A locked one is left for the next call.
     """
     for run_id, step_id in await query.fetch_records(conn, _WITH_NEW_WARNING):
-        async with conn.transaction():
+        async with parking.isolate(conn, _WARNINGS_LOOP, f"{run_id}/{step_id}"):
             if await conn.fetchrow(_LOCK_STEP, run_id, step_id):
                 store = update(run_steps).filter_by(run_id=run_id, step_id=step_id).values(warning=_WARNING)
                 await query.execute(conn, store)
@@ -206,7 +218,7 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> list[Can
     ]:
         cancellations.append(Cancellation(step["workspace_id"], cancelled, "Its work item was cancelled."))
     if not await _is_failing_fast(conn, step) and (due := await conn.fetch(_LOCK_NEXT, run_id, step_id)):
-        await _enqueue(conn, step, due)
+        await _enqueue_or_fail(conn, step, due)
     if await _is_failing_fast(conn, step):  # Enqueuing can fail jobs too.
         _, waiting = await lock_live_jobs(conn, step["workspace_id"], run_id, step_id)
         cancellations.append(Cancellation(step["workspace_id"], waiting, "The step exceeded its tolerance."))
@@ -260,6 +272,16 @@ def _find_ending(item: Record) -> JobEnding | None:
         return None
     reason = TASK_FAILED if item["status"] == WorkStatus.FAILED else TASK_SKIPPED
     return JobEnding(item["id"], reason, item["error"] or "", None, item["attempt"])
+
+
+async def _enqueue_or_fail(conn: Connection, step: Record, due: Sequence[Record]) -> None:
+    """Call `_enqueue`, and fail each job whose item is rejected. Any other error parks the step."""
+    outcome = await parking.bisect(conn, due, lambda conn, part: _enqueue(conn, step, part))
+    for job, error in outcome.errors:
+        if not parking.is_permanent(error):
+            raise error
+        reason = f"The task could not be enqueued. {parking.summarize_error(error)}"
+        await end_jobs(conn, [JobEnding(job["id"], TASK_FAILED, reason)])
 
 
 async def _enqueue(conn: Connection, step: Record, due: Sequence[Record]) -> None:

@@ -9,13 +9,13 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import select, update
+from sqlalchemy import select, text, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.bridge.events import Actor
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid
-from runlane.db import commands, query
+from runlane.db import commands, parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import not_found, require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
@@ -35,6 +35,8 @@ CAUSES: Final = {
 """The `cause` attribute of each action's per-job events."""
 
 ORDERS: Final[Orders] = {"created_at": (operations.c.id,)}
+
+_LOOP: Final = parking.Loop("bulk operations")
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,12 +118,14 @@ async def _require_scan_jobs(conn: Connection, operation: OperationRow) -> None:
 async def advance(conn: Connection) -> bool:
     """Cancel the next chunk of jobs for the bulk cancellation that has waited longest.
 
-    Returns False if every bulk cancellation is finished or is locked by another process.
+    Returns False if every bulk cancellation is finished, parked or locked by another process.
     """
     oldest = select(operations).where(operations.c.finished_at.is_(None)).order_by(operations.c.progressed_at)
-    statement = oldest.limit(1).with_for_update(skip_locked=True)
+    is_due = text(parking.is_due_sql(_LOOP, "operations.id"))
+    statement = oldest.where(is_due).limit(1).with_for_update(skip_locked=True)
     if operation := await query.fetch_optional(conn, statement, OperationRow):
-        await _process_chunk(conn, operation)
+        async with parking.isolate(conn, _LOOP, operation.id):
+            await _process_chunk(conn, operation)
     return operation is not None
 
 

@@ -20,7 +20,7 @@ from runlane.bridge.events import EVENT_CATALOG, TEMPLATE_ID, EventTemplate, Tem
 from runlane.bridge.events.payloads.automation import ProjectRun
 from runlane.bridge.events.payloads.inventory import TargetScanPayload
 from runlane.core import names
-from runlane.db import locks, query
+from runlane.db import locks, parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_histories, pending_scan_events, projects
 from runlane.registry.lifecycle.events import CAUSE_EXCLUSION, CAUSE_RUN
@@ -36,11 +36,14 @@ MAX_TARGETS_PER_CHUNK: Final = 10_000
 """Each chunk of end events reads all of the run's finished jobs, so a run with many jobs gets larger chunks:
 one target for every `JOBS_PER_CHUNK_TARGET` jobs, up to this limit."""
 
-_LOCK_NEXT_RUN: Final = """
+_LOOP: Final = parking.Loop("scan events")
+
+_LOCK_NEXT_RUN: Final = f"""
 SELECT u.workspace_id, u.run_id, u.is_start, u.after_id, h.hops,
        (SELECT coalesce(sum(s.jobs_total), 0) FROM run_steps s WHERE s.run_id = u.run_id)::bigint AS jobs
 FROM pending_scan_events u JOIN job_histories h ON h.id = u.run_id
-WHERE u.is_start OR NOT EXISTS (SELECT FROM pending_scan_events s WHERE s.run_id = u.run_id AND s.is_start)
+WHERE (u.is_start OR NOT EXISTS (SELECT FROM pending_scan_events s WHERE s.run_id = u.run_id AND s.is_start))
+  AND {parking.is_due_sql(_LOOP, "u.run_id")}
 ORDER BY u.due_at LIMIT 1 FOR UPDATE OF u SKIP LOCKED
 """
 
@@ -122,6 +125,12 @@ async def emit_scan_events(conn: Connection) -> bool:
     run = await conn.fetchrow(_LOCK_NEXT_RUN)
     if run is None:
         return False
+    async with parking.isolate(conn, _LOOP, run["run_id"]):
+        await _emit_chunk(conn, run)
+    return True
+
+
+async def _emit_chunk(conn: Connection, run: Record) -> None:
     scaled = 0 if run["is_start"] else min(run["jobs"] // JOBS_PER_CHUNK_TARGET, MAX_TARGETS_PER_CHUNK)
     limit = max(TARGETS_PER_CHUNK, scaled)
     rows = await conn.fetch(_NEXT_TARGETS, run["run_id"], run["after_id"], limit)
@@ -133,7 +142,6 @@ async def emit_scan_events(conn: Connection) -> bool:
     else:
         cursor = {"after_id": rows[-1]["target_id"], "due_at": query.clock_timestamp()}
         await query.execute(conn, update(pending_scan_events).filter_by(**key).values(cursor))
-    return True
 
 
 async def _count_jobs(conn: Connection, run_id: UUID, targets: list[Record]) -> list[Record]:

@@ -14,6 +14,7 @@ from asyncpg import LockNotAvailableError
 
 from runlane.core.errors import RunlaneError
 from runlane.core.tasks import new_backoff
+from runlane.db import parking
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_data_error, is_timeout, is_transient
 from runlane.work.completion import complete_items
@@ -38,6 +39,8 @@ MAX_LOGGED_SUCCESSES: Final = 10
 POSTPONE_S: Final = 60.0
 """Time to postpone a result that hit the statement timeout, so that others can be written first."""
 POSTPONE_LOCKED_S: Final = 2.0
+
+_LOOP: Final = parking.Loop("work results")
 
 
 class BatchCompleter:
@@ -96,12 +99,12 @@ class BatchCompleter:
             async with conn.transaction():
                 outcomes = await _write_reports(conn, reports)
                 await record_logs(conn, [(item.claimed.ref, item.log) for item in items])
-        except (RunlaneError, *DRIVER_ERRORS) as error:
+        except Exception as error:
             is_blocked = isinstance(error, LockNotAvailableError) or (len(items) == 1 and is_timeout(error))
             if is_transient(error) and not is_blocked:
                 raise
             if len(items) == 1:
-                self._handle_write_error(items[0], error)
+                await self._handle_write_error(conn, items[0], error)
                 return
             half = len(items) // 2
             await self._write(conn, items[:half])
@@ -127,7 +130,7 @@ class BatchCompleter:
             write = self._log.debug if is_summarized and item in quick else self._log.info
             write("work_ended", **item.outcome_log_fields(outcome))
 
-    def _handle_write_error(self, item: InFlightItem, error: Exception) -> None:
+    async def _handle_write_error(self, conn: Connection, item: InFlightItem, error: Exception) -> None:
         """Handle an error from writing one work item's result to the database.
 
         After a timeout or lock conflict, the write is retried later. If the result is invalid, the item
@@ -146,6 +149,7 @@ class BatchCompleter:
         else:  # The lease will expire and the item will run again.
             self._log.error("work_result_abandoned", **fields)
             self._close(item)
+            await parking.park(conn, _LOOP, item.claimed.id, error)
 
     def _close(self, item: InFlightItem) -> None:
         item.result = None

@@ -23,7 +23,8 @@ from runlane.core.errors import Invalid, RunlaneError
 from runlane.core.json_values import clean_text
 from runlane.core.tasks import run_supervised
 from runlane.db.connection import Pool
-from runlane.db.errors import DRIVER_ERRORS, is_unavailable
+from runlane.db.errors import DRIVER_ERRORS, is_transient, is_unavailable
+from runlane.db.parking import report_loop_failure
 from runlane.telemetry import health
 from runlane.work.chains import Chain
 from runlane.work.claims import claim_items, time_until_due
@@ -185,9 +186,10 @@ class WorkExecutor:
         listen = partial(
             listen_for_work, pool, executor.notifier, executor._renewer.renew_now, executor.kinds_changed.set
         )
-        executor._spawn(run_supervised("completer", executor._completer.run))
-        executor._spawn(run_supervised("lease_renewer", executor._renewer.run))
-        executor._spawn(run_supervised("listener", listen))
+        supervise = partial(run_supervised, on_failure=partial(report_loop_failure, pool))
+        executor._spawn(supervise("completer", executor._completer.run))
+        executor._spawn(supervise("lease_renewer", executor._renewer.run))
+        executor._spawn(supervise("listener", listen))
         try:
             yield executor
         finally:
@@ -252,7 +254,8 @@ class WorkExecutor:
                 name,
                 partial(self._run_claim_loop, claim_lane, name, wakeup),
                 backoff=Backoff(MIN_CHECK_INTERVAL, MAX_CLAIM_RETRY_DELAY),
-                is_transient=lambda error: isinstance(error, DRIVER_ERRORS),
+                is_transient=is_transient,
+                on_failure=partial(report_loop_failure, self._pool),
             )
 
     async def _run_claim_loop(self, claim_lane: str, name: str, wakeup: asyncio.Event) -> None:

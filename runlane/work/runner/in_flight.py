@@ -150,7 +150,7 @@ def crash_result(item: InFlightItem, exit_status: str) -> AttemptReport:
 
 
 def timeout_result(item: InFlightItem, ready: ReadyMessage) -> AttemptFailure:
-    """Build the report for a work item that timed out. That is permanent, unless its task asks for a retry."""
+    """Build the report for a work item that timed out. It is retried only if its task asks for that."""
     error = f"The attempt exceeded its timeout of {item.limits.timeout.total_seconds():g} s."
     failure = replace(_permanent_failure(item, "work.timed_out", error), reason="timeout")
     if item.claimed.kind not in ready.retried_timeouts:

@@ -4,12 +4,15 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from operator import attrgetter
 from typing import Final
+from uuid import UUID
 
 import structlog
 from asyncpg import LockNotAvailableError
 
 from runlane.core.backoff import pause
+from runlane.db import parking
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.db.watchdog import CLEANUP_TIMEOUT_S
@@ -25,6 +28,10 @@ RENEWALS_PER_LEASE: Final = 3  # A lease survives two failed renewals in a row.
 MIN_TIMEOUT_S: Final = 5.0
 RETRY_DELAY: Final = timedelta(seconds=1)
 PROGRESS_DELAY_S: Final = 1.0  # Progress reports within this time share one renewal.
+
+_LEASES_LOOP: Final = parking.Loop("work leases")
+_USAGE_LOOP: Final = parking.Loop("work usage")
+_LOGS_LOOP: Final = parking.Loop("work logs")
 
 
 class LeaseRenewer:
@@ -110,7 +117,10 @@ class LeaseRenewer:
         renewals = [item.next_renewal(min_lease) for item in items]
         try:
             async with asyncio.timeout(self._timeout_s), self._pool.acquire() as conn, conn.transaction():
-                ids = await renew_leases(conn, renewals)
+                outcome = await parking.isolate_batch(
+                    conn, _LEASES_LOOP, renewals, renew_leases, attrgetter("ref.id")
+                )
+                ids = set[UUID]().union(*outcome.results)
                 skipped = [renewal.ref for renewal in renewals if renewal.ref.id not in ids]
                 lost = await find_lost_claims(conn, skipped)
                 renewed = [item for item in items if item.claimed.id in ids]
@@ -121,10 +131,12 @@ class LeaseRenewer:
                 for item, progress in unwritten.items():
                     item.progress = item.progress or progress
             raise
+        parked = {renewal.ref for renewal, _ in outcome.errors}
         for item in items:
             item.saved_usage = saved.get(item, item.saved_usage)
             if item.claimed.id not in ids and item.claimed.ref not in lost:  # Its row may have been locked.
-                item.progress = item.progress or unwritten[item]
+                if item.claimed.ref not in parked:  # Otherwise its progress may be what was rejected.
+                    item.progress = item.progress or unwritten[item]
                 self.renew_soon()
         return lost
 
@@ -141,7 +153,7 @@ async def _save_usage(
         with suppress(LockNotAvailableError):  # The leases matter more. The next renewal tries again.
             async with conn.transaction():
                 await conn.execute(LIMIT_LOCK_WAIT)
-                await record_usage(conn, reports)
+                await parking.isolate_batch(conn, _USAGE_LOOP, reports, record_usage, attrgetter("ref.id"))
             return changed
     return {}
 
@@ -152,6 +164,7 @@ async def _save_logs(conn: Connection, items: Sequence[InFlightItem]) -> None:
         with suppress(LockNotAvailableError):  # As in `_save_usage`.
             async with conn.transaction():
                 await conn.execute(LIMIT_LOCK_WAIT)
-                await record_logs(conn, [(item.claimed.ref, item.log) for item in counts])
+                logs = [(item.claimed.ref, item.log) for item in counts]
+                await parking.isolate_batch(conn, _LOGS_LOOP, logs, record_logs, lambda each: each[0].id)
             for item, count in counts.items():
                 item.saved_log_count = count

@@ -15,6 +15,7 @@ from typing import Final
 
 import structlog
 
+from runlane.db import parking
 from runlane.db.connection import Pool
 from runlane.work.leases import expire_leases
 
@@ -23,6 +24,7 @@ log = structlog.get_logger(__name__)
 LOCK_FOLDER: Final = "queue-workers"
 """Inside the state directory. Each host has a subfolder, because file locks may not work between hosts."""
 CHECK_INTERVAL_S: Final = 0.5
+_LOOP: Final = parking.Loop("dead workers")
 _SUFFIX: Final = ".lock"
 
 
@@ -71,8 +73,10 @@ async def recover_dead_workers(pool: Pool, folder: Path) -> None:
     """
     for path in _find_unlocked(folder):
         worker = path.name.removesuffix(_SUFFIX)
-        async with pool.acquire() as conn, conn.transaction():
+        async with pool.acquire() as conn, parking.isolate(conn, _LOOP, worker) as outcome:
             items = await expire_leases(conn, worker)
+        if outcome.is_parked:
+            continue
         if items:
             log.warning("dead_worker_recovered", worker=worker, items=items)
         path.unlink(missing_ok=True)

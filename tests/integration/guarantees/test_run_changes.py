@@ -17,6 +17,7 @@ from runlane.bridge.bus import outbox
 from runlane.core import names
 from runlane.db import commands
 from runlane.db.connection import Connection, Pool
+from runlane.db.parking import Loop
 from runlane.maintenance import recovery
 from runlane.registry.automation import firings
 from runlane.registry.definitions.service import read_definition
@@ -259,9 +260,9 @@ async def test_sweep_stores_nothing_if_it_crashes(sweeps: SweepHarness, workspac
 
     async with unchanged(sweeps.pool):
         async with crash_after_event("job.cancelled"):
-            await sweeps.activities._in_transaction([], emit)
+            await sweeps.activities._apply(Loop("test"), [workspace_id], emit)
         async with crash_after_event("job.cancelled"):
-            await sweeps.activities._once(emit, "")
+            await sweeps.activities._once(emit, Loop("test"), "")
 
 
 async def test_schedule_starts_a_run_together_with_its_events_and_once(

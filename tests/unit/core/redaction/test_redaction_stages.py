@@ -18,7 +18,6 @@ from temporalio.exceptions import ApplicationError
 
 from activities.failures import SafeFailureConverter
 from api import problems
-from lanes.consumer.dead_letters import describe_error
 from runlane.bridge.events import EVENT_CATALOG, Actor, envelope
 from runlane.bridge.events.payloads import inventory
 from runlane.cli.commands import processes
@@ -27,6 +26,7 @@ from runlane.cli.output import print_error
 from runlane.core.errors import Invalid, Unavailable
 from runlane.core.redaction.argv import scrub_argv
 from runlane.core.redaction.scrub import Redaction, scrub, use_redaction
+from runlane.db.parking import describe_error
 from runlane.processes.gateway import activity_results
 from runlane.settings import Settings
 from runlane.telemetry.logs import configure
