@@ -222,7 +222,8 @@ async def _check_scan_workers(site: Installation) -> str:
 async def _check_work_queue(site: Installation) -> str:
     if site.snapshot.has_restore_pause:  # It also holds the alerts that would remind anybody of it.
         raise Unhealthy(
-            "The database was restored. Review what waits, then `runlane admin restored --release`."
+            "The database was restored. Review `runlane admin restored --list`, "
+            "and then run `runlane admin restored --release`."
         )
     problems = [f"No queue worker takes the due items of {kind}." for kind in site.snapshot.unclaimed_kinds]
     _fail_if_any(problems, "Start `runlane worker queue` with their handlers (--app), or cancel them.")

@@ -22,8 +22,8 @@ from runlane.work.leases import expire_leases
 from runlane.workspaces.service import list_workspaces
 
 PAUSE_REASON: Final = (
-    "The database was restored, so tasks, intrusive scans and deliveries wait. Cancel those that have run or "
-    "were cancelled since the backup, and then end this pause."
+    "The database was restored, so tasks, intrusive scans and deliveries wait. Discard those that have run "
+    "or were cancelled since the backup, and then end this pause."
 )
 _TIMEOUT_S: Final = 3_600
 

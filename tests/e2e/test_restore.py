@@ -119,8 +119,8 @@ async def test_nothing_with_side_effects_resumes_until_the_release(
             await site.wait_for_run(run_id, "paused")
         # The review: what has already happened is cancelled, without its undo.
         for run_id in (approved, cancelled):
-            await site.post(f"/runs/{run_id}/steps/discard/cancel")
-            await site.post(f"/runs/{run_id}/cancel")
+            discarded = await run_command(folder, "admin", "restored", "--discard", "--only", str(run_id))
+            assert discarded.code == 0, discarded.err
             await site.wait_for_run(run_id, "cancelled")
         await site.post(f"/runs/{untouched}/steps/approve/approve")
         await site.wait_for("SELECT 1 FROM jobs WHERE run_id = $1 AND step_id = 'deploy'", untouched)

@@ -4,33 +4,57 @@ import asyncio
 import os
 from contextlib import AsyncExitStack
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from runlane.cli.client import state_dir
 from runlane.cli.commands import keys
+from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import Column, note, print_rows
 
 if TYPE_CHECKING:
     from runlane.db.connection import Connection
 
 _MEMBER_COLUMNS = (Column("MEMBER", "subject"), Column("WORKSPACE", "workspace"), Column("GROUP", "group"))
+_WAITING_COLUMNS = (
+    Column("KIND", "kind"),
+    Column("ID", "id", full_id=True),
+    Column("WORKSPACE", "workspace"),
+    Column("NAME", "name"),
+    Column("SINCE", "since"),
+    Column("NEW", "is_new"),
+)
 
 
 def restored(
+    show: Annotated[
+        bool, typer.Option("--list", help="List the work that waits, and change nothing.")
+    ] = False,
+    discard: Annotated[
+        bool, typer.Option("--discard", help="Drop the work from before the restore, without undo steps.")
+    ] = False,
+    only: Annotated[
+        list[str] | None,
+        typer.Option("--only", metavar="ID|KIND", help="Discard only this. Can be repeated."),
+    ] = None,
     release: Annotated[bool, typer.Option("--release", help="End the pause in all workspaces.")] = False,
 ) -> None:
-    """After a restore, pause work with side effects, end all sessions, and list the keys and members.
+    """After a restore, pause work with side effects, end all sessions, and list access and waiting work.
 
-    Run it before any Runlane process starts.
+    Run it before any Runlane process starts. The options are for the review that follows.
     """
-    asyncio.run(_run(release=release))
+    if show + discard + release > 1:
+        raise CommandError("Use --list, --discard and --release one at a time.", ExitCode.USAGE)
+    if only and not discard:
+        raise CommandError("--only limits what is discarded. Add --discard, or leave it out.", ExitCode.USAGE)
+    asyncio.run(_run(show=show, discard=discard, only=only or [], release=release))
 
 
-async def _run(*, release: bool) -> None:
+async def _run(*, show: bool, discard: bool, only: list[str], release: bool) -> None:
     from runlane.cli.platform import PlatformOptions, open_platform
-    from runlane.maintenance import restore
+    from runlane.maintenance import restore, restore_review
     from runlane.telemetry.logs import configure
 
     configure("console", "warning")
@@ -43,11 +67,19 @@ async def _run(*, release: bool) -> None:
             count = await keys.in_transaction(settings, restore.release_work)
             note(f"Workspaces released: {count}.")
             return
-        await keys.in_transaction(settings, restore.hold_work)
-        await keys.in_transaction(settings, _print_access)
-    note("These keys and members have access. Revoke or remove again those that lost it after the backup.")
-    note("Tasks, intrusive scans and deliveries are paused. Start Runlane, and review `runlane run list` and")
-    note("`runlane work list`. Cancel what must not run, and then run `runlane admin restored --release`.")
+        if discard:
+            dropped = await keys.in_transaction(settings, partial(restore_review.discard_waiting, only=only))
+            note(f"Discarded: {len(dropped)}.")
+        elif not show:
+            await keys.in_transaction(settings, restore.hold_work)
+            await keys.in_transaction(settings, _print_access)
+            note("These keys and members have access. Revoke or remove those that lost it after the backup.")
+            note("Tasks, intrusive scans and deliveries are paused. Schedules catch up once Runlane runs,")
+            note("so start it, and then look again with `runlane admin restored --list`.")
+        waiting = await keys.in_transaction(settings, restore_review.list_waiting)
+    print_rows([asdict(each) | {"since": each.since.isoformat()} for each in waiting], _WAITING_COLUMNS)
+    note(f"Waiting: {len(waiting)}. Drop what must not run with `runlane admin restored --discard`,")
+    note("and then resume the rest with `runlane admin restored --release`.")
 
 
 async def _print_access(conn: "Connection") -> None:

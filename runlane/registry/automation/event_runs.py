@@ -8,6 +8,7 @@ lost nor doubled. A definition has one open command, whose lock makes its events
 |-|-|
 | can start | becomes its input |
 | would exceed a limit on open runs, or its key is taken | waits |
+| would start during the pause after a restore | waits, so that the review shows how old it is |
 | can never start as it is | becomes the input of a failed run, which says why |
 | raises an unexpected error | is parked, and only later events with its key wait for it |
 | would be too far down a chain, or is no longer wanted | is dropped, with `workflow.trigger.stopped` |
@@ -37,6 +38,7 @@ from runlane.registry.runs import service
 from runlane.registry.runs.cancel import cancel_open_steps
 from runlane.registry.runs.start import KEY_TAKEN, StartRun, insert_run, start_run, write_targets
 from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS
+from runlane.work.states import is_held_sql
 from runlane_sdk.scope import Scope
 
 BATCH_SIZE: Final = 25
@@ -62,6 +64,7 @@ class _Event:
 _IS_DUE: Final = f"""g.target_id IS NULL AND NOT EXISTS (
   SELECT FROM job_histories h
   WHERE h.workspace_id = g.workspace_id AND h.key = g.key AND h.closed_at IS NULL)
+  AND NOT {is_held_sql("g.workspace_id")}
   AND {parking.is_due_sql(_LOOP, "g.id")}
   AND (g.key IS NULL OR (g.workspace_id, g.key) NOT IN (
     SELECT workspace_id, key FROM pending_triggers
