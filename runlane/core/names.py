@@ -53,6 +53,7 @@ OPERATIONS_CHANNEL: Final = "runlane_operations"  # Wakes the runner of bulk job
 PROJECTS_CHANNEL: Final = "runlane_projects"  # Wakes the evaluation of project rules.
 SCAN_EVENTS_CHANNEL: Final = "runlane_scan_events"  # Wakes the emitter of `target.scan.*` events.
 WORK_CHANNEL: Final = "runlane_work"  # Wakes idle queue workers.
+WORK_PAUSES_CHANNEL: Final = "runlane_work_pauses"  # Makes queue workers release what they have prefetched.
 WORK_STOPS_CHANNEL: Final = "runlane_work_stops"  # Makes queue workers recheck their leases.
 WORK_KINDS_CHANNEL: Final = "runlane_work_kinds"  # Makes queue workers read the versions of their kinds.
 WORKERS_CHANNEL: Final = "runlane_workers"  # The id of a scan worker whose row gateways must reload.

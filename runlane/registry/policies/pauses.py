@@ -17,7 +17,7 @@ from typing import Final
 from uuid import UUID
 
 from pydantic import computed_field
-from sqlalchemy import select, update
+from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus.audit import (
@@ -188,6 +188,8 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
     statement = insert(pauses).values(**key, reason=audit.clean_reason, created_by=audit.name)
     row = await query.fetch_one(conn, statement.returning(pauses), Pause)
     await _announce_change(conn, row, audit, AuditAction.PAUSE)
+    if request.run_id or request.toolset == WORKFLOW_TOOLSET:
+        await query.execute(conn, select(func.pg_notify(names.WORK_PAUSES_CHANNEL, "")))
     return PauseResult(row, is_changed=True)
 
 

@@ -184,7 +184,12 @@ class WorkExecutor:
         """Start an executor, and kill its handler processes when the block exits."""
         executor = cls(pool, config)
         listen = partial(
-            listen_for_work, pool, executor.notifier, executor._renewer.renew_now, executor.kinds_changed.set
+            listen_for_work,
+            pool,
+            executor.notifier,
+            executor._renewer.renew_now,
+            executor.kinds_changed.set,
+            executor._release_prefetched,
         )
         supervise = partial(run_supervised, on_failure=partial(report_loop_failure, pool))
         executor._spawn(supervise("completer", executor._completer.run))
@@ -370,6 +375,12 @@ class WorkExecutor:
         del self._slots[slot]
         self._fill_slots()
         self.notifier.notify()
+
+    def _release_prefetched(self) -> None:
+        """Give up the items that have not started, so that a claim decides again whether they may."""
+        for child in {item.child for item in self._busy if item.child}:
+            child.recall()
+        self._release_unstarted(self._waiting.take_all())
 
     def _release_overdue(self, items: Iterable[InFlightItem]) -> None:
         self._prefetch.reset()

@@ -45,13 +45,17 @@ class Notifier:
 
 
 async def listen_for_work(
-    pool: Pool, notifier: Notifier, check_leases: Callable[[], None], check_kinds: Callable[[], None]
+    pool: Pool,
+    notifier: Notifier,
+    check_leases: Callable[[], None],
+    check_kinds: Callable[[], None],
+    on_pause: Callable[[], None],
 ) -> None:
     """Listen for the work queue's PostgreSQL notifications forever.
 
     New work wakes `notifier`, a cancelled item triggers a call to `check_leases`, and a worker that starts or
     stops one to `check_kinds`. All three also happen after each reconnect, because notifications may have
-    been missed.
+    been missed. A pause of tasks calls `on_pause`.
     """
 
     def catch_up() -> None:
@@ -62,6 +66,7 @@ async def listen_for_work(
     handlers: dict[str, Handler] = {
         names.WORK_CHANNEL: lambda _: notifier.notify(),
         names.WORK_STOPS_CHANNEL: lambda _: check_leases(),
+        names.WORK_PAUSES_CHANNEL: lambda _: on_pause(),
         names.WORK_KINDS_CHANNEL: lambda _: check_kinds(),
     }
     await listen_forever(pool, handlers, on_connect=catch_up, backoff=new_backoff())

@@ -10,6 +10,8 @@ from uuid import UUID
 import pytest
 from structlog.testing import capture_logs
 
+from runlane.bridge.bus.audit import AuditContext
+from runlane.registry.policies.pauses import NewPause, create_pause
 from runlane.work.kinds import ProcessLimits
 from runlane.work.runner import prefetch
 from runlane.work.states import MAX_LOSSES, QUARANTINED
@@ -233,3 +235,19 @@ async def test_waiting_items_yield_to_another_workspace_whatever_their_priority(
         assert await executor.claim("general") == 1
         work_runner.gate.touch()
         await other.wait_for_status(item, "done")
+
+
+@pytest.mark.usefixtures("_never_recall")
+async def test_pause_takes_back_the_items_that_have_not_started(work_runner: RunnerHarness) -> None:
+    blocked, *others = await enqueue(work_runner, "block", "succeed", "succeed")
+    queue = work_runner.queue
+    async with work_runner.executor() as executor:
+        await executor.claim("general")
+        await work_runner.wait_for_log("begin")
+        await executor.kinds_changed.wait()  # It is listening.
+        async with queue.pool.acquire() as conn, conn.transaction():
+            await create_pause(conn, NewPause(queue.workspace_id, toolset="workflow"), AuditContext())
+
+        assert await outcomes(work_runner, others) == [["released"]] * 2
+        work_runner.gate.touch()
+        assert await outcomes(work_runner, [blocked]) == [["done"]]

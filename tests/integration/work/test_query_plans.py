@@ -197,7 +197,7 @@ async def test_worker_operations_use_the_primary_key(pool: Pool, crowded: UUID) 
             await plan(pool, completion._COMPLETE, [], [], [], []),
             await plan(pool, completion._UNBLOCK_DEPENDENTS, [], [], []),
             await plan(pool, leases._RENEW, [], [], [], [], []),
-            await plan(pool, leases._RELEASE, [], [], []),
+            await plan(pool, leases._RELEASE, [], [], [], True),
             await plan(pool, enqueue._LOCK_DEPENDENCIES, crowded, [uuid4()]),
         ]
     )

@@ -218,7 +218,10 @@ NEED_CODES: Final = {
 NEED_STEPS: Final = {
     "/definitions/{definition_id:uuid}/start",
     "/runs/{run_id:uuid}/rerun-failed",
-    *(f"/runs/{{run_id:uuid}}/steps/{{step_id}}/{verb}" for verb in ("approve", "refuse", "cancel")),
+    *(
+        f"/runs/{{run_id:uuid}}/steps/{{step_id}}/{verb}"
+        for verb in ("approve", "refuse", "cancel", "settle", "undo")
+    ),
 }
 """Covered by `test_run_steps.py`."""
 

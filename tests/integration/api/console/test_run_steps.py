@@ -174,3 +174,21 @@ async def test_declared_inputs_are_the_start_form(
 
     stored = await api.pool.fetchval("SELECT input FROM job_histories")
     assert stored == {"name": "v1", "replicas": 3, "share": 0.5, "notify": False, "regions": ["eu"]}
+
+
+async def test_owed_undo_is_run_or_settled_from_its_run(runs: Runs, console: ConsoleClient) -> None:
+    refund = echo(fails=True) | {"undoes": "charge"}
+    async with fake_queue_worker(runs.harness):
+        first = await runs.start({"charge": echo(), "ship": echo("charge", fails=True), "refund": refund})
+        await runs.finish(first)
+        page = await console.open(f"/runs/{first}")
+        assert "Undo owed" in text_of(page)
+        assert {f"/runs/{first}/steps/refund/{verb}" for verb in ("settle", "undo")} <= set(links_of(page))
+        assert any("The undo refund is owed" in line for line in describe_summary(await runs.get(first)))
+
+        second = (await console.submit(f"/runs/{first}/steps/refund/undo")).url.path.rpartition("/")[2]
+        await runs.finish(second)
+    page = await console.submit(f"/runs/{second}/steps/refund/settle", {"reason": "By hand"})
+
+    assert f"Settled by {MEMBER}: By hand" in text_of(page)
+    assert "Undo owed" not in text_of(await console.open("/runs"))
