@@ -163,7 +163,7 @@ async def check(request: Request) -> Response:
 
 @router.post("/fingerprints")
 async def fingerprints(request: Request) -> Response:
-    """Return the fingerprints of the public feed `recog`."""
+    """Return the fingerprints of the public feeds."""
     worker = _require_worker(request)
     async with get_resources(request).system_connection(worker.workspace_id) as conn:
         entries = await feed_service.list_fingerprints(conn)

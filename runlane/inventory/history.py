@@ -30,7 +30,7 @@ from runlane.inventory.merging.planner_statistics import of_asset_sql
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.products import NON_WEB_SERVICES
-from runlane.scanning.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord
+from runlane.scanning.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord, Technology
 
 MAX_CHANGES: Final = 150_000
 
@@ -169,6 +169,17 @@ async def record_responses(conn: Connection, seen: Iterable[tuple[UUID, MergeJob
         if not record.is_unfollowed_redirect:
             attributes["title"] = record.title
         entries.append((service_id, job, {job.tool_id: attributes}))
+    await _record_with_assets(conn, EntryKind.SERVICE, entries)
+
+
+async def record_libraries(
+    conn: Connection, seen: Iterable[tuple[UUID, MergeJob, Sequence[Technology]]]
+) -> None:
+    """Add a run's JavaScript libraries to the scan history. `seen` holds `(service ID, job, libraries)`."""
+    entries = (
+        (service_id, job, {job.tool_id: {"technologies": {each.name: each.version for each in libraries}}})
+        for service_id, job, libraries in seen
+    )
     await _record_with_assets(conn, EntryKind.SERVICE, entries)
 
 

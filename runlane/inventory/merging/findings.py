@@ -39,6 +39,7 @@ from runlane.inventory.merging.upserts import (
     to_json,
 )
 from runlane.inventory.merging.urls import merge_urls
+from runlane.inventory.merging.web import LIBRARY_TOOL, merge_libraries
 from runlane.scanning.catalog import PROBE_NAMES
 from runlane.scanning.tools.records import FindingRecord, RecordSeverity
 from runlane.scanning.tools.redaction import mask_command
@@ -201,18 +202,21 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
                 await history.record_findings(conn, observed)
                 await tracker.flush()
     await rechecks.apply_rechecks(conn, checks, tracker)
+    readers = (each for each in checks.values() if each.job.tool_id == LIBRARY_TOOL)
+    await merge_libraries(conn, (each for each in readers if _is_first_address(each, assets)), tracker)
     if crawled := [_as_crawl(job, checks.get(job.job_id), assets) for job in crawls.values()]:
         await merge_urls(conn, crawled, tracker)
 
 
-def _as_crawl(job: MergeJob, check: CheckJob | None, assets: Mapping[UUID, PinnedAsset]) -> MergeJob:
-    """Return a check job with the coverage of its crawl.
+def _is_first_address(check: CheckJob, assets: Mapping[UUID, PinnedAsset]) -> bool:
+    """Return whether a job speaks for a site that is checked on several addresses, so a run counts once."""
+    first = min(assets[check.asset_id].addresses, key=lambda address: (":" in address, address), default=None)
+    return first in (None, check.address)
 
-    A site is checked on several addresses. Only the first can miss a URL, so that a run counts once.
-    """
-    addresses = assets[check.asset_id].addresses if check else ()
-    first = min(addresses, key=lambda address: (":" in address, address), default=None)
-    is_first = check is not None and first in (None, check.address)
+
+def _as_crawl(job: MergeJob, check: CheckJob | None, assets: Mapping[UUID, PinnedAsset]) -> MergeJob:
+    """Return a check job with the coverage of its crawl."""
+    is_first = check is not None and _is_first_address(check, assets)
     coverage = job.coverage.get("crawl")
     return replace(job, coverage=coverage if is_first and isinstance(coverage, dict) else {})
 

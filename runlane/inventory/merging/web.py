@@ -26,6 +26,7 @@ from runlane.inventory.merging.observations import (
     deduplicate,
     read_ahead,
 )
+from runlane.inventory.merging.sightings import CheckJob
 from runlane.inventory.merging.subjects import PinnedAsset, filter_own_records, pin_assets
 from runlane.inventory.merging.upserts import (
     array_literal,
@@ -36,11 +37,15 @@ from runlane.inventory.merging.upserts import (
     presence_sql,
     to_json,
 )
+from runlane.scanning.tools.outcomes import LIBRARIES, JobReason
 from runlane.scanning.tools.products import NON_WEB_SERVICES
-from runlane.scanning.tools.records import HttpRecord, Technology
+from runlane.scanning.tools.records import HttpRecord, Technology, parse_libraries
 
 CHUNK_SIZE: Final = 500
 """Records per statement. Small, because one response can hold hundreds of kilobytes of headers."""
+
+LIBRARY_TOOL: Final = "webcheck"
+"""The tool that reads versions in the scripts themselves. The others see only a front page's URLs."""
 
 _RESPONSE_FIELDS: Final = tuple(field.name for field in fields(HttpRecord) if field.name != "key")
 
@@ -89,10 +94,10 @@ ON CONFLICT (run_id, service_id, job_id) DO UPDATE SET
 WHERE excluded.observed_at >= o.observed_at
 """
 
-# Only the tool that reported a version can withdraw it.
-_REPLACES_VERSION: Final = """excluded.last_seen >= t.last_seen
-  AND (excluded.version IS NULL AND t.version IS NOT NULL AND t.gone_at IS NULL
-       AND excluded.tool_id <> t.tool_id) IS NOT TRUE"""
+# Only the tool that reported a version can withdraw it, or replace one that was read in a script.
+_REPLACES_VERSION: Final = f"""excluded.last_seen >= t.last_seen
+  AND ((excluded.version IS NULL OR t.tool_id = '{LIBRARY_TOOL}') AND t.version IS NOT NULL
+       AND t.gone_at IS NULL AND excluded.tool_id <> t.tool_id) IS NOT TRUE"""
 
 _UPSERT_TECHNOLOGIES: Final = f"""
 WITH merged AS (
@@ -159,7 +164,8 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
         if seen:
             services = await _upsert(conn, deduplicate(seen, _rank), assets, tracker)
             await _record_responses(conn, seen, services)
-            await _upsert_technologies(conn, seen, services, tracker)
+            found = ((services[key], job, record.technologies) for key, job, record in seen)
+            await _upsert_technologies(conn, found, tracker)
             await history.record_responses(conn, ((services[key], job, record) for key, job, record in seen))
             await tracker.flush()
             for key, job, record in seen:
@@ -168,8 +174,30 @@ async def merge_web(conn: Connection, jobs: Sequence[MergeJob], tracker: MergeTr
                     tracker.mention(job, assets[key[0]].domain, names, kind, doubt)
                 if _is_conclusive(record):
                     conclusive_ports[job.job_id].append(record.port)
-    await _remove_technologies(conn, jobs, conclusive_ports, tracker)
+    thorough = [job for job in jobs if can_prove_absence(job) and job.reason is None]
+    await _remove_technologies(conn, thorough, conclusive_ports, tracker)
     await merge_former_web_services(conn, jobs, assets, tracker)
+
+
+async def merge_libraries(conn: Connection, checks: Iterable[CheckJob], tracker: MergeTracker) -> None:
+    """Store the JavaScript libraries that these jobs' crawls saw, as technologies of their services."""
+    found: list[tuple[UUID, MergeJob, Sequence[Technology]]] = []
+    ports: dict[UUID, list[int]] = {}
+    for check in checks:
+        libraries = parse_libraries(check.job.coverage.get(LIBRARIES))
+        port = check.coverage.port if check.coverage else None
+        if libraries is not None and port and (service := check.services.get((check.asset_id, port))):
+            found.append((service["id"], check.job, libraries))
+            ports[check.job.job_id] = [port]
+    await _upsert_technologies(conn, found, tracker)
+    # The next crawl may be a week away, so one that met no obstacle suffices. A removal proves no fix.
+    clear = [job for _, job, _ in found if job.reason in (None, JobReason.WITHHELD)]
+    hindered = [job for _, job, _ in found if job.reason not in (None, JobReason.WITHHELD)]
+    await _remove_technologies(conn, clear, ports, tracker, misses=1)
+    await _remove_technologies(conn, hindered, ports, tracker)
+    if found:
+        await history.record_libraries(conn, found)
+        await tracker.flush()
 
 
 def _is_conclusive(record: HttpRecord) -> bool:
@@ -181,20 +209,24 @@ def _is_conclusive(record: HttpRecord) -> bool:
 
 
 async def _remove_technologies(
-    conn: Connection, jobs: Sequence[MergeJob], ports: Mapping[UUID, Iterable[int]], tracker: MergeTracker
+    conn: Connection,
+    jobs: Sequence[MergeJob],
+    ports: Mapping[UUID, Iterable[int]],
+    tracker: MergeTracker,
+    misses: int = MISSES_TO_CLOSE,
 ) -> None:
     """Remove a technology, such as nginx, from a service once repeated scans no longer detect it.
 
     Each job that does not detect the technology increments its `missed` column. It is removed when `missed`
-    reaches `MISSES_TO_CLOSE`. `ports` lists, by job ID, the ports of the services to check.
+    reaches `misses`. `ports` lists, by job ID, the ports of the services to check.
     """
     rows = [
         (job.workspace_id, job.asset_id, array_literal(ports[job.job_id]), job.tool_id, job.observed_at)
         for job in jobs
-        if job.job_id in ports and can_prove_absence(job) and job.reason is None
+        if job.job_id in ports
     ]
     if rows:
-        removed = await conn.fetch(_REMOVE_TECHNOLOGIES, *columns(rows), MISSES_TO_CLOSE)
+        removed = await conn.fetch(_REMOVE_TECHNOLOGIES, *columns(rows), misses)
         tracker.events += [events.technology_removed(row) for row in removed]
 
 
@@ -249,12 +281,12 @@ async def _record_responses(
 
 
 async def _upsert_technologies(
-    conn: Connection, seen: Iterable[_Seen], services: Mapping[_Service, UUID], tracker: MergeTracker
+    conn: Connection, found: Iterable[tuple[UUID, MergeJob, Sequence[Technology]]], tracker: MergeTracker
 ) -> None:
     keyed = (
-        ((services[key], technology.name), job, technology)
-        for key, job, record in seen
-        for technology in record.technologies
+        ((service_id, technology.name), job, technology)
+        for service_id, job, technologies in found
+        for technology in technologies
     )
     unique: dict[tuple[UUID, str], Observation[Technology]] = deduplicate(keyed, _rank_technology)
     values: list[tuple[object, ...]] = [

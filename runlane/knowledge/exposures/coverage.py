@@ -62,8 +62,9 @@ async def has_exploitation_data(conn: Connection, workspace_id: UUID) -> bool:
 
 
 async def has_cve_data(conn: Connection) -> bool:
-    """Return whether a public feed that names vulnerable versions has records."""
-    return any(feed.records and FEEDS[feed.name].link for feed in await list_statuses(conn))
+    """Return whether a public feed that names vulnerable versions of servers has records."""
+    loaded = (FEEDS[feed.name] for feed in await list_statuses(conn) if feed.records)
+    return any(feed.link and not feed.has_fingerprints for feed in loaded)
 
 
 async def describe_data(conn: Connection) -> str:

@@ -28,7 +28,7 @@ from runlane.knowledge.documents.readers import Json
 from runlane.knowledge.feeds.formats import READERS
 from runlane.knowledge.feeds.model import Batch, FeedFiles
 from runlane.knowledge.model import MalformedDocument, one_line
-from runlane.scanning.tools.fingerprints import recog
+from runlane.scanning.tools.fingerprints import gitleaks, recog
 
 BATCH_SIZE: Final = 1_000
 MAX_ENTRIES: Final = 5_000_000
@@ -40,6 +40,8 @@ MAX_NESTING: Final = 3
 _HEAD_BYTES: Final = 16 * 1024
 _SIGNATURES: Final = {
     "recog": (rb"<fingerprints\b", "recog"),
+    "retirejs": (rb'"(?:extractors|atOrAbove)"\s*:', "jsrepository|retire"),
+    "gitleaks": (rb"(?m)^\[\[rules\]\]", "gitleaks"),
     "eol": (rb'"generated_at"[^{]*"result"', "endoflife|^eol"),
     "cve": (rb'"(?:cveMetadata|CVE_RECORD|containers)"', r"^cve-\d|_cves_|cvelist"),
     "nvd": (rb'"(?:NVD_CVE|cve_items|sourceIdentifier|cpeMatch)"', "nvd"),
@@ -51,7 +53,9 @@ _SIGNATURES: Final = {
 }
 """Patterns for the start of each feed's files, and for the name of one that is too damaged to recognize."""
 
-_DATA_FILE: Final = re.compile(rf"(?:^|\.)(?:json|csv|gz|tgz|xz|zip|tar)$|{recog.FILE_NAME_PATTERN}$")
+_DATA_FILE: Final = re.compile(
+    rf"(?:^|\.)(?:json|csv|gz|tgz|xz|zip|tar)$|gitleaks\.toml$|{recog.FILE_NAME_PATTERN}$"
+)
 _INDEX_FILE: Final = re.compile(r"(?:^|/)(?:\.[^/]|delta(?:Log)?\.json$)|schema\.json$")
 _READ_ERRORS: Final = (
     *(OSError, EOFError, ValueError, RuntimeError, MemoryError, MalformedDocument, ijson.JSONError),
@@ -154,6 +158,11 @@ def _split(feed: str, stream: _Stream) -> Iterator[Any]:
         yield from (row | {"date": date and date[1]} for row in csv.DictReader(lines))
     elif feed == "recog":
         yield from recog.split_file(stream.readall()) if b"<fingerprints" in stream.head else ()
+    elif feed == "gitleaks":
+        yield from gitleaks.split_file(stream.readall())
+    elif feed == "retirejs":
+        libraries = Json(orjson.loads(stream.readall())).items()
+        yield from ({"name": name, "library": each.value} for name, each in libraries)
     elif feed == "debian":
         for package, issues in ijson.kvitems(stream, "", use_float=True):
             yield from (

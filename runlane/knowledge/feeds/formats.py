@@ -3,6 +3,7 @@
 Each reader also takes the time to use if the entry has none.
 """
 
+import hashlib
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -18,10 +19,12 @@ from runlane.knowledge.feeds.model import Range, RangeStatus, Record, split_prod
 from runlane.knowledge.model import Bundle, DocumentFormat, PublisherRank, one_line
 from runlane.knowledge.pack import load_pack, normalize_product
 from runlane.knowledge.versions import VersionRange
-from runlane.scanning.tools.fingerprints import recog
+from runlane.scanning.tools import products
+from runlane.scanning.tools.fingerprints import gitleaks, recog, retirejs
 from runlane.scanning.tools.products import parse_cpe
 
 _UBUNTU_RELEASE: Final = re.compile(r"Ubuntu:(?:Pro:)?(\d\d\.\d\d)(?::LTS)?")
+_RULE_NAME: Final = re.compile(r"[\w@./ -]{1,100}", re.ASCII)
 _KERNEL: Final = re.compile(r"linux(?:-.*)?")  # Most of the distributions' data, and no service reveals it.
 
 
@@ -219,6 +222,75 @@ def _read_recog(entry: Json, time: datetime) -> Iterator[Record]:
     )
 
 
+def _read_gitleaks(entry: Json, time: datetime) -> Iterator[Record]:
+    name = entry["id"].identifier(_RULE_NAME)
+    if entry["path"]:  # It applies only to certain files of a repository.
+        return
+    if not entry["regex"].text:
+        raise entry["regex"].error(expected="a pattern")
+    if not isinstance(entropy := entry["entropy"].value or 0, int | float) or not 0 <= entropy <= 8:
+        raise entry["entropy"].error(expected="a number from 0 to 8")
+    keywords = [each.text for each in entry["keywords"]]
+    if rule := gitleaks.convert_rule(name, entry["regex"].text, keywords, entropy):
+        yield Record(name, gitleaks.PLACE, time, fingerprint=orjson.dumps(rule).decode())
+
+
+def _read_retirejs(entry: Json, time: datetime) -> Iterator[Record]:
+    """Read the patterns and advisories of one library. Source: retire.js, `repository/README.md`."""
+    key = entry["name"].identifier(_RULE_NAME)
+    library = entry["library"]
+    if not library["extractors"]:
+        raise library["extractors"].error(expected="an object with patterns")
+    if key == "retire-example" or not library["vulnerabilities"]:
+        return
+    package = library["npmname"].text  # A part, such as jquery-ui-dialog, is upgraded with its package.
+    name = products.normalize_product(package if package and key.startswith(f"{package}-") else key)
+    for kind in retirejs.PLACES:
+        for each in library["extractors"][kind]:
+            if each.text and (pattern := retirejs.convert_extractor(name, kind, each.value)):
+                yield Record(key + each.pointer, kind, time, fingerprint=orjson.dumps(pattern).decode())
+    by_subject: dict[str, list[Json]] = defaultdict(list)
+    for advisory in library["vulnerabilities"]:
+        for subject in _name_library_advisory(key, advisory):
+            by_subject[subject].append(advisory)
+    for subject, group in by_subject.items():
+        yield Record(
+            key,
+            subject,
+            time,
+            one_line(group[0]["identifiers"]["summary"].text),
+            _severity(group[0]["severity"].text),
+            ranges=tuple(_read_library_range(name, each) for each in group),
+        )
+
+
+def _name_library_advisory(library: str, advisory: Json) -> list[str]:
+    """Return an advisory's CVE IDs, or else its GitHub ID, or else an ID that outlasts a new wording."""
+    identifiers = advisory["identifiers"]
+    if cves := [each.text for each in identifiers["CVE"] if CVE_ID.fullmatch(each.text)]:
+        return cves
+    if identifiers["githubID"]:
+        return [identifiers["githubID"].identifier(_RULE_NAME)]
+    numbers = sorted((name, str(each.value)) for name, each in identifiers.items() if name != "summary")
+    identity = orjson.dumps([library, numbers or identifiers["summary"].text])
+    return [f"RETIREJS-{hashlib.sha256(identity).hexdigest()[:8].upper()}"]
+
+
+def _read_library_range(name: str, advisory: Json) -> Range:
+    if not advisory["below"]:
+        raise advisory["below"].error(expected="a version")
+    first = one_line(advisory["atOrAbove"].text) or "0"
+    fix = one_line(advisory["below"].text)
+    if re.match(rf"(?i){re.escape(first)}[.0-]*(?:beta|rc)", fix):  # From 1.4.0 to 1.4.0-beta.2
+        first += "-alpha"
+    versions = re.sub("canary|next", "dev", f">={first} <{fix}")
+    product = normalize_product(name)
+    if not _is_range(versions):
+        return Range("", product, "retire.js", "undetermined", ">=0")
+    is_release = not re.search("999|canary|next", fix)  # 2.999.999 stands for the end of a release line.
+    return Range("", product, "retire.js", "affected", versions, fix if is_release else "")
+
+
 def _read_eol(entry: Json, time: datetime) -> Iterator[Record]:
     """Read a product's release lines. Source: endoflife.date, API v1, `/products/full`."""
     cpes = [parse_cpe(each["id"].text) for each in entry["identifiers"] if each["type"].text == "cpe"]
@@ -250,6 +322,8 @@ READERS: Final[dict[str, Callable[[Json, datetime], Iterator[Record]]]] = {
     "kev": _read_kev,
     "epss": _read_epss,
     "recog": _read_recog,
+    "retirejs": _read_retirejs,
+    "gitleaks": _read_gitleaks,
     "eol": _read_eol,
     "nvd": _read_nvd,
     "cve": _read_document,

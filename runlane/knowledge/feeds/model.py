@@ -12,6 +12,7 @@ class Feed:
     link: str  # The publisher's page about a record.
     interval_hours: int = 24
     is_snapshot: bool = False  # One file has all records, so those that it omits are deleted.
+    has_fingerprints: bool = False  # Scan workers get its patterns.
 
 
 FEEDS: Final = {
@@ -37,7 +38,25 @@ FEEDS: Final = {
         "EPSS", "https://epss.empiricalsecurity.com/epss_scores-current.csv.gz", "", is_snapshot=True
     ),
     "recog": Feed(
-        "Recog", "https://github.com/rapid7/recog/archive/refs/heads/main.tar.gz", "", is_snapshot=True
+        "Recog",
+        "https://github.com/rapid7/recog/archive/refs/heads/main.tar.gz",
+        "",
+        is_snapshot=True,
+        has_fingerprints=True,
+    ),
+    "retirejs": Feed(
+        "retire.js",
+        "https://raw.githubusercontent.com/RetireJS/retire.js/master/repository/jsrepository.json",
+        "https://retirejs.github.io/retire.js/",
+        is_snapshot=True,
+        has_fingerprints=True,
+    ),
+    "gitleaks": Feed(
+        "gitleaks",
+        "https://raw.githubusercontent.com/gitleaks/gitleaks/master/config/gitleaks.toml",
+        "",
+        is_snapshot=True,
+        has_fingerprints=True,
     ),
     "eol": Feed("endoflife.date", "https://endoflife.date/api/v1/products/full", "", is_snapshot=True),
     "nvd": Feed(
@@ -91,7 +110,7 @@ class Record(NamedTuple):
     is_exploited: bool = False
     epss_score: float | None = None
     is_rejected: bool = False
-    fingerprint: str | None = None  # As JSON, for the feed `recog`.
+    fingerprint: str | None = None  # As JSON, for scan workers.
     ranges: tuple[Range, ...] = ()
 
 

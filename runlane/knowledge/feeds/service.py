@@ -52,6 +52,9 @@ class FeedRow(FeedStatus):
 
 
 _ORDER: Final = case({name: index for index, name in enumerate(FEEDS)}, value=feeds.c.name)
+_HAS_FINGERPRINTS: Final = query.any_of(
+    feeds.c.name, [name for name in FEEDS if FEEDS[name].has_fingerprints]
+)
 
 
 async def list_statuses(conn: Connection) -> list[FeedStatus]:
@@ -71,15 +74,16 @@ def summarize(statuses: Collection[FeedStatus]) -> str:
 
 
 async def get_fingerprints_revision(conn: Connection) -> int:
-    """Return a number that changes with each load of the feed `recog`, and is 0 before the first."""
-    return await query.fetch_value(conn, select(feeds.c.active_serial).where(feeds.c.name == "recog")) or 0
+    """Return a number that changes with each load of fingerprints, and is 0 before the first."""
+    return sum(await query.fetch_values(conn, select(feeds.c.active_serial).where(_HAS_FINGERPRINTS)))
 
 
 async def list_fingerprints(conn: Connection) -> list[str]:
-    """Return the JSON text of each fingerprint of the feed `recog`, in the order in which they apply."""
+    """Return the JSON text of each fingerprint of the feeds, in the order in which they apply."""
     is_active = (advisories.c.feed == feeds.c.name) & (advisories.c.serial <= feeds.c.active_serial)
-    statement = select(advisories.c.fingerprint).join(feeds, is_active).where(feeds.c.name == "recog")
-    return await query.fetch_values(conn, statement.order_by(advisories.c.serial))
+    statement = select(advisories.c.fingerprint).join(feeds, is_active)
+    statement = statement.where(_HAS_FINGERPRINTS, advisories.c.fingerprint.is_not(None))
+    return await query.fetch_values(conn, statement.order_by(advisories.c.feed, advisories.c.serial))
 
 
 async def change(conn: Connection, name: str, **values: object) -> None:

@@ -29,6 +29,7 @@ from runlane.inventory.findings.lifecycle import CauseKind, FindingStatus, NotSe
 from runlane.inventory.findings.transitions import apply_causes
 from runlane.inventory.findings.triage import UNCHECKABLE
 from runlane.inventory.lists.queries import Finding, get_finding
+from runlane.inventory.merging.web import LIBRARY_TOOL
 from runlane.inventory.targets.selection import selection_from_hosts
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
@@ -40,6 +41,7 @@ from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
+from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import format_ports, parse_ports
 from runlane.scanning.tools.workloads import scans_port_list
 
@@ -140,6 +142,13 @@ LEFT JOIN run_observations service ON service.run_id = $3 AND service.entry_id =
 WHERE v.workspace_id = $1 AND v.id = $2
 """
 
+_IS_LIBRARY: Final = f"""
+SELECT EXISTS (SELECT FROM technologies WHERE workspace_id = $1 AND service_id = $2
+                 AND tool_id = '{LIBRARY_TOOL}' AND translate(lower(name), ' _', '--') = $3)
+"""
+_CRAWLING_CHECK: Final = "token-in-page"
+"""A check that has all scripts read, and sends no request of its own."""
+
 _VERSION: Final = """
 SELECT max(p ->> $4) FROM service_coverage, jsonb_array_elements(products) AS p
 WHERE workspace_id = $1 AND service_id = $2 AND p ->> 'product' = $3
@@ -186,7 +195,9 @@ async def plan_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) ->
 
 async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -> StartRun:
     finding_id, asset = finding.id, await _get_asset(conn, workspace_id, finding.host_id)
-    tool_id = _choose_retest_tool(finding.tool_id)
+    is_library = await conn.fetchval(_IS_LIBRARY, workspace_id, finding.service_id, finding.product)
+    tool_id = LIBRARY_TOOL if is_library else _choose_retest_tool(finding.tool_id)
+    check_id = _CRAWLING_CHECK if is_library else finding.check_id
     earlier = await conn.fetchrow(_EARLIER_SCAN, workspace_id, finding_id, tool_id) or await conn.fetchrow(
         _EARLIER_SCAN, workspace_id, finding.host_id, Category.PORTS_SCANNER
     )
@@ -224,7 +235,7 @@ async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -
     definition = Definition("retest", tuple(steps))
     with suppress(Invalid):  # A tool without this option runs all of its checks.
         no_urls = {"report_urls": False} if known[tool_id].config.get("report_urls") else {}
-        definition = definition.with_config({tool_id: {"only": [finding.check_id], **no_urls}})
+        definition = definition.with_config({tool_id: {"only": [check_id], **no_urls}})
     name = f"Retest of {finding.check_id} on {finding.host}"
     return replace(
         run,
@@ -341,7 +352,13 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
         if run is None:
             return None
         [evidence] = await conn.fetch(_EVIDENCE, workspace_id, finding_id, run.run_id)
-        problems = await _list_problems(conn, workspace_id, run.run_id, with_programs=not finding.upgrade)
+        problems = await _list_problems(
+            conn,
+            workspace_id,
+            run.run_id,
+            with_programs=not finding.upgrade,
+            with_withheld=not finding.upgrade,
+        )
     version = None
     if finding.upgrade and evidence["is_port_open"] and not problems:
         key = "release" if finding.check_id == END_OF_LIFE else "version"
@@ -413,9 +430,15 @@ def _choose_retest_tool(reporter_id: str | None) -> str:
 
 
 async def _list_problems(
-    conn: Connection, workspace_id: UUID, run_id: UUID, *, with_programs: bool = False
+    conn: Connection,
+    workspace_id: UUID,
+    run_id: UUID,
+    *,
+    with_programs: bool = False,
+    with_withheld: bool = True,
 ) -> list[str]:
     outcome = await get_run_outcome(conn, workspace_id, run_id)
-    problems = [outcome.warning, *(f"{gap.description}." for gap in outcome.gaps)]
+    gaps = [gap for gap in outcome.gaps if with_withheld or gap.reason != JobReason.WITHHELD]
+    problems = [outcome.warning, *(f"{gap.description}." for gap in gaps)]
     problems += [f"No worker has {each.name}." for each in outcome.programs if each.remedy and with_programs]
     return list(dict.fromkeys(filter(None, problems)))

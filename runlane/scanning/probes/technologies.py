@@ -1,12 +1,14 @@
 """Recognition of the software behind HTTP responses, such as nginx or Jenkins, by its fingerprints."""
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from runlane.scanning.probes.job import EgressDenied
-from runlane.scanning.probes.responses import WebResponse, resolve_link
+from runlane.scanning.probes.responses import PAGE_START, WebResponse, resolve_link
 from runlane.scanning.probes.web import NoHttpResponse, WebClient
-from runlane.scanning.tools.fingerprints import builtin_products, markers_by_place, recog
+from runlane.scanning.probes.web_detectors import list_scripts
+from runlane.scanning.tools.fingerprints import builtin_products, markers_by_place, recog, retirejs
 
 
 async def identify_technologies(
@@ -30,6 +32,30 @@ async def identify_technologies(
                 answer = await client.get(url)
                 found[name] = marker.find_version(answer.body) if answer.status == 200 else None
     return [{"name": name, "version": version} for name, version in sorted(found.items())]
+
+
+def add_libraries(versions: dict[str, str], response: WebResponse) -> None:
+    """Add the JavaScript libraries in a script, or those that a page loads from other hosts, by name.
+
+    Of several versions the oldest stays, because it is the one to upgrade.
+
+    Raises:
+        TimeoutError: Only a part of the script was read.
+    """
+    if response.status != 200:
+        return
+    others = (url for url in list_scripts(response) if url.origin != response.url.origin)
+    texts = [(retirejs.URL, f"{url.origin}{url.path}".encode()) for url in others]
+    is_script = response.content_type.endswith("script") or response.url.path.endswith((".js", ".mjs"))
+    if is_script and not PAGE_START.match(response.body):
+        texts.append((retirejs.CONTENT, response.body))
+    for place, text in texts:
+        for name, version in retirejs.find_libraries(place, text):
+            versions[name] = min(version, versions.get(name, version), key=_list_numbers)
+
+
+def _list_numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
 
 
 def is_appliance(response: WebResponse) -> bool:

@@ -22,6 +22,7 @@ from runlane.scanning.tools.checks.model import (
     format_evidence,
     search,
 )
+from runlane.scanning.tools.fingerprints import gitleaks
 from runlane.scanning.tools.urls import Url
 
 _JSON_START: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+[{\[]")
@@ -82,6 +83,8 @@ def find_match(rule: HttpRule, response: WebResponse) -> str | None:
     """Return evidence if a response meets all conditions of a check's `http` section."""
     if response.status not in rule.status or (rule.names_only and parse_address(response.url.host)):
         return None
+    if rule.detector == "tokens":
+        return find_token(rule, response)
     if rule.detector:
         return _DETECTORS[rule.detector](response)
     # These read the body, because servers often give an unknown file the content type of HTML.
@@ -298,6 +301,21 @@ def list_private_fields(response: WebResponse) -> list[str]:
     if len(kinds) > 1 or any(match[1] for match in matches):
         return fields if has_names or has_own_addresses else []
     return fields if has_own_addresses and (has_names or b'"title"' not in body) else []
+
+
+def list_tokens(rule: HttpRule, response: WebResponse) -> Iterator[gitleaks.Token]:
+    """Yield the tokens that the feed `gitleaks` knows, except those that `token-in-page` judges."""
+    builtin = builtin_checks()["token-in-page"].http or HttpRule()
+    for token in gitleaks.find_tokens(response.body):
+        if not any(find(pattern, token.value) for pattern in (rule.ignore, *builtin.match)):
+            yield token
+
+
+def find_token(rule: HttpRule, response: WebResponse) -> str | None:
+    if (token := next(list_tokens(rule, response), None)) is None:
+        return None
+    line = response.body.count(b"\n", 0, token.offset) + 1
+    return f"{token.value[:8].decode(errors='replace')}*** ({token.rule}) on line {line}"
 
 
 def find_mixed_script(response: WebResponse) -> str | None:

@@ -14,7 +14,13 @@ from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.redirects import follow_redirects
 from runlane.scanning.probes.responses import PAGE_START, Inconclusive, WebResponse
 from runlane.scanning.probes.web import MAX_BODY_BYTES, ClosedWithoutResponse, NoHttpResponse, WebClient
-from runlane.scanning.probes.web_detectors import find_listing, find_match, list_private_fields, shows_product
+from runlane.scanning.probes.web_detectors import (
+    find_listing,
+    find_match,
+    list_private_fields,
+    list_tokens,
+    shows_product,
+)
 from runlane.scanning.probes.web_witness import Witness, request_page
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_pattern, find_all
@@ -193,7 +199,7 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
     rules = [
         (check, rule)
         for check, rule in site.rules.items()
-        if (rule.applies_to == "pages" and not (is_guess and rule.detector))
+        if (rule.applies_to == "pages" and not (is_guess and rule.detector not in (None, "tokens")))
         or (rule.also_at and ((gate := compile_pattern(rule.also_at)).search(kind) or gate.match(start)))
     ]
     # An exposed file is one finding whatever secrets it holds, and a known secret outranks a possible one.
@@ -214,6 +220,8 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
 
 def _identify(check: Check, rule: HttpRule, response: WebResponse, evidence: str) -> set[object]:
     """Return what a finding shares with its copies, such as a key in a script and in its source map."""
+    if rule.detector == "tokens":
+        return {(each.value,) for each in islice(list_tokens(rule, response), _MAX_SECRETS)}
     if "CWE-798" in check.cwe and rule.match:
         matches = islice(find_all(rule.match[0], response.body, rule.ignore), _MAX_SECRETS)
         return {tuple(re.findall(rb"[^\s\"'`\\=:,;)<]{8,}", each[0])[-1:]) or check for each in matches}

@@ -21,6 +21,7 @@ from runlane.scanning.probes.proofs import combine, prove_http
 from runlane.scanning.probes.proxy_paths import Found, PathChecks
 from runlane.scanning.probes.redirects import follow_redirects, skip_handshake
 from runlane.scanning.probes.responses import WebResponse
+from runlane.scanning.probes.technologies import add_libraries
 from runlane.scanning.probes.web import NoHttpResponse, WebClient, web_result
 from runlane.scanning.probes.web_detectors import select_shown
 from runlane.scanning.probes.web_rechecks import (
@@ -45,9 +46,10 @@ from runlane.scanning.probes.webcrawl import Crawler, Link, UrlReport, restrict_
 from runlane.scanning.tools import GIT_REPOSITORY, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.adapters.options import FLAG, integer
 from runlane.scanning.tools.checks.model import PATH_DETECTORS, Check, HttpRule, Proof
+from runlane.scanning.tools.fingerprints import gitleaks, retirejs
 from runlane.scanning.tools.harmless import is_file, replace_destination
 from runlane.scanning.tools.headers import has_credentials
-from runlane.scanning.tools.outcomes import JobReason
+from runlane.scanning.tools.outcomes import LIBRARIES, JobReason
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.redaction import redact_urls
 from runlane.scanning.tools.urls import MASK, Url, parse_url
@@ -95,6 +97,8 @@ class _Survey:
     pages: set[str] = field(default_factory=set)
     """Descriptions of the first different pages."""
     has_script: bool = False
+    libraries: dict[str, str] | None = None
+    """The versions of JavaScript libraries, or None if none were looked for."""
     products: dict[tuple[Check, str], None] = field(default_factory=dict)
     """The directories in or below which a page mentions a check's product, in the order found."""
     files: dict[str, str] = field(default_factory=dict)
@@ -120,6 +124,8 @@ def _list_rules(job: ProbeJob, host: str) -> Iterator[tuple[Check, HttpRule]]:
     variables = {} if parse_address(host) else {"host": host, "domain": domain, "name": name}
     for check in job.options.checks("webcheck"):
         if (rule := check.http) is None:
+            continue
+        if rule.detector == "tokens" and not gitleaks.is_loaded():  # It would pass without having looked.
             continue
         if "{{" not in "".join(rule.paths):
             yield check, rule
@@ -175,6 +181,8 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
     }
     if moved_to := site.witnesses["/"].moved_to:
         coverage["moved_to"] = f"{moved_to.host}:{moved_to.port}"
+    if survey.libraries is not None:
+        coverage[LIBRARIES] = survey.libraries
     if unsettled:
         coverage["inconclusive"] = sorted(unsettled)
     problem = site.problem
@@ -307,8 +315,14 @@ async def _crawl(site: Site, survey: _Survey, *, is_checked: bool) -> None:
             site.remember(response)
         if is_checked:
             await _visit(site, survey, link, response)
+        if response and survey.libraries is not None:
+            try:
+                add_libraries(survey.libraries, response)
+            except TimeoutError:
+                site.job.omissions.add("Finding the script's libraries took too long. Review it.", link.url)
 
     if urls or is_checked:
+        survey.libraries = {} if retirejs.is_loaded() else None
         crawler = Crawler(site.client, site.job.options, visit, site.responses)
         await crawler.run()
         site.note(crawler.problem if is_checked else None)

@@ -22,6 +22,8 @@ DENIED: Final = "denied"
 """The witness of a directory that now refuses access, which is a fix whatever was in it."""
 INTERRUPTED: Final = "interrupted"
 """The coverage key of a job that ran out of time or lost responses, so that a repetition may find more."""
+LIBRARIES: Final = "libraries"
+"""The coverage key of the versions of a crawled site's JavaScript libraries, by name."""
 FINDING_KEY_PREFIX: Final = "check "
 
 

@@ -438,6 +438,18 @@ def _parse_redirect(fields: Fields) -> Redirect:
     return Redirect(url=fields.text("url", 4_096), status=fields.integer("status", 100, 999))
 
 
+def parse_libraries(raw: object) -> list[Technology] | None:
+    """Parse a job's `{name: version}` of JavaScript libraries. Return None if it is missing or malformed."""
+    if not isinstance(raw, Mapping):
+        return None
+    try:
+        return [
+            _parse_technology(Fields.from_raw({"name": name, "version": raw[name]}), None) for name in raw
+        ]
+    except MalformedRecord:
+        return None
+
+
 def _parse_technology(fields: Fields, server: str | None) -> Technology:
     return Technology(*normalize_software(fields.text("name", 100), fields.excerpt("version", 100), server))
 

@@ -1,4 +1,4 @@
-"""A scan worker's copy of the fingerprints that the installation has loaded from the feed `recog`."""
+"""A scan worker's copy of the fingerprints that the installation has loaded from public feeds."""
 
 import asyncio
 from dataclasses import dataclass

@@ -30,7 +30,7 @@ from typing import Final, NoReturn
 
 from runlane.core.processes import adopt_orphans, kill_group, kill_process
 from runlane.scanning.probes.programs import PROBES, serve, warm_up
-from runlane.scanning.tools.fingerprints import recog
+from runlane.scanning.tools.fingerprints import feeds
 from runlane.scanning.worker import confinement
 
 TERM_GRACE_S: Final = 2.0
@@ -145,7 +145,7 @@ class LauncherLoop:
 
     def _launch(self, request: LaunchRequest, descriptors: Sequence[int]) -> None:
         if request.probe and self._fingerprints:  # Compiled here, so that all probes share them.
-            recog.use_file(self._fingerprints)
+            feeds.use_file(self._fingerprints)
         pid = os.fork()
         if pid == 0:
             self._run_in_child(request, descriptors)
@@ -288,7 +288,7 @@ def _list_children(pid: int) -> list[int]:
 def main() -> None:
     """Run the process that starts scan tools.
 
-    Its arguments are the descriptor of its control socket and, optionally, the file of Recog's fingerprints.
+    Its arguments are the descriptor of its control socket and, optionally, the file of the feeds' patterns.
     """
     control = socket.socket(fileno=int(sys.argv[1]))
     adopt_orphans()

@@ -33,10 +33,12 @@ from tests.support.knowledge.advisories import (
     debian,
     eol,
     epss,
+    gitleaks,
     kev,
     nvd,
     osv,
     recog,
+    retirejs,
     tarred,
     ubuntu,
     zipped,
@@ -88,6 +90,8 @@ async def publishers() -> AsyncIterator[Receiver]:
         "/rapid7/recog/archive/refs/heads/main.tar.gz": gzip.compress(
             tarred(recog(), name="recog-main/xml/http_servers.xml")
         ),
+        "/RetireJS/retire.js/master/repository/jsrepository.json": retirejs(),
+        "/gitleaks/gitleaks/master/config/gitleaks.toml": gitleaks(),
         "/api/v1/products/full": eol("f5:nginx", {"1.26": "1.26.3"}, {"1.24": "1.24.0"}),
         "/epss_scores-2024-01-01.csv.gz": gzip.compress(epss(0.25)),
         "/feeds/json/cve/2.0/nvdcve-2.0-modified.json.gz": gzip.compress(nvd(NGINX, day=2)),
@@ -132,7 +136,9 @@ async def test_the_schedule_fetches_deltas_of_requested_feeds(
 
     feeds = await sync(pipeline, urls)
 
-    assert [(feed.error, feed.records) for feed in feeds.values()] == [(None, 1)] * 8
+    assert [(feed.error, feed.records) for feed in feeds.values()] == [
+        (None, n) for n in (1, 1, 1, 1, 1, 4, 2, 1, 1, 1)
+    ]
     assert await fetched_after(1) == []
     assert await fetched_after(3) == [
         "known_exploited_vulnerabilities.json",
@@ -462,3 +468,24 @@ async def test_a_distribution_may_still_support_a_retired_release(pipeline: Pipe
 
     assert [(each.verdict, each.severity) for each in await pipeline.exposed()] == [("possible", "info")] * 2
     assert not await pipeline.alerts()
+
+
+@pytest.mark.parametrize(
+    "damaged",
+    [
+        {"retirejs": retirejs()[:-9], "gitleaks": gitleaks().rpartition(b"keywords")[0]},
+        {"retirejs": retirejs(vulnerabilities=[{}]), "gitleaks": gitleaks().replace(b"(acme", b"((acme")},
+        {"retirejs": b'{"message": "Not Found"}', "gitleaks": b"<html>Sign in</html>"},
+    ],
+    ids=["truncated", "malformed", "error page"],
+)
+async def test_damaged_patterns_leave_the_old_ones(pipeline: Pipeline, damaged: dict[str, bytes]) -> None:
+    await load(pipeline, retirejs=retirejs(), gitleaks=gitleaks())
+
+    feeds = await load(pipeline, replace=False, **damaged)
+
+    assert [feed.status for feed in feeds.values()] == ["failed", "failed"]
+    async with pipeline.session() as session:
+        assert len(await service.list_fingerprints(session.conn)) == 5
+        assert await service.get_fingerprints_revision(session.conn) == 6
+        assert not await coverage.has_cve_data(session.conn)

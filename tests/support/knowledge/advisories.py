@@ -157,6 +157,33 @@ def recog(matches: str = "http_header.server", pattern: str = "^(?:acme|nginx)/(
     </fingerprint></fingerprints>""".encode()
 
 
+def retirejs(**changes: object) -> bytes:
+    """Build a file in the format of retire.js, by which jQuery is vulnerable from 1.2.0 to 3.5.0."""
+    advisory = {"atOrAbove": "1.2.0", "below": "3.5.0", "severity": "medium", "identifiers": {"CVE": [CVE]}}
+    extractors = {
+        "filecontent": ["Query release (§§version§§)", "(?!unsupported)(§§version§§)"],
+        "filecontentreplace": [r"/(\w)\.major=(\d+),\1\.minor=(\d+)/$2.$3.0/"],
+        "filename": [r"q-(§§version§§)\.js"],
+    }
+    return json.dumps(
+        {"jquery": {"vulnerabilities": [advisory], "extractors": extractors} | changes}
+    ).encode()
+
+
+def gitleaks() -> bytes:
+    """Build a file in the format of gitleaks. Only its first and last rules are for secrets with a prefix."""
+    rules = (
+        ("acme-token", r"(acme_\w{24}|a\.\w{24})", ["acme_", "a."]),
+        ("shop-key", r"[\w.-]{0,50}?shop=(\w{24})", ["shop"]),
+        ("acme-public-key", r"pub_\w{24}", ["pub_"]),
+        ("gitlab-pat", r"glpat-\w{24}", ["glpat-"]),
+    )
+    return "".join(
+        f"[[rules]]\nid = '{name}'\nregex = '{pattern}'\nentropy = 3\nkeywords = {keywords}\n"
+        for name, pattern, keywords in rules
+    ).encode()
+
+
 def pdf(*lines: str, pages: int = 1, password: str | None = None) -> bytes:
     """Build a PDF with these lines on its last page."""
     from pypdf import PdfWriter

@@ -52,6 +52,8 @@ class Estate:
     web_ports: tuple[int, ...] = (80,)
     pages: dict[str, dict[str, object]] = field(default_factory=dict)
     """The fields in which a host's front page differs."""
+    libraries: dict[str, str] | None = None
+    """The versions in every site's scripts."""
     reasons: dict[str, JobReason] = field(default_factory=dict)
     """What keeps a host's checks from finishing."""
     partial: dict[str, dict[str, object]] = field(default_factory=dict)
@@ -188,6 +190,8 @@ class Estate:
         }
         found["transcript"] = f"> Host: {host}\n< {uuid4()}"  # It must not tell sites apart.
         coverage = {"host": host, "port": port, "checks": [check]}
+        if is_web and self.libraries is not None:
+            coverage["libraries"] = self.libraries
         proof = {"witness": {"/": "HTTP 200 'Shop'"}} if is_web else {"verified": [check]}
         is_weak = check in self.servers.get(address, ()) and self.fixed.isdisjoint((host, (host, address)))
         return [found] if is_weak else [], coverage | proof

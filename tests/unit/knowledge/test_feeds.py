@@ -3,16 +3,19 @@
 import gzip
 import json
 import lzma
+from datetime import UTC, datetime
 from pathlib import Path
 from xml.etree.ElementTree import Element, SubElement
 
 import pytest
 
 from runlane.knowledge import cvss
-from runlane.knowledge.exposures.matching import Statement, assess
+from runlane.knowledge.documents.readers import Json
+from runlane.knowledge.exposures.matching import Statement, assess, contains
 from runlane.knowledge.exposures.software import Fingerprint, identify
 from runlane.knowledge.exposures.upgrades import Upgrade, is_retired, list_lines, plan_upgrade
 from runlane.knowledge.feeds import files
+from runlane.knowledge.feeds.formats import READERS
 from runlane.knowledge.feeds.model import FeedFiles, Record
 from runlane.knowledge.model import MalformedDocument
 from runlane.knowledge.pack import load_pack
@@ -515,3 +518,21 @@ def test_damaged_files_fail(reason: str, tmp_path: Path, monkeypatch: pytest.Mon
 
     with pytest.raises(MalformedDocument, match=f"nvd.json cannot be read: .*{reason}"):
         read(tmp_path, DAMAGED[reason], "nvd.json")
+
+
+@pytest.mark.parametrize(
+    ("first", "below", "inside", "outside", "fix"),
+    [
+        ("1.4.0", "1.4.0-beta.2", "1.4.0-beta.1", "1.4.0", "1.4.0-beta.2"),
+        ("15.0.0-canary.0", "15.1.0-canary.9", "15.0.0", "15.1.0", ""),
+        (None, "2.999.999", "2.2.4", "3.0.0", ""),
+    ],
+)
+def test_ranges_of_retirejs(first: str | None, below: str, inside: str, outside: str, fix: str) -> None:
+    library = {"extractors": {"func": []}, "vulnerabilities": [{"atOrAbove": first, "below": below}]}
+
+    [record] = READERS["retirejs"](Json({"name": "a", "library": library}), datetime.now(UTC))
+
+    [entry] = record.ranges
+    assert [contains(entry.versions, each, "server") for each in (inside, outside)] == [True, False]
+    assert entry.fixes == fix

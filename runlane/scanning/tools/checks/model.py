@@ -69,7 +69,7 @@ class HttpRule(_Section):
     match_headers: str | None = None
     absent: str | None = None
     detector: (
-        Literal["env", "git", "listing", "headers", "password", "cookies", "mixed", "records"]
+        Literal["env", "git", "listing", "headers", "password", "cookies", "mixed", "records", "tokens"]
         | Literal["traversal", "bypass", "parameters", "copies", "scripts"]
         | None
     ) = None

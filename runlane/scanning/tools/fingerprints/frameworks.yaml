@@ -39,6 +39,7 @@ Laravel:
   markers:
     - {in: cookie, match: '^laravel_session$', source: recog/http_cookies}
 Next.js:
+  aliases: [nextjs]
   cpe: vercel:next.js
   markers:
     - {in: header:x-powered-by, match: '\bNext\.js\b{/version}', example: Next.js, source: wappalyzer/n}

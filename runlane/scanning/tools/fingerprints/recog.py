@@ -3,12 +3,9 @@
 They apply where no built-in marker matches. Source: Recog, `xml/fingerprints.xsd`.
 """
 
-import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
-from pathlib import Path
 from typing import Any, Final, cast
 from xml.etree import ElementTree as ET
 
@@ -82,17 +79,6 @@ def use_fingerprints(entries: Iterable[Mapping[str, Any]]) -> None:
     _FINGERPRINTS.clear()
     for entry in entries:
         _FINGERPRINTS.setdefault(entry["place"], []).append(compile_fingerprint(entry))
-
-
-def use_file(path: Path) -> None:
-    """Use the entries in a JSON file, if it exists. It is read again only after it has changed."""
-    if path.exists():
-        _use_revision(path, path.stat().st_mtime_ns)
-
-
-@lru_cache(maxsize=1)
-def _use_revision(path: Path, _modified_ns: int) -> None:
-    use_fingerprints(json.loads(path.read_bytes()))
 
 
 def find_product(place: str, text: str) -> tuple[str, str | None, str | None] | None:

@@ -121,6 +121,7 @@ async def test_invalid_pattern_or_unknown_id_fails_the_job(probe: RunJob) -> Non
 @pytest.mark.parametrize(
     "body", ["", "OK", "[]", "{}", '{"status":"success"}', "<html><title>Shop</title>PATH"]
 )
+@pytest.mark.usefixtures("_script_feeds")
 async def test_no_web_check_matches_a_site_that_answers_200_to_everything(body: str) -> None:
     ids = {check.id for check in builtin_checks().values() if check.http} - {"missing-security-headers"}
     async with serve_http(lambda request: Reply(body.replace("PATH", request.target).encode())) as server:
