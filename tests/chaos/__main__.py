@@ -24,6 +24,7 @@ from tests.support.paths import ROOT
 from tests.support.servers.sources import WHEELS
 
 INJECTIONS: Final = 100
+SAGAS_PER_INJECTION: Final = 2
 MODEL_STEPS: Final = 10_000
 
 LIMIT_S: Final = 900.0
@@ -34,7 +35,7 @@ LAB_DELAY_MS: Final = 15
 
 
 async def _run_registry(seed: int, count: int, *, has_cluster: bool) -> Outcome:
-    plan = Plan(seed, count)
+    plan = Plan(seed, count, sagas=SAGAS_PER_INJECTION * count)
     with (
         tempfile.TemporaryDirectory(prefix="runlane-chaos-", ignore_cleanup_errors=True) as folder,
         open_engine() as engine,
@@ -59,6 +60,7 @@ def _record(seed: int, outcome: Outcome) -> None:
         "actions": dict(sorted(outcome.actions.items())),
         "runs": outcome.runs,
         "step_runs": dict(sorted(outcome.step_runs.items())),
+        "sagas": outcome.sagas,
         "jobs": outcome.jobs,
         "checks": outcome.checks,
         "seconds": round(outcome.seconds),
@@ -78,6 +80,7 @@ def _report(seed: int, outcome: Outcome, bound_s: float) -> bool:
     for name, times in sorted(outcome.injections.items()):
         print(f"  {times:4d} × {name}")
     print("  runs of tasks: " + ", ".join(f"{n} × {name}" for name, n in sorted(outcome.step_runs.items())))
+    print("  sagas: " + ", ".join(f"{n} {name}" for name, n in outcome.sagas.items()))
     print(f"  container engine: {outcome.engine}; {outcome.containers} containers")
     print(
         f"  {outcome.actions.total()} actions: "

@@ -53,6 +53,8 @@ class Request:
     change_signal: ChangeSignal = ChangeSignal.ALWAYS
     is_keyed: bool = False
     """Whether to retry with the same idempotency key until there is a response."""
+    has_reason: bool = True
+    """False if the route takes none, so that no audit event can name the request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +79,7 @@ class Exchange:
         """The acceptable numbers of audit events."""
         if not self.is_conclusive:
             return (0, 1)
-        if not self.is_accepted:
+        if not (self.is_accepted and self.request.has_reason):
             return (0,)
         match self.request.change_signal:
             case ChangeSignal.ALWAYS:
@@ -137,9 +139,9 @@ class Operator:
                 return exchange
             await asyncio.sleep(RETRY_S)
 
-    async def create(self, path: str, body: Json) -> Json:
+    async def create(self, path: str, body: Json, method: str = "POST") -> Json:
         """Create a resource during setup, without recording the request."""
-        response = await self._http.post(path, json=body)
+        response = await self._http.request(method, path, json=body)
         response.raise_for_status()
         return as_object(response.json())
 
@@ -168,8 +170,9 @@ class Operator:
 
     async def _send(self, request: Request, reason: str, key: Mapping[str, str]) -> Exchange:
         is_delete = request.method == "DELETE"
-        query = {"reason": reason} if is_delete else None
-        body = None if is_delete else {**request.body, "reason": reason}
+        given = {"reason": reason} if request.has_reason else {}
+        query = given if is_delete else None
+        body = None if is_delete else {**request.body, **given}
         try:
             response = await self._http.request(
                 request.method, request.path, params=query, json=body, headers=dict(key)

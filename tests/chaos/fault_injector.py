@@ -37,7 +37,7 @@ class FaultInjector:
         if earlier is not None:
             await asyncio.wait([earlier])
 
-    def inject(self, injection: Injection) -> None:
+    def inject(self, injection: Injection, name: str = "") -> None:
         """Signal a process, or skip the injection if it is restarting."""
         try:
             pid = self._stack.pid(injection.process)
@@ -45,7 +45,7 @@ class FaultInjector:
             return
         with suppress(ProcessLookupError):
             os.kill(pid, injection.signal)
-        self.record(injection, str(pid), self._recover(injection, pid))
+        self.record(injection, str(pid), self._recover(injection, pid), name)
 
     def record(
         self,

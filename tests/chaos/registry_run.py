@@ -2,8 +2,9 @@
 """A chaos run of the job registry: load, fault injection and invariant checks."""
 
 import asyncio
+import signal
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,7 +23,7 @@ from runlane.maintenance.invariants import check
 from runlane.registry.lifecycle.states import MAX_LOSSES
 from runlane.work import states as work_states
 from runlane.workspaces.service import allow_networks
-from tests.chaos import step_runs
+from tests.chaos import saga_tasks, step_runs, step_tasks
 from tests.chaos.audit_checks import Operator
 from tests.chaos.container_checks import check_containers
 from tests.chaos.containers import TOOLSET, Engine, homes
@@ -31,10 +32,13 @@ from tests.chaos.load import ACTED, Load
 from tests.chaos.open_runs import describe_open_runs
 from tests.chaos.operators import RandomOperator
 from tests.chaos.plan import CONTAINER, MEAN_GAP_S, WATCHDOG, WEIGHTS, WITH_CONTAINERS, Injection, plan
+from tests.chaos.saga_checks import check_sagas, count_sagas, read_saga_runs
+from tests.chaos.saga_runs import SagaLoad
 from tests.chaos.step_checks import check_step_runs, read_step_runs
 from tests.chaos.temporal_cluster import TemporalCluster
 from tests.e2e.installation import DATABASE_ERRORS, LARGER_BATCHES, Installation, remaining_problems, until
 from tests.e2e.leftovers import missing_objects
+from tests.support.paths import ROOT
 
 log = structlog.get_logger(__name__)
 
@@ -42,6 +46,8 @@ _SETTINGS: Final = {
     "TEST_HEARTBEAT_TIMEOUT_S": "3",
     "RUNLANE_WORKER_TOOLSETS": "probe=6",
     "TEST_MAX_BATCH_SIZE": "2",  # Many batches give the faults more hand-overs to hit.
+    "RUNLANE_WORK_APPS": f"{step_tasks.__name__},{saga_tasks.__name__}",
+    "RUNLANE_WORK_APP_DIR": str(ROOT),
 }
 _LARGER_BATCHES: Final = LARGER_BATCHES | {"TEST_MAX_BATCH_SIZE": "5"}
 _DRAINING: Final = {"RUNLANE_DRAIN_TIMEOUT_S": "2"}
@@ -54,6 +60,9 @@ CONTAINER_WAIT_S: Final = 30.0
 
 CONTAINER_POLL_S: Final = 0.1
 SUSPECT_WAIT_S: Final = 30.0
+
+KILL_AFTER_CHARGE: Final = "work SIGKILL after a charge"
+"""The name of the injections that sagas add to the planned ones."""
 
 _SUSPECT_JOBS: Final = f"""
 SELECT job_id FROM job_attempts GROUP BY 1
@@ -83,6 +92,7 @@ class Plan:
 
     seed: int
     count: int
+    sagas: int
     gap_s: float = MEAN_GAP_S
 
     def injections(self, engine: Engine) -> list[Injection]:
@@ -95,7 +105,7 @@ class Plan:
         Even seeds stage all results in S3. Every second pair of seeds lets stopping workers drain, and every
         second group of four puts several jobs in each batch.
         """
-        settings = _SETTINGS | step_runs.SETTINGS
+        settings = dict(_SETTINGS)
         if self.seed % 2 == 0:
             settings["RUNLANE_MAX_INLINE_RESULT_BYTES"] = "0"
         if self.seed // 2 % 2:
@@ -114,6 +124,7 @@ class Outcome:
     injections: Counter[str] = field(default_factory=Counter)
     actions: Counter[str] = field(default_factory=Counter)
     step_runs: Counter[str] = field(default_factory=Counter)
+    sagas: dict[str, int] = field(default_factory=dict)
     containers: int = 0
     runs: int = 0
     jobs: int = 0
@@ -139,6 +150,7 @@ class RegistryChaosRun:
         self._load = Load(installation, engine.containers)
         self._outcome = Outcome(engine.description)
         self._injector = FaultInjector(installation.platform.stack, self._outcome.problems)
+        self._process_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def run(self) -> Outcome:
         began = time.monotonic()
@@ -149,25 +161,34 @@ class RegistryChaosRun:
             await operators.prepare()
             steps = step_runs.StepLoad(operator, self._plan.seed)
             await steps.prepare()
-            await self._inject_under_load(operators, steps)
+            sagas = SagaLoad(operator, self._plan.seed, self._plan.sagas, self._kill_queue_worker)
+            await sagas.prepare()
+            await self._inject_under_load(operators, steps, sagas)
             self._outcome.actions = operator.accepted
             self._outcome.step_runs.update(scenario.name for scenario in steps.runs.values())
             self._outcome.problems += check_step_runs(
                 await read_step_runs(self._installation.pool), steps.runs
             )
+            saga_runs = await read_saga_runs(self._installation.pool)
+            self._outcome.sagas = count_sagas(saga_runs, sagas.payments)
+            self._outcome.problems += check_sagas(saga_runs, sagas.orders, sagas.payments)
             await self._verify(operator)
         self._outcome.injections = self._injector.counts
         self._outcome.seconds = time.monotonic() - began
         return self._outcome
 
-    async def _inject_under_load(self, operators: RandomOperator, steps: step_runs.StepLoad) -> None:
+    async def _inject_under_load(
+        self, operators: RandomOperator, steps: step_runs.StepLoad, sagas: SagaLoad
+    ) -> None:
+        injections = self._plan.injections(self._engine)
         stop = asyncio.Event()
         watching = asyncio.create_task(self._watch())
         loading = asyncio.create_task(self._load.run())
         stepping = asyncio.create_task(steps.run(stop))
+        ordering = asyncio.create_task(sagas.run(sum(injection.gap_s for injection in injections)))
         acting = asyncio.create_task(operators.run(self._plan.gap_s, stop))
         try:
-            for index, injection in enumerate(self._plan.injections(self._engine)):
+            for index, injection in enumerate(injections):
                 if self._cluster is not None and index == self._plan.count // 2:
                     self._injector.counts["temporal node SIGKILL"] += 1
                     await self._check_that(self._cluster.kill_first_node(), "failover")
@@ -180,6 +201,8 @@ class RegistryChaosRun:
                 await acting
                 await loading
                 await stepping
+                await ordering
+                await self._injector.wait_for_all()
                 await until(self._has_no_open_run, None)
         except TimeoutError:
             lines = [f"not every run closed within {IDLE_LIMIT_S:.0f} s"]
@@ -189,9 +212,9 @@ class RegistryChaosRun:
                 lines += await describe_open_runs(conn)
             self._outcome.problems.append("\n    ".join(lines))
         finally:
-            for task in (watching, loading, stepping, acting):
+            for task in (watching, loading, stepping, ordering, acting):
                 task.cancel()
-            await asyncio.wait([watching, loading, stepping, acting])
+            await asyncio.wait([watching, loading, stepping, ordering, acting])
 
     async def _has_no_open_run(self) -> bool:
         return not await self._installation.pool.fetchval(
@@ -221,17 +244,21 @@ class RegistryChaosRun:
 
         await until(has_joined, RECOVERY_LIMIT_S)
 
-    async def _inject(self, injection: Injection) -> None:
-        await self._injector.wait_for(injection.process)
-        if suspects := _SUSPECTS.get(injection.process):
-            with suppress(TimeoutError):
-                await until(lambda: self._finds_nothing(suspects), SUSPECT_WAIT_S)
-        if injection.process == CONTAINER:
-            await self._inject_into_container(injection)
-        elif injection.process == WATCHDOG:
-            await self._kill_watchdog(injection)
-        else:
-            self._injector.inject(injection)
+    async def _kill_queue_worker(self) -> None:
+        await self._inject(Injection(0, "work", signal.SIGKILL), KILL_AFTER_CHARGE)
+
+    async def _inject(self, injection: Injection, name: str = "") -> None:
+        async with self._process_locks[injection.process]:
+            await self._injector.wait_for(injection.process)
+            if suspects := _SUSPECTS.get(injection.process):
+                with suppress(TimeoutError):
+                    await until(lambda: self._finds_nothing(suspects), SUSPECT_WAIT_S)
+            if injection.process == CONTAINER:
+                await self._inject_into_container(injection)
+            elif injection.process == WATCHDOG:
+                await self._kill_watchdog(injection)
+            else:
+                self._injector.inject(injection, name)
 
     async def _finds_nothing(self, query: str) -> bool:
         return not await self._installation.pool.fetchval(query)

@@ -12,7 +12,8 @@ from tests.chaos.step_tasks import HOSTS
 
 _FAN_OUTS: Final = ("each", "items")
 _BOOKINGS: Final = ["flight", "hotel"]
-_SAGA: Final = [*_BOOKINGS, *(f"undo_{each}" for each in _BOOKINGS)]
+_UNDOS: Final = {f"undo_{each}": each for each in _BOOKINGS}
+_SAGA: Final = [*_BOOKINGS, *_UNDOS]
 _TASKS_ABOVE: Final[dict[str, tuple[str, ...]]] = {
     **dict.fromkeys(_SAGA, ()),
     "first": (),
@@ -26,7 +27,7 @@ _TASKS_ABOVE: Final[dict[str, tuple[str, ...]]] = {
 _RUNS: Final = """
 SELECT h.id, h.rerun_of, h.status, jsonb_object_agg(s.step_id, s.status) AS steps
 FROM job_histories h JOIN run_steps s ON s.run_id = h.id
-WHERE h.kind = $1 AND s.copied_from IS NULL GROUP BY h.id
+WHERE h.kind = $1 AND NOT h.input ? 'order' AND s.copied_from IS NULL GROUP BY h.id
 """
 _JOBS: Final = """
 SELECT step_id, coalesce(spec ->> 'host', spec ->> 'element'), status, result FROM jobs
@@ -113,9 +114,12 @@ def _check_saga(run: StepRun) -> Iterator[str]:
 
 def _check_results(run: StepRun, earlier: Sequence[TaskJob]) -> Iterator[str]:
     completed = [step_id for step_id in _TASKS_ABOVE if run.steps.get(step_id) == "completed"]
+    committed = {commit.step_id for commit in run.commits}
     for step_id in completed:
         jobs = sorted((job.host or "", job.status) for job in run.jobs if job.step_id == step_id)
-        if jobs != [(host, "completed") for host in (HOSTS if step_id in _FAN_OUTS else [""])]:
+        has_nothing_to_undo = step_id in _UNDOS and _UNDOS[step_id] not in committed
+        status = "skipped" if has_nothing_to_undo else "completed"
+        if jobs != [(host, status) for host in (HOSTS if step_id in _FAN_OUTS else [""])]:
             yield f"{step_id} completed with the jobs {jobs}"
     finished = {(j.step_id, j.host): j for j in earlier if j.step_id in _FAN_OUTS and j.status == "completed"}
     for job in run.jobs:

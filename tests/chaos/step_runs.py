@@ -16,9 +16,6 @@ from runlane.registry.runs.start import StartRun, start_run
 from tests.chaos import step_tasks
 from tests.chaos.audit_checks import ChangeSignal, Operator, Request
 from tests.e2e.installation import until
-from tests.support.paths import ROOT
-
-SETTINGS: Final = {"RUNLANE_WORK_APPS": step_tasks.__name__, "RUNLANE_WORK_APP_DIR": str(ROOT)}
 
 STEPS: Final[dict[str, dict[str, Any]]] = {
     "first": {"run": "task:chaos.once"},
@@ -28,8 +25,8 @@ STEPS: Final[dict[str, dict[str, Any]]] = {
     "pause": {"run": "wait", "needs": ["first"], "config": {"duration": "2s"}},
     "flight": {"run": "task:chaos.once"},
     "hotel": {"run": "task:chaos.once", "needs": ["flight"]},
-    "undo_flight": {"run": "task:chaos.once", "undoes": "flight"},
-    "undo_hotel": {"run": "task:chaos.once", "undoes": "hotel"},
+    "undo_flight": {"run": "task:chaos.undo", "undoes": "flight", "handles_unknown": True},
+    "undo_hotel": {"run": "task:chaos.undo", "undoes": "hotel", "handles_unknown": True},
     "gate": {"run": "approval", "needs": ["each", "items", "pause", "hotel"]},
     "last": {"run": "task:chaos.once", "needs": ["gate"]},
     "alert": {"run": "task:chaos.once", "needs": ["last"], "if": "failure"},

@@ -5,7 +5,16 @@ from datetime import timedelta
 from typing import Final
 from uuid import uuid4
 
-from runlane_sdk import Host, PermanentError, Statement, TransientError, current_context, current_step, task
+from runlane_sdk import (
+    Host,
+    PermanentError,
+    Skip,
+    Statement,
+    TransientError,
+    current_context,
+    current_step,
+    task,
+)
 
 SCHEMA: Final = """
 CREATE SCHEMA chaos;
@@ -24,6 +33,13 @@ _COMMIT: Final = Statement("INSERT INTO chaos.commits VALUES ($1, $2, $3, $4, $5
 
 @task(name="chaos.once", max_attempts=20, backoff=timedelta(seconds=1))
 def once() -> str:
+    return _work(None)
+
+
+@task(name="chaos.undo", max_attempts=20, backoff=timedelta(seconds=1))
+def undo(result: str | None) -> str:
+    if result is None:
+        raise Skip("A task without a result has committed nothing.")
     return _work(None)
 
 

@@ -8,7 +8,8 @@ from runlane.local.embedded.fork_server import ForkServer
 from tests.chaos.bounds import NEVER_S
 from tests.chaos.containers import open_engine
 from tests.chaos.plan import plan
-from tests.chaos.registry_run import Plan, RegistryChaosRun
+from tests.chaos.registry_run import KILL_AFTER_CHARGE, Plan, RegistryChaosRun
+from tests.chaos.saga_runs import SAGAS
 from tests.chaos.step_runs import RERUN, SCENARIOS
 from tests.chaos.timings import measure_times
 from tests.e2e.installation import open_installation
@@ -25,7 +26,7 @@ def test_plan_is_deterministic() -> None:
 
 
 async def test_invariants_hold_under_random_kills(tmp_path: Path, fork_server: ForkServer | None) -> None:
-    planned = Plan(SEED, INJECTIONS, gap_s=1.5)
+    planned = Plan(SEED, INJECTIONS, sagas=len(SAGAS), gap_s=1.5)
 
     with open_engine() as engine:
         async with open_installation(
@@ -38,7 +39,10 @@ async def test_invariants_hold_under_random_kills(tmp_path: Path, fork_server: F
     assert outcome.actions.total() > 0
     assert set(outcome.step_runs) == {scenario.name for scenario in (*SCENARIOS, RERUN)}
     assert engine.containers is None or outcome.containers > 0
-    assert sum(outcome.injections.values()) >= INJECTIONS - 2  # Restarting processes are skipped.
+    assert outcome.sagas["started"] == len(SAGAS)
+    assert outcome.sagas["refunded"] > 0
+    injected = outcome.injections.total() - outcome.injections[KILL_AFTER_CHARGE]
+    assert injected >= INJECTIONS - 2  # Restarting processes are skipped.
 
 
 async def test_all_release_and_cancel_timings_are_measured(fork_server: ForkServer | None) -> None:

@@ -1,0 +1,191 @@
+"""A load of orders. Each is an event that starts a saga, which charges at the payment server and ships."""
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from itertools import cycle, islice
+from typing import Any, Final, Literal
+from uuid import UUID
+
+from tests.chaos.audit_checks import ChangeSignal, Operator, Request
+from tests.chaos.payments import PaymentServer
+from tests.chaos.saga_tasks import SLOW_S, Fault
+from tests.e2e.installation import until
+from tests.support.scanner.probe_servers import serve_http
+
+MAX_RERUNS: Final = 6
+"""Per order. An injected fault can fail a rerun too, if its charge has one attempt or little time."""
+_POLL_S: Final = 0.5
+
+_FIRST_RUN: Final = "SELECT id FROM job_histories WHERE input ->> 'order' = $1"
+_ENDING: Final = "SELECT status, owed_undos FROM job_histories WHERE id = $1 AND closed_at IS NOT NULL"
+_STARTED_STEP: Final = "SELECT 1 FROM run_steps WHERE run_id = $1 AND step_id = $2 AND status <> 'waiting'"
+_CHARGE_JOB: Final = "SELECT id FROM jobs WHERE run_id = $1 AND step_id = 'charge'"
+
+
+@dataclass(frozen=True, slots=True)
+class Saga:
+    """A kind of order: its definition, what goes wrong, and what an operator does about it."""
+
+    name: str
+    faults: tuple[Fault, ...] = ()
+    status: str = "failed"
+    """How the first run must end."""
+    task: str = "charge"
+    handles_unknown: bool = True
+    is_fan_out: bool = False
+    interruption: Literal["kill worker", "cancel job", "cancel run", "time out"] | None = None
+    is_rerun: bool = False
+    """Whether an owed refund is made, and the order is then rerun until it completes."""
+    refunds_by_hand: bool = False
+    """Whether an owed refund is then settled instead of run."""
+
+    @property
+    def event(self) -> str:
+        return f"order.{self.name}"
+
+    @property
+    def has_approval(self) -> bool:
+        """Whether an approval keeps the run open until it is interrupted."""
+        return self.interruption in ("cancel run", "time out")
+
+    @property
+    def may_owe(self) -> bool:
+        """Whether its refund may be owed at the end. Shipping fails only after a charge with a result."""
+        return not (self.is_rerun or self.handles_unknown or Fault.NO_STOCK in self.faults)
+
+    def build_definition(self) -> dict[str, Any]:
+        single = {"config": {"line": "all"}}
+        jobs: dict[str, dict[str, Any]] = {
+            "place": {"run": "task:chaos.place"},
+            "charge": {"run": f"task:chaos.{self.task}", "needs": ["place"]},
+            "ship": {"run": "task:chaos.ship", "needs": ["charge"]},
+            "refund": {"undoes": "charge"},
+        }
+        jobs["charge"] |= {"for_each": "place"} if self.is_fan_out else single
+        if self.handles_unknown:
+            jobs["refund"] |= {"run": "task:chaos.refund_if_charged", "handles_unknown": True}
+        else:
+            jobs["refund"] |= {"run": "task:chaos.refund", **single}
+        if self.has_approval:
+            jobs["gate"] = {"run": "approval", "needs": ["charge"]}
+            jobs["ship"]["needs"] = ["gate"]
+        definition = {"name": self.name, "on": f"emitted:{self.event}", "jobs": jobs}
+        if self.interruption == "time out":
+            definition["timeout"] = "10s"
+        return definition
+
+
+_HANG: Final = (Fault.HANG_AFTER_CHARGE,)
+_SLOW: Final = (Fault.SLOW_RESPONSE,)
+_CRASH: Final = Saga("crash", (Fault.CRASH_AFTER_CHARGE,), task="charge_once")
+_OWED: Final = replace(_CRASH, name="owed", handles_unknown=False)
+SAGAS: Final = (
+    Saga("worker_dies", _HANG, task="charge_once", interruption="kill worker"),
+    replace(_OWED, name="owed_then_run", is_rerun=True),
+    replace(_OWED, name="owed_then_settled", is_rerun=True, refunds_by_hand=True),
+    replace(_OWED, name="owed_without_charge", faults=(Fault.CRASH_BEFORE_CHARGE,)),
+    _OWED,
+    Saga("refund_fails", (Fault.NO_STOCK, Fault.REFUSED_REFUND), is_rerun=True),
+    Saga("run_cancelled", _SLOW, "cancelled", is_fan_out=True, interruption="cancel run", is_rerun=True),
+    Saga("job_cancelled", _HANG, "cancelled", interruption="cancel job"),
+    replace(_CRASH, name="crash_in_fan_out", is_fan_out=True, is_rerun=True),
+    replace(_CRASH, name="crash_without_charge", faults=(Fault.CRASH_BEFORE_CHARGE,)),
+    _CRASH,
+    Saga("task_times_out", _HANG, task="charge_quickly"),
+    Saga("run_times_out", _SLOW, interruption="time out"),
+    Saga("declined", (Fault.DECLINE,), handles_unknown=False, is_rerun=True),
+    Saga("retry_declined", (Fault.LOST_RESPONSE, Fault.DECLINE)),
+    Saga("sold_out", (Fault.NO_STOCK,), handles_unknown=False),
+    Saga("paid_on_retry", (Fault.LOST_RESPONSE,), "completed", is_fan_out=True),
+    Saga("paid", _SLOW, "completed"),
+)
+
+
+class SagaLoad:
+    """A load of `count` orders, which take turns among `SAGAS`. `orders` has the saga of each."""
+
+    def __init__(
+        self, operator: Operator, seed: int, count: int, kill_worker: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._operator = operator
+        self._pool = operator.installation.pool
+        self._rng = random.Random(seed)
+        self._kill_worker = kill_worker
+        self.payments = PaymentServer()
+        self.orders = {f"{saga.name}-{n}": saga for n, saga in enumerate(islice(cycle(SAGAS), count))}
+
+    async def prepare(self) -> None:
+        for saga in SAGAS:
+            await self._operator.create("/v1/definitions", {"definition": saga.build_definition()}, "PUT")
+
+    async def run(self, duration_s: float) -> None:
+        """Place the orders evenly over `duration_s`, and wait until all their runs have closed."""
+        async with serve_http(self.payments.respond) as web, asyncio.TaskGroup() as group:
+            for order, saga in self.orders.items():
+                group.create_task(self._play(order, saga, f"{web.host}:{web.port}"))
+                await asyncio.sleep(duration_s / len(self.orders))
+
+    async def _play(self, order: str, saga: Saga, server: str) -> None:
+        event = {"name": saga.event, "data": {"order": order, "faults": saga.faults, "server": server}}
+        reply = await self._operator.act(Request("/v1/events", event, is_keyed=True, has_reason=False))
+        assert reply.is_accepted, reply
+        (run_id,) = await self._wait_for_row(_FIRST_RUN, order)
+        await self._interrupt(order, saga, run_id)
+        status, owed = await self._wait_for_row(_ENDING, run_id)
+        for _ in range(MAX_RERUNS):
+            if status == "completed" or not saga.is_rerun:
+                return
+            if owed and self.payments.list_unrefunded(order) and not saga.refunds_by_hand:
+                run_id = await self._rerun(run_id, from_step="refund")
+            else:
+                if owed:
+                    await self._settle(order, run_id)
+                run_id = await self._rerun(run_id, failed=True)
+                if saga.has_approval:
+                    await self._wait_for_row(_STARTED_STEP, run_id, "gate")
+                    await self._operator.retry(Request(f"/v1/runs/{run_id}/steps/gate/approve"))
+            status, owed = await self._wait_for_row(_ENDING, run_id)
+
+    async def _interrupt(self, order: str, saga: Saga, run_id: UUID) -> None:
+        async def is_charged_or_closed() -> bool:
+            return bool(self.payments.list_unrefunded(order) or await self._pool.fetchrow(_ENDING, run_id))
+
+        match saga.interruption:
+            case "kill worker":
+                await until(is_charged_or_closed, None, _POLL_S)
+                await self._kill_worker()
+            case "cancel job":
+                await until(is_charged_or_closed, None, _POLL_S)
+                (job_id,) = await self._wait_for_row(_CHARGE_JOB, run_id)
+                request = Request(f"/v1/jobs/{job_id}/cancel", change_signal=ChangeSignal.CHANGED)
+                await self._operator.retry(request)
+            case "cancel run":
+                await self._wait_for_row(_STARTED_STEP, run_id, "charge")
+                await asyncio.sleep(self._rng.uniform(0, 2 * SLOW_S))
+                request = Request(f"/v1/runs/{run_id}/cancel", change_signal=ChangeSignal.NONE)
+                await self._operator.retry(request)
+            case "time out" | None:
+                pass
+
+    async def _settle(self, order: str, run_id: UUID) -> None:
+        for charge in self.payments.list_unrefunded(order):
+            self.payments.refunds.add(replace(charge, sender="operator"))
+        await self._operator.retry(Request(f"/v1/runs/{run_id}/steps/refund/settle"))
+
+    async def _rerun(self, run_id: UUID, **body: object) -> UUID:
+        request = Request(f"/v1/runs/{run_id}/rerun", body, change_signal=ChangeSignal.CHANGED, is_keyed=True)
+        reply = await self._operator.act(request)
+        assert reply.is_accepted, reply
+        return UUID(str(reply.result["run_id"]))
+
+    async def _wait_for_row(self, statement: str, *arguments: object) -> tuple[Any, ...]:
+        rows: list[Any] = []
+
+        async def exists() -> bool:
+            rows.extend(await self._pool.fetch(statement, *arguments))
+            return bool(rows)
+
+        await until(exists, None, _POLL_S)
+        return tuple(rows[0])
