@@ -387,10 +387,18 @@ async def _delivered(harness: RunHarness) -> ScenarioResult:
     )
 
 
+_CHANGED_EXAMPLES: Final = {"saga": "saga_with_skipped_undo"}
+"""New history names for the examples that take another path than when they were first recorded."""
+
+
+def _history_name(example: Example) -> str:
+    return f"run_example_{_CHANGED_EXAMPLES.get(example.name, example.name)}"
+
+
 async def _example(example: Example, harness: RunHarness) -> ScenarioResult:
     async with running_examples(harness):
         run_id = await example.play(harness)
-    return _run_result(run_id, await harness.wait_for_result(run_id), f"run_example_{example.name}")
+    return _run_result(run_id, await harness.wait_for_result(run_id), _history_name(example))
 
 
 def _run_result(run_id: UUID, status: object, name: str) -> ScenarioResult:
@@ -422,5 +430,5 @@ PATH_SCENARIOS: Final = (
 )
 SCENARIOS: Final = (
     *PATH_SCENARIOS,
-    *(Scenario(partial(_example, each), (f"run_example_{each.name}",), each.status) for each in EXAMPLES),
+    *(Scenario(partial(_example, each), (_history_name(each),), each.status) for each in EXAMPLES),
 )
