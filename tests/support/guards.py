@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
+from uuid import UUID
 
 import pytest
 
@@ -102,3 +103,16 @@ async def crash_after_event(event_type: str) -> AsyncIterator[None]:
 
 async def count_events(db: Pool | Connection, event_type: str) -> int:
     return int(await db.fetchval("SELECT count(*) FROM outbox WHERE type = $1", event_type))
+
+
+async def list_subjects(db: Pool | Connection, event_type: str) -> list[tuple[UUID, UUID]]:
+    """Return the workspace and the subject's ID of each event of a type, sorted. Events must be distinct."""
+    rows = await db.fetch("SELECT workspace_id, subject, event_id FROM outbox WHERE type = $1", event_type)
+    assert len({row["event_id"] for row in rows}) == len(rows)
+    return sorted((row["workspace_id"], UUID(row["subject"].partition("/")[2])) for row in rows)
+
+
+async def list_rows(db: Pool | Connection, source: str) -> list[tuple[UUID, UUID]]:
+    """Like `list_subjects`, for the rows of a `FROM` clause."""
+    rows = await db.fetch(f"SELECT workspace_id, id FROM {source} ORDER BY 1, 2")  # noqa: S608
+    return [(row["workspace_id"], row["id"]) for row in rows]

@@ -5,10 +5,11 @@ from typing import Any
 from unittest.mock import AsyncMock
 from uuid import uuid4
 
+import httpcore2
 import pytest
 
 from runlane.clients.egress_policy import DeliveryRejected, EgressPolicy
-from runlane.clients.ssrf_guard import open_client
+from runlane.clients.ssrf_guard import GuardedBackend, open_client
 from runlane.db.connection import Pool
 from runlane.registry.jobs.claims import ClaimRequest, claim_jobs
 from runlane.scanning.catalog import TOOLS
@@ -19,6 +20,7 @@ from runlane.scanning.tools.adapters.adapter import Adapter
 from runlane.scanning.tools.adapters.options import ToolOptions
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.address_pinning import EarlyOutcome, pin_address
+from tests.support.bus.receivers import Reply, receiver
 from tests.support.factories import insert_network
 from tests.support.guards import (
     supposing,
@@ -116,3 +118,41 @@ async def test_proxy_is_not_asked_for_a_forbidden_address(monkeypatch: pytest.Mo
     ) as client:
         with pytest.raises(DeliveryRejected):
             await client.get("https://untrusted.test/")
+
+
+@pytest.mark.parametrize(
+    ("host", "tunnels"),
+    [
+        ("untrusted.test", ["127.0.0.2", "127.0.0.3", "127.0.0.4"]),
+        ("www.trusted.test", ["www.trusted.test"]),
+        ("database.trusted.test", []),
+        ("127.0.1.1", []),
+    ],
+)
+async def test_proxy_gets_checked_addresses_unless_it_is_trusted_with_the_name(
+    monkeypatch: pytest.MonkeyPatch, host: str, tunnels: list[str]
+) -> None:
+    own_servers = frozenset({("cache.trusted.test", 443), ("database.trusted.test", 443)})
+    policy = EgressPolicy(ALLOW, own_servers, proxy_hosts="trusted.test,127.0.1.1")
+
+    async def resolve(name: str, _port: int) -> list[str]:
+        return ["127.0.0.2", "127.0.0.3", "127.0.0.4"] if name == host else ["127.0.0.5"]
+
+    async with receiver(lambda _: Reply(403)) as proxy, open_client(policy, resolve=resolve) as client:
+        monkeypatch.setenv("HTTPS_PROXY", f"http://127.0.0.1:{proxy.port}")
+        monkeypatch.setenv("NO_PROXY", "")
+        with pytest.raises(httpcore2.ConnectError if tunnels else DeliveryRejected):
+            await client.get(f"https://{host}/")
+
+    assert [request.target for request in proxy.received] == [f"{each}:443" for each in tunnels]
+
+
+@pytest.mark.parametrize("forbidden", ["127.0.1.1", "127.0.0.201", "127.0.0.202"])
+async def test_one_forbidden_address_among_many_rejects_the_host(forbidden: str) -> None:
+    policy = EgressPolicy(ALLOW, frozenset({("127.0.0.201", 443), ("127.0.0.202", 443)}))
+    allowed = ["127.0.0.2", "127.0.0.3"]
+
+    for index in range(3):
+        resolve = AsyncMock(return_value=[*allowed[:index], forbidden, *allowed[index:]])
+        with pytest.raises(DeliveryRejected):
+            await GuardedBackend(policy, resolve, internal_only=False).resolve_allowed("site.test", 443)

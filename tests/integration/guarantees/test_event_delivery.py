@@ -1,6 +1,7 @@
 """One relay numbers each event once, each lane handles it once, and a webhook gets it at least once."""
 
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from unittest.mock import AsyncMock, Mock
@@ -12,6 +13,7 @@ from redis.asyncio import Redis
 from lanes.consumer.counters import LaneCounters
 from lanes.consumer.ordered import OrderedConsumer
 from lanes.consumer.unordered import UnorderedConsumer
+from lanes.publish_cache import PublishCache
 from lanes.relays.outbox import OutboxRelay
 from lanes.sinks.audit import AuditSink
 from runlane.alerts.integrations.deliveries import OutboundEvent, enqueue_deliveries
@@ -19,10 +21,11 @@ from runlane.alerts.integrations.model import DeliveryOutcome
 from runlane.alerts.integrations.sender import DeliveryAttempt, finalize_attempts
 from runlane.bridge.bus import audit_log, checkpoints, leadership, outbox, stream
 from runlane.bridge.events import BusEvent
+from runlane.core import names
 from runlane.db import locks
 from runlane.db.connection import Connection, Pool
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, DeliveryHarness, detected, respond_with
-from tests.support.bus.event_bus import CAP, audited, cancelled, produce, sequences
+from tests.support.bus.event_bus import CAP, audited, cancelled, entry_ids, produce, sequences
 from tests.support.bus.receivers import receiver
 from tests.support.factories import insert_workspace
 from tests.support.guards import (
@@ -30,6 +33,7 @@ from tests.support.guards import (
     Race,
     commit,
     crash_after_event,
+    list_subjects,
     race,
     sql,
     supposing,
@@ -324,3 +328,75 @@ async def test_redrive_that_fails_leaves_no_writes(
     assert await consumer._redriver._redrive_next()
 
     assert await lane_conn.fetchval(HANDLED) == 1
+
+
+async def test_each_delivery_of_a_batch_gets_its_own_outcome_and_event(
+    pool: Pool, delivery_harness: DeliveryHarness
+) -> None:
+    webhook, neighbour = [await delivery_harness.add_webhook(UNREACHABLE_URL) for _ in range(2)]
+    await delivery_harness.enqueue(*(detected(delivery_harness.workspace_id) for _ in range(6)))
+    claimed = sorted((await delivery_harness.claim(webhook)).deliveries, key=lambda each: each.sequence)
+    attempts = [
+        DeliveryAttempt(replace(claimed[0], attempt=2), DeliveryOutcome.ACCEPTED, 1, 200),
+        DeliveryAttempt(claimed[1], DeliveryOutcome.TRANSIENT_FAILURE, 1, 503),
+        *(DeliveryAttempt(each, DeliveryOutcome.ACCEPTED, 1, 200) for each in claimed[2:4]),
+        *(
+            DeliveryAttempt(replace(each, refusals=2), DeliveryOutcome.REFUSED, 1, 400)
+            for each in claimed[4:]
+        ),
+    ]
+
+    await commit(pool, partial(finalize_attempts, ref=delivery_harness.ref(webhook), attempts=attempts))
+
+    ended = ["delivered/1/200"] * 2 + ["failed/1/400"] * 2
+    assert await delivery_harness.states(webhook) == ["pending/1/-", "pending/1/503", *ended]
+    assert await delivery_harness.states(neighbour) == ["pending/0/-"] * 6
+    for event_type in ("notification.sent", "notification.failed", "integration.delivery.failed"):
+        assert len(await list_subjects(pool, event_type)) == 2
+    assert await pool.fetchval("SELECT count(*) FROM commands WHERE done_at IS NULL") == 2
+
+
+class PagingSink(AuditSink):
+    """Takes two events at a time, and records their sequence numbers."""
+
+    def __init__(self) -> None:
+        self.handled: list[int] = []
+
+    async def get_batch_limit(self, conn: Connection, events: Sequence[BusEvent]) -> int:
+        return 2
+
+    async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
+        self.handled += [event.sequence for event in events]
+
+
+@pytest.mark.parametrize("consumer", [OrderedConsumer, UnorderedConsumer])
+@pytest.mark.parametrize("source", ["stream", "stream with gaps", "cache"])
+async def test_lane_that_takes_part_of_a_batch_handles_the_rest_later(
+    pool: Pool,
+    redis: Redis,
+    workspace_id: UUID,
+    consumer: type[OrderedConsumer | UnorderedConsumer],
+    source: str,
+) -> None:
+    sink = PagingSink()
+    cache = PublishCache()
+    async with pool.acquire() as conn:
+        relay = OutboxRelay(conn, stream.StreamPublisher(redis, cap=CAP), cap=CAP, cache=cache)
+        lane = consumer(sink, conn, redis, LaneCounters(), cache if source == "cache" else None)
+        await checkpoints.ensure(conn, "audit", from_oldest=True)
+        await produce(pool, [cancelled(workspace_id)])
+        await relay.run_once()
+        await stream.LaneReader(redis, sink.lane).ensure_group()
+        await lane.run_once()
+        await produce(pool, [cancelled(workspace_id) for _ in range(8)])
+        await relay.run_once()
+        if source == "stream with gaps":
+            ids = await entry_ids(redis)
+            await redis.xdel(names.EVENT_STREAM, ids[2], *ids[4:7])
+
+        for _ in range(10):
+            await lane.run_once()
+
+    assert sink.handled == list(range(1, 10))
+    assert await pool.fetchval("SELECT last_seq FROM lane_checkpoints") == 9
+    assert (await stream.get_pending_summary(redis, "audit"))[0] == 0

@@ -15,9 +15,11 @@ from runlane.db import idempotency
 from runlane.db.connection import Connection, Pool
 from runlane.db.crud import Quota
 from runlane.db.tables import targets
-from runlane.inventory.merging import subjects
+from runlane.inventory.merging import origins, subjects
 from runlane.inventory.merging.merge import merge
+from runlane.inventory.sources import marks
 from runlane.inventory.targets import networks
+from runlane.knowledge.exposures import service as exposures
 from runlane.registry.policies import fair_share, rate_limits
 from runlane.registry.runs.start import check_scan_limit
 from runlane.scanning.tools import Category
@@ -128,3 +130,26 @@ async def test_idempotency_key_runs_its_request_once_per_workspace_and_route(
         assert await send(conn) == 1
         await conn.execute("UPDATE idempotency_keys SET created_at = now() - interval '25 h'")
         assert [await send(conn), await send(conn)] == [5, 5]
+
+
+@pytest.mark.parametrize("reference", ["origin", "mark", "exposure"])
+async def test_host_that_is_being_deleted_gets_no_reference(
+    pool: Pool, merge_harness: MergeHarness, reference: str
+) -> None:
+    workspace_id = merge_harness.workspace_id
+    asset_id, name = (await pool.fetch("UPDATE assets SET enabled = false RETURNING id, value"))[0]
+    listing = origins.Listing(uuid4(), "zone", {name: {}}, is_complete=True)
+
+    async def list_host(conn: Connection) -> int:
+        return (await origins.record_listing(conn, workspace_id, listing)).listed
+
+    writes: dict[str, Operation[object]] = {
+        "origin": list_host,
+        "mark": lambda conn: marks.refresh_all(conn, workspace_id),
+        "exposure": lambda conn: conn.fetch(exposures._LOCK_ASSETS, [asset_id]),
+    }
+
+    late = await race(pool, sql("DELETE FROM assets"), writes[reference])
+
+    assert not late.result
+    assert late.has_waited == (reference == "origin")

@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 from functools import partial
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 import pytest
 
@@ -39,11 +39,6 @@ from tests.support.work.work_runner_harness import RunnerHarness
 pytestmark = pytest.mark.integration
 
 TABLES = ("work_items", "work_item_details", "work_attempts", "work_dead_letters")
-
-
-@pytest.fixture
-def queue(pool: Pool, workspace_id: UUID) -> QueueHarness:
-    return QueueHarness(pool, workspace_id)
 
 
 def list_writes(ref: ClaimRef) -> dict[str, Operation[object]]:
