@@ -21,6 +21,7 @@ from runlane.inventory.merging.observations import MergeJob
 from runlane.maintenance import recovery
 from runlane.maintenance.model import SweepPart
 from runlane.registry.definitions.service import read_definition
+from runlane.registry.fleet.presence import handle_lost_workers
 from runlane.registry.jobs import task_jobs
 from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
 from runlane.registry.runs.advance import AdvanceRequest, advance_run
@@ -230,6 +231,10 @@ async def test_sweeps_recover_every_run_and_every_page_of_batches(
     async with supposing(pool, "UPDATE workers SET status = 'offline'") as conn:
         assert await recovery.nudge_unowned(conn, 10) == 2
         assert sorted(await recovery.restart_runs(conn, run_ids)) == run_ids
+    async with supposing(pool, "UPDATE workers SET status = 'offline'") as conn:
+        await handle_lost_workers(conn, await conn.fetch("SELECT *, now() AS gone_at FROM workers"), "silent")
+        assert await list_subjects(conn, "worker.timed_out") == await list_rows(conn, "workers")
+        assert await conn.fetchval(nudges) == 2
     await pool.execute("UPDATE dispatches SET closed_at = now() - interval '1 h'")
     await sweeps.sweep(SweepPart.ORPHANED_JOBS)
 

@@ -11,7 +11,7 @@ import pytest
 
 from runlane.core import names
 from runlane.core.errors import NotFound
-from runlane.db import idempotency
+from runlane.db import idempotency, locks
 from runlane.db.connection import Connection, Pool
 from runlane.db.crud import Quota
 from runlane.db.tables import targets
@@ -153,3 +153,20 @@ async def test_host_that_is_being_deleted_gets_no_reference(
 
     assert not late.result
     assert late.has_waited == (reference == "origin")
+
+
+async def test_merge_locks_the_subjects_of_all_its_jobs(pool: Pool) -> None:
+    owners = [await MergeHarness.create(pool) for _ in range(3)]
+    jobs = [each.job(Category.VULNERABILITIES) for each in owners]
+    lock_all = partial(
+        subjects.lock_subjects, groups={Category.SCREENSHOT: jobs[:1], Category.VULNERABILITIES: jobs[1:]}
+    )
+
+    for each in owners:
+        assert (
+            await race(pool, lock_all, partial(locks.lock_inventory, target_ids=[each.target_id]))
+        ).has_waited
+    for each in owners[1:]:
+        assert (
+            await race(pool, lock_all, partial(locks.lock_findings, workspace_ids=[each.workspace_id]))
+        ).has_waited

@@ -162,3 +162,42 @@ async def test_query_and_life_cycle_each_ignore_an_older_miss_of_a_finding(
     add_evidence.assert_called_once()
     finding, location, miss = add_evidence.call_args.args
     assert add_evidence(finding, location, replace(miss, at=at(5))) == location
+
+
+ROWS_WITH_NEWER_VALUES = {
+    Category.SUBDOMAINS: "assets WHERE addresses = '{127.0.0.2}'",
+    Category.PORTS_SCANNER: "asset_services WHERE product = 'OpenSSH'",
+    Category.HTTP_PROBE: "asset_services WHERE title = 'New'",
+    Category.URL_DISCOVERY: "urls WHERE status = 200",
+    Category.VULNERABILITIES: "vulnerabilities WHERE name = 'New'",
+}
+
+
+@pytest.mark.parametrize("category", ROWS_WITH_NEWER_VALUES)
+async def test_one_merge_gives_each_subject_its_newest_result_and_its_own_events(
+    pool: Pool, merge_harness: MergeHarness, category: Category
+) -> None:
+    [scans] = [each for each in CASES if each.category is category]
+    one, other = merge_harness, await MergeHarness.create(pool)
+    newer, older = [scans.newer], [scans.newer | scans.older]
+
+    async def merge(*results: tuple[MergeHarness, int, list[dict[str, object]]]) -> None:
+        jobs = [
+            owner.job(category, *records, minute=minute, coverage=scans.coverage, job_id=UUID(int=minute))
+            for owner, minute, records in results
+        ]
+        events = (await one.merge(category, *jobs)).envelopes
+        own = [event.type for event in events if event.workspace_id == one.workspace_id]
+        assert sorted(event.type for event in events) == sorted(own * 2)
+        assert len({event.id for event in events}) == len(events)
+
+    await merge((one, 10, newer), (other, 15, older), (one, 5, older), (other, 20, newer))
+
+    rows = await pool.fetch(f"SELECT workspace_id, last_seen FROM {ROWS_WITH_NEWER_VALUES[category]}")  # noqa: S608
+    assert set(map(tuple, rows)) == {(one.workspace_id, at(10)), (other.workspace_id, at(20))}
+    if scans.count_ended:
+        for minute in (11, 12):
+            await merge((one, minute, []), (other, minute + 10, []))
+        assert await pool.fetchval(scans.count_ended) == 2
+        await merge((one, 13, newer), (other, 23, newer))
+        assert await pool.fetchval(scans.count_ended) == 0
