@@ -348,6 +348,13 @@ class ScanScheduleUpdated(EventPayload):
     reason: str | None = None
 
 
+class ScanUnanswered(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
+
+
 class TargetCreated(EventPayload):
     target_id: UUID
     kind: str

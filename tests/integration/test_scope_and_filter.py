@@ -740,7 +740,12 @@ async def test_preset_keeps_the_types_that_a_scope_allows(site: Site) -> None:
 
     created = await site.send("POST", "/integrations", body | {"scope": {"projects": [site.ids["data"]]}})
 
-    assert created["types"] == ["workflow.run.failed", "workflow.trigger.stopped", "scan.schedule.missed"]
+    assert created["types"] == [
+        "workflow.run.failed",
+        "workflow.trigger.stopped",
+        "scan.schedule.missed",
+        "scan.unanswered",
+    ]
     assert created["scope"]["projects"] == ["data"]
 
 

@@ -126,7 +126,13 @@ def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
     """Return the presets that a kind of integration can use. Trackers also learn when to close a ticket."""
     closing = (*CLOSING_EVENTS, CLEARED) if kind in TICKET_KINDS else ()
     new = ("vulnerability.detected", "vulnerability.reopened", *closing)
-    failures = ("workflow.run.failed", "workflow.trigger.stopped", "scan.schedule.missed", "work_item.failed")
+    failures = (
+        "workflow.run.failed",
+        "workflow.trigger.stopped",
+        "scan.schedule.missed",
+        "scan.unanswered",
+        "work_item.failed",
+    )
     presets = {
         Preset.URGENT_FINDINGS: PresetFilter("New high and critical findings", new, "high"),
         Preset.NEW_FINDINGS: PresetFilter("All new findings", new),

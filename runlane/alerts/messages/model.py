@@ -62,6 +62,7 @@ TITLES: Final = {
     "scan.schedule.fired": "Schedule {name} started a run",
     "scan.schedule.missed": "Schedule {name} missed {fires} of its runs",
     "scan.schedule": "Schedule {name} {verb}",
+    "scan.unanswered": "The scanner may have lost its route: {name}",
     "workflow.run": "Run {verb}: {name}",
     "workflow.step": "Step {step_id} {verb}: {run}",
     "workflow.approval": "Step {step_id} needs approval: {run}, started by {started_by}",

@@ -497,3 +497,30 @@ screenshots = table(
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     tenant_fk("service_id", "asset_services", ondelete="CASCADE"),
 )
+
+# An unanswered try to see a finding, until its run ends.
+pending_evidence = table(
+    "pending_evidence",
+    uuid_pk(),
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("location_id", sa.Uuid),
+    required("observed_at", Timestamp),
+    required("reason", sa.Text),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+    index("pending_evidence_run", "workspace_id, run_id"),
+)
+
+# A target of whose known addresses none answered a run.
+silent_targets = table(
+    "silent_targets",
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("target_id", sa.Uuid),
+    required("addresses", ARRAY(INET)),
+    required("is_current", sa.Boolean, default="true"),  # No later run has had an answer from it.
+    sa.PrimaryKeyConstraint("run_id", "target_id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+    tenant_fk("target_id", "targets", ondelete="CASCADE"),
+    index("silent_targets_target", "workspace_id, target_id, is_current"),
+)

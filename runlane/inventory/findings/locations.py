@@ -19,6 +19,8 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 MAX_LISTED: Final = 100
 """The hosts or addresses that a finding or service names, unless it is read with `all_hosts`."""
 
+RECHECK_DAYS: Final = 14
+
 ANY_NAME: Final = r"'\x'::bytea"
 """SQL for the `site` of a location whose weakness does not depend on the host's name."""
 
@@ -31,6 +33,11 @@ def has_left_sql(address: str, host: str) -> str:
     return f"""(CASE WHEN {host}.addresses <> '{{}}' THEN {address} = ANY ({host}.addresses) ELSE EXISTS (
   SELECT FROM ports own WHERE own.workspace_id = {host}.workspace_id AND own.asset_id = {host}.id
     AND own.address = {address} AND own.missed = 0 AND own.closed_at IS NULL {AS_LOOKUP}) END IS NOT TRUE)"""
+
+
+def ended_recently_sql(location: str) -> str:
+    """Build the SQL condition that scans still check an ended location, as an obstacle may have ended it."""
+    return f"{location}.ended_at > statement_timestamp() - interval '{RECHECK_DAYS} days'"
 
 
 def of_host_sql(workspace: str, host: str) -> str:

@@ -3,7 +3,7 @@
 
 Check jobs, port scans and DNS lookups all give some. It is proof of a fix if the check passed on the same
 application, if the DNS record was deleted, or if the port is closed on a server that still answers. A scan
-that did not try gives none. `lifecycle` decides what follows.
+that did not try gives none, and one without an answer waits for `silence`. `lifecycle` decides what follows.
 
 Source: `docs/adr/0036-resolve-only-on-proof.md`.
 """
@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
 
-from runlane.core.names import MANUAL_TOOL
+from runlane.core.names import IMPORT_KIND, MANUAL_TOOL
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import locks, query
 from runlane.db.connection import Connection, Record
@@ -34,6 +34,7 @@ from runlane.inventory.merging.observations import (
     CheckCoverage,
     MergeJob,
     MergeTracker,
+    PublishEvents,
     can_prove_absence,
     columns,
     inconclusive_urls,
@@ -54,7 +55,7 @@ IS_TRACKED: Final = f"""(v.{IS_OPEN} OR l.status <> 'resolved' AND v.ended_at IS
     SELECT FROM vulnerabilities WHERE id = v.id FOR NO KEY UPDATE SKIP LOCKED))"""
 """The SQL condition that the location `l` of the finding `v` needs evidence."""
 
-_LOST_ADDRESS: Final = "The name no longer has the address on which it was seen."
+LOST_ADDRESS: Final = "The name no longer has the address on which it was seen."
 _CLOSED_PORT: Final = "Port {} is closed or filtered, while another service of its address answers."
 
 
@@ -68,11 +69,15 @@ class Evidence(NamedTuple):
     at: datetime
     reason: str
     proof: Proof | None = None
+    has_answer: bool = True
+    """Whether the job heard from the host at all."""
 
     @classmethod
-    def from_row(cls, row: Record, reason: str, proof: Proof | None = None) -> Self:
+    def from_row(
+        cls, row: Record, reason: str, proof: Proof | None = None, *, has_answer: bool = True
+    ) -> Self:
         """Read the first five fields from a row that begins with them."""
-        return cls._make((*row[:5], reason, proof))
+        return cls._make((*row[:5], reason, proof, has_answer))
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,9 +167,10 @@ async def apply_rechecks(conn: Connection, checks: Mapping[UUID, CheckJob], trac
         if outcome is None or (check.is_site_only and finding.is_of_service):
             continue
         if finding.has_lost_address:
-            outcome = _LOST_ADDRESS, None
+            outcome = LOST_ADDRESS, None
         source = (job.workspace_id, finding.id, finding.location_id, job.run_id, job.observed_at)
-        evidence.append(Evidence(*source, scrub_text(outcome[0][:_MAX_REASON_LENGTH]), outcome[1]))
+        reason = scrub_text(outcome[0][:_MAX_REASON_LENGTH])
+        evidence.append(Evidence(*source, reason, outcome[1], has_answer=job.reachable))
     await apply_evidence(conn, evidence, tracker)
 
 
@@ -305,9 +311,11 @@ async def apply_port_scans(conn: Connection, scans: Sequence[PortScan], tracker:
             evidence.append(
                 Evidence.from_row(row, f"Port {row['port']} is not open, which may be an outage.")
             )
+        elif row["has_left"]:
+            evidence.append(Evidence.from_row(row, LOST_ADDRESS))
         else:
             silent = "The host does not answer, or its name has no address."
-            evidence.append(Evidence.from_row(row, _LOST_ADDRESS if row["has_left"] else silent))
+            evidence.append(Evidence.from_row(row, silent, has_answer=False))
     await apply_evidence(conn, evidence, tracker)
 
 
@@ -345,8 +353,29 @@ FROM vulnerabilities WHERE id = $1
 ON CONFLICT (run_id, entry_id) DO UPDATE SET attributes = run_observations.attributes || excluded.attributes
 """
 
+# A retest or rescan looks at single hosts, and somebody waits for its result.
+_DEFER: Final = f"""
+INSERT INTO pending_evidence (workspace_id, run_id, location_id, observed_at, reason)
+SELECT h.workspace_id, e.*
+FROM unnest($1::uuid[], $2::uuid[], $3::timestamptz[], $4::text[]) AS e (run_id, location_id, at, reason),
+  {lookup_sql("job_histories", "id = e.run_id")} h
+WHERE h.rescan_of IS NULL AND h.kind <> '{IMPORT_KIND}'
+  AND EXISTS (SELECT FROM run_targets WHERE run_id = h.id {AS_LOOKUP})
+RETURNING run_id
+"""
+
 
 async def apply_evidence(conn: Connection, evidence: Sequence[Evidence], tracker: MergeTracker) -> None:
+    """Count evidence, but keep unanswered tries until the end of their run shows whether it had a route."""
+    rows = [(each.run_id, each.location_id, each.at, each.reason) for each in evidence if not each.has_answer]
+    deferred = set(await query.fetch_values(conn, _DEFER, *columns(rows)) if rows else ())
+    counted = [each for each in evidence if each.has_answer or each.run_id not in deferred]
+    await count_evidence(conn, counted, tracker.add_events)
+
+
+async def count_evidence(
+    conn: Connection, evidence: Sequence[Evidence], publish: PublishEvents | None = None
+) -> None:
     """Pass evidence to the life cycle of its findings, and note the retests that have passed."""
     if not evidence:
         return
@@ -369,7 +398,7 @@ async def apply_evidence(conn: Connection, evidence: Sequence[Evidence], tracker
         )
         for (finding_id, run_id, at, reason, proof), location_ids in grouped.items()
     ]
-    states = await apply_causes(conn, causes, tracker.add_events)
+    states = await apply_causes(conn, causes, publish)
     for finding_id, run_id, at, reason, proof in grouped:
         is_retested = runs[run_id]["rescan_of"] == finding_id and finding_id in states
         if proof and is_retested and states[finding_id].is_verified:

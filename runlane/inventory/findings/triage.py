@@ -32,7 +32,8 @@ from runlane.core.read_models import described, read_model
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.db.lookups import AS_LOOKUP
+from runlane.db.containment import containing_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, members, vulnerabilities
@@ -190,10 +191,20 @@ SELECT m.id, (SELECT count(*) FROM unnest($2::uuid[]) AS wanted (finding_id), {f
 FROM members m WHERE m.workspace_id = $1 AND m.subject = $3 AND m.removed_at IS NULL
 """
 # In the order of merges, to avoid deadlocks.
+_IS_SILENT: Final = f"""(
+  SELECT bool_and(EXISTS (
+    SELECT FROM {lookup_sql("assets", "id = l.asset_id")} a, {containing_sql("a")} t,
+      {lookup_sql("silent_targets", "(workspace_id, target_id, is_current) = ($1, t.id, true)")} s
+    WHERE l.address = ANY (s.addresses)))
+  FROM finding_locations l WHERE l.finding_id = v.id AND l.status = 'open'
+    AND EXISTS (SELECT FROM silent_targets WHERE workspace_id = $1 AND is_current))"""
+"""Whether finding `v` is open only on the addresses of silent targets, so that a retest is futile."""
+
 _LOCK: Final = f"""
 SELECT {finding_columns_sql("v")}, severity AS reported_severity, severity_override,
   {_LAST_OPEN_SEVERITY} AS previous_severity, status, triage, accepted_until, assignee_id, due_on,
   project_due_on, tool_id, upgrade, coalesce(fix_reported_at, ended_at) AS fix_reported,
+  {_IS_SILENT} AS is_silent,
   (SELECT subject FROM members WHERE id = v.assignee_id) AS assignee
 FROM vulnerabilities v WHERE workspace_id = $1 AND id = ANY ($2::uuid[])
 ORDER BY workspace_id, fingerprint FOR NO KEY UPDATE
@@ -314,8 +325,8 @@ def _list_causes(row: Record, wanted: Mapping[str, Any], audit: AuditContext, no
     cause = (row["id"], CauseKind.PERSON, now)
     if "status" in wanted:
         return [Triaged(*cause, wanted["status"], audit.name, audit.clean_reason, wanted["accepted_until"])]
-    is_manual = row["tool_id"] == names.MANUAL_TOOL
-    return [FixReported(*cause, audit.name), *([NotSeen(*cause, UNCHECKABLE)] if is_manual else [])]
+    is_uncheckable = row["tool_id"] == names.MANUAL_TOOL or row["is_silent"]
+    return [FixReported(*cause, audit.name), *([NotSeen(*cause, UNCHECKABLE)] if is_uncheckable else [])]
 
 
 def _require_all(found: int, ids: Collection[UUID]) -> None:

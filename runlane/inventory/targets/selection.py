@@ -186,6 +186,25 @@ def selection_from_run(run_id: UUID) -> TargetSelection:
     return TargetSelection(_BY_RUN, {"copied_id": run_id})
 
 
+async def explain_empty_selection(conn: Connection, workspace_id: UUID, scope: Scope) -> str | None:
+    """Name the missing targets if a scope selects nothing, although its projects have domains or ranges."""
+    if not scope.projects:
+        return None
+    selection = selection_from_scope(scope)
+    statement = f"""
+SELECT DISTINCT value FROM project_rules
+WHERE workspace_id = $workspace_id AND project_id = ANY ($projects::uuid[]) AND kind IN ('domain', 'cidr')
+  AND NOT EXISTS ({selection.query})
+ORDER BY value"""
+    values = await query.fetch_values(conn, statement, workspace_id=workspace_id, **selection.params)
+    if not values:
+        return None
+    return (
+        f"There is nothing to scan, because no target covers the project's rule for {values[0]}. "
+        f"Add one with `runlane target create {values[0]}`."
+    )
+
+
 async def find_missing_targets(
     conn: Connection, workspace_id: UUID, target_ids: Sequence[UUID]
 ) -> list[UUID]:

@@ -29,6 +29,7 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import schedules, workspaces
 from runlane.inventory import scopes
 from runlane.inventory.event_filters import select_ids
+from runlane.inventory.targets.selection import explain_empty_selection
 from runlane.registry.automation.editors import record_edit
 from runlane.registry.definitions.permission import check_opt_in, check_permission
 from runlane.registry.definitions.service import configure_definition
@@ -322,6 +323,8 @@ async def _validate(
     elif has_new_scope:
         try:
             scope = await scopes.resolve_scope(conn, request.workspace_id, scope, discovered=True)
+            if needs_targets and (gap := await explain_empty_selection(conn, request.workspace_id, scope)):
+                errors["scope.projects"] = gap
         except (Invalid, NotFound) as error:
             if not errors:
                 raise

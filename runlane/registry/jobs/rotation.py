@@ -19,7 +19,7 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.inventory.findings.locations import finding_sql, of_host_sql
+from runlane.inventory.findings.locations import ended_recently_sql, finding_sql, of_host_sql
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
 from runlane.scanning.tools.certificate_expiry import EXPIRY_WARNING, is_expiring
@@ -64,8 +64,9 @@ SELECT c.service_id, host(c.address) AS address, c.state, c.settled_at, s.first_
   (SELECT observed_at FROM run_observations WHERE entry_id = s.id AND run_id <> $run_id
    ORDER BY observed_at DESC LIMIT 1) AS seen_before,
   ARRAY(SELECT DISTINCT v.check_id FROM {of_host_sql("s.workspace_id", "s.asset_id")} l, {finding_sql("l")} v
-        WHERE l.port = s.port AND l.tool_id = c.tool_id AND l.status <> 'resolved'
-          AND v.ended_at IS NULL ORDER BY 1) AS open_checks
+        WHERE l.port = s.port AND l.tool_id = c.tool_id
+          AND (l.status <> 'resolved' AND v.ended_at IS NULL OR {ended_recently_sql("l")})
+        ORDER BY 1) AS open_checks
 FROM unnest($service_ids::uuid[]) wanted,
   {lookup_sql("asset_services", "workspace_id = $workspace_id AND id = wanted")} s,
   {lookup_sql("service_checks", "(service_id, tool_id, options) = (s.id, $tool_id, $options)")} c
@@ -96,7 +97,8 @@ UPDATE run_steps SET jobs_unchanged = jobs_unchanged + $3 WHERE run_id = $1 AND 
 async def select_due(conn: Connection, step: Record, tool: Tool, jobs: list[Subject]) -> list[Subject]:
     """Add `spec.digests` to the jobs of a tool that examines services, and return those that are due.
 
-    For an unchanged service with open findings, a probe's job gets `spec.only`, the IDs of their checks.
+    For an unchanged service with open or recently ended findings, a probe's job gets `spec.only`, the IDs of
+    their checks.
     """
     context = {name: step[name] for name in ("workspace_id", "run_id")}
     context["service_ids"] = list({each["service_id"] for each in jobs})

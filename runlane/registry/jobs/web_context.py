@@ -8,6 +8,7 @@ from uuid import UUID
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
+from runlane.inventory.findings.locations import ended_recently_sql
 from runlane.scanning.tools import Tool
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.records import MAX_REVERSE_LOOKUPS, MAX_ZONES
@@ -22,7 +23,7 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
     JOIN vulnerabilities v ON v.id = l.finding_id
     WHERE l.workspace_id = $workspace_id AND l.asset_id = j.asset_id AND l.port IS NOT DISTINCT FROM s.port
       AND l.tool_id = j.tool_id
-      AND (v.ended_at IS NULL
+      AND (v.ended_at IS NULL OR {ended_recently_sql("l")}
            OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
     ORDER BY 1 LIMIT {MAX_KNOWN_FINDINGS}
   ) END,
@@ -57,8 +58,8 @@ async def get_web_context(
     - `domain`: the target's domain.
     - `url`: the port's URL, if it speaks HTTP.
     - `was_web`: whether the port is known to speak HTTP.
-    - `known_findings`: the open findings of the service, or of the name if the job has no port, each
-      as `CHECK` or `CHECK URL`.
+    - `known_findings`: the open and recently ended findings of the service, or of the name if the job has no
+      port, each as `CHECK` or `CHECK URL`.
     - `zones`: for a DNS server, the domain targets of its network, with the run's own first.
     - `ranges`: for a domain, the run's address and CIDR targets in its network.
     """

@@ -19,6 +19,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.containment import contained_sql, run_ranges_sql
 from runlane.db.crud import require_found
 from runlane.db.lookups import lookup_sql
+from runlane.inventory.findings.silence import describe_silence, list_silent_targets
 from runlane.registry.jobs.check_jobs import MAX_SITE_ADDRESSES
 from runlane.registry.jobs.workflow_jobs import NOT_APPROVED, REFUSED, TASK_FAILED
 from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
@@ -163,7 +164,7 @@ class RunOutcome:
 
     causes: list[Cause] = described("One for each failed step, earliest first, then copied ones.")
     """Without such a step, at most one that explains `warning`."""
-    warning: str | None = described("Null if the run completed and reached at least one host.")
+    warning: str | None = described("Null if the run completed, reached a host and had no silent target.")
     programs: list[ProgramUsage]
     gaps: list[CoverageGap]
     rejected_records: int = described("Tool records that were malformed or out of scope.")
@@ -372,9 +373,12 @@ async def get_run_outcome(
             )
     programs = await list_program_usage(conn, workspace_id, run_id)
     found = list(gaps.values())
+    warning = _warning(run)
+    if silent := await list_silent_targets(conn, workspace_id, run_id):
+        warning = f"{warning or ''} {describe_silence(silent)}".lstrip()
     return RunOutcome(
         _find_causes(run, found),
-        _warning(run),
+        warning,
         programs,
         found,
         run["rejected_records"],

@@ -2,7 +2,7 @@
 """Database operations for a scan run's Temporal workflow, such as loading the run's state and ending it."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from textwrap import shorten
 from typing import Final
@@ -21,6 +21,7 @@ from runlane.db.crud import require_found
 from runlane.db.status_guards import status_in
 from runlane.db.tables import dispatches, job_histories, jobs, run_steps
 from runlane.inventory import trigger_queue
+from runlane.inventory.findings import silence
 from runlane.registry.jobs import admission, host_flow
 from runlane.registry.jobs.finalization import list_slow_batches
 from runlane.registry.jobs.step_counts import count_step_jobs
@@ -324,10 +325,17 @@ async def close_run(
     )
     if run.kind not in (names.IMPORT_KIND, names.TASKS_KIND):
         await run_events.queue_scan_events(conn, run.workspace_id, run_id)
+        await _settle_tries(conn, run)
     await trigger_queue.queue_run_triggers(conn, run_id, event.type)
     await wakeups.nudge_firings_after_run(conn, run_id)
     record_run_end(run.status, rows[0]["duration"])
     return run.status
+
+
+async def _settle_tries(conn: Connection, run: _RunRow) -> None:
+    if silent := await silence.settle_tries(conn, run.workspace_id, run.id):
+        described = replace(run, failure=silence.describe_silence(silent))
+        await outbox.insert(conn, [_run_event(EVENT_CATALOG.scan.unanswered, described)])
 
 
 async def find_cancel_reason(conn: Connection, workspace_id: UUID, run_id: UUID) -> str | None:

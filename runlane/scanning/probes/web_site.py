@@ -56,6 +56,8 @@ class Site:
     has_moved: bool = False
     """Whether every request so far was redirected to the site's new origin."""
     problem: Inconclusive | None = None
+    is_interrupted: bool = False
+    """Whether a check was left undecided by a lost response or a gateway's error, so that it is due again."""
     failures: int = 0
     index: WebResponse | None = None
     """The response for the directory that is being checked."""
@@ -151,6 +153,7 @@ class Site:
         response = await self.get(url, rule)
         # Applications fail on odd paths and values, so only a gateway's error means that one was not tried.
         if response is None or (response.inconclusive and response.status != 500):
+            self.is_interrupted |= not self.client.exclusions.covers(url)
             raise Unanswered
         return response
 

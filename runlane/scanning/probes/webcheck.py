@@ -49,7 +49,7 @@ from runlane.scanning.tools.checks.model import PATH_DETECTORS, Check, HttpRule,
 from runlane.scanning.tools.fingerprints import gitleaks, retirejs
 from runlane.scanning.tools.harmless import is_file, replace_destination
 from runlane.scanning.tools.headers import has_credentials
-from runlane.scanning.tools.outcomes import LIBRARIES, JobReason
+from runlane.scanning.tools.outcomes import INTERRUPTED, LIBRARIES, JobReason
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.redaction import redact_urls
 from runlane.scanning.tools.urls import MASK, Url, parse_url
@@ -185,6 +185,8 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
         coverage[LIBRARIES] = survey.libraries
     if unsettled:
         coverage["inconclusive"] = sorted(unsettled)
+    if site.is_interrupted:
+        coverage[INTERRUPTED] = True
     problem = site.problem
     if problem and site.is_reachable and problem.reason in (JobReason.UNREACHABLE, JobReason.TLS_REJECTED):
         problem = replace(problem, reason=JobReason.INCOMPLETE)
@@ -451,7 +453,11 @@ async def _recognize(site: Site, directory: str, parent: str, *, is_guess: bool)
     if is_guess and (outer.has_backend(front) or await front.has_twin(site.client, url)):
         return None
     missing = await request_page(site.client, choose_missing(url), is_entry=True)
-    if missing is None or missing.response.status == 403 or missing.response.inconclusive:
+    if missing is None or (missing.response.inconclusive and missing.response.status != 500):
+        site.is_interrupted = True
+        site.job.omissions.add("It gave no usable answer, so it got only some checks. Scan again.", url)
+        return None
+    if missing.response.status in (403, 500):
         return None
     is_section = directory.count("/") > 2 or outer.has_section(front)
     if is_section and outer.has_backend(missing) and not _is_entry(site, directory):

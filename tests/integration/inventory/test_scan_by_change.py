@@ -197,7 +197,7 @@ async def test_interrupted_checks_are_all_repeated_although_they_found_something
 
 
 @pytest.mark.usefixtures("_no_turns")
-async def test_open_finding_is_rechecked_alone_until_it_is_resolved(estate: Estate) -> None:
+async def test_open_finding_is_rechecked_alone_until_14_days_after_its_end(estate: Estate) -> None:
     estate.servers[A] = {ENV}
     await estate.scan("lab.test")
     estate.servers[A] = set()
@@ -207,6 +207,8 @@ async def test_open_finding_is_rechecked_alone_until_it_is_resolved(estate: Esta
         only = "SELECT spec -> 'only' FROM jobs WHERE run_id = $1 AND category = 'vulnerabilities'"
         assert [row[0] for row in await estate.api.pool.fetch(only, run_id)] == [[ENV]]
         assert [each["status"] for each in await estate.findings()] == [status]
+    assert len(await rescan(estate)) == 1
+    await estate.api.pool.execute("UPDATE finding_locations SET ended_at = ended_at - interval '14 days'")
     assert await rescan(estate) == []
 
 

@@ -16,6 +16,7 @@ PRUNED_BY = {
     "maintenance/compaction.py": "run_outcomes http_responses run_observations url_observations screenshots",
     "bridge/bus/checkpoints.py": "lane_inbox",
     "bridge/bus/dead_letters.py": "dead_letters",
+    "inventory/findings/silence.py": "pending_evidence",
     "inventory/statistics/summaries.py": "pending_summary_runs",
     "knowledge/exposures/service.py": "pending_matches",
     "knowledge/documents/maintenance.py": "knowledge_docs knowledge_artifacts",
@@ -31,6 +32,7 @@ PRUNED_BY = {
 """The tables that are not in `build_prune_rules`, by the module that deletes their old rows."""
 
 DELETED_WITH = {
+    "silent_targets": "targets",
     "job_attempts": "jobs",
     "job_error_logs": "jobs",
     "compacted_jobs": "run_outcomes",

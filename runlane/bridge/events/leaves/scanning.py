@@ -4,7 +4,7 @@ from typing import Final
 
 from runlane.bridge.events.leaf import Branch, audited, transient
 from runlane.bridge.events.payloads import administration as admin
-from runlane.bridge.events.payloads import scanning
+from runlane.bridge.events.payloads import automation, scanning
 from runlane.bridge.events.policy import Severity
 
 _SCHEDULES: Final = "runlane.registry.automation.schedules"
@@ -28,6 +28,13 @@ class _ScanSchedule(Branch):
 
 class ScanEvents(Branch):
     schedule: Final = _ScanSchedule()
+    unanswered: Final = transient(
+        "scan.unanswered",
+        automation.RunPayload,
+        Severity.HIGH,
+        "runlane.registry.runs.service",
+        outbound=True,
+    )
 
 
 class _JobResult(Branch):

@@ -193,3 +193,15 @@ async def test_scheduled_run_scans_by_change_within_the_limits_of_its_schedule(
     assert_problem(await edit(exclude=[":99999"]), 422, "schedule.invalid")
     await edit(exclude=[], rate_per_s=None, changed=False)
     assert await fire() == ([], None, True, None)
+
+
+async def test_schedule_of_a_project_names_its_missing_target(schedule_harness: ScheduleHarness) -> None:
+    http = schedule_harness.caller.http
+    await http.post("/v1/projects", json={"name": "Shop", "rules": [{"kind": "domain", "value": "b.a.test"}]})
+    body = {"name": "n", "definition": "builtin_only", "cron": "@daily", "scope": {"projects": ["Shop"]}}
+
+    refused = await http.post("/v1/schedules", json=body)
+    await http.post("/v1/targets", json={"value": "a.test"})
+
+    assert "runlane target create b.a.test" in refused.json()["fields"]["scope.projects"]
+    assert (await http.post("/v1/schedules", json=body)).status_code == 201

@@ -384,3 +384,24 @@ async def test_script_of_a_page_is_read_whatever_its_query(path: str) -> None:
     found, _ = await check(serve_files(files), only=["token-in-page"])
 
     assert found == [f"token-in-page {path}"]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "reply", "is_due"),
+    [
+        ("/shop../", Reply(status=502), True),
+        ("/shop../", Reply(status=500), False),
+        ("/shop/0", Reply(status=502), True),
+        ("/shop/0", b"", True),
+        ("/shop/0", Reply(status=500), False),
+    ],
+)
+async def test_site_is_due_again_after_a_lost_answer(prefix: str, reply: Reply | bytes, is_due: bool) -> None:
+    pages = {"/": page("<title>Home</title><a href=/shop/>"), "/shop/": page("<title>Shop</title>")}
+
+    def respond(request: Request) -> Any:
+        return reply if request.target.startswith(prefix) else pages.get(request.target, page("", status=404))
+
+    _, done = await check(respond, only=["exposed-env", "proxy-path-traversal"])
+
+    assert ("interrupted" in done.coverage) is is_due

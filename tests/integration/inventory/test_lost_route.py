@@ -1,0 +1,118 @@
+"""Real runs against hosts that stop answering, and findings that an obstacle has ended."""
+
+from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from runlane.bridge.bus.audit import AuditContext
+from runlane.inventory.findings.lifecycle import FindingStatus
+from runlane.inventory.findings.triage import update_findings
+from runlane.registry.runs.outcome import get_run_outcome
+from tests.support.registry.real_estate import ZONE, Host, RealEstate, build_definition, open_estate
+from tests.support.registry.run_harness import RunHarness
+from tests.support.servers.nginx import run_nginx
+from tests.support.time_travel import pass_days
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+
+def web(env_response: str) -> Host:
+    def start(folder: Path, address: str) -> AbstractContextManager[object]:
+        rules = f"location = / {{ return 200 Shop; }} location = /.env {{ return {env_response}; }}"
+        return run_nginx(folder, f"server {{ listen {address}:80; {rules} }}")
+
+    return Host([start])
+
+
+WEAK = web("200 'DB_PASSWORD=hunter2'")
+NO_ROUTE = {
+    "a": replace(WEAK, firewall="-j DROP"),
+    "b": replace(WEAK, firewall="-j REJECT --reject-with icmp-net-unreachable"),
+}
+TOOLS = ("dnsprobe", "portprobe", "webprobe", "webcheck")
+STATUSES = "SELECT array_agg(status) FROM vulnerabilities"
+ALERTS = "SELECT count(*) FROM outbox WHERE type = 'scan.unanswered'"
+
+
+@pytest_asyncio.fixture
+async def estate(run_harness: RunHarness, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RealEstate]:
+    async with open_estate(run_harness, monkeypatch) as estate:
+        await estate.change({"a": WEAK, "b": WEAK})
+        await scan(estate, 0)
+        yield estate
+
+
+async def scan(
+    estate: RealEstate, days: int = 7, tools: tuple[str, ...] = TOOLS, ports: str = "80", **options: Any
+) -> str:
+    """Scan after some days, and return the run's warning."""
+    await pass_days(estate.harness.pool, days)
+    definition = build_definition(
+        *tools,
+        dnsprobe={"wordlist": list(estate.hosts)},
+        portprobe={"ports": ports},
+        webcheck={"only": ["exposed-env"], "max_applications": 0},
+    )
+    run_id = await estate.scan(definition, **options)
+    async with estate.harness.pool.acquire() as conn:
+        return (await get_run_outcome(conn, estate.harness.workspace_id, run_id)).warning or ""
+
+
+async def resolve_all(estate: RealEstate) -> None:
+    async with estate.harness.pool.acquire() as conn, conn.transaction():
+        ids = await conn.fetchval("SELECT array_agg(id) FROM vulnerabilities")
+        workspace_id = estate.harness.workspace_id
+        await update_findings(conn, workspace_id, ids, {"status": FindingStatus.RESOLVED}, AuditContext())
+
+
+async def test_three_weeks_without_a_route_end_nothing_until_a_person_does(estate: RealEstate) -> None:
+    await estate.change(NO_ROUTE)
+    for tools in (TOOLS, TOOLS, TOOLS, ("webcheck",)):
+        assert f"No known address of {ZONE} answered" in await scan(estate, tools=tools)
+
+    assert await estate.harness.value(STATUSES) == ["open", "open"]
+    assert await estate.harness.value("SELECT max(rechecked_at) FROM finding_locations") is None
+    assert await estate.harness.value(ALERTS) == 1
+    await resolve_all(estate)
+    assert await estate.harness.value(STATUSES) == ["closed", "closed"]
+
+
+async def test_each_outage_alerts_and_a_filtered_port_does_not(estate: RealEstate) -> None:
+    await estate.change(NO_ROUTE)
+    assert "No known address" not in await scan(estate, 1, ("portprobe",), "81-82")
+    for hosts in (NO_ROUTE, {"a": WEAK}, NO_ROUTE):
+        await estate.change(hosts)
+        await scan(estate, 1, ("portprobe",))
+
+    assert await estate.harness.value(ALERTS) == 2
+
+
+@pytest.mark.parametrize(
+    ("host", "tools"),
+    [(Host(), ("portprobe",)), (Host(), ("webcheck",)), (Host(records=["A 10.8.0.1"]), TOOLS)],
+    ids=["refuses-port-scan", "refuses-check", "moved-into-vpn"],
+)
+async def test_one_silent_host_still_ends(estate: RealEstate, host: Host, tools: tuple[str, ...]) -> None:
+    await estate.change(NO_ROUTE | {"a": host})
+    for _ in range(3):
+        await scan(estate, tools=tools)
+
+    assert await estate.harness.value(STATUSES) == ["closed", "closed"]
+    assert await estate.harness.value(ALERTS) == 0
+
+
+async def test_finding_reopens_in_the_first_scan_by_change_after_an_obstacle(estate: RealEstate) -> None:
+    await estate.change(dict.fromkeys("ab", web("404")))
+    for _ in range(2):
+        await scan(estate, 0, changed=True)
+    assert await estate.harness.value(STATUSES) == ["resolved", "resolved"]
+
+    await estate.change(dict.fromkeys("ab", WEAK))
+    await scan(estate, 0, changed=True)
+
+    assert await estate.harness.value(STATUSES) == ["open", "open"]
