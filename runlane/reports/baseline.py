@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 from urllib.parse import urlsplit
 
+from runlane.scanning.tools.build_hashes import mask_build_hash
 from runlane.scanning.tools.records import SEVERITIES
 
 Finding: TypeAlias = Mapping[str, Any]
@@ -64,6 +65,6 @@ def is_possible(finding: Finding) -> bool:
 
 def _list_places(finding: Finding) -> list[tuple[object, ...]]:
     # A query may hold a random payload, and any of its hosts may be the one that a finding is named after.
-    path = urlsplit(finding["url"] or "").path
+    path = mask_build_hash(urlsplit(finding["url"] or "").path)
     where = (finding["check_id"], finding["protocol"], finding["port"], path, finding["discriminator"])
     return [(host, *where) for host in {finding["host"], *finding["hosts"]}]

@@ -5,11 +5,12 @@ import re
 from collections.abc import Iterator
 from importlib.metadata import version
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from runlane.core.hosts import format_endpoint
 from runlane.inventory.lists.queries import Finding
 from runlane.reports.model import FINDING_FIELDS, Report
+from runlane.scanning.tools.build_hashes import mask_build_hash
 
 _SCHEMA: Final = "https://docs.oasis-open.org/sarif/sarif/v2.1.0/errata01/os/schemas/sarif-schema-2.1.0.json"
 _LEVELS: Final = {"critical": "error", "high": "error", "medium": "warning", "low": "note", "info": "note"}
@@ -61,7 +62,9 @@ def _rule(finding: Finding) -> dict[str, object]:
 def _result(finding: Finding) -> dict[str, object]:
     uri = _uri(finding)
     # Database IDs would change with every run on a fresh CI machine, and queries may hold random payloads.
-    identity = "\n".join([finding.check_id, uri.partition("?")[0], finding.discriminator or ""])
+    path = urlsplit(uri).path if finding.url else ""
+    place = uri.partition("?")[0].removesuffix(path) + mask_build_hash(path)
+    identity = "\n".join([finding.check_id, place, finding.discriminator or ""])
     fingerprint = hashlib.sha256(identity.encode()).hexdigest()
     # GitHub rejects a whole log that has an absolute URI, and reads only its own kind of fingerprint.
     location = {"artifactLocation": {"uri": _to_relative(uri)}, "region": {"startLine": 1}}

@@ -87,6 +87,7 @@ class _Finding:
     job_id: UUID
     id: UUID
     location_id: UUID
+    key: bytes
     is_of_service: bool
     """Whether the weakness depends on no name."""
     has_lost_address: bool
@@ -119,7 +120,7 @@ class _Finding:
 # A retest also needs evidence about a finding that has ended.
 _UNREPORTED: Final = f"""
 SELECT job.id AS job_id, v.id, l.id AS location_id, l.site = {ANY_NAME} AS is_of_service, l.service_id,
-  v.check_id, l.port, v.protocol, l.url, v.tags, l.profile_key, l.witness,
+  l.key, v.check_id, l.port, v.protocol, l.url, v.tags, l.profile_key, l.witness,
   v.protocol = 'udp' AND EXISTS (
     SELECT FROM ports p WHERE (p.workspace_id, p.asset_id, p.address) = (a.workspace_id, a.id, job.address)
       AND p.protocol = 'tcp' AND p.missed = 0 AND p.last_seen > job.observed_at - interval '2 days'
@@ -151,8 +152,16 @@ FROM unnest($1::uuid[]) wanted, {lookup_sql("jobs", "id = wanted")} j,
 """
 
 
-async def apply_rechecks(conn: Connection, checks: Mapping[UUID, CheckJob], tracker: MergeTracker) -> None:
-    """Update the findings that these jobs' tools reported earlier, but not this time."""
+async def apply_rechecks(
+    conn: Connection,
+    checks: Mapping[UUID, CheckJob],
+    folded: Mapping[tuple[UUID, bytes], str],
+    tracker: MergeTracker,
+) -> None:
+    """Update the findings that these jobs' tools reported earlier, but not this time.
+
+    `folded` has a reason, by job ID and key, for each weakness that a job saw as a part of another finding.
+    """
     keys = [
         (key, each.asset_id, each.address, each.job.run_id, each.job.tool_id, each.job.observed_at)
         for key, each in checks.items()
@@ -161,8 +170,13 @@ async def apply_rechecks(conn: Connection, checks: Mapping[UUID, CheckJob], trac
         return
     options = {row[0]: row[1] for row in await conn.fetch(_OPTIONS, {each.job_id for each in findings})}
     evidence = []
+    folds = []
     for finding in findings:
         check = checks[finding.job_id]
+        if reason := folded.get((finding.job_id, finding.key)):
+            cause = (finding.id, CauseKind.MOVE, check.job.observed_at, reason)
+            folds.append(NotSeen(*cause, location_ids=[finding.location_id], run_id=check.job.run_id))
+            continue
         job, outcome = check.job, _judge(finding, check.job, check.coverage, options.get(finding.job_id, {}))
         if outcome is None or (check.is_site_only and finding.is_of_service):
             continue
@@ -171,6 +185,7 @@ async def apply_rechecks(conn: Connection, checks: Mapping[UUID, CheckJob], trac
         source = (job.workspace_id, finding.id, finding.location_id, job.run_id, job.observed_at)
         reason = scrub_text(outcome[0][:_MAX_REASON_LENGTH])
         evidence.append(Evidence(*source, reason, outcome[1], has_answer=job.reachable))
+    await apply_causes(conn, folds, tracker.add_events)
     await apply_evidence(conn, evidence, tracker)
 
 

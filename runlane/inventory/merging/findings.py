@@ -21,6 +21,8 @@ from runlane.inventory.findings.lifecycle import CauseKind, Seen
 from runlane.inventory.findings.locations import ANY_NAME, choose_hosts, has_left_sql
 from runlane.inventory.findings.transitions import apply_causes
 from runlane.inventory.findings.triage import IS_OPEN
+from runlane.inventory.merging.folding import Folding
+from runlane.inventory.merging.former_keys import adopt_former_keys
 from runlane.inventory.merging.observations import (
     MergeJob,
     MergeTracker,
@@ -189,19 +191,21 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
     assets = await pin_assets(conn, jobs)
     checks = await describe_jobs(conn, jobs, assets)
     crawls: dict[UUID, MergeJob] = {}
+    folding = Folding()
 
     for tool_id in sorted({job.tool_id for job in jobs}):  # Separately, so that `_UPSERT` ranks the tools.
         of_tool = [job for job in jobs if job.tool_id == tool_id]
         async for chunk in read_ahead(chunks(of_tool, FindingRecord, others=crawls)):
             own = filter_own_records(chunk, assets, tracker)
-            if seen := [Sighting(checks[job.job_id], record) for _, job, record in own]:
+            if seen := await folding.apply([Sighting(checks[job.job_id], record) for _, job, record in own]):
+                await adopt_former_keys(conn, seen, tracker)
                 await assign_findings(conn, seen, tracker)
                 rows = await _upsert(conn, seen, tracker)
                 await _upsert_locations(conn, seen, rows, tracker)
                 observed = ((rows[each.fingerprint]["id"], each.check.job, each.record) for each in seen)
                 await history.record_findings(conn, observed)
                 await tracker.flush()
-    await rechecks.apply_rechecks(conn, checks, tracker)
+    await rechecks.apply_rechecks(conn, checks, folding.reasons, tracker)
     readers = (each for each in checks.values() if each.job.tool_id == LIBRARY_TOOL)
     await merge_libraries(conn, (each for each in readers if _is_first_address(each, assets)), tracker)
     if crawled := [_as_crawl(job, checks.get(job.job_id), assets) for job in crawls.values()]:

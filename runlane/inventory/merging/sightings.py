@@ -46,6 +46,7 @@ from runlane.inventory.merging.subjects import (
     fetch_specs,
     find_services,
 )
+from runlane.scanning.tools.build_hashes import mask_build_hash
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.products import may_receive_name
 from runlane.scanning.tools.records import FindingRecord, digest
@@ -180,7 +181,7 @@ def _identify_site(check: CheckJob, record: FindingRecord) -> bytes:
     evidence = (record.evidence or "").replace(check.host, "")
     # Many applications have no front page, so two ports need a title or an ETag in common.
     port = "" if record.etag or (service and service["title"]) else record.port
-    weakness = (record.check, urlsplit(record.url).path, record.discriminator or "", port)
+    weakness = (record.check, mask_build_hash(urlsplit(record.url).path), record.discriminator or "", port)
     return digest(_ORIGIN.sub("", f"{front} {evidence}"), record.etag or "", *weakness)
 
 
@@ -333,7 +334,7 @@ async def assign_findings(conn: Connection, sightings: Sequence[Sighting], track
                 follow(old.fingerprint) for old in [old for old in related if _may_follow(old, None)][:1]
             }
         if len(existing := linked & stored) > 1:
-            each.fingerprint = await _combine(conn, job, existing, tracker)
+            each.fingerprint = await combine_findings(conn, job, existing, tracker)
         else:
             address = "" if each.site and not any(known) else each.address
             place = (each.check.network_id, each.check.asset_id, key.hex(), address)
@@ -398,7 +399,8 @@ def _may_follow(former: _Location, resident: _Resident | None) -> bool:
 _COMBINE: Final = f"""
 WITH ranked AS MATERIALIZED (
   SELECT id, fingerprint, first_value(id) OVER (
-    ORDER BY ended_at IS NOT NULL, {IS_DISMISSED}, {MANUAL_VALUES} = 0, id) AS kept_id
+    ORDER BY id IS DISTINCT FROM $4::uuid, ended_at IS NOT NULL,
+      {IS_DISMISSED}, {MANUAL_VALUES} = 0, id) AS kept_id
   FROM (SELECT * FROM vulnerabilities WHERE workspace_id = $1 AND fingerprint = ANY ($2)
         ORDER BY fingerprint FOR NO KEY UPDATE) v
 ), moved AS (
@@ -412,9 +414,15 @@ SELECT id, fingerprint FROM ranked ORDER BY id <> kept_id
 """
 
 
-async def _combine(conn: Connection, job: MergeJob, fingerprints: set[bytes], tracker: MergeTracker) -> bytes:
+async def combine_findings(
+    conn: Connection,
+    job: MergeJob,
+    fingerprints: set[bytes],
+    tracker: MergeTracker,
+    kept_id: UUID | None = None,
+) -> bytes:
     """Give one of these findings the locations of the others, close them, and return its fingerprint."""
-    kept, *others = await conn.fetch(_COMBINE, job.workspace_id, fingerprints, job.run_id)
+    kept, *others = await conn.fetch(_COMBINE, job.workspace_id, fingerprints, job.run_id, kept_id)
     reason = f"It is the same weakness as finding {kept['id']}."
     causes = [Duplicate(e["id"], CauseKind.MOVE, job.observed_at, reason, run_id=job.run_id) for e in others]
     await apply_causes(conn, causes, tracker.add_events)

@@ -28,7 +28,6 @@ from runlane.scanning.tools.urls import MASK, Url
 
 _REFUSALS: Final = (400, 401, 403, 404, 405, 406, 407, 410, 415, 422, NO_RESPONSE, 451)
 """The statuses with which a server denies a request or lacks its URL, as opposed to being busy."""
-_BUILD_HASH: Final = re.compile(r"[.-][\w-]{8,32}(?=(?:\.\w+)?\.m?js(?:\.map)?$)")
 _NEEDS_CREDENTIALS: Final = re.compile(rb"(?i)anonymous|auth|credential|login|permission|token")
 
 
@@ -63,14 +62,6 @@ async def recheck_findings(site: Site, findings: Iterable[str], *, is_crawled: b
             unsettled.add(text)
     site.covered -= uncovered
     return unsettled
-
-
-def list_renamed(site: Site) -> set[str]:
-    """Return the URLs of earlier findings whose script a new build has only given another hash."""
-    found = site.list_findings()
-    stems = {_BUILD_HASH.sub("", each) for each in found}
-    gone = set(site.job.target.known_findings) - found
-    return {each.partition(" ")[2] for each in gone if _BUILD_HASH.sub("", each) in stems}
 
 
 def _unmask(site: Site, check: Check, url: Url) -> Url:

@@ -28,7 +28,6 @@ from runlane.scanning.probes.web_rechecks import (
     describe_directories,
     find_change,
     list_finding_directories,
-    list_renamed,
     recheck_findings,
 )
 from runlane.scanning.probes.web_site import (
@@ -155,7 +154,7 @@ async def _check_site(site: Site) -> ProbeResult:
         await _check_unlinked(site, "/")
         mounts = await _check_subdirectories(site, survey)
         remaining = [each for each in findings if each.partition(" ")[2] in unsettled]
-        unsettled = await recheck_findings(site, remaining, is_crawled=True) | list_renamed(site)
+        unsettled = await recheck_findings(site, remaining, is_crawled=True)
         unsettled |= await _check_paths(site, survey, mounts)
         witness = await describe_directories(site)
         site.note(None if site.has_moved else await find_change(site))

@@ -43,6 +43,7 @@ from runlane.scanning.probes.web import (
 )
 from runlane.scanning.probes.web_detectors import find_listing, is_control_panel
 from runlane.scanning.tools import LINKED_PAGE, Category, FanOut, Probe, Tool
+from runlane.scanning.tools.build_hashes import mask_build_hash
 from runlane.scanning.tools.harmless import has_harmless_query, is_file, is_plain, is_program, is_script
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.records import MAX_LINKED_NAMES
@@ -68,7 +69,6 @@ _LOCATION: Final = re.compile(
 _SITEMAP: Final = re.compile(r"\.xml(\.gz)?$")
 _MAX_MISSES: Final = 10
 """The missing files in a row after which a script's other names of the same form are not requested."""
-_LONG_SUFFIX: Final = re.compile(r"[.-][\w-]{8,32}\.")
 _HOST: Final = re.compile(r"""(?://|\\/\\/|[@"'`\s>(,])([a-z0-9_][a-z0-9_-]{0,62}+\.[a-z0-9_.-]{1,250})""")
 """A name in a URL or a mail address, or on its own as in a Content-Security-Policy."""
 _DEFAULT_PAGE: Final = re.compile(
@@ -110,7 +110,8 @@ class Link:
         if not (self.named_by and self.is_file):
             return None
         directory, _, name = self.url.path.rpartition("/")
-        return self.named_by, directory, name.rpartition(".")[2], bool(_LONG_SUFFIX.search(name))
+        has_hash = mask_build_hash(self.url.path) != self.url.path
+        return self.named_by, directory, name.rpartition(".")[2], has_hash
 
 
 async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:

@@ -249,3 +249,15 @@ async def test_an_open_database_is_also_checked_for_facing_the_internet(estate: 
 
     statement = "SELECT spec -> 'only' FROM jobs WHERE run_id = $1 AND spec ? 'only'"
     assert [row[0] for row in await estate.api.pool.fetch(statement, run_id)] == [["database-exposed", REDIS]]
+
+
+@pytest.mark.usefixtures("_no_turns")
+async def test_missing_login_is_rechecked_with_the_checks_that_it_includes(estate: Estate) -> None:
+    estate.servers[A] = {ENV}
+    await estate.scan("lab.test")
+    await estate.api.pool.execute("UPDATE vulnerabilities SET check_id = 'alertmanager-no-auth'")
+
+    run_id = await estate.scan("lab.test", changed=True)
+
+    only = "SELECT spec -> 'only' FROM jobs WHERE run_id = $1 AND tool_id = 'webcheck'"
+    assert {"alertmanager-no-auth", "metrics-exposed"} <= set(await estate.api.pool.fetchval(only, run_id))

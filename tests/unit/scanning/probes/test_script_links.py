@@ -10,6 +10,7 @@ import pytest
 from runlane.scanning.probes import script_links, webcheck
 from runlane.scanning.probes.job import Omissions, ProbeResult
 from runlane.scanning.probes.responses import WebResponse
+from runlane.scanning.tools.build_hashes import mask_build_hash
 from runlane.scanning.tools.urls import parse_url
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http
 
@@ -303,9 +304,12 @@ async def test_finding_at_a_crawled_path_is_seen_again_without_its_link() -> Non
 async def test_new_build_with_the_same_key_is_no_fix(name: str, is_fixed: bool) -> None:
     files = {"/assets/main.js": f'import("./{name}.js")', f"/assets/{name}.js": KEY}
 
-    _, done = await check(serve_files(files), "token-in-page /assets/Pay-2UYvqkDm.js", only=["token-in-page"])
+    known = "token-in-page /assets/Pay-2UYvqkDm.js"
 
-    assert ("inconclusive" not in done.coverage) is is_fixed
+    [found], done = await check(serve_files(files), known, only=["token-in-page"])
+
+    assert "inconclusive" not in done.coverage
+    assert (mask_build_hash(found) != mask_build_hash(known)) is is_fixed
 
 
 WRITES = (

@@ -1,0 +1,101 @@
+"""The lesser findings that are part of an application's missing login, and so have the same fix.
+
+An open Alertmanager also shows its metrics, profiler and debug variables. That is one finding. If any of them
+is still open once the application has a login, it becomes a finding of its own.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+from uuid import UUID
+
+from runlane.inventory.merging.observations import chunks, read_ahead
+from runlane.inventory.merging.sightings import CheckJob, Sighting
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.checks.model import search
+from runlane.scanning.tools.records import FindingRecord
+from runlane.scanning.tools.urls import parse_url
+
+LESSER_CHECKS: Final = frozenset({"admin-page-no-auth", "go-expvar", "go-pprof", "metrics-exposed"})
+"""General checks of low severity. A leaked secret or file needs a fix of its own, so it is never folded."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Fold:
+    lesser: FindingRecord
+    cause: FindingRecord
+
+
+@dataclass(slots=True)
+class Folding:
+    """The folds of one merge. A job's records may be spread over several of its chunks."""
+
+    _by_job: dict[UUID, dict[bytes, _Fold]] = field(default_factory=dict)
+
+    @property
+    def reasons(self) -> dict[tuple[UUID, bytes], str]:
+        """Why each lesser weakness is no finding, by job ID and key."""
+        return {
+            (job_id, key): f"It is now part of the finding '{fold.cause.name}', which has the same fix."
+            for job_id, folds in self._by_job.items()
+            for key, fold in folds.items()
+        }
+
+    async def apply(self, sightings: Sequence[Sighting]) -> list[Sighting]:
+        """Leave out the lesser sightings, and name them in the description of their cause."""
+        kept = []
+        for each in sightings:
+            record = each.record
+            may_fold = record.check in LESSER_CHECKS or any(_list_open_directories(each.check, record))
+            folds = await self._get_folds(each.check) if may_fold else {}
+            if names := sorted({fold.lesser.name for fold in folds.values() if fold.cause.key == record.key}):
+                description = f"{record.description or ''} This finding includes: {'; '.join(names)}."
+                each.record = replace(record, description=description.lstrip())
+            if record.key not in folds:
+                kept.append(each)
+        return kept
+
+    async def _get_folds(self, check: CheckJob) -> dict[bytes, _Fold]:
+        if check.job.job_id not in self._by_job:
+            causes: dict[str, FindingRecord] = {}
+            lesser = []
+            async for chunk in read_ahead(chunks([check.job], FindingRecord, others={})):
+                for _, record in chunk:
+                    causes |= dict.fromkeys(_list_open_directories(check, record), record)
+                    if record.check in LESSER_CHECKS:
+                        lesser.append(record)
+            self._by_job[check.job.job_id] = {
+                record.key: _Fold(record, causes[directory])
+                for record in lesser
+                for directory in _list_directories(record)
+                if directory in causes
+            }
+        return self._by_job[check.job.job_id]
+
+
+def get_open_product(check_id: str) -> str | None:
+    """Return the pattern of the web application whose missing login a built-in check proves, if any."""
+    check = builtin_checks().get(check_id)
+    return check.http.product if check and check.http and check.lacks_login and not check.possible else None
+
+
+def _list_directories(record: FindingRecord) -> Iterator[str]:
+    """Yield the URL of each directory in which a built-in check may have run to find this."""
+    rule = builtin_checks()[record.check].http
+    url = (record.url or "").partition("?")[0]
+    for path in (each.partition("?")[0] for each in (rule.paths if rule else ())):
+        if url.endswith(path):
+            yield url.removesuffix(path) + "/"
+
+
+def _list_open_directories(check: CheckJob, record: FindingRecord) -> Iterator[str]:
+    """Yield the URL of the directory that a product without a login fills, if the record shows one."""
+    if not (product := get_open_product(record.check)):
+        return
+    # A product such as phpMyAdmin may be one path of a site whose metrics are the site's own.
+    front = check.coverage.witness.get("/", "") if check.coverage else ""
+    is_named = search(f"(?i){product}", front.encode()) is not None
+    has_own_port = record.port in builtin_checks()[record.check].ports and not front.startswith("HTTP 200 '")
+    for directory in _list_directories(record):
+        if is_named or has_own_port or parse_url(directory).path != "/":
+            yield directory
