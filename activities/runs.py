@@ -26,10 +26,11 @@ from runlane.knowledge.exposures import service as exposures
 from runlane.registry.jobs import admission, dispatch, finalization
 from runlane.registry.jobs.admission import AdmissionResult
 from runlane.registry.lifecycle.states import STEPS, Priority, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import Step, start_to_close
+from runlane.registry.lifecycle.step_graph import start_to_close
 from runlane.registry.runs import advance, cancel, job_counts, shards
 from runlane.registry.runs import service as run_service
 from runlane.registry.runs.job_counts import JobCount
+from runlane_sdk.step_graph import Step
 
 ADMIT_TIME_SLICE_S: Final = 5.0
 """After this long, `admit_rest` starts no more chunks and returns so that the workflow can dispatch."""

@@ -8,8 +8,8 @@ from temporalio import workflow
 
 with workflow.unsafe.imports_passed_through():
     from runlane.registry.lifecycle.states import StepStatus
-    from runlane.registry.lifecycle.step_graph import Step
     from runlane.registry.runs.job_counts import RETRIED, JobCount, describe_step, sum_counts
+    from runlane_sdk.step_graph import Step
 
 MAX_SUMMARY_CHARS: Final = 200
 

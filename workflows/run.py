@@ -39,9 +39,9 @@ with workflow.unsafe.imports_passed_through():
     from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
     from runlane.registry.lifecycle.states import RUNS, STEPS, RunStatus, StepStatus
-    from runlane.registry.lifecycle.step_graph import Step
     from runlane.registry.runs.advance import AdvanceRequest, Deadline
     from runlane.registry.runs.job_counts import describe_step
+    from runlane_sdk.step_graph import Step
     from workflows.shard import ShardInput, ShardResult, StepShard
 
 # Not passed through, so that the sandbox also checks these modules for determinism.

@@ -9,8 +9,8 @@ from uuid import UUID
 
 from api.console.components import Block, Link, Mono, Status
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, Condition, WorkflowTool
 from runlane.registry.runs.queries import Step
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, Condition, WorkflowTool
 
 NODE_WIDTH: Final = 184
 NODE_HEIGHT: Final = 80

@@ -11,6 +11,7 @@ from api.dependencies import (
     AppResources,
     ApproveRuns,
     IdempotencyKey,
+    PageQuery,
     ReadRuns,
     WriteRuns,
     WriteWorkItems,
@@ -29,11 +30,13 @@ from api.runs.schemas import (
     RunProgress,
     RunQuery,
     RunRef,
+    SendValue,
     SettleUndo,
     StartQuery,
     StepCancelled,
     StepDecided,
     UndoSettled,
+    ValueSent,
 )
 from api.schemas import ReasonRequest, get_reason
 from runlane.bridge.bus.audit import StepIdentity
@@ -46,12 +49,12 @@ from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause, Pause
-from runlane.registry.runs import approvals, cancel, rerun, settlements, start
+from runlane.registry.runs import approvals, cancel, received_values, rerun, settlements, start
 from runlane.registry.runs import queries as run_queries
 from runlane.registry.runs.enqueued_items import describe_continuing
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.plan import RunPlan, build_plan, draft_run
-from runlane.registry.runs.queries import Run, get_progress
+from runlane.registry.runs.queries import Run, StepResult, get_progress
 from runlane.registry.runs.start import RunRequest
 from workflows.starters import RunToStart
 
@@ -99,6 +102,8 @@ async def start_run(
         nonlocal is_replay
         is_replay = False
         run = await start.resolve_request(access.conn, request)
+        if query.reuse and (same := await start.find_same_run(access.conn, run)):
+            return StoredResponse(202, RunRef(run_id=same[0], status=same[1]).model_dump(mode="json"))
         run_id = (await start.start_run(access.conn, run)).run_id
         to_start = RunToStart(run_id, run.workspace_id, run.kind)
         background.add_task(resources.starter.start_soon, to_start)  # Runs after the commit.
@@ -248,6 +253,22 @@ async def refuse_step(
     step, audit = StepIdentity(access.workspace_id, run_id, step_id), access.audit_context(get_reason(body))
     await approvals.decide(access.conn, step, audit, is_approved=False)
     return StepDecided(run_id=run_id, step_id=step_id, approved=False)
+
+
+@router.post("/runs/{run_id}/steps/{step_id}/send", responses=problems(NotFound, Conflict))
+async def send_value(access: WriteRuns, run_id: RunId, step_id: StepId, body: SendValue) -> ValueSent:
+    """Give a `receive` step its value, even before it has started. Repeating that value has no effect."""
+    step = StepIdentity(access.workspace_id, run_id, step_id)
+    is_new = await received_values.send_value(access.conn, step, body.value, access.audit_context(None))
+    return ValueSent(run_id=run_id, step_id=step_id, changed=is_new)
+
+
+@router.get("/runs/{run_id}/steps/{step_id}/results", responses=problems(NotFound, Conflict))
+async def list_step_results(
+    access: ReadRuns, run_id: RunId, step_id: StepId, query: Annotated[PageQuery, Query()]
+) -> Page[StepResult]:
+    """List the results of a step's jobs. Sort by `position` for the order of a fan-out's elements."""
+    return await run_queries.list_step_results(access.conn, access.workspace_id, run_id, step_id, query.page)
 
 
 @router.post("/runs/{run_id}/steps/{step_id}/settle", responses=problems(NotFound, Conflict))

@@ -24,7 +24,6 @@ from api.schemas import (
 from runlane.core.names import RunKind
 from runlane.core.rate import MAX_RATE
 from runlane.core.read_models import described, read_model
-from runlane.registry.definitions.control_options import MAX_DURATION
 from runlane.registry.definitions.model import MAX_KEY_CHARS
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS, MAX_AGE_DAYS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
@@ -35,6 +34,7 @@ from runlane.registry.runs.progress import Estimate
 from runlane.registry.runs.queries import RunDetails, RunFilter
 from runlane.registry.runs.start import MAX_TARGETS
 from runlane.scanning.tools.urls import parse_url
+from runlane_sdk.durations import MAX_DURATION
 from runlane_sdk.scope import RunScope
 
 Exclusions = Annotated[
@@ -138,6 +138,20 @@ class StepDecided(ResponseModel):
     approved: bool
 
 
+class SendValue(RequestModel):
+    """A value for a `receive` step."""
+
+    value: object = Field(description="Any JSON value that fits the step's `schema`, of at most 256 KiB.")
+
+
+class ValueSent(ResponseModel):
+    """The result of sending a value."""
+
+    run_id: UUID
+    step_id: str
+    changed: bool = Field(description="False if the step already had this value.")
+
+
 class SettleUndo(RequestModel):
     """A request to settle an owed undo."""
 
@@ -205,6 +219,11 @@ class RunQuery(ScopeParams, PageQuery):
     started_by: Printable | None = Field(None, max_length=200, description="The name of the run's creator.")
     since: Timestamp | None = Field(None, description="Only runs created at or after this time.")
     until: Timestamp | None = Field(None, description="Only runs created before this time.")
+    key: Printable | None = Field(
+        None,
+        max_length=400,
+        description="The whole key. One that is made from an input is `DEFINITION/VALUE`.",
+    )
     owes_undo: bool = Field(False, description="Only runs with an undo that a person must run or settle.")
 
     @property
@@ -218,6 +237,7 @@ class RunQuery(ScopeParams, PageQuery):
             self.until,
             self.scope,
             self.owes_undo,
+            self.key,
         )
 
 
@@ -225,3 +245,7 @@ class StartQuery(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
     plan: bool = Field(default=False, description="Return a dry-run plan instead of starting the run.")
+    reuse: bool = Field(
+        default=False,
+        description="Return the definition's latest run with the same key, even if it has ended.",
+    )

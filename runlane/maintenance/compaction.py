@@ -14,9 +14,9 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
 from runlane.registry.runs.outcome import save_run_outcome
 from runlane.scanning.tools import Category
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 
 ROWS_PER_STATEMENT: Final = 10_000
 

@@ -22,10 +22,10 @@ from runlane.inventory.findings.triage import IS_OPEN
 from runlane.maintenance.retention import OUTBOX_DAYS
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 from runlane.registry.runs.rerun import REMERGE_KEY
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.states import ENDED, WorkStatus
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 SAMPLE_SIZE: Final = 5
 _PAGE_SIZE: Final = 1_000

@@ -24,10 +24,10 @@ from runlane.db import query
 from runlane.db.connection import Connection, Pool, open_connection
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.tables.definitions import tools
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes import noop
 from runlane.scanning.tools import FanOut
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 if TYPE_CHECKING:  # Every process checks the schema, but only migrations need Alembic.
     from alembic.config import Config

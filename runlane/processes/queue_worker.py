@@ -28,6 +28,7 @@ from runlane.knowledge import worker as knowledge
 from runlane.knowledge.feeds.loader import FeedLoader
 from runlane.maintenance.model import SweepPart
 from runlane.processes.temporal_workers import connect_database, monitor_database
+from runlane.registry.automation.registrations import Registrar
 from runlane.registry.runs import task_functions as run_functions
 from runlane.settings import Settings
 from runlane.work import applications, sweeps, triggers
@@ -65,7 +66,7 @@ def build_functions(settings: Settings) -> WorkerFunctions:
 
 
 async def register_application(settings: Settings, python: str = "") -> Program:
-    """Load the application's handler modules (`work_apps`) and register their kinds of work item.
+    """Load the application's handler modules (`work_apps`) and register their tasks and workflows.
 
     From then on, the API accepts items of these kinds. For `python`, see `load_application`.
 
@@ -86,6 +87,8 @@ async def register_application(settings: Settings, python: str = "") -> Program:
             conn, program.kinds, loader, program.modules, directory=program.directory
         )
         await applications.mark_stopped(conn, loader)
+        if program.workflows:
+            await _build_registrar(program, loader).check(conn)
     return program
 
 
@@ -170,6 +173,24 @@ async def _register(pool: Pool, executor: WorkExecutor, program: Program, queues
         executor.adopt_limits(await load_kinds(conn, [kind.name for kind in program.kinds]))
 
 
+def _build_registrar(program: Program, worker: str) -> Registrar:
+    return Registrar(worker, program.application, program.modules, program.workflows)
+
+
+async def _keep_workflows_registered(pool: Pool, registrar: Registrar) -> None:
+    while True:
+        async with pool.acquire() as conn, conn.transaction():
+            await registrar.renew(conn)
+        await asyncio.sleep(applications.HEARTBEAT_INTERVAL.total_seconds())
+
+
+async def _unregister_workflows(pool: Pool, registrar: Registrar) -> None:
+    """Give a draining worker's version no more runs."""
+    with suppress(*DRIVER_ERRORS):  # The registration then expires instead.
+        async with asyncio.timeout(3), pool.acquire() as conn, conn.transaction():
+            await registrar.stop(conn)
+
+
 async def _sweep_forever(pool: Pool, aging_interval_s: int) -> None:
     """Do the work queue's sweeps after each full minute, as Temporal would. All are safe to run twice."""
     paged: dict[SweepPart, tuple[PageFinder, PageAction[UUID]]] = {
@@ -249,12 +270,17 @@ async def _serve(
             log.info("worker_started", worker="work", slots=slots.total, kinds=len(executor.kinds))
             loops = [asyncio.create_task(executor.claim_forever(claim_lane)) for claim_lane in ClaimLane]
             loops.append(asyncio.create_task(supervise("dead_workers", recover)))
+            if registrar := application and _build_registrar(application, incarnation):
+                register = partial(_keep_workflows_registered, function_pool, registrar)
+                loops.append(asyncio.create_task(supervise("workflows", register)))
             if not settings.temporal_address:
                 sweep = partial(_sweep_forever, function_pool, settings.work_aging_interval_s)
                 loops.append(asyncio.create_task(supervise("sweeps", sweep)))
             with _cancelling(heartbeats):  # The items of a draining worker are not stalled.
                 with _cancelling(loops), monitor_database(pool):
                     yield
+                if registrar and registrar.workflows:
+                    await _unregister_workflows(function_pool, registrar)
                 await executor.drain(timedelta(seconds=settings.queue_drain_s))
         with suppress(*DRIVER_ERRORS):  # The registration then expires instead.
             async with asyncio.timeout(3), pool.acquire() as conn:

@@ -4,16 +4,18 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
+from itertools import islice
 from typing import Any, Final
 
 import orjson
 import pydantic_core
-from jsonschema import Draft202012Validator, ValidationError, validators
+from jsonschema import Draft202012Validator, SchemaError, ValidationError, validators
 from jsonschema.protocols import Validator
 from pydantic_core import SchemaValidator, core_schema
 from referencing import Registry
+from referencing.exceptions import Unresolvable
 
-from runlane.core.validation import describe_problem
+from runlane.core.validation import MAX_ERRORS, describe_problem
 
 _FORMATS: Final = {
     "date": SchemaValidator(core_schema.date_schema()),
@@ -65,6 +67,26 @@ def compile_schema(schema: Mapping[str, Any]) -> Callable[[str], Iterable[tuple[
     It yields `(dotted field path, message)` for each error. Messages omit the values, which may be secret.
     """
     return partial(_find_errors, _build_validator(pydantic_core.to_json(schema)))
+
+
+def check_schema(schema: dict[str, Any]) -> dict[str, Any]:
+    """Return a JSON Schema that a person has written, or raise `ValueError`."""
+    try:
+        Draft202012Validator.check_schema(schema, format_checker=None)
+    except SchemaError as error:
+        raise ValueError(
+            f"This is not a valid JSON Schema. Correct {error.json_path}: {error.message:.200}"
+        ) from None
+    return schema
+
+
+def list_schema_errors(schema: Mapping[str, Any], value: object, path: str) -> dict[str, str]:
+    """Validate JSON values against such a schema, and return messages by paths that begin with `path`."""
+    try:
+        errors = list(islice(compile_schema(schema)(orjson.dumps(value).decode()), MAX_ERRORS))
+    except (Unresolvable, RecursionError):
+        return {path: "The schema has a `$ref` that leads nowhere. Correct the definition."}
+    return {f"{path}.{inner[:200]}".rstrip("."): message for inner, message in errors}
 
 
 def _find_errors(validator: Validator, text: str) -> Iterator[tuple[str, str]]:

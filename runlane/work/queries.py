@@ -244,7 +244,8 @@ ITEM_WARNING: Final = case(
     ),
     (
         ~_HAS_WORKER.where(func.array_position(work_items.c.refused_by, work_kinds.c.worker).is_(None)),
-        "No running worker can parse this payload; see the last error. Deploy code that can, or cancel it.",
+        "No running worker can parse this payload, or has the version that its run needs; see the last "
+        "error. Deploy code that can, or cancel it.",
     ),
     else_="It waits for an item whose worker" + _RELEASE_HINT + _STALLED_WORKER_AHEAD,
 )

@@ -203,7 +203,7 @@ def build_payload_validator(kind: AnyKind) -> Callable[[object], str]:
         find_errors, alternatives = partial(_model_errors, kind.payload), []
 
     def validate(payload: object) -> str:
-        text = given = _encode(kind.name, payload)
+        text = given = encode_payload(kind.name, payload)
         if isinstance(payload, dict) and DEFAULTS_KEY in payload:
             given = encode_canonical(split_defaults(payload)[0])
         if all(any(find(given)) for find in alternatives):
@@ -223,7 +223,8 @@ def _model_errors(model: type[BaseModel], text: str) -> Iterable[tuple[str, str]
     return ()
 
 
-def _encode(name: str, payload: object) -> str:
+def encode_payload(name: str, payload: object) -> str:
+    """Return a payload as canonical JSON, or raise `Invalid` if it cannot be stored. `name` is its kind's."""
     _reject(name, find_unstorable(payload))
     try:
         text = encode_canonical(payload)

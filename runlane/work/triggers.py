@@ -176,7 +176,7 @@ async def match_events(
             if e.time >= since and any(matches_types(f.types, e.facts.patterns) for f in filters)
         ]
         # No warning, because the API's role cannot see a task's workspace unless it is the caller's.
-        allowed = await query.fetch_values(conn, _select_workspaces(kind.workspace or "*")) if found else []
+        allowed = await query.fetch_values(conn, select_workspaces(kind.workspace or "*")) if found else []
         for workspace_id in {event.facts.workspace_id for event in found}.intersection(allowed):
             own = [event for event in found if event.facts.workspace_id == workspace_id]
             if locate:
@@ -246,12 +246,12 @@ def _find_latest_time(kind: KindSpec, since: datetime, now: datetime) -> datetim
 
 async def find_workspaces(conn: Connection, kind: AnyKind, wanted: str | None) -> list[UUID]:
     """Return all workspaces for `*`. Otherwise return the oldest, among those with a given name or id."""
-    if not (found := await query.fetch_values(conn, _select_workspaces(wanted))):
+    if not (found := await query.fetch_values(conn, select_workspaces(wanted))):
         log.warning("work_workspace_not_found", kind=kind.name, workspace=wanted)
     return found
 
 
-def _select_workspaces(wanted: str | None) -> Select[Any]:
+def select_workspaces(wanted: str | None) -> Select[Any]:
     row = workspaces.c
     statement = select(row.id).where(row.deleted_at.is_(None)).order_by(row.created_at)
     if wanted not in (None, "*"):

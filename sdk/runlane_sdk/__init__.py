@@ -1,4 +1,4 @@
-"""The Python SDK for defining background tasks and calling Runlane's API.
+"""The Python SDK for defining workflows and background tasks, and for calling Runlane's API.
 
 Its classes and functions are imported on first use, so that importing the package is fast.
 """
@@ -11,6 +11,7 @@ __all__ = [
     "ClaimLane",
     "Client",
     "CurrentItem",
+    "Decision",
     "Error",
     "EventFilter",
     "EventsMissed",
@@ -27,16 +28,21 @@ __all__ = [
     "NotConfigured",
     "Payload",
     "PermanentError",
+    "ReceiveRef",
+    "RunFailed",
+    "RunHandle",
     "Scope",
     "Service",
     "Skip",
     "Statement",
     "Step",
+    "StepRef",
     "Task",
     "TransientError",
     "WorkFailed",
     "WorkHandler",
     "WorkKind",
+    "Workflow",
     "Writer",
     "current_context",
     "current_step",
@@ -55,6 +61,7 @@ if TYPE_CHECKING:
         InvalidInput,
         NotConfigured,
         PermanentError,
+        RunFailed,
         Skip,
         TransientError,
         WorkFailed,
@@ -64,9 +71,11 @@ if TYPE_CHECKING:
     from runlane_sdk.hooks import hook
     from runlane_sdk.kinds import ClaimLane, Limit, Payload, WorkKind
     from runlane_sdk.models import Finding, Host, Service
+    from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef
     from runlane_sdk.scope import Scope
     from runlane_sdk.steps import JobResult, Step, current_step
     from runlane_sdk.tasks import Task, task
+    from runlane_sdk.workflows import Workflow
 else:
 
     def __getattr__(name):
@@ -83,6 +92,8 @@ else:
                 "client",
                 "steps",
                 "tasks",
+                "runs",
+                "workflows",
             ):
                 if value := getattr(import_module(f"{__name__}.{module}"), name, None):
                     return value

@@ -11,10 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, cast
 from uuid import UUID
 
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 
 from runlane_sdk.effects import (
     MAX_VALUE_BYTES,
@@ -44,6 +44,7 @@ from runlane_sdk.protocol import FollowUpSpec
 from runlane_sdk.rest import (
     HANDLER_MARKER_ENV,
     NO_TASK_CREDENTIALS,
+    Json,
     Query,
     RestClient,
     load_profile,
@@ -81,8 +82,8 @@ QUEUE_OVERRIDES: Final[list["InlineQueue"]] = []
 """The test helper adds a queue here, which then stands in for the API and the queue worker."""
 
 _NO_API_IN_TESTS: Final = (
-    "Under the runlane_queue fixture, Client() only uses work items and sends no requests. Mock this call, "
-    "or pass Client(api_url, api_key)."
+    "Under the runlane_queue fixture, Client() only uses work items and runs, and sends no requests. "
+    "Mock this call, or pass Client(api_url, api_key)."
 )
 
 
@@ -204,6 +205,13 @@ class Client(RestClient):
         if self._uses_worker:
             raise NotConfigured(NO_TASK_CREDENTIALS if self._is_in_task else _NO_API_IN_TESTS)
         return super()._client
+
+    def request(self, method: str, path: str, *, idempotent: bool = False, **options: Any) -> Json:
+        if self._is_default and QUEUE_OVERRIDES:
+            api = QUEUE_OVERRIDES[-1].api
+            if answer := api.answer(method, path, options.get("json") or {}, options.get("params") or {}):
+                return dict(answer)
+        return super().request(method, path, idempotent=idempotent, **options)
 
     def enqueue(
         self,
@@ -336,50 +344,118 @@ class Client(RestClient):
 
     def start_run(
         self,
-        scope: Scope | None = None,
         definition: str | Mapping[str, object] = "domain_discovery",
-        **fields: object,
+        *,
+        input: Mapping[str, object] | BaseModel | None = None,  # noqa: A002
+        scope: Scope | None = None,
+        key: str | None = None,
+        reuse: bool = False,
+        timeout_s: int | None = None,
+        config: Mapping[str, Mapping[str, object]] | None = None,
+        name: str | None = None,
+        priority: Literal["critical", "high", "normal", "low", "background"] | None = None,
+        exclude: Sequence[str] | None = None,
+        rate_per_s: int | None = None,
+        exact: bool | None = None,
+        changed: bool | None = None,
+        max_age_days: int | None = None,
     ) -> Run:
-        """Start a run of existing targets or hosts, such as `Scope(targets=["example.com"])`.
+        """Start a run, and return at once.
 
-        `definition` is a name or a document. It needs no scope if it does not work on hosts.
-        `fields`, such as `input={…}`, `key` and `timeout_s`, are added to the body of `POST /v1/runs`. The
-        input is converted to JSON values, or raises `InvalidInput`.
+        ```python
+        run = client.start_run("release", input={"version": "1.4"}, key="release-1.4", reuse=True)
+        scan = client.start_run(scope=Scope(targets=["example.com"]))
+        ```
+
+        Args:
+            definition: The name of a saved or built-in definition, or a document.
+            input: Values for its tasks, which are converted to JSON.
+            scope: The existing targets or hosts that it scans.
+            key: No two open runs have the same key. Only for a definition that has none.
+            reuse: Whether to return the definition's latest run with that key instead, even if it has ended.
+            timeout_s: Replaces the definition's timeout.
+            config: By step, options that replace the definition's.
+            name: The run's name in lists.
+            priority: Which scans go first.
+            exclude: Hosts, networks and ports that this run does not scan.
+            rate_per_s: A further limit on its requests.
+            exact: Whether to leave out the targets' subdomains.
+            changed: Whether to check unchanged services only every `max_age_days`.
+
+        Raises:
+            InvalidInput: The input cannot be converted (`work.input`), or `definition` has another type.
+            ApiError: Such as `definition.unknown`, `run.input` or `run.key_taken`.
         """
-        if "input" in fields:
-            text = to_json(fields["input"], "input", MAX_VALUE_BYTES)
-            require_unmasked(fields["input"], text, "input")
-            fields["input"] = json.loads(text)
-        body = {"scope": scope.as_json() if scope else {}, "definition": definition, **fields}
-        return self.get_run(str(self.post("/v1/runs", body, idempotent=True)["run_id"]))
+        if not isinstance(cast("object", definition), str | Mapping):
+            detail = f"A {type(definition).__name__} is no definition. Pass its name, and a scope as scope=."
+            raise InvalidInput(detail, code="definition.invalid")
+        text = to_json(input or {}, "input", MAX_VALUE_BYTES)
+        require_unmasked(input or {}, text, "input")
+        fields = {
+            "definition": definition,
+            "input": json.loads(text),
+            "scope": scope.as_json() if scope else {},
+            "key": key,
+            "timeout_s": timeout_s,
+            "config": config,
+            "name": name,
+            "priority": priority,
+            "exclude": exclude,
+            "rate_per_s": rate_per_s,
+            "exact": exact,
+            "changed": changed,
+            "max_age_days": max_age_days,
+        }
+        body = {field: value for field, value in fields.items() if value is not None}
+        started = self.post("/v1/runs?reuse=true" if reuse else "/v1/runs", body, idempotent=True)
+        return self.get_run(str(started["run_id"]))
 
     def get_run(self, run_id: UUID | str) -> Run:
+        """Return a run with its steps, or raise `ApiError` (`run.not_found`)."""
         return Run.model_validate(self.get(f"/v1/runs/{run_id}"))
 
     def cancel_run(self, run_id: UUID | str) -> None:
+        """Cancel a run. If it is too late, raise `ApiError` (`run.closed` or `run.finishing`)."""
         self.post(f"/v1/runs/{run_id}/cancel")
 
-    def wait_for_run(self, run_id: UUID | str, timeout: float | None = None) -> Run:
-        """Wait until a run has ended, successfully or not, and return it.
+    def wait_for_run(
+        self, run_id: UUID | str, timeout: float | None = None, *, step_id: str | None = None
+    ) -> Run:
+        """Wait until a run has ended, successfully or not, or until its step `step_id` no longer waits.
 
-        Raises `TimeoutError` after `timeout` seconds.
+        Raises `TimeoutError` after `timeout` seconds. Under `runlane_queue`, where nothing would happen in
+        that time, it does so at once.
         """
-        for run in _sleep_through(_poll(lambda: self.get_run(run_id), timeout)):
-            if run.status in ("completed", *_UNSUCCESSFUL):
-                return run
-        raise TimeoutError(f"Run {run_id} did not end within {timeout} s.")
+        return next(_sleep_through(self._watch_run(run_id, timeout, step_id)))
 
     async def await_run(self, run_id: UUID | str, timeout: float | None = None) -> Run:  # noqa: ASYNC109
         """The async form of `wait_for_run`. It uses a thread for each request, and none in between."""
-        steps = _poll(lambda: self.get_run(run_id), timeout)
-        while (step := await asyncio.to_thread(next, steps, None)) is not None:
-            if isinstance(step, timedelta):
-                await asyncio.sleep(step.total_seconds())
-            elif step.closed_at:
-                return step
-        raise TimeoutError(f"Run {run_id} did not end within {timeout} s.")
+        steps = self._watch_run(run_id, timeout, None)
+        while isinstance(step := await asyncio.to_thread(steps.__next__), timedelta):  # noqa: ASYNC110
+            await asyncio.sleep(step.total_seconds())
+        return step
+
+    def _watch_run(
+        self, run_id: UUID | str, timeout: float | None, step_id: str | None
+    ) -> Iterator[Run | timedelta]:
+        """Yield times to sleep, and then the run."""
+        timeout = 0 if self._uses_worker else timeout
+        running = []
+        for run in _poll(lambda: self.get_run(run_id), timeout):
+            if (
+                isinstance(run, timedelta)
+                or run.closed_at
+                or (step_id and run.get_step(step_id).status != "waiting")
+            ):
+                yield run
+            else:
+                running = [step.step_id for step in run.steps if step.status == "running"]
+        raise TimeoutError(
+            f"Run {run_id} did not end within {timeout} s. It waits for: {', '.join(running)}."
+        )
 
     def runs(self, limit: int | None = None, **filters: object) -> Iterator[Run]:
+        """Yield up to `limit` runs, newest first. `filters` include `key`, `status`, `name` and `since`."""
         return map(Run.model_validate, self.items("/v1/runs", _query(filters), limit))
 
     def findings(self, limit: int | None = None, **filters: object) -> Iterator[Finding]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ClassVar, Self
 if TYPE_CHECKING:
     from pydantic import ValidationError
 
-    from runlane_sdk.models import WorkItem
+    from runlane_sdk.models import Run, WorkItem
 
 
 class Error(Exception):
@@ -124,6 +124,18 @@ class WorkFailed(Error):
         if item.reason == Skip.default_code:
             outcome = f"was skipped. {item.last_error or 'So was an item that it waits for.'}"
         return cls(f"Item {item.id} ({item.kind}) {outcome}", item)
+
+
+class RunFailed(Error):
+    """The awaited run failed or was cancelled. The message has the causes, and `run` the steps."""
+
+    default_code = "run.failed"
+
+    def __init__(self, run: "Run") -> None:
+        outcome = "was cancelled" if run.status == "cancelled" else "failed"
+        owed = [f"Owed undos: {', '.join(run.owed_undos)}."] if run.owed_undos else []
+        super().__init__(" ".join([f"Run {run.id} ({run.name}) {outcome}.", *run.causes, *owed]))
+        self.run = run
 
 
 class EventsMissed(Error):

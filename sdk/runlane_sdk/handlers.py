@@ -4,12 +4,14 @@ import asyncio
 import inspect
 import json
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import cached_property
 from importlib import import_module
 from itertools import count
 from typing import Any, ClassVar, Final, Generic, Protocol
@@ -34,6 +36,7 @@ from runlane_sdk.protocol import (
     ExtendMessage,
     ProgressMessage,
     UsageMessage,
+    WorkflowSpec,
     build_progress,
 )
 from runlane_sdk.round_trip import require_unmasked
@@ -159,8 +162,7 @@ class HandlerContext(Generic[PayloadT_co]):
         return function.result.decode(await asyncio.wrap_future(self._request(function, args)))
 
     def _request(self, function: Function[ArgsT, Any], args: ArgsT) -> Future[str]:
-        request = CallMessage(id=next(_REQUEST_IDS), name=function.name, args=function.args.encode(args))
-        return self._link.request(request)
+        return self._link.request(build_call(function.name, function.args.encode(args)))
 
     async def extend_lease(self, duration: timedelta) -> bool:
         """Extend the work item's lease to at least `duration` from now. Return False if the lease is lost.
@@ -171,6 +173,10 @@ class HandlerContext(Generic[PayloadT_co]):
         seconds = min(max(duration.total_seconds(), 0.0), MAX_EXTENSION_S)
         request = ExtendMessage(id=next(_REQUEST_IDS), duration_s=seconds)
         return bool(await asyncio.wrap_future(self._link.request(request)))
+
+
+def build_call(name: str, args: str) -> CallMessage:
+    return CallMessage(id=next(_REQUEST_IDS), name=name, args=args)
 
 
 def current_context() -> HandlerContext[Payload]:
@@ -224,6 +230,11 @@ class WorkHandler(Generic[PayloadT]):
         self.declared[kind] = self
         self.by_name[kind.name] = self
 
+    @cached_property
+    def signature(self) -> str:
+        """A digest of the types of a task's parameters and result, or empty if they are not declared."""
+        return ""
+
     def encode_result(self, value: object) -> str:
         """Convert a return value to JSON text, or raise `InvalidInput` (`work.result`)."""
         text = to_json(value, "result", MAX_VALUE_BYTES)
@@ -252,7 +263,35 @@ def handler(kind: WorkKind[PayloadT]) -> Callable[[HandlerFunction[PayloadT]], W
     return bind
 
 
+class HandlerGroup(ABC):
+    """A `Workflow`, as the process that loads an application sees it."""
+
+    @abstractmethod
+    def list_handlers(self) -> list[WorkHandler[Any]]: ...
+
+    @property
+    @abstractmethod
+    def spec(self) -> WorkflowSpec: ...
+
+
+def find_workflows(modules: Iterable[str]) -> tuple[WorkflowSpec, ...]:
+    """Return the workflows of these modules, or raise `InvalidInput` if two share a name."""
+    found: dict[str, WorkflowSpec] = {}
+    for module in modules:
+        for value in vars(import_module(module)).values():
+            if (
+                issubclass(type(value), HandlerGroup)
+                and found.setdefault(value.name, value.spec) != value.spec
+            ):
+                raise InvalidInput(
+                    f"Two workflows are named {value.name!r}. Rename one.", code="kind.duplicate"
+                )
+    return tuple(found.values())
+
+
 def _list_members(value: Any) -> Iterable[Any]:
+    if issubclass(type(value), HandlerGroup):
+        return list(value.list_handlers())
     if issubclass(type(value), type):
         return [each.__func__ if type(each) is staticmethod else each for each in vars(value).values()]
     return list(value) if type(value) in (list, tuple) else [value]
@@ -261,7 +300,7 @@ def _list_members(value: Any) -> Iterable[Any]:
 def find_handlers(modules: Iterable[str], *, may_be_empty: bool = False) -> dict[str, WorkHandler[Any]]:
     """Import `modules` and return their work item handlers, keyed by the name of the kind that they handle.
 
-    A handler is found if it is a module-level variable, or in a module-level list, tuple or class.
+    A handler is found if it is a module-level variable, or in a module-level list, tuple, class or workflow.
 
     Raises:
         InvalidInput: A module has no handler, unless `may_be_empty` (`kind.no_handler`), or a kind has two

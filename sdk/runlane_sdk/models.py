@@ -6,6 +6,7 @@ from uuid import UUID
 
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field
 
+from runlane_sdk.errors import InvalidInput
 from runlane_sdk.untyped import remove_tags
 
 
@@ -35,6 +36,7 @@ class WorkItem(WorkItemSummary):
 class RunStep(Resource):
     step_id: str
     status: str  # waiting, running, completed, failed, skipped or cancelled
+    for_each: str | None = None
     result: Any = None
     """The return value of a task that ran once, or the decision on an approval."""
 
@@ -50,6 +52,26 @@ class Run(Resource):
     closed_at: datetime | None
     steps: list[RunStep] = []
     """Empty in a list of runs."""
+    summary: dict[str, Any] | None = None
+    """Once it has ended, the causes of a failure and the gaps of a scan."""
+
+    @property
+    def causes(self) -> list[str]:
+        """A sentence for each reason why it failed or was cancelled."""
+        return [cause["text"] for cause in self.summary["causes"]] if self.summary else []
+
+    @property
+    def statuses(self) -> dict[str, str]:
+        """The status of each step, by its id."""
+        return {step.step_id: step.status for step in self.steps}
+
+    def get_step(self, step_id: str) -> RunStep:
+        """Return a step, or raise `InvalidInput` (`step.not_found`)."""
+        for step in self.steps:
+            if step.step_id == step_id:
+                return step
+        detail = f"Run {self.id} has no step {step_id!r}. Its version has: {', '.join(self.statuses)}."
+        raise InvalidInput(detail, code="step.not_found")
 
     @property
     def results(self) -> dict[str, Any]:

@@ -21,11 +21,12 @@ from datetime import datetime, timedelta
 from functools import cache
 from pathlib import PurePath
 from types import FrameType
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 from uuid import UUID
 
 from pydantic import BaseModel, Field, TypeAdapter
 
+from runlane_sdk.arguments import ResultRef
 from runlane_sdk.effects import (
     EVENT_NAME,
     MAX_AMOUNT,
@@ -49,6 +50,7 @@ from runlane_sdk.tracing import TRACEPARENT
 
 PROTOCOL_VERSION: Final = 8
 UNREADABLE: Final = "work.unreadable"  # The failure code for an item that other code may be able to run.
+WRONG_ARGUMENTS: Final = "step.arguments"  # The failure code for arguments that the right code cannot read.
 LOG_PREFIX: Final = "\x1e"  # Marks a `LogRecord` among the lines of the child's output.
 LENGTH_PREFIX: Final = struct.Struct(">I")
 MAX_FRAME_BYTES: Final = (
@@ -76,6 +78,10 @@ class AttemptRequest(BaseModel):
     scheduled_at: datetime | None = None
     traceparent: str | None = None
     has_typed_element: bool = False
+    signature: str | None = None
+    """The `Task.signature` that a workflow's step requires."""
+    results: dict[str, ResultRef] = {}
+    """By parameter, the results of other steps to add to the payload."""
 
 
 def build_attempt_mark(process_id: str) -> bytes:
@@ -129,6 +135,16 @@ Delay = Annotated[float, Field(ge=0, le=MAX_START_DELAY.total_seconds())]
 Usage = dict[str, Annotated[int | float, Field(ge=0, le=MAX_AMOUNT)]]
 
 
+class WorkflowSpec(Payload):
+    """A `Workflow` as its queue worker registers it."""
+
+    definition: dict[str, Any]
+    cron: str | None = None
+    time_zone: str = "UTC"
+    scope: dict[str, Any] = {}  # noqa: RUF012
+    workspace: str | None = None
+
+
 class ReadyMessage(Payload):
     """A handler process's message that it has imported its handlers and can accept work.
 
@@ -137,6 +153,7 @@ class ReadyMessage(Payload):
 
     type: Literal["ready"] = "ready"
     kinds: tuple[KindSpec, ...] = ()
+    workflows: tuple[WorkflowSpec, ...] = ()
     statements: frozenset[str] = frozenset()
     has_stop_hooks: bool = False
     retried_timeouts: frozenset[str] = frozenset()
@@ -345,14 +362,14 @@ def build_failure(
 
 
 def _denies_effect(error: BaseException) -> bool:
-    """Return whether the task's own code raised `PermanentError`.
+    """Return whether the task's own code raised `PermanentError`, or the task was not called.
 
     Runlane raises it too, as for a result that cannot be stored, without knowing what the task has done.
     """
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
     # A reply of the worker is raised by its future.
     is_own = bool(modules) and not modules[-1].startswith(("runlane_sdk.", "runlane.", "concurrent."))
-    return isinstance(error, PermanentError) and is_own
+    return isinstance(error, PermanentError) and (is_own or error.code == WRONG_ARGUMENTS)
 
 
 def _classify_safely(error: BaseException) -> FailureClassification:

@@ -1,7 +1,7 @@
 """What a task can read about the run whose step it is."""
 
 import json
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from datetime import datetime
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
@@ -9,6 +9,7 @@ from uuid import UUID
 
 from pydantic import BaseModel, Field, PydanticUserError, ValidationError
 
+from runlane_sdk.arguments import ResultRef
 from runlane_sdk.client import read_inventory
 from runlane_sdk.effects import Codec, Function
 from runlane_sdk.errors import InvalidInput, PermanentError
@@ -162,8 +163,29 @@ GET_STEP: Final = Function("runs.get_step", UUID, Step)
 """Takes the running item's id."""
 GET_JOB_RESULTS: Final = Function("runs.get_job_results", tuple[str, UUID | None], list[JobResult])
 """Returns a page of a step's results, after those of a subject."""
+GET_JOB_RESULT: Final = Function("runs.get_job_result", tuple[str, UUID], list[JobResult])
+"""Returns a step's result for one subject, if there is one."""
 GET_ELEMENT: Final = Function("runs.get_element", UUID, tuple[StepTask, Any])
 """Takes the running item's id. Returns the task that made its job's element, and the element as stored."""
+
+
+def add_results(payload: str, results: Mapping[str, ResultRef], call: Callable[[str, str], str]) -> str:
+    """Add the results of other steps to a payload's JSON text.
+
+    `call` calls the queue worker, with a function's name and its arguments as JSON text.
+    """
+
+    def ask(function: Function[Any, list[JobResult]], *args: object) -> list[JobResult]:
+        return function.result.decode(call(function.name, function.args.encode(args)))
+
+    values = json.loads(payload)
+    for name, ref in results.items():
+        jobs = ask(GET_JOB_RESULT if ref.subject_id else GET_JOB_RESULTS, ref.step_id, ref.subject_id)
+        while ref.is_fan_out and jobs and (page := ask(GET_JOB_RESULTS, ref.step_id, jobs[-1].subject_id)):
+            jobs += page
+        found = [as_plain_json(job.value) for job in jobs if job.status == "completed"]
+        values[name] = found if ref.is_fan_out else next(iter(found), None)
+    return json.dumps(values)
 
 
 def read_element() -> Any:

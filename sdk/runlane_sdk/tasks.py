@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache, update_wrapper
+from functools import cache, cached_property, update_wrapper
 from types import GenericAlias
 from typing import (
     Any,
@@ -25,6 +25,7 @@ from uuid import UUID
 
 from pydantic import Field, PydanticUserError, ValidationError, create_model
 
+from runlane_sdk.annotations import build_schema, digest_schemas
 from runlane_sdk.client import QUEUE_OVERRIDES, Client, EnqueueOptions, ItemHandle, Queue
 from runlane_sdk.effects import Codec, FollowUp, FollowUpOptions
 from runlane_sdk.errors import InvalidInput
@@ -41,6 +42,11 @@ ReturnT_co = TypeVar("ReturnT_co", covariant=True)
 T = TypeVar("T")
 
 _default_client: Final = cache(Client)
+
+
+def get_default_client() -> Client:
+    """Return the process's shared client. One made in a test may lack a connection, so is not kept."""
+    return Client() if QUEUE_OVERRIDES else _default_client()
 
 
 class KindOptions(TypedDict, total=False):
@@ -90,6 +96,11 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         self._signature = inspect.signature(function)
         parameters = self._signature.parameters.values()
         self._var_keyword = next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), "")
+        self.parameters: dict[str, Any] = {
+            each.name: hints.get(each.name, Any) for each in parameters if each.name != self._var_keyword
+        }
+        self.return_type: Any = hints.get("return", Any)
+        self.takes_any_keyword = bool(self._var_keyword)
         self._is_result_typed = "return" in hints
         self._result = Codec[Any](hints.get("return", Untyped))
         self._first_hint = hints.get(next(iter(self._signature.parameters), ""), Any)
@@ -112,6 +123,17 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> ReturnT_co:
         return self._function(*args, **kwargs)
+
+    @cached_property
+    def signature(self) -> str:
+        try:
+            return digest_schemas(self.kind.payload_schema, build_schema(self.return_type))
+        except PydanticUserError:
+            detail = (
+                f"Task {self.kind.name} has a parameter or result that JSON cannot carry. Annotate it with "
+                "a pydantic model, a dataclass or a standard type."
+            )
+            raise InvalidInput(detail, code="kind.contract") from None
 
     def __reduce__(self) -> str:
         """Pickle by name, like a function, so that a process pool can call the task."""

@@ -1,4 +1,4 @@
-"""A pytest plugin that runs handlers in the test's process, without a server."""
+"""A pytest plugin that runs tasks and workflows in the test's process, without a server."""
 
 import asyncio
 import inspect
@@ -9,6 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
+from pathlib import Path
 from typing import Any, Unpack
 from uuid import UUID, uuid4
 
@@ -27,10 +28,20 @@ from runlane_sdk.effects import (
 from runlane_sdk.errors import InvalidInput, PermanentError, Skip, WorkFailed, is_skip
 from runlane_sdk.handlers import GET_RESULTS, CurrentItem, HandlerContext, WorkHandler, use_context
 from runlane_sdk.hooks import attempt_hooks, run_hooks
+from runlane_sdk.inline_api import InlineApi, read_definition
+from runlane_sdk.inline_runs import Fault, get_handler
 from runlane_sdk.kinds import Payload, WorkKind, split_defaults
-from runlane_sdk.models import WorkItem
-from runlane_sdk.protocol import CallMessage, ExtendMessage, ProgressMessage, UsageMessage, build_success
+from runlane_sdk.models import Finding, Host, Run, Service, WorkItem
+from runlane_sdk.protocol import (
+    WRONG_ARGUMENTS,
+    CallMessage,
+    ExtendMessage,
+    ProgressMessage,
+    UsageMessage,
+    build_success,
+)
 from runlane_sdk.round_trip import as_stored
+from runlane_sdk.runs import RunHandle, StepRef, get_step_id
 from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
 from runlane_sdk.untyped import add_tags
 
@@ -95,10 +106,26 @@ class InlineQueue:
     Payloads and results are converted to JSON and back, as in production. If the task raises an exception,
     `enqueue` raises it too, except for `Skip`, which ends the item as in production. Follow-ups wait for
     `run_follow_ups`. Events and database writes are recorded.
+
+    A run executes as soon as it is started, until it ends or needs an approval or a value:
+
+    ```python
+    def test_failed_shipping_is_refunded(runlane_queue):
+        runlane_queue.fail(ship, ConnectionError("The carrier is down."))
+        run = checkout.start(order)
+        run.send(payment, Payment(charge_id="ch_1"))
+        assert run.wait().statuses["refund"] == "completed"
+    ```
+
+    Its tasks are retried as in production. Delays, waits and scan steps take no time, and nothing times out
+    unless the test says so. Put the `Host`, `Service` and `Finding` objects for its fan-outs in `inventory`.
     """
 
     def __init__(self, wait: Callable[[Awaitable[Any]], Any]) -> None:
         self.attempts: list[RecordedAttempt] = []
+        self.inventory: list[Host | Service | Finding] = []
+        self.faults: dict[str, Fault] = {}
+        self.api = InlineApi(self)
         self._items: dict[UUID, WorkItem] = {}
         self._keys: dict[str, UUID] = {}
         self._follow_ups: deque[Sequence[FollowUp]] = deque()  # One entry per attempt.
@@ -122,6 +149,51 @@ class InlineQueue:
     def stub(self, function: Function[ArgsT, ResultT], run: Callable[[ArgsT], ResultT]) -> None:
         """Register `run` as the test implementation of a function that handlers call via `context.call`."""
         self._functions[function.name] = lambda args: function.result.encode(run(function.args.decode(args)))
+
+    def save_definition(self, source: Path | str | Mapping[str, Any]) -> None:
+        """Let `Client().start_run(NAME)` start a definition, or the one in a YAML file, which needs PyYAML.
+
+        Import its tasks first. Its format and its JSON Schemas are checked only by a server.
+        """
+        definition = read_definition(source)
+        self.api.definitions[definition["name"]] = definition
+
+    def fail(
+        self,
+        step: StepRef[object] | str,
+        error: Exception,
+        *,
+        after_effect: bool = False,
+        times: int | None = None,
+    ) -> None:
+        """Make the attempts of a step raise `error`.
+
+        Args:
+            after_effect: Whether its function is called first, as if its worker died before reporting.
+            times: How many attempts fail, over all its jobs. By default, all do.
+        """
+        self.faults[get_step_id(step)] = Fault(error, after_effect, times)
+
+    def time_out(self, run: RunHandle | Run, step: StepRef[object] | str | None = None) -> None:
+        """Let a waiting approval or `receive` step exceed its timeout, or else the whole run."""
+        found = self.api.get_run(run.id)
+        found.time_out(get_step_id(step) if step else None)
+        found.advance()
+
+    def list_inventory(self, name: str) -> list[dict[str, Any]]:
+        """Return each `host`, `service` or `finding` in `inventory` as JSON values."""
+        return [
+            each.model_dump(mode="json") for each in self.inventory if type(each).__name__.lower() == name
+        ]
+
+    def run_attempt(self, handler: WorkHandler[Any], payload: str, attempt: int) -> Any:
+        """Run one attempt of a step's task on JSON text. Return its stored result, or raise its error."""
+        try:
+            item = self._add_item(handler, payload, attempt)
+        except InvalidInput as error:
+            error.code = WRONG_ARGUMENTS
+            raise
+        return self._record(handler, item, _Link(self.call, []), {})
 
     def stub_step(
         self,
@@ -177,8 +249,7 @@ class InlineQueue:
     def enqueue_items(
         self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
     ) -> list[ItemHandle[Any]]:
-        if not (handler := WorkHandler.by_name.get(kind) if isinstance(kind, str) else kind):
-            raise InvalidInput(f"Unknown task {kind!r}. Import its module in the test.", code="kind.unknown")
+        handler = get_handler(kind) if isinstance(kind, str) else kind
         return [self._attempt(handler, to_json(payload, "payload"), options) for payload in payloads]
 
     def run_follow_ups(self) -> None:
@@ -198,14 +269,7 @@ class InlineQueue:
         after = [self._get_item(getattr(each, "id", each)) for each in dependencies]
         if len({each.id for each in after}) < len(after):
             raise InvalidInput(REPEATED_DEPENDENCY, code="work.dependency")
-        payload = _parse_payload(text)
-        parsed = kind.kind.parse(json.dumps(payload))
-        item = CurrentItem(uuid4(), self._workspace_id, kind.kind.name, parsed, attempt=1)
-        self._items[item.id] = WorkItem.model_validate(
-            dict.fromkeys(WorkItem.model_fields)
-            | {"id": item.id, "kind": item.kind, "payload": payload, "status": "running"}
-            | {"attempt": 1, "attempts": 1, "blocked_by": []}
-        )
+        item = self._add_item(kind, text, 1)
         ending: dict[str, object] = {"status": "cancelled", "reason": Skip.default_code}
         try:
             if not any(each.reason == Skip.default_code for each in after):
@@ -218,6 +282,17 @@ class InlineQueue:
         self._items[item.id] = self._items[item.id].model_copy(update=ending)
         self._keys |= {key: item.id} if key else {}
         return ItemHandle(item.id, self, is_new=True)
+
+    def _add_item(self, kind: WorkHandler[Any], text: str, attempt: int) -> CurrentItem[Any]:
+        payload = _parse_payload(text)
+        parsed = kind.kind.parse(json.dumps(payload))
+        item = CurrentItem(uuid4(), self._workspace_id, kind.kind.name, parsed, attempt)
+        self._items[item.id] = WorkItem.model_validate(
+            dict.fromkeys(WorkItem.model_fields)
+            | {"id": item.id, "kind": item.kind, "payload": payload, "status": "running"}
+            | {"attempt": attempt, "attempts": attempt, "blocked_by": []}
+        )
+        return item
 
     def _record(
         self, kind: WorkHandler[Any], item: CurrentItem[Any], link: _Link, options: EnqueueOptions
@@ -283,7 +358,7 @@ def runlane_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 @pytest.fixture
 def runlane_queue(runlane_event_loop: asyncio.AbstractEventLoop) -> Iterator[InlineQueue]:
-    """Make every task's `enqueue` run the task immediately in the test's process (see `InlineQueue`)."""
+    """Make enqueued tasks and started runs execute at once in the test's process (see `InlineQueue`)."""
 
     async def resolve(awaitable: Awaitable[Any]) -> Any:
         return await awaitable

@@ -22,9 +22,9 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
 from runlane.registry.definitions.service import SavedDefinition, read_definition
 from runlane.registry.definitions.warnings import list_warnings
-from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS
 from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS
 
 _HELP: Final = (
     "Each entry under “jobs” is a step: “run” names its tool, “needs” the steps before it and “config” its "

@@ -49,12 +49,12 @@ from runlane.core.hosts import format_endpoint
 from runlane.core.names import TASKS_KIND
 from runlane.core.read_models import get_values
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, JobStatus, Priority
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS
 from runlane.registry.runs import queries, rerun
 from runlane.registry.runs.attempts import AttemptDetail
 from runlane.registry.runs.explain import JobDiagnosis
 from runlane.registry.runs.queries import Job, JobDetail
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk.step_graph import WORKFLOW_TOOLS
 
 _MAX_RETRIED: Final = 1_000
 

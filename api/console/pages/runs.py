@@ -43,7 +43,7 @@ from runlane.inventory import history
 from runlane.inventory.lists import counts
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
-from runlane.registry.lifecycle.step_graph import plan_cancellation, plan_rerun
+from runlane.registry.lifecycle.step_graph import plan_rerun
 from runlane.registry.runs import queries
 from runlane.registry.runs.imports import get_import
 from runlane.registry.runs.lookups import load_steps
@@ -51,6 +51,7 @@ from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize
 from runlane.registry.runs.queries import Run
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk.step_graph import plan_cancellation
 
 
 def is_blocked(run: Run) -> bool:

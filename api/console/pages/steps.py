@@ -19,11 +19,11 @@ from api.schemas import ReasonRequest
 from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
 from runlane.registry.lifecycle.states import TASK_SKIPPED, JobStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WorkflowTool
 from runlane.registry.runs import approvals
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS, summarize_error
 from runlane.registry.runs.queries import Job, JobDetail, Step
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
 
 MAX_APPROVALS: Final = 20
 MAX_JOBS: Final = 10

@@ -9,6 +9,7 @@ import typer
 
 from runlane.cli.choices import choices
 from runlane.cli.client import ApiClient, Json, console_url, get_field, load_profile, open_client
+from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import (
     DEFAULT_DEFINITION,
     PRIORITIES,
@@ -238,6 +239,7 @@ def list_runs(
     kind: Annotated[str | None, typer.Option(help=f"{choices('runlane.core.names:RunKind')}.")] = None,
     name: Annotated[str | None, typer.Option("--name", help="Filter by part of the name.")] = None,
     started_by: Annotated[str | None, typer.Option("--by", help="Filter by creator name.")] = None,
+    key: Annotated[str | None, typer.Option("--key", help="Filter by key, such as checkout/7.")] = None,
     owes_undo: Annotated[bool, typer.Option("--owes-undo", help="Only runs with an owed undo.")] = False,
     since: Since = None,
     until: Until = None,
@@ -247,7 +249,7 @@ def list_runs(
 ) -> None:
     """List runs, newest first."""
     query: dict[str, str | int | list[str]] = {"status": status or [], **scope_query(scope)}
-    query |= without_none(kind=kind, name=name, started_by=started_by, since=since, until=until)
+    query |= without_none(kind=kind, key=key, name=name, started_by=started_by, since=since, until=until)
     if owes_undo:
         query["owes_undo"] = "true"
     print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
@@ -349,6 +351,30 @@ def refuse_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFl
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/refuse", {"reason": reason})
     print_result(result, f"Refused step {step} of run {result['run_id']}.", as_json=as_json)
+
+
+@step_app.command("send")
+def send_value(
+    run: RunId,
+    step: StepId,
+    value: Annotated[str, typer.Argument(help="The value, as JSON.")],
+    by_key: Annotated[bool, typer.Option("--by-key", help="RUN is a key, such as checkout/7.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Give a receive step its value, even before it has started. Repeating that value has no effect."""
+    try:
+        body = {"value": json.loads(value)}
+    except ValueError as error:
+        detail = f"The value {value!r:.80} is not JSON: {error}. Put a text in double quotes."
+        raise CommandError(detail, ExitCode.USAGE) from None
+    with open_client() as client:
+        if by_key:
+            if not (found := next(client.items(PATH, {"key": run}, 1), None)):
+                raise CommandError(f"No run has the key {run!r}. See `runlane run show`.", ExitCode.USAGE)
+            run = str(found["id"])
+        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/send", body, idempotent=True)
+    outcome = "has received the value" if result["changed"] else "already had this value"
+    print_result(result, f"Step {step} of run {result['run_id']} {outcome}.", as_json=as_json)
 
 
 @step_app.command("settle")

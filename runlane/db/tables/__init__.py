@@ -21,6 +21,7 @@ from runlane.db.tables.definitions import (
     definition_versions,
     tools,
     workflow_definitions,
+    workflow_registrations,
 )
 from runlane.db.tables.execution import (
     compacted_jobs,

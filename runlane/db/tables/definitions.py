@@ -1,7 +1,7 @@
 """Tables for tools, connectors and definitions."""
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
 from runlane.db.tables.base import (
     NOW,
@@ -60,6 +60,7 @@ workflow_definitions = table(
     required("name", sa.Text),
     required("version", sa.Integer, default="1"),
     required("body", JSONB),
+    nullable("registration", JSONB),  # The application, modules and spec that saved it. NULL if a person did.
     created_at(),
     nullable("deleted_at", Timestamp),
     unique("workspace_id", "id"),
@@ -84,4 +85,17 @@ definition_versions = table(
     required("saved_at", Timestamp, default=NOW),
     sa.PrimaryKeyConstraint("definition_id", "version"),
     tenant_fk("definition_id", "workflow_definitions", ondelete="CASCADE"),
+)
+
+# A workflow that a queue worker has loaded from an application.
+workflow_registrations = table(
+    "workflow_registrations",
+    required("name", sa.Text),
+    required("worker", sa.Text),
+    required("application", sa.Text),
+    required("modules", ARRAY(sa.Text)),  # The modules that the worker was told to load.
+    required("spec", JSONB),
+    required("registered_at", Timestamp),  # When any worker first declared this spec.
+    required("live_until", Timestamp),
+    sa.PrimaryKeyConstraint("name", "worker"),
 )

@@ -68,6 +68,7 @@ job_histories = table(
     index(
         "job_histories_key", "workspace_id, key", where="key IS NOT NULL AND closed_at IS NULL", unique=True
     ),
+    index("job_histories_by_key", "workspace_id, key, created_at DESC, id DESC", where="key IS NOT NULL"),
     index("job_histories_rescans", "rescan_of, id", where="rescan_of IS NOT NULL"),
     index("job_histories_scans", "id", where="jobs_pruned_at IS NULL AND kind <> 'tasks'"),
     index("job_histories_open", "created_at", where="closed_at IS NULL"),
@@ -137,6 +138,7 @@ run_steps = table(
     required("handles_unknown", sa.Boolean, default="false"),
     required("is_forced", sa.Boolean, default="false"),  # A person runs this undo for unknown outcomes too.
     nullable("key_seed", sa.Uuid),  # The earlier run whose idempotency keys the step keeps.
+    nullable("received", JSONB),  # The value that was sent to a `receive` step.
     nullable("settlement", sa.Text),  # Who settled an owed undo, and why.
     sa.PrimaryKeyConstraint("run_id", "step_id"),
     unique("workspace_id", "run_id", "step_id"),

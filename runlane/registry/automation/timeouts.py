@@ -9,10 +9,10 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
-from runlane.registry.lifecycle.step_graph import plan_cancellation
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.lookups import load_steps, lock_run
 from runlane.registry.runs.service import set_failure
+from runlane_sdk.step_graph import plan_cancellation
 
 
 async def fail_run(conn: Connection, payload: Mapping[str, Any]) -> None:

@@ -22,10 +22,10 @@ from runlane.db import commands, query
 from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
 from runlane.db.tables import connectors, job_histories, run_steps, tools
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Tool
 from runlane.scanning.tools.connectors import CommandManifest, Connector, Manifest, read_manifest
+from runlane_sdk.step_graph import WORKFLOW_TOOLS
 
 QUOTA: Final = Quota("connector", connectors, 200)
 

@@ -1,32 +1,37 @@
-"""The options of the steps `wait` and `approval`."""
+"""The options of the steps `wait`, `receive` and `approval`."""
 
-import re
 from datetime import timedelta
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
-from pydantic import BeforeValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
 from runlane.core.validation import StrictModel
-from runlane.registry.lifecycle.step_graph import WorkflowTool
-
-MAX_DURATION: Final = timedelta(days=365)
-_SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
-
-
-def parse_duration(value: object) -> timedelta:
-    """Parse a text such as `10m`, or raise `ValueError`."""
-    match = re.fullmatch(r"([0-9]{1,8})([smhd])", str(value))
-    duration = timedelta(seconds=int(match[1]) * _SECONDS[match[2]]) if match else None
-    if not duration or duration > MAX_DURATION:
-        raise ValueError(f"{value!r:.64} is not a duration from 1s to 365d. Write it like 30s, 10m, 2h or 7d")
-    return duration
-
+from runlane.work.payload_schemas import check_schema
+from runlane_sdk.durations import parse_duration
+from runlane_sdk.step_graph import WorkflowTool
 
 _Duration = Annotated[timedelta, BeforeValidator(parse_duration)]
+JsonSchema = Annotated[dict[str, Any], AfterValidator(check_schema)]
 
 
 class WaitOptions(StrictModel):
-    duration: _Duration
+    until: str | None = Field(None, max_length=100)
+    """`$input.NAME`, or a step above whose result is the time."""
+    duration: _Duration | None = Field(None, validate_default=True)
+
+    @field_validator("duration")
+    @classmethod
+    def _require_one(cls, duration: timedelta | None, info: ValidationInfo) -> timedelta | None:
+        if (duration is None) == (info.data.get("until") is None):
+            raise ValueError("Exactly one of `duration` and `until` is required")
+        return duration
+
+
+class ReceiveOptions(StrictModel):
+    timeout: _Duration = timedelta(days=7)
+    value_schema: JsonSchema = Field({}, alias="schema")
+    optional: bool = False
+    """Whether the step completes with None, instead of failing, if no value comes in time."""
 
 
 class ApprovalOptions(StrictModel):
@@ -39,5 +44,6 @@ class ApprovalOptions(StrictModel):
 
 CONTROL_OPTIONS: Final[dict[str, type[StrictModel]]] = {
     WorkflowTool.WAIT: WaitOptions,
+    WorkflowTool.RECEIVE: ReceiveOptions,
     WorkflowTool.APPROVAL: ApprovalOptions,
 }

@@ -1,7 +1,7 @@
 """The inputs that a definition declares, and the validation of a run's input against them."""
 
 from collections.abc import Mapping
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Any, Final, Literal, Self
 
 import orjson
 from pydantic import Field, JsonValue, model_validator
@@ -9,7 +9,7 @@ from pydantic import Field, JsonValue, model_validator
 from runlane.core.errors import Invalid
 from runlane.core.json_values import find_unstorable
 from runlane.core.validation import MAX_ERRORS, StrictModel
-from runlane.work.payload_schemas import compile_pattern, compile_schema
+from runlane.work.payload_schemas import compile_pattern, compile_schema, list_schema_errors
 
 MAX_INPUTS: Final = 50
 INVALID_INPUT: Final = "run.input"
@@ -81,3 +81,13 @@ def validate_input(inputs: Mapping[str, InputSpec], values: Mapping[str, object]
             detail, code=INVALID_INPUT, fields={f"input.{name[:64]}": text for name, text in problems}
         )
     return {name: spec.default for name, spec in inputs.items() if spec.default is not None} | dict(values)
+
+
+def validate_against_schema(schema: Mapping[str, Any], values: Mapping[str, object]) -> dict[str, object]:
+    """Like `validate_input`, for a definition's `input_schema`."""
+    fields = schema.get("properties", {})
+    if errors := list_schema_errors(schema, values, "input"):
+        detail = f"The input does not fit the definition, which takes {', '.join(fields) or 'nothing'}."
+        raise Invalid(detail, code=INVALID_INPUT, fields=errors)
+    rules = {name: each for name, each in fields.items() if isinstance(each, dict)}
+    return {name: each["default"] for name, each in rules.items() if "default" in each} | dict(values)

@@ -1,10 +1,10 @@
 """Parsing and validation of scan definitions, which list a scan's steps and the events that start it.
 
-A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, inputs?, key?,
-timeout?, jobs: {id: {name?, run, needs?, if?, undoes?, handles_unknown?, for_each?, config?, tolerance?,
-fail_fast?, optional?}}}`.
+A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, inputs?, input_schema?,
+key?, timeout?, jobs: {id: {name?, run, needs?, if?, undoes?, handles_unknown?, for_each?, arguments?,
+signature?, config?, tolerance?, fail_fast?, optional?}}}`. `steps` can stand for `jobs`.
 
-`run` is a scan tool, a connector, `task:NAME`, `wait` or `approval`.
+`run` is a scan tool, a connector, `task:NAME`, `wait`, `receive` or `approval`.
 
 Each entry of `on` is an event name, or an object with `event` and filters such as `tags`. A filter is a list
 of values, and an event must match one value of every filter. Validation reports all errors at once, each with
@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Any, Final, Literal, Self
 
 import orjson
 from pydantic import (
@@ -39,15 +39,24 @@ from runlane.core.redaction.scrub import is_credential_name
 from runlane.core.redaction.values import MAX_INSPECTED_LENGTH, is_unusual
 from runlane.core.secret_refs import find_secret_names, is_reference
 from runlane.core.validation import StrictModel, field_errors, to_invalid
-from runlane.registry.definitions.control_options import CONTROL_OPTIONS, parse_duration
+from runlane.registry.definitions.control_options import CONTROL_OPTIONS, JsonSchema
 from runlane.registry.definitions.inputs import (
     INVALID_INPUT,
     MAX_INPUTS,
     InputName,
     InputSpec,
+    validate_against_schema,
     validate_input,
 )
-from runlane.registry.lifecycle.step_graph import (
+from runlane.scanning.catalog import TOOLS, config_errors
+from runlane.scanning.tools import Tool
+from runlane.scanning.tools.adapters.options import COMMON, schema_errors
+from runlane.scanning.tools.connectors import Connector
+from runlane_sdk.arguments import ELEMENT, INPUT, RESULT
+from runlane_sdk.durations import parse_duration
+from runlane_sdk.event_filter import MAX_TYPES, EventFilter, MinSeverity, TypePattern
+from runlane_sdk.scope import Scope
+from runlane_sdk.step_graph import (
     INVENTORY_SUBJECTS,
     TASK_PREFIX,
     WORKFLOW_TOOLS,
@@ -55,12 +64,6 @@ from runlane.registry.lifecycle.step_graph import (
     WorkflowTool,
     find_upstream,
 )
-from runlane.scanning.catalog import TOOLS, config_errors
-from runlane.scanning.tools import Tool
-from runlane.scanning.tools.adapters.options import COMMON, schema_errors
-from runlane.scanning.tools.connectors import Connector
-from runlane_sdk.event_filter import MAX_TYPES, EventFilter, MinSeverity, TypePattern
-from runlane_sdk.scope import Scope
 
 REQUEST: Final = "request"
 """The trigger name for a manual start. Every definition allows that, so it is accepted but not stored."""
@@ -143,6 +146,7 @@ MAX_OPTIONS_BYTES: Final = 256 * 1024
 """The maximum JSON size of all options of a run, which are stored with it and sent with each claim."""
 
 MAX_STEPS: Final = 100
+MAX_ARGUMENTS: Final = 50
 MAX_KEY_CHARS: Final = 200
 INLINE_CREDENTIAL_ERROR: Final = (
     "Options must not contain credentials. Refer to a secret with {secret_ref: NAME}."
@@ -170,6 +174,9 @@ _TASK: Final = re.compile(rf"{TASK_PREFIX}[!-~]{{1,200}}\Z")
 _NO_CONNECTORS: Final[Mapping[str, Connector]] = MappingProxyType({})
 
 
+_Name = Annotated[str, Field(pattern=r"^[^\x00-\x1f]{1,100}$")]
+
+
 class _StepDocument(StrictModel):
     name: str = Field("", max_length=200)
     run: str
@@ -182,6 +189,8 @@ class _StepDocument(StrictModel):
     handles_unknown: bool = False
     for_each: str | None = None
     fail_fast: bool = False
+    arguments: dict[_Name, _Name] = Field({}, max_length=MAX_ARGUMENTS)
+    signature: _Name | None = None
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
@@ -206,6 +215,10 @@ class _StepDocument(StrictModel):
             raise ValueError(f"`if: {self.condition}` needs `needs`. List the steps that this one follows")
         if self.for_each and not self.run.startswith(TASK_PREFIX):
             raise ValueError(f"Only a task takes `for_each`, and {self.run[:64]!r} is none. Remove it")
+        if (self.arguments or self.signature) and not self.run.startswith(TASK_PREFIX):
+            raise ValueError("Only a task takes `arguments` and `signature`. Put options in `config`")
+        if self.run == WorkflowTool.RECEIVE and (self.optional or self.tolerance):
+            raise ValueError("To go on without a value, set `optional: true` in the step's `config`")
         if self.run in CONTROL_OPTIONS and (self.optional or self.tolerance):
             raise ValueError(f"A step that runs {self.run!r} takes no `optional` or `tolerance`. Remove it")
         return self
@@ -228,6 +241,7 @@ class _DefinitionDocument(StrictModel):
     name: str = Field(min_length=1, max_length=100)
     on: Triggers = Field([])
     inputs: Annotated[dict[InputName, InputSpec], Field(max_length=MAX_INPUTS)] | None = None
+    input_schema: JsonSchema | None = None
     key: Annotated[str, Field(min_length=1, max_length=MAX_KEY_CHARS)] | InputKey | None = None
     timeout: str | None = None
     jobs: dict[Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,64}$")], _StepDocument] = Field(
@@ -275,6 +289,10 @@ class StepDefinition:
     """Whether a fan-out starts no more jobs once its tolerance is exceeded."""
     handles_unknown: bool = False
     """Whether an undo also runs for a job that may or may not have had its effect."""
+    arguments: Mapping[str, str] = field(default_factory=dict)
+    """By parameter, the step whose result it gets, or another source in `runlane_sdk.arguments`."""
+    signature: str | None = None
+    """If set, only a worker whose task has this `Task.signature` runs it."""
 
     @property
     def is_scan(self) -> bool:
@@ -315,6 +333,8 @@ class Definition:
     key: str | InputKey | None = None
     timeout: str | None = None
     """A duration such as `10m`."""
+    input_schema: Mapping[str, Any] | None = None
+    """A JSON Schema, for an input that `inputs` cannot describe."""
 
     @property
     def timeout_s(self) -> int | None:
@@ -335,6 +355,7 @@ class Definition:
             "name": self.name,
             "on": [trigger.as_json() for trigger in self.on] or None,
             "inputs": None if self.inputs is None else inputs,
+            "input_schema": self.input_schema,
             "key": self.key.model_dump() if isinstance(self.key, InputKey) else self.key,
             "timeout": self.timeout,
             "jobs": {step.step_id: _step_json(step) for step in self.steps},
@@ -351,6 +372,8 @@ class Definition:
                 if the definition has a key, since another one would let its runs overlap.
         """
         values = dict(values) if self.inputs is None else validate_input(self.inputs, values)
+        if self.input_schema is not None:
+            values = validate_against_schema(self.input_schema, values)
         if key is not None and self.key is not None:
             detail = f"The definition '{self.name}' has its own key. Leave out {key!r}."
             raise Invalid(detail, code="run.key", fields={"key": detail})
@@ -498,6 +521,8 @@ def parse_definition(
             task=step.run.partition(":")[2] or None,
             condition=Condition.UNDO if step.undoes else Condition(step.condition),
             for_each=step.for_each,
+            arguments=step.arguments,
+            signature=step.signature,
             fail_fast=step.fail_fast,
             handles_unknown=step.handles_unknown,
             needs=(step.undoes,) if step.undoes else tuple(step.needs),
@@ -509,11 +534,65 @@ def parse_definition(
         for step_id, step in document.jobs.items()
     )
     definition = Definition(
-        document.name, steps, tuple(document.on), document.inputs, document.key, document.timeout
+        document.name,
+        steps,
+        tuple(document.on),
+        document.inputs,
+        document.key,
+        document.timeout,
+        document.input_schema,
     )
-    if errors := dict(_trigger_errors(definition)):
+    if (
+        errors := dict(_schema_errors(definition))
+        or dict(_source_errors(definition))
+        or dict(_trigger_errors(definition))
+    ):
         raise Invalid(next(iter(errors.values())), code="definition.invalid", fields=errors)
     return definition
+
+
+def _schema_errors(definition: Definition) -> Iterator[tuple[str, str]]:
+    """A hostile schema can make validation slow, so only those who may write tasks can use one."""
+    if definition.inputs is not None and definition.input_schema is not None:
+        yield "input_schema", "A definition has either `inputs` or `input_schema`. Remove one."
+    if any(step.task for step in definition.steps):
+        return
+    problem = "Only a definition with a task takes a JSON Schema. Remove it, or add the task that reads it."
+    if definition.input_schema is not None:
+        yield "input_schema", problem
+    for step in definition.steps:
+        if step.tool_id == WorkflowTool.RECEIVE and "schema" in step.config:
+            yield f"jobs.{step.step_id}.config.schema", problem
+
+
+def _source_errors(definition: Definition) -> Iterator[tuple[str, str]]:
+    """Yield the path and the problem of each argument and each `until` that nothing can fill."""
+    for step in definition.steps:
+        sources = {f"arguments.{name}": source for name, source in step.arguments.items()}
+        if step.tool_id == WorkflowTool.WAIT and step.config.get("until"):
+            sources["config.until"] = str(step.config["until"])
+        known = _list_sources(definition, step) if sources else []
+        takes_any_input = definition.inputs is None and definition.input_schema is None
+        for path, source in sources.items():
+            if source not in known and not (takes_any_input and source.startswith(f"{INPUT}.")):
+                problem = (
+                    f"Cannot read {source!r}. Add that step to `needs`, or use one of: {', '.join(known)}."
+                )
+                yield f"jobs.{step.step_id}.{path}", problem
+
+
+def _list_sources(definition: Definition, step: StepDefinition) -> list[str]:
+    by_id = {each.step_id: each for each in definition.steps}
+    fields = definition.inputs or (definition.input_schema or {}).get("properties", {})
+    sources = [key for key in sorted(definition.upstream(step.step_id)) if not by_id[key].is_scan]
+    sources += [INPUT, *(f"{INPUT}.{name}" for name in fields)]
+    has_element = bool(step.for_each)
+    if step.condition is Condition.UNDO:
+        is_fan_out = bool(by_id[step.needs[0]].for_each)
+        if step.handles_unknown or is_fan_out == has_element:  # It undoes one job at a time.
+            sources.append(RESULT)
+            has_element = is_fan_out
+    return [*sources, ELEMENT] if has_element else sources
 
 
 def _trigger_errors(definition: Definition) -> Iterator[tuple[str, str]]:
@@ -534,7 +613,7 @@ def _trigger_errors(definition: Definition) -> Iterator[tuple[str, str]]:
 
 
 def _raw_steps(document: Mapping[str, object]) -> dict[str, dict[str, object]]:
-    jobs = document.get("jobs")
+    jobs = document.get("jobs", document.get("steps"))
     if not isinstance(jobs, dict) or len(jobs) > MAX_STEPS:
         return {}
     return {str(step_id)[:64]: step if isinstance(step, dict) else {} for step_id, step in jobs.items()}
@@ -552,7 +631,8 @@ def _tool_errors(
             tool = WorkflowTool.TASK
         elif tool not in TOOLS and tool not in connectors and tool not in CONTROL_OPTIONS:
             errors[f"jobs.{step_id}.run"] = (
-                f"Unknown tool {tool[:64]!r}; use a built-in tool, a connector, task:NAME, wait or approval"
+                f"Unknown tool {tool[:64]!r}; use a built-in tool, a connector, task:NAME, wait, "
+                "receive or approval"
             )
         if isinstance(config, dict) and ("config" in step or tool in CONTROL_OPTIONS):
             errors |= validate_options(tool, config, connectors.get(tool), f"jobs.{step_id}.config")
@@ -561,6 +641,8 @@ def _tool_errors(
 
 def _inline_secrets(tool_id: str, options: object, path: str) -> dict[str, str]:
     """Return an error, by path, for each option that looks like a credential in plain text."""
+    if tool_id == WorkflowTool.RECEIVE:  # Its schema can describe a credential, but holds none.
+        return {}
     if tool_id in WORKFLOW_TOOLS:
         return dict.fromkeys(_find_secrets(options, path, _is_task_secret), _TASK_CREDENTIAL_ERROR)
     return dict.fromkeys(_find_secrets(options, path, _is_secret), INLINE_CREDENTIAL_ERROR)
@@ -684,6 +766,10 @@ def _step_json(step: StepDefinition) -> dict[str, object]:
         raw["config"] = dict(step.config)
     if step.tolerance:
         raw["tolerance"] = step.tolerance
+    if step.arguments:
+        raw["arguments"] = dict(step.arguments)
+    if step.signature:
+        raw["signature"] = step.signature
     if step.fail_fast:
         raw["fail_fast"] = True
     if step.handles_unknown:
@@ -699,9 +785,12 @@ def load_definition(source: bytes | str | Mapping[str, object]) -> Mapping[str, 
     Raises:
         Invalid: `definition.invalid` if the source is too large or malformed.
     """
-    if isinstance(source, Mapping):
-        return source
     try:
-        return load_document(source, "a definition", MAX_SOURCE_BYTES)
+        document = (
+            source if isinstance(source, Mapping) else load_document(source, "a definition", MAX_SOURCE_BYTES)
+        )
     except DocumentError as error:
         raise Invalid(f"The definition is not valid: {error}", code="definition.invalid") from error
+    if "steps" in document and "jobs" not in document:
+        return {"jobs" if name == "steps" else name: value for name, value in document.items()}
+    return document

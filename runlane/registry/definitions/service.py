@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import delete, func, select, update
+from sqlalchemy import delete, func, null, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
@@ -215,7 +215,7 @@ async def save_definition(
     if replaced := await query.fetch_optional(conn, same_name, SavedDefinition):
         check_task_permission(list_task_steps(replaced.body), may_enqueue=audit.may_enqueue)
     await check_key_permission(conn, workspace_id, definition, may_enqueue=audit.may_enqueue)
-    changes = {"body": body, "version": workflow_definitions.c.version + 1}
+    changes = {"body": body, "version": workflow_definitions.c.version + 1, "registration": null()}
     upsert = (
         insert(workflow_definitions)
         .values(workspace_id=workspace_id, name=name, body=body)

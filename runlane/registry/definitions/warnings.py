@@ -6,8 +6,8 @@ from uuid import UUID
 from runlane.db.connection import Connection
 from runlane.registry.definitions.keys import find_key_uses
 from runlane.registry.definitions.model import Definition, StepDefinition
-from runlane.registry.lifecycle.step_graph import Condition, WorkflowTool
 from runlane.work.registry import load_kinds
+from runlane_sdk.step_graph import Condition, WorkflowTool
 
 
 async def list_warnings(conn: Connection, workspace_id: UUID, definition: Definition) -> list[str]:

@@ -42,7 +42,6 @@ from runlane.registry.jobs import check_jobs, elements, port_jobs, rotation, und
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.registry.lifecycle.guards import step_allows_sql
 from runlane.registry.lifecycle.states import STEPS, StepStatus, StepVerb
-from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLSET, Condition
 from runlane.registry.policies import exclusions
 from runlane.scanning.tools import Category, FanOut, Tool
 from runlane.scanning.tools.harmless import may_send_to
@@ -50,6 +49,7 @@ from runlane.scanning.tools.portlists import PRINTER_PORTS
 from runlane.scanning.tools.products import NON_WEB_SERVICES
 from runlane.scanning.tools.targets import TargetKind
 from runlane.scanning.tools.workloads import scans_port_list
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLSET, Condition
 
 CHUNK_SIZE: Final = 1_000
 """The number of targets, assets or services that one transaction creates assets or jobs for."""

@@ -25,8 +25,8 @@ from runlane.registry.jobs import admission
 from runlane.registry.jobs.dispatch import has_live_jobs
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB
 from runlane.registry.lifecycle.states import StepStatus
-from runlane.registry.lifecycle.step_graph import Condition, Step, find_upstream, tolerated_failures
 from runlane.scanning.tools import Category, FanOut
+from runlane_sdk.step_graph import Condition, Step, find_upstream, tolerated_failures
 
 MAX_LATE_ROUNDS: Final = 3
 """Rounds of late names per run. With a wildcard record, links could lead to new names without end."""

@@ -9,7 +9,7 @@ from runlane.db.connection import Connection
 from runlane.registry.lifecycle.events import CAUSE_EXCLUSION
 from runlane.registry.lifecycle.guards import FAILED, is_rerun
 from runlane.registry.lifecycle.states import JOBS, NO_ELEMENT, NO_LIST, TASK_SKIPPED, JobStatus, JobVerb
-from runlane.registry.lifecycle.step_graph import StepCounts
+from runlane_sdk.step_graph import StepCounts
 
 _COUNTS: Final = f"""
 SELECT count(*) FILTER (WHERE generation = 0) AS total, count(*) FILTER (WHERE completed_at IS NULL) AS live,

@@ -1,127 +1,101 @@
-"""The arguments of a step's task: its job's subject or element, its `config`, and the run's input.
+"""The work items of a step's jobs, and the check of their arguments before a run starts.
 
-The input fills the required parameters that are left, by name. It replaces a parameter's default only if the
-definition declares that input, so that starting a saved definition gives no control that its author withheld.
-
-An undo with `handles_unknown` also gets the arguments of the job that it undoes, by name, and its `result`.
+`runlane_sdk.arguments` decides what each parameter gets.
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
+from uuid import UUID
 
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection, Record
 from runlane.registry.definitions.model import Definition, StepDefinition
-from runlane.registry.lifecycle.step_graph import INVENTORY_SUBJECTS
 from runlane.work.kinds import AnyKind
-from runlane.work.registry import load_kinds, require_kind, validate_payload
-from runlane_sdk.kinds import KindSpec
-from runlane_sdk.untyped import as_plain_json
+from runlane.work.model import NewItem, build_item
+from runlane.work.registry import RegisteredKind, encode_payload, load_kinds, require_kind, validate_payload
+from runlane_sdk.arguments import RunArguments, split_results
+from runlane_sdk.kinds import KindSpec, OpenPayload, WorkKind
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX
 
-_RUN: Final = """
-SELECT h.input, h.definition -> 'inputs' AS declared,
-  (SELECT task FROM run_steps WHERE run_id = h.id AND step_id = $3) AS source_task
-FROM job_histories h WHERE h.workspace_id = $1 AND h.id = $2
-"""
-
-_UNDONE_STEP: Final = """
-SELECT s.* FROM run_needs n JOIN run_steps s ON (s.run_id, s.step_id) = (n.run_id, n.needs)
-WHERE n.workspace_id = $1 AND n.run_id = $2 AND n.step_id = $3
-"""
-
-RESULT: Final = "result"
-"""The parameter of an undo that gets its job's return value, or None if the outcome is unknown."""
+_RUN: Final = "SELECT definition, input FROM job_histories WHERE workspace_id = $1 AND id = $2"
 
 
 @dataclass(frozen=True, slots=True)
-class StepArguments:
-    """All that the payloads of one step's jobs have in common."""
+class StepItems:
+    """All that the work items of one step's jobs have in common."""
 
-    kinds: Mapping[str, AnyKind]
+    step_id: str
     task: str
-    for_each: str | None
-    config: Mapping[str, object]
-    input: Mapping[str, object]
-    declared_inputs: Collection[str] = ()
-    source_task: str | None = None
-    """The task of the step that `for_each` names."""
-    undone: "StepArguments | None" = None
-    """For an undo with `handles_unknown`, the arguments of its step."""
+    source_task: str | None
+    """The task of the step that it undoes or that `for_each` names."""
+    arguments: RunArguments
+    kinds: Mapping[str, AnyKind]
 
-    @property
-    def kind(self) -> KindSpec:
-        if not isinstance(kind := require_kind(self.kinds, self.task), KindSpec):
-            detail = f"{self.task} is Runlane's own kind of work. Use a task of your application."
-            raise Invalid(detail, code="kind.unknown")
-        return kind
+    def build(self, job: Record, label: str, provenance: Mapping[str, object]) -> NewItem:
+        """Return the item of a row of `jobs`, or raise `Invalid`."""
+        try:
+            values = self.arguments.bind_job(self.step_id, job["spec"], job["subject_id"])
+        except ValueError as error:
+            raise Invalid(f"The element cannot be read: {error!s:.200}", code="work.payload") from None
+        payload, results = split_results(values)
+        provenance = dict(provenance)
+        if results:
+            provenance["results"] = {
+                name: ref.model_dump(mode="json", exclude_defaults=True) for name, ref in results.items()
+            }
+        if signature := self.arguments.definition["jobs"][self.step_id].get("signature"):
+            # Its version may no longer be registered. The item then waits for a worker that has it.
+            provenance["signature"] = signature
+            is_known = self.task in self.kinds
+            kind = (
+                _get_kind(self.kinds, self.task)
+                if is_known
+                else WorkKind(name=self.task, payload=OpenPayload).spec
+            )
+            text = encode_payload(self.task, payload)
+        else:
+            kind = _get_kind(self.kinds, self.task)
+            text = validate_payload(_without_parameters(kind, results), payload)
+        if self._has_typed_element(job["spec"], payload):
+            provenance["has_typed_element"] = True
+        return build_item(kind, text, label=label, provenance=provenance)
 
-    @property
-    def parameter(self) -> str | None:
-        """The name of the parameter that gets the subject or element, which is empty if the task has none."""
-        return self.for_each if self.for_each in (None, *INVENTORY_SUBJECTS) else self.kind.first_parameter
-
-    @property
-    def _properties(self) -> dict[str, Any]:
-        return dict(self.kind.payload_schema.get("properties", {}))
-
-    def fill(self, subject: object, result: object = None) -> dict[str, object]:
-        """Return the payload of a job with this subject or element, without validating it."""
-        names = {
-            *self.kind.payload_schema.get("required", ()),
-            *(self._properties.keys() & self.declared_inputs),
-        }
-        payload = {name: value for name, value in self.input.items() if name in names}
-        if self.undone:
-            offered = self.undone.fill_with_defaults(subject) | {RESULT: result}
-            payload |= {name: offered[name] for name in self._properties if name in offered}
-        payload |= self.config
-        if self.parameter is not None:
-            payload[self.parameter] = subject
-        return payload
-
-    def fill_with_defaults(self, subject: object) -> dict[str, object]:
-        defaults = {name: each["default"] for name, each in self._properties.items() if "default" in each}
-        return defaults | self.fill(subject)
-
-    def build(self, spec: Mapping[str, Any]) -> tuple[KindSpec, str, dict[str, object]]:
-        """Return the kind, payload and further provenance of a job's item, or raise `Invalid`."""
-        if self.undone:
-            values = self.fill(_read_subject(spec["undone"]), _read_stored(spec["result"]))
-            return self.kind, validate_payload(self.kind, values), {}
-        element = _read_subject(spec)
-        if "element" not in spec:
-            return self.kind, validate_payload(self.kind, self.fill(element)), {}
+    def _has_typed_element(self, spec: Mapping[str, Any], payload: Mapping[str, object]) -> bool:
+        if "element" not in spec or not (parameter := self.arguments.find_element_parameter(self.step_id)):
+            return False
         source = self.kinds.get(self.source_task or "")
-        is_typed = element != spec["element"] or bool(source and source.result_type)
-        payload = validate_payload(self.kind, self.fill(element))
-        return self.kind, payload, {"has_typed_element": True} if is_typed else {}
+        return payload[parameter] != spec["element"] or bool(source and source.result_type)
 
 
-def _read_subject(spec: Mapping[str, Any]) -> object:
-    return _read_stored(spec["element"]) if "element" in spec else spec.get("subject")
+def _get_kind(kinds: Mapping[str, AnyKind], task: str) -> KindSpec:
+    if not isinstance(kind := require_kind(kinds, task), KindSpec):
+        detail = f"{task} is Runlane's own kind of work. Use a task of your application."
+        raise Invalid(detail, code="kind.unknown")
+    return kind
 
 
-def _read_stored(value: object) -> object:
-    try:
-        return as_plain_json(value)
-    except ValueError as error:
-        raise Invalid(f"The element cannot be read: {error!s:.200}", code="work.payload") from None
+def _without_parameters(kind: KindSpec, names: Collection[str]) -> KindSpec:
+    """Return a kind whose versions do not require the parameters that the handler's process fills."""
+    if not names:
+        return kind
+    required = [name for name in kind.payload_schema.get("required", ()) if name not in names]
+    changes: dict[str, object] = {"payload_schema": kind.payload_schema | {"required": required}}
+    if isinstance(kind, RegisteredKind):
+        changes["versions"] = tuple(_without_parameters(each, names) for each in kind.versions)
+    return kind.model_copy(update=changes)
 
 
-async def load(conn: Connection, step: Record) -> StepArguments:
-    """Read what is needed to build the payloads of a row of `run_steps`."""
-    ((given, declared, source),) = await conn.fetch(
-        _RUN, step["workspace_id"], step["run_id"], step["for_each"]
-    )
+async def load(conn: Connection, step: Record) -> StepItems:
+    """Read what is needed to build the items of a row of `run_steps`."""
+    ((definition, given),) = await conn.fetch(_RUN, step["workspace_id"], step["run_id"])
+    steps = definition["jobs"]
+    source_id = steps[step["step_id"]].get("undoes", step["for_each"])
+    source = None if source_id not in steps else steps[source_id]["run"].removeprefix(TASK_PREFIX)
     kinds = await load_kinds(conn, {step["task"], source or step["task"]})
-    undone = None
-    if step["handles_unknown"]:
-        (row,) = await conn.fetch(_UNDONE_STEP, step["workspace_id"], step["run_id"], step["step_id"])
-        undone = await load(conn, row)
-    return StepArguments(
-        kinds, step["task"], step["for_each"], step["config"], given, declared or (), source, undone
-    )
+    arguments = RunArguments(definition, given, partial(_get_kind, kinds))
+    return StepItems(step["step_id"], step["task"], source, arguments, kinds)
 
 
 async def check(conn: Connection, definition: Definition, given: Mapping[str, object]) -> None:
@@ -129,19 +103,16 @@ async def check(conn: Connection, definition: Definition, given: Mapping[str, ob
 
     `given` is the run's input.
     """
-    steps = [(step, step.task) for step in definition.steps if step.task]
-    kinds = await load_kinds(conn, {task for _, task in steps}) if steps else {}
-    by_step = {
-        step.step_id: StepArguments(kinds, task, step.for_each, step.config, given, definition.inputs or ())
-        for step, task in steps
-    }
+    if not (steps := [(step, step.task) for step in definition.steps if step.task]):
+        return
+    kinds = await load_kinds(conn, {task for _, task in steps})
+    arguments = RunArguments(definition.as_json(), given, partial(_get_kind, kinds))
     errors: dict[str, str] = {}
-    for step, _ in steps:
-        arguments = by_step[step.step_id]
-        if step.handles_unknown:
-            arguments = replace(arguments, undone=by_step[step.needs[0]])
+    for step, task in steps:
         try:
-            errors |= _find_errors(step, arguments)
+            kind = _get_kind(kinds, task)
+            if not step.signature:  # That was checked when its workflow was imported.
+                errors |= _find_errors(step, kind, arguments)
         except Invalid as error:
             errors[f"jobs.{step.step_id}.run"] = error.detail
     if errors:
@@ -149,32 +120,52 @@ async def check(conn: Connection, definition: Definition, given: Mapping[str, ob
         raise Invalid(detail, code="definition.invalid", fields=errors)
 
 
-def _find_errors(step: StepDefinition, arguments: StepArguments) -> dict[str, str]:
-    kind, parameter, at = arguments.kind, arguments.parameter, f"jobs.{step.step_id}"
+def _find_errors(step: StepDefinition, kind: KindSpec, arguments: RunArguments) -> dict[str, str]:
+    """Return no errors if the step fits any version of its task, or else those of the newest."""
+    parameter = arguments.find_element_parameter(step.step_id)
+    at = f"jobs.{step.step_id}"
     if parameter == "":
         return {f"{at}.for_each": f"Give the task {kind.name} a first parameter, which gets the element."}
     if parameter in step.config:
         return {f"{at}.config.{parameter}": "This parameter is set by `for_each`. Remove it from `config`."}
-    payload, errors = arguments.fill({}), {}
+    versions = kind.versions if isinstance(kind, RegisteredKind) else (kind,)
+    errors = [_find_version_errors(step, version, arguments) for version in versions]
+    return errors[0] if all(errors) else {}
+
+
+def _find_version_errors(step: StepDefinition, kind: KindSpec, arguments: RunArguments) -> dict[str, str]:
+    element: dict[str, object] = {}
+    payload, results = split_results(arguments.bind_job(step.step_id, {"subject": element}, UUID(int=0)))
     try:
-        validate_payload(kind, payload)
+        validate_payload(kind, payload | dict.fromkeys(results))
     except Invalid as error:
-        for path, message in error.fields.items():
-            name, _, inner = path.partition(".")
-            if arguments.undone and name == RESULT:
+        problems = error.fields
+    else:
+        return {}
+    at = f"jobs.{step.step_id}"
+    errors = {}
+    for path, message in problems.items():
+        name, _, inner = path.partition(".")
+        if name in step.arguments and name not in kind.payload_schema.get("properties", ()):
+            errors[f"{at}.arguments.{name}"] = (
+                f"The task {kind.name} has no such parameter. Add or remove it."
+            )
+        elif name in results:  # Its value is not known yet.
+            if step.handles_unknown and results[name].step_id in step.needs and not results[name].is_fan_out:
                 errors[f"{at}.handles_unknown"] = (
-                    f"The task {kind.name} gets None as `{RESULT}` if the outcome is unknown. Add `| None` "
-                    "to that parameter's annotation."
+                    f"The task {kind.name} gets None as `{name}` if the outcome is unknown. Add `| None` to "
+                    "that parameter's annotation."
                 )
-            elif name == (arguments.undone or arguments).parameter:
-                # The subject's own fields are not known yet, nor is an element's type.
-                if not inner and step.for_each in INVENTORY_SUBJECTS:
-                    hint = f"Give the task {kind.name} the parameter `{name}: runlane_sdk.{name.title()}`."
-                    errors[f"{at}.for_each"] = hint
-            elif name in payload and name not in step.config:
-                hint = f". `--input {name}:=VALUE` gives JSON" if isinstance(payload[name], str) else ""
-                errors[f"input.{path}"] = f"{message}{hint} (task {kind.name})"
-            else:
-                hint = "" if name in payload or not name else ". Set it here, or in the run's input"
-                errors[f"{at}.config.{path}".rstrip(".")] = f"{message}{hint} (task {kind.name})"
+        elif payload.get(name) is element:  # Nor are the subject's own fields, or an element's type.
+            if not inner and step.for_each in INVENTORY_SUBJECTS:
+                hint = (
+                    f"Give the task {kind.name} the parameter `{name}: runlane_sdk.{step.for_each.title()}`."
+                )
+                errors[f"{at}.for_each"] = hint
+        elif name in payload and name not in step.config:
+            hint = f". `--input {name}:=VALUE` gives JSON" if isinstance(payload[name], str) else ""
+            errors[f"input.{path}"] = f"{message}{hint} (task {kind.name})"
+        else:
+            hint = "" if name in payload or not name else ". Set it here, or in the run's input"
+            errors[f"{at}.config.{path}".rstrip(".")] = f"{message}{hint} (task {kind.name})"
     return errors

@@ -26,12 +26,11 @@ from runlane.registry.jobs.step_counts import count_step_jobs
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED, JobEnding, copy_attempts, end_jobs, start_jobs
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.lifecycle.states import TASK_SKIPPED, JobStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import Step, exceeds_tolerance
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.work.enqueue import enqueue
-from runlane.work.model import build_item
 from runlane.work.queries import ITEM_WARNING
 from runlane.work.states import SKIPPED, WorkStatus
+from runlane_sdk.step_graph import Step, exceeds_tolerance
 
 MAX_WAITING: Final = 100
 """Items of one step that wait in the work queue."""
@@ -100,7 +99,7 @@ WHERE s.run_id = $1 AND s.step_id = $2
 
 _LOCK_NEXT: Final = f"""
 SELECT n.* FROM run_steps s, LATERAL (SELECT {_FREE} AS free {AS_LOOKUP}) f, LATERAL (
-  SELECT j.id, j.spec {_NOT_ENQUEUED} LIMIT greatest(f.free, 0) FOR UPDATE OF j SKIP LOCKED) n
+  SELECT j.id, j.subject_id, j.spec {_NOT_ENQUEUED} LIMIT greatest(f.free, 0) FOR UPDATE OF j SKIP LOCKED) n
 WHERE s.run_id = $1 AND s.step_id = $2
 """
 
@@ -286,29 +285,25 @@ async def _enqueue_or_fail(conn: Connection, step: Record, due: Sequence[Record]
 
 async def _enqueue(conn: Connection, step: Record, due: Sequence[Record]) -> None:
     """Enqueue an item for each job, or end the job if its outcome is already known."""
-    arguments, label = await task_arguments.load(conn, step), names.run_subject(step["run_id"])
+    step_items = await task_arguments.load(conn, step)
+    label = names.run_subject(step["run_id"])
     earlier = (
         await conn.fetch(_LINK_EARLIER, [job["id"] for job in due], step["resumes"])
         if step["resumes"]
         else []
     )
     items, endings = {}, {row["id"]: JobEnding(*row) for row in earlier}
-    for job_id, spec in due:
+    for job in due:
+        job_id = job["id"]
+        spec = job["spec"]
         if "reason" in spec:
             endings.setdefault(job_id, JobEnding(job_id, spec["reason"], spec["error"]))
         if job_id in endings:
             continue
         try:
-            kind, payload, provenance = arguments.build(spec)
+            items[job_id] = step_items.build(job, label, {"job": str(job_id), "hops": step["hops"]})
         except Invalid as error:  # A deploy has changed the task, or the subject does not fit its annotation.
             endings[job_id] = JobEnding(job_id, TASK_FAILED, f"{error.code}: {error.describe()}")
-        else:
-            items[job_id] = build_item(
-                kind,
-                payload,
-                label=label,
-                provenance={"job": str(job_id), "hops": step["hops"], **provenance},
-            )
     await end_jobs(conn, list(endings.values()))
     if items:
         results = await enqueue(conn, step["workspace_id"], list(items.values()))

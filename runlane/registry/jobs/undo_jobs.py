@@ -43,8 +43,7 @@ async def fetch_subjects(conn: Connection, undo: Record, limit: int) -> tuple[li
 
     A subject's `spec` has the `reason` and `error` with which its job must fail, or else:
 
-    - `key`, the idempotency key, if it undoes exactly one job;
-    - `undone` and `result`, that job's `spec` and result, with `handles_unknown`;
+    - `key` and `undone`, the idempotency key and the `spec` of a job, if it undoes exactly that one;
     - `element`, with `for_each`.
     """
     (step,) = await conn.fetch(_UNDONE_STEP, undo["workspace_id"], undo["run_id"], undo["step_id"])
@@ -74,10 +73,12 @@ async def fetch_subjects(conn: Connection, undo: Record, limit: int) -> tuple[li
 
 
 def _build_for_job(undo: Record, step: Record, job: Record) -> Subject:
-    spec = {"position": job["spec"].get("position"), "key": derive_key(step["seed"], job)}
-    if undo["handles_unknown"]:
-        spec |= {"undone": job["spec"], "result": job["result"]}
-    elif not (job["is_known"] or undo["is_forced"]):
+    spec = {
+        "position": job["spec"].get("position"),
+        "key": derive_key(step["seed"], job),
+        "undone": job["spec"],
+    }
+    if not (job["is_known"] or undo["handles_unknown"] or undo["is_forced"]):
         error = (
             f"Step {step['step_id']!r} did not complete, but may have had its effect (idempotency key "
             f"{spec['key']}). This undo did not run, because it lacks `handles_unknown`."

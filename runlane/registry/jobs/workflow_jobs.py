@@ -21,16 +21,21 @@ from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
 from runlane.bridge.events.payloads.automation import ApprovalRequested
 from runlane.core import names
 from runlane.db.connection import Connection, Record
-from runlane.registry.definitions.control_options import ApprovalOptions, WaitOptions
+from runlane.registry.definitions.control_options import ApprovalOptions, ReceiveOptions, WaitOptions
 from runlane.registry.lifecycle.guards import LIVE_JOB, job_allows_sql
 from runlane.registry.lifecycle.states import JOBS, NO_ELEMENT, TASK_SKIPPED, JobStatus, JobVerb
-from runlane.registry.lifecycle.step_graph import WorkflowTool
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.model import AttemptOutcome
+from runlane_sdk.arguments import INPUT
+from runlane_sdk.durations import parse_end_time
+from runlane_sdk.step_graph import WorkflowTool
+from runlane_sdk.untyped import as_plain_json
 
 TASK_FAILED: Final = "task_failed"
 REFUSED: Final = "refused"
 NOT_APPROVED: Final = "not_approved"
+NOT_RECEIVED: Final = "not_received"
+NO_TIME: Final = "no_time"
 """The reasons for which these jobs fail."""
 
 AWAITS_APPROVAL: Final = "awaits approval"
@@ -96,10 +101,17 @@ VALUES ($1, $2, $3, $4, $5, $6)
 """
 
 _LOCK_CONTROL_JOB: Final = f"""
-SELECT j.id, j.workspace_id, j.tool_id, j.status, s.config
+SELECT j.id, j.workspace_id, j.tool_id, j.status, j.run_id, s.config, s.received::text
 FROM jobs j JOIN run_steps s USING (run_id, step_id)
 WHERE j.run_id = $1 AND j.step_id = $2 AND j.{LIVE_JOB}
 FOR UPDATE OF j
+"""
+_END_TIME: Final = f"""
+SELECT clock_timestamp(), CASE WHEN $2 ^@ '{INPUT}.' THEN h.input -> substr($2, {len(INPUT) + 2}) ELSE (
+  SELECT j.result FROM run_steps s JOIN jobs j ON j.run_id = coalesce(s.copied_from, s.run_id)
+  WHERE s.run_id = h.id AND s.step_id = $2 AND j.step_id = $2 AND j.subject_id = j.run_id
+  ORDER BY j.generation DESC LIMIT 1) END
+FROM job_histories h WHERE h.id = $1
 """
 _SECONDS_LEFT: Final = "SELECT extract(epoch FROM due_at - clock_timestamp())::float8 FROM jobs WHERE id = $1"
 
@@ -154,18 +166,17 @@ async def end_jobs(conn: Connection, endings: Sequence[JobEnding]) -> None:
 
 
 async def advance_control_job(conn: Connection, run_id: UUID, step_id: str) -> tuple[UUID, float] | None:
-    """Lock the job of a wait or an approval, start its clock, and end it if its time has come. Idempotent.
+    """Lock the job of a wait, receive or approval, start its clock, and end it if it is over. Idempotent.
 
     Returns:
         The job's id and the seconds that it has left, or None if the step has no unfinished job.
     """
     if not (job := await conn.fetchrow(_LOCK_CONTROL_JOB, run_id, step_id)):
         return None
-    if job["tool_id"] == WorkflowTool.WAIT:
-        duration, ending = WaitOptions.model_validate(job["config"]).duration, JobEnding(job["id"])
-    else:
-        duration = ApprovalOptions.model_validate(job["config"]).timeout
-        ending = JobEnding(job["id"], NOT_APPROVED, f"Nobody approved the step within {duration}.")
+    if job["received"] is not None:
+        await end_jobs(conn, [JobEnding(job["id"], result=job["received"])])
+        return None
+    duration, ending = await _plan_timer(conn, job)
     await start_jobs(conn, [job["id"]], duration)
     if (job["tool_id"], job["status"]) == (WorkflowTool.APPROVAL, JobStatus.PENDING):
         payload = ApprovalRequested(run_id=run_id, step_id=step_id, question=job["config"].get("message"))
@@ -177,6 +188,26 @@ async def advance_control_job(conn: Connection, run_id: UUID, step_id: str) -> t
         return job["id"], left_s
     await end_jobs(conn, [ending])
     return None
+
+
+async def _plan_timer(conn: Connection, job: Record) -> tuple[timedelta, JobEnding]:
+    """Return how long a job that starts now may last, and how it then ends."""
+    if job["tool_id"] == WorkflowTool.APPROVAL:
+        timeout = ApprovalOptions.model_validate(job["config"]).timeout
+        return timeout, JobEnding(job["id"], NOT_APPROVED, f"Nobody approved the step within {timeout}.")
+    if job["tool_id"] == WorkflowTool.RECEIVE:
+        timeout = ReceiveOptions.model_validate(job["config"] | {"schema": {}}).timeout
+        if job["config"].get("optional"):
+            return timeout, JobEnding(job["id"])
+        return timeout, JobEnding(job["id"], NOT_RECEIVED, f"No value was sent within {timeout}.")
+    options = WaitOptions.model_validate(job["config"])
+    if options.duration:
+        return options.duration, JobEnding(job["id"])
+    ((now, end),) = await conn.fetch(_END_TIME, job["run_id"], options.until)
+    try:
+        return parse_end_time(as_plain_json(end), now), JobEnding(job["id"])
+    except ValueError as error:
+        return timedelta(0), JobEnding(job["id"], NO_TIME, f"Cannot wait until {options.until}: {error}")
 
 
 def _build_event(leaf: Leaf[Any], job: Record, **details: object) -> Envelope:

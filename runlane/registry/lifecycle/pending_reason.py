@@ -13,8 +13,8 @@ from typing import Final
 from runlane.core import names
 from runlane.core.read_models import read_model
 from runlane.registry.lifecycle.states import MAX_FAILURES, StepStatus
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
 from runlane.scanning.catalog import required_programs
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 
 MAX_COUNTED_AHEAD: Final = 10_000
 """Jobs ahead in line are counted up to this number and then reported as "more than" it."""

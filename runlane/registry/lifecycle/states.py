@@ -12,6 +12,9 @@ from runlane.core.errors import ImpossibleTransition
 from runlane.core.state_machine import StateMachine
 from runlane.registry.lifecycle.retry_backoff import release_delay, retry_delay
 from runlane.scanning.tools.outcomes import Outcome
+from runlane_sdk.step_graph import RunVerb as RunVerb  # noqa: PLC0414
+from runlane_sdk.step_graph import StepStatus as StepStatus  # noqa: PLC0414
+from runlane_sdk.step_graph import StepVerb as StepVerb  # noqa: PLC0414
 
 
 class JobStatus(StrEnum):
@@ -59,28 +62,6 @@ JOBS: Final = StateMachine(
 )
 
 
-class StepStatus(StrEnum):
-    """The status of a step."""
-
-    WAITING = "waiting"  # a dependency has not ended
-    RUNNING = "running"  # its jobs are being admitted or executed
-    COMPLETED = "completed"  # all jobs ended, with failures within the tolerance
-    FAILED = "failed"  # too many of its jobs failed
-    SKIPPED = "skipped"  # a dependency did not complete, `if` or `undoes` did not apply, or it raised Skip
-    CANCELLED = "cancelled"  # it, its run or too many of its jobs were cancelled, or its saga stopped
-
-
-class StepVerb(StrEnum):
-    """An action that changes a step's status."""
-
-    OPEN = "open"
-    COMPLETE = "complete"
-    FAIL = "fail"
-    SKIP = "skip"
-    DECLINE = "decline"  # every job's task raised Skip, or had no element
-    CANCEL = "cancel"
-
-
 STEPS: Final = StateMachine(
     name="step",
     initial=StepStatus.WAITING,
@@ -107,15 +88,6 @@ class RunStatus(StrEnum):
     COMPLETED = "completed"  # no step failed or was cancelled
     FAILED = "failed"  # a step failed, or an undo is owed
     CANCELLED = "cancelled"  # the run was cancelled, or a step was and none failed
-
-
-class RunVerb(StrEnum):
-    """An action that changes a run's status."""
-
-    START = "start"
-    COMPLETE = "complete"
-    FAIL = "fail"
-    CANCEL = "cancel"
 
 
 RUNS: Final = StateMachine(

@@ -18,7 +18,10 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.jobs import admission, dispatch
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, advance_control_job
 from runlane.registry.lifecycle.states import RUNS, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import (
+from runlane.registry.policies.pauses import is_paused_sql
+from runlane.registry.runs import cancel, service
+from runlane.registry.runs.lookups import load_steps
+from runlane_sdk.step_graph import (
     WORKFLOW_TOOLSET,
     Step,
     WorkflowTool,
@@ -28,9 +31,6 @@ from runlane.registry.lifecycle.step_graph import (
     unreachable_steps,
     withdrawn_steps,
 )
-from runlane.registry.policies.pauses import is_paused_sql
-from runlane.registry.runs import cancel, service
-from runlane.registry.runs.lookups import load_steps
 
 _LOCK_RUN: Final = f"""
 SELECT h.id, h.workspace_id, h.status, h.owner, h.blocked_reason,

@@ -23,9 +23,9 @@ from runlane.db.tables import job_histories, operations
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.registry.definitions.permission import check_cancel_permission
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS
 from runlane.registry.runs import cancel
 from runlane.registry.runs.cancel import OperationRow, cancel_jobs
+from runlane_sdk.step_graph import WORKFLOW_TOOLS
 
 CAUSES: Final = {
     AuditAction.JOBS_CANCEL: "operation",

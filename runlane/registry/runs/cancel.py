@@ -59,7 +59,6 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
-from runlane.registry.lifecycle.step_graph import Step, owed_undos, plan_cancellation
 from runlane.registry.policies import pauses
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
@@ -67,6 +66,7 @@ from runlane.registry.runs.lookups import LockedRun, is_step, load_steps, lock_r
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.admin import cancel_items
 from runlane.work.model import ItemSelector
+from runlane_sdk.step_graph import Step, owed_undos, plan_cancellation
 
 CHUNK_SIZE: Final = 1_000
 """Jobs cancelled per transaction."""

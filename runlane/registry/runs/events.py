@@ -26,7 +26,7 @@ from runlane.db.tables import job_histories, pending_scan_events, projects
 from runlane.registry.lifecycle.events import CAUSE_EXCLUSION, CAUSE_RUN
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_rerun
 from runlane.registry.lifecycle.states import JOBS, OUT_OF_SCOPE, JobVerb, RunVerb
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 
 TARGETS_PER_CHUNK: Final = 2_000
 """The usual number of targets per transaction."""

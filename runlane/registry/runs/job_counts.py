@@ -18,9 +18,9 @@ from runlane.registry.jobs.finalization import FinalizedAttempt
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import Step
 from runlane.registry.runs.outcome import REASON_DESCRIPTIONS
 from runlane.scanning.tools.outcomes import Outcome
+from runlane_sdk.step_graph import Step
 
 RETRIED: Final = "retried"
 

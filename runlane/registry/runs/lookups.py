@@ -19,7 +19,7 @@ from runlane.db.status_guards import status_in
 from runlane.db.tables import job_histories, jobs, run_needs, run_steps
 from runlane.registry.lifecycle.guards import is_outcome_unknown_sql, is_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, STEPS, JobStatus, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import Condition, Step
+from runlane_sdk.step_graph import Condition, Step
 
 RUN_HINT: Final = "See `runlane run list`."
 JOB_HINT: Final = "See `runlane job list`. Jobs that found nothing new are deleted after some days."

@@ -12,9 +12,9 @@ from runlane.db.connection import Connection
 from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import NO_WORKER, StepStatus
-from runlane.registry.lifecycle.step_graph import Condition
 from runlane.scanning.catalog import PROGRAMS
 from runlane.scanning.tools import Toolset
+from runlane_sdk.step_graph import Condition
 
 # A join and the ends of its branches stay, because inherited dependencies would change what it means.
 _OPTIONAL: Final = f"""

@@ -21,7 +21,7 @@ from runlane.db.crud import require_found
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.findings.silence import describe_silence, list_silent_targets
 from runlane.registry.jobs.check_jobs import MAX_SITE_ADDRESSES
-from runlane.registry.jobs.workflow_jobs import NOT_APPROVED, REFUSED, TASK_FAILED
+from runlane.registry.jobs.workflow_jobs import NO_TIME, NOT_APPROVED, NOT_RECEIVED, REFUSED, TASK_FAILED
 from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import (
     NO_ELEMENT,
@@ -37,7 +37,6 @@ from runlane.registry.lifecycle.states import (
     RunStatus,
     StepStatus,
 )
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
 from runlane.registry.policies.logins import list_login_sites
 from runlane.registry.runs.lookups import RUN_HINT
 from runlane.registry.runs.optional_steps import ProgramUsage, list_program_usage
@@ -45,6 +44,7 @@ from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from runlane.scanning.tools.portlists import MAX_PORT, MalformedPorts, parse_ports
+from runlane_sdk.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
 
 MAX_SUBJECTS: Final = 20
 MAX_SAVED_SUBJECTS: Final = 50_000
@@ -87,6 +87,8 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     OUTCOME_UNKNOWN: "The undo did not run, because the outcome of its step is unknown",
     REFUSED: "The approval was refused",
     NOT_APPROVED: "The approval timed out",
+    NOT_RECEIVED: "No value was sent in time",
+    NO_TIME: "The wait got no valid time",
     "upstream_failed": "An earlier step did not complete",
     _FOUND_LATE: "Found too late for this run",
     _DEFERRED: f"A site is checked on {MAX_SITE_ADDRESSES} addresses per run. Later runs check these in turn",

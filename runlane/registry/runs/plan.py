@@ -19,9 +19,9 @@ from runlane.registry.fleet.routing import ZONE_SQL, Routes
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET
 from runlane.registry.runs.lookups import STEP_NEEDS
 from runlane.registry.runs.start import RunRequest, resolve_request, start_run
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 
 MAX_ADMITTED: Final = 5_000
 """Maximum number of jobs that a dry run counts per step. Beyond it, the count is a lower bound."""

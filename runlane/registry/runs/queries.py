@@ -7,8 +7,9 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import case, func, select
+from sqlalchemy import case, func, select, text
 
+from runlane.core.errors import Conflict
 from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
@@ -28,12 +29,11 @@ from runlane.db.tables import (
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.targets.selection import has_host_in, hosts_in, is_in_scope, targets_in
 from runlane.registry.fleet.service import SHOWN_STATUS
-from runlane.registry.lifecycle.guards import IN_PROGRESS
+from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import TASK_PREFIX, Condition, WorkflowTool
 from runlane.registry.runs.attempts import Attempt, JobError, list_attempts, list_errors
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
-from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS
+from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step
 from runlane.registry.runs.progress import (
     Estimate,
     JobCountCache,
@@ -42,6 +42,7 @@ from runlane.registry.runs.progress import (
     estimate_run,
     estimate_step,
 )
+from runlane_sdk.step_graph import TASK_PREFIX, WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition, WorkflowTool
 
 MAX_LISTED_TARGETS: Final = 1_000
 MAX_LISTED_TARGET_VALUES: Final = 10
@@ -240,6 +241,7 @@ class RunFilter:
     scope: Scope = field(default_factory=Scope)
     """Matches the runs that selected any of its hosts."""
     owes_undo: bool = False
+    key: str | None = None
 
 
 @read_model
@@ -329,7 +331,7 @@ _RUNS: Final = select(*query.columns(job_histories, Run))
 
 
 async def list_runs(conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest) -> Page[Run]:
-    """Return one page of a workspace's runs, except old runs whose jobs have been deleted."""
+    """Return one page of a workspace's runs. Only a key finds old runs whose jobs have been deleted."""
     filters = replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
     # Uses the index job_histories_list.
     return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page, Run)
@@ -338,7 +340,8 @@ async def list_runs(conn: Connection, workspace_id: UUID, filters: RunFilter, pa
 def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     """Build the unordered query for `list_runs`. The scope must be resolved."""
     runs = job_histories.c
-    conditions = [runs.workspace_id == workspace_id, runs.jobs_pruned_at.is_(None)]
+    conditions = [runs.workspace_id == workspace_id]
+    conditions.append(runs.jobs_pruned_at.is_(None) if filters.key is None else runs.key == filters.key)
     if filters.status:
         conditions.append(runs.status.in_(filters.status))
         # Unless `since` already limits the scan, let the planner use the indexes of open runs.
@@ -465,6 +468,42 @@ async def _list_steps(conn: Connection, workspace_id: UUID, run_id: UUID, counts
     while left:  # `jsonb` does not keep the order of a saved definition's steps.
         steps.append(left.pop(next(key for key, each in left.items() if left.keys().isdisjoint(each.needs))))
     return steps
+
+
+@read_model
+class StepResult:
+    """The outcome of one job of a task, receive or approval step."""
+
+    id: UUID = described("The job's id.")
+    status: JobStatus
+    value: object = described("The task's return value, the received value or the decision.")
+
+
+_RESULT_ORDERS: Final[Orders] = {"position": (jobs.c.subject_id, jobs.c.id)}
+
+
+async def list_step_results(
+    conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str, page: PageRequest
+) -> Page[StepResult]:
+    """Return one page of a step's results, also if an earlier run has executed it.
+
+    Raises:
+        NotFound: `run.not_found`, `step.not_found`.
+        Conflict: `step.pruned` if retention has deleted jobs of the step.
+    """
+    await get_run_summary(conn, workspace_id, run_id)
+    step = select(EXECUTED_IN).where(run_steps.c.workspace_id == workspace_id, is_step(run_id, step_id))
+    source_id = require_found(await query.fetch_value(conn, step), "step", step_id, "See `runlane run show`.")
+    in_step = (jobs.c.workspace_id == workspace_id, jobs.c.run_id == source_id, jobs.c.step_id == step_id)
+    kept = select(func.count()).where(*in_step).scalar_subquery()
+    is_pruned = (run_steps.c.tool_id.in_(WORKFLOW_TOOLS), run_steps.c.jobs_total > kept)
+    if page.after is None and await query.exists(conn, run_steps, is_step(source_id, step_id), *is_pruned):
+        raise Conflict(
+            f"The results of step '{step_id}' are past their retention period.", code="step.pruned"
+        )
+    statement = select(jobs.c.id, jobs.c.status, jobs.c.result.label("value"))
+    statement = statement.where(*in_step, jobs.c.toolset == WORKFLOW_TOOLSET, text(f"NOT {is_rerun('jobs')}"))
+    return await fetch_page(conn, statement, _RESULT_ORDERS, page, StepResult)
 
 
 _FIRST_TARGETS: Final = """

@@ -45,14 +45,7 @@ from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.events import job_created_event
 from runlane.registry.lifecycle.guards import takes_reruns_sql
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, JobVerb, Priority, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import (
-    WORKFLOW_TOOLS,
-    RerunPlan,
-    Step,
-    plan_job_rerun,
-    plan_rerun,
-    ready_steps,
-)
+from runlane.registry.lifecycle.step_graph import RerunPlan, plan_job_rerun, plan_rerun
 from runlane.registry.runs.lookups import (
     JobSnapshot,
     LockedRun,
@@ -74,6 +67,7 @@ from runlane.registry.runs.start import (
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
 from runlane.scanning.tools.outcomes import Outcome
+from runlane_sdk.step_graph import WORKFLOW_TOOLS, Step, ready_steps
 
 CAUSE: Final = "rerun"
 """The `jobs.cause` and `job_histories.trigger` of a rerun that a user requested."""
@@ -142,10 +136,11 @@ UPDATE run_steps s SET
     ELSE executed.resumes || executed.run_id END,
   key_seed = CASE WHEN s.step_id <> ALL ($renewed) THEN coalesce(executed.key_seed, executed.run_id) END,
   settlement = CASE WHEN s.step_id <> ALL ($repeated) THEN last.settlement END,
+  received = CASE WHEN s.step_id <> ALL ($renewed) THEN last.received END,
   is_forced = s.step_id IS NOT DISTINCT FROM $forced::text
 FROM run_steps last JOIN run_steps executed
   ON (executed.run_id, executed.step_id) = (coalesce(last.copied_from, last.run_id), last.step_id)
-WHERE s.run_id = $into AND s.task IS NOT NULL AND last.run_id = $run_id AND last.step_id = s.step_id
+WHERE s.run_id = $into AND last.run_id = $run_id AND last.step_id = s.step_id
 """
 
 _TAKES_RERUNS: Final = f"SELECT {takes_reruns_sql('s')} FROM run_steps s WHERE (run_id, step_id) = ($1, $2)"
@@ -378,7 +373,7 @@ async def _repeat_steps(
 
 
 async def _continue_steps(conn: Connection, run_id: UUID, into: UUID, plan: RerunPlan) -> None:
-    """Pass the finished jobs, idempotency keys and settlements of a run's task steps on to its rerun."""
+    """Pass a run's finished jobs, idempotency keys, settlements and received values on to its rerun."""
     await query.execute(
         conn,
         _CONTINUE_STEPS,

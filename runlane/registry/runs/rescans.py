@@ -35,7 +35,6 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
-from runlane.registry.lifecycle.step_graph import Condition
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanning.catalog import TOOLS
@@ -44,6 +43,7 @@ from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import format_ports, parse_ports
 from runlane.scanning.tools.workloads import scans_port_list
+from runlane_sdk.step_graph import Condition
 
 MANUAL_FINDING_NOTE: Final = (
     "A person reported this finding, so no scan or retest can check it. "

@@ -39,11 +39,11 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
-from runlane.registry.lifecycle.step_graph import Condition, Step, decide_step_end
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
 from runlane.registry.runs.lookups import is_step, load_steps
 from runlane.registry.runs.optional_steps import remove_unavailable_steps
+from runlane_sdk.step_graph import Condition, Step, decide_step_end
 
 MAX_FAILURE_CHARS: Final = 1_000
 

@@ -8,8 +8,8 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories, run_steps
 from runlane.registry.lifecycle.states import RUNS
-from runlane.registry.lifecycle.step_graph import owed_undos
 from runlane.registry.runs.lookups import is_step, load_steps, lock_run, lock_step
+from runlane_sdk.step_graph import owed_undos
 
 
 async def settle_undo(conn: Connection, ref: StepIdentity, audit: AuditContext) -> list[str]:

@@ -39,7 +39,6 @@ from runlane.registry.definitions.service import configure_definition, read_defi
 from runlane.registry.jobs import admission, task_arguments
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS
 from runlane.registry.lifecycle.states import Priority, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 from runlane.registry.policies import pauses
 from runlane.registry.policies.logins import add_login_sites
 from runlane.registry.policies.rate_limits import check_rates_sufficient
@@ -48,6 +47,7 @@ from runlane.registry.runs.lookups import LockedRun, lock_run
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.exclusions import Exclusion, infer_exclusion
 from runlane.scanning.tools.targets import MAX_RUN_ADDRESSES
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 NO_TARGET: Final = "run.no_target"
 KEY_TAKEN: Final = "run.key_taken"
@@ -288,6 +288,26 @@ async def start_run(conn: Connection, request: StartRun) -> StartedRun:
         conn, request.workspace_id, run_id, delay_s=0 if request.trigger == "event" else RELAY_DELAY_S
     )
     return StartedRun(run_id, jobs)
+
+
+async def find_same_run(conn: Connection, request: StartRun) -> tuple[UUID, RunStatus] | None:
+    """Return the definition's latest run with the key that a request would get, whether or not it has ended.
+
+    Until the transaction ends, other such calls for the key wait. Raises `run.input` or `run.key`.
+    """
+    _, key = request.definition.prepare_start(request.input, request.key)
+    if key is None:
+        return None
+    await locks.lock(conn, f"run-key/{request.workspace_id}/{key}")
+    run = job_histories.c
+    latest = (
+        select(run.id, run.status)
+        .filter_by(workspace_id=request.workspace_id, key=key)
+        .where(run.definition["name"].astext == request.definition.name)
+        .order_by(run.created_at.desc(), run.id.desc())
+    )
+    row = await query.fetch_record(conn, latest.limit(1))
+    return (row["id"], RunStatus(row["status"])) if row else None
 
 
 async def write_run(conn: Connection, request: StartRun, *, merge_only: bool = False) -> UUID:

@@ -9,15 +9,23 @@ from runlane.db.connection import Connection, Record
 from runlane.registry.jobs.elements import derive_key
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import STEPS
-from runlane.registry.lifecycle.step_graph import Condition, find_upstream
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.queries import RESULTS_PER_PAGE
 from runlane.work.registry import load_kinds
-from runlane_sdk.steps import GET_ELEMENT, GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
+from runlane_sdk.step_graph import Condition, find_upstream
+from runlane_sdk.steps import (
+    GET_ELEMENT,
+    GET_JOB_RESULT,
+    GET_JOB_RESULTS,
+    GET_STEP,
+    JobResult,
+    Step,
+    StepTask,
+)
 
 # The item's provenance only finds the job. The job's own column proves that the item is its.
 _JOB: Final = f"""
-SELECT j.id, j.run_id, j.step_id, j.subject_id, j.spec - ARRAY['element', 'undone', 'result'] AS spec,
+SELECT j.id, j.run_id, j.step_id, j.subject_id, j.spec - ARRAY['element', 'undone'] AS spec,
   h.input, h.scheduled_at, coalesce(s.key_seed, h.id) AS seed,
   (SELECT needs FROM run_needs n
    WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id) AND s.condition = '{Condition.UNDO}') AS undoes
@@ -45,7 +53,8 @@ SELECT j.subject_id, j.spec ->> 'host' AS host, j.status, j.result AS value, coa
    ORDER BY last_occurred_at DESC LIMIT 1), j.reason) AS error
 FROM (SELECT * FROM jobs j WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND NOT {is_rerun("j")}
         AND NOT ($5 AND copied_from IS NOT NULL)
-        AND subject_id > $4 ORDER BY subject_id FETCH FIRST {RESULTS_PER_PAGE} ROWS WITH TIES) j
+        AND subject_id BETWEEN $4 AND $6
+      ORDER BY subject_id FETCH FIRST {RESULTS_PER_PAGE} ROWS WITH TIES) j
 ORDER BY j.subject_id, j.ordinal
 """
 
@@ -58,6 +67,7 @@ WHERE j.workspace_id = $1 AND j.id = $2
 def register(functions: WorkerFunctions) -> None:
     functions.add_function(GET_STEP, _get_step)
     functions.add_function(GET_JOB_RESULTS, _get_results)
+    functions.add_function(GET_JOB_RESULT, _get_result)
     functions.add_function(GET_ELEMENT, _get_element)
 
 
@@ -103,6 +113,16 @@ async def _get_element(context: CallContext, _item_id: UUID) -> tuple[StepTask, 
 
 async def _get_results(context: CallContext, request: tuple[str, UUID | None]) -> list[JobResult]:
     step_id, after = request
+    first = UUID(int=after.int + 1 if after else 0)
+    return await _read_results(context, step_id, first, UUID(int=2**128 - 1))
+
+
+async def _get_result(context: CallContext, request: tuple[str, UUID]) -> list[JobResult]:
+    step_id, subject_id = request
+    return await _read_results(context, step_id, subject_id, subject_id)
+
+
+async def _read_results(context: CallContext, step_id: str, first: UUID, last: UUID) -> list[JobResult]:
     async with context.pool.acquire() as conn:
         job, steps = await _load(conn, context)
         if not (step := steps.get(step_id)):
@@ -114,12 +134,6 @@ async def _get_results(context: CallContext, request: tuple[str, UUID | None]) -
         if step["is_pruned"]:
             detail = f"The results of step {step_id!r} are past their retention period. Rerun the whole run."
             raise Invalid(detail, code="step.pruned")
-        rows = await conn.fetch(
-            _RESULTS,
-            context.workspace_id,
-            step["run_id"],
-            step_id,
-            after or UUID(int=0),
-            step_id == job["undoes"],
-        )
+        is_undo = step_id == job["undoes"]
+        rows = await conn.fetch(_RESULTS, context.workspace_id, step["run_id"], step_id, first, is_undo, last)
     return [JobResult(**row) for row in rows]

@@ -586,6 +586,8 @@ class WorkExecutor:
             scheduled_at=provenance.get("scheduled_at"),
             traceparent=provenance.get("traceparent"),
             has_typed_element=provenance.get("has_typed_element", False),
+            signature=provenance.get("signature"),
+            results=provenance.get("results", {}),
         )
         return Submission(
             request, partial(self._on_message, item, child), Destination(item.log_fields, item.log)

@@ -28,6 +28,7 @@ from runlane_sdk.protocol import (
     FrameDecoder,
     ReadyMessage,
     SuccessMessage,
+    WorkflowSpec,
     frame,
     parse_message,
 )
@@ -55,6 +56,8 @@ class Program:
     modules: tuple[str, ...]
     directory: Path | None = None
     kinds: tuple[AnyKind, ...] = ()
+    workflows: tuple[WorkflowSpec, ...] = ()
+    application: str = ""
 
 
 @dataclass(frozen=True, slots=True)

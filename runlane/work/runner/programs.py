@@ -53,7 +53,7 @@ async def load_application(
     kinds = tuple(each.model_copy(update={"application": name}) for each in child.ready.kinds)
     for kind in kinds:
         validate_trigger(kind)
-    return replace(program, kinds=kinds)
+    return replace(program, kinds=kinds, workflows=child.ready.workflows, application=name)
 
 
 def _name_directory(directory: Path) -> str:

@@ -31,15 +31,19 @@ from runlane_sdk.handlers import (
     CurrentItem,
     HandlerContext,
     WorkHandler,
+    build_call,
     find_handlers,
+    find_workflows,
     use_context,
 )
 from runlane_sdk.hooks import HOOKS, attempt_hooks, run_hooks
+from runlane_sdk.kinds import Payload
 from runlane_sdk.protocol import (
     LENGTH_PREFIX,
     LOG_PREFIX,
     PROTOCOL_VERSION,
     UNREADABLE,
+    WRONG_ARGUMENTS,
     AttemptMessage,
     AttemptRequest,
     CallMessage,
@@ -190,14 +194,28 @@ class Attempt:
             with self._lock:
                 self._has_ended, self._task = True, None
 
-    def _call_with_hooks(self, handler: WorkHandler[Any], effects: AttemptEffects) -> str:
+    def _read_payload(self, handler: WorkHandler[Payload]) -> Payload:
         request = self._request
+        if request.signature and request.signature != handler.signature:
+            detail = (
+                f"This run needs another version of {request.kind}, whose parameters or result have other "
+                "types. Start a worker with the code that the run began with, or cancel the run."
+            )
+            raise InvalidInput(detail, code=UNREADABLE)
+        text = request.payload
+        if request.results:
+            from runlane_sdk.steps import add_results
+
+            text = add_results(text, request.results, lambda *call: self.request(build_call(*call)).result())
         try:
-            payload = handler.kind.parse(request.payload)
+            return handler.kind.parse(text)
         except InvalidInput as error:
-            error.code = UNREADABLE
+            error.code = WRONG_ARGUMENTS if request.signature else UNREADABLE
             raise
-        item = CurrentItem(**vars(request) | {"payload": payload})
+
+    def _call_with_hooks(self, handler: WorkHandler[Any], effects: AttemptEffects) -> str:
+        fields = self._request.model_dump(exclude={"payload", "signature", "results"})
+        item = CurrentItem(**fields, payload=self._read_payload(handler))
         attributes: dict[str, str | int] = {"runlane.item": str(item.id), "runlane.attempt": item.attempt}
         context = HandlerContext(item, self, effects)
         set_handler(_INTERRUPT, self._raise_if_stopped)
@@ -372,7 +390,9 @@ def _load(config: dict[str, Any]) -> dict[str, WorkHandler[Any]]:
         _add_to_path(os.getcwd())
         django.set_up()
     handlers = django.find_handlers(config["modules"])
-    handlers |= find_handlers(config["modules"], may_be_empty=bool(handlers))
+    handlers |= find_handlers(
+        config["modules"], may_be_empty=bool(handlers or find_workflows(config["modules"]))
+    )
     django.add_hooks()
     return handlers
 
@@ -409,6 +429,7 @@ def serve(config_json: str) -> None:
     try:
         handlers = _load(config)
         kinds = tuple(each.kind.spec for each in handlers.values()) if config["is_application"] else ()
+        workflows = find_workflows(config["modules"])
         run_hooks("start", loop.run_until_complete)
         tracing.add_hooks()
     except BaseException as error:  # noqa: BLE001  # Application code can raise anything.
@@ -422,6 +443,7 @@ def serve(config_json: str) -> None:
     channel.send(
         ReadyMessage(
             kinds=kinds,
+            workflows=workflows,
             statements=frozenset(Statement.declared),
             has_stop_hooks=bool(HOOKS["stop"]),
             retried_timeouts=frozenset(

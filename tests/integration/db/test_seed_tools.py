@@ -4,8 +4,8 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.maintenance.migrate import seed_tools
-from runlane.registry.lifecycle.step_graph import WorkflowTool
 from runlane.scanning.catalog import TOOLS
+from runlane_sdk.step_graph import WorkflowTool
 
 pytestmark = pytest.mark.integration
 

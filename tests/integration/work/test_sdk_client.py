@@ -77,10 +77,10 @@ async def test_running_api_accepts_a_kind_once_it_is_registered(client: Client, 
 
 async def test_run_is_started_listed_and_cancelled(client: Client) -> None:
     with pytest.raises(ApiError, match="not found"):
-        await to_thread(client.start_run, Scope(targets=["shop.example.com"]))
+        await to_thread(client.start_run, scope=Scope(targets=["shop.example.com"]))
     await to_thread(client.post, "/v1/targets", {"value": "shop.example.com"})
 
-    run = await to_thread(client.start_run, Scope(targets=["shop.example.com"]), name="ours")
+    run = await to_thread(client.start_run, scope=Scope(targets=["shop.example.com"]), name="ours")
     await to_thread(client.cancel_run, run.id)
 
     assert (await to_thread(client.wait_for_run, run.id, 60)).status == "cancelled"

@@ -8,9 +8,10 @@ from uuid import UUID
 from runlane.core.errors import Conflict, Forbidden
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.definitions.permission import check_cancel_permission
-from runlane.registry.lifecycle import step_graph
 from runlane.registry.lifecycle.states import RUNS, STEPS, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import Step, StepCounts
+from runlane.registry.lifecycle.step_graph import plan_rerun
+from runlane_sdk import step_graph
+from runlane_sdk.step_graph import Step, StepCounts
 from tests.support.registry.step_cases import ELEMENTS, Job, Outcome, State
 
 
@@ -154,7 +155,7 @@ class ModelEngine:
 
     async def rerun(self, from_step: str | None, *, failed: bool) -> str | None:
         try:
-            plan = step_graph.plan_rerun(self._graph, from_step, failed=failed)
+            plan = plan_rerun(self._graph, from_step, failed=failed)
         except Conflict as error:
             return error.code
         self._runs += 1

@@ -1,30 +1,21 @@
 """Joins, unknown outcomes, owed undos, stopping and partial reruns, advanced one transaction at a time."""
 
 from collections.abc import AsyncIterator
-from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
 
 import pytest
 import pytest_asyncio
 
-from runlane.bridge.bus.audit import AuditContext
 from runlane.maintenance.retention import find_old_jobs
-from runlane.registry.jobs import task_jobs
-from runlane.registry.runs import service, task_functions
-from runlane.registry.runs.advance import AdvanceRequest, advance_run
-from runlane.registry.runs.cancel import cancel_jobs
-from runlane.work.applications import register_kinds
-from runlane.work.claims import claim_items
+from runlane.registry.runs import task_functions
 from runlane.work.functions import CallContext
 from runlane.work.leases import release_leases
 from runlane.work.model import ClaimedItem
 from runlane.work.states import SKIPPED
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
-from tests.support.registry.run_harness import RunHarness
-from tests.support.registry.task_steps import CLAIM, KINDS, Runs, echo, read_key
-from tests.support.work.work_queue_harness import QueueHarness
+from tests.support.registry.manual_runs import Flow
+from tests.support.registry.task_steps import echo
 
 pytestmark = pytest.mark.integration
 
@@ -32,79 +23,6 @@ CHARGE = {"run": "task:steps.charge", "config": {"cents": 500}}
 CHARGE_EACH = {"run": "task:steps.charge", "for_each": "list"}
 REFUND = {"run": "task:steps.refund", "undoes": "charge", "handles_unknown": True}
 PLAIN_REFUND = echo() | {"undoes": "charge"}
-
-
-class Flow:
-    """Acts as the workflow, the lanes and the queue worker of a run, and then of its latest rerun."""
-
-    def __init__(self, runs: Runs) -> None:
-        self.runs = runs
-        self.queue = QueueHarness(runs.api.pool, runs.caller.workspace_id)
-        self.id = ""
-
-    async def start(self, elements: list[int] | None = None, **steps: Any) -> None:
-        """With `elements`, the run also has the step `list`, which has returned them."""
-        self.id = await self.runs.start(steps | ({"list": echo()} if elements else {}))
-        if elements:
-            await self.complete(result=elements)
-
-    async def post(self, verb: str, caller: Caller | None = None, **body: object) -> Any:
-        return await (caller or self.runs.caller).http.post(f"/v1/runs/{self.id}/{verb}", json=body)
-
-    async def rerun(self, **body: object) -> None:
-        await self.advance()
-        self.id = (await self.runs.post(f"runs/{self.id}/rerun", **body))["run_id"]
-
-    async def advance(self) -> None:
-        run_id = UUID(self.id)
-        async with self.runs.api.pool.acquire() as conn, conn.transaction():
-            # Cancelled tasks have had their time to stop.
-            await conn.execute(
-                "UPDATE jobs SET completed_at = now() - interval '1 min' WHERE status = 'cancelled'"
-            )
-            await service.adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
-            await advance_run(conn, AdvanceRequest(run_id, "test"))
-            while steps := await task_jobs.find_steps(conn):
-                for step in steps:
-                    for each in await task_jobs.advance_step(conn, *step) or ():
-                        await cancel_jobs(conn, each.workspace_id, each.job_ids, AuditContext())
-                await advance_run(conn, AdvanceRequest(run_id, "test"))
-
-    async def claim(self, slots: int = 100) -> list[ClaimedItem]:
-        await self.advance()
-        async with self.runs.api.pool.acquire() as conn, conn.transaction():
-            return await claim_items(conn, replace(CLAIM, capacity={"general": slots}))
-
-    async def complete(self, result: object = None) -> list[ClaimedItem]:
-        items = await self.claim()
-        await self.queue.complete(*(item.ref for item in items), result=result)
-        return items
-
-    async def crash(self) -> ClaimedItem:
-        (item,) = await self.claim()
-        await self.queue.fail(item.ref, reason="timeout")
-        return item
-
-    async def key(self, item: ClaimedItem) -> str:
-        return await read_key(self.runs, item.id)
-
-    async def state(self) -> tuple[str, list[str]]:
-        """Return the run's status and its owed undos."""
-        await self.advance()
-        run = await self.runs.get(self.id)
-        return run["status"], run["owed_undos"]
-
-    async def statuses(self, *step_ids: str) -> list[str]:
-        await self.advance()
-        found = {step["step_id"]: step["status"] for step in (await self.runs.get(self.id))["steps"]}
-        return [found[step_id] for step_id in step_ids]
-
-
-@pytest_asyncio.fixture
-async def flow(api: ApiHarness, caller: Caller, idle_harness: RunHarness) -> Flow:
-    async with api.pool.acquire() as conn:
-        await register_kinds(conn, KINDS, "fake")
-    return Flow(Runs(api, caller, replace(idle_harness, workspace_id=caller.workspace_id)))
 
 
 @pytest_asyncio.fixture
@@ -172,7 +90,7 @@ async def test_undo_gets_the_arguments_result_and_key_of_each_possible_effect(fl
 
     refunds = await flow.complete()
 
-    assert {await flow.key(item): item.payload for item in refunds} == {
+    assert {await flow.key(item): await flow.arguments(item) for item in refunds} == {
         await flow.key(done): {"cents": 1, "currency": "EUR", "result": "receipt"},
         await flow.key(crashed): {"cents": 2, "currency": "EUR", "result": None},
         await flow.key(retried): {"cents": 4, "currency": "EUR", "result": None},

@@ -10,16 +10,18 @@ import pytest
 
 from runlane.db import commands
 from runlane.registry.automation.timeouts import fail_run
-from runlane.registry.lifecycle import step_graph
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
 from runlane.registry.runs.lookups import load_steps
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef
 from runlane.work.states import SKIPPED
+from runlane_sdk import Client, PermanentError, RunHandle, Skip, current_step, step_graph, task
+from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
+from tests.support.registry.manual_runs import Flow
 from tests.support.registry.run_harness import RunHarness
-from tests.support.registry.step_cases import ELEMENTS, Case, Job, Outcome, State
+from tests.support.registry.step_cases import ELEMENTS, Case, Job, Outcome, State, draw_jobs
 from tests.support.registry.step_model import ModelEngine
 from tests.support.registry.task_steps import CLAIM, KINDS, Runs, lanes, read_key
 from tests.support.waiting import until
@@ -164,3 +166,62 @@ async def test_real_runs_pass_through_the_same_states_as_the_model(
     ):
         for seed in SEEDS:
             group.create_task(play(seed))
+
+
+def draw_outcome(seed: int, job: Job) -> Outcome:
+    outcomes: list[Outcome] = ["complete", "skip", "fail", "crash"]
+    return Random(f"{seed}/{job}").choices(outcomes, [13, 1, 2, 2])[0]
+
+
+@task(name="cases.act")
+def act(value: Any, seed: int) -> list[int]:
+    """End as drawn. `value` is the job's element, or that of the job that it undoes."""
+    outcome = draw_outcome(seed, Job(current_step().step_id, value))
+    if outcome == "complete":
+        return ELEMENTS
+    raise {"skip": Skip, "fail": PermanentError, "crash": RuntimeError}[outcome]("It was drawn.")
+
+
+def run_inline(queue: InlineQueue, seed: int) -> State:
+    jobs = draw_jobs(Random(seed))
+    for step in (step for step in jobs.values() if step["run"] != "approval"):
+        has_element = "for_each" in jobs.get(step.get("undoes"), step)
+        step |= {
+            "run": "task:cases.act",
+            "arguments": {"value": "$element" if has_element else "$input.none"},
+        }
+    run = RunHandle(Client().start_run({"name": "t", "jobs": jobs}, input={"seed": seed, "none": 0}).id)
+    while not (found := Client().get_run(run.id)).closed_at:
+        step_id = next(key for key, status in found.statuses.items() if status == "running")
+        match draw_outcome(seed, Job(step_id, 0)):
+            case "complete":
+                run.approve(step_id)
+            case "crash":
+                queue.time_out(run, step_id)
+            case _:
+                run.refuse(step_id)
+    steps = {key: StepStatus(status) for key, status in found.statuses.items()}
+    return State(RunStatus(found.status), steps, {}, found.owed_undos)
+
+
+async def test_runs_end_the_same_in_the_test_runner(flow: Flow, request: pytest.FixtureRequest) -> None:
+    queue = request.getfixturevalue("runlane_queue")
+    expected = [run_inline(queue, seed) for seed in range(80)]
+    assert sum(state.status is RunStatus.FAILED for state in expected) >= 50
+    claimed: dict[object, ClaimRef] = {}
+    slots = asyncio.Semaphore(8)
+
+    async def play(seed: int) -> State:
+        """Finish the jobs in the test runner's order: tasks before approvals, and else as defined."""
+        engine = RealEngine(flow.runs, flow.runs.caller, claimed)
+        jobs = draw_jobs(Random(seed))
+        order = sorted(jobs, key=lambda key: jobs[key]["run"] == "approval")
+        async with slots:
+            await engine.start(jobs)
+            while (state := await engine.settle()).running:
+                job = min(state.running, key=lambda job: (order.index(job.step_id), job.element))
+                await engine.finish(job, draw_outcome(seed, job))
+        return state
+
+    async with flow.runs.harness.workers(), lanes(flow.runs.harness):
+        assert await asyncio.gather(*map(play, range(len(expected)))) == expected

@@ -9,19 +9,21 @@ import pytest
 from runlane.registry.lifecycle.states import RunVerb, StepStatus, StepVerb
 from runlane.registry.lifecycle.step_graph import (
     BatchLimits,
+    batch_size,
+    min_batch_size,
+    plan_job_rerun,
+    plan_rerun,
+    start_to_close,
+)
+from runlane_sdk.step_graph import (
     Condition,
     Step,
     StepCounts,
-    batch_size,
     decide_run_end,
     decide_step_end,
     exceeds_tolerance,
-    min_batch_size,
     plan_cancellation,
-    plan_job_rerun,
-    plan_rerun,
     ready_steps,
-    start_to_close,
     tolerated_failures,
     unreachable_steps,
 )

@@ -1,0 +1,413 @@
+"""Executes runs in a test's process. `step_graph` makes the same decisions for them as for the server's.
+
+All jobs of a step count as started as soon as the step is. Their tasks are then called one by one, in the
+order of the definition, until only approvals and `receive` steps are left.
+"""
+
+import json
+import logging
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID, uuid4
+
+from runlane_sdk import step_graph
+from runlane_sdk.arguments import INPUT, RunArguments, split_results
+from runlane_sdk.durations import parse_end_time
+from runlane_sdk.errors import ApiError, InvalidInput, PermanentError
+from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.protocol import build_failure
+from runlane_sdk.step_graph import (
+    INVENTORY_SUBJECTS,
+    Condition,
+    RunVerb,
+    StepCounts,
+    StepStatus,
+    StepVerb,
+    WorkflowTool,
+)
+from runlane_sdk.steps import (
+    GET_JOB_RESULT,
+    GET_JOB_RESULTS,
+    GET_STEP,
+    JobResult,
+    Step,
+    StepTask,
+    add_results,
+)
+from runlane_sdk.untyped import as_plain_json, list_members
+
+if TYPE_CHECKING:
+    from runlane_sdk.testing import InlineQueue
+
+DEFAULT_MAX_ATTEMPTS: Final = 3
+_RUNNING: Final = "in_progress"
+_STEP_ENDS: Final = {
+    StepVerb.COMPLETE: StepStatus.COMPLETED,
+    StepVerb.FAIL: StepStatus.FAILED,
+    StepVerb.DECLINE: StepStatus.SKIPPED,
+    StepVerb.CANCEL: StepStatus.CANCELLED,
+}
+_RUN_ENDS: Final = {RunVerb.COMPLETE: "completed", RunVerb.FAIL: "failed", RunVerb.CANCEL: "cancelled"}
+_NO_LIST: Final = "`for_each` needs a list."
+
+
+@dataclass
+class Fault:
+    """An error that a test raises in a step's next `times` attempts, or in all."""
+
+    error: Exception
+    is_after_effect: bool
+    times: int | None
+
+
+@dataclass
+class _Job:
+    spec: dict[str, Any] = field(default_factory=dict)
+    subject_id: UUID = field(default_factory=uuid4)
+    key: str = field(default_factory=lambda: str(uuid4()))
+    status: str = _RUNNING
+    value: Any = None
+    error: str | None = None
+    may_have_effect: bool = False
+
+    def end(self, status: str, error: str | None = None) -> None:
+        self.status = status
+        self.error = error
+
+    def as_result(self) -> JobResult:
+        return JobResult(subject_id=self.subject_id, status=self.status, value=self.value, error=self.error)
+
+
+def get_handler(name: str) -> WorkHandler[Any]:
+    if name not in WorkHandler.by_name:
+        raise InvalidInput(f"Unknown task {name!r}. Import its module in the test.", code="kind.unknown")
+    return WorkHandler.by_name[name]
+
+
+def _build_step(step_id: str, document: Mapping[str, Any]) -> step_graph.Step:
+    tool_id, _, task = document["run"].partition(":")
+    needs = document.get("undoes") or document.get("needs", [])
+    needs = [needs] if isinstance(needs, str) else list(needs)
+    if (source := document.get("for_each")) not in (None, *INVENTORY_SUBJECTS, *needs):
+        needs.append(source)
+    tolerance = "100%" if document.get("optional") else document.get("tolerance")
+    return step_graph.Step(
+        step_id,
+        tool_id,
+        StepStatus.WAITING,
+        tuple(needs),
+        tolerance=None if tolerance is None else str(tolerance),
+        condition=Condition.UNDO if document.get("undoes") else Condition(document.get("if", "success")),
+        task=task or None,
+        for_each=source,
+        handles_unknown=document.get("handles_unknown", False),
+    )
+
+
+class InlineRun:
+    """One run. After each change from outside, `advance` executes it as far as it can go."""
+
+    def __init__(
+        self, queue: "InlineQueue", definition: Mapping[str, Any], values: dict[str, Any], key: str | None
+    ) -> None:
+        self.id = uuid4()
+        self.key = key
+        self._queue = queue
+        self._definition = definition
+        self._input = values
+        self._created_at = datetime.now(UTC)
+        self._steps = {step_id: _build_step(step_id, each) for step_id, each in definition["jobs"].items()}
+        self._handlers = {step.task: get_handler(step.task) for step in self._graph if step.task}
+        self._arguments = RunArguments(definition, values, lambda name: self._handlers[name].kind.spec)
+        self._jobs: dict[str, list[_Job]] = {step_id: [] for step_id in self._steps}
+        self._received: dict[str, object] = {}
+        self._causes: list[str] = []
+        for step in self._graph:
+            for need in step.needs:
+                self._get_step(need)
+
+    @property
+    def _graph(self) -> list[step_graph.Step]:
+        return list(self._steps.values())
+
+    @property
+    def status(self) -> str:
+        verb = step_graph.decide_run_end(self._graph)
+        return _RUN_ENDS[verb] if verb else "running"
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the fields of `GET /v1/runs/{run_id}` that a test can use."""
+        has_ended = self.status != "running"
+        steps = [
+            {
+                "step_id": s.step_id,
+                "status": s.status.value,
+                "for_each": s.for_each,
+                "result": self._get_value(s),
+            }
+            for s in self._graph
+        ]
+        return {
+            "id": self.id,
+            "name": self._definition["name"],
+            "status": self.status,
+            "key": self.key,
+            "input": self._input,
+            "owed_undos": step_graph.owed_undos(self._graph) if has_ended else [],
+            "created_at": self._created_at,
+            "closed_at": datetime.now(UTC) if has_ended else None,
+            "steps": steps,
+            "summary": {"causes": [{"text": text} for text in self._causes]} if has_ended else None,
+        }
+
+    def list_results(self, step_id: str) -> list[JobResult]:
+        return [job.as_result() for job in self._jobs[self._get_step(step_id).step_id]]
+
+    def cancel(self, reason: str | None) -> None:
+        if self.status in ("completed", "failed"):
+            raise _conflict(f"Run '{self.id}' has already ended ({self.status}).", "run.closed")
+        plan = step_graph.plan_cancellation(self._graph)
+        if plan.is_too_late:
+            raise _conflict(f"Run '{self.id}' has done its work and is about to end.", "run.finishing")
+        for step_id in plan.cancelled:
+            self._cancel_step(step_id)
+        if reason:
+            self._causes.append(reason)
+
+    def time_out(self, step_id: str | None) -> None:
+        """Let an approval or a `receive` step expire, or else the run."""
+        if step_id:
+            job = self._get_waiting_job(step_id)
+            if self._definition["jobs"][step_id].get("config", {}).get("optional"):
+                self._end(step_id, job, "completed")
+            else:
+                self._end(step_id, job, "failed", "It timed out.")
+            return
+        self.cancel("The run timed out.")
+        for step in self._graph:
+            self._set(step.step_id, is_overdue=True)
+
+    def decide(self, step_id: str, reason: str | None, *, is_approved: bool) -> None:
+        if not self._get_step(step_id).is_approval:
+            raise _conflict(f"Step '{step_id}' is not an approval.", "step.not_approval")
+        job = self._get_waiting_job(step_id)
+        job.value = {"approved": is_approved, "by": "test", "reason": reason}
+        if is_approved:
+            self._end(step_id, job, "completed")
+        else:
+            self._end(step_id, job, "failed", f"test refused: {reason}" if reason else "test refused.")
+
+    def send(self, step_id: str, value: object) -> None:
+        step = self._get_step(step_id)
+        if step.tool_id != WorkflowTool.RECEIVE:
+            raise _conflict(f"Step '{step_id}' receives no value.", "step.not_receive")
+        if step_id not in self._received and not step.is_open:
+            raise _conflict(f"Step '{step_id}' has already ended ({step.status}).", "step.closed")
+        if self._received.setdefault(step_id, value) != value:
+            raise _conflict(f"Step '{step_id}' has already received another value.", "step.received")
+
+    def advance(self) -> None:
+        while self._change_steps() or self._run_next_job():
+            pass
+
+    def _get_step(self, step_id: str) -> step_graph.Step:
+        if step_id not in self._steps:
+            detail = f"Step '{step_id}' not found. Use one of: {', '.join(self._steps)}."
+            raise ApiError(detail, status=404, code="step.not_found")
+        return self._steps[step_id]
+
+    def _get_waiting_job(self, step_id: str) -> _Job:
+        step = self._get_step(step_id)
+        if step.status is not StepStatus.RUNNING:
+            raise _conflict(
+                f"Step '{step_id}' is {step.status}.", "step.waiting" if step.is_open else "step.closed"
+            )
+        return self._jobs[step_id][0]
+
+    def _get_value(self, step: step_graph.Step) -> Any:
+        jobs = self._jobs[step.step_id]
+        return jobs[0].value if len(jobs) == 1 and not step.for_each else None
+
+    def _list_running(self, step_id: str) -> list[_Job]:
+        return [job for job in self._jobs[step_id] if job.status == _RUNNING]
+
+    def _set(self, step_id: str, **changes: Any) -> None:
+        self._steps[step_id] = replace(self._steps[step_id], **changes)
+
+    def _change_steps(self) -> bool:
+        before = self._graph
+        for step in step_graph.unreachable_steps(self._graph):
+            self._set(step.step_id, status=StepStatus.SKIPPED)
+        for step in step_graph.withdrawn_steps(self._graph):
+            if not (step.task and step.status is StepStatus.RUNNING):
+                self._cancel_step(step.step_id)
+        for step in step_graph.ready_steps(self._graph):
+            self._jobs[step.step_id] = self._list_undo_jobs(step) if step.undoes else self._list_jobs(step)
+            self._set(step.step_id, status=StepStatus.RUNNING, is_admitted=True)
+            self._count(step.step_id)
+        return self._graph != before
+
+    def _cancel_step(self, step_id: str) -> None:
+        self._set(step_id, status=StepStatus.CANCELLED)
+        for job in self._list_running(step_id):
+            job.end("cancelled")
+
+    def _list_jobs(self, step: step_graph.Step) -> list[_Job]:
+        if not step.for_each:
+            return [_Job()]
+        if step.for_each in INVENTORY_SUBJECTS:
+            return [_Job({"subject": each}) for each in self._queue.list_inventory(step.for_each)]
+        source = self._steps[step.for_each]
+        earlier = self._jobs[source.step_id]
+        if source.for_each and (earlier or source.status is StepStatus.COMPLETED):
+            return [
+                _Job({"element": job.value}, status=_RUNNING if job.status == "completed" else "skipped")
+                for job in earlier
+            ]
+        if not earlier or earlier[0].status != "completed":
+            return [_Job(status="skipped")]
+        if (elements := list_members(earlier[0].value)) is None:
+            return [_Job(status="failed", error=_NO_LIST)]
+        return [_Job({"element": each}) for each in elements]
+
+    def _list_undo_jobs(self, undo: step_graph.Step) -> list[_Job]:
+        step = self._steps[undo.needs[0]]
+        effects = [job for job in self._jobs[step.step_id] if job.may_have_effect]
+        handled = [job for job in effects if undo.handles_unknown or job.status == "completed"]
+        jobs = []
+        if undo.handles_unknown or bool(step.for_each) == bool(undo.for_each):
+            jobs = [
+                _Job({"undone": job.spec, "element": job.value}, job.subject_id, job.key) for job in handled
+            ]
+        elif handled or not effects:
+            jobs = self._list_jobs(undo)
+        if len(handled) < len(effects):
+            error = f"The outcome of step {step.step_id!r} is unknown, which this undo does not handle."
+            jobs.append(_Job(status="failed", error=error))
+        return jobs
+
+    def _end(self, step_id: str, job: _Job, status: str, error: str | None = None) -> None:
+        job.end(status, error)
+        fails_fast = self._definition["jobs"][step_id].get("fail_fast")
+        if fails_fast and step_graph.exceeds_tolerance(
+            self._steps[step_id], _count_jobs(self._jobs[step_id])
+        ):
+            for other in self._list_running(step_id):
+                other.end("cancelled")
+        self._count(step_id)
+
+    def _count(self, step_id: str) -> None:
+        """End a step if its jobs have ended."""
+        jobs = self._jobs[step_id]
+        counts = _count_jobs(jobs)
+        if not (verb := step_graph.decide_step_end(self._steps[step_id], counts)):
+            return
+        self._set(
+            step_id,
+            status=_STEP_ENDS[verb],
+            has_results=any(job.status == "completed" for job in jobs),
+            has_unknown_outcome=any(job.may_have_effect and job.status != "completed" for job in jobs),
+            has_tolerated_failures=verb is StepVerb.COMPLETE and counts.failed > 0,
+        )
+        if verb is StepVerb.FAIL:
+            error = next(job.error for job in jobs if job.status == "failed")
+            self._causes.append(f"Step {step_id} failed: {error}")
+
+    def _run_next_job(self) -> bool:
+        for step in self._graph:
+            lacks_value = step.tool_id == WorkflowTool.RECEIVE and step.step_id not in self._received
+            if step.status is StepStatus.RUNNING and not (step.is_approval or lacks_value):
+                job = self._list_running(step.step_id)[0]
+                self._end(step.step_id, job, *self._run_job(step, job))
+                return True
+        return False
+
+    def _run_job(self, step: step_graph.Step, job: _Job) -> tuple[str, str | None]:
+        """Return a job's status and error. Retries, waits and scans take no time."""
+        handler = self._handlers.get(step.task or "")
+        max_attempts = (handler and handler.kind.max_attempts) or DEFAULT_MAX_ATTEMPTS
+        for attempt in range(1, max_attempts + 1):
+            try:
+                job.value = self._attempt(step, job, attempt)
+            except Exception as error:
+                failure = build_failure(error, retry_on=handler.retry_on if handler else ())
+                if failure.is_skip:
+                    return "skipped", str(error)
+                logging.getLogger(__name__).exception("Attempt %d of step %s failed.", attempt, step.step_id)
+                fault = self._queue.faults.get(step.step_id)
+                is_denied = fault and error is fault.error and isinstance(error, PermanentError)
+                job.may_have_effect |= not (failure.had_no_effect or is_denied)
+                if not failure.is_transient:
+                    break
+            else:
+                job.may_have_effect = True
+                return "completed", None
+        return "failed", failure.message
+
+    def _attempt(self, step: step_graph.Step, job: _Job, attempt: int) -> Any:
+        fault = self._queue.faults.get(step.step_id)
+        if not fault or fault.times == 0:
+            return self._execute(step, job, attempt)
+        if fault.times is not None:
+            fault.times -= 1
+        if fault.is_after_effect:
+            self._execute(step, job, attempt)
+        raise fault.error
+
+    def _execute(self, step: step_graph.Step, job: _Job, attempt: int) -> Any:
+        if step.task:
+            self._stub_step(step, job)
+            payload, results = split_results(self._arguments.bind_job(step.step_id, job.spec, job.subject_id))
+            text = add_results(json.dumps(payload), results, self._queue.call)
+            return self._queue.run_attempt(self._handlers[step.task], text, attempt)
+        if step.tool_id == WorkflowTool.WAIT and (
+            until := self._definition["jobs"][step.step_id]["config"].get("until")
+        ):
+            is_input = until.startswith(INPUT)
+            time = (
+                self._input.get(until.partition(".")[2]) if is_input else self._get_value(self._steps[until])
+            )
+            parse_end_time(as_plain_json(time), datetime.now(UTC))
+        return self._received.get(step.step_id)
+
+    def _stub_step(self, step: step_graph.Step, job: _Job) -> None:
+        """Answer the calls of `current_step()`."""
+        above = step_graph.find_upstream({each.step_id: each.needs for each in self._graph}, step.step_id)
+        upstream = [each for each in self._graph if each.step_id in above]
+        current = Step(
+            run_id=self.id,
+            step_id=step.step_id,
+            idempotency_key=job.key,
+            input=self._input,
+            upstream={each.step_id: each.status.value for each in upstream},
+            tasks={s.step_id: StepTask(name=s.task, is_fan_out=bool(s.for_each)) for s in upstream if s.task},
+        )
+
+        def get_results(request: tuple[str, UUID | None]) -> list[JobResult]:
+            step_id, after = request
+            if step_id not in above:
+                detail = f"Step {step.step_id!r} does not need {step_id!r}. Add it to `needs`."
+                raise PermanentError(detail, code="step.not_needed")
+            return [] if after else self.list_results(step_id)
+
+        def get_result(request: tuple[str, UUID]) -> list[JobResult]:
+            return [each.as_result() for each in self._jobs[request[0]] if each.subject_id == request[1]]
+
+        self._queue.stub(GET_STEP, lambda _: current)
+        self._queue.stub(GET_JOB_RESULTS, get_results)
+        self._queue.stub(GET_JOB_RESULT, get_result)
+
+
+def _count_jobs(jobs: Sequence[_Job]) -> StepCounts:
+    found = Counter(job.status for job in jobs)
+    has_no_list = bool(jobs) and jobs[0].error == _NO_LIST
+    return StepCounts(
+        len(jobs), found[_RUNNING], found["failed"], found["cancelled"], found["skipped"], has_no_list
+    )
+
+
+def _conflict(detail: str, code: str) -> ApiError:
+    return ApiError(detail, status=409, code=code)

@@ -1,0 +1,166 @@
+"""The handle of a run, and the typed references to its steps."""
+
+import asyncio
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from inspect import formatannotation
+from typing import Any, Generic, TypeVar, cast
+from uuid import UUID
+
+from pydantic import BaseModel, ValidationError
+
+from runlane_sdk.client import Client
+from runlane_sdk.effects import MAX_VALUE_BYTES, Codec, to_json
+from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, RunFailed
+from runlane_sdk.models import Run
+from runlane_sdk.round_trip import require_unmasked
+from runlane_sdk.tasks import Task
+from runlane_sdk.untyped import as_plain_json
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Decision(BaseModel, frozen=True):
+    """The result of an approval: whether it was `approved`, `by` whom, and the `reason` that they gave."""
+
+    approved: bool
+    by: str | None
+    reason: str | None
+
+
+@dataclass(frozen=True, eq=False)
+class StepRef(Generic[T_co]):
+    """A step of a `Workflow`, whose result has the given type. Pass it to `needs` or `RunHandle.result`."""
+
+    step_id: str
+    result_type: Any = field(repr=False)
+    """For a fan-out, a list of its task's return type."""
+    document: Mapping[str, Any] = field(repr=False)
+    """Its entry in the definition."""
+    task: Task[..., Any] | None = field(default=None, repr=False)
+    """Call it to run the step's function by itself."""
+
+
+class ReceiveRef(StepRef[T]):
+    """A step that waits for a value of the given type. Pass it to `RunHandle.send`."""
+
+
+def get_step_id(step: StepRef[object] | str) -> str:
+    return step if isinstance(step, str) else step.step_id
+
+
+@dataclass(frozen=True)
+class RunHandle:
+    """A handle to a run, from `Workflow.start`, `Workflow.find` or `RunHandle(run_id, client)`.
+
+    ```python
+    run = checkout.start(order)
+    run.send(payment, Payment(charge_id="ch_1"))
+    parcel = run.result(ship, timeout=30)
+    ```
+
+    A step is given by its typed reference, or by its name. Timeouts are in seconds. A failed request
+    raises `ApiError`. The methods whose names begin with `a` are the async forms of the others.
+    """
+
+    id: UUID
+    client: Client = field(default_factory=Client, repr=False, compare=False)
+
+    def status(self) -> str:
+        """Return `accepted`, `running`, `completed`, `failed` or `cancelled`."""
+        return self.client.get_run(self.id).status
+
+    def cancel(self, reason: str | None = None) -> bool:
+        """Cancel the run, which then cleans up and is undone. Return False if it is too late for that."""
+        try:
+            self.client.post(f"/v1/runs/{self.id}/cancel", {"reason": reason}, idempotent=True)
+        except ApiError as error:
+            if error.code not in ("run.closed", "run.finishing"):
+                raise
+            return False
+        return True
+
+    def send(self, step: ReceiveRef[T] | str, value: T) -> None:
+        """Give a `receive` step its value, even before it has started. Repeating that has no effect.
+
+        Raises:
+            InvalidInput: The value does not have the step's type, or exceeds 256 KiB (`step.value`).
+            ApiError: The step has another value (`step.received`), or can no longer get one (`step.closed`).
+        """
+        text = to_json(value, "value", MAX_VALUE_BYTES)
+        require_unmasked(value, text, "value")
+        if not isinstance(step, str):
+            _decode(step, text, "step.value")
+        self.client.post(self._path(step, "send"), {"value": json.loads(text)}, idempotent=True)
+
+    def approve(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
+        """Approve a step that has started. The client's key needs the permission `runs:approve`."""
+        self.client.post(self._path(step, "approve"), {"reason": reason})
+
+    def refuse(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
+        """Refuse an approval that has started, so that the run fails."""
+        self.client.post(self._path(step, "refuse"), {"reason": reason})
+
+    def wait(self, timeout: float | None = None) -> Run:
+        """Wait until the run has ended, successfully or not, or raise `TimeoutError`."""
+        return self.client.wait_for_run(self.id, timeout)
+
+    def wait_until_started(self, step: StepRef[object] | str, timeout: float | None = None) -> Run:
+        """Wait until a step has started or can no longer start, or raise `TimeoutError`."""
+        return self.client.wait_for_run(self.id, timeout, step_id=get_step_id(step))
+
+    def result(self, step: StepRef[T] | str, timeout: float | None = None) -> T:
+        """Wait until the run has completed, and return a step's result. A name gives JSON values.
+
+        Raises:
+            RunFailed: The run failed or was cancelled. The message has the cause.
+            TimeoutError: It has not ended, and continues.
+            PermanentError: The step has no result, as on a branch that was not taken (`step.no_result`), or
+                it has another type (`step.result_type`).
+        """
+        return self._read_result(self.wait(timeout), step)
+
+    async def astatus(self) -> str:
+        return await asyncio.to_thread(self.status)
+
+    async def acancel(self, reason: str | None = None) -> bool:
+        return await asyncio.to_thread(self.cancel, reason)
+
+    async def asend(self, step: ReceiveRef[T] | str, value: T) -> None:
+        await asyncio.to_thread(self.send, step, value)
+
+    async def aapprove(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
+        await asyncio.to_thread(self.approve, step, reason)
+
+    async def arefuse(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
+        await asyncio.to_thread(self.refuse, step, reason)
+
+    async def aresult(self, step: StepRef[T] | str, timeout: float | None = None) -> T:  # noqa: ASYNC109
+        return await asyncio.to_thread(self._read_result, await self.client.await_run(self.id, timeout), step)
+
+    def _path(self, step: StepRef[object] | str, verb: str) -> str:
+        return f"/v1/runs/{self.id}/steps/{get_step_id(step)}/{verb}"
+
+    def _read_result(self, run: Run, step: StepRef[T] | str) -> T:
+        if run.status != "completed":
+            raise RunFailed(run)
+        found = run.get_step(get_step_id(step))
+        jobs = self.client.items(self._path(step, "results"), {"sort": "position"})
+        values = [as_plain_json(job["value"]) for job in jobs if job["status"] == "completed"]
+        if not (values or found.for_each):
+            detail = f"Step {found.step_id!r} of run {run.id} is {found.status} and has no result."
+            raise PermanentError(f"{detail} Read a step that every branch reaches.", code="step.no_result")
+        value: Any = values if found.for_each else values[0]
+        if isinstance(step, str):
+            return cast("T", value)
+        return _decode(step, json.dumps(value), "step.result_type")
+
+
+def _decode(step: StepRef[T], text: str, code: str) -> T:
+    try:
+        return Codec[T](step.result_type).decode(text)
+    except ValidationError as error:
+        detail = f"The value of step {step.step_id!r} is no {formatannotation(step.result_type)}."
+        raise InvalidInput.from_validation(error, detail, code) from None

@@ -1,0 +1,213 @@
+"""Compiles the steps of a `Workflow` to the entries of a definition, and checks them against each other."""
+
+import re
+from collections.abc import Mapping, Sequence
+from difflib import get_close_matches
+from inspect import formatannotation
+from types import GenericAlias, NoneType
+from typing import Any, Final, Literal, NoReturn, TypedDict, TypeVar
+
+from pydantic import BaseModel
+
+from runlane_sdk.annotations import find_element_type, list_alternatives, may_fit
+from runlane_sdk.arguments import ELEMENT, INPUT, RESULT, RESULT_PARAMETER
+from runlane_sdk.errors import InvalidInput
+from runlane_sdk.models import Finding, Host, Service
+from runlane_sdk.runs import StepRef
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, Condition, find_upstream
+from runlane_sdk.tasks import Task
+
+RefT = TypeVar("RefT", bound=StepRef[Any])
+
+_STEP_ID: Final = re.compile(r"[a-z0-9_-]{1,64}")
+_INVENTORY: Final[Mapping[object, str]] = {Host: "host", Service: "service", Finding: "finding"}
+
+
+class Links(TypedDict, total=False):
+    """When a step runs. Without any of these, it needs only the steps whose results it takes."""
+
+    needs: Sequence[StepRef[object]]
+    """The steps that must complete first."""
+    any_of: Sequence[StepRef[object]]
+    """Makes it a join: one of these must complete, and the others may be skipped."""
+    when: Literal["failure", "always"]
+    """Makes it a clean-up step, which runs after a failure of the steps above it, or whatever happened."""
+
+
+class StepBuilder:
+    """Builds one step, given the earlier `steps` of its workflow."""
+
+    def __init__(
+        self,
+        steps: dict[str, StepRef[Any]],
+        input_type: type[BaseModel],
+        step_id: str,
+        links: Mapping[str, Any],
+    ) -> None:
+        self._steps = steps
+        self._input_type = input_type
+        self._step_id = step_id
+        if not _STEP_ID.fullmatch(step_id) or step_id in INVENTORY_SUBJECTS:
+            self.refuse("needs another name. Use a to z, digits, _ and -, but not host, service or finding.")
+        if step_id in steps:
+            self.refuse("is defined twice. Rename one, or pass step_id=.")
+        if unknown := links.keys() - Links.__annotations__.keys():
+            self.refuse(f"has no option {min(unknown)}=. See the documentation of `Workflow.step`.")
+        if "any_of" in links and len(links) > 1:
+            self.refuse("has any_of=, which takes no needs= or when=. Remove them.")
+        if links.get("when", "always") not in ("failure", "always"):
+            self.refuse(f"has when={links['when']!r}. Use 'failure' or 'always'.")
+        self._condition = Condition.ANY if "any_of" in links else Condition(links.get("when", "success"))
+        needs = links.get("any_of", links.get("needs", ()))
+        if not isinstance(needs, list | tuple):
+            self.refuse(f"needs {needs!r}. Pass a list of steps.")
+        self._needs = [self._require_own(each).step_id for each in needs]
+        self._document: dict[str, Any] = {}
+
+    def refuse(self, problem: str) -> NoReturn:
+        raise InvalidInput(f"Step {self._step_id!r} {problem}", code="workflow.invalid")
+
+    def finish(
+        self, ref_type: type[RefT], result_type: Any, task: Task[..., Any] | None = None, **document: object
+    ) -> RefT:
+        """Add the step to its workflow."""
+        document |= self._document
+        if self._condition is not Condition.SUCCESS and not self._needs:
+            self.refuse("follows no step. List the steps above it in needs= or any_of=.")
+        if self._needs and self._condition is not Condition.UNDO:
+            document["needs"] = list(dict.fromkeys(self._needs))
+        if self._condition not in (Condition.SUCCESS, Condition.UNDO):
+            document["if"] = self._condition.value
+        step = ref_type(
+            self._step_id, result_type, {key: each for key, each in document.items() if each}, task
+        )
+        self._steps[self._step_id] = step
+        return step
+
+    def finish_task(
+        self, task: Task[..., Any], offered: Mapping[str, tuple[str, Any]], **document: Any
+    ) -> StepRef[Any]:
+        """Find a source for each parameter, and add the step. `offered` has sources and types by name."""
+        config = document["config"]
+        if not task.takes_any_keyword and (unknown := config.keys() - task.parameters.keys()):
+            self.refuse(f"has no parameter {min(unknown)!r}. Remove it from config=.")
+        arguments = {}
+        for name, annotation in task.parameters.items():
+            if name in config or not (found := offered.get(name) or self._find_source(task, name)):
+                continue
+            arguments[name], given = found
+            self.require_fit(f"takes {name!r} as", given, annotation)
+        is_fan_out = "for_each" in self._document
+        result_type = GenericAlias(list, task.return_type) if is_fan_out else task.return_type
+        run = f"{TASK_PREFIX}{task.kind.name}"
+        return self.finish(
+            StepRef, result_type, task, run=run, signature=task.signature, arguments=arguments, **document
+        )
+
+    def require_fit(self, use: str, given: Any, wanted: Any) -> None:
+        if not may_fit(given, wanted):
+            self.refuse(
+                f"{use} {formatannotation(wanted)}, but gets {formatannotation(given)}. "
+                "Correct one annotation."
+            )
+
+    def fan_out(self, source: object, task: Task[..., Any]) -> dict[str, tuple[str, Any]]:
+        """Make it a fan-out, and return what that offers to its task."""
+        if not task.parameters:
+            self.refuse("is a fan-out. Give it a first parameter, which gets the element.")
+        if isinstance(source, type) and source in _INVENTORY:
+            self._document["for_each"] = _INVENTORY[source]
+            return {next(iter(task.parameters)): (ELEMENT, source)}
+        step = self._require_own(source)
+        element_type = find_element_type(step.result_type)
+        if element_type is None or not step.task:
+            self.refuse(
+                f"runs for each element of {step.step_id!r}. Make that a function that returns a list."
+            )
+        if self._condition is Condition.ANY:
+            self.refuse("is both a fan-out and a join. Join the branches in the step that returns its list.")
+        self._document["for_each"] = step.step_id
+        self._needs.append(step.step_id)
+        return {next(iter(task.parameters)): (ELEMENT, element_type)}
+
+    def undo(self, target: object, task: Task[..., Any]) -> dict[str, tuple[str, Any]]:
+        """Make it an undo, and return what the undone step offers to its task."""
+        step = self._require_own(target)
+        if not step.task or any(each.document.get("undoes") == step.step_id for each in self._steps.values()):
+            self.refuse(f"cannot undo {step.step_id!r}. Pass a function's step that has no undo yet.")
+        if self._needs or self._condition is not Condition.SUCCESS:
+            self.refuse("is an undo, which takes no needs=, any_of= or when=. Remove it.")
+        self._condition = Condition.UNDO
+        self._needs = [step.step_id]
+        self._document["undoes"] = step.step_id
+        if NoneType in list_alternatives(task.parameters.get(RESULT_PARAMETER, Any)):
+            self._document["handles_unknown"] = True
+        elif "for_each" in step.document:
+            self._document["for_each"] = step.step_id
+        sources = step.document.get("arguments", {})
+        offered = {name: (source, step.task.parameters[name]) for name, source in sources.items()}
+        return offered | {RESULT_PARAMETER: (RESULT, step.task.return_type)}
+
+    def read_step(self, source: object, wanted: Any) -> tuple[str, Any]:
+        """Make the step follow another whose result it takes, and return that one's name and type."""
+        step = self._require_own(source)
+        if step.step_id not in self._list_upstream():
+            if self._condition in (Condition.ANY, Condition.UNDO):
+                self.refuse(f"takes the result of {step.step_id!r}, which is not above it. Remove that.")
+            self._needs.append(step.step_id)
+        is_certain = step.step_id in self._list_completed(self._condition, self._needs)
+        may_lack_result = not is_certain or "tolerance" in step.document
+        if may_lack_result and "for_each" not in step.document and not may_fit(None, wanted):
+            self.refuse(f"can run although {step.step_id!r} has no result. Add `| None` to that parameter.")
+        return step.step_id, step.result_type
+
+    def read_input(self, name: str) -> tuple[str, Any]:
+        """Return the source and the type of one of the input's fields."""
+        if not (found := self._input_type.model_fields.get(name)):
+            self.refuse(f"reads the input {name!r}. Use one of: {', '.join(self._input_type.model_fields)}.")
+        return f"{INPUT}.{found.alias or name}", found.annotation
+
+    def _find_source(self, task: Task[..., Any], name: str) -> tuple[str, Any] | None:
+        if name in self._steps:
+            return self.read_step(self._steps[name], task.parameters[name])
+        if task.parameters[name] is self._input_type:
+            return INPUT, self._input_type
+        if name in self._input_type.model_fields:
+            return self.read_input(name)
+        if name not in task.kind.payload_schema.get("required", ()):
+            return None
+        known = [*self._steps, *self._input_type.model_fields]
+        guess = "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, known, 1))
+        return self.refuse(
+            f"has the parameter {name!r}, which nothing fills.{guess} Name it after an earlier step or a "
+            f"field of the input ({', '.join(known) or 'there is none'}), annotate it with the input's type, "
+            "or set it in config=."
+        )
+
+    def _require_own(self, step: object) -> StepRef[Any]:
+        if not isinstance(step, StepRef) or self._steps.get(step.step_id) is not step:
+            self.refuse(f"refers to {step!r:.80}. Pass an earlier step of the same workflow.")
+        if "undoes" in step.document:
+            self.refuse(f"refers to the undo {step.step_id!r}, which runs last. Remove that.")
+        return step
+
+    def _list_upstream(self) -> set[str]:
+        needs = {step_id: step.document.get("needs", ()) for step_id, step in self._steps.items()}
+        return find_upstream(needs | {self._step_id: self._needs}, self._step_id)
+
+    def _list_completed(self, condition: Condition, needs: Sequence[str]) -> set[str]:
+        """Return the steps that have certainly completed when a step with these links starts."""
+        before: dict[str, set[str]] = {}
+        for step_id, step in self._steps.items():
+            own = Condition(step.document.get("if", "success"))
+            before[step_id] = _combine(own, step.document.get("needs", ()), before)
+        if condition is Condition.UNDO and self._document.get("handles_unknown"):
+            return before[needs[0]]
+        return _combine(condition, needs, before)
+
+
+def _combine(condition: Condition, needs: Sequence[str], before: Mapping[str, set[str]]) -> set[str]:
+    branches = [{need, *before[need]} for need in needs]
+    if condition in (Condition.FAILURE, Condition.ALWAYS) or not branches:
+        return set()
+    return set.intersection(*branches) if condition is Condition.ANY else set.union(*branches)

@@ -1,0 +1,433 @@
+"""Workflows written in Python. Each compiles to an ordinary definition, which the server executes.
+
+Source: `docs/adr/0055-compile-python-workflows-to-definitions.md`.
+"""
+
+import asyncio
+import json
+import re
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, Unpack, overload
+from uuid import UUID
+
+from pydantic import BaseModel
+
+from runlane_sdk.annotations import build_schema, may_fit
+from runlane_sdk.client import QUEUE_OVERRIDES, Client
+from runlane_sdk.durations import format_duration
+from runlane_sdk.effects import MAX_VALUE_BYTES, to_json
+from runlane_sdk.errors import ApiError, InvalidInput
+from runlane_sdk.event_filter import EventFilter
+from runlane_sdk.handlers import HandlerGroup, WorkHandler
+from runlane_sdk.models import Finding, Host, Service
+from runlane_sdk.protocol import WorkflowSpec
+from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef
+from runlane_sdk.scope import Scope
+from runlane_sdk.step_graph import WorkflowTool
+from runlane_sdk.tasks import KindOptions, Task, get_default_client
+from runlane_sdk.workflow_steps import Links, StepBuilder
+
+T = TypeVar("T")
+
+
+class NoInput(BaseModel):
+    """The input of a workflow that takes none."""
+
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    InputT = typing_extensions.TypeVar("InputT", bound=BaseModel, default=NoInput)
+else:
+    InputT = TypeVar("InputT", bound=BaseModel)
+
+
+class StepOptions(Links, KindOptions, total=False):
+    """The options of a function's step: its `Links`, the options of `@task`, and these."""
+
+    step_id: str
+    """The step's name, if it is not the function's."""
+    config: Mapping[str, object]
+    """Fixed arguments, by parameter."""
+    tolerance: int | str
+    """How many of its jobs may fail, such as 3 or `10%`."""
+
+
+class _StepDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[..., Coroutine[Any, Any, T]], /) -> StepRef[T]: ...
+    @overload
+    def __call__(self, function: Callable[..., T], /) -> StepRef[T]: ...
+
+
+class _FanOutDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[..., Coroutine[Any, Any, T]], /) -> StepRef[list[T]]: ...
+    @overload
+    def __call__(self, function: Callable[..., T], /) -> StepRef[list[T]]: ...
+
+
+class Workflow(HandlerGroup, Generic[InputT]):
+    """Steps that run durably, each as soon as those that it needs have completed.
+
+    ```python
+    checkout = Workflow("checkout", Order, key="order_id")
+
+    @checkout.step
+    def total(order: Order) -> Decimal:
+        return sum(line.price for line in order.lines)
+
+    @checkout.step(max_attempts=5)
+    def charge(customer: str, total: Decimal) -> str:
+        return payments.charge(customer, total)
+
+    receipt = checkout.start(order).result(charge)
+    ```
+
+    A queue worker registers the workflows of its `--app` modules. Under the `runlane_queue` fixture, they run
+    in the test's process. A duration is a `timedelta`, or a text such as `30s`, `10m`, `2h` or `7d`.
+
+    Args:
+        name: The name of the definition. It begins with a letter.
+        input_type: The pydantic model of a run's input.
+        key: A required `str` or `int` field of the input. No two open runs have the same value in it.
+        timeout: After this duration, a run is stopped and undone, and fails.
+        cron: A cron expression, in `time_zone`, at whose times a run starts with the input's defaults.
+        on: The events that start a run. The data of `emitted:NAME` is its input.
+        scope: What the runs of `cron` scan.
+        workspace: The name or id of the workspace to register it in, or `*` for all. Defaults to the oldest.
+
+    Raises:
+        InvalidInput: `workflow.invalid`, here and from the methods that add a step. The message has a remedy.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        input_type: type[InputT] = NoInput,  # type: ignore[assignment]
+        *,
+        key: str | None = None,
+        timeout: timedelta | str | None = None,
+        cron: str | None = None,
+        time_zone: str = "UTC",
+        on: str | EventFilter | Sequence[str | EventFilter] = (),
+        scope: Scope | None = None,
+        workspace: str | None = None,
+    ) -> None:
+        self.name = name
+        self.input_type = input_type
+        self.steps: dict[str, StepRef[Any]] = {}
+        self._check(key, cron)
+        events = [on] if isinstance(on, str | EventFilter) else on
+        self._document = {
+            "name": name,
+            "on": [each if isinstance(each, str) else each.as_json() for each in events],
+            "input_schema": build_schema(input_type) if input_type.model_fields else None,
+            "key": key and {"input": input_type.model_fields[key].alias or key},
+            "timeout": None if timeout is None else format_duration(timeout),
+        }
+        self._spec = WorkflowSpec(
+            definition={},
+            cron=cron,
+            time_zone=time_zone,
+            scope=(scope or Scope()).as_json(),
+            workspace=workspace,
+        )
+        DECLARED[name] = self
+
+    def _check(self, key: str | None, cron: str | None) -> None:
+        fields = getattr(self.input_type, "model_fields", None)
+        required = {name: each.annotation for name, each in (fields or {}).items() if each.is_required()}
+        if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_.-]{0,99}", self.name):
+            problem = "needs another name. Use a letter, and then up to 99 letters, digits, _, . or -."
+        elif fields is None:
+            problem = f"has the input {self.input_type!r}. Pass a subclass of pydantic's BaseModel."
+        elif key is not None and (key not in required or not may_fit(required[key], str | int | UUID)):
+            problem = (
+                f"has key={key!r}. Name a required str, int or UUID field of {self.input_type.__name__}."
+            )
+        elif cron and required:
+            problem = f"has cron=, so it starts without input. Give {list(required)} a default."
+        else:
+            return
+        raise InvalidInput(f"Workflow {self.name!r} {problem}", code="workflow.invalid")
+
+    @property
+    def definition(self) -> dict[str, Any]:
+        """The definition that it compiles to, as JSON values."""
+        jobs = {step_id: step.document for step_id, step in self.steps.items()}
+        return {name: value for name, value in self._document.items() if value} | {"jobs": jobs}
+
+    @property
+    def spec(self) -> WorkflowSpec:
+        """What a queue worker registers."""
+        return self._spec.model_copy(update={"definition": self.definition})
+
+    def list_handlers(self) -> list[WorkHandler[Any]]:
+        return [step.task for step in self.steps.values() if step.task]
+
+    @overload
+    def step(
+        self, function: Callable[..., Coroutine[Any, Any, T]], /, **options: Unpack[StepOptions]
+    ) -> StepRef[T]: ...
+    @overload
+    def step(self, function: Callable[..., T], /, **options: Unpack[StepOptions]) -> StepRef[T]: ...
+    @overload
+    def step(self, /, **options: Unpack[StepOptions]) -> _StepDecorator: ...
+    def step(self, function: Callable[..., Any] | None = None, /, **options: Unpack[StepOptions]) -> Any:
+        """Add a sync or async function, or an existing task, as a step. It can raise `Skip` to end a branch.
+
+        Each parameter gets the first of these that exists:
+
+        1. its value in `config`;
+        2. the result of the earlier step of its name, which this step then needs;
+        3. the run's input, if it is annotated with the input's type;
+        4. the input's field of its name;
+        5. its default.
+
+        Args:
+            needs: Further steps that must complete first.
+            any_of: Makes it a join: one of these must complete, and the others may be skipped.
+            when: `failure` or `always` makes it a clean-up step.
+            step_id: The step's name, if it is not the function's.
+            config: Fixed arguments, by parameter.
+            tolerance: How many of its jobs may fail, such as 3 or `10%`.
+            **options: Those of `@task`, such as `max_attempts`, `timeout`, `queue` and `concurrency`.
+        """
+
+        def add(function: Callable[..., Any]) -> StepRef[Any]:
+            builder, task, document = self._prepare(function, options)
+            return builder.finish_task(task, {}, **document)
+
+        return add if function is None else add(function)
+
+    def for_each(
+        self,
+        source: StepRef[Iterable[object]] | type[Host | Service | Finding],
+        /,
+        *,
+        fail_fast: bool = False,
+        **options: Unpack[StepOptions],
+    ) -> _FanOutDecorator:
+        """Add a step that calls its function for each element, side by side. Its result is a list.
+
+        The first parameter gets the element. The list has the results of the jobs that completed, in order.
+
+        Args:
+            source: A step that returns a list, another fan-out, or `Host`, `Service` or `Finding` for the
+                inventory of the run's scope.
+            fail_fast: Whether to start no more jobs once the `tolerance` is exceeded.
+            **options: As for `step`.
+        """
+
+        def add(function: Callable[..., Any]) -> StepRef[Any]:
+            builder, task, document = self._prepare(function, options)
+            return builder.finish_task(task, builder.fan_out(source, task), fail_fast=fail_fast, **document)
+
+        return add
+
+    def undo(self, step: StepRef[object], /, **options: Unpack[StepOptions]) -> _StepDecorator:
+        """Add a function that takes back each job of `step` if the run fails or is cancelled.
+
+        It can take any parameter of that step, and `result` for its return value. If `result` accepts None,
+        it also runs for a job whose outcome is unknown, as after a crash. Otherwise it is then owed, until a
+        person runs or settles it. `options` are as for `step`.
+        """
+
+        def add(function: Callable[..., Any]) -> StepRef[Any]:
+            builder, task, document = self._prepare(function, options)
+            offered = builder.undo(step, task)
+            fixed = {
+                name: each
+                for name, each in step.document.get("config", {}).items()
+                if name in task.parameters
+            }
+            return builder.finish_task(task, offered, config=fixed | document["config"])
+
+        return add
+
+    def approval(
+        self,
+        step_id: str,
+        message: str = "",
+        *,
+        timeout: timedelta | str = "7d",
+        prevent_self_approval: bool = False,
+        **links: Unpack[Links],
+    ) -> StepRef[Decision]:
+        """Add a step that asks a person the question `message`. It fails on a refusal, or after `timeout`.
+
+        With `prevent_self_approval`, those who supplied the run's input cannot approve it.
+        """
+        config = {
+            "message": message,
+            "timeout": format_duration(timeout),
+            "prevent_self_approval": prevent_self_approval,
+        }
+        return self._begin(step_id, links).finish(
+            StepRef, Decision, run=WorkflowTool.APPROVAL.value, config=config
+        )
+
+    @overload
+    def receive(
+        self, step_id: str, value_type: type[T], *, timeout: timedelta | str = ..., **links: Unpack[Links]
+    ) -> ReceiveRef[T]: ...
+    @overload
+    def receive(
+        self,
+        step_id: str,
+        value_type: type[T],
+        *,
+        timeout: timedelta | str = ...,
+        optional: bool,
+        **links: Unpack[Links],
+    ) -> ReceiveRef[T | None]: ...
+    def receive(
+        self,
+        step_id: str,
+        value_type: Any,
+        *,
+        timeout: timedelta | str = "7d",
+        optional: bool = False,
+        **links: Unpack[Links],
+    ) -> ReceiveRef[Any]:
+        """Add a step whose result is the one value that `RunHandle.send` gives it, such as a callback's body.
+
+        A value that comes early is kept. If none has come `timeout` after the step's start, it fails or, if
+        it is `optional`, completes with None.
+        """
+        result_type = value_type | None if optional else value_type
+        config = {
+            "timeout": format_duration(timeout),
+            "schema": build_schema(result_type),
+            "optional": optional,
+        }
+        builder = self._begin(step_id, links)
+        return builder.finish(ReceiveRef, result_type, run=WorkflowTool.RECEIVE.value, config=config)
+
+    def wait(
+        self,
+        step_id: str,
+        duration: timedelta | str | None = None,
+        *,
+        until: StepRef[datetime] | str | None = None,
+        **links: Unpack[Links],
+    ) -> StepRef[None]:
+        """Add a step that waits, without a worker, for a `duration` or `until` a time at most a year ahead.
+
+        `until` is a step that returns a `datetime` with a time zone, or the name of such an input field.
+        """
+        builder = self._begin(step_id, links)
+        if (duration is None) == (until is None):
+            builder.refuse("needs either a duration or until=.")
+        if duration is not None:
+            config = {"duration": format_duration(duration)}
+        else:
+            source, given = (
+                builder.read_input(until) if isinstance(until, str) else builder.read_step(until, datetime)
+            )
+            builder.require_fit("waits until a", given, datetime)
+            config = {"until": source}
+        return builder.finish(StepRef, None, run=WorkflowTool.WAIT.value, config=config)
+
+    def scan(
+        self,
+        tool: str,
+        config: Mapping[str, object] | None = None,
+        *,
+        step_id: str | None = None,
+        tolerance: int | str | None = None,
+        **links: Unpack[Links],
+    ) -> StepRef[None]:
+        """Add a step that runs a scan tool or connector, with the options in `config`, on the run's scope.
+
+        The step is named after the tool, unless it has a `step_id`. `tolerance` is as for `step`.
+        """
+        builder = self._begin(step_id or tool, links)
+        return builder.finish(StepRef, None, run=tool, config=_as_json(config or {}), tolerance=tolerance)
+
+    def _begin(self, step_id: str, links: Mapping[str, Any]) -> StepBuilder:
+        return StepBuilder(self.steps, self.input_type, step_id, links)
+
+    def _prepare(
+        self, function: Callable[..., Any], options: Mapping[str, Any]
+    ) -> tuple[StepBuilder, Task[..., Any], dict[str, Any]]:
+        """Return the builder of a function's step, its task, and the entries that its options give."""
+        links = dict(options)
+        step_id = links.pop("step_id", getattr(function, "__name__", ""))
+        document = {"config": _as_json(links.pop("config", {})), "tolerance": links.pop("tolerance", None)}
+        task_options: Any = {name: links.pop(name) for name in KindOptions.__annotations__ if name in links}
+        builder = self._begin(step_id, links)
+        if trigger := task_options.keys() & {"cron", "on"}:
+            builder.refuse(f"has {min(trigger)}=, which would run it outside a run. Move that to Workflow().")
+        if not isinstance(function, Task):
+            task_options.setdefault("name", f"{self.name}.{step_id}".replace("-", "_"))
+            return builder, Task(function, task_options), document
+        if task_options:
+            builder.refuse(f"is an existing task. Move {min(task_options)}= to its @task.")
+        return builder, function, document
+
+    def start(
+        self,
+        input: InputT | None = None,  # noqa: A002
+        *,
+        scope: Scope | None = None,
+        reuse: bool = True,
+        client: Client | None = None,
+    ) -> RunHandle:
+        """Start a run of the version that the workers have registered, and return at once.
+
+        Args:
+            input: Can be left out if all its fields have defaults.
+            scope: What its scan steps scan.
+            reuse: Whether to return the latest run with the same key instead, even if that has ended or had
+                another input. Otherwise, an open run with the key raises `run.key_taken`.
+            client: Defaults to `Client()`.
+
+        Raises:
+            InvalidInput: The input has another type (`run.input`).
+            ApiError: No worker has registered the workflow (`definition.unknown`), or the API is unreachable.
+        """
+        if not isinstance(input, self.input_type | None):
+            detail = f"Workflow {self.name!r} takes {self.input_type.__name__}, not {type(input).__name__}."
+            raise InvalidInput(detail, code="run.input")
+        if QUEUE_OVERRIDES:  # A test can define several versions.
+            DECLARED[self.name] = self
+        client = client or get_default_client()
+        return RunHandle(client.start_run(self.name, input=input, scope=scope, reuse=reuse).id, client)
+
+    def find(self, key: str | int | UUID, *, client: Client | None = None) -> RunHandle:
+        """Return the latest run whose input had this value as its key, whether or not it has ended.
+
+        Raises:
+            ApiError: There is none (`run.not_found`).
+        """
+        client = client or get_default_client()
+        for run in client.runs(limit=1, key=f"{self.name}/{key}"):
+            return RunHandle(run.id, client)
+        detail = f"No run of {self.name!r} has the key {key!r}. Start one, in a workflow with key=."
+        raise ApiError(detail, status=404, code="run.not_found")
+
+    async def astart(
+        self,
+        input: InputT | None = None,  # noqa: A002
+        *,
+        scope: Scope | None = None,
+        reuse: bool = True,
+        client: Client | None = None,
+    ) -> RunHandle:
+        """The async form of `start`."""
+        return await asyncio.to_thread(self.start, input, scope=scope, reuse=reuse, client=client)
+
+    async def afind(self, key: str | int | UUID, *, client: Client | None = None) -> RunHandle:
+        """The async form of `find`."""
+        return await asyncio.to_thread(self.find, key, client=client)
+
+
+DECLARED: Final[dict[str, Workflow[Any]]] = {}
+"""By name, the workflows that this process has imported."""
+
+
+def _as_json(values: Mapping[str, object]) -> dict[str, Any]:
+    return dict(json.loads(to_json(values, "config", MAX_VALUE_BYTES)))

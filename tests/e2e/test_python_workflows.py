@@ -1,0 +1,176 @@
+"""Python workflows on a real installation: the order example, deploys, and values sent during kills."""
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+from asyncio import to_thread
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from runlane.local.embedded.fork_server import ForkServer
+from runlane_sdk import ApiError, Client, RunHandle
+from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
+from tests.support.paths import ROOT
+from tests.support.work.work_runner_harness import queue_worker
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+HEADER = """
+from pydantic import BaseModel
+from runlane_sdk import Workflow
+class Order(BaseModel):
+    number: int
+"""
+# The new version adds `tax`, removes `label` and changes the result of `price`.
+OLD = """
+flow = Workflow("priced", Order)
+class Price(BaseModel):
+    euros: int
+@flow.step(needs=[flow.receive("go", bool)])
+def price(number: int) -> Price: return Price(euros=number)
+@flow.step
+def label(price: Price) -> str: return "old"
+@flow.step
+def ship(price: Price, label: str) -> str: return f"{label} {price.euros}"
+"""
+NEW = """
+flow = Workflow("priced", Order)
+class Price(BaseModel):
+    cents: int
+@flow.step(needs=[flow.receive("go", bool)])
+def price(number: int) -> Price: return Price(cents=100 * number)
+@flow.step
+def tax(price: Price) -> int: return price.cents // 10
+@flow.step
+def ship(price: Price, tax: int) -> str: return f"new {price.cents + tax}"
+"""
+RECEIVER = """
+flow = Workflow("receiver", Order, key="number")
+needs = []
+for name in "abcde":
+    needs = [flow.receive(name, str, needs=needs)]
+@flow.step
+def collect(a: str, b: str, c: str, d: str, e: str) -> list[str]: return [a, b, c, d, e]
+"""
+
+
+@pytest_asyncio.fixture(scope="module")
+async def installation(
+    tmp_path_factory: pytest.TempPathFactory, fork_server: ForkServer | None
+) -> AsyncIterator[Installation]:
+    folder = tmp_path_factory.mktemp("workflows")
+    async with open_installation(folder, {}, scenario="small", fork_server=fork_server) as opened:
+        yield opened
+
+
+@pytest_asyncio.fixture
+async def client(installation: Installation) -> AsyncIterator[Client]:
+    profile = installation.platform.profile
+    with Client(profile.api_url, profile.api_key) as opened:
+        yield opened
+
+
+@asynccontextmanager
+async def deployed(installation: Installation, folder: Path, source: str = "") -> AsyncIterator[None]:
+    """Run a worker for the module `shop`. Its application is named after the test's folder."""
+    if source:
+        await to_thread(folder.mkdir)
+        (folder / "shop.py").write_text(HEADER + source)
+    live = "SELECT count(*) FROM workflow_registrations WHERE live_until > now()"
+    before = await installation.pool.fetchval(live)
+    settings: dict[str, Any] = {
+        "work_apps": "shop",
+        "work_app_dir": folder,
+        "work_app_name": folder.parent.name,
+    }
+    async with queue_worker(installation.platform.settings, **settings):
+        await until(lambda: installation.pool.fetchval(f"SELECT ({live}) > $1", before), RUN_LIMIT_S)
+        yield
+
+
+async def start(client: Client, name: str, number: int) -> RunHandle:
+    return RunHandle((await to_thread(client.start_run, name, input={"number": number})).id, client)
+
+
+async def test_order_example_passes_its_stories(installation: Installation, tmp_path: Path) -> None:
+    folder = shutil.copytree(ROOT / "examples/orders", tmp_path / "orders")
+    profile = installation.platform.profile
+    env = os.environ | {
+        "SHOP_LIVE": "1",
+        "RUNLANE_API_URL": profile.api_url,
+        "RUNLANE_API_KEY": profile.api_key,
+    }
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload"]
+
+    async with deployed(installation, folder):
+        done = await to_thread(subprocess.run, command, cwd=folder, env=env, capture_output=True, text=True)
+
+    assert " 8 passed" in done.stdout, done.stdout
+
+
+async def test_each_run_keeps_its_version_through_a_deploy_and_a_rollback(
+    installation: Installation, client: Client, tmp_path: Path
+) -> None:
+    async def finish(runs: list[RunHandle]) -> list[str]:
+        for run in runs:
+            await run.asend("go", True)
+        return [await run.aresult("ship", RUN_LIMIT_S) for run in runs]
+
+    async def wait_until_blocked(run: RunHandle, reason: str) -> None:
+        blocked = "SELECT strpos(blocked_reason, $2) > 0 FROM job_histories WHERE id = $1"
+        await until(lambda: installation.pool.fetchval(blocked, run.id, reason), RUN_LIMIT_S)
+
+    async with deployed(installation, tmp_path / "old", OLD):
+        old = [await start(client, "priced", number) for number in range(40)]
+        async with deployed(installation, tmp_path / "new", NEW):
+            *new, stranded = [await start(client, "priced", number) for number in range(41)]
+            assert await finish(old[:30]) == [f"old {number}" for number in range(30)]
+            assert await finish(new) == [f"new {110 * number}" for number in range(40)]
+        old += [await start(client, "priced", number) for number in range(40, 60)]
+        assert await finish(old[30:]) == [f"old {number}" for number in range(30, 60)]
+
+        await stranded.asend("go", True)
+        await wait_until_blocked(stranded, "the version that its run needs")
+        async with deployed(installation, tmp_path / "new"):
+            assert await finish([stranded]) == ["new 4400"]
+
+
+async def test_each_accepted_value_is_received_once_through_kills(
+    installation: Installation, client: Client, tmp_path: Path
+) -> None:
+    async def send(number: int, step_id: str) -> None:
+        while True:
+            try:
+                return await runs[number].asend(step_id, f"{step_id}{number}")
+            except ApiError as error:
+                if not error.retryable:
+                    raise
+
+    # A value for a later step comes early, unless those for the earlier ones came first.
+    values = [(number, step_id) for number in range(100) for step_id in "abcde"]
+    sends = values + values[::3]
+    Random(0).shuffle(sends)
+    kills = {200: ("api", "core"), 400: ("postgres",)}
+    async with deployed(installation, tmp_path / "shop", RECEIVER):
+        runs = [await start(client, "receiver", number) for number in range(100)]
+        for first in range(0, len(sends), 4):
+            async with asyncio.TaskGroup() as group:
+                for each in sends[first : first + 4]:
+                    group.create_task(send(*each))
+                await installation.kill(*kills.get(first, ()))
+        results: list[list[str]] = [await run.aresult("collect", RUN_LIMIT_S) for run in runs]
+
+    assert results == [[f"{step_id}{number}" for step_id in "abcde"] for number in range(100)]
+    jobs = "SELECT count(*) FROM jobs WHERE run_id = ANY ($1) AND tool_id = 'receive'"
+    assert await installation.pool.fetchval(jobs, [run.id for run in runs]) == len(values)
+    assert "already had" in await installation.command(
+        "run", "step", "send", "--by-key", "receiver/7", "a", '"a7"'
+    )

@@ -1,0 +1,143 @@
+"""Steps that receive a value or wait until a time, results as arguments, and runs that are found by key."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+
+from tests.support.api_harness import assert_problem
+from tests.support.registry.manual_runs import Flow
+from tests.support.registry.task_steps import echo
+
+pytestmark = pytest.mark.integration
+
+PAID = {"run": "receive", "needs": ["invoice"], "config": {"schema": {"type": ["integer", "null"]}}}
+SHIP = echo("paid") | {"arguments": {"value": "paid"}}
+
+
+@pytest.mark.checks_route_event("POST /v1/runs/{run_id}/steps/{step_id}/send")
+@pytest.mark.parametrize(("is_early", "value"), [(True, 5), (False, None)])
+async def test_value_is_received_once(flow: Flow, is_early: bool, value: object) -> None:
+    await flow.start(invoice=echo(), paid=PAID, ship=SHIP)
+    if not is_early:
+        await flow.complete()
+        await flow.advance()
+
+    answers = await asyncio.gather(*(flow.post("steps/paid/send", value=value) for _ in range(3)))
+
+    assert sorted(each.json()["changed"] for each in answers) == [False, False, True]
+    if is_early:
+        await flow.complete()
+    assert await flow.arguments(*await flow.complete()) == {"value": value}
+    assert await flow.state() == ("completed", [])
+    assert (await flow.post("steps/paid/send", value=value)).is_success
+    assert_problem(await flow.post("steps/paid/send", value=6), 409, "step.received")
+    assert (
+        await flow.runs.harness.value("SELECT count(*) FROM outbox WHERE data ->> 'action' = 'step.send'")
+        == 1
+    )
+
+
+async def test_invalid_or_late_value_is_refused(flow: Flow) -> None:
+    await flow.start(invoice=echo(), paid=PAID, review={"run": "approval", "needs": ["paid"]})
+    await flow.complete()
+    await flow.advance()
+
+    for value in ("five", "\0", "a" * 300_000):
+        assert_problem(await flow.post("steps/paid/send", value=value), 422, "step.value")
+    assert_problem(await flow.post("steps/review/send", value=5), 409, "step.not_receive")
+    assert_problem(await flow.post("steps/paid/approve"), 409, "step.not_approval")
+    await flow.runs.api.pool.execute("UPDATE jobs SET due_at = now()")
+    assert_problem(await flow.post("steps/paid/send", value=5), 409, "step.closed")
+    assert await flow.state() == ("failed", [])
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+async def test_rerun_keeps_a_value_unless_a_step_above_was_undone(flow: Flow, is_undone: bool) -> None:
+    undo = {"refund": echo() | {"undoes": "invoice", "handles_unknown": True}} if is_undone else {}
+    await flow.start(None, invoice=echo(), paid=PAID, **undo)
+    await flow.post("steps/paid/send", value=5)
+    await flow.crash()
+    await flow.complete()
+
+    await flow.rerun(failed=True)
+    await flow.complete()
+
+    assert await flow.statuses("paid") == ["running" if is_undone else "completed"]
+
+
+@pytest.mark.parametrize(
+    ("days", "status"), [(-1, "completed"), (1, "running"), (400, "failed"), (None, "failed")]
+)
+async def test_wait_lasts_until_a_time_from_the_input_or_a_result(
+    flow: Flow, days: int | None, status: str
+) -> None:
+    time = (datetime.now(UTC) + timedelta(days=days)).isoformat() if days else "2030-01-01T00:00:00"
+    waits = {
+        name: {"run": "wait", "needs": ["plan"], "config": {"until": source}}
+        for name, source in {"a": "plan", "b": "$input.at"}.items()
+    }
+    flow.id = await flow.runs.start({"plan": echo(), **waits}, input={"at": time})
+
+    await flow.complete(result=time)
+
+    assert await flow.statuses("a", "b") == [status, status]
+
+
+async def test_results_of_a_fan_out_arrive_whole_although_no_payload_could_hold_them(flow: Flow) -> None:
+    total = echo("each") | {"arguments": {"value": "each"}}
+    await flow.start(list(range(120)), each=echo() | {"for_each": "list"}, total=total)
+    while (items := await flow.claim())[1:]:
+        for item in items:
+            await flow.queue.complete(item.ref, result=f"{item.payload['value']:3000}")
+
+    arguments = await flow.arguments(*items)
+
+    assert [int(each) for each in arguments["value"]] == list(range(120))
+    page = await flow.runs.caller.http.get(f"/v1/runs/{flow.id}/steps/each/results?sort=position&limit=2")
+    assert [int(each["value"]) for each in page.json()["items"]] == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("steps", "remedy"),
+    [
+        ({"a": echo(), "b": echo() | {"arguments": {"value": "a"}}}, "Add that step to `needs`"),
+        ({"a": echo(), "b": echo("a") | {"arguments": {"valu": "a"}}}, "has no such parameter"),
+        ({"a": echo() | {"arguments": {"value": "$element"}}}, "use one of: $input"),
+        ({"a": {"run": "receive", "config": {"schema": {"type": "int"}}}}, "not a valid JSON Schema"),
+        ({"a": {"run": "receive", "config": {"schema": {}}}}, "Only a definition with a task"),
+    ],
+)
+async def test_wrong_source_or_schema_is_refused(flow: Flow, steps: dict[str, Any], remedy: str) -> None:
+    response = await flow.runs.caller.http.post(
+        "/v1/runs", json={"definition": {"name": "t", "steps": steps}}
+    )
+
+    assert remedy in response.text
+
+
+async def test_starting_again_can_return_the_run_with_the_same_key(flow: Flow) -> None:
+    async def start(number: int) -> str:
+        definition = {"name": "order", "key": {"input": "n"}, "jobs": {"a": echo()}}
+        return str(
+            (await flow.runs.post("runs?reuse=true", definition=definition, input={"n": number}))["run_id"]
+        )
+
+    (flow.id,) = set(await asyncio.gather(start(1), start(1), start(1)))
+    await flow.complete()
+    assert await flow.state() == ("completed", [])
+
+    assert await start(1) == flow.id
+    assert await start(2) != flow.id
+    found = (await flow.runs.caller.http.get("/v1/runs?key=order/1")).json()["items"]
+    assert [run["id"] for run in found] == [flow.id]
+
+
+async def test_run_goes_on_without_an_optional_value(flow: Flow) -> None:
+    await flow.start(paid={"run": "receive", "config": {"optional": True}}, ship=SHIP)
+    assert not await flow.claim()
+
+    await flow.runs.api.pool.execute("UPDATE jobs SET due_at = now()")
+
+    assert await flow.arguments(*await flow.complete()) == {"value": None}

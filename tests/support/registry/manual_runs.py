@@ -1,0 +1,102 @@
+"""Runs that a test advances one transaction at a time, without Temporal."""
+
+import asyncio
+import json
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+from uuid import UUID
+
+from runlane.bridge.bus.audit import AuditContext
+from runlane.registry.jobs import task_jobs
+from runlane.registry.runs import service, task_functions
+from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.runs.cancel import cancel_jobs
+from runlane.work.claims import claim_items
+from runlane.work.functions import CallContext, WorkerFunctions
+from runlane.work.model import ClaimedItem
+from runlane_sdk.arguments import ResultRef
+from runlane_sdk.steps import add_results
+from tests.support.api_harness import Caller
+from tests.support.registry.task_steps import CLAIM, Runs, echo, read_key
+from tests.support.work.work_queue_harness import QueueHarness
+
+
+class Flow:
+    """Acts as the workflow, the lanes and the queue worker of a run, and then of its latest rerun."""
+
+    def __init__(self, runs: Runs) -> None:
+        self.runs = runs
+        self.queue = QueueHarness(runs.api.pool, runs.caller.workspace_id)
+        self.id = ""
+
+    async def start(self, elements: list[int] | None = None, **steps: Any) -> None:
+        """With `elements`, the run also has the step `list`, which has returned them."""
+        self.id = await self.runs.start(steps | ({"list": echo()} if elements else {}))
+        if elements:
+            await self.complete(result=elements)
+
+    async def post(self, verb: str, caller: Caller | None = None, **body: object) -> Any:
+        return await (caller or self.runs.caller).http.post(f"/v1/runs/{self.id}/{verb}", json=body)
+
+    async def rerun(self, **body: object) -> None:
+        await self.advance()
+        self.id = (await self.runs.post(f"runs/{self.id}/rerun", **body))["run_id"]
+
+    async def advance(self) -> None:
+        run_id = UUID(self.id)
+        async with self.runs.api.pool.acquire() as conn, conn.transaction():
+            # Cancelled tasks have had their time to stop.
+            await conn.execute(
+                "UPDATE jobs SET completed_at = now() - interval '1 min' WHERE status = 'cancelled'"
+            )
+            await service.adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
+            await advance_run(conn, AdvanceRequest(run_id, "test"))
+            while steps := await task_jobs.find_steps(conn):
+                for step in steps:
+                    for each in await task_jobs.advance_step(conn, *step) or ():
+                        await cancel_jobs(conn, each.workspace_id, each.job_ids, AuditContext())
+                await advance_run(conn, AdvanceRequest(run_id, "test"))
+
+    async def claim(self, slots: int = 100) -> list[ClaimedItem]:
+        await self.advance()
+        async with self.runs.api.pool.acquire() as conn, conn.transaction():
+            return await claim_items(conn, replace(CLAIM, capacity={"general": slots}))
+
+    async def complete(self, result: object = None) -> list[ClaimedItem]:
+        items = await self.claim()
+        await self.queue.complete(*(item.ref for item in items), result=result)
+        return items
+
+    async def crash(self) -> ClaimedItem:
+        (item,) = await self.claim()
+        await self.queue.fail(item.ref, reason="timeout")
+        return item
+
+    async def arguments(self, item: ClaimedItem) -> Any:
+        """Return an item's payload with the results that its handler's process would add."""
+        functions = WorkerFunctions()
+        task_functions.register(functions)
+        context = CallContext(self.runs.api.pool, item.workspace_id, item.id)
+        loop = asyncio.get_running_loop()
+
+        def call(name: str, args: str) -> str:
+            return asyncio.run_coroutine_threadsafe(functions.call(context, name, args), loop).result()
+
+        stored: Any = item.provenance.get("results", {})
+        results = {name: ResultRef(**each) for name, each in stored.items()}
+        return json.loads(await asyncio.to_thread(add_results, json.dumps(item.payload), results, call))
+
+    async def key(self, item: ClaimedItem) -> str:
+        return await read_key(self.runs, item.id)
+
+    async def state(self) -> tuple[str, list[str]]:
+        """Return the run's status and its owed undos."""
+        await self.advance()
+        run = await self.runs.get(self.id)
+        return run["status"], run["owed_undos"]
+
+    async def statuses(self, *step_ids: str) -> list[str]:
+        await self.advance()
+        found = {step["step_id"]: step["status"] for step in (await self.runs.get(self.id))["steps"]}
+        return [found[step_id] for step_id in step_ids]
