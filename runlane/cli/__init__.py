@@ -59,6 +59,7 @@ from runlane.cli.help import RootGroup
 from runlane.cli.output import print_error
 from runlane.cli.packages import check_packages
 from runlane.core.errors import RunlaneError
+from runlane.core.processes import prefer_own_packages
 from runlane_sdk.errors import NotConfigured
 
 GC_THRESHOLD: Final = 50_000
@@ -181,6 +182,7 @@ def main() -> None:
     """Run the CLI, and map its errors to an `ExitCode`."""
     gc.set_threshold(GC_THRESHOLD)
     atexit.register(gc.freeze)  # Collecting the imported modules at exit would take most of a second.
+    prefer_own_packages()
     try:
         check_packages()
         _app_for(sys.argv[1] if len(sys.argv) > 1 else "")()

@@ -12,13 +12,13 @@ _MARKER: Final = b"# Part of Runlane"
 
 
 def check_packages() -> None:
-    """Raise `CommandError` if a package is missing, shadowed or overwritten. None of them is imported."""
+    """Raise `CommandError` if a package is missing or overwritten. None of them is imported."""
     for name in PACKAGES:
         origin = spec.origin if (spec := find_spec(name)) else None
         if not (origin and Path(origin).is_file() and _MARKER in Path(origin).read_bytes()):
             problem = f"clashes with {origin}" if origin else "is missing"
             raise CommandError(
-                f"Runlane's package `{name}` {problem}. Install Runlane in a virtual environment of its own, "
-                "and keep other projects off PYTHONPATH. Applications need only runlane-sdk.",
+                f"Runlane's package `{name}` {problem}. Install Runlane in a virtual environment of its own. "
+                "Applications need only runlane-sdk.",
                 ExitCode.USAGE,
             )

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from runlane.core.errors import Defect, Refused, Unavailable
 from runlane.core.fair_semaphore import FairSemaphore
-from runlane.core.processes import lower_limit, python_argv
+from runlane.core.processes import lower_limit, prefer_own_packages, python_argv
 
 ResultT = TypeVar("ResultT")
 
@@ -109,4 +109,5 @@ def _main() -> int:
 
 
 if __name__ == "__main__":
+    prefer_own_packages()
     sys.exit(_main())

@@ -35,6 +35,15 @@ def python_argv(
     return (python or sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
 
 
+def prefer_own_packages() -> None:
+    """Put Runlane's folder first on `sys.path`, ahead of a user's `api/` or `workflows.py` on PYTHONPATH.
+
+    The variable stays as it is, because handler processes need it to import those modules.
+    """
+    folder = str(Path(__file__).parents[2])
+    sys.path[:] = [folder, *(entry for entry in sys.path if entry != folder)]
+
+
 def lower_limit(kind: int, value: int | None) -> None:
     """Lower one of this process's `RLIMIT_*` limits irreversibly. None leaves it unchanged."""
     if value is None:

@@ -25,7 +25,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn, Self
 
-from runlane.core.processes import python_argv
+from runlane.core.processes import prefer_own_packages, python_argv
 from runlane.local.embedded.state import ProcessRecord
 
 PRELOAD_TIMEOUT_S: Final = 120.0
@@ -237,5 +237,6 @@ def _run() -> NoReturn:
 
 
 if __name__ == "__main__":
+    prefer_own_packages()
     _preload(sys.argv[1:])
     _run()

@@ -4,11 +4,58 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from runlane.cli.errors import ExitCode
 from runlane.core.processes import python_argv
+from runlane.work.kinds import ProcessLimits
+from runlane.work.runner.programs import load_application
+from tests.support.paths import ROOT
+
+APPLICATION = """
+import activities, api, library
+from runlane_sdk import task
+
+@task(name=f"{activities.OWNER}.{api.OWNER}.{library.OWNER}")
+def report(): ...
+"""
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Enter a project on PYTHONPATH. Only that variable leads to its `library`."""
+    for name in ("activities.py", "api/__init__.py", "vendor/library.py"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("OWNER = 'user'")
+    (tmp_path / "workflows.py").write_text(APPLICATION)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", f".{os.pathsep}vendor")
+    return tmp_path
+
+
+def test_command_prefers_its_own_packages(project: Path) -> None:
+    result = subprocess.run(python_argv("runlane.cli", "--version"), capture_output=True, text=True)
+
+    assert result.returncode == 0, result.stderr
+
+
+def test_fork_server_preloads_its_own_packages(project: Path) -> None:
+    (project / "locate.py").write_text("import api; raise SystemExit(api.__file__)")
+    argv = python_argv("runlane.local.embedded.fork_server", "locate")
+
+    result = subprocess.run(argv, capture_output=True, text=True)
+
+    assert result.stderr.strip() == str(ROOT / "api/__init__.py")
+
+
+async def test_handlers_import_the_applications_packages(project: Path) -> None:
+    program = await load_application(["workflows"], project, "", ProcessLimits())
+
+    assert [kind.name for kind in program.kinds] == ["user.user.user"]
 
 
 def test_clashing_package_is_named_without_being_imported(tmp_path: Path) -> None:
+    (tmp_path / "runlane").symlink_to(ROOT / "runlane")  # As if pip had installed both in one folder.
     foreign = tmp_path / "migrations/__init__.py"
     foreign.parent.mkdir()
     foreign.write_text("raise SystemExit('imported')")
