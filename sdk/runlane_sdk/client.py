@@ -126,7 +126,15 @@ class Queue(Protocol):
 
 @dataclass(frozen=True)
 class ItemHandle(Generic[T]):
-    """A handle to an enqueued work item, with which to wait for its result."""
+    """A handle to an enqueued work item, with which to wait for its result.
+
+    ```python
+    item = count_words.enqueue("a durable queue")
+    assert item.result(timeout=30) == 3
+    ```
+
+    Keep its `id` to get it again from `Task.item`. A failed request raises `ApiError`.
+    """
 
     id: UUID
     _queue: Queue = field(repr=False, compare=False)
@@ -138,6 +146,8 @@ class ItemHandle(Generic[T]):
         """Wait up to `timeout` seconds for the item, and return its result as the task's return type.
 
         Raises:
+            WorkFailed: The item or one of its dependencies failed or was cancelled.
+            TimeoutError: The item has not ended. It stays in the queue.
             InvalidInput: The item is done, but its result does not have that type (`work.result`).
         """
         return self._decode(self._queue.result(self.id, timeout))
@@ -151,12 +161,15 @@ class ItemHandle(Generic[T]):
         return self._queue.cancel_item(self.id)
 
     async def aresult(self, timeout: float | None = None) -> T:  # noqa: ASYNC109
+        """The async form of `result`."""
         return self._decode(await self._queue.aresult(self.id, timeout))
 
     async def astatus(self) -> str:
+        """The async form of `status`."""
         return await asyncio.to_thread(self.status)
 
     async def acancel(self) -> bool:
+        """The async form of `cancel`."""
         return await asyncio.to_thread(self.cancel)
 
     def _decode(self, value: T) -> T:
@@ -180,6 +193,20 @@ class Client(RestClient):
     inventory through the queue worker, in the running item's workspace, and raises `PermanentError` or
     `TransientError`. Other requests raise `NotConfigured`. Under the `runlane_queue` fixture, it uses the
     fixture in the same way.
+
+    ```python
+    with Client() as client:
+        for finding in client.findings(severity="high"):
+            print(finding.host, finding.name)
+    ```
+
+    Args:
+        api_url: The server's address without a path, such as `https://runlane.example.com`.
+        api_key: An API key, which decides the workspace and the permissions.
+
+    Raises:
+        InvalidInput: Only one of the two is given.
+        NotConfigured: Neither is given, and no connection details were found.
     """
 
     def __init__(self, api_url: str | None = None, api_key: str | None = None) -> None:
@@ -222,6 +249,15 @@ class Client(RestClient):
         """Enqueue a work item, given its handler or the name of its kind.
 
         If the HTTP request has to be retried, no duplicate is created.
+
+        Args:
+            kind: The handler or the name.
+            payload: The arguments by name, at most 256 KiB as JSON.
+            **options: As for `Task.using`.
+
+        Raises:
+            InvalidInput: The payload cannot be converted to JSON (`work.payload`).
+            ApiError: No worker has ever loaded the kind (`kind.unknown`), or the payload does not fit it.
         """
         if isinstance(payload, Payload) and isinstance(kind, WorkHandler):
             payload = kind.kind.dump(payload)
@@ -230,13 +266,19 @@ class Client(RestClient):
     def enqueue_many(
         self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
     ) -> list[UUID]:
-        """Enqueue an item for each JSON payload, in as few requests as possible, and return the ids."""
+        """Enqueue an item for each of the JSON `payloads`, in few requests, and return the ids.
+
+        `kind`, `options` and the errors are as for `enqueue`. If a request fails, the earlier ones stand.
+        """
         return [each.id for each in self.enqueue_items(kind, payloads, **options)]
 
     def enqueue_items(
         self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
     ) -> list[ItemHandle[Any]]:
-        """Like `enqueue_many`, but return handles."""
+        """Like `enqueue_many`, but return handles.
+
+        It takes the same `kind`, `payloads` and `options`. A follow-up in `after` raises `InvalidInput`.
+        """
         if self._is_default and QUEUE_OVERRIDES:
             return QUEUE_OVERRIDES[-1].enqueue_items(kind, payloads, **options)
         after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]
@@ -264,12 +306,13 @@ class Client(RestClient):
         return handles
 
     def get_item(self, item_id: UUID | str) -> WorkItem:
+        """Return the item `item_id` with its payload and result, or raise `ApiError` if there is none."""
         if self._uses_worker:
             return _call(GET_ITEM, UUID(str(item_id).removeprefix("work_item:")))
         return WorkItem.model_validate(self.get(f"/v1/work-items/{item_id}"))
 
     def find_item(self, key: str) -> WorkItem | None:
-        """Return the item that holds an idempotency key, if there is one."""
+        """Return the item that holds an idempotency `key`, if there is one."""
         if self._uses_worker:
             ids = _call(FIND_KEY, key)
         else:
@@ -277,10 +320,11 @@ class Client(RestClient):
         return self.get_item(ids[0]) if ids else None
 
     def get_status(self, item_id: UUID | str) -> str:
+        """Return the status of the item `item_id`, as `ItemHandle.status` does."""
         return self.get_item(item_id).status
 
     def cancel_item(self, item_id: UUID | str) -> bool:
-        """Cancel an item. Return False if it had already ended."""
+        """Cancel the item `item_id`. Return False if it had already ended."""
         if self._uses_worker:
             return _call(CANCEL, UUID(str(item_id).removeprefix("work_item:")))
         try:
@@ -291,10 +335,11 @@ class Client(RestClient):
             return False
 
     def retry_item(self, item_id: UUID | str) -> None:
+        """Run the failed item `item_id` again. Raises `ApiError` if it cannot be, as for a run's step."""
         self.post(f"/v1/work-items/{item_id}/retry")
 
     def result(self, item_id: UUID | str, timeout: float | None = None) -> Any:
-        """Wait up to `timeout` seconds for an item, and return its result as JSON values.
+        """Wait up to `timeout` seconds for the item `item_id`, and return its result as JSON values.
 
         Raises:
             WorkFailed: The item or one of its dependencies failed or was cancelled.
@@ -411,20 +456,23 @@ class Client(RestClient):
         return self.get_run(str(started["run_id"]))
 
     def get_run(self, run_id: UUID | str) -> Run:
-        """Return a run with its steps, or raise `ApiError` (`run.not_found`)."""
+        """Return the run `run_id` with its steps, or raise `ApiError` (`run.not_found`)."""
         return Run.model_validate(self.get(f"/v1/runs/{run_id}"))
 
     def cancel_run(self, run_id: UUID | str) -> None:
-        """Cancel a run. If it is too late, raise `ApiError` (`run.closed` or `run.finishing`)."""
+        """Cancel the run `run_id`. If it is too late, raise `ApiError` (`run.closed` or `run.finishing`)."""
         self.post(f"/v1/runs/{run_id}/cancel")
 
     def wait_for_run(
         self, run_id: UUID | str, timeout: float | None = None, *, step_id: str | None = None
     ) -> Run:
-        """Wait until a run has ended, successfully or not, or until its step `step_id` no longer waits.
+        """Wait until the run `run_id` has ended, successfully or not, and return it.
 
-        Raises `TimeoutError` after `timeout` seconds. Under `runlane_queue`, where nothing would happen in
-        that time, it does so at once.
+        With `step_id`, wait only until that step no longer waits.
+
+        Raises:
+            TimeoutError: `timeout` seconds have passed. Under `runlane_queue`, where nothing would happen in
+                that time, it is raised at once.
         """
         return next(_sleep_through(self._watch_run(run_id, timeout, step_id)))
 
@@ -459,12 +507,15 @@ class Client(RestClient):
         return map(Run.model_validate, self.items("/v1/runs", _query(filters), limit))
 
     def findings(self, limit: int | None = None, **filters: object) -> Iterator[Finding]:
+        """Yield up to `limit` findings. `filters` are those of `GET /v1/findings`, or a `scope`."""
         return map(Finding.model_validate, self._list_inventory("findings", filters, limit))
 
     def hosts(self, limit: int | None = None, **filters: object) -> Iterator[Host]:
+        """Yield up to `limit` hosts. `filters` are those of `GET /v1/hosts`, or a `scope`."""
         return map(Host.model_validate, self._list_inventory("hosts", filters, limit))
 
     def services(self, limit: int | None = None, **filters: object) -> Iterator[Service]:
+        """Yield up to `limit` services. `filters` are those of `GET /v1/services`, or a `scope`."""
         return map(Service.model_validate, self._list_inventory("services", filters, limit))
 
     def _list_inventory(
@@ -480,7 +531,7 @@ class Client(RestClient):
         A call that repeats a `key` within 24 hours publishes nothing. In a task, use the context's `emit`.
 
         Raises:
-            InvalidInput: `work.event` if the name is invalid, or `data` exceeds 16 KiB or would change.
+            InvalidInput: `work.event` if `name` is invalid, or `data` exceeds 16 KiB or would change.
         """
         body = {"name": name, "data": json.loads(encode_event(name, data or {}))}
         with suppress(RuntimeError):  # Outside a task.
@@ -493,14 +544,17 @@ class Client(RestClient):
     def events(
         self, event_filter: EventFilter | None = None, limit: int | None = None, **filters: object
     ) -> Iterator[Event]:
-        """Yield past events, newest first. `filters` are further query parameters, such as `since`."""
+        """Yield up to `limit` past events that match `event_filter`, newest first.
+
+        `filters` are further query parameters, such as `since`.
+        """
         query = _query((event_filter.as_query() if event_filter else {}) | filters)
         return map(Event.model_validate, self.items("/v1/events", query, limit))
 
     def stream_events(
         self, event_filter: EventFilter | None = None, *, after: int | None = None
     ) -> Iterator[Event]:
-        """Yield events forever, starting now or after the sequence number `after`.
+        """Yield the events that match `event_filter` forever, from now or the sequence number `after`.
 
         The stream reconnects without gaps or duplicates. It
         raises `EventsMissed` if the server can no longer replay the events since the last one received.

@@ -102,6 +102,11 @@ class Function(Generic[ArgsT, ResultT]):
     """The declaration of a function that runs in the queue worker: its name, argument type and result type.
 
     A handler runs in a separate process and invokes the function with `HandlerContext.call`.
+
+    Args:
+        name: The name under which the worker has registered it.
+        args: The type of its one argument.
+        result: The type of its return value.
     """
 
     def __init__(self, name: str, args: type[ArgsT], result: type[ResultT]) -> None:
@@ -113,7 +118,7 @@ class Function(Generic[ArgsT, ResultT]):
 class Writer(Generic[ArgsT]):
     """The name and argument type of a database write that a handler can ask its queue worker to make.
 
-    See `HandlerContext.commit`.
+    The worker must have registered the `name`. `args` is the type. See `HandlerContext.commit`.
     """
 
     def __init__(self, name: str, args: type[ArgsT]) -> None:
@@ -124,7 +129,8 @@ class Writer(Generic[ArgsT]):
 class Statement(Writer[Sequence[Any]]):
     """A SQL statement with parameters ($1, $2, …) that a handler can pass to `HandlerContext.commit`.
 
-    Create each statement at module level. The worker refuses statements that are created after import, so
+    `sql` is its text. Create each statement at module level. The worker refuses statements that are created
+    after import, so
     that a work item's payload cannot inject SQL.
     """
 
@@ -161,7 +167,11 @@ class FollowUpOptions:
 
 @dataclass(frozen=True, slots=True)
 class FollowUp:
-    """A new work item that a handler has requested. It is enqueued when the handler's own item completes."""
+    """A new work item that a handler has requested. It is enqueued when the handler's own item completes.
+
+    Pass it in another follow-up's `after`. It has the item's `kind`, its `payload` as JSON text, its
+    `options`, and the `traceparent` of the attempt that requested it.
+    """
 
     index: int
     """Position among the parent's follow-ups. Dependencies have lower indexes, which rules out cycles."""

@@ -11,7 +11,13 @@ if TYPE_CHECKING:
 
 
 class Error(Exception):
-    """Base class of SDK errors. `code` is machine-readable; `fields` has a message per invalid field."""
+    """Base class of SDK errors.
+
+    Args:
+        detail: The message for people.
+        code: A name for programs, such as `work.payload`. Defaults to the class's `default_code`.
+        fields: A message for each invalid field, by its path.
+    """
 
     default_code: ClassVar[str] = ""
     retryable: bool = False
@@ -33,7 +39,7 @@ class Error(Exception):
 class TransientError(Error):
     """An error that a handler raises for a temporary problem, so that its work item is retried.
 
-    `delay` is the minimum time until the next attempt.
+    `delay` is the minimum time until the next attempt. `detail` and `code` are as for `Error`.
     """
 
     default_code = "work.transient"
@@ -55,7 +61,7 @@ class PermanentError(Error):
 
 
 class Skip(PermanentError):
-    """Raised by a task that has nothing to do, with an optional reason.
+    """Raised by a task that has nothing to do, with an optional reason as its `detail`.
 
     In a run, it skips the job, and a step whose jobs all do so is skipped with the steps that need it. The
     work item and those that wait for it end as `cancelled`, with the reason `work.skipped`. Nothing is
@@ -80,7 +86,10 @@ class InvalidInput(PermanentError):
 
     @classmethod
     def from_validation(cls, error: "ValidationError", message: str, code: str) -> Self:
-        """Convert a pydantic validation error, without quoting the input, which may be secret."""
+        """Convert a pydantic `error` to one with this `message` and `code`.
+
+        The input is not quoted, because it may be secret.
+        """
         fields = {".".join(map(str, each["loc"]))[:200]: each["msg"] for each in error.errors()[:50]}
         return cls(message, code=code, fields=fields)
 
@@ -90,7 +99,11 @@ class NotConfigured(Error):
 
 
 class ApiError(Error):
-    """A request failed. `status` is the HTTP status, or None if the API was unreachable."""
+    """A request failed. `status` is the HTTP status, or None if the API was unreachable.
+
+    `detail`, `code` and `fields` are as for `Error`. `path` and `request_id` identify the request in the
+    server's log. `retryable` says whether repeating it may help.
+    """
 
     def __init__(
         self,
@@ -110,7 +123,10 @@ class ApiError(Error):
 
 
 class WorkFailed(Error):
-    """The awaited work item has no result, because it or one of its dependencies did not complete."""
+    """The awaited work item has no result, because it or one of its dependencies did not complete.
+
+    `detail` has the cause, and `item` is the awaited item as it was last read.
+    """
 
     default_code = "work.failed"
 
@@ -120,6 +136,7 @@ class WorkFailed(Error):
 
     @classmethod
     def from_item(cls, item: "WorkItem") -> Self:
+        """Describe an `item` that failed, was cancelled or was skipped."""
         outcome = f"failed: {item.last_error}" if item.status == "failed" else "was cancelled."
         if item.reason == Skip.default_code:
             outcome = f"was skipped. {item.last_error or 'So was an item that it waits for.'}"

@@ -57,7 +57,10 @@ _RUNNING: Final[list["HandlerContext[Payload]"]] = []
 
 @dataclass(frozen=True, slots=True)
 class CurrentItem(Generic[PayloadT_co]):
-    """The work item that a handler is processing."""
+    """The work item that a handler is processing.
+
+    It has its `id`, its `workspace_id`, the name of its `kind` and the parsed `payload`.
+    """
 
     id: UUID
     workspace_id: UUID
@@ -89,6 +92,9 @@ class HandlerContext(Generic[PayloadT_co]):
     It may be shared between the handler's threads. `follow_up`, `commit` and `emit` take effect in the
     transaction that completes the item: exactly once, and not at all if the attempt fails. They raise
     `InvalidInput` if a limit is exceeded.
+
+    Get it from `current_context()`. The runner creates it from the current `item`, its `link` to the worker
+    and a buffer for the attempt's `effects`.
     """
 
     def __init__(self, item: CurrentItem[PayloadT_co], link: WorkerLink, effects: AttemptEffects) -> None:
@@ -103,13 +109,16 @@ class HandlerContext(Generic[PayloadT_co]):
         return self._link.is_stopped
 
     def progress(self, note: str, done: int | None = None, total: int | None = None) -> None:
-        """Report progress, on a best-effort basis. Only the latest report is stored."""
+        """Report progress, on a best-effort basis. Only the latest report is stored.
+
+        `note` says what is happening. `done` and `total` count in any unit, such as rows.
+        """
         self._link.send(build_progress(note, done, total))
 
     def use(self, **amounts: float) -> None:
-        """Add to the item's usage counters, as in `use(tokens=812)`.
+        """Add `amounts` to the item's usage counters, as in `use(tokens=812)`.
 
-        Usage is kept even if the attempt fails.
+        Usage is kept even if the attempt fails. A negative amount raises `InvalidInput` (`work.usage`).
         """
         with self._lock:  # The messages carry totals, so they must be sent in order.
             self._effects.use(**amounts)
@@ -125,7 +134,7 @@ class HandlerContext(Generic[PayloadT_co]):
     ) -> FollowUp:
         """Request a new work item, which is enqueued when the current item completes.
 
-        The new item runs once all items in `after` are done.
+        The new item has this `kind`, `payload` and `options`. It runs once all items in `after` are done.
         """
         with self._lock:
             return self._effects.follow_up(kind, payload, after, options)
@@ -133,13 +142,14 @@ class HandlerContext(Generic[PayloadT_co]):
     def commit(self, writer: Writer[ArgsT], args: ArgsT) -> None:
         """Request a write to Runlane's database, to be made in the transaction that completes the item.
 
+        `writer` is usually a `Statement`, and `args` the list of its parameters.
         Writes run in the order requested, and an error in one fails the attempt.
         """
         with self._lock:
             self._effects.commit(writer, args)
 
     def emit(self, name: str, data: Mapping[str, object] | None = None) -> None:
-        """Publish an `application.emitted` event with a name such as `invoice.sent` and JSON data.
+        """Publish an `application.emitted` event with a `name` such as `invoice.sent` and JSON `data`.
 
         Tasks with `on="emitted:invoice.sent"` receive the data as it is, and all other readers without its
         credentials. A value that JSON would change, such as a `datetime`, raises `InvalidInput`.
@@ -148,14 +158,14 @@ class HandlerContext(Generic[PayloadT_co]):
             self._effects.emit(name, data or {})
 
     def results(self, kind: str | None = None) -> list[Any]:
-        """Return the JSON results of the item's dependencies, or of those of a kind, in the order given."""
+        """Return the JSON results of the item's dependencies, or of those of a `kind`, in their order."""
         found: list[tuple[str, Any]] = []
         while page := call_worker(GET_RESULTS, len(found)):
             found += page
         return [result for name, result in found if kind in (None, name)]
 
     async def call(self, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
-        """Call a registered function in the queue worker's process, and return its result.
+        """Call a registered `function` with `args` in the queue worker's process, and return its result.
 
         If the function fails, this raises `TransientError` or `PermanentError`.
         """
@@ -180,7 +190,14 @@ def build_call(name: str, args: str) -> CallMessage:
 
 
 def current_context() -> HandlerContext[Payload]:
-    """Return the running handler's context, or raise `RuntimeError` outside a handler."""
+    """Return the running handler's context, or raise `RuntimeError` outside a handler.
+
+    ```python
+    context = current_context()
+    context.progress("Importing", done=40, total=100)
+    context.emit("import.finished", {"attempt": context.item.attempt})
+    ```
+    """
     if (context := _CURRENT.get(None) or next(reversed(_RUNNING), None)) is None:
         raise RuntimeError(
             "No handler is running, so there is no task context. "
@@ -217,7 +234,7 @@ HandlerFunction = Callable[[HandlerContext[PayloadT]], Any]
 class WorkHandler(Generic[PayloadT]):
     """A kind of work item and the function that processes it.
 
-    `run` returns the result or an awaitable of it.
+    `@handler` creates it for a `kind`. `run` takes the context, and returns the result or an awaitable of it.
     """
 
     declared: ClassVar[dict[WorkKind[Any], "WorkHandler[Any]"]] = {}
@@ -236,18 +253,26 @@ class WorkHandler(Generic[PayloadT]):
         return ""
 
     def encode_result(self, value: object) -> str:
-        """Convert a return value to JSON text, or raise `InvalidInput` (`work.result`)."""
+        """Convert a return `value` to JSON text, or raise `InvalidInput` (`work.result`)."""
         text = to_json(value, "result", MAX_VALUE_BYTES)
         require_unmasked(value, text, "result")
         return text
 
     def decode_result(self, text: str) -> Any:
+        """Restore a stored result from its JSON `text`."""
         return json.loads(text)
 
 
 def handler(kind: WorkKind[PayloadT]) -> Callable[[HandlerFunction[PayloadT]], WorkHandler[PayloadT]]:
     """Declare a sync or async function as the handler of a kind of work item. Its result is stored as JSON.
 
+    ```python
+    @handler(WorkKind(name="pages.fetch", payload=Page))
+    def fetch(context: HandlerContext[Page]) -> str:
+        return download(context.item.payload.url)
+    ```
+
+    `kind` has its name, payload type and options. `@task` derives these from a function instead.
     Handlers run at least once, so their external effects must be idempotent.
 
     Raises:
@@ -267,7 +292,8 @@ class HandlerGroup(ABC):
     """A `Workflow`, as the process that loads an application sees it."""
 
     @abstractmethod
-    def list_handlers(self) -> list[WorkHandler[Any]]: ...
+    def list_handlers(self) -> list[WorkHandler[Any]]:
+        """Return the tasks of its steps."""
 
     @property
     @abstractmethod

@@ -19,6 +19,15 @@ def hook(name: HookName) -> Callable[[HookT], HookT]:
     """Register a sync or async function as a hook. Only `error` hooks get an argument: the exception.
 
     `start` and `stop` run once per handler process. The others run per attempt, with `current_context()`.
+
+    ```python
+    @hook("error")
+    def report(error: Exception) -> None:
+        sentry_sdk.capture_exception(error)
+    ```
+
+    Raises:
+        InvalidInput: `name` is not `start`, `before`, `error`, `after` or `stop` (`kind.hook`).
     """
     if name not in HOOKS:
         raise InvalidInput(f"Unknown hook {name!r}. Use one of: {', '.join(HOOKS)}.", code="kind.hook")

@@ -80,6 +80,8 @@ class Limit(Payload):
     """A limit on the items, in one workspace, of all tasks that list a limit with this `name`.
 
     `concurrency` and `rate` are as in `WorkKind`. With `per_key`, they apply to each key; see `per`.
+
+    Raises pydantic's `ValidationError` if both are missing, or a value is out of range.
     """
 
     name: str = Field(pattern=KIND_NAME)
@@ -138,6 +140,9 @@ class _KindFields(_KindSettings):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkKind(Generic[PayloadT_co]):
     """The definition of one type of work item.
+
+    Its `name` has letters, digits, `_` and `.`, and its `payload` is a subclass of `Payload`. `time_zone` is
+    that of `cron`.
 
     Raises:
         InvalidInput: A field has the wrong type or is out of range (`kind.contract`).
@@ -226,16 +231,18 @@ class WorkKind(Generic[PayloadT_co]):
 
     @property
     def payload_schema(self) -> dict[str, Any]:
+        """The JSON Schema of its payload."""
         return self.payload.model_json_schema()
 
     @property
     def spec(self) -> KindSpec:
+        """The form in which a queue worker registers it."""
         settings = {name: getattr(self, name) for name in _KindSettings.model_fields}
         first = next((each.alias or name for name, each in self.payload.model_fields.items()), "")
         return KindSpec(**settings, payload_schema=self.payload_schema, first_parameter=first)
 
     def parse(self, text: str) -> PayloadT_co:
-        """Parse a payload's JSON text, or raise `InvalidInput` with the code `work.payload`.
+        """Parse a payload's JSON `text`, or raise `InvalidInput` with the code `work.payload`.
 
         Nested models also reject unknown fields, which an older version of a task would otherwise drop.
         The exceptions are models that set `extra` themselves, and events, to which the server may add fields.
@@ -271,7 +278,7 @@ class WorkKind(Generic[PayloadT_co]):
                 pending += value
 
     def dump(self, payload: Payload) -> dict[str, Any]:
-        """Convert a work item's payload to the JSON values to enqueue.
+        """Convert a work item's `payload` to the JSON values to enqueue.
 
         They include this version's defaults, named under `DEFAULTS_KEY`, because the worker's may differ. A
         default that JSON cannot carry, such as a sentinel, is left to the worker.

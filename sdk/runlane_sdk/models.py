@@ -80,13 +80,35 @@ class Run(Resource):
 
 
 class Host(Resource):
+    """A host in the inventory. The API's other fields are extra attributes.
+
+    Attributes:
+        id: Its id in the API.
+        value: Its name or IP address.
+        addresses: The IP addresses that it resolves to.
+        tags: Its tags, by which a `Scope` can select it.
+    """
+
     id: UUID
-    value: str  # a name or an address
+    value: str
     addresses: list[str]
     tags: list[str]
 
 
 class Service(Resource):
+    """A port of a host. What is not known is None. The API's other fields are extra attributes.
+
+    Attributes:
+        id: Its id in the API.
+        host: The host's name or address.
+        address: The IP address at which it answered.
+        port: The port's number.
+        protocol: `tcp` or `udp`.
+        service: What it speaks, such as `ssh`.
+        product: Its software, whose version is in `version`.
+        url: For a web service, its address. `title` is that page's title.
+    """
+
     id: UUID
     host: str
     address: str | None
@@ -100,6 +122,21 @@ class Service(Resource):
 
 
 class Finding(Resource):
+    """A weakness that a check has found. The API's other fields are extra attributes.
+
+    Attributes:
+        id: Its id in the API.
+        check_id: The check, such as `exposed-env`.
+        name: Its title for people.
+        severity: `info`, `low`, `medium`, `high` or `critical`.
+        status: Such as `open` or `resolved`.
+        host: Where it was found, with `port` and `url` if they apply.
+        cve: The ids of its CVEs.
+        evidence: What the check saw.
+        remediation: How to fix it.
+        first_seen: When it was first reported. `last_seen` is the latest time.
+    """
+
     id: UUID
     check_id: str
     name: str

@@ -87,22 +87,28 @@ class RestClient:
         self.close()
 
     def close(self) -> None:
+        """Close this process's connections, as leaving a `with` block does."""
         if client := self._clients.get(os.getpid()):
             client.close()
 
     def get(self, path: str, query: Query | None = None) -> Json:
-        """Fetch one resource or one page."""
+        """Fetch one resource or one page from a `path` such as `/v1/runs`, with the `query` parameters."""
         return self.request("GET", path, params=query)
 
     def post(self, path: str, body: Json | None = None, *, idempotent: bool = False) -> Json:
-        """Send a POST request. With `idempotent`, add an Idempotency-Key and retry transient failures."""
+        """POST a JSON `body` to `path`, and return the response's JSON.
+
+        With `idempotent`, add an Idempotency-Key and retry transient failures.
+        """
         return self.request("POST", path, json=body, idempotent=idempotent)
 
     @contextmanager
     def streamed(
         self, path: str, query: Query | None = None, *, idle_timeout_s: float | None = None
     ) -> Iterator["httpx2.Response"]:
-        """Stream a response body without an overall time limit. `idle_timeout_s` limits each silence.
+        """GET `path` with the `query` parameters, and stream the body without an overall time limit.
+
+        `idle_timeout_s` limits each silence.
 
         Raises:
             ApiError: The request was rejected or the connection failed.
@@ -120,11 +126,11 @@ class RestClient:
             raise self._convert_error(self._unreachable(error)) from error
 
     def put(self, path: str, body: Json) -> Json:
-        """Create or replace a resource, retrying transient failures."""
+        """Create or replace the resource at `path` with a JSON `body`, retrying transient failures."""
         return self.request("PUT", path, json=body, idempotent=True)
 
     def patch(self, path: str, body: Json) -> Json:
-        """Update a resource with PATCH.
+        """Update the resource at `path` with the fields in `body`.
 
         This first fetches the resource's version and sends it as `If-Match`, so the update fails if someone
         else changes the resource in between.
@@ -133,11 +139,11 @@ class RestClient:
         return self.request("PATCH", path, json=body, headers={"If-Match": f'"{version}"'})
 
     def delete(self, path: str, reason: str | None = None) -> Json:
-        """Delete a resource and return it. `reason` is recorded in the audit log."""
+        """Delete the resource at `path` and return it. `reason` is recorded in the audit log."""
         return self.request("DELETE", path, params=None if reason is None else {"reason": reason})
 
     def items(self, path: str, query: Query | None = None, limit: int | None = None) -> Iterator[Json]:
-        """Yield up to `limit` rows of a collection, following pagination."""
+        """Yield up to `limit` rows of the collection at `path` that match `query`, following pagination."""
         remaining = limit if limit is not None else 10**9
         params: dict[str, str | int | list[str]] = dict(query or {})
         while remaining > 0:
@@ -150,7 +156,10 @@ class RestClient:
             params["after"] = str(page["next"])
 
     def request(self, method: str, path: str, *, idempotent: bool = False, **options: Any) -> Json:
-        """Send any request and return its JSON object. `options` are those of `httpx2.Client.request`."""
+        """Send a request with any HTTP `method` to `path`, and return the response's JSON object.
+
+        `idempotent` is as for `post`. `options` are those of `httpx2.Client.request`.
+        """
         if idempotent:
             options["headers"] = {"Idempotency-Key": str(uuid4()), **options.get("headers", {})}
         delays = list(_RETRY_DELAYS_S) if idempotent or method == "GET" else []

@@ -32,7 +32,10 @@ class Decision(BaseModel, frozen=True):
 
 @dataclass(frozen=True, eq=False)
 class StepRef(Generic[T_co]):
-    """A step of a `Workflow`, whose result has the given type. Pass it to `needs` or `RunHandle.result`."""
+    """A step of a `Workflow`, whose result has the given type. Pass it to `needs` or `RunHandle.result`.
+
+    The workflow's methods create it. `step_id` is the step's name.
+    """
 
     step_id: str
     result_type: Any = field(repr=False)
@@ -61,8 +64,8 @@ class RunHandle:
     parcel = run.result(ship, timeout=30)
     ```
 
-    A step is given by its typed reference, or by its name. Timeouts are in seconds. A failed request
-    raises `ApiError`. The methods whose names begin with `a` are the async forms of the others.
+    `id` is the run's, and `client` defaults to `Client()`. A step is given by its typed reference, or by its
+    name. A failed request raises `ApiError`.
     """
 
     id: UUID
@@ -73,7 +76,10 @@ class RunHandle:
         return self.client.get_run(self.id).status
 
     def cancel(self, reason: str | None = None) -> bool:
-        """Cancel the run, which then cleans up and is undone. Return False if it is too late for that."""
+        """Cancel the run, which then cleans up and is undone. Return False if it is too late for that.
+
+        `reason` is recorded with the cancellation.
+        """
         try:
             self.client.post(f"/v1/runs/{self.id}/cancel", {"reason": reason}, idempotent=True)
         except ApiError as error:
@@ -83,7 +89,7 @@ class RunHandle:
         return True
 
     def send(self, step: ReceiveRef[T] | str, value: T) -> None:
-        """Give a `receive` step its value, even before it has started. Repeating that has no effect.
+        """Give a receiving `step` its `value`, even before it has started. Repeating that has no effect.
 
         Raises:
             InvalidInput: The value does not have the step's type, or exceeds 256 KiB (`step.value`).
@@ -96,48 +102,61 @@ class RunHandle:
         self.client.post(self._path(step, "send"), {"value": json.loads(text)}, idempotent=True)
 
     def approve(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
-        """Approve a step that has started. The client's key needs the permission `runs:approve`."""
+        """Approve a `step` that has started. The `reason` becomes part of its `Decision`.
+
+        Raises:
+            ApiError: The step awaits no decision, or the client's key lacks the permission `runs:approve`.
+        """
         self.client.post(self._path(step, "approve"), {"reason": reason})
 
     def refuse(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
-        """Refuse an approval that has started, so that the run fails."""
+        """Refuse an approval, so that the run fails. `step`, `reason` and errors are as for `approve`."""
         self.client.post(self._path(step, "refuse"), {"reason": reason})
 
     def wait(self, timeout: float | None = None) -> Run:
-        """Wait until the run has ended, successfully or not, or raise `TimeoutError`."""
+        """Return the run once it has ended in any way, or raise `TimeoutError` after `timeout` seconds."""
         return self.client.wait_for_run(self.id, timeout)
 
     def wait_until_started(self, step: StepRef[object] | str, timeout: float | None = None) -> Run:
-        """Wait until a step has started or can no longer start, or raise `TimeoutError`."""
+        """Wait until a `step` has started or can no longer start, and return the run.
+
+        Raises `TimeoutError` after `timeout` seconds.
+        """
         return self.client.wait_for_run(self.id, timeout, step_id=get_step_id(step))
 
     def result(self, step: StepRef[T] | str, timeout: float | None = None) -> T:
-        """Wait until the run has completed, and return a step's result. A name gives JSON values.
+        """Wait until the run has completed, and return the result of `step`. A name gives JSON values.
 
         Raises:
             RunFailed: The run failed or was cancelled. The message has the cause.
-            TimeoutError: It has not ended, and continues.
+            TimeoutError: It has not ended within `timeout` seconds, and continues.
             PermanentError: The step has no result, as on a branch that was not taken (`step.no_result`), or
                 it has another type (`step.result_type`).
         """
         return self._read_result(self.wait(timeout), step)
 
     async def astatus(self) -> str:
+        """The async form of `status`."""
         return await asyncio.to_thread(self.status)
 
     async def acancel(self, reason: str | None = None) -> bool:
+        """The async form of `cancel`."""
         return await asyncio.to_thread(self.cancel, reason)
 
     async def asend(self, step: ReceiveRef[T] | str, value: T) -> None:
+        """The async form of `send`."""
         await asyncio.to_thread(self.send, step, value)
 
     async def aapprove(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
+        """The async form of `approve`."""
         await asyncio.to_thread(self.approve, step, reason)
 
     async def arefuse(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
+        """The async form of `refuse`."""
         await asyncio.to_thread(self.refuse, step, reason)
 
     async def aresult(self, step: StepRef[T] | str, timeout: float | None = None) -> T:  # noqa: ASYNC109
+        """The async form of `result`."""
         return await asyncio.to_thread(self._read_result, await self.client.await_run(self.id, timeout), step)
 
     def _path(self, step: StepRef[object] | str, verb: str) -> str:

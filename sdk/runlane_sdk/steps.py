@@ -30,7 +30,9 @@ class JobResult(BaseModel, frozen=True):
     subject_id: UUID
     """The host, service or finding, the run for a step that runs once, or a stand-in for an element."""
     host: str | None = None
-    status: str = "completed"  # or failed, cancelled, skipped
+    """The name or address of the subject's host, if it has one."""
+    status: str = "completed"
+    """`completed`, `failed`, `cancelled` or `skipped`."""
     value: Any = None
     """The task's return value, or the decision on an approval."""
     error: str | None = None
@@ -73,7 +75,11 @@ class StepTask(BaseModel, frozen=True):
 
 
 class Step(BaseModel, frozen=True):
-    """The step of a run that a task is running as."""
+    """The step of a run that a task is running as.
+
+    Get it from `current_step()`. `step_id` is its name in the run `run_id`, and `input` is that run's input
+    as JSON values.
+    """
 
     run_id: UUID
     step_id: str
@@ -119,7 +125,9 @@ class Step(BaseModel, frozen=True):
     @overload
     def result(self, step: "str | WorkHandler[Any]", as_type: Any = None) -> Any: ...
     def result(self, step: "str | WorkHandler[Any]", as_type: Any = None) -> Any:
-        """Return the value of an `upstream` step that ran once. The arguments are as for `results`.
+        """Return the value of an `upstream` step that ran once.
+
+        `step` and `as_type` are as for `results`.
 
         Raises:
             PermanentError: As for `results`, or the step has no single completed job (`step.no_result`).
@@ -151,11 +159,14 @@ class Step(BaseModel, frozen=True):
         return map(Host.model_validate, read_inventory("hosts", filters | {"selected_by": self.run_id}))
 
     def services(self, **filters: object) -> Iterator[Service]:
-        """List the open services of the run's hosts."""
+        """List the open services of the run's hosts. `filters` are those of `Client.services`."""
         return map(Service.model_validate, read_inventory("services", filters | {"selected_by": self.run_id}))
 
     def findings(self, **filters: object) -> Iterator[Finding]:
-        """List the open findings of the run's hosts, whichever run has found them."""
+        """List the open findings of the run's hosts, whichever run has found them.
+
+        `filters` are those of `Client.findings`, such as `severity="high"`.
+        """
         return map(Finding.model_validate, read_inventory("findings", filters | {"selected_by": self.run_id}))
 
 
@@ -203,5 +214,10 @@ def read_element() -> Any:
 
 
 def current_step() -> Step:
-    """Return the running task's step, or raise `PermanentError` (`step.none`) if no run has started it."""
+    """Return the running task's step, or raise `PermanentError` (`step.none`) if no run has started it.
+
+    ```python
+    payments.charge(customer, total, key=current_step().idempotency_key)
+    ```
+    """
     return call_worker(GET_STEP, current_context().item.id)

@@ -73,7 +73,15 @@ class KindOptions(TypedDict, total=False):
 
 
 class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
-    """A function that can run in the background. Calling it directly runs it in this process."""
+    """A function that can run in the background. Calling it directly runs it in this process.
+
+    ```python
+    item = resize.using(delay=timedelta(minutes=5), key="logo").enqueue("logo.png")
+    items = resize.map(["a.png", "b.png"])
+    ```
+
+    `@task` creates it from a `function` and its `options`, or raises `InvalidInput`.
+    """
 
     def __init__(self, function: Callable[P, ReturnT_co], options: KindOptions) -> None:
         if not hasattr(function, "__qualname__"):
@@ -126,6 +134,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
 
     @cached_property
     def signature(self) -> str:
+        """A digest of the parameters' and result's types. Raises `InvalidInput` if JSON cannot carry one."""
         try:
             return digest_schemas(self.kind.payload_schema, build_schema(self.return_type))
         except PydanticUserError:
@@ -140,7 +149,19 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return self._function.__qualname__
 
     def using(self, client: Client | None = None, **options: Unpack[EnqueueOptions]) -> Self:
-        """Return a copy of this task that is enqueued through `client` with `options`, such as a delay."""
+        """Return a copy of this task that is enqueued with other options.
+
+        Args:
+            client: Defaults to `Client()`.
+            after: The items that must be done first. Only follow-ups can depend on follow-ups.
+            key: An idempotency key. Repeating a call with it returns the existing item.
+            release_key: When an item gives up `key`: once claimed (True), once ended (`end`), or never.
+            debounce: A delay that each call with `key` restarts. The last call's arguments count.
+            label: A text by which items can be listed.
+            queue: Replaces the task's queue.
+            priority: Replaces the task's priority.
+            delay: The minimum time before it runs, up to 366 days.
+        """
         configured = object.__new__(type(self))  # `copy` would follow `__reduce__`.
         vars(configured).update(vars(self))
         configured._client = client or self._client
@@ -154,7 +175,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
     @overload
     def enqueue(self: "Task[P, T]", /, *args: P.args, **kwargs: P.kwargs) -> ItemHandle[T]: ...
     def enqueue(self, /, *args: Any, **kwargs: Any) -> ItemHandle[Any]:
-        """Enqueue a call of this task, and return a handle to its result.
+        """Enqueue a call of this task with `args` and `kwargs`, and return a handle to its result.
 
         Inside a task, the item is created in that task's workspace; see `Client`.
 
@@ -176,12 +197,19 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return await asyncio.to_thread(self.prepare(*args, **kwargs))
 
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Callable[[], ItemHandle[Any]]:
-        """Validate and copy the arguments now, and return a function that enqueues them, for `on_commit`."""
+        """Validate and copy `args` and `kwargs` now, and return a function that enqueues them.
+
+        Pass that to `on_commit`. The errors are those of `enqueue`, and `InvalidInput` is raised at once.
+        """
         payload = self.kind.dump(self._payload(args, kwargs))
         return lambda: self._enqueue([payload])[0]
 
     def map(self, *iterables: Iterable[object]) -> list[ItemHandle[Any]]:
-        """Enqueue the calls that the built-in `map` would make, up to 1,000 per request."""
+        """Enqueue the calls that the built-in `map` would make, up to 1,000 per request.
+
+        Each of the `iterables` fills one parameter. Raises `ValueError` if their lengths differ, and
+        otherwise the errors of `enqueue`.
+        """
         calls = zip(*iterables, strict=True)
         return self._enqueue([self.kind.dump(self._payload(args, {})) for args in calls])
 
@@ -190,7 +218,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return [replace(each, _codec=self._result) for each in handles]
 
     def item(self, item_id: UUID | str) -> ItemHandle[Any]:
-        """Return the handle of an item of this task that was enqueued earlier."""
+        """Return the handle of this task's earlier item `item_id`. Raises `ValueError` if that is no UUID."""
         return ItemHandle(UUID(str(item_id)), self._queue, self._result)
 
     @overload
@@ -210,6 +238,10 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
 
         Call this only from inside a task or handler. The new work item is enqueued in the transaction that
         completes the current one, so it is never lost or duplicated.
+
+        Raises:
+            InvalidInput: `args` and `kwargs` (`work.payload`) or an option (`work.follow_up`) are invalid.
+            RuntimeError: No task is running.
         """
         options: dict[str, Any] = dict(self._options)
         after = [each.id if isinstance(each, ItemHandle) else each for each in options.pop("after", ())]
@@ -218,7 +250,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         )
 
     def encode_result(self, value: object) -> str:
-        """Also refuse a value that `ItemHandle.result` would return changed."""
+        """Convert a return `value` to JSON text, or raise `InvalidInput` if it would arrive changed."""
         text = super().encode_result(value if self._is_result_typed else add_tags(value))
         try:
             received = self._result.decode(as_stored(text))
@@ -228,6 +260,7 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         return text
 
     def decode_result(self, text: str) -> Any:
+        """Restore a result from its JSON `text`, by the return annotation, or raise `ValueError`."""
         return self._result.decode(text)
 
     def _payload(self, args: Sequence[object], kwargs: dict[str, Any]) -> Payload:
@@ -291,6 +324,37 @@ def task(function: Callable[P, T], /) -> Task[P, T]: ...
 def task(**options: Unpack[KindOptions]) -> Callable[[Callable[P, T]], Task[P, T]]: ...
 def task(function: Callable[..., Any] | None = None, /, **options: Unpack[KindOptions]) -> Any:
     """Declare a sync or async function as a task. Its parameters are the payload; its return value is stored.
+
+    ```python
+    @task(max_attempts=5, rate="10/minute", per="customer")
+    def send_invoice(customer: str, total: Decimal) -> str:
+        return mail.send(customer, f"Please pay {total}.")
+
+
+    message_id = send_invoice.enqueue("ada", Decimal("12.50")).result(timeout=30)
+    ```
+
+    A task runs at least once, so its effects must be safe to repeat. Limits apply in each workspace.
+
+    Args:
+        function: The decorated function. Its annotations convert the arguments and the result.
+        name: Defaults to `module.function`. Set it to move or rename the function.
+        queue: A named queue, which can have its own workers. Defaults to `general`.
+        priority: From -1000 to 1000, and by default 5. Higher ones run first.
+        lease: How long an unresponsive worker keeps an item, from 30 seconds (the default) to an hour.
+        timeout: The limit of one attempt, up to 7 days. Defaults to the operator's, normally 30 minutes.
+        max_attempts: From 1 to 20. Defaults to the operator's, normally 3. With 1, it runs at most once.
+        retry_on: Exceptions to retry besides the transient ones. Defaults to all if `max_attempts` is given.
+        backoff: The delay before the first retry, by default 10 seconds.
+        concurrency: How many items may run at once, over all workers.
+        rate: How many attempts may start per second, minute, hour or day, such as `10/minute`.
+        per: A parameter, or a path such as `order.customer`. Each value has its own limits and order.
+        ordered: Whether an item waits until the earlier ones with the same value of `per` have ended.
+        limits: Up to 10 `Limit` objects, which other tasks can share.
+        cron: A cron expression, at whose times it is called without arguments.
+        time_zone: The zone of `cron`, such as `Europe/Berlin`. Defaults to UTC.
+        on: Event types, patterns or filters. Its only required parameter gets each such event.
+        workspace: The workspace's name or id, for `cron` (default: the oldest) or `on` (default: all).
 
     Raises:
         InvalidInput: An option is invalid (`kind.contract`), or the function yields (`kind.handler`).

@@ -176,7 +176,7 @@ class Workflow(HandlerGroup, Generic[InputT]):
     @overload
     def step(self, /, **options: Unpack[StepOptions]) -> _StepDecorator: ...
     def step(self, function: Callable[..., Any] | None = None, /, **options: Unpack[StepOptions]) -> Any:
-        """Add a sync or async function, or an existing task, as a step. It can raise `Skip` to end a branch.
+        """Add a sync or async `function`, or an existing task, as a step. Raising `Skip` ends its branch.
 
         Each parameter gets the first of these that exists:
 
@@ -259,6 +259,8 @@ class Workflow(HandlerGroup, Generic[InputT]):
         """Add a step that asks a person the question `message`. It fails on a refusal, or after `timeout`.
 
         With `prevent_self_approval`, those who supplied the run's input cannot approve it.
+
+        `step_id` is its name, and `links` are `needs`, `any_of` and `when`, as for `step`.
         """
         config = {
             "message": message,
@@ -296,6 +298,8 @@ class Workflow(HandlerGroup, Generic[InputT]):
 
         A value that comes early is kept. If none has come `timeout` after the step's start, it fails or, if
         it is `optional`, completes with None.
+
+        The value must fit `value_type`. `step_id` and `links` are as for `approval`.
         """
         result_type = value_type | None if optional else value_type
         config = {
@@ -317,6 +321,8 @@ class Workflow(HandlerGroup, Generic[InputT]):
         """Add a step that waits, without a worker, for a `duration` or `until` a time at most a year ahead.
 
         `until` is a step that returns a `datetime` with a time zone, or the name of such an input field.
+
+        `step_id` and `links` are as for `approval`.
         """
         builder = self._begin(step_id, links)
         if (duration is None) == (until is None):
@@ -342,7 +348,8 @@ class Workflow(HandlerGroup, Generic[InputT]):
     ) -> StepRef[None]:
         """Add a step that runs a scan tool or connector, with the options in `config`, on the run's scope.
 
-        The step is named after the tool, unless it has a `step_id`. `tolerance` is as for `step`.
+        The step is named after the `tool`, unless it has a `step_id`. `tolerance` and `links` are as for
+        `step`.
         """
         builder = self._begin(step_id or tool, links)
         return builder.finish(StepRef, None, run=tool, config=_as_json(config or {}), tolerance=tolerance)
@@ -398,7 +405,9 @@ class Workflow(HandlerGroup, Generic[InputT]):
         return RunHandle(client.start_run(self.name, input=input, scope=scope, reuse=reuse).id, client)
 
     def find(self, key: str | int | UUID, *, client: Client | None = None) -> RunHandle:
-        """Return the latest run whose input had this value as its key, whether or not it has ended.
+        """Return the latest run whose input had this value as its `key`, whether or not it has ended.
+
+        `client` defaults to `Client()`.
 
         Raises:
             ApiError: There is none (`run.not_found`).
