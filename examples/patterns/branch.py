@@ -1,20 +1,32 @@
-from runlane_sdk import Skip, task
+from pydantic import BaseModel
+
+from runlane_sdk import Skip, Workflow
 
 LIMIT = 100
 
 
-@task
-def is_small(amount: int) -> None:
+class Claim(BaseModel):
+    amount: int
+
+
+workflow = Workflow("branch", Claim)
+
+
+@workflow.step
+def small(amount: int) -> None:
     if amount > LIMIT:
         raise Skip(f"{amount} is over the limit.")
 
 
-@task
-def is_large(amount: int) -> None:
+@workflow.step
+def large(amount: int) -> None:
     if amount <= LIMIT:
         raise Skip(f"{amount} is within the limit.")
 
 
-@task
+review = workflow.approval("review", "Pay this refund?", needs=[large])
+
+
+@workflow.step(any_of=[small, review])
 def refund(amount: int) -> str:
     return f"Refunded {amount}"

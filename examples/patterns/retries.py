@@ -1,10 +1,12 @@
 from datetime import timedelta
 
-from runlane_sdk import current_context, task
+from runlane_sdk import Workflow, current_context
+
+workflow = Workflow("retries")
 
 
-@task(max_attempts=5, backoff=timedelta(milliseconds=100))
-def fetch_rate() -> str:
+@workflow.step(max_attempts=5, backoff=timedelta(milliseconds=100))
+def fetch() -> str:
     attempt = current_context().item.attempt
     if attempt < 3:
         raise ConnectionError("The bank is not answering.")

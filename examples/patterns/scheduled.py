@@ -1,9 +1,19 @@
 from datetime import timedelta
+from typing import Literal
 
-from runlane_sdk import current_step, task
+from pydantic import BaseModel
+
+from runlane_sdk import Workflow, current_step
 
 
-@task
+class Market(BaseModel):
+    region: Literal["eu", "us"] = "eu"
+
+
+workflow = Workflow("scheduled", Market, cron="0 6 * * *")
+
+
+@workflow.step
 def report(region: str) -> str:
     # A late start or a rerun still reports on the same day.
     scheduled_at = current_step().scheduled_at

@@ -188,10 +188,10 @@ def test_task_and_workflow_tutorials_need_only_the_sdk(release: Path, tmp_path: 
     write_files(tmp_path / "readme", files)
     write_files(tmp_path, PROJECT)
     *steps, stop = read_steps("tutorials/first-task.md")
-    module, definition, up, *workflow, _ = read_steps("tutorials/first-workflow.md")
+    module, up, *workflow, _ = read_steps("tutorials/first-workflow.md")
     steps = [step.replace("runlane up --detach", up.strip()) for step in steps]  # One start for both.
 
-    result = run_tutorial([module, definition, *steps, *workflow, ADD_WORKER, stop], tmp_path, release)
+    result = run_tutorial([module, *steps, *workflow, ADD_WORKER, stop], tmp_path, release)
 
     assert "\nproject True True\ntasks.count_words\n1 event\n" in result.stdout, result.stderr
     assert "FileNotFoundError" in result.stdout

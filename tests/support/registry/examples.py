@@ -1,11 +1,14 @@
 """The workflows in `examples/patterns`, and how each of them must end."""
 
 import asyncio
+import json
+import runpy
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from typing import Any
 from uuid import UUID, uuid4
 
 from lanes.tasks.triggers import start_triggered
@@ -25,12 +28,18 @@ from runlane.work.kinds import ProcessLimits
 from runlane.work.runner import client_functions
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
 from runlane.work.runner.programs import load_application
+from runlane_sdk import Workflow
 from tests.support.paths import ROOT
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.task_steps import lanes
 from tests.support.waiting import until
 
 FOLDER = ROOT / "examples" / "patterns"
+
+
+def load_pattern(name: str) -> Workflow[Any]:
+    workflow: Workflow[Any] = runpy.run_path(str(FOLDER / f"{name}.py"), run_name=name)["workflow"]
+    return workflow
 
 
 async def start_with_input(harness: RunHarness, example: "Example") -> UUID:
@@ -82,7 +91,7 @@ async def start_by_events(harness: RunHarness, example: "Example") -> UUID:
 @dataclass(frozen=True)
 class Example:
     name: str
-    """The stem of its two files."""
+    """The stem of its file."""
     status: str
     results: Mapping[str, object]
     """For each step, its result if it ran once and completed, and otherwise its status."""
@@ -91,7 +100,7 @@ class Example:
 
     @property
     def definition(self) -> Definition:
-        return parse_definition((FOLDER / f"{self.name}.yaml").read_text())
+        return parse_definition(json.dumps(load_pattern(self.name).definition))
 
     async def play(self, harness: RunHarness) -> UUID:
         """Start a run, inside `running_examples`, and return its id once its workflow has ended."""
@@ -138,8 +147,8 @@ EXAMPLES = (
     Example(
         "scheduled",
         "completed",
-        {"report": "Sales in eu for 2029-12-31"},
-        {"region": "eu"},
+        {"report": "Sales in us for 2029-12-31"},
+        {"region": "us"},
         start_by_schedule,
     ),
     Example("per_event", "completed", {"ship": "Shipped order 7"}, {"order_id": 7}, start_by_events),

@@ -16,7 +16,7 @@ WHERE h.id = $1 GROUP BY h.id
 
 
 async def test_each_example_ends_as_described(idle_harness: RunHarness) -> None:
-    assert {path.stem for path in FOLDER.glob("*.yaml")} == {each.name for each in EXAMPLES}
+    assert {path.stem for path in FOLDER.glob("*.py")} == {each.name for each in EXAMPLES}
 
     async with running_examples(idle_harness):
         outcomes = {

@@ -1,3 +1,0 @@
-name: retries
-jobs:
-  fetch: {run: "task:retries.fetch_rate"}

@@ -1,5 +1,0 @@
-name: scheduled
-inputs:
-  region: {type: string, enum: [eu, us]}
-jobs:
-  report: {run: "task:scheduled.report"}

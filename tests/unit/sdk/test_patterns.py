@@ -1,0 +1,117 @@
+"""The workflows in `examples/patterns` and in the guide run without a server."""
+
+import json
+import re
+import runpy
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+from uuid import uuid4
+
+import pytest
+
+from runlane.registry.definitions.model import parse_definition
+from runlane_sdk import Finding, RunHandle
+from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
+from tests.support.paths import ROOT
+from tests.support.registry.examples import EXAMPLES, Example, load_pattern
+
+
+@pytest.fixture(autouse=True)
+def queue(runlane_queue: InlineQueue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InlineQueue:  # noqa: F811
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # The saga's bookings are files there.
+    return runlane_queue
+
+
+def start(name: str, **values: object) -> RunHandle:
+    workflow = load_pattern(name)
+    return workflow.start(workflow.input_type(**values))
+
+
+@pytest.mark.parametrize("example", EXAMPLES, ids=lambda each: each.name)
+def test_pattern_ends_as_on_real_servers(example: Example) -> None:
+    expected = {"report": "Sales in us for today"} if example.name == "scheduled" else example.results
+
+    run = start(example.name, **example.input).wait()
+
+    single = {
+        step.step_id: step.result for step in run.steps if step.status == "completed" and not step.for_each
+    }
+    assert (run.status, run.statuses | single) == (example.status, expected)
+
+
+def test_large_refund_is_paid_only_if_approved() -> None:
+    approved = start("branch", amount=400)
+    refused = start("branch", amount=400)
+
+    approved.approve("review")
+    refused.refuse("review")
+
+    assert approved.wait().results["refund"] == "Refunded 400"
+    assert refused.wait().statuses["refund"] == "skipped"
+
+
+def test_completed_saga_keeps_its_bookings(tmp_path: Path) -> None:
+    assert start("saga", city="Rome").status() == "completed"
+    assert len(list(tmp_path.glob("booking-*"))) == 3
+
+
+@pytest.mark.parametrize("step", ["flight", "hotel", "car"])
+@pytest.mark.parametrize("has_booked", [False, True])
+def test_saga_cancels_only_what_a_crashed_step_booked(
+    queue: InlineQueue, tmp_path: Path, step: str, has_booked: bool
+) -> None:
+    queue.fail(step, ConnectionError("No answer."), after_effect=has_booked)
+
+    run = start("saga", city="Rome").wait()
+
+    assert (run.status, run.owed_undos) == ("failed", [])
+    assert (f"saga.cancel_{step}" in [each.kind for each in queue.attempts]) == has_booked
+    assert not list(tmp_path.glob("booking-*"))
+
+
+@pytest.fixture
+def guide(queue: InlineQueue, tmp_path: Path) -> dict[str, Any]:
+    """Execute the guide's snippets from top to bottom, and return their variables."""
+    page = (ROOT / "docs/guides/workflows.md").read_text()
+    module = tmp_path / "shop.py"
+    module.write_text("\n".join(re.findall(r"^```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)))
+    payments = Mock(**{"charge.return_value": "ch_1"})
+    return runpy.run_path(str(module), {"payments": payments}, "shop")
+
+
+def test_guides_own_test_passes(guide: dict[str, Any], queue: InlineQueue) -> None:
+    guide["test_failed_shipping_is_refunded"](queue)
+
+    guide["payments"].refund.assert_called_once_with("ch_1")
+
+
+def test_guides_small_order_ships_after_the_callback(guide: dict[str, Any]) -> None:
+    order = guide["Order"](order_id="9", prices=[Decimal(100)])
+    run = guide["checkout"].start(order)
+
+    guide["on_paid"]("9", "ch_1")
+
+    assert run.result(guide["gross"]) == Decimal(119)
+    assert run.result(guide["ship"]) == "Parcel 9"
+    assert parse_definition(json.dumps(guide["checkout"].definition)).name == "checkout"
+
+
+def test_guides_waits_end(guide: dict[str, Any]) -> None:
+    run = guide["survey"].start(guide["Delivery"](deliver_at=datetime.now(UTC)))
+
+    assert run.status() == "completed"
+
+
+def test_guides_audit_reports_each_finding(
+    guide: dict[str, Any], queue: InlineQueue, capsys: pytest.CaptureFixture[str]
+) -> None:
+    texts = dict.fromkeys(("check_id", "name", "status", "url", "evidence", "remediation"), "leak")
+    times = dict.fromkeys(("first_seen", "last_seen"), datetime.now(UTC))
+    finding = {"id": uuid4(), "severity": "high", "host": "example.com", **texts, **times}
+    queue.inventory.append(Finding.model_validate(finding))
+
+    assert guide["audit"].start().status() == "completed"
+    assert "high leak example.com" in capsys.readouterr().out
