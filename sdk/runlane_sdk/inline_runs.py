@@ -334,6 +334,9 @@ class InlineRun:
                 job.value = self._attempt(step, job, attempt)
             except Exception as error:
                 failure = build_failure(error, retry_on=handler.retry_on if handler else ())
+                has_undo = any(each.undoes == step.step_id for each in self._graph)
+                if failure.is_skip and has_undo and job.may_have_effect:
+                    return "failed", step_graph.SKIPPED_AFTER_EFFECT
                 if failure.is_skip:
                     return "skipped", str(error)
                 logging.getLogger(__name__).exception("Attempt %d of step %s failed.", attempt, step.step_id)

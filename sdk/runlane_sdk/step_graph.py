@@ -53,6 +53,11 @@ TASK_PREFIX: Final = "task:"
 INVENTORY_SUBJECTS: Final = ("host", "service", "finding")
 """The values of `for_each` that do not name a step."""
 
+SKIPPED_AFTER_EFFECT: Final = (
+    "The task raised Skip, but an earlier attempt may have had its effect. If so, return its result."
+)
+"""In a step with an undo, such a job fails. Otherwise the run could complete with half of its effects."""
+
 
 class WorkflowTool(StrEnum):
     """The tools of the steps that need no scan worker."""

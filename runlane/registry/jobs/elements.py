@@ -40,7 +40,7 @@ WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND subject_id > $4 AND
 ORDER BY subject_id LIMIT $5
 """
 
-_FIRST: Final = UUID(int=1)
+FIRST_SUBJECT: Final = UUID(int=1)
 _NO_RECORDS: Final = dict.fromkeys(("target_id", "asset_id", "service_id", "network_id"))
 
 
@@ -53,7 +53,7 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
     (source,) = await conn.fetch(_SOURCE, step["workspace_id"], step["run_id"], name)
     if source["is_pruned"]:
         error = f"The results of step {name!r} are past their retention period. Rerun the whole run."
-        return [build_subject(_FIRST, reason=NO_LIST, error=error)], True
+        return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
     start = after if source["is_fan_out"] else UUID(int=0)
     jobs = await conn.fetch(_JOBS, step["workspace_id"], source["run_id"], name, start, MAX_SOURCE_JOBS)
     missing = {"reason": NO_ELEMENT, "error": f"Step {name!r} has no result for this job."}
@@ -69,13 +69,13 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
         ]
         return subjects, len(jobs) < MAX_SOURCE_JOBS
     if not jobs or jobs[0]["status"] != JobStatus.COMPLETED:
-        return [build_subject(_FIRST, **missing)], True
+        return [build_subject(FIRST_SUBJECT, **missing)], True
     if (elements := list_members(result := jobs[0]["result"])) is None:
         error = (
             f"`for_each` needs a list, but step {name!r} returned {type(result).__name__}. Correct its "
             f"task, and use `runlane run rerun --from {name}`."
         )
-        return [build_subject(_FIRST, reason=NO_LIST, error=error)], True
+        return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
     end = min(after.int + limit, len(elements))
     identities = _identify(elements[:end])
     subjects = [

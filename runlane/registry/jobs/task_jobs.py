@@ -30,7 +30,7 @@ from runlane.registry.policies.pauses import is_paused_sql
 from runlane.work.enqueue import enqueue
 from runlane.work.queries import ITEM_WARNING
 from runlane.work.states import SKIPPED, WorkStatus
-from runlane_sdk.step_graph import Step, exceeds_tolerance
+from runlane_sdk.step_graph import SKIPPED_AFTER_EFFECT, Condition, Step, exceeds_tolerance
 
 MAX_WAITING: Final = 100
 """Items of one step that wait in the work queue."""
@@ -88,7 +88,10 @@ _LOCK_CHANGED: Final = f"""
 SELECT c.*, coalesce(d.result, a.details -> 'result')::text AS result,
   coalesce(d.last_error, a.details ->> 'last_error', c.reason) AS error
 FROM run_steps s CROSS JOIN LATERAL (
-  SELECT j.id, j.work_item_id, j.attempt > 0 AS is_started, w.status, w.attempt, w.failures, w.reason
+  SELECT j.id, j.work_item_id, j.attempt > 0 AS is_started, w.status, w.attempt, w.failures, w.reason,
+    w.reason = '{SKIPPED}' AND w.attempt > w.attempts_without_effect AND EXISTS (
+      SELECT FROM run_needs n JOIN run_steps u USING (run_id, step_id)
+      WHERE (n.run_id, n.needs) = (s.run_id, s.step_id) AND u.condition = '{Condition.UNDO}') AS hides_effect
   {_CHANGED} FOR UPDATE OF j SKIP LOCKED) c
 LEFT JOIN
   {lookup_sql("work_item_details", "(workspace_id, item_id) = (s.workspace_id, c.work_item_id)")} d ON true
@@ -269,6 +272,8 @@ def _find_ending(item: Record) -> JobEnding | None:
         return JobEnding(item["id"], None, "", item["result"], item["attempt"])
     if item["status"] != WorkStatus.FAILED and item["reason"] != SKIPPED:
         return None
+    if item["hides_effect"]:
+        return JobEnding(item["id"], TASK_FAILED, SKIPPED_AFTER_EFFECT, None, item["attempt"])
     reason = TASK_FAILED if item["status"] == WorkStatus.FAILED else TASK_SKIPPED
     return JobEnding(item["id"], reason, item["error"] or "", None, item["attempt"])
 

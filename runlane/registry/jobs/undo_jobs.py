@@ -11,7 +11,13 @@ from typing import Final
 from uuid import UUID
 
 from runlane.db.connection import Connection, Record
-from runlane.registry.jobs.elements import MAX_SOURCE_JOBS, build_subject, derive_key, fetch_elements
+from runlane.registry.jobs.elements import (
+    FIRST_SUBJECT,
+    MAX_SOURCE_JOBS,
+    build_subject,
+    derive_key,
+    fetch_elements,
+)
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.registry.lifecycle.guards import COMPLETED, is_outcome_unknown_sql, is_rerun
 from runlane.registry.lifecycle.states import NO_LIST, OUTCOME_UNKNOWN
@@ -35,8 +41,6 @@ _COUNT_EFFECTS: Final = f"""
 SELECT count(*) FILTER (WHERE is_known), count(*) FILTER (WHERE NOT is_known) FROM ({_EFFECTS}) effects
 """
 
-_FIRST: Final = UUID(int=1)
-
 
 async def fetch_subjects(conn: Connection, undo: Record, limit: int) -> tuple[list[Subject], bool]:
     """Return the subjects after an undo step's `admit_cursor`, and whether they are the last.
@@ -50,7 +54,7 @@ async def fetch_subjects(conn: Connection, undo: Record, limit: int) -> tuple[li
     where = undo["workspace_id"], step["run_id"], step["step_id"]
     if step["is_pruned"]:
         error = f"The jobs of step {step['step_id']!r} are past their retention period. Settle this undo."
-        return [build_subject(_FIRST, reason=NO_LIST, error=error)], True
+        return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
     if undo["handles_unknown"] or step["is_fan_out"] == bool(undo["for_each"]):
         jobs = await conn.fetch(_NEXT_EFFECTS, *where, undo["admit_cursor"] or UUID(int=0), MAX_SOURCE_JOBS)
         return [_build_for_job(undo, step, job) for job in jobs], len(jobs) < MAX_SOURCE_JOBS
@@ -66,7 +70,7 @@ async def fetch_subjects(conn: Connection, undo: Record, limit: int) -> tuple[li
             f"Step {step['step_id']!r} may have had an effect in {unknown} of its unfinished jobs. "
             "This undo needs their results. Take that back by hand, and use `runlane run step settle`."
         )
-        subjects.append(build_subject(_FIRST, reason=OUTCOME_UNKNOWN, error=error))
+        subjects.append(build_subject(FIRST_SUBJECT, reason=OUTCOME_UNKNOWN, error=error))
     if known or not unknown:
         subjects.append(build_subject(undo["run_id"]))
     return subjects, True

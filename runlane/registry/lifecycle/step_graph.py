@@ -58,7 +58,8 @@ def plan_rerun(steps: Sequence[Step], from_step: str | None = None, *, failed: b
     them. While an undo is owed, a rerun repeats only that, so that no effect is doubled.
 
     Raises:
-        Conflict: `run.not_undone`; `step.undo` if `from_step` is an undo that is not owed; `run.not_failed`.
+        Conflict: `run.not_undone`; `step.undo` if `from_step` is an undo that is not owed; `run.not_failed`;
+            `run.unapproved` if only tolerated failures are left, and repeating them would pass an approval.
     """
     by_id = {step.step_id: step for step in steps}
     if owed_undos(steps):
@@ -71,7 +72,17 @@ def plan_rerun(steps: Sequence[Step], from_step: str | None = None, *, failed: b
     # A saga that copied a failure would stop at once.
     repeated = _find_repeated(steps, from_step, failed=failed or is_saga(steps))
     incomplete = list_incomplete(steps) - repeated if failed else set()
-    repeated |= incomplete | _find_left_out(steps, incomplete)
+    deciding = _find_deciding(steps, incomplete, repeated | incomplete)
+    if stale := [key for key in deciding - repeated if by_id[key].status is not StepStatus.SKIPPED]:
+        if not repeated:
+            detail = (
+                f"The failed jobs would pass an approval, because step '{min(stale)}' completed without "
+                "them. Start a new run for their elements."
+            )
+            raise Conflict(detail, code="run.unapproved")
+        incomplete = set()
+    else:
+        repeated |= incomplete | deciding | _find_left_out(steps, incomplete | deciding)
     if not repeated:
         detail = "No step of the run failed or was cancelled. Rerun all of it, or from a step."
         raise Conflict(detail, code="run.not_failed")
@@ -119,10 +130,19 @@ def _find_repeated(steps: Sequence[Step], from_step: str | None, *, failed: bool
     return repeated
 
 
-def _find_left_out(steps: Sequence[Step], incomplete: set[str]) -> set[str]:
-    """Return the steps that were skipped below a fan-out which a lack of elements may have skipped."""
+def _find_deciding(steps: Sequence[Step], incomplete: set[str], repeated: set[str]) -> set[str]:
+    """Return the steps that have skipped an approval above repeated work, judging by incomplete results."""
+    above = map_upstream(steps, steps)
+    needed = {key for s in steps if s.step_id in repeated and not s.is_clean_up for key in above[s.step_id]}
+    skipped = {step.step_id for step in steps if step.is_approval and step.status is StepStatus.SKIPPED}
+    leading = {key for approval in (skipped & needed) - repeated for key in (approval, *above[approval])}
+    return {key for key in leading - incomplete if above[key] & incomplete}
+
+
+def _find_left_out(steps: Sequence[Step], reconsidered: set[str]) -> set[str]:
+    """Return the steps that were skipped below a skipped step which may complete this time."""
     skipped = map_upstream(steps, [s for s in steps if s.status is StepStatus.SKIPPED and not s.undoes])
-    return {key for key, above in skipped.items() if above & incomplete & skipped.keys()}
+    return {key for key, above in skipped.items() if above & reconsidered & skipped.keys()}
 
 
 def _find_resumed(

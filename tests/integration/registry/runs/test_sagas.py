@@ -264,3 +264,14 @@ async def test_rerun_takes_a_lock_again_that_an_undo_has_released(flow: Flow) ->
         executed += items
 
     assert [item.payload["value"] for item in executed] == ["lock", "work", "unlock"] * 2
+
+
+@pytest.mark.parametrize("has_undo", [True, False])
+async def test_skip_does_not_hide_the_effect_of_an_earlier_attempt(flow: Flow, has_undo: bool) -> None:
+    await flow.start(None, charge=CHARGE, **({"refund": REFUND} if has_undo else {}))
+    await flow.queue.fail((await flow.claim())[0].ref, transient=True)
+
+    await flow.queue.fail((await flow.claim())[0].ref, reason=SKIPPED)
+
+    assert len(await flow.complete()) == has_undo
+    assert await flow.state() == ("failed" if has_undo else "completed", [])

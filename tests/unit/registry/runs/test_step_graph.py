@@ -6,6 +6,7 @@ from uuid import UUID
 
 import pytest
 
+from runlane.core.errors import Conflict
 from runlane.registry.lifecycle.states import RunVerb, StepStatus, StepVerb
 from runlane.registry.lifecycle.step_graph import (
     BatchLimits,
@@ -331,3 +332,19 @@ def test_percentage_is_exceeded_only_once_the_total_is_known() -> None:
 
     assert not exceeds_tolerance(step, counts)
     assert exceeds_tolerance(replace(step, is_admitted=True), counts)
+
+
+def test_repeated_element_passes_no_approval_that_was_skipped_without_it() -> None:
+    price = Step("price", "task", C, tolerance="1", task="t", has_tolerated_failures=True)
+    total = Step("total", "task", C, ("price",))
+    _, large, review = branches(C, S, S)
+    pay = replace(PAY, status=C, needs=("price", "review"), for_each="price", task="t")
+
+    plan = plan_rerun([price, total, replace(large, needs=("price",)), review, pay], failed=True)
+
+    assert plan.repeated == {"price", "large", "review", "pay"}
+    assert plan.resumed == {"price", "pay"}
+    by_total = [price, total, replace(large, needs=("total",)), review]
+    with pytest.raises(Conflict, match="step 'total' completed without them"):
+        plan_rerun([*by_total, pay], failed=True)
+    assert plan_rerun([*by_total, replace(pay, status=F)], failed=True).repeated == {"pay"}
