@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 
@@ -11,7 +11,9 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
 _LISTS: Final = (list, tuple, set, frozenset, Sequence, Collection, Iterable)
-_DOCUMENTATION: Final = ("title", "description", "examples", "default")
+_CONTAINERS: Final = (list, tuple, set, frozenset, dict)
+_UNORDERED: Final = ("required", "enum", "anyOf", "oneOf")
+_UNSIGNED: Final = ("title", "description", "examples", "default", "discriminator", "$defs")
 
 
 def list_alternatives(annotation: Any) -> list[Any]:
@@ -41,9 +43,21 @@ def _may_fit_one(given: Any, wanted: Any) -> bool:
             return False
     except TypeError:  # Such as a `Literal` or a `TypedDict`.
         return True
+    if _refuses_fields(wanted, given):
+        return False
     members = get_args(given)
     wanted_members = get_args(wanted)
     return len(members) != len(wanted_members) or all(map(may_fit, members, wanted_members))
+
+
+def _refuses_fields(base: Any, subclass: Any) -> bool:
+    """A value is restored as the annotated class, which refuses the fields that a subclass adds."""
+    if getattr(base, "model_config", {}).get("extra") in ("allow", "ignore"):
+        return False
+    return any(
+        hasattr(base, fields) and getattr(subclass, fields).keys() - getattr(base, fields).keys()
+        for fields in ("model_fields", "__dataclass_fields__")
+    )
 
 
 def find_element_type(annotation: Any) -> Any | None:
@@ -70,6 +84,15 @@ class _ClosedSchema(GenerateJsonSchema):
     def dataclass_schema(self, schema: core_schema.DataclassSchema) -> JsonSchemaValue:
         return {"additionalProperties": False, **super().dataclass_schema(schema)}
 
+    def field_is_required(self, field: Any, total: bool) -> bool:
+        """The server cannot call a factory such as `uuid4`, and each step would get another value."""
+        is_generated = field["schema"].get("default_factory", list) not in _CONTAINERS
+        return is_generated or super().field_is_required(field, total)
+
+    def get_default_value(self, schema: Any) -> Any:
+        factory = schema.get("default_factory")
+        return factory() if factory in _CONTAINERS else super().get_default_value(schema)
+
     def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> JsonSchemaValue:
         return {}
 
@@ -80,22 +103,35 @@ def build_schema(annotation: Any) -> dict[str, Any]:
 
 
 def digest_schemas(*schemas: dict[str, Any]) -> str:
-    """Return a digest that changes with the fields and types, but not with defaults or documentation."""
-    text = json.dumps([_strip(each) for each in schemas], sort_keys=True)
-    return hashlib.sha256(text.encode()).hexdigest()[:12]
+    """Return a digest of the fields and types. Their order, defaults and documentation do not change it."""
+    digests = []
+    for schema in schemas:
+        # A reference stands for its model's content, not its name. Each round looks one model deeper.
+        models = {f"#/$defs/{name}": each for name, each in schema.get("$defs", {}).items()}
+        references: dict[str, str] = {}
+        for _ in models:
+            references = {name: _digest(_strip(each, references)) for name, each in models.items()}
+        digests.append(_digest(_strip(schema, references)))
+    return _digest(digests)
 
 
-def _strip(schema: object) -> object:
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:12]
+
+
+def _strip(schema: object, references: Mapping[str, str]) -> object:
     if isinstance(schema, list):
-        return [_strip(each) for each in schema]
+        return [_strip(each, references) for each in schema]
     if not isinstance(schema, dict):
         return schema
     stripped: dict[str, object] = {}
     for keyword, value in schema.items():
-        if keyword in ("properties", "$defs"):  # A field can be named `title`.
-            stripped[keyword] = {name: _strip(each) for name, each in value.items()}
-        elif keyword == "required":
-            stripped[keyword] = sorted(value)
-        elif keyword not in _DOCUMENTATION:
-            stripped[keyword] = _strip(value)
+        if keyword == "properties":  # A field can be named `title`.
+            stripped[keyword] = {name: _strip(each, references) for name, each in value.items()}
+        elif keyword == "$ref":
+            stripped[keyword] = references.get(value)
+        elif keyword in _UNORDERED:
+            stripped[keyword] = sorted(_digest(_strip(each, references)) for each in value)
+        elif keyword not in _UNSIGNED:
+            stripped[keyword] = _strip(value, references)
     return stripped

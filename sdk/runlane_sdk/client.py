@@ -234,7 +234,14 @@ class Client(RestClient):
         return super()._client
 
     def request(self, method: str, path: str, *, idempotent: bool = False, **options: Any) -> Json:
+        """Send a request, with `method`, `path`, `idempotent` and `options` as for `RestClient.request`.
+
+        Raises `ApiError` if it fails, and `NotConfigured` in a task whose client has no key of its own.
+        """
         if self._is_default and QUEUE_OVERRIDES:
+            with suppress(RuntimeError):  # A test's task has no more rights than a worker's.
+                current_context()
+                raise NotConfigured(NO_TASK_CREDENTIALS)
             api = QUEUE_OVERRIDES[-1].api
             if answer := api.answer(method, path, options.get("json") or {}, options.get("params") or {}):
                 return dict(answer)

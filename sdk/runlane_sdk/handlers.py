@@ -304,7 +304,8 @@ def find_workflows(modules: Iterable[str]) -> tuple[WorkflowSpec, ...]:
     """Return the workflows of these modules, or raise `InvalidInput` if two share a name."""
     found: dict[str, WorkflowSpec] = {}
     for module in modules:
-        for value in vars(import_module(module)).values():
+        variables = vars(import_module(module)).values()
+        for value in (member for each in variables for member in _list_members(each)):
             if (
                 issubclass(type(value), HandlerGroup)
                 and found.setdefault(value.name, value.spec) != value.spec
@@ -315,9 +316,15 @@ def find_workflows(modules: Iterable[str]) -> tuple[WorkflowSpec, ...]:
     return tuple(found.values())
 
 
+def _list_handlers(value: Any) -> Iterator[WorkHandler[Any]]:
+    for member in _list_members(value):
+        if issubclass(type(member), HandlerGroup):  # isinstance() would evaluate lazy proxies.
+            yield from member.list_handlers()
+        elif issubclass(type(member), WorkHandler):
+            yield member
+
+
 def _list_members(value: Any) -> Iterable[Any]:
-    if issubclass(type(value), HandlerGroup):
-        return list(value.list_handlers())
     if issubclass(type(value), type):
         return [each.__func__ if type(each) is staticmethod else each for each in vars(value).values()]
     return list(value) if type(value) in (list, tuple) else [value]
@@ -338,10 +345,9 @@ def find_handlers(modules: Iterable[str], *, may_be_empty: bool = False) -> dict
         found = [
             (f"{module}.{variable}", member)
             for variable, value in vars(import_module(module)).items()
-            for member in _list_members(value)
-            if issubclass(type(member), WorkHandler)  # isinstance() would evaluate lazy proxies.
+            for member in _list_handlers(value)
         ]
-        if not found and not may_be_empty:
+        if not (found or may_be_empty or find_workflows([module])):
             detail = f"Module {module} has no handlers. Define or import a @task function in it."
             raise InvalidInput(detail, code="kind.no_handler")
         for place, member in found:

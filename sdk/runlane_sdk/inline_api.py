@@ -43,6 +43,10 @@ class InlineApi:
             raise ApiError(f"This test has not started run {run_id}.", status=404, code="run.not_found")
         return self._runs[str(run_id)]
 
+    def has_step(self, workflow: str | None, step_id: str) -> bool:
+        """Return whether a run of this workflow, or of any, has a step."""
+        return any(workflow in (None, run.name) and run.has_step(step_id) for run in self._runs.values())
+
     def answer(self, method: str, path: str, body: Mapping[str, Any], query: Mapping[str, Any]) -> Any:
         """Return the response's JSON, or None for a request that needs a server."""
         match method, *path.split("/")[2:]:

@@ -114,6 +114,7 @@ class InlineRun:
         self, queue: "InlineQueue", definition: Mapping[str, Any], values: dict[str, Any], key: str | None
     ) -> None:
         self.id = uuid4()
+        self.name: str = definition["name"]
         self.key = key
         self._queue = queue
         self._definition = definition
@@ -152,7 +153,7 @@ class InlineRun:
         ]
         return {
             "id": self.id,
-            "name": self._definition["name"],
+            "name": self.name,
             "status": self.status,
             "key": self.key,
             "input": self._input,
@@ -162,6 +163,9 @@ class InlineRun:
             "steps": steps,
             "summary": {"causes": [{"text": text} for text in self._causes]} if has_ended else None,
         }
+
+    def has_step(self, step_id: str) -> bool:
+        return step_id in self._steps
 
     def list_results(self, step_id: str) -> list[JobResult]:
         return [job.as_result() for job in self._jobs[self._get_step(step_id).step_id]]
@@ -340,7 +344,7 @@ class InlineRun:
                 if failure.is_skip:
                     return "skipped", str(error)
                 logging.getLogger(__name__).exception("Attempt %d of step %s failed.", attempt, step.step_id)
-                fault = self._queue.faults.get(step.step_id)
+                fault = self._find_fault(step.step_id)
                 is_denied = fault and error is fault.error and isinstance(error, PermanentError)
                 job.may_have_effect |= not (failure.had_no_effect or is_denied)
                 if not failure.is_transient:
@@ -350,8 +354,11 @@ class InlineRun:
                 return "completed", None
         return "failed", failure.message
 
+    def _find_fault(self, step_id: str) -> Fault | None:
+        return self._queue.faults.get((self.name, step_id)) or self._queue.faults.get((None, step_id))
+
     def _attempt(self, step: step_graph.Step, job: _Job, attempt: int) -> Any:
-        fault = self._queue.faults.get(step.step_id)
+        fault = self._find_fault(step.step_id)
         if not fault or fault.times == 0:
             return self._execute(step, job, attempt)
         if fault.times is not None:

@@ -307,7 +307,7 @@ class WorkKind(Generic[PayloadT_co]):
                 mode="json", by_alias=True, round_trip=True, include=names, warnings="error"
             )
             received = self.parse(as_stored(json.dumps(given | values, allow_nan=False)))
-            if all(_is_same(getattr(payload, name), getattr(received, name)) for name in names):
+            if all(is_same_default(getattr(payload, name), getattr(received, name)) for name in names):
                 return values
         return {}
 
@@ -329,7 +329,8 @@ class WorkKind(Generic[PayloadT_co]):
         return values
 
 
-def _is_same(default: object, received: object) -> bool:
+def is_same_default(default: object, received: object) -> bool:
+    """Return whether a default was restored from JSON with its value and its type."""
     is_widened = type(default) is int and type(received) is float  # As in `rate: float = 1`.
     return (type(default) is type(received) or is_widened) and bool(default == received)
 

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from datetime import datetime
 from enum import Enum
-from typing import Any, Final, Literal
+from typing import Any, Final
 
-from pydantic import BaseModel, Secret, SecretBytes, SecretStr
+from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 
 from runlane_sdk.errors import InvalidInput
 
@@ -32,7 +32,7 @@ def _key_order(key: str) -> tuple[int, str]:
     return len(key.encode(errors="replace")), key
 
 
-def require_unchanged(sent: object, received: object, subject: Literal["payload", "result", "event"]) -> None:
+def require_unchanged(sent: object, received: object, subject: str) -> None:
     """Raise `InvalidInput` (`work.<subject>`) unless a value equals the one that was parsed from its JSON.
 
     In a payload or result, a tuple whose type is not declared may become a list, as in other task queues.
@@ -72,6 +72,20 @@ def require_unmasked(value: object, text: str, subject: str) -> None:
             seen.add(id(each))
             members = dict(enumerate(each)) if isinstance(each, set | frozenset) else _members(each) or {}
             pending += [(f"{path}.{key}", member) for key, member in members.items()]
+
+
+def sort_sets(value: object, plain: Any) -> Any:
+    """Return the JSON values `plain` of a `value` with its sets sorted, as their order differs by process."""
+    if isinstance(value, RootModel):
+        return sort_sets(value.root, plain)
+    if isinstance(value, set | frozenset) and isinstance(plain, list):
+        return sorted(sort_sets(list(value), plain), key=json.dumps)
+    members = {str(key): member for key, member in (_members(value) or {}).items()}
+    if isinstance(plain, dict):
+        return {key: sort_sets(members.get(key), each) for key, each in plain.items()}
+    if isinstance(plain, list):
+        return [sort_sets(members.get(str(index)), each) for index, each in enumerate(plain)]
+    return plain
 
 
 def _members(value: Any) -> Mapping[Any, object] | None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from inspect import formatannotation
 from typing import Any, Generic, TypeVar, cast
@@ -14,7 +15,7 @@ from runlane_sdk.client import Client
 from runlane_sdk.effects import MAX_VALUE_BYTES, Codec, to_json
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, RunFailed
 from runlane_sdk.models import Run
-from runlane_sdk.round_trip import require_unmasked
+from runlane_sdk.round_trip import require_unchanged, require_unmasked, sort_sets
 from runlane_sdk.tasks import Task
 from runlane_sdk.untyped import as_plain_json
 
@@ -34,9 +35,10 @@ class Decision(BaseModel, frozen=True):
 class StepRef(Generic[T_co]):
     """A step of a `Workflow`, whose result has the given type. Pass it to `needs` or `RunHandle.result`.
 
-    The workflow's methods create it. `step_id` is the step's name.
+    The workflow's methods create it. `workflow` and `step_id` are the names of both.
     """
 
+    workflow: str
     step_id: str
     result_type: Any = field(repr=False)
     """For a fan-out, a list of its task's return type."""
@@ -44,14 +46,37 @@ class StepRef(Generic[T_co]):
     """Its entry in the definition."""
     task: Task[..., Any] | None = field(default=None, repr=False)
     """Call it to run the step's function by itself."""
+    defaulted: tuple[str, ...] = field(default=(), repr=False)
+    """The parameters that get their defaults."""
 
 
 class ReceiveRef(StepRef[T]):
     """A step that waits for a value of the given type. Pass it to `RunHandle.send`."""
 
 
-def get_step_id(step: StepRef[object] | str) -> str:
-    return step if isinstance(step, str) else step.step_id
+def get_step_id(step: StepRef[object] | str, workflow: str | None) -> str:
+    """Return a step's name, or raise `InvalidInput` (`step.not_found`) if it is not of this `workflow`."""
+    if isinstance(step, str):
+        return step
+    if workflow not in (None, step.workflow):
+        detail = f"Step {step.step_id!r} belongs to the workflow {step.workflow!r}. Pass one of {workflow!r}."
+        raise InvalidInput(detail, code="step.not_found")
+    return step.step_id
+
+
+def as_json_values(value: object, subject: str) -> Any:
+    """Convert a value to the same JSON values in every process, or raise `InvalidInput`."""
+    text = to_json(value, subject, MAX_VALUE_BYTES)
+    require_unmasked(value, text, subject)
+    return sort_sets(value, json.loads(text))
+
+
+def require_restored(value: object, annotation: Any, subject: str, code: str) -> None:
+    """Raise `InvalidInput` unless a parameter with this annotation would get an equal value."""
+    restored = _decode(annotation, as_json_values(value, subject), subject, code)
+    with suppress(ValidationError):  # A `dict` can stand for a model.
+        value = Codec[Any](annotation).convert(value)
+    require_unchanged(value, restored, subject)
 
 
 @dataclass(frozen=True)
@@ -70,6 +95,8 @@ class RunHandle:
 
     id: UUID
     client: Client = field(default_factory=Client, repr=False, compare=False)
+    workflow: str | None = field(default=None, compare=False)
+    """The name of its workflow, if known. A step of another one then raises `InvalidInput`."""
 
     def status(self) -> str:
         """Return `accepted`, `running`, `completed`, `failed` or `cancelled`."""
@@ -92,14 +119,13 @@ class RunHandle:
         """Give a receiving `step` its `value`, even before it has started. Repeating that has no effect.
 
         Raises:
-            InvalidInput: The value does not have the step's type, or exceeds 256 KiB (`step.value`).
+            InvalidInput: The value does not have the step's type (`step.value`), or it exceeds 256 KiB or
+                would arrive changed (`work.value`).
             ApiError: The step has another value (`step.received`), or can no longer get one (`step.closed`).
         """
-        text = to_json(value, "value", MAX_VALUE_BYTES)
-        require_unmasked(value, text, "value")
         if not isinstance(step, str):
-            _decode(step, text, "step.value")
-        self.client.post(self._path(step, "send"), {"value": json.loads(text)}, idempotent=True)
+            require_restored(value, step.result_type, "value", "step.value")
+        self.client.post(self._path(step, "send"), {"value": as_json_values(value, "value")}, idempotent=True)
 
     def approve(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
         """Approve a `step` that has started. The `reason` becomes part of its `Decision`.
@@ -122,7 +148,7 @@ class RunHandle:
 
         Raises `TimeoutError` after `timeout` seconds.
         """
-        return self.client.wait_for_run(self.id, timeout, step_id=get_step_id(step))
+        return self.client.wait_for_run(self.id, timeout, step_id=get_step_id(step, self.workflow))
 
     def result(self, step: StepRef[T] | str, timeout: float | None = None) -> T:
         """Wait until the run has completed, and return the result of `step`. A name gives JSON values.
@@ -160,26 +186,26 @@ class RunHandle:
         return await asyncio.to_thread(self._read_result, await self.client.await_run(self.id, timeout), step)
 
     def _path(self, step: StepRef[object] | str, verb: str) -> str:
-        return f"/v1/runs/{self.id}/steps/{get_step_id(step)}/{verb}"
+        return f"/v1/runs/{self.id}/steps/{get_step_id(step, self.workflow)}/{verb}"
 
     def _read_result(self, run: Run, step: StepRef[T] | str) -> T:
         if run.status != "completed":
             raise RunFailed(run)
-        found = run.get_step(get_step_id(step))
+        found = run.get_step(get_step_id(step, self.workflow))
         jobs = self.client.items(self._path(step, "results"), {"sort": "position"})
         values = [as_plain_json(job["value"]) for job in jobs if job["status"] == "completed"]
         if not (values or found.for_each):
             detail = f"Step {found.step_id!r} of run {run.id} is {found.status} and has no result."
             raise PermanentError(f"{detail} Read a step that every branch reaches.", code="step.no_result")
         value: Any = values if found.for_each else values[0]
-        if isinstance(step, str):
-            return cast("T", value)
-        return _decode(step, json.dumps(value), "step.result_type")
+        if not isinstance(step, str):
+            value = _decode(step.result_type, value, f"result of step {step.step_id!r}", "step.result_type")
+        return cast("T", value)
 
 
-def _decode(step: StepRef[T], text: str, code: str) -> T:
+def _decode(annotation: Any, plain: object, subject: str, code: str) -> Any:
     try:
-        return Codec[T](step.result_type).decode(text)
+        return Codec[Any](annotation).decode(json.dumps(plain))
     except ValidationError as error:
-        detail = f"The value of step {step.step_id!r} is no {formatannotation(step.result_type)}."
+        detail = f"The {subject} is no {formatannotation(annotation)}."
         raise InvalidInput.from_validation(error, detail, code) from None

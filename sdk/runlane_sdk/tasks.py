@@ -27,6 +27,7 @@ from pydantic import Field, PydanticUserError, ValidationError, create_model
 
 from runlane_sdk.annotations import build_schema, digest_schemas
 from runlane_sdk.client import QUEUE_OVERRIDES, Client, EnqueueOptions, ItemHandle, Queue
+from runlane_sdk.durations import parse_duration
 from runlane_sdk.effects import Codec, FollowUp, FollowUpOptions
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EventFilter
@@ -55,12 +56,12 @@ class KindOptions(TypedDict, total=False):
     name: str
     queue: str
     priority: int
-    lease: timedelta
-    timeout: timedelta
+    lease: timedelta | str
+    timeout: timedelta | str
     max_attempts: int
     retry_on: type[Exception] | tuple[type[Exception], ...]
     """Exceptions to retry besides the transient ones. Defaults to all if `max_attempts` is given."""
-    backoff: timedelta
+    backoff: timedelta | str
     concurrency: int
     rate: str
     per: str
@@ -121,6 +122,9 @@ class Task(WorkHandler[Payload], Generic[P, ReturnT_co]):
         if "name" not in options:
             settings["name"] = _default_name(function)
         settings |= {name: _as_tuple(options.get(name, ())) for name in ("on", "limits")}
+        for name in ("lease", "timeout", "backoff"):
+            with suppress(ValueError):  # `WorkKind` checks any other value.
+                settings[name] = parse_duration(options.get(name))
         self.retry_on = _as_tuple(settings.pop("retry_on", Exception if "max_attempts" in options else ()))
         if not all(isinstance(each, type) and issubclass(each, Exception) for each in self.retry_on):
             detail = f"Task {function.__name__} has retry_on={self.retry_on}. Pass exception classes."
@@ -335,6 +339,7 @@ def task(function: Callable[..., Any] | None = None, /, **options: Unpack[KindOp
     ```
 
     A task runs at least once, so its effects must be safe to repeat. Limits apply in each workspace.
+    A duration is a `timedelta`, or a text such as `30s`, `10m`, `2h` or `7d`.
 
     Args:
         function: The decorated function. Its annotations convert the arguments and the result.

@@ -124,7 +124,7 @@ class InlineQueue:
     def __init__(self, wait: Callable[[Awaitable[Any]], Any]) -> None:
         self.attempts: list[RecordedAttempt] = []
         self.inventory: list[Host | Service | Finding] = []
-        self.faults: dict[str, Fault] = {}
+        self.faults: dict[tuple[str | None, str], Fault] = {}  # By workflow, if it is known, and step.
         self.api = InlineApi(self)
         self._items: dict[UUID, WorkItem] = {}
         self._keys: dict[str, UUID] = {}
@@ -166,18 +166,19 @@ class InlineQueue:
         after_effect: bool = False,
         times: int | None = None,
     ) -> None:
-        """Make the attempts of a step raise `error`.
+        """Make the attempts of a step raise `error`. The test fails at its end if no run had that step.
 
         Args:
             after_effect: Whether its function is called first, as if its worker died before reporting.
             times: How many attempts fail, over all its jobs. By default, all do.
         """
-        self.faults[get_step_id(step)] = Fault(error, after_effect, times)
+        key = (None, step) if isinstance(step, str) else (step.workflow, step.step_id)
+        self.faults[key] = Fault(error, after_effect, times)
 
     def time_out(self, run: RunHandle | Run, step: StepRef[object] | str | None = None) -> None:
         """Let a waiting approval or `receive` step exceed its timeout, or else the whole run."""
         found = self.api.get_run(run.id)
-        found.time_out(get_step_id(step) if step else None)
+        found.time_out(get_step_id(step, found.name) if step else None)
         found.advance()
 
     def list_inventory(self, name: str) -> list[dict[str, Any]]:
@@ -378,3 +379,6 @@ def runlane_queue(runlane_event_loop: asyncio.AbstractEventLoop) -> Iterator[Inl
     yield queue
     QUEUE_OVERRIDES.remove(queue)
     run_hooks("stop", wait)
+    for workflow, step_id in queue.faults:
+        if not queue.api.has_step(workflow, step_id):
+            pytest.fail(f"No run of this test has the step {step_id!r}. Correct it in runlane_queue.fail().")

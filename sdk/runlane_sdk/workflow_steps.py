@@ -1,19 +1,23 @@
 """Compiles the steps of a `Workflow` to the entries of a definition, and checks them against each other."""
 
+import json
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from difflib import get_close_matches
-from inspect import formatannotation
+from inspect import formatannotation, signature
 from types import GenericAlias, NoneType
 from typing import Any, Final, Literal, NoReturn, TypedDict, TypeVar
 
-from pydantic import BaseModel
+from pydantic import BaseModel, PydanticUserError, ValidationError
 
 from runlane_sdk.annotations import find_element_type, list_alternatives, may_fit
 from runlane_sdk.arguments import ELEMENT, INPUT, RESULT, RESULT_PARAMETER
+from runlane_sdk.effects import Codec
 from runlane_sdk.errors import InvalidInput
+from runlane_sdk.kinds import is_same_default
 from runlane_sdk.models import Finding, Host, Service
-from runlane_sdk.runs import StepRef
+from runlane_sdk.runs import StepRef, as_json_values
 from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, Condition, find_upstream
 from runlane_sdk.tasks import Task
 
@@ -39,11 +43,13 @@ class StepBuilder:
 
     def __init__(
         self,
+        workflow: str,
         steps: dict[str, StepRef[Any]],
         input_type: type[BaseModel],
         step_id: str,
         links: Mapping[str, Any],
     ) -> None:
+        self._workflow = workflow
         self._steps = steps
         self._input_type = input_type
         self._step_id = step_id
@@ -51,6 +57,9 @@ class StepBuilder:
             self.refuse("needs another name. Use a to z, digits, _ and -, but not host, service or finding.")
         if step_id in steps:
             self.refuse("is defined twice. Rename one, or pass step_id=.")
+        for earlier in steps.values():
+            if step_id in earlier.defaulted:
+                self.refuse(f"comes after {earlier.step_id!r}, which takes its result. Define it above that.")
         if unknown := links.keys() - Links.__annotations__.keys():
             self.refuse(f"has no option {min(unknown)}=. See the documentation of `Workflow.step`.")
         if "any_of" in links and len(links) > 1:
@@ -63,6 +72,7 @@ class StepBuilder:
             self.refuse(f"needs {needs!r}. Pass a list of steps.")
         self._needs = [self._require_own(each).step_id for each in needs]
         self._document: dict[str, Any] = {}
+        self._defaulted: list[str] = []
 
     def refuse(self, problem: str) -> NoReturn:
         raise InvalidInput(f"Step {self._step_id!r} {problem}", code="workflow.invalid")
@@ -78,9 +88,8 @@ class StepBuilder:
             document["needs"] = list(dict.fromkeys(self._needs))
         if self._condition not in (Condition.SUCCESS, Condition.UNDO):
             document["if"] = self._condition.value
-        step = ref_type(
-            self._step_id, result_type, {key: each for key, each in document.items() if each}, task
-        )
+        document = {key: each for key, each in document.items() if each}
+        step = ref_type(self._workflow, self._step_id, result_type, document, task, tuple(self._defaulted))
         self._steps[self._step_id] = step
         return step
 
@@ -91,12 +100,18 @@ class StepBuilder:
         config = document["config"]
         if not task.takes_any_keyword and (unknown := config.keys() - task.parameters.keys()):
             self.refuse(f"has no parameter {min(unknown)!r}. Remove it from config=.")
+        for name, problem in _find_wrong_arguments(task, config).items():
+            self.refuse(f"has {config[name]!r:.80} for {name!r}. {problem}. Correct it in config=.")
         arguments = {}
         for name, annotation in task.parameters.items():
-            if name in config or not (found := offered.get(name) or self._find_source(task, name)):
+            if name in config:
                 continue
-            arguments[name], given = found
-            self.require_fit(f"takes {name!r} as", given, annotation)
+            if found := offered.get(name) or self._find_source(task, name):
+                arguments[name], given = found
+                self.require_fit(f"takes {name!r} as", given, annotation)
+            else:
+                self._defaulted.append(name)
+                config |= _dump_default(task, name)
         is_fan_out = "for_each" in self._document
         result_type = GenericAlias(list, task.return_type) if is_fan_out else task.return_type
         run = f"{TASK_PREFIX}{task.kind.name}"
@@ -170,7 +185,7 @@ class StepBuilder:
     def _find_source(self, task: Task[..., Any], name: str) -> tuple[str, Any] | None:
         if name in self._steps:
             return self.read_step(self._steps[name], task.parameters[name])
-        if task.parameters[name] is self._input_type:
+        if self._input_type in list_alternatives(task.parameters[name]):
             return INPUT, self._input_type
         if name in self._input_type.model_fields:
             return self.read_input(name)
@@ -204,6 +219,26 @@ class StepBuilder:
         if condition is Condition.UNDO and self._document.get("handles_unknown"):
             return before[needs[0]]
         return _combine(condition, needs, before)
+
+
+def _find_wrong_arguments(task: Task[..., Any], values: Mapping[str, object]) -> dict[str, str]:
+    """Validate some of a task's arguments, given as JSON values, and return the problems by parameter."""
+    try:
+        task.kind.payload.model_validate_json(json.dumps(values))
+    except ValidationError as error:
+        return {str(each["loc"][0]): each["msg"] for each in error.errors() if each["loc"][0] in values}
+    return {}
+
+
+def _dump_default(task: Task[..., Any], name: str) -> dict[str, Any]:
+    """A default is part of the definition, so that open runs keep it. The worker supplies a sentinel."""
+    default = signature(task).parameters[name].default
+    with suppress(InvalidInput, ValueError, PydanticUserError):
+        values = {name: as_json_values(default, "default")}
+        restored = Codec[Any](task.parameters[name]).decode(json.dumps(values[name]))
+        if is_same_default(default, restored) and not _find_wrong_arguments(task, values):
+            return values
+    return {}
 
 
 def _combine(condition: Condition, needs: Sequence[str], before: Mapping[str, set[str]]) -> set[str]:

@@ -4,31 +4,32 @@ Source: `docs/adr/0055-compile-python-workflows-to-definitions.md`.
 """
 
 import asyncio
-import json
 import re
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from datetime import datetime, timedelta
+from contextlib import suppress
+from datetime import date, datetime, timedelta
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, Unpack, overload
 from uuid import UUID
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
 from runlane_sdk.annotations import build_schema, may_fit
 from runlane_sdk.client import QUEUE_OVERRIDES, Client
 from runlane_sdk.durations import format_duration
-from runlane_sdk.effects import MAX_VALUE_BYTES, to_json
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.handlers import HandlerGroup, WorkHandler
 from runlane_sdk.models import Finding, Host, Service
 from runlane_sdk.protocol import WorkflowSpec
-from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef
+from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef, as_json_values, require_restored
 from runlane_sdk.scope import Scope
 from runlane_sdk.step_graph import WorkflowTool
 from runlane_sdk.tasks import KindOptions, Task, get_default_client
 from runlane_sdk.workflow_steps import Links, StepBuilder
 
 T = TypeVar("T")
+_Key = str | int | UUID | date | Enum
 
 
 class NoInput(BaseModel):
@@ -91,7 +92,7 @@ class Workflow(HandlerGroup, Generic[InputT]):
     Args:
         name: The name of the definition. It begins with a letter.
         input_type: The pydantic model of a run's input.
-        key: A required `str` or `int` field of the input. No two open runs have the same value in it.
+        key: A required `str`, `int`, `UUID`, `date` or `Enum` field of the input. No two open runs share it.
         timeout: After this duration, a run is stopped and undone, and fails.
         cron: A cron expression, in `time_zone`, at whose times a run starts with the input's defaults.
         on: The events that start a run. The data of `emitted:NAME` is its input.
@@ -138,17 +139,22 @@ class Workflow(HandlerGroup, Generic[InputT]):
 
     def _check(self, key: str | None, cron: str | None) -> None:
         fields = getattr(self.input_type, "model_fields", None)
-        required = {name: each.annotation for name, each in (fields or {}).items() if each.is_required()}
+        required = build_schema(self.input_type).get("required", []) if fields else []
+        keys = {
+            name
+            for name, each in (fields or {}).items()
+            if (each.alias or name) in required and may_fit(each.annotation, _Key)
+        }
         if not re.fullmatch(r"[A-Za-z][A-Za-z0-9_.-]{0,99}", self.name):
             problem = "needs another name. Use a letter, and then up to 99 letters, digits, _, . or -."
         elif fields is None:
             problem = f"has the input {self.input_type!r}. Pass a subclass of pydantic's BaseModel."
-        elif key is not None and (key not in required or not may_fit(required[key], str | int | UUID)):
-            problem = (
-                f"has key={key!r}. Name a required str, int or UUID field of {self.input_type.__name__}."
-            )
+        elif key is not None and key not in keys:
+            problem = f"has key={key!r}. Name a required str, int, UUID or date field of its input."
         elif cron and required:
-            problem = f"has cron=, so it starts without input. Give {list(required)} a default."
+            problem = (
+                f"has cron=, so it starts without input. Give {required} a default that is a fixed value."
+            )
         else:
             return
         raise InvalidInput(f"Workflow {self.name!r} {problem}", code="workflow.invalid")
@@ -237,6 +243,8 @@ class Workflow(HandlerGroup, Generic[InputT]):
 
         def add(function: Callable[..., Any]) -> StepRef[Any]:
             builder, task, document = self._prepare(function, options)
+            if "tolerance" in options:
+                builder.refuse("is an undo, whose failure cannot be tolerated. Remove tolerance=.")
             offered = builder.undo(step, task)
             fixed = {
                 name: each
@@ -352,10 +360,12 @@ class Workflow(HandlerGroup, Generic[InputT]):
         `step`.
         """
         builder = self._begin(step_id or tool, links)
-        return builder.finish(StepRef, None, run=tool, config=_as_json(config or {}), tolerance=tolerance)
+        return builder.finish(
+            StepRef, None, run=tool, config=as_json_values(config or {}, "config"), tolerance=tolerance
+        )
 
     def _begin(self, step_id: str, links: Mapping[str, Any]) -> StepBuilder:
-        return StepBuilder(self.steps, self.input_type, step_id, links)
+        return StepBuilder(self.name, self.steps, self.input_type, step_id, links)
 
     def _prepare(
         self, function: Callable[..., Any], options: Mapping[str, Any]
@@ -363,13 +373,20 @@ class Workflow(HandlerGroup, Generic[InputT]):
         """Return the builder of a function's step, its task, and the entries that its options give."""
         links = dict(options)
         step_id = links.pop("step_id", getattr(function, "__name__", ""))
-        document = {"config": _as_json(links.pop("config", {})), "tolerance": links.pop("tolerance", None)}
+        document = {
+            "config": as_json_values(links.pop("config", {}), "config"),
+            "tolerance": links.pop("tolerance", None),
+        }
         task_options: Any = {name: links.pop(name) for name in KindOptions.__annotations__ if name in links}
         builder = self._begin(step_id, links)
         if trigger := task_options.keys() & {"cron", "on"}:
             builder.refuse(f"has {min(trigger)}=, which would run it outside a run. Move that to Workflow().")
         if not isinstance(function, Task):
-            task_options.setdefault("name", f"{self.name}.{step_id}".replace("-", "_"))
+            name = task_options.setdefault("name", f"{self.name}.{step_id}".replace("-", "_"))
+            for other in (step for each in DECLARED.values() for step in each.steps.values()):
+                is_same_step = (other.workflow, other.step_id) == (self.name, step_id)
+                if other.task and other.task.kind.name == name and not is_same_step:
+                    builder.refuse(f"has the task {name!r}, as {other!r} does. Rename one, or pass name=.")
             return builder, Task(function, task_options), document
         if task_options:
             builder.refuse(f"is an existing task. Move {min(task_options)}= to its @task.")
@@ -393,18 +410,23 @@ class Workflow(HandlerGroup, Generic[InputT]):
             client: Defaults to `Client()`.
 
         Raises:
-            InvalidInput: The input has another type (`run.input`).
+            InvalidInput: The input has another type (`run.input`), or would arrive changed (`work.input`).
             ApiError: No worker has registered the workflow (`definition.unknown`), or the API is unreachable.
         """
-        if not isinstance(input, self.input_type | None):
+        if input is None:
+            with suppress(ValidationError):
+                input = self.input_type()  # noqa: A001
+        if not isinstance(input, self.input_type):
             detail = f"Workflow {self.name!r} takes {self.input_type.__name__}, not {type(input).__name__}."
             raise InvalidInput(detail, code="run.input")
+        require_restored(input, self.input_type, "input", "run.input")
         if QUEUE_OVERRIDES:  # A test can define several versions.
             DECLARED[self.name] = self
         client = client or get_default_client()
-        return RunHandle(client.start_run(self.name, input=input, scope=scope, reuse=reuse).id, client)
+        run = client.start_run(self.name, input=input, scope=scope, reuse=reuse)
+        return RunHandle(run.id, client, self.name)
 
-    def find(self, key: str | int | UUID, *, client: Client | None = None) -> RunHandle:
+    def find(self, key: _Key, *, client: Client | None = None) -> RunHandle:
         """Return the latest run whose input had this value as its `key`, whether or not it has ended.
 
         `client` defaults to `Client()`.
@@ -413,8 +435,8 @@ class Workflow(HandlerGroup, Generic[InputT]):
             ApiError: There is none (`run.not_found`).
         """
         client = client or get_default_client()
-        for run in client.runs(limit=1, key=f"{self.name}/{key}"):
-            return RunHandle(run.id, client)
+        for run in client.runs(limit=1, key=f"{self.name}/{as_json_values(key, 'key')}"):
+            return RunHandle(run.id, client, self.name)
         detail = f"No run of {self.name!r} has the key {key!r}. Start one, in a workflow with key=."
         raise ApiError(detail, status=404, code="run.not_found")
 
@@ -429,14 +451,10 @@ class Workflow(HandlerGroup, Generic[InputT]):
         """The async form of `start`."""
         return await asyncio.to_thread(self.start, input, scope=scope, reuse=reuse, client=client)
 
-    async def afind(self, key: str | int | UUID, *, client: Client | None = None) -> RunHandle:
+    async def afind(self, key: _Key, *, client: Client | None = None) -> RunHandle:
         """The async form of `find`."""
         return await asyncio.to_thread(self.find, key, client=client)
 
 
 DECLARED: Final[dict[str, Workflow[Any]]] = {}
 """By name, the workflows that this process has imported."""
-
-
-def _as_json(values: Mapping[str, object]) -> dict[str, Any]:
-    return dict(json.loads(to_json(values, "config", MAX_VALUE_BYTES)))

@@ -31,7 +31,6 @@ from runlane_sdk.protocol import WorkflowSpec
 
 LOOP: Final = parking.Loop("workflow registrations")
 _AUTHOR_PREFIX: Final = "application:"
-_NAME_TAKEN: Final = "workflow.name_taken"
 
 # A version keeps the time at which it first appeared, so that restarting an old worker does not make it new.
 _RENEW: Final = """
@@ -153,7 +152,7 @@ class Registrar:
         await definitions.QUOTA.lock(conn, workspace_id)  # A person could be saving the same name.
         if owner := await conn.fetchval(_OTHER_OWNER, workspace_id, name, self.application):
             detail = f"The definition {name!r} was saved by {owner}. Delete it, or rename the workflow."
-            raise Conflict(detail, code=_NAME_TAKEN)
+            raise Conflict(detail, code="workflow.name_taken")
         definition = await definitions.read_definition(conn, workspace_id, spec.definition)
         async with conn.transaction():
             await definitions.save_definition(conn, workspace_id, definition, self._audit)

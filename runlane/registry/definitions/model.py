@@ -552,17 +552,8 @@ def parse_definition(
 
 
 def _schema_errors(definition: Definition) -> Iterator[tuple[str, str]]:
-    """A hostile schema can make validation slow, so only those who may write tasks can use one."""
     if definition.inputs is not None and definition.input_schema is not None:
         yield "input_schema", "A definition has either `inputs` or `input_schema`. Remove one."
-    if any(step.task for step in definition.steps):
-        return
-    problem = "Only a definition with a task takes a JSON Schema. Remove it, or add the task that reads it."
-    if definition.input_schema is not None:
-        yield "input_schema", problem
-    for step in definition.steps:
-        if step.tool_id == WorkflowTool.RECEIVE and "schema" in step.config:
-            yield f"jobs.{step.step_id}.config.schema", problem
 
 
 def _source_errors(definition: Definition) -> Iterator[tuple[str, str]]:

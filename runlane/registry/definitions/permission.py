@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from runlane.core.errors import Forbidden, Invalid
-from runlane.registry.definitions.model import StepDefinition
+from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.scanning.tools.intrusive import find_intrusive_options, find_unknown_requests
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
@@ -50,6 +50,18 @@ def check_task_permission(step_ids: Iterable[str], *, may_enqueue: bool) -> None
             f"Changing the step '{step_id}', or running it in any other form than the saved one, needs the "
             f"permission '{Permission.WORK_ITEMS_WRITE}'. Ask an administrator to grant it or to save the "
             "definition, and run that by its name."
+        )
+        raise Forbidden(detail, code="run.tasks")
+
+
+def check_schema_permission(definition: Definition, *, may_enqueue: bool) -> None:
+    """Raise `run.tasks` if a caller who may not write tasks writes a JSON Schema, which can be very slow."""
+    receives = (step for step in definition.steps if step.tool_id == WorkflowTool.RECEIVE)
+    has_schema = definition.input_schema is not None or any("schema" in step.config for step in receives)
+    if has_schema and not may_enqueue:
+        detail = (
+            f"The JSON Schema in '{definition.name}' needs the permission '{Permission.WORK_ITEMS_WRITE}'. "
+            "Ask an administrator to grant it, or remove the schema."
         )
         raise Forbidden(detail, code="run.tasks")
 

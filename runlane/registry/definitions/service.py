@@ -33,6 +33,7 @@ from runlane.registry.definitions.model import (
 )
 from runlane.registry.definitions.permission import (
     check_permission,
+    check_schema_permission,
     check_second_person_kept,
     check_task_permission,
 )
@@ -127,7 +128,10 @@ async def find_definition(
     statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, name=source)
     row = await query.fetch_optional(conn, statement, SavedDefinition) if "\0" not in source else None
     if row is None:
-        detail = f"Unknown definition {source[:100]!r}. Save it, or use a built-in one: {', '.join(BUILTIN)}."
+        detail = (
+            f"Unknown definition {source[:100]!r}. Save it, or use a built-in one: {', '.join(BUILTIN)}. "
+            "For a workflow in Python, start a worker with its module in --app."
+        )
         raise Invalid(detail, code="definition.unknown", fields={"definition": detail})
     return ResolvedDefinition(await read_definition(conn, workspace_id, row.body), row.id, row.version)
 
@@ -153,6 +157,8 @@ async def configure_definition(
         if (not step.is_scan and step.step_id in config) or (step.task and not found.definition_id)
     )
     check_task_permission(written, may_enqueue=may_enqueue)
+    if not found.definition_id:
+        check_schema_permission(found.definition, may_enqueue=may_enqueue)
     await check_key_permission(
         conn, workspace_id, found.definition, key, definition_id=found.definition_id, may_enqueue=may_enqueue
     )
@@ -203,6 +209,7 @@ async def save_definition(
     validate_resource_name(name)
     check_permission(definition.steps, may_intrude=audit.may_intrude)
     check_task_permission(list_task_steps(body), may_enqueue=audit.may_enqueue)
+    check_schema_permission(definition, may_enqueue=audit.may_enqueue)
     if not audit.may_intrude:
         await _check_no_intrusive_schedule(conn, workspace_id, name)
     if name in BUILTIN:

@@ -8,9 +8,11 @@ import sys
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from enum import Enum
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Literal
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
 from pydantic import AwareDatetime, BaseModel, Field, create_model
@@ -19,6 +21,7 @@ from runlane.registry.definitions.model import parse_definition
 from runlane_sdk import (
     ApiError,
     Client,
+    Decision,
     Host,
     InvalidInput,
     PermanentError,
@@ -27,6 +30,7 @@ from runlane_sdk import (
     task,
 )
 from runlane_sdk.annotations import may_fit
+from runlane_sdk.handlers import find_handlers, find_workflows
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 from tests.support.paths import ROOT
 
@@ -35,6 +39,16 @@ class Order(BaseModel):
     number: int
     prices: list[Decimal] = [Decimal(1), Decimal(2)]
     due: datetime = datetime(2020, 1, 1, tzinfo=UTC)
+
+
+class Region(Enum):
+    NORTH = "north"
+
+
+class Batch(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+    tags: set[int] = Field(default_factory=set)
+    hidden: int = Field(default=0, exclude=True)
 
 
 @pytest.fixture
@@ -62,6 +76,7 @@ def total(items: list[Decimal]) -> Decimal:
 def report(total: Decimal) -> None: ...
 def misspelt(totl: Decimal) -> None: ...
 def mistyped(total: str) -> None: ...
+def pay(review: Decision | None = None) -> None: ...
 
 
 @task
@@ -101,6 +116,11 @@ def test_every_kind_of_step_compiles_to_a_valid_definition() -> None:
         (lambda flow: flow.step(report, any_of=list(flow.steps.values())), "Add `| None`"),
         (lambda flow: flow.step(report, retries=3), "no option retries="),
         (lambda flow: flow.step(report, config={"mode": 1}), "no parameter 'mode'"),
+        (lambda flow: flow.step(greet, config={"greeting": 1}), "has 1 for 'greeting'"),
+        (lambda flow: (flow.step(pay), flow.approval("review")), "Define it above that"),
+        (lambda flow: [flow.step(report, step_id=each) for each in ("a-b", "a_b")], "has the task"),
+        (lambda flow: flow.undo(flow.steps["total"], tolerance=1)(report), "Remove tolerance="),
+        (lambda _: Workflow("batch", Batch, cron="@daily"), "Give ['id'] a default"),
         (lambda flow: flow.step(greet, max_attempts=3), "Move max_attempts= to its @task"),
         (lambda flow: flow.for_each(flow.steps["total"])(charge), "returns a list"),
         (lambda flow: flow.for_each(Host)(charge), "takes 'price' as decimal.Decimal"),
@@ -130,6 +150,8 @@ def test_mistake_fails_at_import(
         (Literal["a"], str, True),
         (datetime, AwareDatetime, True),
         (Order, Order | None, True),
+        (create_model("Rush", __base__=Order), Order, True),
+        (create_model("Gift", __base__=Order, card=(str, "")), Order, False),
         (Order | None, Order, False),
         (list[int], list[str], False),
         (dict[str, int], Order, False),
@@ -148,6 +170,87 @@ def test_signature_follows_the_types_of_a_result_but_not_its_documentation() -> 
 
     assert sign(title=(str, "a")) == sign(title=(str, Field("b", description="Its name.")))
     assert len({sign(), sign(title=(str, "a")), sign(title=(int, 1)), sign(title=(str, ...))}) == 4
+    assert sign(a=Literal[1, 2], b=int | str) == sign(b=str | int, a=Literal[2, 1])
+    assert sign(a=tuple[int, str]) != sign(a=tuple[str, int])
+    old, renamed, changed = (
+        sign(line=create_model(name, part=create_model(f"{name}Part", size=size)))
+        for name, size in (("Line", int), ("Row", int), ("Line", str))
+    )
+    assert old == renamed != changed
+
+
+@pytest.mark.filterwarnings("ignore:Default value")
+def test_defaults_belong_to_the_version_unless_json_would_change_them(flow: Workflow[Order]) -> None:
+    @flow.step(timeout="1m")
+    def bill(unit: str = "cents", pair: Any = (1, 2), log: Any = print) -> None: ...
+
+    @flow.undo(bill)
+    def refund(unit: str) -> None: ...
+
+    assert bill.document["config"] == refund.document["config"] == {"unit": "cents"}
+
+
+def test_all_steps_get_the_input_that_the_caller_had(queue: InlineQueue) -> None:
+    flow = Workflow("batch", Batch)
+
+    @flow.step
+    def compare(id: UUID, tags: set[int], batch: Batch | None = None) -> bool:  # noqa: A002
+        return batch == Batch(id=id, tags=tags)
+
+    assert flow.start().result(compare)
+    assert Client().start_run("batch", input={"id": uuid4()}).results["compare"]
+    assert flow.definition["input_schema"]["required"] == ["id"]
+    with pytest.raises(InvalidInput, match=r"input\.hidden"):
+        flow.start(Batch(hidden=5))
+
+
+@pytest.mark.parametrize("key", [uuid4(), Region.NORTH, datetime(2030, 1, 1, tzinfo=UTC)])
+def test_run_is_found_by_a_key_of_any_type(queue: InlineQueue, key: Any) -> None:
+    flow = Workflow("keyed", create_model("Keyed", id=type(key)), key="id")
+    flow.wait("pause", "1s")
+
+    assert flow.start(flow.input_type(id=key)) == flow.find(key)
+
+
+def test_equal_set_in_another_order_is_the_same_value(flow: Workflow[Order], queue: InlineQueue) -> None:
+    note = flow.receive("note", Batch)
+    run = flow.start(Order(number=7))
+    first = Batch(tags={0, 8})
+    second = first.model_copy(update={"tags": {*reversed(list(first.tags))}})
+    assert list(first.tags) != list(second.tags)
+
+    run.send(note, first)
+    run.send(note, second)
+
+    with pytest.raises(ApiError, match="another value"):
+        run.send(note, Batch(id=first.id, tags={0}))
+
+
+def test_steps_of_two_workflows_are_not_confused(flow: Workflow[Order], queue: InlineQueue) -> None:
+    other = Workflow("other", Order)
+    flow.step(items)
+    queue.fail(foreign := other.step(items), OSError())
+
+    assert [each.start(Order(number=7)).status() for each in (flow, other)] == ["completed", "failed"]
+    with pytest.raises(InvalidInput, match="belongs to the workflow 'other'"):
+        flow.find(7).result(foreign)
+
+
+def test_step_has_no_api_key_in_a_test_either(flow: Workflow[Order], queue: InlineQueue) -> None:
+    @flow.step
+    def look() -> None:
+        flow.find(7)
+
+    with pytest.raises(RunFailed, match="A task does not use RUNLANE_API_KEY"):
+        flow.start(Order(number=7)).result(look)
+
+
+def test_workflows_in_a_list_are_loaded(flow: Workflow[Order], monkeypatch: pytest.MonkeyPatch) -> None:
+    flow.step(items)
+    monkeypatch.setitem(sys.modules, "listed", SimpleNamespace(flows=[flow]))
+
+    assert find_workflows(["listed"]) == (flow.spec,)
+    assert list(find_handlers(["listed"])) == ["order.items"]
 
 
 async def test_results_keep_their_types(flow: Workflow[Order], queue: InlineQueue) -> None:

@@ -121,3 +121,21 @@ async def test_only_a_run_that_could_not_start_is_rerun_with_the_current_version
     await save(runs.caller, "order", jobs={"other": echo()})
     second = await runs.get((await runs.post(f"runs/{rerun['id']}/rerun", **options))["run_id"])
     assert [step["step_id"] for step in second["steps"]] == ["ship"]
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"steps": {"a": {"run": "receive", "config": {"schema": {}}}}},
+        {"steps": {"a": {"run": "receive"}}, "input_schema": {}},
+    ],
+)
+async def test_schema_needs_the_permission_to_write_tasks(
+    runs: Runs, analyst: Runs, document: dict[str, Any]
+) -> None:
+    body = {"definition": {"name": "t", **document}}
+
+    assert_problem(await analyst.caller.http.post("/v1/runs", json=body), 403, "run.tasks")
+    assert_problem(await analyst.caller.http.put("/v1/definitions", json=body), 403, "run.tasks")
+    assert (await runs.caller.http.put("/v1/definitions", json=body)).is_success
+    assert (await analyst.caller.http.post("/v1/runs", json={"definition": "t"})).is_success

@@ -106,7 +106,6 @@ async def test_results_of_a_fan_out_arrive_whole_although_no_payload_could_hold_
         ({"a": echo(), "b": echo("a") | {"arguments": {"valu": "a"}}}, "has no such parameter"),
         ({"a": echo() | {"arguments": {"value": "$element"}}}, "use one of: $input"),
         ({"a": {"run": "receive", "config": {"schema": {"type": "int"}}}}, "not a valid JSON Schema"),
-        ({"a": {"run": "receive", "config": {"schema": {}}}}, "Only a definition with a task"),
     ],
 )
 async def test_wrong_source_or_schema_is_refused(flow: Flow, steps: dict[str, Any], remedy: str) -> None:
