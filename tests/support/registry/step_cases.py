@@ -169,6 +169,8 @@ class Case:
         self._undone: set[Job] = set()
         self._skipped: set[str] = set()
         """The steps whose tasks have raised `Skip`."""
+        self._unused: set[str] = set()
+        """The `if: failure` steps that the current run has skipped."""
         self._executions = Counter[str]()
         self._seen: dict[Job, Counter[str]] = {}
         """For each finished job, how often the tasks above it had been executed."""
@@ -208,6 +210,8 @@ class Case:
         while True:
             state = await engine.settle()
             self.trace.append((state.status, state.steps, sorted(state.running), list(state.owed)))
+            skipped = (key for key, status in state.steps.items() if status is StepStatus.SKIPPED)
+            self._unused = {key for key in skipped if self._steps[key].condition is Condition.FAILURE}
             new = sorted(state.running.keys() - run.started)
             for step_id, jobs in Counter(job.step_id for job in new).items():
                 self._check_step_start(step_id, state.steps)
@@ -304,7 +308,9 @@ class Case:
         return [Job(step_id, each) for each in (ELEMENTS if self._steps[step_id].for_each else [0])]
 
     def _count_above(self, step_id: str) -> Counter[str]:
-        return Counter({key: self._executions[key] for key in self._above[step_id] & self._tasks})
+        """Identify the results above a step by their executions. An unused `if: failure` step has none."""
+        with_results = (self._above[step_id] & self._tasks) - self._unused
+        return Counter({key: self._executions[key] for key in with_results})
 
     def _is_stopped(self, steps: Statuses) -> bool:
         return bool(self._undos and {StepStatus.FAILED, StepStatus.CANCELLED} & set(steps.values()))

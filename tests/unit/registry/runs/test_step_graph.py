@@ -348,3 +348,12 @@ def test_repeated_element_passes_no_approval_that_was_skipped_without_it() -> No
     with pytest.raises(Conflict, match="step 'total' completed without them"):
         plan_rerun([*by_total, pay], failed=True)
     assert plan_rerun([*by_total, replace(pay, status=F)], failed=True).repeated == {"pay"}
+
+
+def test_clean_up_that_completed_in_a_rerun_runs_again_in_the_next() -> None:
+    review = Step("review", "approval", F)
+    unlock = Step("unlock", "task", C, ("review",), condition=Condition.ALWAYS, task="t", is_resumed=True)
+
+    plan = plan_rerun([review, unlock], failed=True)
+
+    assert plan.repeated - plan.resumed == {"review", "unlock"}
