@@ -3,14 +3,16 @@
 import hashlib
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from datetime import datetime
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
-from pydantic import TypeAdapter
+from pydantic import AwareDatetime, FutureDatetime, NaiveDatetime, PastDatetime, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
 _LISTS: Final = (list, tuple, set, frozenset, Sequence, Collection, Iterable)
+_DATETIMES: Final = (AwareDatetime, NaiveDatetime, PastDatetime, FutureDatetime)
 _CONTAINERS: Final = (list, tuple, set, frozenset, dict)
 _UNORDERED: Final = ("required", "enum", "anyOf", "oneOf")
 _UNSIGNED: Final = ("title", "description", "examples", "default", "discriminator", "$defs")
@@ -20,6 +22,8 @@ def list_alternatives(annotation: Any) -> list[Any]:
     """Return the members of a union, or else the annotation itself, without `Annotated`."""
     if get_origin(annotation) is Annotated:
         return list_alternatives(get_args(annotation)[0])
+    if hasattr(annotation, "__supertype__"):  # A `NewType`.
+        return list_alternatives(annotation.__supertype__)
     if get_origin(annotation) in (Union, UnionType):
         return [each for member in get_args(annotation) for each in list_alternatives(member)]
     return [NoneType if annotation is None else annotation]
@@ -36,18 +40,30 @@ def may_fit(given: Any, wanted: Any) -> bool:
 def _may_fit_one(given: Any, wanted: Any) -> bool:
     if Any in (given, wanted) or (given, wanted) == (int, float):
         return True
-    if any(getattr(each, "__module__", "").startswith("pydantic.") for each in (given, wanted)):
-        return given is not NoneType  # Such as `AwareDatetime`, which stands for another class.
+    if get_origin(wanted) is Literal:
+        if get_origin(given) is Literal:
+            return set(get_args(given)) <= set(get_args(wanted))
+        return any(_may_fit_one(given, type(each)) for each in get_args(wanted))
+    if get_origin(given) is Literal:
+        return all(_may_fit_one(type(each), wanted) for each in get_args(given))
+    origin, members = _split(given)
+    wanted_origin, wanted_members = _split(wanted)
+    if any(getattr(each, "__module__", "").startswith("pydantic.") for each in (origin, wanted_origin)):
+        return given is not NoneType  # Such as `EmailStr`, which stands for another class.
     try:
-        if not issubclass(get_origin(given) or given, get_origin(wanted) or wanted):
+        if not issubclass(origin, wanted_origin) or _refuses_fields(wanted_origin, origin):
             return False
-    except TypeError:  # Such as a `Literal` or a `TypedDict`.
-        return True
-    if _refuses_fields(wanted, given):
-        return False
-    members = get_args(given)
-    wanted_members = get_args(wanted)
+    except TypeError:  # Such as a `TypeVar` or a `TypedDict`.
+        return not (given is NoneType and isinstance(wanted_origin, type))
     return len(members) != len(wanted_members) or all(map(may_fit, members, wanted_members))
+
+
+def _split(annotation: Any) -> tuple[Any, list[Any]]:
+    """Return the class of an annotation and its type arguments, such as `list` and `[int]`."""
+    generic = getattr(annotation, "__pydantic_generic_metadata__", {})
+    origin = generic.get("origin") or get_origin(annotation) or annotation
+    members = generic.get("args") or get_args(annotation)
+    return datetime if origin in _DATETIMES else origin, [each for each in members if each is not ...]
 
 
 def _refuses_fields(base: Any, subclass: Any) -> bool:
@@ -62,13 +78,10 @@ def _refuses_fields(base: Any, subclass: Any) -> bool:
 
 def find_element_type(annotation: Any) -> Any | None:
     """Return the type of a list's elements, or None if the annotation is provably no list."""
-    first, *others = list_alternatives(annotation)
-    origin = get_origin(first) or first
-    if others or first is Any or not isinstance(origin, type):
-        return Any
-    if origin not in _LISTS:
+    alternatives = [_split(each) for each in list_alternatives(annotation)]
+    if any(isinstance(origin, type) and origin not in (Any, *_LISTS) for origin, _ in alternatives):
         return None
-    members = [each for each in get_args(first) if each is not ...]
+    members = [each for _, members in alternatives for each in members or [Any]]
     return members[0] if len(members) == 1 else Any
 
 

@@ -11,6 +11,7 @@ from pydantic import ValidationError
 
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.inline_runs import InlineRun
+from runlane_sdk.run_keys import format_run_key
 from runlane_sdk.workflows import DECLARED
 
 if TYPE_CHECKING:
@@ -88,7 +89,8 @@ class InlineApi:
         values |= body.get("input", {})
         key = body.get("key") or definition.get("key")
         if isinstance(key, dict):
-            key = f"{definition['name']}/{values[key['input']]}"
+            field = key["input"]
+            key = format_run_key(definition["name"], definition.get("input_schema"), field, values[field])
         for earlier in self._list(key) if key else ():
             if reuse:
                 return earlier

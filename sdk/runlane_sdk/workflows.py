@@ -9,6 +9,8 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, timedelta
 from enum import Enum
+from inspect import formatannotation
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, Unpack, overload
 from uuid import UUID
 
@@ -22,6 +24,7 @@ from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.handlers import HandlerGroup, WorkHandler
 from runlane_sdk.models import Finding, Host, Service
 from runlane_sdk.protocol import WorkflowSpec
+from runlane_sdk.run_keys import format_run_key
 from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef, as_json_values, require_restored
 from runlane_sdk.scope import Scope
 from runlane_sdk.step_graph import WorkflowTool
@@ -53,6 +56,19 @@ class StepOptions(Links, KindOptions, total=False):
     """Fixed arguments, by parameter."""
     tolerance: int | str
     """How many of its jobs may fail, such as 3 or `10%`."""
+
+
+class _StepTask(Task[..., Any]):
+    """A step's function. Later steps and its undo rely on its return annotation."""
+
+    def encode_result(self, value: object) -> str:
+        text = super().encode_result(None if self.return_type is NoneType else value)
+        try:
+            self.decode_result(text)
+        except ValidationError as error:
+            detail = f"{self.kind.name} returned no {formatannotation(self.return_type)}. Correct its result."
+            raise InvalidInput.from_validation(error, detail, "work.result") from None
+        return text
 
 
 class _StepDecorator(Protocol):
@@ -119,13 +135,15 @@ class Workflow(HandlerGroup, Generic[InputT]):
         self.name = name
         self.input_type = input_type
         self.steps: dict[str, StepRef[Any]] = {}
+        self._schema = build_schema(input_type) if getattr(input_type, "model_fields", None) else {}
         self._check(key, cron)
+        self._key_field = (input_type.model_fields[key].alias or key) if key else ""
         events = [on] if isinstance(on, str | EventFilter) else on
         self._document = {
             "name": name,
             "on": [each if isinstance(each, str) else each.as_json() for each in events],
-            "input_schema": build_schema(input_type) if input_type.model_fields else None,
-            "key": key and {"input": input_type.model_fields[key].alias or key},
+            "input_schema": self._schema,
+            "key": key and {"input": self._key_field},
             "timeout": None if timeout is None else format_duration(timeout),
         }
         self._spec = WorkflowSpec(
@@ -139,7 +157,7 @@ class Workflow(HandlerGroup, Generic[InputT]):
 
     def _check(self, key: str | None, cron: str | None) -> None:
         fields = getattr(self.input_type, "model_fields", None)
-        required = build_schema(self.input_type).get("required", []) if fields else []
+        required = self._schema.get("required", [])
         keys = {
             name
             for name, each in (fields or {}).items()
@@ -149,8 +167,10 @@ class Workflow(HandlerGroup, Generic[InputT]):
             problem = "needs another name. Use a letter, and then up to 99 letters, digits, _, . or -."
         elif fields is None:
             problem = f"has the input {self.input_type!r}. Pass a subclass of pydantic's BaseModel."
+        elif one_way := [name for name, each in fields.items() if each.validation_alias != each.alias]:
+            problem = f"has a validation_alias for the input {one_way[0]!r}. Use alias= instead."
         elif key is not None and key not in keys:
-            problem = f"has key={key!r}. Name a required str, int, UUID or date field of its input."
+            problem = f"has key={key!r}. Name a required str, int, UUID, date or Enum field of its input."
         elif cron and required:
             problem = (
                 f"has cron=, so it starts without input. Give {required} a default that is a fixed value."
@@ -387,7 +407,7 @@ class Workflow(HandlerGroup, Generic[InputT]):
                 is_same_step = (other.workflow, other.step_id) == (self.name, step_id)
                 if other.task and other.task.kind.name == name and not is_same_step:
                     builder.refuse(f"has the task {name!r}, as {other!r} does. Rename one, or pass name=.")
-            return builder, Task(function, task_options), document
+            return builder, _StepTask(function, task_options), document
         if task_options:
             builder.refuse(f"is an existing task. Move {min(task_options)}= to its @task.")
         return builder, function, document
@@ -435,7 +455,8 @@ class Workflow(HandlerGroup, Generic[InputT]):
             ApiError: There is none (`run.not_found`).
         """
         client = client or get_default_client()
-        for run in client.runs(limit=1, key=f"{self.name}/{as_json_values(key, 'key')}"):
+        run_key = format_run_key(self.name, self._schema, self._key_field, as_json_values(key, "key"))
+        for run in client.runs(limit=1, key=run_key):
             return RunHandle(run.id, client, self.name)
         detail = f"No run of {self.name!r} has the key {key!r}. Start one, in a workflow with key=."
         raise ApiError(detail, status=404, code="run.not_found")

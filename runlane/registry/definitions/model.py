@@ -55,6 +55,7 @@ from runlane.scanning.tools.connectors import Connector
 from runlane_sdk.arguments import ELEMENT, INPUT, RESULT
 from runlane_sdk.durations import parse_duration
 from runlane_sdk.event_filter import MAX_TYPES, EventFilter, MinSeverity, TypePattern
+from runlane_sdk.run_keys import format_run_key
 from runlane_sdk.scope import Scope
 from runlane_sdk.step_graph import (
     INVENTORY_SUBJECTS,
@@ -386,7 +387,7 @@ class Definition:
                 f"1 to {MAX_KEY_CHARS} characters."
             )
             raise Invalid(detail, code=INVALID_INPUT, fields={f"input.{self.key.input}": detail})
-        return values, f"{self.name}/{value}"
+        return values, format_run_key(self.name, self.input_schema, self.key.input, value)
 
     def with_config(self, config: Mapping[str, Mapping[str, object]]) -> "Definition":
         """Return a copy with tool options overridden. `config` maps a step id to its new options.

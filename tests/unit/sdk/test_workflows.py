@@ -5,13 +5,13 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Literal
+from typing import Any, Generic, Literal, NewType, TypeVar
 from uuid import UUID, uuid4
 
 import pytest
@@ -39,6 +39,14 @@ class Order(BaseModel):
     number: int
     prices: list[Decimal] = [Decimal(1), Decimal(2)]
     due: datetime = datetime(2020, 1, 1, tzinfo=UTC)
+
+
+T = TypeVar("T")
+Number = NewType("Number", int)
+
+
+class Box(BaseModel, Generic[T]):
+    content: T
 
 
 class Region(Enum):
@@ -152,6 +160,16 @@ def test_mistake_fails_at_import(
         (Order, Order | None, True),
         (create_model("Rush", __base__=Order), Order, True),
         (create_model("Gift", __base__=Order, card=(str, "")), Order, False),
+        (Box[Number], Box[int], True),
+        (Box[int], Box[Any], True),
+        (Box[int], Box[str], False),
+        (Literal["a"], Literal["a", "b"], True),
+        (Literal["a"], int, False),
+        (None, Literal["a"], False),
+        (Number, str, False),
+        (AwareDatetime, int, False),
+        (tuple[Order, ...], Sequence[Order], True),
+        (tuple[Order, ...], Sequence[int], False),
         (Order | None, Order, False),
         (list[int], list[str], False),
         (dict[str, int], Order, False),
@@ -210,6 +228,34 @@ def test_run_is_found_by_a_key_of_any_type(queue: InlineQueue, key: Any) -> None
     flow.wait("pause", "1s")
 
     assert flow.start(flow.input_type(id=key)) == flow.find(key)
+
+
+@pytest.mark.parametrize(
+    ("key_type", "first", "second", "is_same"),
+    [
+        (UUID, "AB" * 16, str(UUID("ab" * 16)), True),
+        (datetime, "2030-01-01T01:00:00+01:00", "2030-01-01T00:00:00Z", True),
+        (str, "AB" * 16, "ab" * 16, False),
+    ],
+)
+def test_spellings_of_one_value_are_one_key(key_type: Any, first: str, second: str, is_same: bool) -> None:
+    flow = Workflow("keyed", create_model("Keyed", id=key_type), key="id")
+    flow.wait("pause", "1s")
+
+    keys = {parse_definition(flow.definition).prepare_start({"id": each})[1] for each in (first, second)}
+
+    assert (keys == {f"keyed/{second}"}) is is_same
+
+
+def test_step_with_a_wrong_result_fails_and_is_undone(flow: Workflow[Order], queue: InlineQueue) -> None:
+    @flow.step
+    def book() -> str:
+        return 5  # type: ignore[return-value]
+
+    @flow.undo(book)
+    def release(result: str | None) -> None: ...
+
+    assert flow.start(Order(number=7)).wait().statuses == {"book": "failed", "release": "completed"}
 
 
 def test_equal_set_in_another_order_is_the_same_value(flow: Workflow[Order], queue: InlineQueue) -> None:
