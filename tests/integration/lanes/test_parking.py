@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from uuid import UUID, uuid4
 
 import pytest
@@ -16,6 +17,7 @@ import pytest
 from api.streaming.feed_hub import CloseReason, FeedHub
 from lanes import outages
 from lanes.relays.commands import relay_once
+from lanes.relays.outbox import OutboxRelay
 from lanes.runner import supervise
 from lanes.tasks import backlogs, summaries
 from lanes.tasks.triggers import start_triggered
@@ -29,6 +31,7 @@ from runlane.db.errors import DRIVER_ERRORS
 from runlane.inventory.statistics.summaries import rebuild_all
 from runlane.maintenance.model import SweepPart
 from runlane.processes.queue_worker import _sweep_forever
+from runlane.registry.automation.registrations import Registrar
 from runlane.registry.fleet.presence import disconnect_silent
 from runlane.registry.jobs import task_jobs
 from runlane.registry.runs.cancel import create_operation
@@ -38,6 +41,7 @@ from runlane.work.runner.liveness import hold_lock, recover_dead_workers
 from runlane.work.triggers import enqueue_scheduled
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.kinds import Payload, WorkKind
+from runlane_sdk.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.event_bus import cancelled, running
 from tests.support.bus.inboxes import sequence_events
@@ -247,6 +251,43 @@ async def schedule_repair(site: Site) -> Case:
     return Case(partial(reconcile_schedules, site.pool, client), "commands", saved[0]["id"], waiting)
 
 
+async def schedule_catch_up(site: Site) -> Case:
+    case = await schedule_repair(site)
+    await site.pool.execute(
+        "UPDATE schedules SET spec = spec || $1, expected_at = now() - interval '2 hours'",
+        {"cron": "0 * * * *", "catch_up_s": 3 * 3600},
+    )
+    waiting = "schedules WHERE id NOT IN (SELECT schedule_id FROM schedule_firings)"
+    return Case(case.run_pass, "schedule_firings", case.bad, waiting)
+
+
+async def step_warnings(site: Site) -> Case:
+    runs = [await site.start(echo()) for _ in range(3)]
+    await site.pool.execute("UPDATE run_steps SET warning = 'outdated'")
+    waiting = "run_steps WHERE warning = 'outdated'"
+    return Case(partial(site.call, task_jobs.update_warnings), "run_steps", runs[0], waiting)
+
+
+async def workflow_registrations(site: Site) -> Case:
+    specs = [WorkflowSpec(definition={"name": name, "jobs": GATE}) for name in ("toxic", "b", "c")]
+    registrar = Registrar("worker", "shop", ["shop"], specs)
+    waiting = "workflow_registrations WHERE name NOT IN (SELECT name FROM workflow_definitions)"
+    return Case(partial(site.call, registrar.renew), "workflow_definitions", "toxic", waiting)
+
+
+async def bus_pruning(site: Site) -> Case:
+    """Its units are two tables."""
+    await site.pool.execute("""
+INSERT INTO lane_inbox (lane, event_id, received_at) VALUES ('lane_inbox', uuidv7(), '2020-01-01Z');
+INSERT INTO dead_letters (workspace_id, lane, event_id, bus_seq, type, subject, fields, attempts, error,
+                          first_failed_at, created_at)
+SELECT id, 'audit', uuidv7(), 1, 'job.failed', 'job/x', '{}', 5, 'no', now(), '2020-01-01Z'
+FROM workspaces""")
+    run_pass = partial(site.call, lambda conn: OutboxRelay(conn, Mock(), cap=1)._prune())
+    waiting = "(SELECT FROM lane_inbox UNION ALL SELECT FROM dead_letters) kept"
+    return Case(run_pass, "lane_inbox", "lane_inbox", waiting)
+
+
 @pytest.mark.parametrize(
     "prepare",
     [
@@ -263,6 +304,10 @@ async def schedule_repair(site: Site) -> Case:
         dead_workers,
         worker_presence,
         schedule_repair,
+        schedule_catch_up,
+        step_warnings,
+        workflow_registrations,
+        bus_pruning,
     ],
 )
 async def test_bad_unit_is_named_holds_up_no_other_and_ends_after_its_repair(
@@ -392,6 +437,27 @@ async def test_bad_item_costs_no_other_its_lease_or_result(site: Site, work_runn
             )
 
     assert set(await site.list_parked()) == {str(bad)}
+
+
+async def test_bad_attempt_costs_no_other_its_usage_or_log(site: Site, work_runner: RunnerHarness) -> None:
+    bad = await work_runner.enqueue("block")
+    good = await work_runner.enqueue("block")
+    async with work_runner.executor(total=2) as executor:
+        await executor.claim("general")
+        await work_runner.wait_for_log("begin", 2)
+        async with site.poison("work_attempts", bad):
+            for each in executor._renewer._items:
+                each.reported_usage = {"tokens": 1}
+                each.log.add("INFO", "test", "Working")
+            await executor._renewer._try_renew_all()
+            parked = {(each.loop, each.unit) for each in await site.call(parking.list_parked)}
+            saved = await site.pool.fetchval(
+                "SELECT array_agg(item_id) FROM work_attempts WHERE usage ? 'tokens' AND log ~ 'Working'"
+            )
+        work_runner.gate.touch()
+
+    assert saved == [good]
+    assert parked >= {("work usage", str(bad)), ("work logs", str(bad))}
 
 
 async def test_failing_filter_ends_only_its_own_stream(pool: Pool, workspace_id: UUID) -> None:
