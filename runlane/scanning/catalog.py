@@ -12,6 +12,9 @@ TOOLS: Final[Mapping[str, Tool]] = find_tools("runlane.scanning.probes", "runlan
 PROBE_NAMES: Final = tuple(name for name, tool in TOOLS.items() if tool.toolset == Toolset.PROBE)
 """The tools that every worker can run, because they need no program."""
 
+LIBRARY_TOOL: Final = next(name for name, tool in TOOLS.items() if tool.reads_scripts)
+"""The tool whose versions of JavaScript libraries count, and which retests their findings."""
+
 PROGRAMS: Final = {name: tool.runner.programs for name, tool in TOOLS.items() if tool.runner.programs}
 """The external programs of each tool that needs any."""
 

@@ -41,8 +41,8 @@ from runlane.inventory.merging.upserts import (
     to_json,
 )
 from runlane.inventory.merging.urls import merge_urls
-from runlane.inventory.merging.web import LIBRARY_TOOL, merge_libraries
-from runlane.scanning.catalog import PROBE_NAMES
+from runlane.inventory.merging.web import merge_libraries
+from runlane.scanning.catalog import LIBRARY_TOOL, PROBE_NAMES
 from runlane.scanning.tools.records import FindingRecord, RecordSeverity
 from runlane.scanning.tools.redaction import mask_command
 

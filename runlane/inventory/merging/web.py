@@ -37,15 +37,13 @@ from runlane.inventory.merging.upserts import (
     presence_sql,
     to_json,
 )
+from runlane.scanning.catalog import LIBRARY_TOOL
 from runlane.scanning.tools.outcomes import LIBRARIES, JobReason
 from runlane.scanning.tools.products import NON_WEB_SERVICES
 from runlane.scanning.tools.records import HttpRecord, Technology, parse_libraries
 
 CHUNK_SIZE: Final = 500
 """Records per statement. Small, because one response can hold hundreds of kilobytes of headers."""
-
-LIBRARY_TOOL: Final = "webcheck"
-"""The tool that reads versions in the scripts themselves. The others see only a front page's URLs."""
 
 _RESPONSE_FIELDS: Final = tuple(field.name for field in fields(HttpRecord) if field.name != "key")
 

@@ -29,7 +29,6 @@ from runlane.inventory.findings.lifecycle import CauseKind, FindingStatus, NotSe
 from runlane.inventory.findings.transitions import apply_causes
 from runlane.inventory.findings.triage import UNCHECKABLE
 from runlane.inventory.lists.queries import Finding, get_finding
-from runlane.inventory.merging.web import LIBRARY_TOOL
 from runlane.inventory.targets.selection import selection_from_hosts
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
@@ -37,7 +36,7 @@ from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.start import StartRun, start_run
-from runlane.scanning.catalog import TOOLS
+from runlane.scanning.catalog import LIBRARY_TOOL, TOOLS
 from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.exclusions import Exclusion, ExclusionKind
 from runlane.scanning.tools.outcomes import JobReason

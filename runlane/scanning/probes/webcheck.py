@@ -533,6 +533,7 @@ TOOL: Final = Tool(
         uses_uvloop=True,
     ),
     lab=GIT_REPOSITORY,
+    reads_scripts=True,
     timeout_s=300,
     parallelism=25,
     web_context=("domain", "known_findings"),

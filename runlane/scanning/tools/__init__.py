@@ -157,6 +157,8 @@ class Tool:
     """Whether the tool identifies the ports that an earlier step found, which it gets as `open_ports`."""
     resolves_one_name: bool = False
     """Whether a tool that scans targets can also look up a single name, as a rescan needs."""
+    reads_scripts: bool = False
+    """Whether the tool reads versions in a site's scripts. Others see only a front page's URLs."""
     confirms_passes: bool = True
     """False if a check that reports nothing may not have understood the service."""
     tries_per_port: Callable[[Mapping[str, object]], int] = lambda _config: 1
