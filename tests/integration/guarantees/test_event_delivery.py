@@ -49,11 +49,23 @@ async def relay(pool: Pool, redis: Redis) -> AsyncIterator[OutboxRelay]:
         yield OutboxRelay(conn, stream.StreamPublisher(redis, cap=CAP), cap=CAP)
 
 
+async def test_large_insert_stores_every_event_once(pool: Pool, workspace_id: UUID) -> None:
+    # Each change of workspace begins a new row.
+    owners = [workspace_id, await insert_workspace(pool, "other")] * (outbox.ROWS_PER_INSERT + 1)
+    jobs = [(owner, uuid4()) for owner in owners]
+
+    await produce(pool, [cancelled(*job) for job in jobs])
+
+    assert await list_subjects(pool, "job.cancelled") == sorted(jobs)
+
+
 async def test_lease_has_one_holder_until_it_expires(pool: Pool) -> None:
     leader = uuid4()
     standby = uuid4()
     async with pool.acquire() as conn:
         assert await leadership.acquire(conn, leader)
+        assert not await leadership.acquire(conn, standby)
+        await conn.execute("UPDATE bus_state SET leader_until = now() + interval '3 s'")
         assert not await leadership.acquire(conn, standby)
         assert await leadership.acquire(conn, leader)
         await conn.execute("UPDATE bus_state SET leader_until = now()")

@@ -7,8 +7,10 @@ from uuid import uuid4
 
 import pytest
 
+from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.registry.policies import exclusions
+from runlane.registry.runs.rerun import rerun_job
 from tests.support.factories import insert_network, insert_workspace
 from tests.support.guards import (
     Race,
@@ -58,6 +60,17 @@ async def test_each_obstacle_alone_prevents_a_claim(
             assert await batch.claim(conn) == [], obstacle
 
     assert len(await commit(pool, batch.claim)) == 2
+
+
+async def test_private_job_stays_private_when_it_is_rerun(pool: Pool, batch: SingleBatch) -> None:
+    job_id = await pool.fetchval("UPDATE jobs SET workspace_workers_only = true RETURNING id")
+
+    for statement, is_same_run in (("SELECT", True), (OBSTACLES["closed step"], False)):
+        async with supposing(pool, statement) as conn:
+            await conn.execute(OBSTACLES["cancelled job"])
+            copy = await rerun_job(conn, batch.workspace_id, job_id, AuditContext())
+            assert (copy.run_id == batch.run_id) == is_same_run
+            assert await conn.fetchval("SELECT workspace_workers_only FROM jobs WHERE id = $1", copy.job_id)
 
 
 async def test_claim_begins_the_next_attempt(pool: Pool, batch: SingleBatch) -> None:
@@ -119,6 +132,16 @@ async def test_job_joins_no_second_batch_during_or_after_a_dispatch(pool: Pool, 
     assert await race(pool, batch.dispatch, rival) == Race([], has_waited=False)
     assert await commit(pool, rival) == []
     assert await pool.fetchval("SELECT count(dispatch_id) FROM jobs") == 2
+
+
+async def test_repeated_dispatch_takes_no_further_job(pool: Pool, batch: SingleBatch) -> None:
+    await pool.execute("UPDATE jobs SET dispatch_id = NULL")
+    first = await race(pool, sql("SELECT FROM jobs LIMIT 1 FOR UPDATE"), batch.dispatch)
+
+    assert [each.size for each in first.result] == [1]
+    async with unchanged(pool, "jobs", "dispatches"):
+        assert await commit(pool, batch.dispatch) == first.result
+    assert await commit(pool, partial(batch.dispatch, caller="other shard"))
 
 
 async def test_each_obstacle_alone_prevents_a_dispatch(pool: Pool, batch: SingleBatch) -> None:

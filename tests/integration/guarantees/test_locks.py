@@ -170,3 +170,21 @@ async def test_merge_locks_the_subjects_of_all_its_jobs(pool: Pool) -> None:
         assert (
             await race(pool, lock_all, partial(locks.lock_findings, workspace_ids=[each.workspace_id]))
         ).has_waited
+
+
+async def test_shared_port_scan_locks_the_target_of_each_host_that_it_serves(
+    pool: Pool, batch: SingleBatch, merge_harness: MergeHarness
+) -> None:
+    own, other = await pool.fetch(
+        "SELECT j.id, target_id, a.id AS asset_id FROM jobs j JOIN assets a USING (target_id)"
+    )
+    spec = {"shared_with": [str(other["asset_id"])]}
+    await pool.execute("UPDATE jobs SET spec = spec || $2 WHERE id = $1", own["id"], spec)
+    job = merge_harness.job(
+        Category.PORTS_SCANNER, job_id=own["id"], workspace_id=batch.workspace_id, target_id=own["target_id"]
+    )
+    lock_scan = partial(subjects.lock_subjects, groups={Category.PORTS_SCANNER: [job]})
+
+    for each in (own, other):
+        lock_target = partial(locks.lock_inventory, target_ids=[each["target_id"]])
+        assert (await race(pool, lock_scan, lock_target)).has_waited
