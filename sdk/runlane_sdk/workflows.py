@@ -11,10 +11,11 @@ from datetime import date, datetime, timedelta
 from enum import Enum
 from inspect import formatannotation
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar, Unpack, overload
+from typing import Any, Final, Generic, Protocol, Unpack, overload
 from uuid import UUID
 
 from pydantic import BaseModel, ValidationError
+from typing_extensions import TypeVar
 
 from runlane_sdk.annotations import build_schema, may_fit
 from runlane_sdk.client import QUEUE_OVERRIDES, Client
@@ -39,12 +40,7 @@ class NoInput(BaseModel):
     """The input of a workflow that takes none."""
 
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    InputT = typing_extensions.TypeVar("InputT", bound=BaseModel, default=NoInput)
-else:
-    InputT = TypeVar("InputT", bound=BaseModel)
+InputT = TypeVar("InputT", bound=BaseModel, default=NoInput)
 
 
 class StepOptions(Links, KindOptions, total=False):

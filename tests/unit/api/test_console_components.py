@@ -24,7 +24,7 @@ def test_steps_follow_their_dependencies_without_overlapping() -> None:
         "status": "waiting",
         "jobs": {},
         "condition": "always",
-        **dict.fromkeys(("task", "for_each", "message", "result", "copied_from")),
+        **dict.fromkeys(("task", "for_each", "message", "result", "copied_from", "settlement")),
         "opened_at": None,
         "closed_at": None,
     }

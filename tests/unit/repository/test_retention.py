@@ -20,6 +20,7 @@ PRUNED_BY = {
     "inventory/statistics/summaries.py": "pending_summary_runs",
     "knowledge/exposures/service.py": "pending_matches",
     "knowledge/documents/maintenance.py": "knowledge_docs knowledge_artifacts",
+    "registry/automation/registrations.py": "workflow_registrations",
     "registry/automation/triggers.py": "pending_triggers",
     "registry/fleet/presence.py": "outages worker_losses",
     "registry/jobs/staging.py": "uploads",

@@ -206,7 +206,7 @@ def run_inline(queue: InlineQueue, seed: int) -> State:
 
 async def test_runs_end_the_same_in_the_test_runner(flow: Flow, request: pytest.FixtureRequest) -> None:
     queue = request.getfixturevalue("runlane_queue")
-    expected = [run_inline(queue, seed) for seed in range(80)]
+    expected = [run_inline(queue, seed) for seed in range(92)]
     assert sum(state.status is RunStatus.FAILED for state in expected) >= 50
     claimed: dict[object, ClaimRef] = {}
     slots = asyncio.Semaphore(8)

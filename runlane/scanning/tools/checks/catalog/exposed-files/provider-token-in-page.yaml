@@ -5,8 +5,8 @@ description: >-
   A public page or script contains a token in a provider's format, such as that of SendGrid, npm or Vault. The
   formats come from the feed `gitleaks`.
 remediation: >-
-  Revoke the token at its provider. Call the provider from your server, with a variable that lacks a public
-  prefix such as `VITE_`.
+  Revoke the token at its provider, and review its recent use there. Keep the new one on your server, and check
+  each build's output with `gitleaks dir` before you publish it.
 cwe: [CWE-798]
 references: ['https://cheatsheetseries.owasp.org/cheatsheets/Secrets_Management_Cheat_Sheet.html']
 http:
