@@ -217,7 +217,7 @@ async def test_hanging_part_delays_neither_other_parts_nor_the_next_sweep(
     monkeypatch.setattr("activities.sweeps.BUSY_WAIT_S", 0.01)
     client, frequent, calls, release = sweeps.temporal, SWEEPS["frequent"], [], asyncio.Event()
 
-    async def hang(cursor: str) -> SweepCounts:
+    async def hang(_loop: object, cursor: str) -> SweepCounts:
         calls.append(cursor)
         await release.wait()
         return SweepCounts()
