@@ -161,7 +161,7 @@ def _find_resumed(
         changed = executed & above[key]
         is_unfinished = step.status is not StepStatus.COMPLETED and key not in has_undo
         if step.is_clean_up:  # It follows whatever is executed above it.
-            stands = (is_unfinished or (step.is_resumed and key in has_undo)) and not changed
+            stands = (step.is_resumed if key in has_undo else step.status in UNSUCCESSFUL) and not changed
         else:
             stands = step.is_resumed or (is_unfinished and changed <= incomplete)
         if stands:

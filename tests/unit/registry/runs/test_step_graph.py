@@ -350,9 +350,12 @@ def test_repeated_element_passes_no_approval_that_was_skipped_without_it() -> No
     assert plan_rerun([*by_total, replace(pay, status=F)], failed=True).repeated == {"pay"}
 
 
-def test_clean_up_that_completed_in_a_rerun_runs_again_in_the_next() -> None:
+@pytest.mark.parametrize("status", [C, S])
+def test_clean_up_that_finished_in_a_rerun_runs_again_in_the_next(status: StepStatus) -> None:
     review = Step("review", "approval", F)
-    unlock = Step("unlock", "task", C, ("review",), condition=Condition.ALWAYS, task="t", is_resumed=True)
+    unlock = Step(
+        "unlock", "task", status, ("review",), condition=Condition.ALWAYS, task="t", is_resumed=True
+    )
 
     plan = plan_rerun([review, unlock], failed=True)
 
