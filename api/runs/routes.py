@@ -54,7 +54,7 @@ from runlane.registry.runs import queries as run_queries
 from runlane.registry.runs.enqueued_items import describe_continuing
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.plan import RunPlan, build_plan, draft_run
-from runlane.registry.runs.queries import Run, StepResult, get_progress
+from runlane.registry.runs.queries import DescribedRun, StepResult, get_progress
 from runlane.registry.runs.start import RunRequest
 from workflows.starters import RunToStart
 
@@ -65,9 +65,10 @@ StepId = Annotated[str, Path(max_length=64, pattern=r"^[a-z0-9_-]+$", descriptio
 
 
 @router.get("/runs", responses=problems(NotFound))
-async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> Page[Run]:
+async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> Page[DescribedRun]:
     """List runs. Sort by `created_at`, `name`, `status` or `started_by`."""
-    return await run_queries.list_runs(access.conn, access.workspace_id, query.filters, query.page)
+    found = await run_queries.list_runs(access.conn, access.workspace_id, query.filters, query.page)
+    return Page(await run_queries.describe_runs(access.conn, access.workspace_id, found.items), found.next)
 
 
 @router.post(

@@ -36,6 +36,12 @@ class WorkItem(WorkItemSummary):
 class RunStep(Resource):
     step_id: str
     status: str  # waiting, running, completed, failed, skipped or cancelled
+    display_status: str | None = None
+    """A finer `status`, such as `retrying` or `undone`. It is None in a test without a server."""
+    status_text: str = ""
+    """What it is doing, why and until when, for people. It is empty in a test without a server."""
+    waits_until: datetime | None = None
+    """The time of the next attempt, or the end of a wait."""
     for_each: str | None = None
     result: Any = None
     """The return value of a task that ran once, or the decision on an approval."""
@@ -45,6 +51,10 @@ class Run(Resource):
     id: UUID
     name: str
     status: str  # accepted, running, completed, failed or cancelled
+    status_text: str = ""
+    """What it is doing, why and until when, for people. It is empty in a test without a server."""
+    current_step: str | None = None
+    """The step that needs attention most."""
     key: str | None = None
     owed_undos: list[str] = []
     """The undo steps that a person has yet to run or settle."""

@@ -10,17 +10,19 @@ idempotency key goes by its value instead, because a rerun may get the list in a
 
 import hashlib
 from collections import Counter
+from contextlib import suppress
 from typing import Any, Final
 from uuid import UUID, uuid5
 
 import orjson
 
+from runlane.core.redaction.scrub import scrub
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import NO_ELEMENT, NO_LIST, JobStatus, StepStatus
 from runlane.work.model import keep_floats
-from runlane_sdk.untyped import list_members
+from runlane_sdk.untyped import as_plain_json, list_members
 
 MAX_SOURCE_JOBS: Final = 200
 """The jobs of an earlier fan-out that one chunk reads. Each can have a result of 256 KiB."""
@@ -39,6 +41,9 @@ FROM jobs j
 WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND subject_id > $4 AND NOT {is_rerun("j")}
 ORDER BY subject_id LIMIT $5
 """
+
+MAX_NAME_CHARS: Final = 80
+_MAX_LOADED_CHARS: Final = 2_000
 
 FIRST_SUBJECT: Final = UUID(int=1)
 _NO_RECORDS: Final = dict.fromkeys(("target_id", "asset_id", "service_id", "network_id"))
@@ -106,3 +111,28 @@ def build_subject(subject_id: UUID, **spec: object) -> Subject:
     """Build the subject of a task's job that concerns no host."""
     exact = {name: orjson.Fragment(keep_floats(encode_json(value))) for name, value in spec.items()}
     return {"subject_id": subject_id, "spec": exact, **_NO_RECORDS}
+
+
+def element_sql(job: str) -> str:
+    """Build the JSON value for `name_element`: the element of `job`, or of the job that it undoes.
+
+    `job` is an alias of `jobs`. Of a large element, this is the start of its text.
+    """
+    return f"""(
+  SELECT CASE WHEN length(value::text) <= {_MAX_LOADED_CHARS} THEN value
+    ELSE to_jsonb(left(value::text, {_MAX_LOADED_CHARS})) END
+  FROM coalesce({job}.spec -> 'undone' -> 'element', {job}.spec -> 'element') AS value)"""
+
+
+def name_element(element: object, position: int | None) -> str | None:
+    """Name an element by its value, in one line of at most `MAX_NAME_CHARS`, with credentials masked.
+
+    An empty one goes by its position. Return None for a job that has neither.
+    """
+    with suppress(ValueError):
+        element = as_plain_json(element)
+    if element is None or element == "":
+        return f"element {position}" if position else None
+    masked = scrub(element)
+    text = " ".join((masked if isinstance(masked, str) else encode_json(masked)).split())
+    return text if len(text) <= MAX_NAME_CHARS else f"{text[: MAX_NAME_CHARS - 1]}…"

@@ -21,6 +21,7 @@ from runlane.db.crud import require_found
 from runlane.db.lookups import lookup_sql
 from runlane.inventory.findings.silence import describe_silence, list_silent_targets
 from runlane.registry.jobs.check_jobs import MAX_SITE_ADDRESSES
+from runlane.registry.jobs.elements import element_sql, name_element
 from runlane.registry.jobs.workflow_jobs import NO_TIME, NOT_APPROVED, NOT_RECEIVED, REFUSED, TASK_FAILED
 from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import (
@@ -280,6 +281,7 @@ SELECT s.step_id, coalesce(j.status, s.status) AS status, coalesce(j.jobs, 0) AS
   coalesce(j.reason, s.status) AS reason,
   j.spec ->> 'host' AS host, (j.spec ->> 'port')::int AS port, j.spec ->> 'address' AS address,
   jsonb_array_length(j.spec -> 'shared_with') AS other_names, j.spec -> 'position' AS position,
+  {element_sql("j")} AS element,
   coalesce(j.detail,
     (SELECT e.message FROM job_error_logs e
      WHERE e.workspace_id = $workspace_id AND e.job_id = j.id AND e.attempt = j.attempt
@@ -447,8 +449,8 @@ async def describe_port_scan(conn: Connection, workspace_id: UUID, run_id: UUID)
 
 
 def _format_subject(row: Record) -> str:
-    if row["position"]:
-        return f"element {row['position']}"
+    if element := name_element(row["element"], row["position"]):
+        return element
     endpoint = format_endpoint(row["host"] or row["step_id"], row["port"])
     if row["other_names"]:
         endpoint += f" and {row['other_names']} more"

@@ -10,7 +10,7 @@ from uuid import UUID
 from sqlalchemy import case, func, select, text
 
 from runlane.core.errors import Conflict
-from runlane.core.read_models import described, read_model
+from runlane.core.read_models import described, get_values, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found, require_found
@@ -31,6 +31,7 @@ from runlane.inventory.targets.selection import has_host_in, hosts_in, is_in_sco
 from runlane.registry.fleet.service import SHOWN_STATUS
 from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
+from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
 from runlane.registry.runs.attempts import Attempt, JobError, list_attempts, list_errors
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step
@@ -42,6 +43,7 @@ from runlane.registry.runs.progress import (
     estimate_run,
     estimate_step,
 )
+from runlane.registry.runs.step_states import load_run_states
 from runlane_sdk.step_graph import TASK_PREFIX, WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition, WorkflowTool
 
 MAX_LISTED_TARGETS: Final = 1_000
@@ -271,6 +273,14 @@ class Run:
 
 
 @read_model
+class DescribedRun(Run):
+    """A run, with what it is doing now."""
+
+    status_text: str = described("What it is doing, why and until when, for people. The wording may change.")
+    current_step: str | None = described("The step that needs attention most, which `status_text` is about.")
+
+
+@read_model
 class Step:
     """One stage of a run, such as a port scan."""
 
@@ -278,6 +288,9 @@ class Step:
     name: str
     tool_id: str
     status: StepStatus
+    display_status: DisplayStatus = described("A finer `status`, such as `retrying` or `undone`.")
+    status_text: str = described("What it is doing, why and until when, for people. The wording may change.")
+    waits_until: datetime | None = described("The time of the next attempt, or the end of a wait.")
     needs: list[str]
     condition: Condition = described("The step's `if`, or `undo` if it undoes the step that it needs.")
     copied_from: UUID | None = described("In a rerun, the earlier run whose outcome the step keeps.")
@@ -297,7 +310,7 @@ class Step:
 
 
 @read_model
-class RunDetails(Run):
+class RunDetails(DescribedRun):
     """A run with its steps and its job counts by status."""
 
     targets: list[UUID] = described("The ids of the first 1,000 targets.")
@@ -380,6 +393,17 @@ def runs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
     )
 
 
+async def describe_runs(conn: Connection, workspace_id: UUID, runs: Sequence[Run]) -> list[DescribedRun]:
+    """Add to each run what it is doing now. The number of queries does not depend on that of the runs."""
+    states = await load_run_states(conn, workspace_id, [run.id for run in runs])
+    return [_describe(run, states.get(run.id, RunState(run.status, ()))) for run in runs]
+
+
+def _describe(run: Run, state: RunState) -> DescribedRun:
+    step_id, status_text = describe_run(state)
+    return DescribedRun(**get_values(run), status_text=status_text, current_step=step_id)
+
+
 async def get_run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> Run:
     """Return a run without its steps, or raise `run.not_found`."""
     row = await query.fetch_optional(conn, _RUNS.filter_by(workspace_id=workspace_id, id=run_id), Run)
@@ -401,11 +425,13 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
     compacted = select(func.sum(compacted_jobs.c.job_count)).filter_by(
         workspace_id=workspace_id, run_id=run_id
     )
+    states = await load_run_states(conn, workspace_id, [run_id], has_all_jobs=True)
+    state = states.get(run_id, RunState(run.status, ()))
     return RunDetails(
-        **asdict(run),
+        **get_values(_describe(run, state)),
         jobs=counts.by_status(),
         compacted_jobs=await query.fetch_value(conn, compacted) or 0,
-        steps=await _list_steps(conn, workspace_id, run_id, counts),
+        steps=await _list_steps(conn, workspace_id, run_id, counts, state),
         targets=target_ids,
         target_values=await query.fetch_values(conn, values.order_by(targets.c.id)),
         targets_total=await query.count(conn, run_targets, *in_run),
@@ -446,7 +472,9 @@ async def get_progress(
     )
 
 
-async def _list_steps(conn: Connection, workspace_id: UUID, run_id: UUID, counts: JobCounts) -> list[Step]:
+async def _list_steps(
+    conn: Connection, workspace_id: UUID, run_id: UUID, counts: JobCounts, state: RunState
+) -> list[Step]:
     step = run_steps.c
     only_job = select(jobs.c.result).filter_by(
         run_id=EXECUTED_IN, step_id=step.step_id, subject_id=EXECUTED_IN
@@ -463,7 +491,17 @@ async def _list_steps(conn: Connection, workspace_id: UUID, run_id: UUID, counts
         only_job.order_by(jobs.c.generation.desc()).limit(1).scalar_subquery().label("result"),
     ).where(step.workspace_id == workspace_id, step.run_id == run_id)
     rows = await query.fetch_records(conn, statement.order_by(run_steps.c.position))
-    left = {row["step_id"]: Step(**row, jobs=counts.for_step(row["step_id"])) for row in rows}
+    lines = {each.step_id: describe_step(each, state) for each in state.steps}
+    left = {}
+    for row in rows:
+        line = lines[row["step_id"]]
+        left[row["step_id"]] = Step(
+            **row,
+            jobs=counts.for_step(row["step_id"]),
+            display_status=line.status,
+            status_text=line.text,
+            waits_until=line.until,
+        )
     steps = []
     while left:  # `jsonb` does not keep the order of a saved definition's steps.
         steps.append(left.pop(next(key for key, each in left.items() if left.keys().isdisjoint(each.needs))))

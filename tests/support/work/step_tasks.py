@@ -105,3 +105,8 @@ def refund_receipt(result: str) -> None:
 @task(name="steps.deploy", concurrency=1)
 def deploy(number: int) -> None:
     pass
+
+
+@task(name="steps.reserve", max_attempts=10)
+def reserve(sku: str = "A-1") -> None:
+    pass

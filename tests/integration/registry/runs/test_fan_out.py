@@ -124,7 +124,7 @@ async def test_each_kind_of_list_and_each_ending_of_a_job(
     assert jobs["chained"] == jobs["clean_up"] == ["b", "no_element", "a", "no_element", "b", "no_element"]
     assert jobs.keys().isdisjoint({"none", "none_again"})
     causes = {cause["step_id"]: cause["text"] for cause in (await runs.get(run_id))["summary"]["causes"]}
-    assert "for element 4, one of 2 such jobs: It broke." in causes["strict"]
+    assert "for fail, one of 2 such jobs: It broke." in causes["strict"]
     assert "needs a list, but step 'text' returned str" in causes["no_list"]
     assert await runs.harness.value("SELECT count(*) FROM work_dead_letters") == 2
 

@@ -1,0 +1,372 @@
+"""Pure rules for the sentence that says what a run, a step or one of its jobs is doing, why and until when.
+
+The API, the console, the CLI and the SDK all show these sentences. `runs.step_states` loads their input.
+Times are absolute, so that a sentence changes only when the state does.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from enum import StrEnum
+from typing import Any, Final
+from uuid import UUID
+
+from runlane.registry.lifecycle.pending_reason import format_time
+from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
+from runlane_sdk.step_graph import UNSUCCESSFUL, WORKFLOW_TOOLS, Condition, WorkflowTool, find_upstream
+
+_MAX_NAMES: Final = 5
+
+
+class DisplayStatus(StrEnum):
+    """A step's status as people see it. Those that need attention most come first."""
+
+    UNDO_OWED = "undo_owed"
+    BLOCKED = "blocked"
+    RETRYING = "retrying"
+    NEEDS_APPROVAL = "needs_approval"
+    PAUSED = "paused"
+    FAILED = "failed"
+    RUNNING = "running"
+    QUEUED = "queued"
+    WAITING = "waiting"  # for a time or a value
+    NOT_STARTED = "not_started"
+    CANCELLED = "cancelled"
+    PARTLY_FAILED = "partly_failed"
+    UNDONE = "undone"
+    RECOVERED = "recovered"  # completed, although a worker died during an attempt
+    COMPLETED = "completed"
+    SETTLED = "settled"
+    SKIPPED = "skipped"
+
+
+@dataclass(frozen=True, slots=True)
+class StatusLine:
+    status: DisplayStatus
+    text: str
+    until: datetime | None = None
+    """The time of the next attempt, or the end of a wait."""
+
+    def add(self, sentence: str) -> "StatusLine":
+        return replace(self, text=f"{self.text} {sentence}")
+
+
+@dataclass(frozen=True, slots=True)
+class JobState:
+    """A job. For an unfinished task, `status` and the attempts are those of its work item."""
+
+    id: UUID
+    status: JobStatus
+    subject: str | None = None
+    """Its element or host."""
+    attempt: int = 0
+    last_attempt: int | None = None
+    """The number of the attempt after which it fails, if its task declares a limit."""
+    lost_attempt: int | None = None
+    """The latest attempt whose worker died."""
+    failures: int = 0
+    error: str = ""
+    """One line: the latest error, or why it was skipped or cancelled."""
+    warning: str | None = None
+    progress: object = None
+    decision: Mapping[str, Any] | None = None
+    started_at: datetime | None = None
+    due_at: datetime | None = None
+    """None unless it is in the future."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepState:
+    step_id: str
+    tool_id: str
+    status: StepStatus
+    needs: Sequence[str] = ()
+    condition: Condition = Condition.SUCCESS
+    for_each: str | None = None
+    question: str | None = None
+    settlement: str | None = None
+    warning: str | None = None
+    is_copied: bool = False
+    is_paused: bool = False
+    is_cancelling: bool = False
+    has_value: bool = False
+    """Whether a `receive` step has been sent its value."""
+    total: int = 0
+    counts: Mapping[JobStatus, int] = field(default_factory=dict)
+    """Of a scan step's ended jobs, only the failed ones are counted, and only once it has ended."""
+    due_at: datetime | None = None
+    """When the next job of a scan step may start, if all are postponed."""
+    job: JobState | None = None
+    """The job that needs attention most."""
+
+    @property
+    def undoes(self) -> str | None:
+        return self.needs[0] if self.condition is Condition.UNDO else None
+
+    @property
+    def is_scan(self) -> bool:
+        return self.tool_id not in WORKFLOW_TOOLS
+
+
+@dataclass(frozen=True, slots=True)
+class RunState:
+    status: RunStatus
+    steps: Sequence[StepState]
+    """The ended ones come first, in the order in which they ended."""
+    owed_undos: Sequence[str] = ()
+    failure: str | None = None
+    has_successor: bool = False
+
+    def find_undo(self, step_id: str) -> StepState | None:
+        return next((step for step in self.steps if step.undoes == step_id), None)
+
+
+def describe_run(run: RunState) -> tuple[str | None, str]:
+    """Return the step that needs attention most, and the run's sentence, which has that step's."""
+    notable = [step for step in run.steps if _is_notable(step)]
+    if run.status is RunStatus.ACCEPTED:
+        return None, "The run has been accepted, and has not started yet."
+    if not notable:
+        return None, run.failure or f"{run.status.capitalize()}."
+    lines = {step.step_id: describe_step(step, run) for step in notable}
+    order = list(DisplayStatus)
+    current = min(notable, key=lambda step: (order.index(lines[step.step_id].status), step.job is None))
+    step_id = current.step_id
+    parts = [run.failure, f"Step {step_id}: {lines[step_id].text}"]
+    if others := [s.step_id for s in notable if s.status is StepStatus.RUNNING and s is not current]:
+        parts.append(f"Also in progress: {_join(others)}.")
+    undone = [s.undoes for s in run.steps if s.undoes and (s.status is StepStatus.COMPLETED or s.settlement)]
+    if undone := [each for each in undone if each != step_id]:
+        parts.append(f"Undone: {_join(undone)}.")
+    if run.has_successor:
+        parts.append("A rerun has taken over.")
+    return step_id, " ".join(filter(None, parts))
+
+
+def _is_notable(step: StepState) -> bool:
+    return step.status in (StepStatus.RUNNING, *UNSUCCESSFUL) or bool(step.counts.get(JobStatus.FAILED))
+
+
+def describe_step(step: StepState, run: RunState) -> StatusLine:
+    """Say what a step is doing, as in "Attempt 1 of 10 failed: no route. Next attempt at …"."""
+    if step.settlement:
+        return StatusLine(DisplayStatus.SETTLED, _end(f"Settled by {step.settlement}"))
+    if step.status is StepStatus.WAITING:
+        return StatusLine(DisplayStatus.NOT_STARTED, _describe_start(step, run))
+    if step.status is StepStatus.RUNNING:
+        return _describe_open_step(step)
+    line = _describe_ended_step(step, run)
+    if step.is_copied:
+        line = line.add("This outcome is copied from an earlier run.")
+    if step.step_id in run.owed_undos:
+        return StatusLine(DisplayStatus.UNDO_OWED, f"{line.text} Run or settle this undo of {step.undoes}.")
+    undo = run.find_undo(step.step_id)
+    return _add_undo(line, undo, run) if undo else line
+
+
+def _add_undo(line: StatusLine, undo: StepState, run: RunState) -> StatusLine:
+    if undo.settlement:
+        line = line.add(_end(f"Its undo {undo.step_id} was settled by {undo.settlement}"))
+    elif undo.status is StepStatus.COMPLETED:
+        line = line.add(f"Then undone by {undo.step_id}.")
+    elif undo.status is StepStatus.RUNNING:
+        return line.add(f"Not undone yet: {undo.step_id} is in progress.")
+    elif undo.status in UNSUCCESSFUL:
+        where = " in this run, which has a rerun" if run.has_successor else ""
+        return line.add(f"Not undone{where}: {undo.step_id} did not complete.")
+    else:
+        return line
+    return line if line.status is DisplayStatus.FAILED else replace(line, status=DisplayStatus.UNDONE)
+
+
+def _describe_start(step: StepState, run: RunState) -> str:
+    if step.undoes:
+        return f"Undoes {step.undoes} if the run cannot complete."
+    if step.condition is Condition.FAILURE:
+        return "Starts only if an earlier step fails."
+    is_open = (StepStatus.WAITING, StepStatus.RUNNING)
+    needs = [each.step_id for each in run.steps if each.step_id in step.needs and each.status in is_open]
+    text = f"Starts after {_join(needs)}." if needs else "Has not started yet."
+    return f"{text} Its value has arrived." if step.has_value else text
+
+
+def _describe_open_step(step: StepState) -> StatusLine:
+    if step.is_scan:
+        line = _describe_open_scan(step)
+    elif step.tool_id != WorkflowTool.TASK:
+        line = _describe_timer(step)
+    elif step.job is None:
+        line = StatusLine(DisplayStatus.QUEUED, "Starting.")
+    elif step.for_each or step.total > 1:
+        line = describe_job(step.job)
+        status = DisplayStatus.RUNNING if step.job.status in JOBS.terminal else line.status
+        line = StatusLine(status, f"{_count_jobs(step)} {_with_subject(step.job)}", line.until)
+    else:
+        line = describe_job(step.job)
+    if step.is_cancelling:
+        line = line.add("The step is cancelled, and ends when its started tasks have.")
+    if step.is_paused:
+        return replace(line, status=DisplayStatus.PAUSED, text=f"Paused. {line.text}")
+    if step.warning and not (step.job and step.job.warning):
+        return replace(line.add(_end(step.warning)), status=DisplayStatus.BLOCKED)
+    return line
+
+
+def _describe_open_scan(step: StepState) -> StatusLine:
+    running = step.counts.get(JobStatus.IN_PROGRESS, 0)
+    left = running + step.counts.get(JobStatus.PENDING, 0)
+    text = f"{max(step.total - left, 0):,} of {step.total:,} finished, {running:,} running."
+    if step.due_at and not running:
+        text += f" The rest is postponed until {format_time(step.due_at)}."
+        return StatusLine(DisplayStatus.WAITING, text, step.due_at)
+    return StatusLine(DisplayStatus.RUNNING, text)
+
+
+def _describe_timer(step: StepState) -> StatusLine:
+    end = step.job.due_at if step.job else None
+    until = f" until {format_time(end)}" if end else ""
+    if step.tool_id == WorkflowTool.APPROVAL:
+        text = _explain(f"Waits for approval{until}", step.question)
+        return StatusLine(DisplayStatus.NEEDS_APPROVAL, text, end)
+    if step.tool_id == WorkflowTool.RECEIVE:
+        text = "Its value has arrived." if step.has_value else f"Waits to be sent a value{until}."
+        return StatusLine(DisplayStatus.WAITING, text, end)
+    return StatusLine(DisplayStatus.WAITING, f"Waits{until or ' for the run to continue'}.", end)
+
+
+def _describe_ended_step(step: StepState, run: RunState) -> StatusLine:
+    status = DisplayStatus(step.status.value)
+    job = step.job
+    if status is DisplayStatus.SKIPPED and job is None:
+        return StatusLine(status, _explain_skip(step, run))
+    if step.is_scan or step.for_each or step.total > 1:
+        return _describe_ended_fan_out(step)
+    if job is None:
+        return StatusLine(status, f"{status.capitalize()}.")
+    if (step.tool_id, status) == (WorkflowTool.RECEIVE, DisplayStatus.COMPLETED) and not step.is_copied:
+        return StatusLine(status, "Received its value." if step.has_value else "Ended without a value.")
+    line = describe_job(job)
+    if job.status.value == step.status.value:
+        return line
+    if status is DisplayStatus.COMPLETED:
+        return StatusLine(
+            DisplayStatus.PARTLY_FAILED if job.status is JobStatus.FAILED else status, line.text
+        )
+    ending = " after its task had completed" if job.status is JobStatus.COMPLETED else ""
+    return StatusLine(status, f"{status.capitalize()}{ending}.")
+
+
+def _describe_ended_fan_out(step: StepState) -> StatusLine:
+    line = StatusLine(DisplayStatus(step.status.value), _count_jobs(step))
+    job = step.job
+    if step.status is StepStatus.CANCELLED:
+        return replace(line, text=f"Cancelled. {line.text}" if job else "Cancelled.")
+    if step.status is StepStatus.COMPLETED:
+        if step.counts.get(JobStatus.FAILED):
+            line = StatusLine(DisplayStatus.PARTLY_FAILED, f"{line.text} The step tolerates that.")
+        elif job and job.lost_attempt:
+            line = replace(line, status=DisplayStatus.RECOVERED)
+    if job and (job.status is JobStatus.FAILED or job.lost_attempt):
+        return line.add(_with_subject(job))
+    return line
+
+
+def _explain_skip(step: StepState, run: RunState) -> str:
+    if step.undoes:
+        return f"Not needed: there was no reason to undo {step.undoes}, or nothing to undo."
+    if step.condition is Condition.FAILURE:
+        return "Not needed: no earlier step failed."
+    upstream = find_upstream({each.step_id: each.needs for each in run.steps}, step.step_id)
+    for status in (StepStatus.FAILED, StepStatus.CANCELLED, StepStatus.SKIPPED):
+        for each in run.steps:
+            if each.step_id in upstream and each.status is status:
+                verb = "failed" if status is StepStatus.FAILED else f"was {status}"
+                return f"Skipped, because {each.step_id} {verb}."
+    return "Skipped."
+
+
+def _count_jobs(step: StepState) -> str:
+    """Count the ended jobs with the failures first, as in "2 of 60 failed, 58 completed."."""
+    if not step.total:
+        return "It had nothing to do." if not step.is_copied else f"{step.status.capitalize()}."
+    order = (JobStatus.FAILED, JobStatus.COMPLETED, JobStatus.CANCELLED, JobStatus.SKIPPED)
+    counts = [(step.counts[status], status) for status in order if step.counts.get(status)]
+    if not counts:
+        return f"{0 if step.status is StepStatus.RUNNING else step.total:,} of {step.total:,} finished."
+    (count, status), *others = counts
+    rest = "".join(f", {number:,} {name}" for number, name in others)
+    return f"{count:,} of {step.total:,} {status}{rest}."
+
+
+def _with_subject(job: JobState) -> str:
+    text = describe_job(job).text
+    return f"{job.subject}: {text}" if job.subject else text
+
+
+def describe_job(job: JobState) -> StatusLine:
+    """Say what a step is doing for one element or host."""
+    line = _describe_ended_job(job) if job.status in JOBS.terminal else _describe_open_job(job)
+    if job.lost_attempt:
+        line = line.add(f"The worker of attempt {job.lost_attempt} died or stopped responding.")
+        if job.status is JobStatus.COMPLETED:
+            line = replace(line, status=DisplayStatus.RECOVERED)
+    if job.warning:
+        line = replace(line.add(job.warning), status=DisplayStatus.BLOCKED)
+    return line
+
+
+def _describe_open_job(job: JobState) -> StatusLine:
+    if job.status is JobStatus.IN_PROGRESS:
+        text = f"Attempt {job.attempt} is running" if job.attempt > 1 else "Running"
+        if job.started_at:
+            text += f" since {format_time(job.started_at)}"
+        line = StatusLine(DisplayStatus.RUNNING, _explain(text, describe_progress(job.progress)))
+    elif job.due_at and job.failures:
+        limit = f" of {job.last_attempt}" if job.last_attempt else ""
+        text = _explain(f"Attempt {job.attempt}{limit} failed", job.error)
+        return StatusLine(
+            DisplayStatus.RETRYING, f"{text} Next attempt at {format_time(job.due_at)}.", job.due_at
+        )
+    elif job.due_at:
+        line = StatusLine(DisplayStatus.WAITING, f"Postponed until {format_time(job.due_at)}.", job.due_at)
+    else:
+        text = f"Attempt {job.attempt + 1} is queued" if job.attempt else "Queued"
+        reason = "" if job.warning else " until a worker is free and its limits allow it"
+        line = StatusLine(DisplayStatus.QUEUED, f"{text}{reason}.")
+    return line.add(_explain("Last error", job.error)) if job.error else line
+
+
+def _describe_ended_job(job: JobState) -> StatusLine:
+    status = DisplayStatus(job.status.value)
+    if job.decision:
+        verb = "Approved" if job.decision["approved"] else "Refused"
+        return StatusLine(status, _explain(f"{verb} by {job.decision['by']}", job.decision["reason"]))
+    text = status.capitalize()
+    if job.attempt > 1 and status in (DisplayStatus.COMPLETED, DisplayStatus.FAILED):
+        text += f" in attempt {job.attempt}"
+    return StatusLine(status, _explain(text, job.error))
+
+
+def describe_progress(progress: object) -> str:
+    """Put a task's progress report into words, such as "rows (3 of 10)". Return "" without one."""
+    match progress:
+        case {"note": str(note), "done": int(done), "total": int(total)}:
+            return f"{note} ({done:,} of {total:,})"
+        case {"note": str(note), "done": int(done)}:
+            return f"{note} ({done:,})"
+        case {"note": str(note)}:
+            return note
+    return ""
+
+
+def _explain(text: str, reason: str | None) -> str:
+    return _end(f"{text}: {reason}" if reason else text)
+
+
+def _end(text: str) -> str:
+    return text if text.endswith((".", "?", "!", "…")) else f"{text}."
+
+
+def _join(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_NAMES} more" if names[_MAX_NAMES:] else ""
+    return ", ".join(names[:_MAX_NAMES]) + more

@@ -1,0 +1,219 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The queries behind `lifecycle.status_text`. Any number of runs takes at most four."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import select
+
+from runlane.core.hosts import format_endpoint
+from runlane.db import query
+from runlane.db.connection import Connection, Record
+from runlane.db.lookups import lookup_sql
+from runlane.db.tables import work_items
+from runlane.registry.jobs.elements import element_sql, name_element
+from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
+from runlane.registry.lifecycle.guards import COMPLETED, FAILED, IN_PROGRESS, LIVE_JOB, is_rerun
+from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
+from runlane.registry.lifecycle.status_text import JobState, RunState, StepState
+from runlane.registry.policies.pauses import is_paused_sql
+from runlane.registry.runs.outcome import REASON_DESCRIPTIONS, summarize_error
+from runlane.work.kinds import AnyKind
+from runlane.work.model import AttemptOutcome
+from runlane.work.queries import ITEM_WARNING
+from runlane.work.registry import load_kinds
+from runlane.work.states import WorkStatus
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET, Condition, WorkflowTool
+
+BY_ATTENTION: Final = f"""
+  (j.{LIVE_JOB} AND j.failures > 0 AND j.due_at > statement_timestamp()) DESC, j.status = {FAILED} DESC,
+  j.status = {IN_PROGRESS} DESC, j.{LIVE_JOB} DESC, j.attempt > j.failures + 1 DESC, j.subject_id, j.id"""
+"""Orders the jobs `j` of a step: in back-off, failed, running, pending, interrupted, and then the others."""
+
+# A fan-out has few jobs that did not complete, and only those pay for the lookup.
+_IS_CURRENT: Final = (
+    f"(j.status = {COMPLETED} AND s.for_each IS NOT NULL OR j.{LIVE_JOB} OR NOT {is_rerun('j')})"
+)
+_IN_STEP: Final = "j.run_id = (SELECT coalesce(s.copied_from, s.run_id)) AND j.step_id = s.step_id"
+_IS_SCAN: Final = f"t.toolset <> '{WORKFLOW_TOOLSET}'"
+_READS_JOBS: Final = f"""NOT {_IS_SCAN} AND s.status <> '{StepStatus.WAITING}' AND (
+  $has_all_jobs OR s.jobs_failed > 0 OR s.status NOT IN ('{StepStatus.COMPLETED}', '{StepStatus.SKIPPED}'))"""
+
+# A scan step can have a million ended jobs, which are not counted.
+_STEPS: Final = f"""
+SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.settlement, s.warning,
+  s.is_cancelling, s.jobs_total, s.jobs_failed, s.copied_from IS NOT NULL AS is_copied,
+  s.received IS NOT NULL AS has_value, {_IS_SCAN} AS is_scan,
+  CASE s.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN s.config ->> 'message' END AS question,
+  h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reason,
+  ARRAY(SELECT needs FROM run_needs n WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id)) AS needs,
+  s.status = '{StepStatus.RUNNING}'
+    AND {is_paused_sql("s.workspace_id", "s.run_id", "t.toolset")} AS is_paused,
+  c.counts, CASE WHEN c.due_at > statement_timestamp() THEN c.due_at END AS due_at,
+  CASE WHEN {_READS_JOBS} THEN (
+    SELECT j.id FROM jobs j WHERE {_IN_STEP} AND {_IS_CURRENT} ORDER BY {BY_ATTENTION} LIMIT 1)
+  WHEN s.status = '{StepStatus.FAILED}' THEN (
+    SELECT j.id FROM jobs j WHERE {_IN_STEP} AND j.status = {FAILED} AND NOT {is_rerun("j")}
+    ORDER BY j.subject_id LIMIT 1) END AS job_id
+FROM unnest($run_ids::uuid[]) AS wanted (id), {lookup_sql("job_histories", "id = wanted.id")} h,
+  {lookup_sql("run_steps", "run_id = h.id")} s, {lookup_sql("tools", "id = s.tool_id")} t, LATERAL (
+    SELECT jsonb_object_agg(status, jobs) AS counts, min(due_at) AS due_at FROM (
+      SELECT j.status, count(*) AS jobs, min(j.due_at) AS due_at FROM jobs j
+      WHERE {_IS_SCAN} AND s.status = '{StepStatus.RUNNING}' AND {_IN_STEP} AND j.{LIVE_JOB} GROUP BY 1
+      UNION ALL
+      SELECT j.status, count(*), NULL FROM jobs j
+      WHERE {_READS_JOBS} AND {_IN_STEP} AND {_IS_CURRENT} GROUP BY 1) counted) c
+WHERE h.workspace_id = $workspace_id
+ORDER BY s.closed_at, s.position
+"""
+
+_IS_LIVE_ITEM: Final = f"j.{LIVE_JOB} AND (workspace_id, id) = (j.workspace_id, j.work_item_id)"
+_OF_ITEM: Final = "(workspace_id, item_id) = (j.workspace_id, j.work_item_id)"
+
+_JOBS: Final = f"""
+SELECT j.id, j.status, j.reason, j.attempt, j.failures, j.picked_at, j.due_at, statement_timestamp() AS as_of,
+  {element_sql("j")} AS element, j.spec -> 'position' AS position,
+  coalesce(j.spec -> 'undone', j.spec) ->> 'host' AS host,
+  coalesce(j.spec -> 'undone', j.spec) -> 'port' AS port,
+  CASE j.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN j.result END AS decision,
+  (SELECT message FROM job_error_logs e
+   WHERE (e.workspace_id, e.job_id) = (j.workspace_id, j.id) AND j.status NOT IN ({COMPLETED}, 'cancelled')
+   ORDER BY last_occurred_at DESC LIMIT 1) AS error,
+  CASE WHEN coalesce(w.attempt, j.attempt - 1) > 0 THEN (
+    SELECT max(attempt) FROM (
+      SELECT attempt, outcome FROM work_attempts WHERE {_OF_ITEM}
+      UNION ALL
+      SELECT a.* FROM work_item_archive, jsonb_to_recordset(attempts) AS a (attempt int, outcome text)
+      WHERE {_OF_ITEM}) attempts
+    WHERE outcome = '{AttemptOutcome.EXPIRED}') END AS lost_attempt,
+  w.kind, w.status AS item_status, w.attempt AS item_attempt, w.failures AS item_failures, w.run_after,
+  w.id AS item_id, d.last_error, d.progress,
+  (SELECT claimed_at FROM work_attempts WHERE {_OF_ITEM} AND attempt = w.attempt) AS claimed_at
+FROM unnest($job_ids::uuid[]) AS wanted (id)
+CROSS JOIN {lookup_sql("jobs", "id = wanted.id")} j
+LEFT JOIN {lookup_sql("work_items", _IS_LIVE_ITEM)} w ON true
+LEFT JOIN {lookup_sql("work_item_details", "(workspace_id, item_id) = (w.workspace_id, w.id)")} d ON true
+WHERE j.workspace_id = $workspace_id
+"""
+
+
+async def load_run_states(
+    conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID], *, has_all_jobs: bool = False
+) -> dict[UUID, RunState]:
+    """Return the state of each of these runs that exists and has steps.
+
+    Without `has_all_jobs`, the jobs of steps that went well are not read. That is enough for `describe_run`.
+    """
+    rows = await query.fetch_records(
+        conn, _STEPS, workspace_id=workspace_id, run_ids=run_ids, has_all_jobs=has_all_jobs
+    )
+    jobs = await load_job_states(conn, workspace_id, [row["job_id"] for row in rows if row["job_id"]])
+    steps = defaultdict(list)
+    for row in rows:
+        steps[row["run_id"]].append(_build_step(row, jobs.get(row["job_id"])))
+    return {
+        run_id: RunState(
+            RunStatus(row["run_status"]),
+            steps[run_id],
+            row["owed_undos"],
+            row["failure"],
+            has_successor=row["successor_id"] is not None,
+        )
+        for run_id, row in {row["run_id"]: row for row in rows}.items()
+    }
+
+
+def _build_step(row: Record, job: JobState | None) -> StepState:
+    counts = {JobStatus(status): count for status, count in (row["counts"] or {}).items()}
+    total = row["jobs_total"] if row["is_scan"] or not counts else sum(counts.values())
+    if row["jobs_failed"]:
+        counts.setdefault(JobStatus.FAILED, row["jobs_failed"])
+    is_idle_scan = row["is_scan"] and counts.keys() == {JobStatus.PENDING}
+    return StepState(
+        step_id=row["step_id"],
+        tool_id=row["tool_id"],
+        status=StepStatus(row["status"]),
+        needs=row["needs"],
+        condition=Condition(row["condition"]),
+        for_each=row["for_each"],
+        question=row["question"],
+        settlement=row["settlement"],
+        warning=_describe_block(row["blocked_reason"]) if is_idle_scan else row["warning"],
+        is_copied=row["is_copied"],
+        is_paused=row["is_paused"] or row["blocked_reason"] == "paused",
+        is_cancelling=row["is_cancelling"],
+        has_value=row["has_value"],
+        total=total,
+        counts=counts,
+        due_at=row["due_at"],
+        job=job,
+    )
+
+
+def _describe_block(blocked_reason: str | None) -> str | None:
+    """Return what holds up a run's scan steps, which is stored only for the whole run."""
+    reasons = blocked_reason.split("; ") if blocked_reason else []
+    problems = [each for each in reasons if not (each.endswith(AWAITS_APPROVAL) or each.startswith("task "))]
+    return f"The scan is blocked: {'; '.join(problems)}" if problems else None
+
+
+async def load_job_states(
+    conn: Connection, workspace_id: UUID, job_ids: Sequence[UUID]
+) -> dict[UUID, JobState]:
+    """Return the state of each of these jobs that exists."""
+    if not job_ids:
+        return {}
+    rows = await query.fetch_records(conn, _JOBS, workspace_id=workspace_id, job_ids=job_ids)
+    retried = {row["kind"] for row in rows if row["item_failures"]}
+    kinds = await load_kinds(conn, retried) if retried else {}
+    warnings = await _load_warnings(conn, workspace_id, [row["item_id"] for row in rows if row["item_id"]])
+    return {row["id"]: _build_job(row, kinds, warnings.get(row["item_id"])) for row in rows}
+
+
+async def _load_warnings(
+    conn: Connection, workspace_id: UUID, item_ids: list[UUID]
+) -> dict[UUID, str | None]:
+    if not item_ids:
+        return {}
+    item = work_items.c
+    statement = select(item.id, ITEM_WARNING).where(
+        item.workspace_id == workspace_id, query.any_of(item.id, item_ids)
+    )
+    return {row[0]: row[1] for row in await query.fetch_records(conn, statement)}
+
+
+def _build_job(row: Record, kinds: Mapping[str, AnyKind], warning: str | None) -> JobState:
+    status = JobStatus(row["status"])
+    reason = REASON_DESCRIPTIONS.get(row["reason"], row["reason"]) if status in JOBS.terminal else None
+    host = row["host"] and format_endpoint(row["host"], row["port"])
+    job = JobState(
+        id=row["id"],
+        status=status,
+        subject=host or name_element(row["element"], row["position"]),
+        attempt=row["attempt"],
+        lost_attempt=row["lost_attempt"],
+        failures=row["failures"],
+        error=summarize_error(row["error"] or reason or ""),
+        decision=row["decision"],
+        started_at=row["picked_at"],
+        due_at=row["due_at"] if row["due_at"] > row["as_of"] else None,
+    )
+    if row["item_status"] is None:
+        return job
+    limit = kinds[row["kind"]].max_attempts if row["kind"] in kinds else None
+    is_waiting = row["item_status"] in (WorkStatus.PENDING, WorkStatus.RUNNABLE)
+    return replace(
+        job,
+        status=JobStatus.PENDING if is_waiting else JobStatus.IN_PROGRESS,
+        attempt=row["item_attempt"],
+        last_attempt=limit and row["item_attempt"] + max(limit - row["item_failures"], 1),
+        failures=row["item_failures"],
+        error=summarize_error(row["last_error"] or ""),
+        warning=warning,
+        progress=row["progress"],
+        started_at=row["claimed_at"],
+        due_at=row["run_after"] if row["run_after"] > row["as_of"] else None,
+    )

@@ -1,0 +1,141 @@
+"""The sentences that say what runs and steps are doing."""
+
+from datetime import datetime, timedelta
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from runlane.registry.lifecycle.pending_reason import format_time
+from runlane.registry.runs.step_states import load_run_states
+from runlane_sdk.models import Run
+from tests.support.registry.manual_runs import Flow
+from tests.support.registry.task_steps import echo
+
+pytestmark = pytest.mark.integration
+
+RESERVE = {"run": "task:steps.reserve"}
+
+
+async def read(flow: Flow) -> Run:
+    """Return the run as the SDK has it, after checking that the list says the same."""
+    await flow.advance()
+    run = Run(**await flow.runs.get(flow.id))
+    listed = (await flow.runs.caller.http.get("/v1/runs")).json()["items"][0]
+    assert (listed["status_text"], listed["current_step"]) == (run.status_text, run.current_step)
+    return run
+
+
+async def line(flow: Flow, step_id: str) -> str:
+    step = (await read(flow)).get_step(step_id)
+    text = (
+        step.status_text.replace(format_time(step.waits_until), "TIME")
+        if step.waits_until
+        else step.status_text
+    )
+    return f"{step.display_status}: {text}"
+
+
+async def test_back_off_names_the_error_and_the_next_attempt(flow: Flow) -> None:
+    await flow.start(reserve=RESERVE, ship=echo("reserve"))
+    assert (await line(flow, "reserve")).startswith("queued: ")
+    (item,) = await flow.claim()
+    await flow.queue.renew(item.ref, progress={"note": "rows", "done": 3, "total": 10})
+    assert (await line(flow, "reserve")).endswith(" UTC: rows (3 of 10).")
+
+    await flow.queue.fail(item.ref, transient=True, delay=timedelta(minutes=20))
+
+    assert await line(flow, "reserve") == "retrying: Attempt 1 of 10 failed: it broke. Next attempt at TIME."
+    assert await line(flow, "ship") == "not_started: Starts after reserve."
+    assert (await read(flow)).status_text.startswith("Step reserve: Attempt 1 of 10 failed")
+
+
+@pytest.mark.parametrize(
+    ("tool", "config", "expected"),
+    [
+        ("wait", {"duration": "2d"}, "waiting: Waits until TIME."),
+        ("receive", {"timeout": "2d"}, "waiting: Waits to be sent a value until TIME."),
+        (
+            "approval",
+            {"timeout": "2d", "message": "Go?"},
+            "needs_approval: Waits for approval until TIME: Go?",
+        ),
+    ],
+)
+async def test_wait_has_its_end(flow: Flow, tool: str, config: Any, expected: str) -> None:
+    await flow.start(hold={"run": tool, "config": config})
+
+    assert await line(flow, "hold") == expected
+    run = await read(flow)
+    assert isinstance(end := run.steps[0].waits_until, datetime)
+    assert (end - run.created_at).days == 2
+
+
+async def test_fan_out_counts_its_failures_and_names_an_element(flow: Flow) -> None:
+    await flow.start(invoices=echo(), charge=echo() | {"for_each": "invoices"}, total=echo("charge"))
+    await flow.complete(["INV-1", "INV-2", {"id": 3, "password": "hunter2-secret"}])
+    for item in await flow.claim():
+        await (flow.queue.complete if item.payload["value"] == "INV-1" else flow.queue.fail)(item.ref)
+
+    assert await line(flow, "charge") == "failed: 2 of 3 failed, 1 completed. INV-2: Failed: it broke."
+    assert await line(flow, "total") == "skipped: Skipped, because charge failed."
+    summary: Any = (await read(flow)).summary
+    assert [each["subject"] for each in summary["gaps"][0]["subjects"]] == [
+        "INV-2",
+        '{"id":3}',
+    ]
+
+
+async def test_recovered_crash_is_mentioned_even_after_archiving(flow: Flow) -> None:
+    await flow.start(reserve=RESERVE)
+    await flow.claim()
+    await flow.queue.expire_leases(timedelta(hours=1))
+    assert "has stopped responding" in await line(flow, "reserve")
+    await flow.complete()
+
+    expected = "recovered: Completed in attempt 2. The worker of attempt 1 died or stopped responding."
+    assert await line(flow, "reserve") == expected
+    assert await flow.queue.archive() == 1
+    assert await line(flow, "reserve") == expected
+
+
+@pytest.mark.parametrize("is_refunded", [True, False])
+async def test_step_is_undone_only_once_its_undo_has_completed(flow: Flow, is_refunded: bool) -> None:
+    await flow.start(charge=echo(), ship=echo("charge"), refund=echo() | {"undoes": "charge"})
+    await flow.complete()
+    await flow.crash()
+    assert await line(flow, "charge") == "completed: Completed. Not undone yet: refund is in progress."
+
+    if is_refunded:
+        await flow.complete()
+        assert await line(flow, "charge") == "undone: Completed. Then undone by refund."
+        assert (await read(flow)).status_text == "Step ship: Failed: it broke. Undone: charge."
+    else:
+        await flow.crash()
+        assert await line(flow, "charge") == "completed: Completed. Not undone: refund did not complete."
+        assert (await read(flow)).current_step == "refund"
+
+
+async def test_missing_worker_and_pause_are_named(flow: Flow) -> None:
+    await flow.start(reserve=RESERVE)
+    await flow.runs.api.pool.execute("UPDATE work_kinds SET live_until = now() - interval '1 hour'")
+    assert (await line(flow, "reserve")).startswith("blocked: Queued. No running worker has this task")
+
+    await flow.post("pause")
+    assert (await line(flow, "reserve")).startswith("paused: ")
+
+
+async def test_more_runs_take_no_more_queries_and_stay_in_their_workspace(flow: Flow) -> None:
+    ids = []
+    for _ in range(3):
+        await flow.start(reserve=RESERVE)
+        await flow.advance()
+        ids.append(UUID(flow.id))
+    queries: list[Any] = []
+
+    async with flow.runs.api.pool.acquire() as conn:
+        with conn.query_logger(queries.append):
+            assert len(await load_run_states(conn, flow.runs.caller.workspace_id, ids)) == 3
+        assert not await load_run_states(conn, UUID(int=1), ids)
+
+    assert len([each for each in queries if "workspace_id" in each.query]) == 3
