@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from time import perf_counter
 from typing import Final
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import asyncpg
 import structlog
@@ -32,6 +32,7 @@ from runlane.core.backoff import Backoff, pause
 from runlane.core.errors import Defect
 from runlane.db import parking
 from runlane.db.connection import Connection, open_pool
+from runlane.db.errors import is_transient
 from runlane.db.listener import listening
 from runlane.telemetry import health
 
@@ -66,6 +67,7 @@ MEMORY_CHECK_INTERVAL: Final = timedelta(seconds=2)
 FULL_SCAN_INTERVAL: Final = timedelta(minutes=1)
 PRUNE_BATCH_SIZE: Final = 5000
 _PRUNING: Final = parking.Loop("bus pruning", HOUSEKEEPING_INTERVAL)
+_NUMBERING: Final = parking.Loop("event numbering")
 
 # On new partitions, the planner would otherwise sort the whole backlog instead of reading its first rows.
 PLANNER_SETTINGS: Final = {"enable_sort": "off", "enable_bitmapscan": "off", "enable_hashjoin": "off"}
@@ -136,6 +138,7 @@ class OutboxRelay:
         """None if the position must be read from Redis before the next publish."""
         self._watermark = outbox.Watermark()
         self._workspace_cursor = outbox.MIN_WORKSPACE_ID
+        self._parked_workspaces: list[UUID] = []
         self._chunk_size = PUBLISH_CHUNK_SIZE
         self._id = uuid4()
         self._renew_at = 0.0
@@ -231,6 +234,8 @@ class OutboxRelay:
         position = self._position or await self._find_position()
         # The position is unknown unless this iteration succeeds.
         self._position = None
+        if await parking.is_any_due(self._conn, _NUMBERING, self._parked_workspaces):
+            await self._park_failing_workspaces()
         bus = await outbox.read_snapshot(self._conn, self._watermark.last_id)
         self._watermark.observe_snapshot(bus)
         events = await self._next_events(position, bus)
@@ -254,19 +259,49 @@ class OutboxRelay:
             return events
         if not bus.has_more:
             return []
-        async with self._conn.transaction():
-            if not await leadership.fence(self._conn, self._id):
-                self._renew_at = 0.0
-                return None
-            sequenced = await outbox.assign_sequences(
-                self._conn, READ_LIMIT, self._watermark.last_id, self._workspace_cursor
-            )
+        sequenced = await self._assign_sequences()
         if sequenced is None or sequenced.before != position.last:
             return None
         self._watermark.observe_batch(sequenced)
         self._workspace_cursor = sequenced.workspace_cursor
         self._has_backlog = not sequenced.is_complete or len(sequenced.events) > READ_LIMIT
         return sequenced.events[:READ_LIMIT]
+
+    async def _assign_sequences(self) -> outbox.SequencedBatch | None:
+        try:
+            async with self._conn.transaction():
+                if not await leadership.fence(self._conn, self._id):
+                    self._renew_at = 0.0
+                    return None
+                return await outbox.assign_sequences(
+                    self._conn,
+                    READ_LIMIT,
+                    self._watermark.last_id,
+                    self._workspace_cursor,
+                    self._parked_workspaces,
+                )
+        except Exception as error:
+            if is_transient(error) or not await self._park_failing_workspaces():
+                raise
+            self._wake.set()
+            return None
+
+    async def _park_failing_workspaces(self) -> bool:
+        """Find the workspaces whose events cannot be numbered, and return whether there are new ones.
+
+        The unit is a workspace, because its later events must not overtake the bad one.
+        """
+        earlier = set(self._parked_workspaces)
+        waiting = earlier.union(await outbox.list_waiting_workspaces(self._conn))
+
+        async def assign_only(conn: Connection, workspace_ids: Sequence[UUID]) -> None:
+            await outbox.assign_sequences(conn, READ_LIMIT, skipped=list(waiting.difference(workspace_ids)))
+
+        self._parked_workspaces = await parking.park_failing(
+            self._conn, _NUMBERING, list(waiting), assign_only
+        )
+        self._watermark = outbox.Watermark()  # It has passed the events that were skipped.
+        return not earlier.issuperset(self._parked_workspaces)
 
     async def _publish(self, position: _Position, events: list[BusEvent]) -> _Position | None:
         """Append events to the Redis stream, and return the position of the stream's new end.

@@ -13,9 +13,11 @@ from lanes.consumer.runner import LaneConfig
 from runlane.bridge.bus import checkpoints, stream
 from runlane.bridge.bus.checkpoints import LaneReport
 from runlane.core.backoff import pause
+from runlane.db import parking
 from runlane.db.connection import Pool
 
 REPORT_INTERVAL: Final = timedelta(seconds=5)
+_LOOP: Final = parking.Loop("lane reports")
 
 
 async def run_reports(pool: Pool, config: LaneConfig, stop: asyncio.Event) -> None:
@@ -35,10 +37,14 @@ async def write_reports(pool: Pool, redis: Redis, counters_by_lane: dict[str, La
         with suppress(RedisError, OSError):
             pending, oldest_s = await stream.get_pending_summary(redis, lane)
         reports.append(LaneReport(lane, pending, oldest_s, counters.counts.copy(), counters.last_error))
+    written = []
     async with pool.acquire() as conn, conn.transaction():
         for report in sorted(reports, key=lambda report: report.lane):
-            await checkpoints.write_report(conn, report)
-    for report in reports:
+            async with parking.isolate(conn, _LOOP, report.lane) as outcome:
+                await checkpoints.write_report(conn, report)
+            if not outcome.is_parked:
+                written.append(report)
+    for report in written:
         counters = counters_by_lane[report.lane]
         counters.counts.subtract(report.counts)
         if counters.last_error == report.last_error:

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 import structlog
 
 from runlane.core.backoff import Backoff, pause
+from runlane.db import parking
 from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS, is_transient
 from runlane.db.watchdog import is_read_only
@@ -120,6 +121,10 @@ async def _listen_until_lost(
                 if is_transient(error):
                     raise
                 log.exception("notify_handler_failed", channel=channel)
+                with suppress(*DRIVER_ERRORS):  # Not every role may write there.
+                    await parking.park(
+                        conn, parking.Loop(f"listener of {channel}"), parking.WHOLE_LOOP, error
+                    )
 
 
 async def run_on_notify(

@@ -72,6 +72,10 @@ class BatchOutcome(Generic[UnitT, ResultT]):
     errors: list[tuple[UnitT, Exception]] = field(default_factory=list)
 
 
+class _Rollback(Exception):
+    """Ends a trial's transaction."""
+
+
 _PARK: Final = """
 WITH next AS (
   SELECT attempts + 1 AS attempts,
@@ -141,6 +145,37 @@ async def isolate_batch(
     for unit, error in outcome.errors:
         await park(conn, loop, name(unit), error)
     return outcome
+
+
+async def park_failing(
+    conn: Connection,
+    loop: Loop,
+    units: Sequence[UnitT],
+    action: Callable[[Connection, Sequence[UnitT]], Awaitable[object]],
+) -> list[UnitT]:
+    """Park and return the units that make a statement fail, for a statement that chooses its own units.
+
+    `action` runs the statement on only the given units. Its writes are always rolled back.
+
+    Raises:
+        Exception: An outage, or the action also fails without any unit.
+    """
+
+    async def try_out(conn: Connection, part: Sequence[UnitT]) -> None:
+        with suppress(_Rollback):
+            async with conn.transaction():
+                await action(conn, part)
+                raise _Rollback
+
+    await try_out(conn, [])
+    outcome = await isolate_batch(conn, loop, units, try_out)
+    return [unit for unit, _ in outcome.errors]
+
+
+async def is_any_due(conn: Connection, loop: Loop, units: Sequence[object]) -> bool:
+    """Return whether it is time to try one of these parked units again."""
+    statement = f"SELECT bool_or({is_due_sql(loop, 'name')}) FROM unnest($1::text[]) AS name"
+    return bool(units and await conn.fetchval(statement, [str(unit) for unit in units]))
 
 
 async def bisect(

@@ -20,12 +20,14 @@ Source: work queue specification, "Lease-Based Claiming".
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
+from uuid import UUID
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import Envelope
-from runlane.db import query
+from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
 from runlane.work import events, limits
 from runlane.work.enqueue import NOTIFY_WORKERS
@@ -66,6 +68,11 @@ _EXTRA_CANDIDATES: Final = 8
 _IS_SUSPECT: Final = f"w.losses >= {MAX_LOSSES - 1}"
 """SQL condition: item `w` may be quarantined if one more worker dies while running it."""
 
+_LOOP: Final = parking.Loop("work claims")
+_IS_NOT_PARKED: Final = parking.is_due_sql(_LOOP, "w.id")
+_IS_EXPIRED: Final = f"""{running_sql("w")} AND lease_expires_at < statement_timestamp() - $grace::interval
+  AND {_IS_NOT_PARKED}"""
+
 _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row died while running this item."
 
 # Recovers items whose leases expired more than $grace ago. The consecutive losses are the latest
@@ -76,7 +83,7 @@ _QUARANTINE_ERROR: Final = f"Quarantined because {MAX_LOSSES} workers in a row d
 _RECOVER_EXPIRED: Final = f"""
 lost AS MATERIALIZED (
   SELECT workspace_id, id, attempt, losses, lease_expires_at, is_unrepeatable FROM work_items w
-  WHERE {running_sql("w")} AND lease_expires_at < statement_timestamp() - $grace::interval
+  WHERE {_IS_EXPIRED} AND (id = ANY($only::uuid[])) IS NOT FALSE
     AND (SELECT true FROM work_attempts a
          WHERE a.workspace_id = w.workspace_id AND a.item_id = w.id AND a.attempt = w.attempt)
   ORDER BY lease_expires_at LIMIT $max_recovered::bigint FOR NO KEY UPDATE SKIP LOCKED
@@ -124,7 +131,7 @@ def _is_eligible_sql(has_limits: bool) -> str:
     built_in = ", ".join(f"'{kind.name}'" for kind in BUILT_IN_KINDS)
     return f"""w.kind = ANY($kinds::text[]) AND ($worker = ANY(w.refused_by)) IS NOT TRUE
   AND ({is_held_sql("w.workspace_id")} AND w.kind NOT IN ({built_in})) IS NOT TRUE
-  AND {has_paused_run_sql("w")} IS NOT TRUE
+  AND {has_paused_run_sql("w")} IS NOT TRUE AND {_IS_NOT_PARKED}
   AND {limits.HAS_CAPACITY if has_limits else "true"} AND {has_no_predecessor_sql("w")}"""
 
 
@@ -138,9 +145,8 @@ ORDER BY w.workspace_id, w.priority DESC, w.run_after, w.id LIMIT 1
 """
 
 
-# The statement cannot see the items it recovers, which may be first in line. So if it recovers any, it claims
-# nothing and the caller runs it again.
-def _claim_sql(*, has_limits: bool) -> str:
+def _rank_sql(*, has_limits: bool) -> str:
+    """Build the subqueries that end with `ranked`, the candidates of a claim."""
     is_ready = f"""{runnable_sql("w")} AND w.run_after <= statement_timestamp()
   AND {_is_eligible_sql(has_limits)}"""
     is_due = f"{is_ready} AND (NOT {_IS_SUSPECT} OR w.id = (SELECT id FROM suspect))"
@@ -148,7 +154,6 @@ def _claim_sql(*, has_limits: bool) -> str:
     # would otherwise be claimed together again, and all be quarantined because of one.
     # Index: work_items_lost.
     return f"""
-WITH RECURSIVE {f"{limits.USAGE}, {limits.RECORD_STARTS}," if has_limits else ""} {_RECOVER_EXPIRED},
 suspects AS MATERIALIZED (
   SELECT * FROM work_items w WHERE {_IS_SUSPECT} AND w.ended_at IS NULL
 ), suspect AS (
@@ -177,11 +182,19 @@ suspects AS MATERIALIZED (
     ORDER BY w.priority DESC, w.run_after, w.id LIMIT $candidates::bigint
   ) AS i
   ORDER BY place, c.recency, i.run_after, i.id LIMIT $candidates::bigint
-), taken AS MATERIALIZED (
+)"""
+
+
+# The statement cannot see the items it recovers, which may be first in line. So if it recovers any, it claims
+# nothing and the caller runs it again.
+def _claim_sql(*, has_limits: bool) -> str:
+    return f"""
+WITH RECURSIVE {f"{limits.USAGE}, {limits.RECORD_STARTS}," if has_limits else ""} {_RECOVER_EXPIRED},
+{_rank_sql(has_limits=has_limits)}, taken AS MATERIALIZED (
   SELECT w.workspace_id, w.id, r.place, r.recency FROM {limits.ADMITTED if has_limits else "ranked"} r
   JOIN work_items w ON w.workspace_id = r.workspace_id AND w.id = r.id
   WHERE {row_allows_sql(WorkVerb.CLAIM)} AND w.run_after <= statement_timestamp()
-    AND NOT EXISTS (SELECT FROM lost)
+    AND NOT EXISTS (SELECT FROM lost) AND (r.id = ANY($only::uuid[])) IS NOT FALSE
   ORDER BY r.place, r.recency, r.run_after, r.id
   LIMIT $limit::bigint FOR NO KEY UPDATE OF w SKIP LOCKED
 ), claimed AS (
@@ -197,6 +210,9 @@ suspects AS MATERIALIZED (
     (workspace_id, item_id, attempt, epoch, token, worker, lease_until, may_be_unstarted)
   SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at, $is_prefetch::boolean
   FROM claimed
+), unparked AS (
+  DELETE FROM parked_units WHERE loop = '{_LOOP.name}'
+    AND unit = ANY(ARRAY(SELECT id::text FROM claimed UNION ALL SELECT id::text FROM lost))
 )
 SELECT c.*, c.lane AS queue, d.payload, d.provenance, d.progress
 FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL, NULL FROM recovered) AS c
@@ -207,6 +223,11 @@ ORDER BY c.place, c.recency, c.run_after, c.id
 
 _CLAIM: Final = _claim_sql(has_limits=False)
 _CLAIM_WITH_LIMITS: Final = _claim_sql(has_limits=True)
+_CANDIDATES: Final = f"""
+WITH RECURSIVE {limits.USAGE}, {_rank_sql(has_limits=True)}
+(SELECT id FROM work_items w WHERE {_IS_EXPIRED} ORDER BY lease_expires_at LIMIT $max_recovered::bigint)
+UNION ALL SELECT id FROM ranked
+"""
 
 
 async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[ClaimedItem]:
@@ -230,6 +251,19 @@ async def claim_items(conn: Connection, request: WorkClaimRequest) -> list[Claim
     return claimed
 
 
+async def park_unclaimable(conn: Connection, request: WorkClaimRequest) -> list[UUID]:
+    """After `claim_items` has raised, park and return the items that cause this. Claims then pass them."""
+    candidates: list[UUID] = []
+    for claim_lane in request.capacity:
+        parameters = _build_parameters(request, claim_lane, MAX_RECOVERED_PER_CLAIM)
+        candidates += await query.fetch_values(conn, _CANDIDATES, **parameters)
+
+    async def claim_only(conn: Connection, item_ids: Sequence[UUID]) -> None:
+        await claim_items(conn, replace(request, only=item_ids))
+
+    return await parking.park_failing(conn, _LOOP, candidates, claim_only)
+
+
 async def _recover_or_claim(
     conn: Connection, request: WorkClaimRequest, claim_lane: str, max_recovered: int
 ) -> list[Record]:
@@ -238,14 +272,26 @@ async def _recover_or_claim(
     Recovery requeues or fails up to `max_recovered` items; pass 0 to skip it. Returns the rows of the
     recovered or claimed items.
     """
+    statement = _CLAIM_WITH_LIMITS if request.limits else _CLAIM
+    return await query.fetch_records(conn, statement, **_build_parameters(request, claim_lane, max_recovered))
+
+
+def _build_parameters(request: WorkClaimRequest, claim_lane: str, max_recovered: int) -> dict[str, object]:
     limit = max(0, min(request.capacity[claim_lane], MAX_CLAIM_SIZE))
-    return await query.fetch_records(
-        conn, _CLAIM_WITH_LIMITS if request.limits else _CLAIM, worker=request.worker, limit=limit,
-        kinds=list(request.leases), leases=list(request.leases.values()), rules=request.limits,
-        candidates=2 * limit + _EXTRA_CANDIDATES, grace=GRACE, max_recovered=max_recovered,
-        queues=eligible_queues(claim_lane, request.queues), is_prefetch=request.is_prefetch,
-        recent_workspaces=request.recent_workspaces,
-    )  # fmt: skip
+    return {
+        "worker": request.worker,
+        "limit": limit,
+        "candidates": 2 * limit + _EXTRA_CANDIDATES,
+        "kinds": list(request.leases),
+        "leases": list(request.leases.values()),
+        "rules": request.limits,
+        "queues": eligible_queues(claim_lane, request.queues),
+        "is_prefetch": request.is_prefetch,
+        "recent_workspaces": request.recent_workspaces,
+        "only": request.only,
+        "grace": GRACE,
+        "max_recovered": max_recovered,
+    }
 
 
 def _recovery_event(row: Record) -> Envelope:
@@ -269,7 +315,8 @@ SELECT CASE
     {limits.NEXT_CHECK if has_limits else "NULL"},
     (SELECT min(w.run_after) FROM work_items w
      WHERE {is_waiting} AND w.run_after <= statement_timestamp() + $horizon::interval),
-    (SELECT min(w.lease_expires_at) FROM work_items w WHERE {running_sql("w")}) + $grace::interval
+    (SELECT min(w.lease_expires_at) FROM work_items w
+     WHERE {running_sql("w")} AND {_IS_NOT_PARKED}) + $grace::interval
   ) - statement_timestamp()
 END
 """

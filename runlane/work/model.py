@@ -84,6 +84,7 @@ class WorkClaimRequest:
     recent_workspaces: tuple[UUID, ...] = ()  # Those whose items the worker has started, the latest last.
     queues: Sequence[str] = tuple(ClaimLane)  # The queues that the worker serves.
     limits: Sequence[Mapping[str, Any]] = ()  # From `runlane.work.limits.build_rules`.
+    only: Sequence[UUID] | None = None  # If set, no other item is claimed or recovered.
 
 
 @dataclass(frozen=True, slots=True)

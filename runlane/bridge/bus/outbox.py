@@ -233,13 +233,13 @@ ORDER BY workspace_id, id
 _ASSIGN_SEQUENCES: Final = f"""
 WITH oldest AS MATERIALIZED (
   SELECT created_at, id, workspace_id, size, length FROM outbox_batches
-  WHERE last_seq IS NULL AND id > $3 ORDER BY id LIMIT $1
+  WHERE last_seq IS NULL AND id > $3 AND workspace_id <> ALL ($6::uuid[]) ORDER BY id LIMIT $1
 ), window_end AS MATERIALIZED (
   SELECT max(id) AS id, count(*) = $1 AS is_full FROM oldest
 ), page AS MATERIALIZED (
   SELECT id FROM workspaces WHERE id > $4 AND (SELECT is_full FROM window_end) ORDER BY id LIMIT $5
 ), waiting AS MATERIALIZED (
-  SELECT w.id FROM page w CROSS JOIN LATERAL ({_WORKSPACE_BACKLOG} LIMIT 1) o
+  SELECT w.id FROM page w CROSS JOIN LATERAL ({_WORKSPACE_BACKLOG} LIMIT 1) o WHERE w.id <> ALL ($6)
 ), behind AS MATERIALIZED (
   SELECT o.* FROM waiting w CROSS JOIN LATERAL (
     {_WORKSPACE_BACKLOG} LIMIT (SELECT $1 / greatest(count(*), 1) + 1 FROM waiting)
@@ -309,13 +309,18 @@ async def read_snapshot(conn: Connection, after_id: int = 0) -> BusSnapshot:
 
 
 async def assign_sequences(
-    conn: Connection, limit: int, after_id: int = 0, after_workspace: UUID = MIN_WORKSPACE_ID
+    conn: Connection,
+    limit: int,
+    after_id: int = 0,
+    after_workspace: UUID = MIN_WORKSPACE_ID,
+    skipped: Sequence[UUID] = (),
 ) -> SequencedBatch | None:
     """Give sequence numbers to about `limit` new events in the outbox, and return those events.
 
     For fairness, events are taken from each workspace in turn, starting with the next workspace after
     `after_workspace`. Each workspace's events keep their order. Only outbox rows with ids above `after_id`
-    are searched. Fewer events are taken if they would exceed `MAX_READ_LENGTH`.
+    are searched. Fewer events are taken if they would exceed `MAX_READ_LENGTH`. The events of the `skipped`
+    workspaces go on waiting, so a later search for them must begin at id 0.
 
     Run this in its own transaction: the numbers become final on commit, and a rollback leaves no gap. Returns
     None if another process is assigning numbers.
@@ -325,7 +330,9 @@ async def assign_sequences(
         return None
     before: int = await conn.fetchval("SELECT last_seq FROM bus_state FOR UPDATE")
     # This must be a separate statement so that its snapshot is taken after the lock.
-    rows = await conn.fetch(_ASSIGN_SEQUENCES, limit, before, after_id, after_workspace, WORKSPACE_PAGE_SIZE)
+    rows = await conn.fetch(
+        _ASSIGN_SEQUENCES, limit, before, after_id, after_workspace, WORKSPACE_PAGE_SIZE, skipped
+    )
     if not rows:
         return SequencedBatch(before, [], 0)
     rows.sort(key=lambda row: row["last_seq"])
@@ -337,6 +344,12 @@ async def assign_sequences(
     return SequencedBatch(
         before, events, summary["none_left_to"], summary["is_complete"], summary["served_to"], highest_id
     )
+
+
+async def list_waiting_workspaces(conn: Connection) -> list[UUID]:
+    """Return the workspaces that have events without a sequence number."""
+    statement = "SELECT DISTINCT workspace_id FROM outbox_batches WHERE last_seq IS NULL"
+    return await query.fetch_values(conn, statement)
 
 
 async def read(conn: Connection, first: int, last: int, limit: int) -> list[BusEvent]:

@@ -7,7 +7,7 @@ that it does not receive tasks that it would never run.
 
 import asyncio
 import hmac
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
@@ -16,10 +16,10 @@ from uuid import UUID
 import structlog
 
 from runlane.core import names
-from runlane.db.connection import Pool
+from runlane.db import parking
+from runlane.db.connection import Connection, Pool
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.listener import listen_forever
-from runlane.db.parking import report_loop_failure
 from runlane.processes.gateway.errors import GatewayError, resource_exhausted, unauthenticated, unavailable
 from runlane.processes.gateway.rate_limiter import CallRateLimiter
 from runlane.registry.fleet import queries as fleet_queries
@@ -44,6 +44,7 @@ _MAX_STALE_S: Final = 60.0
 """How long cached rows are trusted during a database outage, when they cannot change anyway."""
 
 _EVICT_AFTER_S: Final = 300.0
+_LOOP: Final = parking.Loop("gateway cache")
 _READ_TIMEOUT_S: Final = 5.0
 
 
@@ -269,9 +270,13 @@ class WorkerCache:
         cached_ids = [worker_id for worker_id in worker_ids if worker_id in self._entries]
         if not cached_ids:
             return
+        async with asyncio.timeout(_READ_TIMEOUT_S), self._pool.acquire() as conn:
+            await parking.isolate_batch(conn, _LOOP, cached_ids, self._update_entries)
+
+    async def _update_entries(self, conn: Connection, worker_ids: Sequence[UUID]) -> None:
         began_s = _now_s()
-        states = await self._read(cached_ids)
-        for worker_id in cached_ids:
+        states = await fleet_queries.get_worker_states(conn, worker_ids)
+        for worker_id in worker_ids:
             if entry := self._entries.get(worker_id):
                 entry.update(states.get(worker_id), began_s)
 
@@ -282,7 +287,7 @@ class WorkerCache:
                 await self._refresh_many(key for key, entry in self._entries.items() if entry.is_due)
             except Exception as error:  # noqa: BLE001  # This loop must survive to abort lost workers' polls.
                 log.warning("worker_cache_refresh_failed", error=repr(error))
-                await report_loop_failure(self._pool, "gateway cache", error)
+                await parking.report_loop_failure(self._pool, _LOOP.name, error)
             await asyncio.sleep(REFRESH_INTERVAL_S)
 
     def _evict_idle(self) -> None:

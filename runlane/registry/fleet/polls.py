@@ -4,7 +4,7 @@ The gateway writes these records. `runlane.maintenance.workers` reads them to de
 heartbeats but has stopped polling.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
@@ -13,9 +13,12 @@ from uuid import UUID
 from sqlalchemy import func, select
 from sqlalchemy.dialects.postgresql import insert
 
-from runlane.db import query
+from runlane.db import parking, query
 from runlane.db.connection import Connection
 from runlane.db.tables import gateway_replicas, workers
+
+_RECORDING: Final = parking.Loop("gateway polls")
+_CLEARING: Final = parking.Loop("gateway poll flags")
 
 _RECORD_POLLS: Final = """
 INSERT INTO worker_polls (worker_id, toolset, polled_at)
@@ -58,10 +61,20 @@ async def record_polls(conn: Connection, polls: Collection[WorkerPoll]) -> None:
     if not polls:
         return
     worker_ids = [poll.worker_id for poll in polls]
-    await conn.execute(_RECORD_POLLS, worker_ids, [p.incarnation for p in polls], [p.toolset for p in polls])
+    await parking.isolate_batch(conn, _RECORDING, list(polls), _insert_polls, lambda poll: poll.worker_id)
     flagged = select(workers.c.id).where(func.cardinality(workers.c.not_polling) > 0)
     for worker_id in await query.fetch_values(conn, flagged.where(query.any_of(workers.c.id, worker_ids))):
-        await conn.execute(_CLEAR_NOT_POLLING, worker_id)
+        async with parking.isolate(conn, _CLEARING, worker_id):
+            await conn.execute(_CLEAR_NOT_POLLING, worker_id)
+
+
+async def _insert_polls(conn: Connection, polls: Sequence[WorkerPoll]) -> None:
+    await conn.execute(
+        _RECORD_POLLS,
+        [poll.worker_id for poll in polls],
+        [poll.incarnation for poll in polls],
+        [poll.toolset for poll in polls],
+    )
 
 
 async def record_gateway_health(conn: Connection, replica: str, healthy_s: float) -> None:

@@ -27,7 +27,7 @@ from runlane.db.errors import DRIVER_ERRORS, is_transient, is_unavailable
 from runlane.db.parking import report_loop_failure
 from runlane.telemetry import health
 from runlane.work.chains import Chain
-from runlane.work.claims import claim_items, time_until_due
+from runlane.work.claims import claim_items, park_unclaimable, time_until_due
 from runlane.work.dead_letters import fail_attempts
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.kinds import (
@@ -321,13 +321,22 @@ class WorkExecutor:
                     self._queues,
                     self._rules,
                 )
-                async with self._pool.acquire() as conn, conn.transaction():
-                    batch = await claim_items(conn, request)
+                batch = await self._claim_items(request)
                 self._track(batch, is_prefetch=is_prefetch)
                 return len(batch)
         finally:
             if self._is_draining:  # drain() is waiting for this claim to finish.
                 self.notifier.notify()
+
+    async def _claim_items(self, request: WorkClaimRequest) -> list[ClaimedItem]:
+        async with self._pool.acquire() as conn:
+            try:
+                async with conn.transaction():
+                    return await claim_items(conn, request)
+            except Exception as error:
+                if is_transient(error) or not await park_unclaimable(conn, request):
+                    raise
+                return []
 
     def _track(self, batch: Sequence[ClaimedItem], *, is_prefetch: bool) -> None:
         held = {item.claimed.id: item for item in self._in_flight if not item.is_stopped} if batch else {}

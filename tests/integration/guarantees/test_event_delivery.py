@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import DEFAULT, AsyncMock, Mock
 from uuid import UUID, uuid4
 
 import pytest
@@ -106,7 +106,7 @@ async def test_crash_while_numbering_or_publishing_loses_no_event(
 
     async with unchanged(pool):
         with monkeypatch.context() as patch:
-            patch.setattr(outbox, "to_events", Mock(side_effect=Crash))
+            patch.setattr(outbox, "to_events", Mock(wraps=outbox.to_events, side_effect=[Crash, DEFAULT]))
             with pytest.raises(Crash):
                 await relay.run_once()
     with monkeypatch.context() as patch:

@@ -12,38 +12,48 @@ from typing import Any
 from unittest.mock import Mock
 from uuid import UUID, uuid4
 
+import asyncpg
 import pytest
+from redis.asyncio import Redis
 
 from api.streaming.feed_hub import CloseReason, FeedHub
 from lanes import outages
+from lanes.consumer.counters import LaneCounters
 from lanes.relays.commands import relay_once
 from lanes.relays.outbox import OutboxRelay
 from lanes.runner import supervise
 from lanes.tasks import backlogs, summaries
+from lanes.tasks.lane_reports import write_reports
 from lanes.tasks.triggers import start_triggered
 from runlane.alerts.notifications.feeds import BUS_FEED, FeedFilter, FeedItem
+from runlane.bridge.bus import outbox, stream
 from runlane.bridge.bus.audit import AuditAction, AuditContext
 from runlane.clients import temporal
 from runlane.core.errors import Invalid, Unavailable
 from runlane.db import commands, parking
 from runlane.db.connection import Connection, Pool, open_connection
 from runlane.db.errors import DRIVER_ERRORS
+from runlane.db.listener import listen_forever
 from runlane.inventory.statistics.summaries import rebuild_all
 from runlane.maintenance.model import SweepPart
+from runlane.processes.gateway.worker_cache import WorkerCache
 from runlane.processes.queue_worker import _sweep_forever
 from runlane.registry.automation.registrations import Registrar
+from runlane.registry.fleet.polls import WorkerPoll, record_polls
 from runlane.registry.fleet.presence import disconnect_silent
 from runlane.registry.jobs import task_jobs
 from runlane.registry.runs.cancel import create_operation
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
+from runlane.work.claims import claim_items
+from runlane.work.model import WorkClaimRequest
 from runlane.work.runner.liveness import hold_lock, recover_dead_workers
 from runlane.work.triggers import enqueue_scheduled
 from runlane_sdk.event_filter import EventFilter
 from runlane_sdk.kinds import Payload, WorkKind
 from runlane_sdk.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.bus.event_bus import cancelled, running
+from tests.support.bus.event_bus import cancelled, produce, running
 from tests.support.bus.inboxes import sequence_events
 from tests.support.databases import Database
 from tests.support.factories import insert_pending_run, insert_target, insert_workspace
@@ -89,6 +99,12 @@ class Site:
 
     async def add_runs(self) -> list[UUID]:
         return [await insert_pending_run(self.pool, self.workspace_id, jobs=1) for _ in range(3)]
+
+    async def add_workers(self) -> list[UUID]:
+        insert = """
+INSERT INTO workers (tenancy, workspace_id, name, token_digest, slots, status, incarnation)
+VALUES ('workspace', $1, $2, sha256($2::text::bytea), '{"probe": 4}', 'online', uuidv7()) RETURNING id"""
+        return [await self.pool.fetchval(insert, self.workspace_id, name) for name in "abc"]
 
     async def list_parked(self) -> list[str]:
         return [each.unit for each in await self.call(parking.list_parked)]
@@ -231,13 +247,36 @@ async def dead_workers(site: Site) -> Case:
 
 
 async def worker_presence(site: Site) -> Case:
-    insert = """INSERT INTO workers (tenancy, workspace_id, name, token_digest, slots, status)
-                VALUES ('workspace', $1, $2, sha256($2::text::bytea), '{"probe": 4}', 'online')
-                RETURNING id"""
-    ids = [await site.pool.fetchval(insert, site.workspace_id, name) for name in "abc"]
+    ids = await site.add_workers()
     return Case(
         partial(site.call, disconnect_silent, 0), "workers", ids[0], "workers WHERE status = 'online'"
     )
+
+
+async def gateway_polls(site: Site) -> Case:
+    ids = await site.add_workers()
+    polls = [
+        WorkerPoll(*row) for row in await site.pool.fetch("SELECT id, incarnation, 'probe' FROM workers")
+    ]
+    waiting = "workers WHERE id NOT IN (SELECT worker_id FROM worker_polls)"
+    return Case(partial(site.call, record_polls, polls), "worker_polls", ids[0], waiting)
+
+
+async def gateway_poll_flags(site: Site) -> Case:
+    case = await gateway_polls(site)
+    await site.pool.execute("UPDATE workers SET not_polling = '{probe}', not_polling_since = now()")
+    return Case(case.run_pass, "workers", case.bad, "workers WHERE not_polling <> '{}'")
+
+
+async def lane_reports(site: Site) -> Case:
+    counters = {lane: LaneCounters() for lane in ("audit", "projection", "projects")}
+
+    async def run_pass() -> None:
+        async with stream.open_client(site.settings.redis_url) as redis:
+            await write_reports(site.pool, redis, counters)
+
+    waiting = f"unnest(ARRAY{list(counters)}) name WHERE name NOT IN (SELECT lane FROM lane_reports)"
+    return Case(run_pass, "lane_reports", "audit", waiting)
 
 
 async def schedule_repair(site: Site) -> Case:
@@ -303,6 +342,9 @@ FROM workspaces""")
         sweeps,
         dead_workers,
         worker_presence,
+        gateway_polls,
+        gateway_poll_flags,
+        lane_reports,
         schedule_repair,
         schedule_catch_up,
         step_warnings,
@@ -458,6 +500,101 @@ async def test_bad_attempt_costs_no_other_its_usage_or_log(site: Site, work_runn
 
     assert saved == [good]
     assert parked >= {("work usage", str(bad)), ("work logs", str(bad))}
+
+
+@pytest.mark.parametrize("is_expired", [False, True])
+async def test_item_that_cannot_be_claimed_or_recovered_holds_up_no_other(
+    site: Site, work_runner: RunnerHarness, monkeypatch: pytest.MonkeyPatch, is_expired: bool
+) -> None:
+    monkeypatch.setattr(parking, "FIRST_DELAY", parking.MAX_DELAY)
+    bad = await work_runner.enqueue("block")
+    good = await work_runner.enqueue("block")
+    work_runner.gate.touch()
+    if is_expired:
+        leases = {(await work_runner.queue.row(bad))["kind"]: timedelta(minutes=1)}
+        await site.call(claim_items, WorkClaimRequest("dead", {"general": 2}, leases))
+        await work_runner.queue.expire_leases()
+
+    async with work_runner.executor(total=2) as executor:
+        async with site.poison("work_attempts", bad):
+            assert [await executor.claim("general") for _ in range(2)] == [0, 1]
+            await work_runner.wait_for_status(good, "done")
+        assert await site.list_parked() == [str(bad)]
+        assert await executor._time_until_due("general") > timedelta(0)
+
+        await site.pool.execute("UPDATE parked_units SET retry_at = now()")
+        await executor.claim("general")
+        await work_runner.wait_for_status(bad, "done")
+
+    assert await site.list_parked() == []
+    assert await work_runner.queue.outcomes(good) == ["expired"] * is_expired + ["done"]
+
+
+async def test_statement_that_fails_without_any_unit_parks_none(site: Site) -> None:
+    with pytest.raises(asyncpg.UndefinedTableError):
+        await site.call(parking.park_failing, LOOP, [1, 2], lambda conn, _: conn.execute("TABLE missing"))
+
+    assert await site.list_parked() == []
+
+
+async def test_unreadable_event_holds_up_only_its_workspace_which_keeps_its_order(
+    site: Site, redis: Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(parking, "FIRST_DELAY", parking.MAX_DELAY)
+    bad, good = [await insert_workspace(site.pool, name) for name in "ab"]
+    events = [cancelled(each) for each in (bad, good, bad, good, bad)]
+    await produce(site.pool, events[:1])
+    first = await site.pool.fetchval("SELECT max(id) FROM outbox_batches")
+    damage = "UPDATE outbox_batches SET events = json_build_array(events) WHERE id = $1"
+    await site.pool.execute(damage, first)
+
+    async with site.pool.acquire() as conn:
+        relay = OutboxRelay(conn, stream.StreamPublisher(redis, cap=100), cap=100)
+        for event in events[1:4]:
+            await produce(site.pool, [event])
+            for _ in range(3):  # The watermark passes the waiting events.
+                await relay.run_once()
+        assert await site.list_parked() == [str(bad)]
+
+        await site.pool.execute("UPDATE outbox_batches SET events = events -> 0 WHERE id = $1", first)
+        await site.pool.execute("UPDATE parked_units SET retry_at = now()")
+        await produce(site.pool, events[4:])
+        assert await relay.run_once() == 3
+        published = await outbox.read(conn, 1, 100, 100)
+
+    ids = [each.envelope.id for each in published if each.envelope.workspace_id in (bad, good)]
+    assert ids == [events[index].id for index in (1, 3, 0, 2, 4)]
+    assert await site.list_parked() == []
+
+
+async def test_gateway_learns_of_other_workers_beside_a_bad_one(site: Site) -> None:
+    ids = await site.add_workers()
+    cache = WorkerCache(site.pool, b"pepper")
+    others = [await cache._load_entry(each) for each in ids[1:]]
+    cache._entries[ids[0]] = Mock(update=Mock(side_effect=KeyError("bug")))
+    await site.pool.execute("UPDATE workers SET version = 'next'")
+
+    await cache._refresh_many(ids)
+
+    assert [each and each.state and each.state.worker.version for each in others] == ["next", "next"]
+    assert await site.list_parked() == [str(ids[0])]
+
+
+async def test_listener_goes_on_after_a_handler_raises_and_names_its_channel(site: Site) -> None:
+    handled = {"good": asyncio.Event()}
+    connected = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        listener = group.create_task(
+            listen_forever(site.pool, {"news": lambda text: handled[text].set()}, on_connect=connected.set)
+        )
+        await connected.wait()
+        for text in ["bad"] * parking.MIN_LOOP_FAILURES + ["good"]:
+            await site.pool.execute("SELECT pg_notify('news', $1)", text)
+        await until(handled["good"].is_set)
+        listener.cancel()
+
+    check = await run_check(site.settings, "background work")
+    assert "'listener of news' fails: KeyError: 'bad'" in check.detail
 
 
 async def test_failing_filter_ends_only_its_own_stream(pool: Pool, workspace_id: UUID) -> None:

@@ -308,7 +308,7 @@ async def _explain_sequencing(conn: Connection) -> Plan:
     await transaction.start()
     sql = f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {bus_outbox._ASSIGN_SEQUENCES}"
     result = await conn.fetchval(
-        sql, READ_LIMIT, 0, 0, bus_outbox.MIN_WORKSPACE_ID, bus_outbox.WORKSPACE_PAGE_SIZE
+        sql, READ_LIMIT, 0, 0, bus_outbox.MIN_WORKSPACE_ID, bus_outbox.WORKSPACE_PAGE_SIZE, []
     )
     await transaction.rollback()
     plan: Plan = result[0]["Plan"]
