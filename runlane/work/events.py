@@ -5,6 +5,7 @@ Enqueuing and claiming emit no events, because they happen thousands of times pe
 
 from collections.abc import Sequence
 from typing import Any
+from uuid import UUID
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, build_audit_event
 from runlane.bridge.events import EVENT_CATALOG, Envelope, Leaf, envelope
@@ -35,6 +36,7 @@ def item_failed(row: Record, reason: str, error_code: str, error_type: str | Non
         error_code=error_code,
         failures=row["failures"],
         epoch=row["epoch"],
+        run_id=_find_run(row["label"] or ""),
     )
     return _event(EVENT_CATALOG.work_item.failed, payload, row, row["epoch"])
 
@@ -89,6 +91,11 @@ def operator_acted(rows: Sequence[Record], action: AuditAction, audit: AuditCont
     return build_audit_event(
         audit, AuditEntry(action, first["workspace_id"], subject, ordinal=ordinal, value=value)
     )
+
+
+def _find_run(label: str) -> UUID | None:
+    run_id = label.removeprefix(names.RUN_PREFIX)
+    return UUID(run_id) if run_id != label and names.is_uuid(run_id) else None
 
 
 def _identify(row: Record) -> dict[str, Any]:

@@ -25,7 +25,7 @@ MAX_ITEMS: Final = MAX_FOLLOW_UPS
 
 MAX_PROVENANCE_BYTES: Final = 16 * 1024
 MAX_PROGRESS_BYTES: Final = 64 * 1024
-MAX_ERROR_CHARS: Final = 4_000
+MAX_ERROR_CHARS: Final = 20_000  # For a message and its traceback.
 _MAX_USAGE_NAME_LENGTH: Final = 100
 _LARGE_EXPONENT: Final = re.compile(r"e\+?1[6-9]\b(?!-)")
 _STRING_OR_LARGE_FLOAT: Final = re.compile(r'"(?>[^"\\]|\\.)*+"|(\d(?:\.\d+)?e\+?1[6-9]\b)')

@@ -19,8 +19,6 @@ import struct
 import traceback
 from datetime import datetime, timedelta
 from functools import cache
-from pathlib import PurePath
-from types import FrameType
 from typing import Annotated, Any, Final, Literal
 from uuid import UUID
 
@@ -46,6 +44,7 @@ from runlane_sdk.effects import (
 from runlane_sdk.errors import PermanentError, TransientError, is_skip
 from runlane_sdk.failures import MAX_REQUESTED_DELAY, FailureClassification, classify
 from runlane_sdk.kinds import MAX_FUNCTION_LENGTH, PRIORITIES, QUEUE_NAME, KindSpec, Payload
+from runlane_sdk.tracebacks import MAX_TRACEBACK_LENGTH, format_traceback, truncate
 from runlane_sdk.tracing import TRACEPARENT
 
 PROTOCOL_VERSION: Final = 8
@@ -60,11 +59,8 @@ MAX_NOTE_LENGTH: Final = 500
 MAX_COUNT: Final = 2**53  # The largest integer that every JSON parser reads exactly.
 MAX_EXTENSION_S: Final = 3600.0  # The same as the longest lease of a kind.
 MAX_MESSAGE_LENGTH: Final = 20_000  # Truncated further after credentials are masked.
-MAX_TRACEBACK_LINES: Final = 20  # The innermost frames are kept.
-MAX_LINE_LENGTH: Final = 300
 MAX_CODE_LENGTH: Final = 100
 _MAX_GROUP_MEMBERS: Final = 10
-_HIDDEN_MODULES: Final = ("runlane_sdk.", "asyncio.base_events", "importlib")  # Left out of tracebacks.
 
 
 class AttemptRequest(BaseModel):
@@ -128,7 +124,6 @@ class FrameDecoder:
 
 Text = Annotated[str, Field(max_length=MAX_KEY_LENGTH)]
 JsonText = Annotated[str, Field(max_length=MAX_VALUE_BYTES)]
-TracebackLine = Annotated[str, Field(max_length=MAX_LINE_LENGTH)]
 Ordinal = Annotated[int, Field(ge=0, lt=MAX_FOLLOW_UPS)]
 Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 Delay = Annotated[float, Field(ge=0, le=MAX_START_DELAY.total_seconds())]
@@ -265,7 +260,8 @@ class FailureMessage(_ResultMessage):
 
     type: Literal["failure"] = "failure"
     message: Annotated[str, Field(max_length=MAX_MESSAGE_LENGTH)]
-    traceback: Annotated[tuple[TracebackLine, ...], Field(max_length=MAX_TRACEBACK_LINES)] = ()
+    traceback: Annotated[tuple[str, ...], Field(max_length=MAX_TRACEBACK_LENGTH)] = ()
+    """Its lines."""
     code: Annotated[str, Field(max_length=MAX_CODE_LENGTH)]
     error_type: Annotated[str, Field(max_length=MAX_CODE_LENGTH)] | None = None
     is_transient: bool
@@ -297,7 +293,9 @@ def parse_message(body: bytes) -> ChildMessage:
 
 
 def build_log_record(level: int, logger: str, message: str) -> LogRecord:
-    return LogRecord(level=level, logger=_storable(logger), message=_truncate_message(_storable(message)))
+    return LogRecord(
+        level=level, logger=_storable(logger), message=truncate(_storable(message), MAX_MESSAGE_LENGTH)
+    )
 
 
 def build_success(result: str, effects: AttemptEffects) -> SuccessMessage:
@@ -343,15 +341,10 @@ def build_failure(
     classification = _classify_safely(error)
     if isinstance(error, retry_on) and not (classification.is_transient or isinstance(error, PermanentError)):
         classification = FailureClassification(is_transient=True, code=TransientError.default_code)
-    lines = tuple(
-        _format_frame(frame, line)
-        for frame, line in traceback.walk_tb(error.__traceback__)
-        if not str(frame.f_globals.get("__name__")).startswith(_HIDDEN_MODULES)
-    )
     return FailureMessage(
         retire=retire,
-        message=_truncate_message(_storable(_describe(error))),
-        traceback=lines[-MAX_TRACEBACK_LINES:],
+        message=truncate(_storable(_describe(error)), MAX_MESSAGE_LENGTH),
+        traceback=tuple(_storable(format_traceback(error)).splitlines()),
         code=_storable(str(classification.code))[:MAX_CODE_LENGTH],
         error_type=type(error).__name__[:MAX_CODE_LENGTH],
         is_transient=bool(classification.is_transient),
@@ -386,22 +379,6 @@ def _describe(error: BaseException) -> str:
         for member in error.exceptions[:_MAX_GROUP_MEMBERS]:
             lines += ["- ", *traceback.format_exception_only(member)]
     return "".join(lines).strip()
-
-
-def _truncate_message(text: str) -> str:
-    """Truncate a long message at a space, so that no credential is cut in half.
-
-    The queue worker masks credentials before it stores a message, but it would not recognize a partial one.
-    """
-    return text if len(text) <= MAX_MESSAGE_LENGTH else text[:MAX_MESSAGE_LENGTH].rpartition(" ")[0]
-
-
-def _format_frame(frame: FrameType, line: int) -> str:
-    """Format a traceback entry with a path relative to its top-level package."""
-    code = frame.f_code
-    path = PurePath(code.co_filename)
-    depth = str(frame.f_globals.get("__name__")).count(".") + 1 + (path.name == "__init__.py")
-    return _storable(f"{'/'.join(path.parts[-depth:])}:{line} in {code.co_name}"[:MAX_LINE_LENGTH])
 
 
 def _count(value: object) -> int | None:

@@ -138,7 +138,7 @@ def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
         Preset.NEW_FINDINGS: PresetFilter("All new findings", new),
         Preset.FINDING_ACTIVITY: PresetFilter("New, triaged and resolved findings", ("vulnerability.*",)),
         Preset.NEW_HOSTS: PresetFilter("New hosts and open ports", ("asset.discovered", "asset.port.opened")),
-        Preset.FAILURES: PresetFilter("Failed runs, schedules and work items", failures),
+        Preset.FAILURES: PresetFilter("Failed runs, schedules and work items", failures, "low"),
         Preset.EVERYTHING: PresetFilter("Everything but routine events", ()),
     }
     if closing:

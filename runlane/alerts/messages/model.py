@@ -17,6 +17,7 @@ from typing_extensions import TypedDict
 from runlane.bridge.events import Envelope, Severity
 from runlane.bridge.events.digests import get_severity
 from runlane.core.names import CONSOLE_PATH
+from runlane_sdk.step_graph import WORKFLOW_TOOLS
 
 MAX_TITLE: Final = 200
 MAX_TITLE_VALUE: Final = 80
@@ -95,6 +96,7 @@ TITLES: Final = {
 
 _RAISED_TITLE: Final = "{severity}, raised from {previous_severity}: {finding} on {endpoint}"
 _STEP_JOB_TITLE: Final = "Job {verb}: step {step_id} of {run}"
+_FAILED_STEP_TITLE: Final = "Run failed: {run}, at {failed_steps}"
 
 _FACTS: Final = {
     "question": "Question",
@@ -230,10 +232,7 @@ class Message:
 
 def describe(event: EventSummary, fields: Mapping[str, object], base_url: str) -> Message:
     """Word an event from `fields`: its payload, and the names and details that its ids stand for."""
-    prefix = max((key for key in TITLES if f"{event.type}.".startswith(f"{key}.")), key=len, default="")
-    template = _RAISED_TITLE if event.data.get("previous_severity") else TITLES.get(prefix, "{type}")
-    if fields.get("is_whole_step"):  # A task, wait or approval, which has no host.
-        template = _STEP_JOB_TITLE
+    template = _choose_title(event, fields)
     used = {name for _, name, _, _ in Formatter().parse(template)}
     severity = get_severity(event.type, event.data)
     texts = {
@@ -260,6 +259,17 @@ def describe(event: EventSummary, fields: Mapping[str, object], base_url: str) -
         base_url + CONSOLE_PATH + get_event_path(event),
         "\n".join(_INVISIBLE.sub(" ", line) for line in str(fields.get("reproduction") or "").split("\n")),
     )
+
+
+def _choose_title(event: EventSummary, fields: Mapping[str, object]) -> str:
+    if event.data.get("previous_severity"):
+        return _RAISED_TITLE
+    if event.type.startswith("job.") and event.data.get("tool_id") in WORKFLOW_TOOLS:
+        return _STEP_JOB_TITLE
+    if event.type == "workflow.run.failed" and fields.get("failed_steps"):
+        return _FAILED_STEP_TITLE
+    prefix = max((key for key in TITLES if f"{event.type}.".startswith(f"{key}.")), key=len, default="")
+    return TITLES.get(prefix, "{type}")
 
 
 def add_count(title: str, count: int) -> str:

@@ -31,7 +31,9 @@ from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH
 
 _PLACES: Final = affected_sql("r")
 _LOOKUPS: Final = {
-    "run": """SELECT r.name AS run, r.created_by AS started_by, array(
+    "run": """SELECT concat(r.name, ' (' || r.key || ')') AS run, r.created_by AS started_by, array(
+        SELECT step_id FROM run_steps WHERE run_id = r.id AND status = 'failed' ORDER BY position
+        ) AS failed_steps, array(
         SELECT t.value FROM run_targets rt JOIN targets t ON t.id = rt.target_id WHERE rt.run_id = r.id
         LIMIT 6) AS run_targets FROM job_histories r""",
     "target": "SELECT r.value AS target FROM targets r",
@@ -39,8 +41,7 @@ _LOOKUPS: Final = {
     "asset": "SELECT r.value AS host FROM assets r",
     "service": """SELECT a.value AS host, r.port
         FROM asset_services r JOIN assets a ON a.id = r.asset_id""",
-    "job": """SELECT coalesce(a.value, t.value) AS host, s.port, r.subject_id = r.run_id AS is_whole_step
-        FROM jobs r
+    "job": """SELECT coalesce(a.value, t.value) AS host, s.port FROM jobs r
         LEFT JOIN targets t ON t.id = r.target_id LEFT JOIN assets a ON a.id = r.asset_id
         LEFT JOIN asset_services s ON s.id = r.service_id""",
     "vulnerability": f"""SELECT coalesce(r.upgrade, r.name) AS finding, r.name AS advisory, r.port, r.url,

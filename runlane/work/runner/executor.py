@@ -634,7 +634,7 @@ class WorkExecutor:
             replies = self._replies.setdefault(item, set())
             if len(replies) >= MAX_PENDING_CALLS:
                 error = Invalid(f"A handler can wait for at most {MAX_PENDING_CALLS} calls at once.")
-                child.reply(message.id, error=build_failure(error).model_dump())
+                child.reply(message.id, error=build_failure(error).model_dump(exclude={"traceback"}))
                 return
             replies.add(reply := self._spawn(self._reply(item, child, message)))
             reply.add_done_callback(replies.discard)
@@ -657,7 +657,7 @@ class WorkExecutor:
                 context = CallContext(pool, claimed.workspace_id, claimed.id, Chain.of(claimed.provenance))
                 value = await self._config.functions.call(context, request.name, request.args)
         except Exception as error:  # noqa: BLE001  # The error is raised in the handler.
-            failure = build_failure(error).model_dump()
+            failure = build_failure(error).model_dump(exclude={"traceback"})
             if isinstance(error, RunlaneError | Error):
                 failure["message"] = clean_text(str(error) if isinstance(error, Error) else error.describe())
             elif is_unavailable(error) and not isinstance(error, OSError):  # The SDK tells those apart.

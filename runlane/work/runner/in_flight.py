@@ -191,13 +191,13 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
         return item.usage_report()
     claimed = item.claimed
     min_delay = timedelta(seconds=failure.delay_s)
-    message = scrub_excerpt(failure.message, _MAX_MESSAGE)
     if failure.is_skip:
+        message = scrub_excerpt(failure.message, _MAX_MESSAGE)
         reason = message.partition(": ")[2] or message  # Without the class.
         return replace(_permanent_failure(item, SKIPPED, ""), error=reason, reason=SKIPPED)
     return AttemptFailure(
         claimed.ref,
-        "\n".join([message, *(f"  {line}" for line in failure.traceback)]),
+        describe_failure(failure),
         failure.is_transient,
         item.limits.max_attempts,
         delay=_next_delay(item, min_delay),
@@ -206,6 +206,11 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
         error_type=failure.error_type,
         had_no_effect=failure.had_no_effect,
     )
+
+
+def describe_failure(failure: FailureMessage) -> str:
+    """Return the error to store: the message, and below it the traceback, which is indented."""
+    return "\n  ".join([scrub_excerpt(failure.message, _MAX_MESSAGE), *failure.traceback])
 
 
 def _permanent_failure(item: InFlightItem, code: str, error: str) -> AttemptFailure:

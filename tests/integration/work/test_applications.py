@@ -277,7 +277,7 @@ async def test_application_overrides_built_in_handlers_and_server_packages(
 @pytest.mark.parametrize(
     ("source", "python", "message"),
     [
-        ("import nowhere", "", "No module named 'nowhere'\n  broken.py:1 .*\n.*--python"),
+        ("import nowhere", "", "(?s)No module named 'nowhere'\n.*broken.py\", line 1,.*--python"),
         ("raise ModuleNotFoundError('Kein Modul')", "", "Kein Modul\n.*\n.*--python"),
         ("raise ValueError('No module named x')", "", "in <module>$"),
         ("raise SystemExit('bad config')", "", "SystemExit: bad config"),

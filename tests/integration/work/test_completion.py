@@ -236,11 +236,11 @@ async def test_stored_error_is_masked_sanitized_and_truncated(queue: QueueHarnes
     await queue.add(item())
     held = await queue.claim_one()
 
-    await queue.fail(held, error="\0\ud800 password=hunter2hunter2 " + "word " * 2_000)
+    await queue.fail(held, error="\0\ud800 password=hunter2hunter2 " + "word " * 10_000)
 
     kept = (await details(pool, held.id))["last_error"]
     assert "hunter2" not in kept
-    assert 1_000 < len(kept) <= 4_000
+    assert 1_000 < len(kept) <= 20_000
 
 
 async def test_valid_usage_accumulates_across_attempts(queue: QueueHarness, pool: Pool) -> None:

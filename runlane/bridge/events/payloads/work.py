@@ -28,6 +28,7 @@ class WorkItemFailed(WorkItemPayload):
 
     `epoch` is the number of times that the item has been retried manually. `error_type` is the class of the
     handler's exception, if there was one. The message is in `last_error` of `GET /v1/work-items/{item_id}`.
+    The item of a step has a `run_id`.
     """
 
     reason: Text
@@ -35,6 +36,7 @@ class WorkItemFailed(WorkItemPayload):
     error_code: ErrorName
     failures: Count
     epoch: Count
+    run_id: UUID | None = None
 
 
 class WorkItemRetried(WorkItemPayload):
