@@ -153,10 +153,15 @@ def _parse_bearer(headers: Headers) -> str:
 
 
 def _missing_key() -> Unauthenticated:
-    return Unauthenticated("Send an API key as `Authorization: Bearer rl_…`.", code="key.invalid")
+    return Unauthenticated(
+        "Send a valid API key in the Authorization header, after the word `Bearer`. "
+        "Create one in the console, or with `runlane admin key create NAME`.",
+        code="key.invalid",
+    )
 
 
 def _missing_token() -> Unauthenticated:
     return Unauthenticated(
-        "Send the worker token as `Authorization: Bearer …`.", code=names.WORKER_TOKEN_CODE
+        "Send the worker token in the Authorization header, after the word `Bearer`.",
+        code=names.WORKER_TOKEN_CODE,
     )

@@ -17,6 +17,7 @@ from api.resources import Resources
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Actor
 from runlane.core.errors import Forbidden, Invalid
+from runlane.core.validation import MAX_ERRORS, describe_unknown_field
 from runlane.db.connection import Connection
 from runlane.db.idempotency import IdempotentRequest, hash_body
 from runlane.db.pagination import MAX_LIMIT, PageRequest
@@ -260,9 +261,10 @@ async def reject_unknown_query(request: Request) -> None:
     known = {
         field.alias for field in declared if not isinstance(field.field_info, params.Path | params.Header)
     }
-    if fields := {name[:64]: "unknown parameter" for name in request.query_params if name not in known}:
+    unknown = [name[:64] for name in request.query_params if name not in known]
+    if fields := {name: describe_unknown_field(name, known) for name in unknown[:MAX_ERRORS]}:
         raise Invalid(
-            "The request has unknown query parameters. Remove those listed in this error's `fields`.",
+            "The request has unknown query parameters. Correct those listed in this error's `fields`.",
             code="request.invalid",
             fields=fields,
         )

@@ -16,6 +16,7 @@ from asyncpg import LockNotAvailableError
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse, Response
+from fastapi.routing import APIRoute
 from starlette.exceptions import HTTPException
 from starlette.middleware.exceptions import ExceptionMiddleware
 
@@ -94,7 +95,7 @@ def problems(*error_types: type[RunlaneError]) -> Responses:
     return {error_type.status: {} for error_type in error_types}
 
 
-def to_problem(error: Exception, path: str) -> Problem:
+def to_problem(error: Exception, path: str, route: object = None) -> Problem:
     """Convert an exception from a request for `path` to the error that the client sees.
 
     An unexpected exception is logged, and the client gets no details of it.
@@ -107,7 +108,7 @@ def to_problem(error: Exception, path: str) -> Problem:
         case Refused() | RateLimited() | Unavailable():
             return _from_runlane_error(error)
         case RequestValidationError():
-            return _from_runlane_error(_convert_validation_error(error))
+            return _from_runlane_error(_convert_validation_error(error, route))
         case HTTPException():
             code = _HTTP_CODES.get(error.status_code, "refused")
             detail = _HTTP_DETAILS.get(error.status_code, HTTPStatus(error.status_code).description)
@@ -132,7 +133,7 @@ def to_problem(error: Exception, path: str) -> Problem:
 
 
 async def _on_error(request: Request, error: Exception) -> Response:
-    problem = to_problem(error, request.url.path)
+    problem = to_problem(error, request.url.path, request.scope.get("route"))
     request_id = get_request_id(request.scope)
     headers = {names.REQUEST_ID_HEADER: request_id, **API_HEADERS, **problem.headers}
     body = problem.as_json(request_id)
@@ -159,12 +160,17 @@ def _from_runlane_error(error: RunlaneError) -> Problem:
     return Problem(error.status, error.code, error.detail, error.fields, headers)
 
 
-def _convert_validation_error(error: RequestValidationError) -> Refused:
+def _convert_validation_error(error: RequestValidationError, route: object) -> Refused:
     errors = error.errors()
     if any(item["type"] == "json_invalid" for item in errors):
         return Refused(_HTTP_DETAILS[400], code="request.malformed")
+    body = route.body_field if isinstance(route, APIRoute) else None
+    model = body.field_info.annotation if body else None
     # Do not echo the value: it may be a misplaced secret or very large.
-    fields = {_path(item["loc"]): describe_problem(item)[:300] for item in errors[:MAX_FIELDS]}
+    fields = {
+        _path(item["loc"]): describe_problem(item | {"loc": item["loc"][1:]}, model)[:300]
+        for item in errors[:MAX_FIELDS]
+    }
     return Invalid("The request has invalid fields.", code="request.invalid", fields=fields)
 
 

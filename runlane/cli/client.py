@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, cast
 from uuid import UUID
 
 from runlane.cli.errors import Cause, CommandError, ExitCode, describe_invalid, exit_code_of_status
+from runlane.cli.stopped import refuse_if_stopped
 from runlane.core.errors import Invalid
 from runlane.core.files import write_private
 from runlane.core.hosts import parse_range
@@ -98,6 +99,7 @@ class ApiClient(RestClient):
 
     def __init__(self, profile: ClientProfile) -> None:
         super().__init__(profile.api_url, profile.api_key)
+        self._profile = profile
 
     def resolve(self, path: str, text: str) -> str:
         """Convert a user's reference to a resource (`text`) into the resource's full ID.
@@ -183,7 +185,18 @@ class ApiClient(RestClient):
         super()._wait_for_rate_limit(wait_s)
 
     def _convert_error(self, error: ApiError) -> CommandError:
-        return _command_error(error)
+        converted = _command_error(error)
+        if error.code == "key.permission" and "'platform:" in error.detail:
+            key = "RUNLANE_API_KEY=$(runlane admin key create operator --platform --days 1)"
+            converted.hint = (
+                f"RUNLANE_API_URL={shlex.quote(self._api_url)} {key} runlane {shlex.join(sys.argv[1:])}"
+            )
+        return converted
+
+    def _unreachable(self, error: Exception) -> ApiError:
+        if self._profile.enrollment_key and self._profile == read_profile(state_dir() / PROFILE_FILE):
+            refuse_if_stopped()
+        return super()._unreachable(error)
 
 
 def match_id(path: str, text: str, ids: Iterable[object]) -> str:

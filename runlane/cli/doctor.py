@@ -1,6 +1,7 @@
 """Health and data consistency checks for `runlane doctor`."""
 
 import os
+import shlex
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -9,6 +10,7 @@ from redis.exceptions import RedisError
 
 from api.health.model import CheckLevel, CheckResult, describe_error
 from runlane.bridge.bus import stream
+from runlane.cli import client
 from runlane.cli.invitations import accept_invitation
 from runlane.db.connection import open_pool
 from runlane.db.errors import DRIVER_ERRORS
@@ -19,6 +21,15 @@ from runlane.local.doctor.temporal import check_gateway
 from runlane.local.embedded.urls import adopt_running_stack
 from runlane.maintenance.invariants import INVARIANTS, check
 from runlane.settings import Settings
+
+_SERVER_SETTINGS: Final = (
+    "database_url",
+    "database_system_url",
+    "database_api_url",
+    "temporal_address",
+    "redis_url",
+    "api_url",
+)
 
 STATUS_SYMBOLS: Final = {
     CheckLevel.OK: "✓",
@@ -34,13 +45,27 @@ async def run_doctor(state_dir: Path, *, invariants: bool, at_rest: bool) -> lis
     tools: list[Diagnostic] = [check_containers, check_commands, check_toolsets]
     if not invariants and not (settings := Settings.load()).database_system_url:
         os.environ.update(accept_invitation(settings))
+        profile = client.read_profile(
+            Path(os.environ.get("RUNLANE_PROFILE") or state_dir / client.PROFILE_FILE)
+        )
+        if profile and not profile.enrollment_key:  # From `runlane connect`.
+            os.environ.setdefault("RUNLANE_API_URL", profile.api_url)
         if (settings := Settings.load()).api_url and not settings.database_api_url:
             worker = [check_worker_host] if settings.worker_enrollment_key.get_secret_value() else []
             gateway = [check_gateway] if settings.gateway_public_address else []
             return [each for run in (check_api, *gateway, *worker, *tools) for each in await run(settings)]
+    settings = Settings.load()
+    if not any(getattr(settings, name) for name in _SERVER_SETTINGS):
+        return [*[each for run in tools for each in await run(settings)], _describe_stopped(state_dir)]
     if invariants:
         tools.append(partial(_check_invariants, at_rest=at_rest))
-    return await run_checks(Settings.load(), tools)
+    return await run_checks(settings, tools)
+
+
+def _describe_stopped(state_dir: Path) -> CheckResult:
+    options = [] if state_dir == client.state_dir() else ["--state-dir", str(state_dir)]
+    command = shlex.join(["runlane", "up", *options])
+    return CheckResult("installation", CheckLevel.FAIL, f"Runlane is stopped. Run `{command}`.")
 
 
 async def _check_invariants(settings: Settings, *, at_rest: bool) -> list[CheckResult]:

@@ -88,7 +88,8 @@ def from_runlane_error(error: RunlaneError) -> CommandError:
 def describe_invalid(path: str, problem: str) -> str:
     """Word a problem with a request field, such as `rules.0.kind`, in terms of the option that set it."""
     fields = [part for part in path.split(".") if not part.isdecimal() and part not in ("query", "body")]
-    return f"Invalid {_find_parameter(fields) or '.'.join(fields) or 'request'}: {problem.rstrip('.')}."
+    sentence = problem if problem.endswith((".", "?")) else f"{problem}."
+    return f"Invalid {_find_parameter(fields) or '.'.join(fields) or 'request'}: {sentence}"
 
 
 def _find_parameter(fields: list[str]) -> str | None:

@@ -111,7 +111,7 @@ target tag prod --target lab.test
 target network create office 10.1.0.0/16
 target source set dns --kind cloudflare --secret cloudflare --create-targets
 target source records dns --mark dangling
-work enqueue @items.json
+work enqueue items.json
 work list --status failed
 work release WORKER
 work retry @last

@@ -77,7 +77,7 @@ RunId = Annotated[str, typer.Argument(help="Run ID, ID suffix or @last.")]
 Definition = Annotated[
     str,
     typer.Option(
-        "--definition", "-d", help="Name of a saved or built-in definition, or @file (YAML or JSON)."
+        "--definition", "-d", help="Name of a saved or built-in definition, or a file (YAML or JSON)."
     ),
 ]
 Options = Annotated[
@@ -248,20 +248,26 @@ def parse_options(options: list[str]) -> dict[str, dict[str, object]]:
     return config
 
 
+def is_file_argument(text: str) -> bool:
+    """Return whether an argument is a file: it begins with `@`, `./`, `../` or `/`, or is YAML or JSON."""
+    return text.startswith(("@", "./", "../", "/")) or text.lower().endswith((".yaml", ".yml", ".json"))
+
+
 def read_definition(text: str) -> object:
-    """Resolve a scan definition argument: load the file for `@file`, and return a plain name unchanged.
+    """Resolve a scan definition argument: load a file, and return a plain name unchanged.
 
     Raises:
         CommandError: The file cannot be read.
     """
-    if not text.startswith("@"):
+    if not is_file_argument(text):
         return text
+    path = text.removeprefix("@")
     from runlane.registry.definitions.model import load_definition
 
     try:
-        source = sys.stdin.buffer.read() if text == "@-" else Path(text[1:]).read_bytes()
+        source = sys.stdin.buffer.read() if text == "@-" else Path(path).read_bytes()
     except OSError as error:
-        raise CommandError(f"Cannot read {text[1:]}: {error.strerror}.", ExitCode.USAGE) from error
+        raise CommandError(f"Cannot read {path}: {error.strerror}.", ExitCode.USAGE) from error
     document = load_definition(source)
     return document if "jobs" in document else document.get("body", document)  # From `show --json`.
 

@@ -127,6 +127,8 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         fork_server=options.fork_server,
         report=note,
     ) as stack:
+        for name in sorted({"api", "gateway"}.intersection(options.processes)):
+            stack.check_port(name)
         url = f"http://127.0.0.1:{stack.port('api')}"
         settings = _settings(stack.environment() | {"RUNLANE_API_URL": url})
         # In a process of its own, so that Alembic does not stay in the supervisor's memory.

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 from runlane.cli.errors import Cause, CommandError, ExitCode
+from runlane.cli.stopped import refuse_if_stopped
 from runlane.core.errors import Unavailable, find_cause
 from runlane.core.proxies import find_proxy
 from runlane.settings import DIRECT_URL_REQUIRED, Settings, invalid_settings, variable
@@ -47,6 +48,8 @@ def check_values(settings: Settings, required: Collection[str]) -> None:
     # The direct URL has a default. Requiring it only selects its check in `check_servers`.
     missing = [name for name in required if name != "database_direct_url" and not getattr(settings, name)]
     if missing:
+        if not (settings.database_system_url or settings.api_url):
+            refuse_if_stopped()
         fields = Settings.model_fields
         raise invalid_settings(f"{variable(name)} is not set. {fields[name].description}" for name in missing)
     if "key_pepper" in required:

@@ -1,8 +1,10 @@
 """Shared pydantic helpers: a strict base model and the conversion of validation errors to `Invalid`."""
 
+import dataclasses
 import re
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from difflib import get_close_matches
+from typing import Any, Final, get_args, get_origin
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
@@ -21,7 +23,6 @@ _QUOTABLE: Final = re.compile(r"(?!.*[A-Za-z0-9]{16})[A-Za-z0-9_.,:/%{}+-]{0,30}
 _REMEDIES: Final = {
     "value_error": "{error}",
     "missing missing_argument": "This is required",
-    "extra_forbidden unexpected_keyword_argument": "No such field; remove it",
     "enum literal_error": "Use {expected}",
     "union_tag_invalid": "Set {discriminator} to one of {expected_tags}",
     "bool_type bool_parsing": "Use true or false",
@@ -66,8 +67,20 @@ class StrictModel(BaseModel):
     )
 
 
-def describe_problem(item: Mapping[str, Any]) -> str:
-    """Word one entry of `ValidationError.errors()` as a remedy, without the input, which may be secret."""
+def describe_unknown_field(name: str, known: Iterable[str]) -> str:
+    """Word the remedy for an unknown field, with the nearest of the `known` ones if one is similar."""
+    nearest = get_close_matches(name[:MAX_PATH_LENGTH].lower(), list(known), 1)
+    return f"No such field; did you mean `{nearest[0]}`?" if nearest else "No such field; remove it"
+
+
+def describe_problem(item: Mapping[str, Any], model: object = None) -> str:
+    """Word one entry of `ValidationError.errors()` as a remedy, without the input, which may be secret.
+
+    `model` is the type that was validated. With it, an unknown field gets a suggestion.
+    """
+    if item["type"] in _UNKNOWN_FIELD:
+        *path, name = item["loc"]
+        return describe_unknown_field(str(name), _list_fields(model, path))
     context = item.get("ctx", {})
     if context.get("min_length") == 1:
         return "This must not be empty"
@@ -76,7 +89,9 @@ def describe_problem(item: Mapping[str, Any]) -> str:
     return _ENUM_MEMBER.sub(r"\1", remedy.format_map(context)) if remedy else str(item["msg"])
 
 
-def field_errors(error: ValidationError, prefix: str = "", *, show_values: bool = True) -> dict[str, str]:
+def field_errors(
+    error: ValidationError, prefix: str = "", *, show_values: bool = True, model: object = None
+) -> dict[str, str]:
     """Convert a pydantic error to a dict that maps field paths, such as `config.url`, to messages.
 
     Only the first `MAX_ERRORS` errors are included. A message quotes the invalid value if the value is short,
@@ -85,19 +100,19 @@ def field_errors(error: ValidationError, prefix: str = "", *, show_values: bool 
     fields: dict[str, str] = {}
     for item in error.errors(include_url=False)[:MAX_ERRORS]:
         path = ".".join(str(part)[:64] for part in (prefix, *item["loc"]) if part not in {"", "[key]"})
-        message = describe_problem(item)
+        message = describe_problem(item, model)
         if show_values and item["type"] not in _UNKNOWN_FIELD and _is_quotable(item["input"]):
             message += f" (got {item['input']!r})"
         fields.setdefault(path[:MAX_PATH_LENGTH], message[:_MAX_MESSAGE_LENGTH])
     return fields
 
 
-def to_invalid(error: ValidationError, subject: str, code: str) -> Invalid:
+def to_invalid(error: ValidationError, subject: str, code: str, model: object = None) -> Invalid:
     """Convert a pydantic error to `Invalid`. `subject` names the validated input, for example "manifest"."""
     detail = f"The {subject} is not valid. Correct the listed fields."
     if error.error_count() > MAX_ERRORS:
         detail += f" Only the first {MAX_ERRORS} of {error.error_count()} errors are listed."
-    fields = {path or subject: message for path, message in field_errors(error).items()}
+    fields = {path or subject: message for path, message in field_errors(error, model=model).items()}
     return Invalid(detail, code=code, fields=fields)
 
 
@@ -115,6 +130,27 @@ def raise_nested(errors: Mapping[str, str]) -> None:
                 for key, message in errors.items()
             ],
         )
+
+
+def _list_fields(model: object, path: Sequence[object]) -> Iterator[str]:
+    """Yield the field names of the objects that a type can have at the location `path` of an error."""
+    if get_origin(model) is not None:
+        inner = path[1:] if get_origin(model) in (dict, Mapping) else path
+        for argument in get_args(model):
+            yield from _list_fields(argument, inner)
+    elif fields := _get_field_types(model):
+        if path:  # It skips what is no field: a list's index, or the name of a union's member.
+            yield from _list_fields(fields.get(str(path[0]), model), path[1:])
+        else:
+            yield from fields
+
+
+def _get_field_types(model: object) -> dict[str, object]:
+    if isinstance(model, type) and issubclass(model, BaseModel):
+        return {each.alias or name: each.annotation for name, each in model.model_fields.items()}
+    if isinstance(model, type) and dataclasses.is_dataclass(model):
+        return {each.name: each.type for each in dataclasses.fields(model)}
+    return {}
 
 
 def _is_quotable(value: object) -> bool:

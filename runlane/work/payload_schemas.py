@@ -15,7 +15,7 @@ from pydantic_core import SchemaValidator, core_schema
 from referencing import Registry
 from referencing.exceptions import Unresolvable
 
-from runlane.core.validation import MAX_ERRORS, describe_problem
+from runlane.core.validation import MAX_ERRORS, describe_problem, describe_unknown_field
 
 _FORMATS: Final = {
     "date": SchemaValidator(core_schema.date_schema()),
@@ -98,8 +98,8 @@ def _find_errors(validator: Validator, text: str) -> Iterator[tuple[str, str]]:
                     yield ".".join([*path, name]), describe_problem({"type": "missing"})
         elif error.validator == "additionalProperties":
             for name in error.instance:
-                if name not in error.schema.get("properties", ()):
-                    yield ".".join([*path, name]), describe_problem({"type": "extra_forbidden"})
+                if name not in (known := error.schema.get("properties", ())):
+                    yield ".".join([*path, name]), describe_unknown_field(name, known)
         else:
             yield ".".join(path), f"Input should match {_describe_rule(error):.200}"
 

@@ -219,7 +219,7 @@ def _model_errors(model: type[BaseModel], text: str) -> Iterable[tuple[str, str]
     except ValidationError as error:
         if error.error_count() > MAX_LISTABLE_ERRORS:
             return [("", f"The payload has {error.error_count()} invalid fields.")]
-        return field_errors(error, show_values=False).items()
+        return field_errors(error, show_values=False, model=model).items()
     return ()
 
 

@@ -550,6 +550,7 @@ class WorkItemFailed(EventPayload):
     error_code: str | None = None
     failures: int
     epoch: int
+    run_id: UUID | None = None
 
 
 class WorkflowApprovalRequested(EventPayload):

@@ -29,6 +29,8 @@ _STREAM_IDLE_TIMEOUT_S: Final = 60.0
 _PAGE_SIZE: Final = 200
 _DEFAULT_NAMESPACE: Final = "default"
 PROFILE_FILE: Final = "cli.json"
+STATE_FILE: Final = "state.json"
+_LOOPBACK_NAMES: Final = frozenset({"127.0.0.1", "localhost", "::1"})
 DEFAULT_STATE_DIR: Final = ".runlane"
 HANDLER_MARKER_ENV: Final = "RUNLANE_HANDLERS"
 """Set in handler processes and inherited by their subprocesses."""
@@ -71,7 +73,7 @@ class RestClient:
     def _open_client(self) -> "httpx2.Client":
         import httpx2
 
-        is_local = urlsplit(self._api_url).hostname in {"127.0.0.1", "localhost", "::1"}
+        is_local = urlsplit(self._api_url).hostname in _LOOPBACK_NAMES
         return httpx2.Client(
             base_url=self._api_url,
             headers={"Authorization": f"Bearer {self._api_key}"},
@@ -202,7 +204,10 @@ class RestClient:
         time.sleep(wait_s)
 
     def _unreachable(self, error: Exception) -> ApiError:
-        return ApiError(f"Cannot reach the API at {self._client.base_url}: {error}")
+        detail = f"Cannot reach the API at {self._client.base_url}: {error}"
+        if urlsplit(self._api_url).hostname in _LOOPBACK_NAMES:
+            detail = f"{detail.rstrip('.')}. If Runlane is stopped, start it with `runlane up`."
+        return ApiError(detail)
 
     def _convert_error(self, error: ApiError) -> Exception:
         """Return the exception to raise for a failed request. Subclasses may use their own type."""
@@ -232,8 +237,23 @@ def _response_error(response: "httpx2.Response") -> ApiError:
 
 
 def state_dir() -> Path:
-    """Return RUNLANE_STATE_DIR, or `.runlane` in the working directory."""
-    return Path(os.environ.get("RUNLANE_STATE_DIR") or DEFAULT_STATE_DIR)
+    """Return RUNLANE_STATE_DIR, or else the nearest `.runlane` that has a profile or an installation.
+
+    Above the working directory, only the user's own count. The default is `.runlane` in that directory.
+    """
+    if configured := os.environ.get("RUNLANE_STATE_DIR"):
+        return Path(configured)
+    here = Path(DEFAULT_STATE_DIR)
+    if not _is_in_use(here):
+        for folder in (parent / DEFAULT_STATE_DIR for parent in Path.cwd().parents):
+            # Another user's profile could send the requests to that user's server.
+            if _is_in_use(folder) and os.name == "posix" and folder.lstat().st_uid == os.getuid():
+                return folder
+    return here
+
+
+def _is_in_use(folder: Path) -> bool:
+    return any(os.path.exists(folder / name) for name in (PROFILE_FILE, STATE_FILE))
 
 
 def load_profile() -> ClientProfile:

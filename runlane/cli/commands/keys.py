@@ -27,6 +27,7 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
+from runlane.cli.stopped import refuse_if_stopped
 
 if TYPE_CHECKING:
     from runlane.db.connection import Connection
@@ -321,7 +322,7 @@ async def create_sign_in_link(
     return await in_transaction(settings, operation)
 
 
-def load_settings() -> "Settings":
+def load_settings(*, may_be_stopped: bool = False) -> "Settings":
     """Load settings from the environment and from the running local installation, if there is one."""
     from runlane.core.redaction.scrub import use_redaction
     from runlane.local.embedded.urls import adopt_running_stack
@@ -329,6 +330,8 @@ def load_settings() -> "Settings":
 
     adopt_running_stack(state_dir())
     settings = Settings.load()
+    if not (settings.database_system_url or settings.temporal_address or may_be_stopped):
+        refuse_if_stopped()
     use_redaction(settings.redaction)
     return settings
 

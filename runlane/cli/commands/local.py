@@ -13,7 +13,9 @@ from runlane.cli.output import escape_controls, escape_lines, note, print_json, 
 
 StateDir = Annotated[
     Path | None,
-    typer.Option("--state-dir", help="State directory; defaults to RUNLANE_STATE_DIR or .runlane."),
+    typer.Option(
+        "--state-dir", help="State directory; defaults to RUNLANE_STATE_DIR or the nearest .runlane."
+    ),
 ]
 
 

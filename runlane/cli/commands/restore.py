@@ -58,7 +58,7 @@ async def _run(*, show: bool, discard: bool, only: list[str], release: bool) -> 
     from runlane.telemetry.logs import configure
 
     configure("console", "warning")
-    settings = keys.load_settings()
+    settings = keys.load_settings(may_be_stopped=True)
     async with AsyncExitStack() as stack:
         if not settings.database_system_url and (state_dir() / "state.json").exists():
             servers = open_platform(PlatformOptions(state_dir(), processes=(), guarded=True), os.environ)

@@ -1,6 +1,7 @@
 """The `runlane run` commands."""
 
 import json
+import re
 from collections.abc import Iterator
 from typing import Annotated
 from uuid import UUID
@@ -30,6 +31,7 @@ from runlane.cli.options import (
     Until,
     by_change,
     expand_target,
+    is_file_argument,
     new_run,
     parse_inputs,
     require_scope,
@@ -82,7 +84,8 @@ StepId = Annotated[str, typer.Argument(help="Step ID, as shown by `runlane run s
 def start(
     scope: Json,
     values: Annotated[
-        list[str] | None, typer.Argument(metavar="[TARGET]...", help="Same as --target.")
+        list[str] | None,
+        typer.Argument(metavar="[WORKFLOW] [TARGET]...", help="Same as --definition and --target."),
     ] = None,
     definition: Definition = DEFAULT_DEFINITION,
     name: Annotated[str | None, typer.Option("--name", help="Display name of the run.")] = None,
@@ -97,6 +100,8 @@ def start(
     as_json: JsonFlag = False,
 ) -> None:
     """Start a run of the selected targets, hosts, tags and projects. One that only runs tasks needs none."""
+    if values and definition == DEFAULT_DEFINITION and _is_definition(values[0]):
+        definition, *values = values
     if values:
         scope["targets"] = [*map(expand_target, values), *scope_query(scope).get("target", ())]
     with open_client() as client:
@@ -118,6 +123,13 @@ def start(
     else:
         print(run_id)
         note("Next: runlane run watch @last")
+
+
+def _is_definition(argument: str) -> bool:
+    """Tell a definition's file or name from a target, which has a dot or a colon unless it is an ID."""
+    if re.fullmatch(r"@last|…?[0-9a-f-]{6,36}", argument):
+        return False
+    return is_file_argument(argument) or not re.search("[.:]", argument)
 
 
 @app.command("watch")

@@ -107,7 +107,7 @@ def update(
     scope: Json,
     name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
     definition: Annotated[
-        str | None, typer.Option("--definition", "-d", help="Definition name or @file.")
+        str | None, typer.Option("--definition", "-d", help="Definition name or file.")
     ] = None,
     cron: Cron = None,
     every: Every = None,

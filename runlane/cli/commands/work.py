@@ -22,6 +22,7 @@ from runlane.cli.options import (
     Timeout,
     Until,
     confirm_cancel,
+    is_file_argument,
     without_none,
 )
 from runlane.cli.output import (
@@ -155,7 +156,7 @@ def wait(
 @app.command("enqueue")
 def enqueue(
     kind_or_file: Annotated[
-        str, typer.Argument(metavar="KIND|@FILE", help="A kind, or @file with a list of items (JSON).")
+        str, typer.Argument(metavar="KIND|FILE", help="A kind, or a file with a list of items (JSON).")
     ],
     payload: Annotated[str | None, typer.Option("--payload", help="Handler input, as JSON.")] = None,
     after: Annotated[
@@ -179,7 +180,7 @@ def enqueue(
 ) -> None:
     """Add work items to the queue.
 
-    Pass a kind to add one item, or @FILE to add all of the items in that file in one transaction.
+    Pass a kind to add one item, or a file to add all of the items in that file in one transaction.
     """
     values = {"key": key, "label": label, "priority": priority, "delay_s": delay_s}
     values |= {"release_key": release_key or None, "debounce_s": debounce_s}
@@ -303,27 +304,29 @@ def _print_changed(result: Json, message: str, as_json: bool) -> None:
 def read_items(kind_or_file: str, payload: str | None, options: Mapping[str, object]) -> list[object]:
     """Return the work items to enqueue, as given on the command line.
 
-    If `kind_or_file` starts with `@`, the items are read from that JSON file. Otherwise one item of that kind
+    If `kind_or_file` is a JSON file, the items are read from it. Otherwise one item of that kind
     is built from `payload` and `options`.
 
     Raises:
         CommandError: The input is unreadable or invalid JSON, or a file was combined with options.
     """
-    if not kind_or_file.startswith("@"):
+    path = kind_or_file.removeprefix("@")
+    # A task can have a name such as `export.json`.
+    if path == kind_or_file and not (is_file_argument(path) and Path(path).is_file()):
         return [{**options, "kind": kind_or_file, "payload": _parse_json(payload or "{}", "--payload")}]
     if payload is not None or options:
         raise CommandError(
-            "@FILE cannot be combined with options that describe a single work item, such as --payload. "
+            "A file cannot be combined with options that describe a single work item, such as --payload. "
             "Set them for each item in the file instead.",
             ExitCode.USAGE,
         )
     try:
-        text = Path(kind_or_file[1:]).read_text()
+        text = Path(path).read_text()
     except (OSError, UnicodeDecodeError) as error:
-        raise CommandError(f"Cannot read {kind_or_file[1:]}: {error}", ExitCode.USAGE) from error
-    items = _parse_json(text, kind_or_file[1:])
+        raise CommandError(f"Cannot read {path}: {error}", ExitCode.USAGE) from error
+    items = _parse_json(text, path)
     if not isinstance(items, list):
-        raise CommandError(f"{kind_or_file[1:]} must contain a JSON list of work items.", ExitCode.USAGE)
+        raise CommandError(f"{path} must contain a JSON list of work items.", ExitCode.USAGE)
     return items
 
 

@@ -139,8 +139,17 @@ class Stack:
         return values
 
     def port(self, name: str) -> int:
-        """Return the loopback port saved under `name`. The first call picks a free port and saves it."""
-        return self._state.port(name)
+        """Return RUNLANE_<NAME>_PORT, or else the loopback port that was picked and saved for `name`."""
+        return int(self._env.get(_port_variable(name)) or self._state.port(name))
+
+    def check_port(self, name: str) -> None:
+        """Raise `StackError` if another program has the port of a process, whose clients may rely on it."""
+        predecessor = self._state.processes.get(name)
+        if not (is_port_free(self.port(name)) or (predecessor and predecessor.is_alive())):
+            raise StackError(
+                f"The {name} process needs port {self.port(name)}, which another program is using. "
+                f"Stop that program, or set {_port_variable(name)} to a free port."
+            )
 
     def log_path(self, name: str) -> Path:
         return self.folder / "logs" / f"{name}.log"
@@ -295,3 +304,7 @@ class Stack:
         # Stop the servers only after all of their clients have exited.
         for group in (clients, last, servers):
             await asyncio.gather(*(monitor.stop() for monitor in group))
+
+
+def _port_variable(name: str) -> str:
+    return f"RUNLANE_{name.upper()}_PORT"

@@ -448,7 +448,7 @@ def _config_errors(tool_id: str, connector: Connector | None, config: Mapping[st
         try:
             CONTROL_OPTIONS[tool_id].model_validate(dict(config))
         except ValidationError as error:
-            return field_errors(error)
+            return field_errors(error, model=CONTROL_OPTIONS[tool_id])
     if tool_id == WorkflowTool.TASK:  # Its signature is checked when a run starts.
         remedy = "A task gets no secrets from Runlane. Put them in its worker's environment."
         return {name: remedy for name, value in config.items() if find_secret_names({name: value})}
@@ -506,7 +506,7 @@ def parse_definition(
     try:
         document = _DefinitionDocument.model_validate(dict(raw))
     except ValidationError as error:
-        invalid = to_invalid(error, "definition", "definition.invalid")
+        invalid = to_invalid(error, "definition", "definition.invalid", _DefinitionDocument)
         invalid.fields |= errors
         raise invalid from None
     if errors and set(errors.values()) <= {INLINE_CREDENTIAL_ERROR, _TASK_CREDENTIAL_ERROR}:

@@ -20,6 +20,7 @@ from runlane.alerts.integrations.deliveries import OutboundEvent, enqueue_delive
 from runlane.alerts.integrations.model import DeliveryOutcome
 from runlane.alerts.integrations.sender import DeliveryAttempt, finalize_attempts
 from runlane.bridge.bus import audit_log, checkpoints, leadership, outbox, stream
+from runlane.bridge.bus.outbox_rows import to_events
 from runlane.bridge.events import BusEvent
 from runlane.core import names
 from runlane.db import locks
@@ -106,7 +107,7 @@ async def test_crash_while_numbering_or_publishing_loses_no_event(
 
     async with unchanged(pool):
         with monkeypatch.context() as patch:
-            patch.setattr(outbox, "to_events", Mock(wraps=outbox.to_events, side_effect=[Crash, DEFAULT]))
+            patch.setattr(outbox, "to_events", Mock(wraps=to_events, side_effect=[Crash, DEFAULT]))
             with pytest.raises(Crash):
                 await relay.run_once()
     with monkeypatch.context() as patch:

@@ -63,7 +63,7 @@ class BaseTransport(Generic[ConfigT, SecretsT]):
                 if values is not None:
                     model.model_validate(dict(values), context=self._policy)
             except ValidationError as error:
-                errors |= field_errors(error, path, show_values=False)
+                errors |= field_errors(error, path, show_values=False, model=model)
         for name in config.keys() & self.secrets_model.model_fields:
             errors[f"config.{name}"] = "This is a secret. Give it with the secrets (--secrets FILE)"
         if errors:

@@ -37,7 +37,7 @@ def validate_check(document: object) -> Check:
     try:
         check = _CHECK.validate_json(json.dumps(document))
     except ValidationError as error:
-        path, message = next(iter(field_errors(error).items()))
+        path, message = next(iter(field_errors(error, model=Check).items()))
         raise ValueError(f"{path or 'check'}: {message}") from error
     for problem in _find_problems(check):
         raise ValueError(problem)

@@ -350,7 +350,9 @@ def read_manifest(raw: object) -> ImageManifest | CommandManifest:
     try:
         return CommandManifest.model_validate(raw) if is_command else ImageManifest.model_validate(raw)
     except ValidationError as error:
-        invalid = to_invalid(error, "manifest", "connector.invalid")
+        invalid = to_invalid(
+            error, "manifest", "connector.invalid", CommandManifest if is_command else ImageManifest
+        )
     hints = _COMMAND_KEY_HINTS if is_command else _DOCKER_KEY_HINTS
     invalid.fields = {key: hints.get(key.lower(), text) for key, text in invalid.fields.items()}
     raise invalid

@@ -340,3 +340,13 @@ async def test_job_shows_attempts_and_errors(api: ApiHarness, caller: Caller, po
         (1, "tool_failed", True, ["dig", "-x"])
     ]
     assert [(e["message"], e["occurrences"]) for e in job["errors"]] == [("no answer", 1)]
+
+
+async def test_refusals_keep_their_hints(caller: Caller) -> None:
+    body = await caller.http.post("/v1/runs", json={"definition": "x", "scope": {"target": []}})
+    query = await caller.http.get("/v1/runs?staus=failed")
+    anonymous = await caller.http.get("/v1/runs", headers={"Authorization": ""})
+
+    assert "did you mean `targets`?" in body.json()["fields"]["scope.target"]
+    assert "did you mean `status`?" in query.json()["fields"]["staus"]
+    assert "`Bearer`. Create one" in anonymous.json()["detail"]

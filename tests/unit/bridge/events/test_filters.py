@@ -36,7 +36,7 @@ def test_emitted_events_are_selected_by_name() -> None:
 
 
 def test_every_entry_that_cannot_match_is_reported() -> None:
-    types = ("job.*", "*", "job*", "JOB.FAILED", "work_item.*", "project.created", "emitted:*", "work.*")
+    types = ("job.*", "*", "job*", "JOB.FAILED", "worker.*", "project.created", "emitted:*", "work.*")
 
     with pytest.raises(Invalid) as refused:
         check_filter(EventFilter(types=types, scope=Scope(tags=["shop"])))
