@@ -86,7 +86,7 @@ _ROUTERS: Final = (
     workers,
     metrics_router,
 )
-"""Routes match in order: the busiest come first, and `/events/stream` precedes `/events/{sequence}`."""
+"""Routes match in order: the busiest come first, and `/events/stream` precedes `/events/{event}`."""
 
 
 def create_app(settings: Settings) -> FastAPI:

@@ -83,7 +83,7 @@ LISTS: Final = {
     "/dead-letters": "-created_at",
     "/notifications": "-created_at",
     "/integrations/{integration_id}": "-created_at",
-    "/audit": "-recorded_at",
+    "/events?audited=true": "-sequence",
 }  # fmt: skip
 """Each list and its order. Filters match at least a tenth of the rows, or only 160 of them."""
 
@@ -205,6 +205,8 @@ class _Console:
     async def find_pages(self, path: str, order: str) -> list[str]:
         """Return the URLs of a list's first page and of its last full page."""
         url = httpx2.URL(fill_path(path, self.ids))
+        if order == "-sequence":  # Events have one order, and their cursor is a sequence number.
+            return [str(url), str(url.copy_merge_params({"after": PAGE_SIZE + 1}))]
         reverse = order[1:] if order.startswith("-") else f"-{order}"
         end = await self.client.open(str(url.copy_merge_params({"sort": reverse, "limit": PAGE_SIZE + 1})))
         # Turning the cursor of the reversed list around saves walking through 2,000 pages.

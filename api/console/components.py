@@ -442,4 +442,6 @@ def run_tabs(run_id: object, *, is_scan: bool = True) -> list[Link]:
         Link("Progress", f"/runs/{run_id}"),
         *(inventory if is_scan else ()),
         Link("Jobs", f"/jobs?run={run_id}"),
+        Link("Events", f"/events?run={run_id}"),
+        Link("Workers", f"/runs/{run_id}/workers"),
     ]

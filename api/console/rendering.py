@@ -13,7 +13,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from api import cookies
 from api.console import formatting, forms
 from api.console.components import SEVERITIES
-from api.console.routing import NAVIGATION, ConsoleRoute, find_menu_entry, find_route
+from api.console.routing import MENU_GROUPS, NAVIGATION, ConsoleRoute, find_menu_entry, find_route
 from api.console.uploads import read_upload
 from api.middleware import is_console_upload
 from runlane.core.errors import NotFound, Refused
@@ -51,6 +51,7 @@ _templates.globals.update(
     root=CONSOLE_PATH,
     static_version=hashlib.sha256(b"".join(_STATIC.values())).hexdigest()[:12],
     describe_filter=forms.describe_filter,
+    menu_groups=MENU_GROUPS,
     severities=SEVERITIES,
 )
 

@@ -29,6 +29,10 @@ _ActionT = TypeVar("_ActionT", bound=Callable[..., Awaitable[Form]])
 
 NAVIGATION: Final = {
     "Overview": ("/", "/progress"),
+    "Workflows": ("/workflows", "/schedules"),
+    "Runs": ("/runs", "/jobs", "/work-items"),
+    "Events": ("/events", "/lanes", "/dead-letters"),
+    "Workers": ("/workers",),
     "Findings": ("/findings",),
     "Projects": ("/projects",),
     "Inventory": (
@@ -39,12 +43,18 @@ NAVIGATION: Final = {
         "/screenshots",
     ),
     "Targets": ("/targets", "/sources", "/related-domains"),
-    "Runs": ("/runs", "/schedules", "/definitions"),
     "Notifications": ("/notifications",),
-    "Settings": ("/integrations", "/policies", "/members", "/keys", "/audit", "/advisories"),
-    "System": ("/workers", "/jobs", "/work-items", "/health", "/dead-letters"),
+    "Settings": ("/integrations", "/policies", "/members", "/keys", "/advisories"),
+    "Health": ("/health",),
 }
 """The pages of each menu entry. The entry opens the first permitted one, and the others are its tabs."""
+
+MENU_GROUPS: Final = {
+    **dict.fromkeys(("Workflows", "Runs", "Events", "Workers"), "Orchestration"),
+    **dict.fromkeys(("Findings", "Projects", "Inventory", "Targets"), "Attack surface"),
+    **dict.fromkeys(("Notifications", "Settings", "Health"), "Workspace"),
+}
+"""The heading above each menu entry."""
 
 
 @dataclass(slots=True)

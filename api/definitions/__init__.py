@@ -1,1 +1,1 @@
-"""The API for scan definitions."""
+"""The API for workflow definitions."""

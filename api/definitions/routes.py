@@ -1,4 +1,4 @@
-"""Routes for scan definitions."""
+"""Routes for workflow definitions."""
 
 from typing import Annotated, Any, TypeVar, cast
 from uuid import UUID
@@ -9,7 +9,7 @@ from api.definitions.schemas import DefinitionSaved, NewDefinition
 from api.dependencies import Access, Paging, ReadRuns, WriteRuns
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import ReasonQuery
+from api.schemas import Items, ReasonQuery
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.read_models import get_values
 from runlane.db.pagination import Page
@@ -17,16 +17,17 @@ from runlane.inventory.scopes import Scope, name_scope
 from runlane.registry.definitions import service as definition_service
 from runlane.registry.definitions.service import DefinitionDetail, DefinitionVersion, SavedDefinition
 from runlane.registry.definitions.warnings import list_warnings
+from runlane.registry.runs.workflow_summaries import WorkflowSummary, list_summaries
 
 router = create_router("definitions")
 
-RowT = TypeVar("RowT", bound=SavedDefinition | DefinitionVersion)
+RowT = TypeVar("RowT", bound=SavedDefinition | DefinitionVersion | WorkflowSummary)
 DefinitionId = Annotated[UUID, Path(description="The saved definition's id.")]
 
 
 @router.put("/definitions", responses=problems(NotFound, Conflict))
 async def save_definition(access: WriteRuns, body: NewDefinition) -> DefinitionSaved:
-    """Save a scan definition. If the name is in use, this saves a new version.
+    """Save a workflow definition. If the name is in use, this saves a new version.
 
     A definition with `on` also needs the permission `events:read`.
     """
@@ -37,16 +38,23 @@ async def save_definition(access: WriteRuns, body: NewDefinition) -> DefinitionS
     return await _name_scopes(access, DefinitionSaved(**get_values(row), warnings=warnings))
 
 
+@router.get("/workflows")
+async def list_workflows(access: ReadRuns) -> Items[WorkflowSummary]:
+    """List the saved and built-in workflows, with their triggers, failure rates and durations."""
+    found = await list_summaries(access.conn, access.workspace_id)
+    return Items(items=[await _name_scopes(access, each) for each in found])
+
+
 @router.get("/definitions")
 async def list_definitions(access: ReadRuns, query: Paging) -> Page[DefinitionDetail]:
-    """List saved scan definitions. Sort by `created_at` or `name`."""
+    """List saved workflow definitions. Sort by `created_at` or `name`."""
     page = await definition_service.list_definitions(access.conn, access.workspace_id, query.page)
     return Page([await _name_scopes(access, row) for row in page.items], page.next)
 
 
 @router.get("/definitions/{definition_id}", responses=problems(NotFound))
 async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> DefinitionDetail:
-    """Get the latest version of a saved scan definition."""
+    """Get the latest version of a saved workflow definition."""
     row = await definition_service.get_definition(access.conn, access.workspace_id, definition_id)
     return await _name_scopes(access, row)
 
@@ -55,7 +63,7 @@ async def get_definition(access: ReadRuns, definition_id: DefinitionId) -> Defin
 async def list_definition_versions(
     access: ReadRuns, definition_id: DefinitionId, query: Paging
 ) -> Page[DefinitionVersion]:
-    """List the last 100 versions of a scan definition, newest first. Sort by `version`."""
+    """List the last 100 versions of a workflow definition, newest first. Sort by `version`."""
     page = await definition_service.list_versions(access.conn, access.workspace_id, definition_id, query.page)
     return Page([await _name_scopes(access, row) for row in page.items], page.next)
 
@@ -64,7 +72,7 @@ async def list_definition_versions(
 async def delete_definition(
     access: WriteRuns, definition_id: DefinitionId, reason: ReasonQuery = None
 ) -> SavedDefinition:
-    """Delete a saved scan definition. Runs that have already started from it continue."""
+    """Delete a saved workflow definition. Runs that have already started from it continue."""
     audit = access.audit_context(reason)
     row = await definition_service.delete_definition(access.conn, access.workspace_id, definition_id, audit)
     return await _name_scopes(access, row)

@@ -1,4 +1,4 @@
-"""Request and response models for scan definitions."""
+"""Request and response models for workflow definitions."""
 
 from typing import Annotated
 
@@ -10,7 +10,7 @@ from runlane.registry.definitions.service import SavedDefinition
 
 
 class NewDefinition(RequestModel):
-    """A request to save a scan definition."""
+    """A request to save a workflow definition."""
 
     definition: Annotated[str, StringConstraints(max_length=65_536)] | JsonObject = Field(
         description="`{name, on?, jobs: {…}}` as an object or as YAML text. `on` lists its triggers."

@@ -1,11 +1,21 @@
 """Routes for events, lanes and dead letters."""
 
-from typing import Annotated
+from collections.abc import Sequence
+from typing import Annotated, Final
 from uuid import UUID, uuid4
 
 from fastapi import Path, Query
+from pydantic import Field
 
-from api.dependencies import IdempotencyKey, PlatformAdmin, ReadEvents, WriteEvents, idempotent_request
+from api.dependencies import (
+    Access,
+    AppResources,
+    IdempotencyKey,
+    PlatformAdmin,
+    ReadEvents,
+    WriteEvents,
+    idempotent_request,
+)
 from api.events.schemas import (
     DeadLetter,
     DeadLetterCount,
@@ -13,37 +23,67 @@ from api.events.schemas import (
     DeadLettersQuery,
     DeadLetterSummary,
     EmittedEvent,
+    EventDetail,
     EventsQuery,
     LaneChanged,
     LaneName,
     NewEvent,
     PlatformEventsQuery,
+    TracedEvent,
+    TracedEventPage,
 )
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, ReasonRequest, get_reason
 from runlane.bridge.bus import checkpoints, dead_letters
 from runlane.bridge.bus import queries as bus_queries
-from runlane.bridge.bus.checkpoints import BusStatus
+from runlane.bridge.bus.checkpoints import BusStatus, WorkspaceLane
 from runlane.bridge.bus.dead_letters import UnroutableEntry
-from runlane.bridge.bus.queries import Event, EventPage
+from runlane.bridge.bus.queries import Event, EventPage, EventSearch
+from runlane.bridge.bus.reactions import ReactionKind, load_reactions
 from runlane.bridge.events.payloads.work import ApplicationEmitted
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound
+from runlane.core.read_models import get_values
 from runlane.db.idempotency import StoredResponse, run_once
 from runlane.db.pagination import MAX_LIMIT, Page
 from runlane.inventory.event_filters import search_events
 from runlane.work import application_events, chains
+from runlane.workspaces.api_keys import Permission
 
 router = create_router("events")
 
-SequenceNumber = Annotated[int, Path(ge=1, lt=2**62, description="Sequence number of the event.")]
+EventReference = Annotated[
+    Annotated[int, Field(ge=1, lt=2**62)] | UUID, Path(description="The event's sequence number or ID.")
+]
+
+_REACTION_PERMISSIONS: Final = {
+    ReactionKind.RUN: Permission.RUNS_READ,
+    ReactionKind.WORKFLOW: Permission.RUNS_READ,
+    ReactionKind.WORK_ITEM: Permission.WORK_ITEMS_READ,
+    ReactionKind.DELIVERY: Permission.INTEGRATIONS_READ,
+    ReactionKind.DEAD_LETTER: Permission.EVENTS_READ,
+}
 
 
 @router.get("/events", responses=problems(NotFound))
-async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]) -> EventPage:
+async def list_events(access: ReadEvents, query: Annotated[EventsQuery, Query()]) -> TracedEventPage:
     """List events, newest first. Events are kept for 7 days, or longer if they belong to the audit log."""
-    return await search_events(access.conn, access.workspace_id, query.filter, query.search, query.page)
+    if query.run:
+        access.principal.require(Permission.RUNS_READ)
+    page = await search_events(access.conn, access.workspace_id, query.filter, query.conditions, query.page)
+    return TracedEventPage(await _trace(access, page.items), page.next, page.complete_after)
+
+
+async def _trace(access: Access, events: Sequence[Event]) -> list[TracedEvent]:
+    readable = [kind for kind, needed in _REACTION_PERMISSIONS.items() if access.principal.has(needed)]
+    hidden = [kind for kind in ReactionKind if kind not in readable]
+    ids = list({event.event_id for event in events})
+    found = await load_reactions(access.conn, access.workspace_id, ids, readable)
+    return [
+        TracedEvent(**get_values(event), reactions=found[event.event_id], hidden_reactions=hidden)
+        for event in events
+    ]
 
 
 @router.post("/events", status_code=202, responses=problems(Conflict))
@@ -74,10 +114,18 @@ async def emit_event(access: WriteEvents, body: NewEvent, key: IdempotencyKey = 
     return EmittedEvent.model_validate(stored.response)
 
 
-@router.get("/events/{sequence}", responses=problems(NotFound))
-async def get_event(access: ReadEvents, sequence: SequenceNumber) -> Event:
-    """Get an event by its sequence number."""
-    return await bus_queries.get_event(access.conn, access.workspace_id, sequence)
+@router.get("/events/{event}", responses=problems(NotFound))
+async def get_event(access: ReadEvents, event: EventReference) -> EventDetail:
+    """Get an event, with its CloudEvent and the runs and deliveries that it has caused."""
+    (found,) = await _trace(access, [await bus_queries.get_event(access.conn, access.workspace_id, event)])
+    return EventDetail(**get_values(found), cloud_event=found.as_cloud_event())
+
+
+@router.get("/lanes")
+async def list_workspace_lanes(access: ReadEvents, resources: AppResources) -> Items[WorkspaceLane]:
+    """List the lanes, with their health and this workspace's lag and dead letters."""
+    async with resources.system_connection(access.workspace_id) as conn:
+        return Items(items=await checkpoints.list_workspace_lanes(conn, access.workspace_id))
 
 
 @router.get("/platform/events", responses=problems(NotFound))
@@ -85,7 +133,8 @@ async def list_platform_events(
     access: PlatformAdmin, query: Annotated[PlatformEventsQuery, Query()]
 ) -> EventPage:
     """List events across workspaces. Requires a platform key."""
-    return await search_events(access.conn, query.workspace, query.filter, query.search, query.page)
+    search = EventSearch(subject=query.subject, since=query.since, until=query.until)
+    return await search_events(access.conn, query.workspace, query.filter, search, query.page)
 
 
 @router.get("/platform/lanes")

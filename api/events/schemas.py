@@ -1,5 +1,6 @@
 """Request and response models for events, lanes and dead letters."""
 
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Annotated
 from uuid import UUID
@@ -7,13 +8,23 @@ from uuid import UUID
 from pydantic import Field, field_validator
 
 from api.dependencies import PageQuery
-from api.schemas import EventFilterParams, JsonObject, ReasonRequest, RequestModel, ResponseModel, Timestamp
+from api.schemas import (
+    EventFilterParams,
+    JsonObject,
+    Name,
+    ReasonRequest,
+    RequestModel,
+    ResponseModel,
+    Timestamp,
+)
 from runlane.bridge.bus.dead_letters import (
     MAX_BATCH_SIZE,
     DeadLetterFilter,
     DeadLetterStatus,
 )
-from runlane.bridge.bus.queries import EventSearch
+from runlane.bridge.bus.queries import Event, EventPage, EventSearch
+from runlane.bridge.bus.reactions import Reaction, ReactionKind
+from runlane.core.read_models import described, read_model
 from runlane.db.connection import encode_json
 from runlane_sdk.effects import EVENT_NAME, MAX_EVENT_BYTES
 
@@ -115,19 +126,60 @@ class DeadLetter(DeadLetterSummary):
     fields: dict[str, str] = Field(description="All fields of the stream entry.")
 
 
-class EventsQuery(PageQuery, EventFilterParams):
-    """Filters and pagination for events."""
-
+class _CommonEventsQuery(PageQuery, EventFilterParams):
     subject: Subject | None = Field(None, description="Filter by subject, such as `run/<id>`.")
     since: Timestamp | None = Field(None, description="Only events recorded at or after this time.")
     until: Timestamp | None = Field(None, description="Only events recorded before this time.")
 
+
+class EventsQuery(_CommonEventsQuery):
+    """Filters and pagination for events."""
+
+    search: Name | None = Field(None, description="The start of a word in the type, subject or data.")
+    run: UUID | None = Field(
+        None, description="The events of this run, and those that started it. Requires `runs:read`."
+    )
+    actor: Name | None = Field(None, description="The name of a member or API key.")
+    audited: bool = Field(False, description="Only the audit log: who changed what.")
+    newer_than: int | None = Field(None, ge=0, lt=2**62, description="A sequence number.")
+
     @property
-    def search(self) -> EventSearch:
-        return EventSearch(None, self.subject, self.since, self.until)
+    def conditions(self) -> EventSearch:
+        return EventSearch(
+            subject=self.subject,
+            since=self.since,
+            until=self.until,
+            text=self.search,
+            run_id=self.run,
+            actor=self.actor,
+            is_audit_log=self.audited,
+            newer_than=self.newer_than,
+        )
 
 
-class PlatformEventsQuery(EventsQuery):
+@read_model
+class TracedEvent(Event):
+    """An event and what it has caused."""
+
+    reactions: list[Reaction] = described("Its runs, work items, deliveries and dead letters.")
+    hidden_reactions: list[ReactionKind] = described("The kinds that the caller may not read.")
+
+
+@read_model
+class TracedEventPage(EventPage):
+    """One page of events, with what they have caused."""
+
+    items: Sequence[TracedEvent]
+
+
+@read_model
+class EventDetail(TracedEvent):
+    """An event, what it has caused, and its CloudEvent."""
+
+    cloud_event: dict[str, object] = described("The event in the JSON format of CloudEvents 1.0.")
+
+
+class PlatformEventsQuery(_CommonEventsQuery):
     """Filters and pagination for events across workspaces."""
 
     workspace: UUID | None = Field(None, description="Filter by workspace ID.")

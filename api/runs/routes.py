@@ -40,6 +40,7 @@ from api.runs.schemas import (
 )
 from api.schemas import ReasonRequest, get_reason
 from runlane.bridge.bus.audit import StepIdentity
+from runlane.bridge.bus.queries import find_starting_event
 from runlane.core.errors import Conflict, NotFound
 from runlane.core.read_models import get_values, to_json
 from runlane.db import idempotency
@@ -136,7 +137,8 @@ async def get_run(access: ReadRuns, resources: AppResources, run_id: RunId) -> R
     """Get a run with its steps and job counts. A finished run also lists what it did not scan."""
     found = await run_queries.get_run(access.conn, access.workspace_id, run_id, resources.job_counts)
     outcome = await get_run_outcome(access.conn, access.workspace_id, run_id) if found.closed_at else None
-    return RunDetail(**get_values(found), summary=outcome)
+    event_id = await find_starting_event(access.conn, access.workspace_id, run_id)
+    return RunDetail(**get_values(found), summary=outcome, event_id=event_id)
 
 
 @router.post("/runs/{run_id}/cancel", responses=problems(NotFound, Conflict))

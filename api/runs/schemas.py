@@ -117,6 +117,7 @@ class RunDetail(RunDetails):
     """A run with its steps, its job counts by status, and its outcome."""
 
     summary: RunOutcome | None = described("Null until the run has finished.")
+    event_id: UUID | None = described("The event that started the run, or the first of several.")
 
 
 class RerunRun(ReasonRequest):

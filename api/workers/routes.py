@@ -1,4 +1,4 @@
-"""Routes for scan worker administration."""
+"""Routes that list queue and scan workers, and administer scan workers."""
 
 from typing import Annotated
 from uuid import UUID
@@ -8,7 +8,7 @@ from fastapi import Path
 from api.dependencies import AppResources, Paging, ReadWorkers, WriteWorkers, WriteWorkersOrPlatform
 from api.problems import problems
 from api.routers import create_router
-from api.schemas import ReasonQuery, ReasonRequest, get_reason
+from api.schemas import Items, ReasonQuery, ReasonRequest, get_reason
 from api.workers.schemas import WorkerActionResult, WorkerRotation
 from runlane.core.errors import Conflict, NotFound
 from runlane.db.pagination import Page
@@ -18,6 +18,9 @@ from runlane.registry.fleet.credentials import request_rotation
 from runlane.registry.fleet.invitations import WorkerInvitation
 from runlane.registry.runs import queries
 from runlane.registry.runs.queries import Worker, WorkerDetail
+from runlane.registry.runs.step_workers import StepWorkers, list_step_workers
+from runlane.work import workers as queue_workers
+from runlane.work.workers import QueueWorker
 
 router = create_router("workers")
 
@@ -29,6 +32,21 @@ _ERRORS = problems(NotFound, Conflict)
 async def list_workers(access: ReadWorkers, query: Paging) -> Page[Worker]:
     """List the scan workers that belong to the workspace, sorted by `joined_at` or `name`."""
     return await queries.list_workers(access.conn, access.workspace_id, query.page)
+
+
+@router.get("/queue-workers")
+async def list_queue_workers(access: ReadWorkers) -> Items[QueueWorker]:
+    """List the workers that run an application's tasks, with the tasks that each can run."""
+    return Items(items=await queue_workers.list_queue_workers(access.conn, access.workspace_id))
+
+
+@router.get("/runs/{run_id}/workers", responses=problems(NotFound))
+async def list_run_workers(
+    access: ReadWorkers, resources: AppResources, run_id: Annotated[UUID, Path(description="The run's id.")]
+) -> Items[StepWorkers]:
+    """List the online workers that can run each task or scan step of a run."""
+    async with resources.system_connection(access.workspace_id) as conn:
+        return Items(items=await list_step_workers(conn, access.workspace_id, run_id))
 
 
 @router.post("/worker-invitations", status_code=201, responses=_ERRORS)

@@ -25,6 +25,8 @@ _SYNONYMS: Final = {
     "alert": ("notification",),
     "webhook": ("integration",),
     "exclude": ("exclusion",),
+    "definition": ("workflow",),
+    "lane": ("lanes",),
     "task": ("work",),
     "user": ("member",),
     "rescan": ("host rescan",),

@@ -50,7 +50,7 @@ _UNFILTERED: Final = {
 
 _RESOURCES: Final = {
     "connectors": ("Connector", "config connector list"),
-    "definitions": ("Definition", "config definition list"),
+    "definitions": ("Workflow", "workflow list"),
     "exclusions": ("Exclusion", "policy exclusion list"),
     "keys": ("Key", "admin key list"),
     "members": ("Member", "admin member list"),
@@ -79,7 +79,7 @@ _RESOURCES: Final = {
 """The display name and list command of the collections that commands look things up in."""
 
 _HINTS: Final = {
-    "definition.unknown": "runlane config definition list",
+    "definition.unknown": "runlane workflow list",
     "network.not_found": "runlane target network list",
     "target.address_refused": (
         "runlane admin workspace update WORKSPACE --allow CIDR to allow a private range "

@@ -14,11 +14,10 @@ if TYPE_CHECKING:
 
 SECTIONS: Final = {
     "Getting started": ("scan", "demo", "up", "status", "sign-in", "connect", "down", "doctor"),
-    "Runs": ("target", "run", "job", "schedule", "config", "policy"),
-    "Results": ("finding", "host", "project", "report", "advisory"),
+    "Orchestration": ("workflow", "run", "event", "worker", "schedule", "job", "work"),
+    "Attack surface": ("target", "finding", "host", "project", "report", "advisory", "policy"),
     "Alerts": ("notification", "integration"),
-    "Background tasks": ("work",),
-    "Operation": ("worker", "admin", "api"),
+    "Operation": ("config", "admin", "api"),
 }
 
 EXAMPLES: Final = """\
@@ -29,7 +28,6 @@ target create 127.0.0.1
 run start --target 127.0.0.1 --watch
 finding list --severity high,critical
 admin key create dashboard --permission runs:read --days 90
-admin lane status
 admin member invite ana@example.test --group analysts
 admin migrate --check
 admin workspace create acme
@@ -56,16 +54,21 @@ api GET urls -f target=lab.test --paginate
 api POST workers/WORKER_ID/drain -f reason=Maintenance
 api POST related-domains/accept -F 'domains=["lab-brand.test"]'
 api GET jobs/@last/result
-config definition show domain_discovery
+workflow show domain_discovery
 config check list
 config check try redis-no-auth 127.0.0.1:6379
 config connector validate manifest.yaml
 config connector create manifest.yaml
-config definition save discovery.yaml
-config definition edit nightly
+workflow save discovery.yaml
+workflow edit nightly
 config secret set site-password --file password.txt
 doctor --invariants
 down
+event list --run @last
+event list --type 'workflow.run.*' --follow
+event show @last
+event emit order.placed '{"order_id": 1007}'
+event lanes
 finding list --run @last --cve CVE-2021-44228
 finding show FINDING_ID
 finding triage accepted FINDING_ID --until 2030-01-31 --reason 'Replaced in January'
@@ -117,6 +120,7 @@ work release WORKER
 work retry @last
 worker scan
 worker list
+worker list --run @last
 worker verify
 worker verify nmap nuclei
 """.splitlines()

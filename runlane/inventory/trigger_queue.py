@@ -13,7 +13,7 @@ from uuid import UUID
 from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.digests import minimums_met_sql
 from runlane.bridge.events.policy import TRIGGER_EVENTS
-from runlane.core.names import IMPORT_KIND
+from runlane.core.names import IMPORT_KIND, event_id, run_subject, target_subject
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
@@ -63,11 +63,12 @@ WHERE d.workspace_id = $workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
 
 # The projects lane queues a finding for the projects of a scope, once it has updated their membership.
 _QUEUE_EVENTS: Final = f"""
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host,
+                              event_id)
 SELECT DISTINCT d.workspace_id, d.id, least(coalesce(h.hops, $hops::int) + 1, {HOPS_EXCEEDED}), e.event,
-       o.rule, h.id, t.id, a.value
+       o.rule, h.id, t.id, a.value, e.id
 FROM unnest($events::text[], $target_ids::uuid[], $asset_ids::uuid[], $service_ids::uuid[],
-            $severities::text[]) AS e (event, target_id, asset_id, service_id, severity)
+            $severities::text[], $ids::uuid[]) AS e (event, target_id, asset_id, service_id, severity, id)
 LEFT JOIN asset_services s ON s.workspace_id = $workspace_id AND s.id = e.service_id
 LEFT JOIN assets a ON a.workspace_id = $workspace_id AND a.id = coalesce(e.asset_id, s.asset_id)
 LEFT JOIN LATERAL (
@@ -96,12 +97,15 @@ WITH matching AS MATERIALIZED (
   WHERE h.id = $run_id AND h.kind <> '{IMPORT_KIND}' AND {event_types_sql("o.entry")} ? $event
     AND {_accepts_sql("o.entry", "definitions", "(h.definition ->> 'name')")}
 ), without_targets AS (
-  INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, run_id, input)
-  SELECT DISTINCT workspace_id, id, hops + 1, $event::text, run_id, '{{}}'::jsonb FROM matching m
+  INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, run_id, input, event_id)
+  SELECT DISTINCT workspace_id, id, hops + 1, $event::text, run_id, '{{}}'::jsonb, $event_id::uuid
+  FROM matching m
   WHERE NOT has_scope AND NOT EXISTS (SELECT FROM run_targets WHERE run_id = m.run_id {AS_LOOKUP})
 )
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host)
-SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $event, m.rule, $run_id, t.id, x.host
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, rule, run_id, target_id, host,
+                              event_id)
+SELECT m.workspace_id, m.id, least(m.hops + 1, {HOPS_EXCEEDED}), $event, m.rule, $run_id, t.id, x.host,
+       $event_id
 FROM matching m, run_targets r
 CROSS JOIN {lookup_sql("targets", "id = r.target_id", "id, deleted_at")} t
 LEFT JOIN run_hosts x ON r.is_partial AND x.run_id = $run_id AND x.target_id = r.target_id
@@ -126,7 +130,10 @@ async def queue_target_triggers(
     Runs can trigger one another through events. `hops` is the number of runs in the chain that led to this
     event, and is used to stop endless loops.
     """
-    rows = [(event, target_id, None, None, None) for target_id in target_ids]
+    rows = [
+        (event, target_id, None, None, None, event_id(event, target_subject(target_id)))
+        for target_id in target_ids
+    ]
     await _queue_events(conn, Discoverer(workspace_id, None), rows, hops)
 
 
@@ -138,7 +145,9 @@ async def queue_discovery_triggers(
     if not found:
         return
     subscribed = await query.fetch_values(conn, _SUBSCRIBED_EVENTS, workspace_id=discoverer.workspace_id)
-    rows = [(event.type, *_event_columns(event.data)) for event in found if event.type in subscribed]
+    rows = [
+        (event.type, *_event_columns(event.data), event.id) for event in found if event.type in subscribed
+    ]
     await _queue_events(conn, discoverer, rows, hops=0)
 
 
@@ -146,7 +155,7 @@ async def _queue_events(
     conn: Connection, discoverer: Discoverer, rows: Sequence[Sequence[object]], hops: int
 ) -> None:
     if rows:
-        arrays = query.arrays(rows, "events", "target_ids", "asset_ids", "service_ids", "severities")
+        arrays = query.arrays(rows, "events", "target_ids", "asset_ids", "service_ids", "severities", "ids")
         await query.execute(conn, _QUEUE_EVENTS, **asdict(discoverer), **arrays, hops=hops)
 
 
@@ -156,7 +165,9 @@ async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None
     The event is queued once for each whole target and each single host of the ended run, or once if it has
     none.
     """
-    await query.execute(conn, _QUEUE_RUN_END, run_id=run_id, event=event)
+    await query.execute(
+        conn, _QUEUE_RUN_END, run_id=run_id, event=event, event_id=event_id(event, run_subject(run_id))
+    )
 
 
 def _event_columns(data: Mapping[str, object]) -> tuple[object, ...]:

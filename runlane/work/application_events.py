@@ -18,9 +18,9 @@ from runlane_sdk.kinds import EMITTED_PREFIX
 
 # `runlane.registry.automation.event_runs` starts the runs, in the order of these rows.
 _QUEUE_RUNS: Final = """
-INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, input, supplied_by)
-SELECT d.workspace_id, d.id, $4, e.name, e.data::jsonb, $5::text[]
-FROM unnest($2::text[], $3::text[]) WITH ORDINALITY AS e (name, data, ordinal)
+INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, event_id, input, supplied_by)
+SELECT d.workspace_id, d.id, $4, e.name, e.id, e.data::jsonb, $5::text[]
+FROM unnest($2::text[], $3::text[], $6::uuid[]) WITH ORDINALITY AS e (name, data, id, ordinal)
 JOIN workflow_definitions d ON d.workspace_id = $1 AND d.deleted_at IS NULL AND d.body ? 'on'
   AND (d.body -> 'on' ? e.name
        OR d.body -> 'on' @> jsonb_build_array(jsonb_build_object('types', jsonb_build_array(e.name))))
@@ -66,7 +66,8 @@ async def publish(
     names = [f"{EMITTED_PREFIX}{each.name}" for each in payloads]
     data = [keep_floats(encode_json(each.envelope.data["data"])) for each in originals]
     suppliers = await list_suppliers(conn, workspace_id, emitter)
-    await conn.execute(_QUEUE_RUNS, workspace_id, names, data, hops, suppliers)
+    ids = [event.id for event in redacted]
+    await conn.execute(_QUEUE_RUNS, workspace_id, names, data, hops, suppliers, ids)
     if hops <= MAX_EVENT_HOPS:
         await triggers.enqueue_for_events(conn, originals, emitter=emitter)
     else:
@@ -82,4 +83,4 @@ async def publish(
                 run_id=None,
             )
             await report_stop(conn, workspace_id, stopped, subject=subject, ordinal=ordinal, hops=hops)
-    return [event.id for event in redacted]
+    return ids

@@ -9,7 +9,8 @@ from typing import Final, Literal, TypeAlias
 from uuid import UUID, uuid4
 
 import orjson
-from sqlalchemy import Text, cast, func, or_, select, union_all
+from sqlalchemy import Text, cast, func, literal, or_, select, union_all
+from sqlalchemy.dialects.postgresql import ARRAY
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, Actor, envelope
@@ -102,6 +103,12 @@ async def list_records(
         audit_events, AuditRecord, sequence=events.bus_seq, action=action, actor=actor, via=via
     )
     return await fetch_page(conn, select(*columns).where(*conditions), _ORDERS, page, AuditRecord)
+
+
+async def name_actors(conn: Connection, workspace_id: UUID, ids: Sequence[str]) -> dict[str, str]:
+    """Return the names of members and API keys by their IDs. Any other actor is named by its ID."""
+    statement = select(select_names(literal(workspace_id), literal(list(ids), ARRAY(Text))))
+    return dict(zip(ids, await query.fetch_value(conn, statement), strict=True))
 
 
 async def export_records(

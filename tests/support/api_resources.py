@@ -212,7 +212,7 @@ async def _insert_event_and_dead_letter(harness: ApiHarness, workspace_id: UUID)
            RETURNING id""",
         workspace_id,
     )
-    return {"sequence": str(sequence), "letter_id": str(letter), "lane": "audit"}
+    return {"event": str(sequence), "letter_id": str(letter), "lane": "audit"}
 
 
 def operations(harness: ApiHarness) -> Iterator[tuple[str, str]]:

@@ -11,7 +11,7 @@ from fastapi import Response
 from api.console.components import Column, Facts, Link, Pager, Severity, Status, Table, Text, View, id_link
 from api.console.formatting import as_text, humanize, with_query
 from api.console.forms import Done, Field, Form, scope_fields, validate
-from api.console.pages.audit import subject_link
+from api.console.pages.events import subject_link
 from api.console.pages.keys import show_secret
 from api.console.routing import Context, action, page
 from api.dependencies import PageQuery
@@ -197,6 +197,7 @@ async def show_delivery(context: Context, delivery_id: UUID) -> View:
     delivery = await rest.get_delivery(context.access, delivery_id)
     facts = {
         "Integration": id_link("/integrations", delivery.integration_id),
+        "Event": Link(f"#{delivery.sequence}", f"/events/{delivery.sequence}") if delivery.sequence else None,
         "Subject": subject_link(delivery.subject),
         "Created": delivery.created_at,
         "Next attempt": None if delivery.ended_at else delivery.due_at,

@@ -209,7 +209,7 @@ async def create_network(context: Context) -> Form:
     return Form(
         "Targets in an internal network are scanned only by the workers that you add to it.",
         partial(networks.create_network, context.access, response=Response()),
-        "Network added. Next, add a worker to it under System.",
+        "Network added. Next, add a worker to it under Workers.",
         model=NewNetwork,
         fields=[Field("name"), Field("cidrs", "Address ranges", _CIDRS_HELP, kind="textarea")],
     )

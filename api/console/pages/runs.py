@@ -251,7 +251,9 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
         targets.append(f"and {unlisted:,} more")
     facts: dict[str, object] = {
         "Targets": targets,
-        "Started by": run.created_by or run.trigger,
+        "Started by": Link(run.created_by, f"/events/{run.event_id}")
+        if run.event_id
+        else run.created_by or run.trigger,
         "Supplied by": describe_suppliers(run),
         "Created": run.created_at,
         "Duration": elapsed(run.started_at, run.closed_at) or "Not started",

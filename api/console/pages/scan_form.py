@@ -73,7 +73,7 @@ async def describe_missing_programs(context: Context) -> str:
     workers = await list_workers(context.access, validate(PageQuery, {"limit": MAX_LIMIT}))
     toolsets = {name for worker in workers.items if worker.status == "online" for name in worker.toolsets}
     if not toolsets:
-        return "None of this workspace's scan workers is online. Add one under System."
+        return "None of this workspace's scan workers is online. Add one under Workers."
     tools = {step.tool_id for each in BUILTIN.values() for step in each.steps if step.is_optional}
     missing = sorted({PROGRAMS[tool][0].name for tool in tools if TOOLS[tool].toolset not in toolsets})
     return f"Your online workers lack {', '.join(missing)}. Runs skip them." if missing else ""

@@ -1,12 +1,15 @@
-"""Console pages for scan workers, waiting jobs and the pauses that keep jobs from starting."""
+"""Console pages for queue and scan workers, waiting jobs and the pauses that keep jobs from starting."""
 
 from functools import partial
+from urllib.parse import quote
 from uuid import UUID
 
 from api.console.components import (
     STATUS,
+    Chips,
     Column,
     Facts,
+    Lines,
     Link,
     Mono,
     Notice,
@@ -14,10 +17,12 @@ from api.console.components import (
     Status,
     Table,
     Text,
+    Toned,
     View,
     id_link,
+    run_tabs,
 )
-from api.console.formatting import duration, humanize, plural
+from api.console.formatting import duration, humanize, plural, with_query
 from api.console.forms import REASON, Done, Field, Form, scope_fields
 from api.console.routing import Context, Reauthentication, action, page
 from api.dependencies import PageQuery
@@ -26,13 +31,16 @@ from api.pauses import routes as pauses
 from api.pauses.schemas import PauseRequest
 from api.schemas import ReasonRequest, ScopeParams, ToolId
 from api.workers import routes as rest
+from runlane.core import names
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.targets.networks import list_networks
 from runlane.registry.fleet.invitations import NewWorkerInvitation
 from runlane.registry.policies.pauses import Pause
-from runlane.registry.runs.queries import Worker
+from runlane.registry.runs.queries import Worker, get_run_summary
+from runlane.registry.runs.step_workers import StepWorkers
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk.step_graph import TASK_PREFIX
 
 
 def _slots(worker: Worker) -> list[str]:
@@ -45,21 +53,93 @@ async def list_workers(context: Context) -> View:
     columns = [
         STATUS,
         Column("Worker", lambda worker: Link(worker.name, f"/workers/{worker.id}"), sort="name"),
-        Column("Slots", _slots),
+        Column("Toolsets and slots", lambda worker: Chips(_slots(worker))),
         Column("Version", "version", "xs"),
         Column("Last heartbeat", "heartbeat_at", "s"),
     ]
-    empty = "No scan workers yet. Choose “Add worker”, or run “runlane worker invite”."
+    empty = "None. Only scans need one: choose “Add scan worker”, or run `runlane worker invite`."
+    scanners = [
+        Table(
+            found.items,
+            columns,
+            title="Scan workers",
+            empty=empty,
+            buttons=["/workers/pause", "/workers/invite"],
+        ),
+        Pager(found.next),
+    ]
+    queue_workers = await _load_queue_workers(context)
     backlog = await _load_backlog(context) if context.can(Permission.JOBS_READ) else []
-    blocks = [Table(found.items, columns, empty=empty), Pager(found.next), *backlog]
-    return View("Workers", blocks, actions=["/workers/pause", "/workers/invite"])
+    has_only_scanners = found.items and not queue_workers.rows
+    blocks = [*scanners, queue_workers] if has_only_scanners else [queue_workers, *scanners]
+    return View("Workers", [*blocks, *backlog])
+
+
+def _link_queue_worker(name: str) -> Link:
+    return Link(name, f"/workers/queue/{quote(name, safe='')}")
+
+
+async def _load_queue_workers(context: Context) -> Table:
+    columns = [
+        STATUS,
+        Column("Worker", lambda each: Lines(_link_queue_worker(each.name), each.modules), "m"),
+        Column("Can run", lambda each: Chips(each.tasks) if each.tasks else "No task is in its queues"),
+        Column("Running", "running", "xs"),
+        Column("Last heartbeat", "heartbeat_at", "s"),
+    ]
+    empty = "None has loaded your tasks and workflows. Start one with `runlane worker queue --app MODULE`."
+    workers = (await rest.list_queue_workers(context.access)).items
+    return Table(workers, columns, title="Queue workers", empty=empty, key="name")
+
+
+@page("/workers/queue/{worker_name}", Permission.WORKERS_READ)
+async def show_queue_worker(context: Context, worker_name: str) -> View:
+    workers = {each.name: each for each in (await rest.list_queue_workers(context.access)).items}
+    worker = require_found(
+        workers.get(worker_name), "worker", worker_name[:100], "A restart gives it a new name."
+    )
+    facts = {
+        "Modules": worker.modules,
+        "Queues": worker.queues or "All",
+        "Running tasks": worker.running,
+        "Last heartbeat": worker.heartbeat_at,
+    }
+    tasks = Table(
+        worker.tasks,
+        [Column("Task", lambda task: Link(task, with_query("/work-items", kind=task)))],
+        title="Can run",
+        empty="None of its tasks is in a queue that it serves.",
+    )
+    return View(worker.name, [Facts(facts), tasks], badges=[Status(worker.status)])
+
+
+def _name_workers(step: StepWorkers) -> object:
+    if step.remedy:
+        return Lines(Toned("No worker", "bad"), step.remedy)
+    if step.run.startswith(TASK_PREFIX):
+        return [_link_queue_worker(name) for name in step.workers]
+    return [Link(name, "/workers") for name in step.workers]
+
+
+@page("/runs/{run_id:uuid}/workers", Permission.WORKERS_READ)
+async def list_run_workers(context: Context, run_id: UUID) -> View:
+    access = context.access
+    access.principal.require(Permission.RUNS_READ)  # The heading has the run's name and key.
+    steps = (await rest.list_run_workers(access, context.resources, run_id)).items
+    run = await get_run_summary(access.conn, access.workspace_id, run_id)
+    columns = [
+        Column("Step", lambda step: Lines(step.step_id, step.run), "m"),
+        Column("Online workers that can run it", _name_workers),
+    ]
+    table = Table(steps, columns, empty="No step of this run needs a worker.", key="step_id", wrap=True)
+    tabs = run_tabs(run_id, is_scan=run.kind != names.TASKS_KIND)
+    return View(f"Workers for {run.name}", [table], badges=[run.key], tabs=tabs)
 
 
 @action(
     "/workers/invite",
     Permission.WORKERS_WRITE,
-    "Add worker",
-    "primary",
+    "Add scan worker",
     reauthentication=Reauthentication.STANDARD,
 )
 async def invite_worker(context: Context) -> Form:
@@ -169,7 +249,6 @@ async def _load_backlog(context: Context) -> list[Table]:
             entries,
             columns,
             title="Waiting jobs",
-            empty="No jobs are waiting.",
             more=Link("All pending jobs", "/jobs?status=pending"),
         ),
         Table(active, pause_columns, title="Pauses", actions=_pause_actions),

@@ -159,7 +159,7 @@ _PAGES: Final = {
     "asset": "/inventory/hosts/{}",
     "blackout": "/policies",
     "dead-letter": "/dead-letters/{}",
-    "definition": "/definitions/{}",
+    "definition": "/workflows/{}",
     "exclusion": "/policies",
     "health": "/health",
     "integration": "/integrations/{}",

@@ -71,7 +71,7 @@ async def set_paused(conn: Connection, lane: str, audit: AuditContext, *, paused
     is_lane = lane_checkpoints.c.lane == lane
     if not await query.execute(conn, statement.where(is_lane, ~_IS_PAUSED if paused else _IS_PAUSED)):
         if not await query.exists(conn, lane_checkpoints, is_lane):
-            raise not_found("lane", lane, "List the lanes with `runlane admin lane status`.")
+            raise not_found("lane", lane, "List the lanes with `runlane event lanes`.")
         return False
     action = AuditAction.LANE_PAUSE if paused else AuditAction.LANE_RESUME
     entry = AuditEntry(action, None, names.lane_subject(lane), ordinal=None, value=lane)
@@ -102,6 +102,15 @@ SELECT b.last_seq, b.published_seq, b.epoch,
 FROM bus_state b
 """
 
+_HEALTH: Final = f"""CASE
+  WHEN c.paused_at IS NOT NULL THEN 'paused'
+  WHEN c.heartbeat_at IS NULL OR c.heartbeat_at < clock_timestamp() - interval '{DOWN_AFTER_S} s'
+  THEN 'down'
+  WHEN r.last_error_at > clock_timestamp() - interval '{FAILING_FOR_S} s' THEN 'failing'
+  WHEN oldest.age_s > {LAGGING_AFTER_S} THEN 'lagging'
+  ELSE 'ok'
+END"""
+
 _LANE_STATUS: Final = f"""
 SELECT c.lane, c.last_seq, c.read_seq, c.lost, c.heartbeat_at,
   greatest(b.last_seq - c.last_seq, 0) AS lag_events, coalesce(oldest.age_s, 0)::float8 AS lag_s,
@@ -113,14 +122,7 @@ SELECT c.lane, c.last_seq, c.read_seq, c.lost, c.heartbeat_at,
    WHERE d.lane = c.lane AND d.status = '{DeadLetterStatus.OPEN}' AND d.workspace_id IS NOT NULL)
     AS dead_letters,
   c.paused_at, c.paused_by, c.pause_reason,
-  CASE
-    WHEN c.paused_at IS NOT NULL THEN 'paused'
-    WHEN c.heartbeat_at IS NULL OR c.heartbeat_at < clock_timestamp() - interval '{DOWN_AFTER_S} s'
-    THEN 'down'
-    WHEN r.last_error_at > clock_timestamp() - interval '{FAILING_FOR_S} s' THEN 'failing'
-    WHEN oldest.age_s > {LAGGING_AFTER_S} THEN 'lagging'
-    ELSE 'ok'
-  END AS health
+  {_HEALTH} AS health
 FROM lane_checkpoints c
 CROSS JOIN bus_state b
 LEFT JOIN lane_reports r ON r.lane = c.lane
@@ -200,6 +202,44 @@ async def get_bus_status(conn: Connection) -> BusStatus:
     # Uses the indexes outbox_by_sequence, outbox_unsequenced and dead_letters_by_status.
     (bus,) = await conn.fetch(_BUS_STATUS)
     return BusStatus(await query.fetch_all(conn, _LANE_STATUS, LaneStatus), *bus.values())
+
+
+@read_model
+class WorkspaceLane:
+    """A lane as one workspace sees it. Its numbers cover only that workspace's events."""
+
+    lane: str
+    health: str = described("`ok`, `failing`, `lagging`, `down` or `paused`.")
+    lag_events: int = described("Events that the lane has yet to handle, including unpublished ones.")
+    lag_s: float = described("Age of the oldest of them, in seconds.")
+    dead_letters: int = described("Number of open dead letters.")
+    heartbeat_at: datetime | None = described("When the lane last reported that it is running.")
+    pause_reason: str | None
+
+
+# Indexes: outbox_by_workspace, outbox_unsequenced_by_workspace.
+_WORKSPACE_LANES: Final = f"""
+SELECT c.lane, {_HEALTH} AS health, coalesce(oldest.events, 0)::bigint AS lag_events,
+  coalesce(oldest.age_s, 0)::float8 AS lag_s,
+  (SELECT count(*) FROM dead_letters d
+   WHERE d.lane = c.lane AND d.status = '{DeadLetterStatus.OPEN}' AND d.workspace_id = $1) AS dead_letters,
+  c.heartbeat_at, c.pause_reason
+FROM lane_checkpoints c
+LEFT JOIN lane_reports r ON r.lane = c.lane
+CROSS JOIN LATERAL (
+  SELECT sum(size) AS events, extract(epoch FROM clock_timestamp() - min(created_at)) AS age_s FROM (
+    SELECT size, created_at FROM outbox_batches WHERE workspace_id = $1 AND last_seq IS NULL
+    UNION ALL
+    SELECT least(size, o.last_seq - c.last_seq), created_at FROM outbox_batches o
+    WHERE workspace_id = $1 AND o.last_seq > c.last_seq) AS unhandled
+) AS oldest
+ORDER BY c.lane
+"""
+
+
+async def list_workspace_lanes(conn: Connection, workspace_id: UUID) -> list[WorkspaceLane]:
+    """Return each lane's state, without anything about other workspaces. `conn` needs the system role."""
+    return await query.fetch_all(conn, _WORKSPACE_LANES, WorkspaceLane, workspace_id)
 
 
 _ENSURE: Final = """

@@ -162,6 +162,10 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     if values or found["kind"] != names.TASKS_KIND:
         fields.append(("TARGETS", ", ".join(values) + (f" and {hidden} more" if hidden else "")))
     fields.append(("STARTED BY", found["created_by"] or found["trigger"]))
+    if found["event_id"]:
+        fields.append(("EVENT", f"runlane event show {found['event_id']}"))
+    fields.append(("DELIVERIES", f"runlane event list --run {found['id']}"))
+    fields.append(("WORKERS", f"runlane worker list --run {found['id']}"))
     if found["successor_id"]:
         fields.append(("RERUN AS", found["successor_id"]))
     fields += [(name.upper(), found[name]) for name in ("key", "timeout_s", "scheduled_at") if found[name]]

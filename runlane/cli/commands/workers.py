@@ -5,27 +5,38 @@ from typing import Annotated, Final
 
 import typer
 
-from runlane.cli.client import Json, open_client
+from runlane.cli.client import Json, get_field, open_client
 from runlane.cli.commands import keys, processes
-from runlane.cli.options import JsonFlag, Limit, Reason, Sort
+from runlane.cli.options import JsonFlag, Limit, Reason, Sort, without_none
 from runlane.cli.output import (
     Column,
-    Listing,
     note,
+    print_all,
     print_created,
-    print_list,
+    print_json,
     print_result,
+    print_rows,
 )
 
-app = typer.Typer(no_args_is_help=True, help="Run workers, and enroll or revoke scan workers.")
+app = typer.Typer(no_args_is_help=True, help="List and run workers, and enroll or revoke scan workers.")
 app.command("queue")(processes.queue)
 app.command("scan")(processes.scan)
 
 COLUMNS: Final = (
-    Column("ID", "id"), Column("WORKER", "name"), Column("STATUS", "status"), Column("NETWORK", "network_id"),
-    Column("TOOLSETS", "toolsets"), Column("NOT POLLING", "not_polling"),
+    Column("ID", "id"), Column("SCAN WORKER", "name"), Column("STATUS", "status"),
+    Column("NETWORK", "network_id"), Column("TOOLSETS", "toolsets"), Column("NOT POLLING", "not_polling"),
     Column("RELEASE", "version"), Column("HEARTBEAT", "heartbeat_at"),
 )  # fmt: skip
+QUEUE_COLUMNS: Final = (
+    Column("QUEUE WORKER", "name"), Column("STATUS", "status"), Column("RUNNING", "running"),
+    Column("HEARTBEAT", "heartbeat_at"), Column("CAN RUN", "tasks"),
+)  # fmt: skip
+STEP_COLUMNS: Final = (
+    Column("STEP", "step_id"),
+    Column("RUNS", "run"),
+    Column("WORKERS", "workers"),
+    Column("REMEDY", "remedy"),
+)
 
 WorkerRef = Annotated[str, typer.Argument(metavar="WORKER", help="Worker ID or ID suffix.")]
 Shared = Annotated[
@@ -62,9 +73,29 @@ def invite(
 
 
 @app.command("list")
-def list_workers(limit: Limit = 50, sort: Sort = None, as_json: JsonFlag = False) -> None:
-    """List the workspace's scan workers."""
-    print_list(Listing("/v1/workers", COLUMNS, limit, sort, as_json))
+def list_workers(
+    run: Annotated[str | None, typer.Option(help="Show who can run each step of this run.")] = None,
+    limit: Limit = 50,
+    sort: Sort = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """List queue workers with their tasks, and scan workers with their toolsets."""
+    with open_client() as client:
+        if run:
+            print_all(f"/v1/runs/{client.resolve('/v1/runs', run)}/workers", STEP_COLUMNS, as_json=as_json)
+            return
+        queue_workers = get_field(client.get("/v1/queue-workers"), "items", list[Json])
+        scanners = list(client.items("/v1/workers", without_none(sort=sort), limit + 1))
+    if as_json:
+        print_json({"items": scanners[:limit], "queue_workers": queue_workers})
+    else:
+        if queue_workers:
+            print_rows(queue_workers, QUEUE_COLUMNS)
+            print()
+        if scanners or not queue_workers:
+            print_rows(scanners[:limit], COLUMNS)
+    if len(scanners) > limit:
+        note(f"Showing the first {limit} scan workers. Increase --limit to see more.")
 
 
 @app.command("revoke")

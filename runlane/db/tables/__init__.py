@@ -4,7 +4,7 @@ The schema is created by the Alembic migrations, and a test checks that these de
 constraints, row-level security, grants, functions and storage parameters appear only in the migrations.
 """
 
-from runlane.db.tables.automation import pending_triggers, schedule_firings, schedules
+from runlane.db.tables.automation import pending_triggers, run_triggers, schedule_firings, schedules
 from runlane.db.tables.base import metadata
 from runlane.db.tables.bus import (
     audit_archives,

@@ -64,6 +64,7 @@ pending_triggers = table(
     required("definition_id", sa.Uuid),
     required("hops", sa.SmallInteger),
     required("event", sa.Text),
+    nullable("event_id", sa.Uuid),
     nullable("rule", sa.SmallInteger),  # Index of the matching `on` entry in the definition.
     nullable("run_id", sa.Uuid),  # The run that caused the event; NULL for a user action.
     nullable("target_id", sa.Uuid),  # Null for an event that gets a run of its own, with `input`.
@@ -80,4 +81,16 @@ pending_triggers = table(
     index("pending_triggers_project", "definition_id, hops, project_id", where="project_id IS NOT NULL"),
     index("pending_triggers_by_definition", "definition_id, hops, queued_at", where="target_id IS NOT NULL"),
     index("pending_triggers_events", "definition_id, id", where="target_id IS NULL"),
+)
+
+# An event that started a run. Events about targets can share one run.
+run_triggers = table(
+    "run_triggers",
+    required("workspace_id", sa.Uuid),
+    required("run_id", sa.Uuid),
+    required("event_id", sa.Uuid),
+    required("queued_at", Timestamp),  # Close to the event's time, which finds it in the outbox.
+    sa.PrimaryKeyConstraint("run_id", "event_id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+    index("run_triggers_event", "event_id"),
 )

@@ -224,9 +224,14 @@ WHERE {event_types_sql("o.entry")} ? $event
   AND coalesce(o.entry -> 'scope' -> 'projects' ? p.id::text, true) {condition}
   AND NOT EXISTS (SELECT FROM {lookup_sql("job_histories", "id = m.run_id")} i
                   WHERE i.workspace_id = $workspace_id AND i.kind = '{names.IMPORT_KIND}')
-RETURNING definition_id, project_id, hops
+RETURNING id, definition_id, project_id, hops
 """
 
+
+_SET_TRIGGER_EVENTS: Final = """
+UPDATE pending_triggers g SET event_id = e.event_id
+FROM unnest($2::bigint[], $3::uuid[]) AS e (id, event_id) WHERE g.workspace_id = $1 AND g.id = e.id
+"""
 
 _QUEUE_ASSET_TRIGGERS: Final = _queue_triggers_sql(
     """unnest($project_ids::uuid[], $asset_ids::uuid[], $run_ids::uuid[], $hops::int[])
@@ -385,3 +390,7 @@ async def _emit_trigger_matches(
         for project_id, definition_id in pairs
     ]
     await outbox.insert(conn, events)
+    if events:
+        by_pair = {pair: event.id for pair, event in zip(pairs, events, strict=True)}
+        event_ids = [by_pair.get((row["project_id"], row["definition_id"])) for row in triggers]
+        await conn.execute(_SET_TRIGGER_EVENTS, workspace_id, [row["id"] for row in triggers], event_ids)

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import delete, update
+from sqlalchemy import update
 
 from runlane.core import names
 from runlane.core.errors import Conflict, Refused
@@ -84,6 +84,12 @@ ON CONFLICT (request_id) DO NOTHING
 _DUE_EVENTS: Final = f"""
 SELECT id, event, hops, input, key, supplied_by FROM pending_triggers g
 WHERE workspace_id = $1 AND definition_id = $2 AND {_IS_DUE} ORDER BY id LIMIT {BATCH_SIZE}
+"""
+
+_ASSIGN_TO_RUN: Final = """
+WITH dequeued AS (DELETE FROM pending_triggers WHERE workspace_id = $1 AND id = $2 RETURNING *)
+INSERT INTO run_triggers (workspace_id, run_id, event_id, queued_at)
+SELECT workspace_id, $3, event_id, queued_at FROM dequeued WHERE event_id IS NOT NULL
 """
 
 
@@ -150,20 +156,20 @@ async def _start_run(conn: Connection, request: StartRun, event: _Event) -> Conf
             await query.execute(conn, update(pending_triggers).where(*is_event).values(key=key))
             return None
         async with conn.transaction():
-            await start_run(conn, request)
+            run_id = (await start_run(conn, request)).run_id
     except Conflict as conflict:
         return conflict
     except Refused as error:
-        await _record_refusal(conn, request, error.describe())
+        run_id = await _record_refusal(conn, request, error.describe())
     except Exception as error:
         if not parking.is_permanent(error):
             raise
-        await _record_refusal(conn, request, parking.summarize_error(error))
-    await query.execute(conn, delete(pending_triggers).where(*is_event))
+        run_id = await _record_refusal(conn, request, parking.summarize_error(error))
+    await conn.execute(_ASSIGN_TO_RUN, request.workspace_id, event.id, run_id)
     return None
 
 
-async def _record_refusal(conn: Connection, request: StartRun, reason: str) -> None:
+async def _record_refusal(conn: Connection, request: StartRun, reason: str) -> UUID:
     """Store a run that fails without running a step, so that the event's data and the reason are kept."""
     run_id = await insert_run(conn, request)
     with suppress(Refused):  # A rerun needs the targets, unless they are the problem.
@@ -173,3 +179,4 @@ async def _record_refusal(conn: Connection, request: StartRun, reason: str) -> N
     await service.set_failure(conn, run_id, f"The run could not start. {reason}")
     await cancel_open_steps(conn, run_id)
     await service.close_run(conn, run_id, RunVerb.FAIL)
+    return run_id

@@ -65,17 +65,15 @@ ON CONFLICT (request_id) DO NOTHING
 """
 
 
-_DEQUEUE: Final = """
-DELETE FROM pending_triggers
+_GROUP: Final = """pending_triggers
 WHERE definition_id = $definition_id AND hops = $hops AND project_id IS NOT DISTINCT FROM $project_id::uuid
-  AND target_id IS NOT NULL
-RETURNING target_id, host, event, rule, project_id
-"""
+  AND target_id IS NOT NULL"""
+
+_DEQUEUE: Final = f"DELETE FROM {_GROUP} RETURNING target_id, host, event, rule, project_id"
 
 # Uses the definition's current triggers, so events queued for a trigger that was since removed do not match.
 # An event about a host scans only that host, and a run never leaves the trigger's scope.
-_MATCHING_TARGETS: Final = f"""
-SELECT DISTINCT t.id AS target_id, chosen.host FROM (SELECT DISTINCT * FROM dequeued) q
+_MATCHES: Final = f"""
 JOIN targets t ON t.id = q.target_id AND t.deleted_at IS NULL
 JOIN workflow_definitions d ON d.id = $definition_id
 CROSS JOIN LATERAL (SELECT d.body -> 'on' -> (q.rule - 1) AS entry) o
@@ -97,6 +95,20 @@ CROSS JOIN LATERAL (
     UNION SELECT a.value FROM {contained_sql("t")} a WHERE q.host IS NULL AND a.gone_at IS NULL) h (host)
   WHERE NOT w.is_whole AND runlane_in_scope(s.scope, t.workspace_id, t.network_id, host)) chosen
 WHERE {event_types_sql("o.entry")} ? q.event
+"""
+
+_MATCHING_TARGETS: Final = f"""
+SELECT DISTINCT t.id AS target_id, chosen.host FROM (SELECT DISTINCT * FROM dequeued) q {_MATCHES}
+"""
+
+_MATCHING_EVENTS: Final = f"""
+SELECT q.event_id, min(q.queued_at) FROM (SELECT * FROM {_GROUP} AND event_id IS NOT NULL) q {_MATCHES}
+GROUP BY q.event_id
+"""
+
+_RECORD_EVENTS: Final = """
+INSERT INTO run_triggers (workspace_id, run_id, event_id, queued_at)
+SELECT $1, $2, * FROM unnest($3::uuid[], $4::timestamptz[])
 """
 
 
@@ -142,7 +154,10 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> N
                 selection=TargetSelection(_MATCHING_TARGETS, key._asdict(), cte=_DEQUEUE),
                 may_be_empty=False,  # No event was in the trigger's scope then.
             )
-            await start_run(conn, request)
+            matching = await query.fetch_records(conn, _MATCHING_EVENTS, **key._asdict())
+            run_id = (await start_run(conn, request)).run_id
+            if matching:
+                await conn.execute(_RECORD_EVENTS, saved.workspace_id, run_id, *zip(*matching, strict=True))
     except Conflict:
         raise
     except Refused as error:

@@ -53,7 +53,7 @@ VERSION_ORDERS: Final[Orders] = {"version": (definition_versions.c.version,)}
 
 _IS_LIVE: Final = workflow_definitions.c.deleted_at.is_(None)
 LIVE_DEFINITIONS: Final = select(workflow_definitions).where(_IS_LIVE)
-_HINT: Final = "See `runlane config definition list`."
+_HINT: Final = "See `runlane workflow list`."
 
 
 @dataclass(frozen=True, slots=True)

@@ -544,6 +544,13 @@ async def list_step_results(
     return await fetch_page(conn, statement, _RESULT_ORDERS, page, StepResult)
 
 
+async def get_run_keys(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> dict[UUID, str]:
+    """Return the keys of those runs that have one, by run id."""
+    run = job_histories.c
+    statement = select(run.id, run.key).where(run.workspace_id == workspace_id, query.any_of(run.id, run_ids))
+    return {run_id: key for run_id, key in await query.fetch_records(conn, statement) if key}
+
+
 _FIRST_TARGETS: Final = """
 SELECT run.id, ARRAY(
   SELECT (SELECT value FROM targets WHERE workspace_id = $1 AND id = target_id) FROM run_targets

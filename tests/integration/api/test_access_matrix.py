@@ -35,16 +35,16 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 # The expected permissions are stated here, independently of the routes that declare them.
 PERMISSION_FAMILIES = {
     "targets": "sources targets projects networks related-domains",
-    "runs": "runs schedules definitions secrets imports",
+    "runs": "runs schedules definitions workflows secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
     "inventory": "hosts services urls findings screenshots report progress statistics workspace",
     "advisories": "advisories",
-    "events": "events dead-letters",
+    "events": "events lanes dead-letters",
     "notifications": "notifications",
     "integrations": "integrations deliveries",
     "work_items": "work-items",
-    "workers": "workers worker-invitations",
+    "workers": "workers queue-workers worker-invitations",
 }
 """The resources that `<family>:read` shows and `<family>:write` changes."""
 
@@ -71,6 +71,7 @@ PATH_PERMISSIONS = {
     "/v1/platform/metrics": "platform:metrics",
     "/v1/runs/{run_id}/diff": "inventory:read",
     "/v1/runs/{run_id}/totals": "inventory:read",
+    "/v1/runs/{run_id}/workers": "workers:read",
     "/v1/targets/{target_id}/summary": "inventory:read",
 }
 TOOL_ROUTES = {
@@ -138,7 +139,7 @@ def authenticated_operations(api: ApiHarness) -> list[tuple[str, str]]:
 
 def unknown_ids() -> Mapping[str, str]:
     fixed = {"slug": "none", "name": "none", "step_id": "none", "lane": "none", "subject": "CVE-2099-0001"}
-    return defaultdict(lambda: str(uuid4()), fixed | {"sequence": "987654320", "revision": "1"})
+    return defaultdict(lambda: str(uuid4()), fixed | {"event": "987654320", "revision": "1"})
 
 
 async def call(

@@ -37,7 +37,7 @@ async def test_workflow_is_scheduled_without_a_target_and_shown_in_order(
     (path := tmp_path / "a.yaml").write_text(
         f"name: a\njobs: {{first: {{{wait}}}, b: {{{wait}, needs: first}}}}"
     )
-    saved = await terminal.run("config", "definition", "save", str(path))
+    saved = await terminal.run("workflow", "save", str(path))
     created = await terminal.run(
         *["schedule", "create", "s", "-d", "a", "--cron", "@daily", "--input", "n:=1", "--json"]
     )
@@ -218,7 +218,7 @@ async def test_targets_are_accepted_by_value(terminal: Terminal) -> None:
 
 async def test_not_found_errors_name_the_value_and_a_remedy(terminal: Terminal) -> None:
     unknown = "01a22b9e-c457-7bd8-b8fa-c14ea718b892"
-    shown = ("run", "job", "project", "config definition", "work")
+    shown = ("run", "job", "project", "workflow", "work")
     deleted = ("target", "target network", "target source", "schedule", "integration")
     cases = [(group, "show", value) for group in shown for value in (unknown, "missing")]
     cases += [(group, "delete", value) for group in deleted for value in (unknown, "missing")]
@@ -273,5 +273,5 @@ async def test_run_links_to_the_temporal_ui(terminal: Terminal, monkeypatch: pyt
 
 
 async def test_builtin_definition_is_listed_and_shown(terminal: Terminal) -> None:
-    assert "domain_discovery" in (await terminal.run("config", "definition", "list")).out
-    assert "dnsprobe" in (await terminal.run("config", "definition", "show", "domain_discovery")).out
+    assert "domain_discovery" in (await terminal.run("workflow", "list")).out
+    assert "dnsprobe" in (await terminal.run("workflow", "show", "domain_discovery")).out

@@ -29,7 +29,7 @@ BY_ID = (
     "api GET workers/{worker_id}",
     "api GET dead-letters/{letter_id}",
     "api GET operations/{operation_id}",
-    "config definition show {definition_id}",
+    "workflow show {definition_id}",
     "api DELETE blackouts/{window_id}",
     "policy exclusion rm {exclusion_id}",
     "api DELETE notifications/mutes/{mute_id}",
@@ -104,17 +104,15 @@ async def test_definition_can_be_edited_and_saved_as_shown(
     terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("VISUAL", "sed -i s/builtin_only/mine/")
-    first = (await terminal.run("config", "definition", "edit", "builtin_only", "--json")).json
-    for version, options in enumerate(([], ["--json"]), 2):
-        (terminal.cwd / "shown").write_text(
-            (await terminal.run("config", "definition", "show", "mine", *options)).out
-        )
-        saved = (await terminal.run("config", "definition", "save", "shown", "--json")).json
+    first = (await terminal.run("workflow", "edit", "builtin_only", "--json")).json
+    for version, options in enumerate((["--yaml"], ["--json"]), 2):
+        (terminal.cwd / "shown").write_text((await terminal.run("workflow", "show", "mine", *options)).out)
+        saved = (await terminal.run("workflow", "save", "shown", "--json")).json
         assert (saved["version"], saved["body"]) == (version, first["body"])
 
     monkeypatch.setenv("VISUAL", "sed -i s/dnsprobe/typo/")
     monkeypatch.setattr("tempfile.tempdir", str(terminal.cwd))
-    refused = await terminal.run("config", "definition", "edit", "mine")
+    refused = await terminal.run("workflow", "edit", "mine")
     [kept] = terminal.cwd.glob("*.yaml")
     assert (refused.code, str(kept) in refused.err) == (ExitCode.REFUSED, True)
 

@@ -44,7 +44,7 @@ async def test_saving_warns_of_an_unknown_task(terminal: Terminal, tmp_path: Pat
     file = tmp_path / "order.yaml"
     file.write_text('name: order\njobs: {ship: {run: "task:shop.shpi"}}')
 
-    saved = await terminal.run("config", "definition", "save", str(file))
+    saved = await terminal.run("workflow", "save", str(file))
 
     assert saved.code == 0
     assert "warning: No worker has loaded the task 'shop.shpi'" in saved.err

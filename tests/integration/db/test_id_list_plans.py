@@ -220,9 +220,11 @@ async def run_id(pool: Pool, new: UUID) -> UUID:
 async def test_run_end_reads_the_targets_only_if_a_trigger_matches(pool: Pool, run_id: UUID) -> None:
     statement = ("run_targets", trigger_queue._QUEUE_RUN_END)
 
-    assert await count_rows_read(pool, *statement, run_id=run_id, event="run.completed") == 0
+    assert await count_rows_read(pool, *statement, run_id=run_id, event="run.completed", event_id=None) == 0
     # One more row tells whether the run has any targets.
-    assert await count_rows_read(pool, *statement, run_id=run_id, event="run.failed") == ROWS + 1
+    assert (
+        await count_rows_read(pool, *statement, run_id=run_id, event="run.failed", event_id=None) == ROWS + 1
+    )
     assert await pool.fetchval("SELECT count(*) FROM pending_triggers WHERE run_id = $1", run_id) == ROWS
 
 
@@ -234,7 +236,7 @@ async def test_run_end_looks_up_each_target_by_id(
         workspace_transaction(api_pool, new) as conn,
     ):
         read = await count_rows_read(
-            conn, "targets", trigger_queue._QUEUE_RUN_END, run_id=run_id, event="run.failed"
+            conn, "targets", trigger_queue._QUEUE_RUN_END, run_id=run_id, event="run.failed", event_id=None
         )
 
     assert read == ROWS

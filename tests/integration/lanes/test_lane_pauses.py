@@ -221,7 +221,7 @@ async def test_cli_pauses_lanes_and_purges_unroutable_entries(
         listed = await terminal.api("GET platform/dead-letters")
         await until(lambda: _is_gone(pool, redis))
         paused = await terminal.api("POST platform/lanes/audit/pause -f reason='a move'")
-        status = await terminal.run("admin", "lane", "status")
+        status = await terminal.run("event", "lanes", "--platform")
         again = await terminal.api("POST platform/lanes/audit/pause")
         resumed = await terminal.api("POST platform/lanes/audit/resume")
 

@@ -2,7 +2,6 @@
 
 from typing import Final
 
-from tests.support.console.client import MEMBER
 from tests.support.console.seed import HOSTILE
 
 CONTENT: Final = {
@@ -31,8 +30,8 @@ CONTENT: Final = {
     "/sources/{source_id}": "https://example.com/hosts.txt",
     "/projects": "Shop",
     "/projects/{project_id}": "Domains shop.acme.test",
-    "/definitions": "lack httpx, nmap, nuclei, subfinder.",
-    "/definitions/{definition_id}": "name: weekly jobs: subdomains:",
+    "/workflows": "lack httpx, nmap, nuclei, subfinder.",
+    "/workflows/{definition_id}": "name: weekly jobs: subdomains:",
     "/targets": "127.8.0.0/28",
     "/targets/{target_id}": "Critical 1 High 1 Medium 1 Low 4 Hosts 4 Services 8",
     "/targets/{target_id}/records": "shop.acme.test A 127.9.0.2",
@@ -52,7 +51,7 @@ CONTENT: Final = {
     "/workers?limit=1": "nmap Firewall maintenance",
     "/work-items": "The PDF is encrypted.",
     "/work-items/{pending_item_id}": "Blocked by",
-    "/health": "projection",
+    "/health": "Published events",
     "/dead-letters": "job.failed integrations ValueError: no",
     "/dead-letters/{letter_id}": "Attempts 5",
     "/integrations": "Active SIEM",
@@ -61,8 +60,16 @@ CONTENT: Final = {
     "/members": "bo@acme.test Invited by test (key) analysts All ○ Invited",
     "/members?limit=50": "Sessions Member Link issued by",
     "/keys": "CI pipeline",
-    "/audit": f"member.sign_in {MEMBER}",
-    "/audit/{sequence}": "All events of this subject",
+    "/events": "2 dead letters in the integrations lane",
+    "/events?audited=true": "member.sign_in",
+    "/events?run={run_id}": "workflow.run.completed",
+    "/events/{sequence}": "All events of this subject",
+    "/events/{event_id}": "CloudEvent",
+    "/lanes": "projection Updates the statistics",
+    "/workflows/builtin/{builtin_name}": "dnsprobe",
+    "/workflows/{definition_id}/versions/{version}": "name: weekly jobs: subdomains:",
+    "/workers/queue/{worker_name}": "Modules shop Queues All",
+    "/runs/{run_id}/workers": f"ports portprobe edge-01{HOSTILE}",
 }
 """Text that each page shows in a workspace seeded with `HOSTILE`."""
 SELECTIONS: Final = {

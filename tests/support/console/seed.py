@@ -19,6 +19,7 @@ from runlane.registry.jobs.dispatch import DispatchRequest
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.runs.advance import AdvanceRequest
 from runlane.scanning.tools.outcomes import Outcome
+from runlane.work.applications import register_kinds
 from runlane.workspaces import members
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.bus.inboxes import add_key, notify, sequence_events
@@ -29,6 +30,7 @@ from tests.support.knowledge.advisories import osv
 from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.run_driver import RunDriver
+from tests.support.registry.task_steps import KINDS
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 from tests.support.work.work_queue_harness import QueueHarness, item
 
@@ -94,6 +96,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
         member = await members.save_member(conn, workspace_id, MEMBER, members.OPERATORS)
         for lane in ("audit", "integrations", "notifications", "projection"):
             await checkpoints.ensure(conn, lane, from_oldest=True)
+        await register_kinds(conn, KINDS[:1], "shop-1.0123456789ab", ["shop"])
     await add_key(pool, api.settings, workspace_id, f"CI pipeline{label}", ["runs:read", "runs:write"])
     await insert_session(pool, str(member.id))
     await insert_session(pool, await post("/members", email="bo@acme.test", group="analysts"))
@@ -163,6 +166,9 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     sequence = await pool.fetchval(
         "SELECT max(bus_seq) FROM audit_events WHERE workspace_id = $1", workspace_id
     )
+    event_id = await pool.fetchval("SELECT event_id FROM audit_events WHERE bus_seq = $1", sequence)
+    ids |= {"event_id": str(event_id), "worker_name": "shop-1.0123456789ab"}
+    ids |= {"builtin_name": "builtin_only", "version": "1"}
     return ids | {"sequence": str(sequence), "other_target_id": other_target, "address": "127.9.0.2"}
 
 

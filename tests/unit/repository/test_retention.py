@@ -61,7 +61,7 @@ KEPT_BECAUSE = {
         advisories advisory_ranges knowledge_subjects knowledge_names knowledge_slots knowledge_claims
         knowledge_articles""",
     "The specification keeps runs, because findings refer to them.": """
-        job_histories run_targets run_hosts run_steps run_needs""",
+        job_histories run_targets run_hosts run_triggers run_steps run_needs""",
     "A trigger deletes them when their step ends.": "step_hosts",
     "They name the archived objects.": "audit_archives",
 }

@@ -50,7 +50,7 @@ def test_only_personal_routes_need_no_permission_and_changes_need_a_write_permis
     assert {
         route.path for route in ROUTES if route.is_action and str(route.permission).endswith(":read")
     } == {
-        "/audit/export",
+        "/events/export",
         "/report",
         "/notifications/read",
         "/notifications/read-all",

@@ -28,6 +28,12 @@ SAMPLE_PAGES: Final = (
     "/targets/{target_id}",
     "/advisories/article?subject=DB-1",
     "/jobs/{pending_job_id}",
+    "/workflows",
+    "/workflows/{definition_id}",
+    "/events",
+    "/events/{sequence}",
+    "/lanes",
+    "/workers",
 )
 """Pages that together use every component."""
 SAMPLE_FORMS: Final = ("/findings/triage", "/runs/new")

@@ -77,10 +77,10 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/sources/{source_id}/edit", {"interval_hours": "24"}, "Hours between syncs 24"),
     ("/sources/{source_id}/sync", {}, "Sync started."),
     ("/sources/{source_id}/delete", {}, "not registrar"),
-    ("/definitions/new", {"definition": "name: dns\njobs:\n  a:\n    run: dnsprobe"}, "name: dns"),
-    ("/definitions/copy?original=domain_discovery", {}, "run: nuclei"),
-    ("/definitions/{definition_id}/edit", {}, "Saved version 2."),
-    ("/definitions/{definition_id}/delete", {}, "not weekly"),
+    ("/workflows/new", {"definition": "name: dns\njobs:\n  a:\n    run: dnsprobe"}, "name: dns"),
+    ("/workflows/copy?original=domain_discovery", {}, "run: nuclei"),
+    ("/workflows/{definition_id}/edit", {}, "Saved version 2."),
+    ("/workflows/{definition_id}/delete", {}, "not weekly"),
     (
         "/advisories/publications/new",
         {"uri": "https://example.com/a.json"},
@@ -133,8 +133,8 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
     ("/jobs/cancel-all?tool=webcrawl", {}, "Cancelled 1 job."),
     ("/work-items/retry-all?kind=none", {}, "Queued 0 work items."),
     ("/work-items/cancel-all?label=advisories/nginx.pdf", {}, "Cancelled 1 work item."),
-    ("/health/lanes/audit/pause", {}, "Paused audit"),
-    ("/health/lanes/audit/resume", {}, "not Paused audit"),
+    ("/lanes/audit/pause", {}, "Paused audit"),
+    ("/lanes/audit/resume", {}, "not Paused audit"),
     ("/dead-letters/redrive?ids={letter_id}", {}, "Redrive requested job.failed"),
     ("/dead-letters/redrive-all?lane=integrations", {}, "Redriving 1 dead letter."),
     ("/dead-letters/purge?ids={letter_id}", {}, "Deleted 1 dead letter."),
@@ -206,7 +206,7 @@ STEPS: Final[list[tuple[str, dict[str, str], str]]] = [
 ]
 """In order: a form, its input, and text that the resulting page has or, after `not`, lacks."""
 UPLOADS: Final = {"/runs/import", "/advisories/publications/upload", "/sources/upload"}
-DOWNLOADS: Final = {"/audit/export", "/report"}
+DOWNLOADS: Final = {"/events/export", "/report"}
 NEED_CODES: Final = {
     "/account/totp/add",
     "/account/totp/remove",
@@ -216,7 +216,7 @@ NEED_CODES: Final = {
 }
 """Covered by `test_second_factors.py`."""
 NEED_STEPS: Final = {
-    "/definitions/{definition_id:uuid}/start",
+    "/workflows/{definition_id:uuid}/start",
     "/runs/{run_id:uuid}/rerun-failed",
     *(
         f"/runs/{{run_id:uuid}}/steps/{{step_id}}/{verb}"
@@ -274,7 +274,7 @@ async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(
         ("/policies/exclusions/new", {"host": "10.0.0.1-9", "allow_unknown_hosts": "true"}, "host"),
         ("/policies/blackouts/weekly", {"time_zone": "Mars"}, "time_zone"),
         ("/projects/new", {"name": "n", "port": "80, http"}, "port"),
-        ("/definitions/new", {"definition": "jobs: ["}, "definition"),
+        ("/workflows/new", {"definition": "jobs: ["}, "definition"),
         ("/keys/new", {"name": "k", "permissions": "runs:read", "days": "0"}, "days"),
         ("/integrations/new/webhook", {"name": "w", "config_url": "ftp://x"}, "config_url"),
         (
@@ -332,15 +332,15 @@ async def test_audit_export_is_filtered_escaped_bounded_and_audited(
     async with signed_in(api, caller.workspace_id, subject="=1+1") as client:
         await client.submit("/workers/pause")
         await run_lanes(api)
-        response = await client.submit("/audit/export", {"actor": "=1+1"})
+        response = await client.submit("/events/export", {"actor": "=1+1"})
         assert response.headers["content-disposition"].startswith("attachment")
         rows = [(row["action"], row["actor"]) for row in csv.DictReader(response.text.splitlines())]
         assert rows == [("member.sign_in", "'=1+1"), ("pause.set", "'=1+1")]
         await run_lanes(api)
-        exported = (await client.submit("/audit/export?action=audit.", {"format": "ndjson"})).json()
+        exported = (await client.submit("/events/export?action=audit.", {"format": "ndjson"})).json()
         assert (exported["actor"], exported["data"]["events"]) == ("=1+1", 2)
         monkeypatch.setattr("runlane.workspaces.audit_trail.MAX_EXPORT_EVENTS", 2)
-        assert "shorter period" in text_of(await client.submit("/audit/export"))
+        assert "shorter period" in text_of(await client.submit("/events/export"))
 
 
 async def test_edit_keeps_the_settings_that_the_form_lacks(caller: Caller, console: ConsoleClient) -> None:

@@ -15,7 +15,7 @@ from runlane.workspaces import api_keys, members
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.api_resources import worker_bodies
 from tests.support.cli import Terminal
-from tests.support.console.client import MEMBER, ConsoleClient, anonymous, signed_in, text_of
+from tests.support.console.client import MEMBER, ConsoleClient, anonymous, select, signed_in, text_of
 from tests.support.console.seed import run_lanes
 from tests.support.waiting import until
 
@@ -204,9 +204,10 @@ async def test_session_from_anothers_link_is_audited_under_both_names(
         await create_key(impostor)
         assert f"This one {EVE}" in text_of(await impostor.open("/account"))
     await run_lanes(api)
-    log = text_of(await eve.open(f"/audit?actor={EVE}"))
-    assert f"member.sign_in {RAY} via {EVE}" in log
-    assert f"api_key.created {RAY} via {EVE}" in log
+    for audited in ("true", "false"):
+        rows = select(await eve.open(f"/events?actor={EVE}&audited={audited}"), "tbody tr")
+        actions = {row.text().split()[0] for row in rows if f"{RAY} via {EVE}" in row.text()}
+        assert {"member.sign_in", "api_key.created"} <= actions
 
 
 async def test_sessions_are_listed_and_ended_from_the_cli(

@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from api.console.routing import NAVIGATION
+from api.health.model import CheckLevel, CheckResult
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import MEMBER, ConsoleClient, links_of, select, text_of
 
@@ -128,12 +129,13 @@ async def test_filters_count_their_matches(
 
 
 @pytest.mark.usefixtures("ids")
-async def test_every_list_in_the_menu_can_be_downloaded(console: ConsoleClient) -> None:
-    for path in {path for paths in NAVIGATION.values() for path in paths} - {"/", "/screenshots", "/audit"}:
+async def test_every_list_in_the_menu_can_be_downloaded(api: ApiHarness, console: ConsoleClient) -> None:
+    api.app.state.resources.health.results = [CheckResult("postgres", CheckLevel.OK, "Reachable.")]
+    for path in {path for paths in NAVIGATION.values() for path in paths} - {"/", "/screenshots", "/events"}:
         rows = await download(console, path)
         assert rows, path
         assert not re.search(r"[A-Z]\w+\(\w+=", str(rows)), path  # A component that was not converted.
-    for path in ("/audit?_csv=1", "/runs?_csv=0", "/runs?_csv=x"):
+    for path in ("/events?_csv=2", "/runs?_csv=0", "/runs?_csv=x"):
         assert (await console.http.get(path)).status_code == 400
 
 

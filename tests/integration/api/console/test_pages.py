@@ -68,7 +68,7 @@ async def test_every_page_shows_its_data_as_text(console: ConsoleClient, ids: di
     assert screenshot.content.startswith(b"\x89PNG")
     assert screenshot.headers["content-type"] == "image/png"
     assert_headers(screenshot, "sandbox")
-    for download in (await console.submit("/report"), await console.submit("/audit/export")):
+    for download in (await console.submit("/report"), await console.submit("/events/export")):
         assert download.headers["content-disposition"].startswith("attachment")
         assert_headers(download, "sandbox")
     for path, rows in SEARCHES.items():
@@ -140,12 +140,12 @@ async def test_unusable_filters_are_named(console: ConsoleClient) -> None:
         "/runs?_loop_vars=1": "_loop_vars",  # Reserved as a keyword argument in templates.
         "/jobs?after=x": "after",
         "/jobs?sort=size": "sort",
-        "/audit?limit=0": "limit",
+        "/events?limit=0": "limit",
     }
     for path, name in cases.items():
         response = await console.http.get(path)
         assert (response.status_code, text_of(response, ".notice strong")) == (400, f"{name}:"), path
-    for path in ("/nowhere", "/runs/1", f"/audit/{10**30}", "/health/lanes/%00/pause", "/static/app.py"):
+    for path in ("/nowhere", "/runs/1", f"/events/{10**30}", "/lanes/%00/pause", "/static/app.py"):
         response = await console.http.get(path)
         assert response.status_code == 404, path
         assert_safe(response)

@@ -54,7 +54,7 @@ async def test_member_starts_refuses_reruns_and_approves_a_release(
         signed_in(api, caller.workspace_id, "analysts", "bo") as analyst,
     ):
         await caller.http.put("/v1/definitions", json={"definition": {"name": "release", "jobs": RELEASE}})
-        (form,) = (link for link in links_of(await analyst.open("/definitions")) if link.endswith("/start"))
+        (form,) = (link for link in links_of(await analyst.open("/workflows")) if link.endswith("/start"))
         assert text_of(await analyst.submit(form, {"input": "[1]"}), "#field-input-note.error")
         path = (await analyst.submit(form, {"input": '{"version": "1.4"}'})).url.path.removeprefix("/console")
         run_id = path.rpartition("/")[2]
@@ -165,7 +165,7 @@ async def test_declared_inputs_are_the_start_form(
         "note": {"type": "string", "required": False},
     }
     definition_id = await save(caller, "release", jobs={"gate": {"run": "approval"}}, inputs=inputs)
-    form = f"/definitions/{definition_id}/start"
+    form = f"/workflows/{definition_id}/start"
     values = {"input_name": "1.4", "input_replicas": "3", "input_share": "0.5", "input_regions": '["eu"]'}
 
     assert text_of(await console.open(form), "#field-input_name-note") == "Such as v1."

@@ -33,7 +33,7 @@ async def test_a_refused_range_leads_to_the_page_on_which_an_operator_allows_it(
 async def test_validating_a_definition_names_its_errors_and_saves_nothing(
     api: ApiHarness, console: ConsoleClient
 ) -> None:
-    invalid = await console.submit("/definitions/new", {"definition": DEFINITION + "x", "_validate": "true"})
+    invalid = await console.submit("/workflows/new", {"definition": DEFINITION + "x", "_validate": "true"})
     assert "jobs.names.run:" in text_of(invalid, ".error")
     valid = await console.submit(invalid, {"definition": DEFINITION, "_validate": "true"})
     assert "No errors found" in text_of(valid)
@@ -44,9 +44,9 @@ async def test_validating_a_definition_names_its_errors_and_saves_nothing(
 async def test_the_editor_does_not_overwrite_a_version_that_it_did_not_show(
     api: ApiHarness, console: ConsoleClient
 ) -> None:
-    saved = await console.submit("/definitions/new", {"definition": DEFINITION})
+    saved = await console.submit("/workflows/new", {"definition": DEFINITION})
     assert "Choose another name" in text_of(
-        await console.submit("/definitions/new", {"definition": DEFINITION})
+        await console.submit("/workflows/new", {"definition": DEFINITION})
     )
     editor = await console.open(f"{saved.url}/edit")
     await console.submit(editor)

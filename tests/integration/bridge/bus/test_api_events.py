@@ -235,7 +235,7 @@ async def test_cli_shows_events_and_dead_letters(
             terminal.api(f"GET events/{newest}"),
             terminal.api("GET dead-letters"),
             terminal.api("POST dead-letters/redrive -f lane=audit"),
-            terminal.run("admin", "lane", "status"),
+            terminal.run("event", "lanes", "--platform"),
         )
 
     assert json.loads(listed.out)["items"][0]["sequence"] == newest

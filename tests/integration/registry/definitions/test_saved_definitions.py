@@ -85,7 +85,7 @@ async def test_cli_accepts_definition_names(api: ApiHarness, caller: Caller, tmp
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         started = await terminal.run("run", "start", "-t", "lab.test", "--definition", "deep look", "--json")
         versions = await terminal.api("GET definitions/@last/versions")
-        shown = await terminal.run("config", "definition", "show", "deep look", "--json")
+        shown = await terminal.run("workflow", "show", "deep look", "--json")
 
     assert started.code == 0, started.err
     assert [item["version"] for item in json.loads(versions.out)["items"]] == [1]

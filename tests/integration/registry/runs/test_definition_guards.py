@@ -44,7 +44,7 @@ async def test_saving_the_console_and_doctor_warn_of_a_join_around_an_approval(r
     assert in_schedule.detail.startswith("Schedule 'daily'")
     assert in_definition.detail.endswith(warning)
     async with signed_in(runs.api, runs.caller.workspace_id, "viewers", "bo") as console:
-        assert warning.partition("`")[0] in text_of(await console.open(f"/definitions/{saved['id']}"))
+        assert warning.partition("`")[0] in text_of(await console.open(f"/workflows/{saved['id']}"))
 
 
 async def test_subscribing_needs_the_right_to_read_events(analyst: Runs) -> None:

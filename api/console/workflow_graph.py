@@ -1,0 +1,45 @@
+"""The graph of a workflow's steps, laid out like that of a run that has not started."""
+
+from dataclasses import dataclass
+from uuid import UUID
+
+from api.console.components import Block
+from api.console.step_graph import Graph, lay_out
+from runlane.registry.definitions.model import Definition, StepDefinition
+from runlane.registry.lifecycle.states import StepStatus
+from runlane.registry.lifecycle.status_text import DisplayStatus
+from runlane.registry.runs.queries import Step
+
+
+@dataclass(frozen=True)
+class WorkflowGraph(Block):
+    """A diagram of steps without statuses or links."""
+
+    layout: Graph
+
+
+def lay_out_workflow(definition: Definition) -> WorkflowGraph:
+    return WorkflowGraph(lay_out([_as_waiting(step) for step in definition.steps], UUID(int=0)))
+
+
+def _as_waiting(step: StepDefinition) -> Step:
+    return Step(
+        step_id=step.step_id,
+        name=step.name,
+        tool_id=step.tool_name,
+        status=StepStatus.WAITING,
+        display_status=DisplayStatus.NOT_STARTED,
+        status_text="",
+        waits_until=None,
+        needs=list(step.needs),
+        condition=step.condition,
+        copied_from=None,
+        task=step.task,
+        for_each=step.for_each,
+        settlement=None,
+        message=None,
+        result=None,
+        jobs={},
+        opened_at=None,
+        closed_at=None,
+    )

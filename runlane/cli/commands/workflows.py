@@ -1,0 +1,186 @@
+"""The `runlane workflow` commands."""
+
+import os
+import shlex
+import subprocess
+from graphlib import TopologicalSorter
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Annotated, Any, Final
+
+import typer
+
+from runlane.cli.client import Json, console_url, get_field, match_id, open_client
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import JsonFlag, Reason, read_definition
+from runlane.cli.output import (
+    Column,
+    note,
+    print_fields,
+    print_items,
+    print_json,
+    print_result,
+    print_rows,
+)
+from runlane.core.errors import RunlaneError
+
+app = typer.Typer(no_args_is_help=True, help="List and save workflows, and see their triggers and runs.")
+
+PATH: Final = "/v1/definitions"
+RECENT_ROWS: Final = 5
+COLUMNS: Final = (
+    Column("NAME", "name"), Column("VERSION", "version"), Column("TRIGGERS", "triggers"),
+    Column("WAITING EVENTS", "waiting_events"), Column("RUNS IN 7 DAYS", "runs"), Column("OPEN", "open"),
+    Column("FAILURE RATE", "failure_rate"), Column("MEDIAN DURATION", "median"),
+)  # fmt: skip
+STEP_COLUMNS: Final = (
+    Column("STEP", "step"),
+    Column("RUNS", "run"),
+    Column("AFTER", "needs"),
+    Column("UNDOES", "undoes"),
+)
+VERSION_COLUMNS: Final = (
+    Column("RECENT VERSION", "version"),
+    Column("SAVED", "saved_at"),
+    Column("BY", "saved_by"),
+)
+RUN_COLUMNS: Final = (
+    Column("RECENT RUN", "id"),
+    Column("STATUS", "status"),
+    Column("KEY", "key"),
+    Column("CREATED", "created_at"),
+)
+
+DefinitionName = Annotated[str, typer.Argument(help="Workflow name, ID or @last.")]
+
+
+@app.command("save")
+def save(
+    file: Annotated[str, typer.Argument(help="A YAML or JSON file, or - for standard input.")],
+    as_json: JsonFlag = False,
+) -> None:
+    """Save a new version of a workflow.
+
+    If the definition lists events under its `on` key, those events start the run automatically.
+    """
+    with open_client() as client:
+        saved = client.put(PATH, {"definition": read_definition(f"@{file.removeprefix('@')}")})
+    print_result(saved, f"Saved workflow {saved['name']}, version {saved['version']}.", as_json=as_json)
+    for warning in get_field(saved, "warnings", list[str]):
+        note(f"warning: {warning}")
+
+
+@app.command("edit")
+def edit(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> None:
+    """Open a workflow in $VISUAL or $EDITOR and save it. Rename a built-in one to save a copy."""
+    import yaml
+
+    text = yaml.safe_dump(_find(definition)["body"], sort_keys=False)
+    with NamedTemporaryFile("w", suffix=".yaml", delete=False) as file:
+        file.write(text)
+    path, editor = Path(file.name), os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
+    hint = f"edit {path}, then runlane workflow save {path}"
+    try:
+        subprocess.run([*shlex.split(editor), path], check=True)  # The user's own editor.
+    except (OSError, ValueError, subprocess.CalledProcessError) as error:
+        raise CommandError(f"The editor {editor!r} failed: {error}", ExitCode.USAGE, hint=hint) from error
+    try:
+        if path.read_text() == text:
+            note("Nothing was changed.")
+        else:
+            save(str(path), as_json)
+    except (CommandError, RunlaneError):
+        note(f"Your changes are not saved. To keep them, {hint}")
+        raise
+    path.unlink()
+
+
+@app.command("list")
+def list_workflows(as_json: JsonFlag = False) -> None:
+    """List the saved and built-in workflows, with their triggers, failure rates and durations."""
+    print_items([each if as_json else _to_row(each) for each in _load_all()], COLUMNS, as_json=as_json)
+
+
+@app.command("show")
+def show(
+    definition: DefinitionName = "@last",
+    as_yaml: Annotated[
+        bool, typer.Option("--yaml", help="Print the definition, which `save` accepts.")
+    ] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Show a workflow's steps, triggers, versions and recent runs."""
+    import yaml
+
+    found = _find(definition)
+    if as_json:
+        print_json(found)
+    elif as_yaml:
+        print(f"# Version {found['version']} of {found['id']}" if found["id"] else "# Built in")
+        print(yaml.safe_dump(found["body"], sort_keys=False), end="")
+    else:
+        _print_overview(found)
+
+
+def _print_overview(workflow: dict[str, Any]) -> None:
+    name = workflow["name"]
+    with open_client() as client:
+        runs = list(client.items("/v1/runs", {"name": name}, RECENT_ROWS))
+        versions = (
+            list(client.items(f"{PATH}/{workflow['id']}/versions", limit=RECENT_ROWS))
+            if workflow["id"]
+            else []
+        )
+    row = _to_row(workflow)
+    url = console_url(f"/workflows/{workflow['id'] or f'builtin/{name}'}")
+    print_fields([*((column.heading, row[column.key]) for column in COLUMNS), ("CONSOLE", url)])
+    jobs = workflow["body"]["jobs"]
+    order = TopologicalSorter({key: step.get("needs", ()) for key, step in jobs.items()}).static_order()
+    steps = [{"step": key, **jobs[key]} for key in order]
+    for rows, columns in ((steps, STEP_COLUMNS), (versions, VERSION_COLUMNS), (runs, RUN_COLUMNS)):
+        if rows:
+            print()
+            print_rows(rows, columns)
+    note(f"To start a run: runlane run start -d {shlex.quote(name)}")
+
+
+def _to_row(workflow: dict[str, Any]) -> Json:
+    numbers = workflow["statistics"]
+    schedules = [
+        f"schedule {each['name']}{' (paused)' if each['is_paused'] else ''}" for each in workflow["schedules"]
+    ]
+    return {
+        **workflow,
+        **numbers,
+        "version": workflow["version"] or "built in",
+        "triggers": ", ".join([*workflow["events"], *schedules]) or None,
+        "failure_rate": None if numbers["failure_rate"] is None else f"{100 * numbers['failure_rate']:.3g}%",
+        "median": None if numbers["median_s"] is None else f"{numbers['median_s']:.1f} s",
+    }
+
+
+@app.command("delete")
+def delete(
+    definition: DefinitionName,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Delete a saved workflow. Existing runs continue."""
+    with open_client() as client:
+        result = client.delete(f"{PATH}/{client.resolve_name(PATH, definition)}", reason)
+    print_result(result, f"Deleted workflow {result['name']}.", as_json=as_json)
+
+
+def _load_all() -> list[Json]:
+    with open_client() as client:
+        return get_field(client.get("/v1/workflows"), "items", list[Json])
+
+
+def _find(reference: str) -> Json:
+    workflows = _load_all()
+    if named := [each for each in workflows if each["name"] == reference]:
+        return named[0]
+    saved = {each["id"]: each for each in workflows}
+    if found := saved.get(match_id(PATH, reference, saved)):
+        return found
+    raise CommandError(f"Workflow {reference!r} not found.", ExitCode.NOT_FOUND, hint="runlane workflow list")

@@ -1,0 +1,47 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The queue workers that have loaded an application, and the tasks that each can run."""
+
+from datetime import datetime
+from typing import Final
+from uuid import UUID
+
+from runlane.core.read_models import described, read_model
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.work.applications import LIVE_FOR
+from runlane.work.states import running_sql
+
+
+@read_model
+class QueueWorker:
+    """A process that runs tasks. It serves all workspaces."""
+
+    name: str = described("Its host's name, and a suffix that changes when it restarts.")
+    status: str = described("`online` or `offline`.")
+    modules: list[str] = described("The modules in its `--app`.")
+    queues: list[str] = described("The queues that it serves, or empty for all.")
+    tasks: list[str] = described("The tasks that it has loaded and whose queues it serves.")
+    running: int = described("This workspace's work items that it holds.")
+    heartbeat_at: datetime = described("For an offline worker, up to 30 seconds after its last heartbeat.")
+
+
+# A name without a host belongs to the check of an application at start-up, which runs nothing.
+_WORKERS: Final = f"""
+SELECT k.worker AS name, CASE WHEN is_live THEN 'online' ELSE 'offline' END AS status, modules, queues,
+  coalesce(tasks, '{{}}') AS tasks,
+  (SELECT count(*) FROM work_items w
+   WHERE w.workspace_id = $1 AND {running_sql("w")} AND w.worker = k.worker) AS running,
+  CASE WHEN is_live THEN live_until - $2::interval ELSE live_until END AS heartbeat_at
+FROM (
+  SELECT worker, max(modules) AS modules, max(lanes) AS queues, max(live_until) AS live_until,
+    max(live_until) > statement_timestamp() AS is_live,
+    array_agg(name ORDER BY name) FILTER (WHERE lanes = '{{}}' OR spec ->> 'lane' = ANY (lanes)) AS tasks
+  FROM work_kinds GROUP BY worker) k
+WHERE is_live OR strpos(k.worker, '.') > 0
+ORDER BY is_live DESC, k.worker
+"""
+
+
+async def list_queue_workers(conn: Connection, workspace_id: UUID) -> list[QueueWorker]:
+    """Return the online workers, and then the offline ones that no successor has replaced yet."""
+    return await query.fetch_all(conn, _WORKERS, QueueWorker, workspace_id, LIVE_FOR)
