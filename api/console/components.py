@@ -19,15 +19,16 @@ from pydantic import BaseModel
 Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
 
 _STATUSES: dict[Tone, str] = {
-    "busy": "running in_progress redrive_requested unread new processing syncing",
+    "busy": "queued waiting running in_progress redrive_requested unread new processing syncing",
     "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested "
-    "synced loaded checked no_findings",
+    "synced loaded checked no_findings recovered",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
     "reopened unlisted dangling expiring unreachable moved needs_approval partly_checked partly_failed "
-    "no_response",
+    "no_response retrying",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
     "expired exploited outdated wrong_clock undo_owed",
-    "off": "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
+    "off": "undone settled "
+    "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
 }
 _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}
 _SYMBOLS = {
@@ -45,6 +46,8 @@ _SYMBOLS = {
     "overdue": "!",
     "new": "+",
     "moved": "→",
+    "undone": "↩",
+    "retrying": "↻",
     "unread": "★",
     "excluded": "⊘",
     "not_scanned": "?",
@@ -291,6 +294,45 @@ class Text(Block):
 
 
 @dataclass(frozen=True)
+class Log(Block):
+    """A whole log or traceback, scrolled to its end. An empty one is left out."""
+
+    title: str
+    text: str | None
+    download: str | None = None
+    is_folded: bool = False
+
+
+@dataclass(frozen=True)
+class Heading(Block):
+    """The top of a step, or of one of its elements: its name, status, sentence and actions."""
+
+    title: str
+    status: Status
+    text: str | None
+    notes: Sequence[object] = ()
+    actions: Sequence[str | None] = ()
+
+
+@dataclass(frozen=True)
+class ElementList(Block):
+    """The first of a step's `matched` elements, as links that select one, with a search box.
+
+    `path` is that of the step's page, and `jobs` are instances of `StepJob`.
+    """
+
+    path: str
+    jobs: Sequence[Any]
+    matched: int
+    selected_id: object
+    more: Link
+
+    @property
+    def rows(self) -> list[tuple[Any, Status]]:
+        return [(job, Status(job.display_status)) for job in self.jobs]
+
+
+@dataclass(frozen=True)
 class Timeline(Block):
     """A page section that lists what happened: the time, the actor if any, a summary and a comment."""
 
@@ -437,11 +479,11 @@ def run_tabs(run_id: object, *, is_scan: bool = True) -> list[Link]:
         Link("Findings", f"/findings?run={run_id}"),
         Link("Services", f"/inventory/services?run={run_id}"),
         Link("Screenshots", f"/screenshots?run={run_id}"),
+        Link("Jobs", f"/jobs?run={run_id}"),
     ]
     return [
         Link("Progress", f"/runs/{run_id}"),
         *(inventory if is_scan else ()),
-        Link("Jobs", f"/jobs?run={run_id}"),
         Link("Events", f"/events?run={run_id}"),
         Link("Workers", f"/runs/{run_id}/workers"),
     ]

@@ -3,14 +3,16 @@
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from graphlib import TopologicalSorter
 from typing import Final
 from uuid import UUID
 
 from api.console.components import Block, Link, Mono, Status
-from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
+from api.console.formatting import elapsed
+from runlane.registry.lifecycle.states import JOBS, JobStatus
 from runlane.registry.runs.queries import Step
-from runlane_sdk.step_graph import INVENTORY_SUBJECTS, Condition, WorkflowTool
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLS, Condition
 
 NODE_WIDTH: Final = 184
 NODE_HEIGHT: Final = 80
@@ -24,10 +26,7 @@ def link_step(run_id: UUID, step_id: str) -> Link:
 
 
 def get_step_status(step: Step) -> Status:
-    if step.status is StepStatus.COMPLETED and step.jobs.get(JobStatus.FAILED):
-        return Status("partly_failed")
-    is_asking = (step.tool_id, step.status) == (WorkflowTool.APPROVAL, StepStatus.RUNNING)
-    return Status("needs_approval" if is_asking else step.status)
+    return Status(step.display_status)
 
 
 def describe_modifiers(step: Step) -> str:
@@ -64,9 +63,24 @@ class Node:
 
     @property
     def progress(self) -> str:
-        if self.total:
-            return f"{self.finished - self.step.jobs.get(JobStatus.FAILED, 0)}/{self.total}"
-        return "Copied" if self.step.copied_from else "No jobs" if self.step.closed_at else ""
+        """The figure beside the status."""
+        step = self.step
+        if step.copied_from:
+            return "Copied"
+        if step.waits_until:
+            left = elapsed(datetime.now(UTC), step.waits_until)
+            texts = {"retrying": f"in {left}", "waiting": f"{left} left"}
+            return texts.get(step.display_status, "")
+        if not self.has_bar:
+            return elapsed(step.opened_at, step.closed_at) or ""
+        if self.status.value in ("failed", "partly_failed"):
+            return f"{step.jobs.get(JobStatus.FAILED, 0):,} of {self.total:,}"
+        done = step.jobs.get(JobStatus.COMPLETED, 0)
+        return f"{done}/{self.total} done" if done < self.total else f"{done}/{self.total}"
+
+    @property
+    def has_bar(self) -> bool:
+        return bool(self.total and (self.step.for_each or self.step.tool_id not in WORKFLOW_TOOLS))
 
     @property
     def total(self) -> int:
@@ -88,6 +102,7 @@ class Graph(Block):
     edges: Sequence[str]
     width: int
     height: int
+    selected: str | None = None
 
 
 def lay_out(steps: Sequence[Step], run_id: UUID) -> Graph:
@@ -97,7 +112,10 @@ def lay_out(steps: Sequence[Step], run_id: UUID) -> Graph:
     occupied: defaultdict[int, set[int]] = defaultdict(set)
     edges = []
     node_height = NODE_HEIGHT + (_LINE_HEIGHT if any(map(describe_modifiers, steps)) else 0)
-    for step_id in TopologicalSorter({step.step_id: step.needs for step in steps}).static_order():
+    order = TopologicalSorter({step.step_id: step.needs for step in steps}).static_order()
+    needed = {need for step in steps for need in step.needs}
+    undos = {step.step_id for step in steps if step.condition is Condition.UNDO} - needed
+    for step_id in sorted(order, key=lambda each: each in undos):  # Undos stay out of the main row.
         needs = [nodes[name] for name in by_id[step_id].needs]
         x = max((need.x + NODE_WIDTH + _GAP_X for need in needs), default=1)
         y = min((need.y for need in needs), default=1)

@@ -12,7 +12,9 @@ from api.dependencies import (
     ApproveRuns,
     IdempotencyKey,
     PageQuery,
+    ReadJobs,
     ReadRuns,
+    ReadWorkItems,
     WriteRuns,
     WriteWorkItems,
     idempotent_request,
@@ -22,6 +24,7 @@ from api.resources import Resources
 from api.routers import create_router
 from api.runs.reruns import Reruns
 from api.runs.schemas import (
+    LogQuery,
     NewRun,
     Rerun,
     RerunRun,
@@ -35,6 +38,8 @@ from api.runs.schemas import (
     StartQuery,
     StepCancelled,
     StepDecided,
+    StepDetailQuery,
+    StepRetried,
     UndoSettled,
     ValueSent,
 )
@@ -50,13 +55,15 @@ from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause, Pause
-from runlane.registry.runs import approvals, cancel, received_values, rerun, settlements, start
+from runlane.registry.runs import approvals, cancel, received_values, rerun, settlements, start, step_details
 from runlane.registry.runs import queries as run_queries
 from runlane.registry.runs.enqueued_items import describe_continuing
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.plan import RunPlan, build_plan, draft_run
 from runlane.registry.runs.queries import DescribedRun, StepResult, get_progress
 from runlane.registry.runs.start import RunRequest
+from runlane.registry.runs.step_details import LogFilter, StepDetail, StepLogPage
+from runlane.workspaces.api_keys import Permission
 from workflows.starters import RunToStart
 
 router = create_router("runs")
@@ -212,6 +219,42 @@ async def rerun_run(
             conn, access.workspace_id, run_id, audit, from_step=options.from_step, failed=options.failed
         ),
     )
+
+
+@router.get("/runs/{run_id}/logs", responses=problems(NotFound))
+async def list_run_logs(
+    access: ReadWorkItems, run_id: RunId, query: Annotated[LogQuery, Query()]
+) -> StepLogPage:
+    """List the logs and tracebacks of a run's tasks, 100 attempts at a time."""
+    return await step_details.list_logs(access.conn, access.workspace_id, run_id, LogFilter(**dict(query)))
+
+
+@router.get("/runs/{run_id}/steps/{step_id}", responses=problems(NotFound))
+async def get_step(
+    access: ReadJobs, run_id: RunId, step_id: StepId, query: Annotated[StepDetailQuery, Query()]
+) -> StepDetail:
+    """Get a step's elements, and the result and traceback of one.
+
+    Its arguments, attempts and logs also need `work_items:read`. For a scan step, list its jobs instead.
+    """
+    step = StepIdentity(access.workspace_id, run_id, step_id)
+    with_call = access.principal.has(Permission.WORK_ITEMS_READ)
+    return await step_details.get_step_detail(
+        access.conn, step, query.element, query.job, with_call=with_call
+    )
+
+
+@router.post("/runs/{run_id}/steps/{step_id}/retry", responses=problems(NotFound, Conflict))
+async def retry_step(
+    access: WriteWorkItems, run_id: RunId, step_id: StepId, body: ReasonRequest | None = None
+) -> StepRetried:
+    """Start the next attempt of a step's tasks without waiting for the end of their back-off.
+
+    The attempt counts toward the task's limit. To repeat a step that has failed, rerun its run.
+    """
+    step = StepIdentity(access.workspace_id, run_id, step_id)
+    count = await step_details.retry_now(access.conn, step, access.audit_context(get_reason(body)))
+    return StepRetried(run_id=run_id, step_id=step_id, tasks=count)
 
 
 @router.post("/runs/{run_id}/steps/{step_id}/cancel", responses=problems(NotFound, Conflict))

@@ -131,6 +131,31 @@ class RerunRun(ReasonRequest):
     )
 
 
+class StepDetailQuery(RequestModel):
+    """Selects among the jobs of a step."""
+
+    element: Name | None = Field(None, description="A part of an element's value, or of a host.")
+    job: UUID | None = Field(None, description="A job's id.")
+
+
+class LogQuery(StepDetailQuery):
+    """Filters and pagination for the logs of a run."""
+
+    step: StepName | None = None
+    since: Timestamp | None = Field(None, description="Leave out the attempts that ended before this time.")
+    after: str | None = Field(
+        None, max_length=42, pattern=r"^[0-9a-f]{32}\.[0-9]{1,9}$", description="The previous page's `next`."
+    )
+
+
+class StepRetried(ResponseModel):
+    """The result of ending a step's back-off."""
+
+    run_id: UUID
+    step_id: str
+    tasks: int = Field(description="The tasks whose next attempt is now due.")
+
+
 class StepDecided(ResponseModel):
     """The result of approving or refusing a step."""
 

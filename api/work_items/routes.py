@@ -151,7 +151,10 @@ async def get_work_item(access: ReadWorkItems, item_id: ItemPath) -> WorkItemDet
 async def retry_work_item(
     access: WriteWorkItems, item_id: ItemPath, body: ReasonRequest | None = None
 ) -> WorkItemChanged:
-    """Queue a failed work item to run again, and reset its error and failure count."""
+    """Queue a failed work item to run again, and reset its error and failure count.
+
+    An item in back-off becomes due now, and keeps its failure count.
+    """
     audit = access.audit_context(get_reason(body))
     await admin.retry_item(access.conn, access.workspace_id, item_id, audit)
     return WorkItemChanged(id=item_id, status=WorkStatus.RUNNABLE, changed=True)

@@ -48,11 +48,12 @@ class WorkQuery(PageQuery):
     key: Text | None = Field(None, description="Only the item with this idempotency key.")
     since: Timestamp | None = Field(None, description="Only items enqueued at or after this time.")
     until: Timestamp | None = Field(None, description="Only items enqueued before this time.")
+    standalone: bool = Field(False, description="Leave out the items that run the steps of runs.")
 
     @property
     def filters(self) -> ItemFilter:
         selector = ItemSelector(status=self.status, kind=self.kind, queue=self.queue, label=self.label)
-        return ItemFilter(selector, self.key, self.since, self.until)
+        return ItemFilter(selector, self.key, self.since, self.until, self.standalone)
 
 
 class WorkDeadLetterQuery(PageQuery):

@@ -18,7 +18,7 @@ _SYNONYMS: Final = {
     "edit": ("update",),
     "stop": ("cancel", "down"),
     "retry": ("rerun",),
-    "log": ("tail",),
+    "log": ("logs", "tail"),
     "port": ("service",),
     "asset inventory": ("host",),
     "vuln vulnerability vulnerabilities": ("finding",),

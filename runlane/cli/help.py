@@ -95,6 +95,7 @@ report --target lab.test --format csv
 run start --tag prod --set ports.ports=80,443
 run list --status failed --since 24h
 run show @last
+run logs @last --follow
 run diff @last
 run cancel @last --reason 'Wrong target'
 run rerun @last --failed

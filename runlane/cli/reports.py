@@ -100,7 +100,8 @@ def describe_results(client: ApiClient, run: Json) -> Iterator[str]:
         with suppress(CommandError):  # The key may lack `jobs:read`.
             page = client.get("/v1/jobs", {**query, "limit": MAX_RESULTS}) if completed else {"items": []}
             for each in get_field(page, "items", list[Json]):
-                label = f"{name} for {each['host']}" if each["host"] else name
+                subject = each["host"] or each["element_value"]
+                label = name if subject is None else f"{name} for {subject!s:.80}"
                 results.append((label, client.get(f"/v1/jobs/{each['id']}")["result"]))
         for label, result in (each for each in results if each[1] is not None):
             yield escape_controls(f"Result of {label}: {json.dumps(result, ensure_ascii=False)}")

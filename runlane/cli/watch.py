@@ -21,7 +21,7 @@ from runlane.cli.errors import ExitCode
 from runlane.cli.output import escape_controls, note, print_json
 from runlane.cli.reports import describe_results, describe_summary, list_causes
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
-from runlane_sdk.step_graph import WorkflowTool
+from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
 
 POLL_S: Final = 0.4
 _MAX_POLL_S: Final = 5.0
@@ -120,7 +120,8 @@ class _LinePrinter:
             if step["status"] == StepStatus.SKIPPED:
                 skipped.append(str(step["step_id"]))
             elif (total and (has_ended or is_due)) or (has_ended and step["status"] != StepStatus.COMPLETED):
-                self._print_if_changed(str(step["step_id"]), f"{step['status']} {completed}/{total}")
+                text = _get_sentence(step) or f"{step['status']} {completed}/{total}"
+                self._print_if_changed(str(step["step_id"]), text)
         if skipped:
             self._print_if_changed("skipped", ", ".join(skipped))
         self._print_if_changed(f"run {state['id']}", f"{state['status']}{_blocked(state)}")
@@ -144,15 +145,23 @@ def render(state: Json) -> Group:
         failed = jobs.get(JobStatus.FAILED, 0)
         step_status = str(step["status"])
         style = _STYLES.get(step_status, "dim")
+        counts = Text.assemble(
+            f"{completed}/{total}  ",
+            (f"{failed} failed  ", "red" if failed else "dim"),
+            (f"{jobs.get(JobStatus.IN_PROGRESS, 0)} running", "dim"),
+        )
         table.add_row(
             Text(f"  {escape_controls(step['step_id'])}"),
             Text(_STATUS_SYMBOLS.get(step_status, "?"), style=style),
             ProgressBar(total=max(total, 1), completed=completed, width=24),
-            Text(f"{completed}/{total}"),
-            Text(f"{failed} failed", style="red" if failed else "dim"),
-            Text(f"{jobs.get(JobStatus.IN_PROGRESS, 0)} running", style="dim"),
+            Text(_get_sentence(step)) or counts,
         )
     return Group(head, table)
+
+
+def _get_sentence(step: Json) -> str:
+    """Return what a step is doing, or "" for a scan step, whose counts say more."""
+    return escape_controls(step["status_text"]) if step.get("tool_id") in WORKFLOW_TOOLS else ""
 
 
 def _progress(step: Json) -> tuple[int, int]:

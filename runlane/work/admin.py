@@ -1,6 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Cancellation, manual retry and release of work items by an operator."""
 
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final
 from uuid import UUID
@@ -22,7 +23,7 @@ from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.leases import expire_leases
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import IS_STALLED
-from runlane.work.states import WorkStatus, WorkVerb, allows_sql
+from runlane.work.states import WorkStatus, WorkVerb, allows_sql, is_step_item_sql
 
 CHUNK_SIZE: Final = 1_000
 """Maximum number of items changed in one transaction."""
@@ -114,11 +115,7 @@ async def cancel_items(
 _RESET: Final = f"""
 WITH chosen AS MATERIALIZED (
   SELECT w.workspace_id, w.id FROM work_items w
-  WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.RESET, "w")} AND coalesce(
-    (SELECT provenance FROM work_item_details WHERE (workspace_id, item_id) = (w.workspace_id, w.id)),
-    (SELECT details -> 'provenance' FROM work_item_archive
-     WHERE (workspace_id, item_id) = (w.workspace_id, w.id))
-  ) ->> 'job' IS NULL
+  WHERE {_MATCHES_SELECTOR} AND {allows_sql(WorkVerb.RESET, "w")} AND NOT {is_step_item_sql("w")}
   ORDER BY w.id LIMIT $limit FOR NO KEY UPDATE
 )
 UPDATE work_items w
@@ -144,7 +141,7 @@ SELECT d.* FROM taken t, jsonb_populate_record(NULL::work_item_details, t.detail
 
 
 async def retry_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> None:
-    """Make one failed item runnable again.
+    """Make one failed item runnable again, or end the back-off of one that waits for its next attempt.
 
     Raises:
         NotFound: `work_item.not_found`.
@@ -152,11 +149,17 @@ async def retry_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit:
     """
     if await retry_items(conn, workspace_id, ItemSelector(ids=(item_id,)), audit):
         return
+    if await end_backoffs(conn, workspace_id, [item_id]):
+        item = select(work_items).filter_by(workspace_id=workspace_id, id=item_id)
+        rows = await query.fetch_records(conn, item)
+        await outbox.insert(conn, [events.operator_acted(rows, AuditAction.WORK_RETRY, audit)])
+        return
     if (status := await _get_status(conn, workspace_id, item_id)) is WorkStatus.FAILED:
         detail = f"Work item {item_id} is a step of the run in its label. Use `runlane run rerun --failed`."
         raise Conflict(detail, code="work.step_item")
     raise Conflict(
-        f"Work item {item_id} is {status}. Only failed items can be retried.", code="work.not_failed"
+        f"Work item {item_id} is {status}. Only failed items and those in back-off can be retried.",
+        code="work.not_failed",
     )
 
 
@@ -185,6 +188,25 @@ async def retry_items(
     await outbox.insert(conn, [*item_events, events.operator_acted(rows, AuditAction.WORK_RETRY, audit)])
     await conn.execute(NOTIFY_WORKERS)
     return ids
+
+
+_END_BACKOFFS: Final = f"""
+WITH chosen AS MATERIALIZED (
+  SELECT w.workspace_id, w.id FROM work_items w
+  WHERE w.workspace_id = $1 AND w.id = ANY ($2::uuid[]) AND {allows_sql(WorkVerb.CLAIM, "w")}
+    AND w.failures > 0 AND w.run_after > clock_timestamp()
+  ORDER BY w.id FOR NO KEY UPDATE
+)
+UPDATE work_items w SET run_after = clock_timestamp()
+FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
+"""
+
+
+async def end_backoffs(conn: Connection, workspace_id: UUID, item_ids: Sequence[UUID]) -> int:
+    """Make those of the items due that wait after a failure, and return their number. The failures count."""
+    if count := await query.execute(conn, _END_BACKOFFS, workspace_id, item_ids):
+        await conn.execute(NOTIFY_WORKERS)
+    return count
 
 
 async def release_items(

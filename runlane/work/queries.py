@@ -27,7 +27,15 @@ from runlane.work.dead_letters import WorkDeadLetterSummary, list_item_dead_lett
 from runlane.work.kinds import BUILT_IN_KINDS
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.registry import BUILT_IN, IS_LIVE
-from runlane.work.states import ENDED, WorkStatus, has_paused_run_sql, is_held_sql, runnable_sql, running_sql
+from runlane.work.states import (
+    ENDED,
+    WorkStatus,
+    has_paused_run_sql,
+    is_held_sql,
+    is_step_item_sql,
+    runnable_sql,
+    running_sql,
+)
 from runlane_sdk.effects import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES
 
 MAX_LIST_LENGTH: Final = 1_000
@@ -58,6 +66,8 @@ class ItemFilter:
     key: str | None = None
     since: datetime | None = None
     until: datetime | None = None
+    is_standalone: bool = False
+    """Leaves out the items that run the steps of runs."""
 
 
 @read_model
@@ -301,6 +311,8 @@ async def list_items(
     if (until := filters.until) is not None:
         conditions += [item.created_at < until, item.id < _min_uuid7(until + timedelta(seconds=1))]
     statement = _SELECT.where(item.workspace_id == workspace_id, *conditions)
+    if filters.is_standalone:
+        statement = statement.where(text(f"NOT {is_step_item_sql('work_items')}"))
     if selector.status is None:
         return await fetch_page(conn, statement, _ORDERS, request, WorkItem)
     return await fetch_page(conn, statement, _STATUS_ORDERS, request, WorkItem, fixed_keys=[item.status])

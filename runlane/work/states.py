@@ -123,6 +123,14 @@ def has_paused_run_sql(item: str) -> str:
   OR {item}.workspace_id || {item}.label = ANY(ARRAY({runs}))))"""
 
 
+def is_step_item_sql(item: str) -> str:
+    """Build the condition that the item with this alias runs a step of a run."""
+    own = f"WHERE (workspace_id, item_id) = ({item}.workspace_id, {item}.id)"
+    return f"""(coalesce(
+  (SELECT provenance FROM work_item_details {own}),
+  (SELECT details -> 'provenance' FROM work_item_archive {own})) ->> 'job' IS NOT NULL)"""
+
+
 def runnable_sql(item: str) -> str:
     """Build the condition of the partial index work_items_runnable."""
     return f"{item}.ended_at IS NULL AND {item}.lease_expires_at IS NULL AND {item}.open_deps = 0"

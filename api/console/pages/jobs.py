@@ -10,11 +10,11 @@ from fastapi import Response
 
 from api.console.components import (
     STATUS,
-    Block,
     Column,
     Facts,
     Filters,
     Link,
+    Log,
     Mono,
     Notice,
     Output,
@@ -36,6 +36,7 @@ from api.console.filters import (
 )
 from api.console.formatting import as_text, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, parse, report_bulk
+from api.console.rendering import redirect
 from api.console.routing import Context, Deferred, action, page
 from api.console.step_graph import link_step
 from api.dependencies import JobReader
@@ -43,16 +44,16 @@ from api.jobs import routes as rest
 from api.jobs.schemas import CancelJobs, JobQuery, RerunJob, ResultQuery
 from api.runs.reruns import RerunResponder
 from api.schemas import ReasonRequest, ScopeParams
-from api.work_items.routes import get_work_item
 from runlane.core.errors import NotFound
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import TASKS_KIND
 from runlane.core.read_models import get_values
+from runlane.registry.jobs.elements import name_element
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, JobStatus, Priority
 from runlane.registry.runs import queries, rerun
 from runlane.registry.runs.attempts import AttemptDetail
 from runlane.registry.runs.explain import JobDiagnosis
-from runlane.registry.runs.queries import Job, JobDetail
+from runlane.registry.runs.queries import Job
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.step_graph import WORKFLOW_TOOLS
 
@@ -66,8 +67,8 @@ class MatchingJobs(JobQuery, ReasonRequest):
 def describe_subject(job: Job) -> str:
     if job.host:
         return format_endpoint(job.host, job.port)
-    if job.element:
-        return f"element {job.element}"
+    if element := name_element(job.element_value, job.element):
+        return element
     return job.step_id if job.tool_id in WORKFLOW_TOOLS else str(job.id)
 
 
@@ -88,6 +89,11 @@ JOB_COLUMNS: Final = (
     Column("Attempts", "attempt", "xs"),
     Column("Created", "created_at", "xs", sort="created_at"),
 )
+
+
+def redirect_to_step(job: Job) -> Response:
+    """Lead to a job on its run's page. A job of a task, wait or approval has no page of its own."""
+    return redirect(f"{link_step(job.run_id, job.step_id).path}?job={job.id}")
 
 
 def rerun_responder(context: Context) -> RerunResponder:
@@ -125,9 +131,11 @@ async def list_jobs(context: Context) -> View:
 
 
 @page("/jobs/{job_id:uuid}", Permission.JOBS_READ)
-async def show_job(context: Context, job_id: UUID) -> View:
+async def show_job(context: Context, job_id: UUID) -> View | Response:
     access, path = context.access, f"/jobs/{job_id}"
     job = await rest.get_job(access, job_id)
+    if job.tool_id in WORKFLOW_TOOLS and context.can(Permission.RUNS_READ):
+        return redirect_to_step(job)
     diagnosis = await rest.get_job_pending_reasons(access, context.resources, job_id)
     attempts = (await rest.list_job_attempts(access, job_id)).items
     is_open, is_scan = job.status not in JOBS.terminal, job.tool_id not in WORKFLOW_TOOLS
@@ -158,7 +166,10 @@ async def show_job(context: Context, job_id: UUID) -> View:
         Table(attempts, attempt_columns, title="Attempts", key="attempt", wrap=True),
         _summarize_checks(diagnosis),
         Output(f"{path}/output") if is_open and is_scan else None,
-        *await load_logs(context, job),
+        *(
+            Log(f"Error in attempt {error.attempt}", f"{error.message}\n\n{error.partial or ''}".strip())
+            for error in job.errors[::-1]
+        ),
         Text("Command", attempts and shlex.join(attempts[0].argv or ())),
         Text("Input", job.spec, is_folded=True),
     ]
@@ -170,30 +181,6 @@ async def show_job(context: Context, job_id: UUID) -> View:
 def format_result(result: object) -> str:
     """Return a job's result as text, which is empty only if there is none. 0 and false are results."""
     return "" if result is None else as_text(result) or '""'
-
-
-async def load_logs(context: Context, job: JobDetail, prefix: str = "") -> list[Block]:
-    """Return a job's errors and, if the member may read work items, its task's logs. Newest first."""
-    blocks: list[Block] = [
-        Text(f"{prefix}Error in attempt {error.attempt}", f"{error.message}\n\n{error.partial or ''}".strip())
-        for error in job.errors[::-1]
-    ]
-    if job.work_item_id is None:
-        return blocks
-    if not context.can(Permission.WORK_ITEMS_READ):
-        return [
-            *blocks,
-            Notice(f"{prefix}The task's log needs the permission '{Permission.WORK_ITEMS_READ}'."),
-        ]
-    try:
-        item = await get_work_item(context.access, job.work_item_id)
-    except NotFound:
-        return [*blocks, Notice(f"{prefix}The task's log is past its retention period.")]
-    if not job.errors and job.status != JobStatus.COMPLETED:  # The job has an error only once it has failed.
-        blocks.append(Text(f"{prefix}Last error", item.last_error))
-    return blocks + [
-        Text(f"{prefix}Log of attempt {each.attempt}", each.log) for each in item.attempt_history[::-1]
-    ]
 
 
 def _summarize_checks(diagnosis: JobDiagnosis) -> Table:

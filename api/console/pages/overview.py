@@ -36,8 +36,8 @@ from api.health.model import list_failures
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
-from api.work_items.routes import list_work_dead_letters
-from api.work_items.schemas import WorkDeadLetterQuery
+from api.work_items.routes import list_work_items
+from api.work_items.schemas import WorkQuery
 from runlane.alerts.integrations.service import list_all_integrations
 from runlane.db.pagination import PageRequest
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
@@ -194,8 +194,10 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
     if context.can(Permission.RUNS_READ):
         yield report((await list_pauses(access)).items, "paused", "pause", "in effect", "/workers")
     if context.can(Permission.WORK_ITEMS_READ):
-        items = await list_work_dead_letters(access, validate(WorkDeadLetterQuery, {**limit, "open": True}))
-        yield report(items.items, "failed", "work item", "failed", "/work-items?status=failed")
+        # A step's failure is reported once, as its run's.
+        failed = validate(WorkQuery, {**limit, "status": "failed", "standalone": True})
+        items = (await list_work_items(access, failed)).items
+        yield report(items, "failed", "work item", "failed", "/work-items?status=failed&standalone=true")
     if context.can(Permission.EVENTS_READ):
         letters = await list_dead_letters(access, validate(DeadLettersQuery, {**limit, "status": "open"}))
         yield report(letters.items, "failed", "event", "could not be handled", "/dead-letters?status=open")

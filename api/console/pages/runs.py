@@ -8,6 +8,7 @@ from uuid import UUID
 from api.console.components import (
     SEVERITIES,
     Block,
+    Chips,
     Column,
     ExternalLink,
     Facts,
@@ -18,6 +19,7 @@ from api.console.components import (
     Notice,
     Pager,
     SeverityCounts,
+    Split,
     Status,
     Table,
     Text,
@@ -28,11 +30,16 @@ from api.console.components import (
 from api.console.filters import add_counts
 from api.console.formatting import duration, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, validate
-from api.console.pages.jobs import load_logs, rerun_responder
-from api.console.pages.steps import describe_suppliers, list_owed_undos, list_results, load_approvals
+from api.console.pages.jobs import rerun_responder
+from api.console.pages.steps import (
+    describe_suppliers,
+    list_steps,
+    load_step,
+    select_step,
+)
 from api.console.routing import Context, action, page
 from api.console.step_graph import lay_out, link_step
-from api.jobs.routes import get_job, get_run_pending_reasons
+from api.jobs.routes import get_run_pending_reasons
 from api.jobs.schemas import StepQuery
 from api.pauses.routes import list_pauses
 from api.runs import routes as rest
@@ -51,7 +58,7 @@ from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize
 from runlane.registry.runs.queries import Run
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.step_graph import plan_cancellation
+from runlane_sdk.step_graph import WORKFLOW_TOOLS, plan_cancellation
 
 
 def is_blocked(run: Run) -> bool:
@@ -125,36 +132,33 @@ async def list_runs(context: Context) -> View:
 
 
 @page("/runs/{run_id:uuid}", Permission.RUNS_READ)
-async def show_run(context: Context, run_id: UUID) -> View:
+@page("/runs/{run_id:uuid}/steps/{step_id}", Permission.RUNS_READ)
+async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -> View:
     access, path = context.access, f"/runs/{run_id}"
     run = await rest.get_run(access, context.resources, run_id)
     is_open = run.status not in RUNS.terminal
     is_paused = is_open and any(pause.run_id == run_id for pause in (await list_pauses(access)).items)
     outcome = None if is_open else await get_run_outcome(access.conn, access.workspace_id, run_id, 5)
-    # Blocks whose height changes come last, so that live updates do not move the others. Only what needs a
-    # person comes before them.
-    blocks: list[Block | None] = [
-        *_explain_causes(run, outcome),
-        list_owed_undos(run) if run.owed_undos else None,
-        approvals := await load_approvals(context, run_id) if is_open else None,
-        await _describe_progress(context, run, outcome),
-        lay_out(run.steps, run_id),
+    step = select_step(run, step_id)
+    details: list[Block | None] = [
         _describe_run(context, run),
         Text("Input", run.input),
         Text("Overrides", run.overrides),
-        list_results(run),
     ]
-    if context.can(Permission.JOBS_READ) and run.status is RunStatus.FAILED and outcome:
-        for cause in outcome.causes[:1]:
-            job = cause.job_id and await get_job(access, cause.job_id)
-            blocks += await load_logs(context, job, f"{cause.step_id}: ") if job and job.work_item_id else ()
+    problem, pending = await _explain_waiting(context, run) if is_open else (None, None)
+    # Blocks whose height changes come last, so that live updates do not move the others.
+    blocks: list[Block | None] = [
+        problem,
+        *await _summarize(context, run, outcome),
+        replace(lay_out(run.steps, run_id), selected=step.step_id if step else None),
+        *([Split(await load_step(context, run, step), details)] if step else details),
+        list_steps(run),
+        pending,
+    ]
     if outcome is None:
-        blocks += await _explain_waiting(context, run_id)
         actions = [f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]
-        if approvals and len(approvals.rows) == 1 and not is_paused:
-            actions.append(f"{path}/steps/{approvals.rows[0].step_id}/approve")
     else:
-        blocks.append(_explain_gaps(run, outcome))
+        blocks.append(_explain_gaps(run, outcome) if _is_scan(run) else None)
         if run.kind == names.IMPORT_KIND:
             reasons = (await get_import(access.conn, access.workspace_id, run_id)).reasons
             columns = [Column("Reason", lambda row: row[0]), Column("Records", lambda row: row[1], "xs")]
@@ -165,13 +169,21 @@ async def show_run(context: Context, run_id: UUID) -> View:
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
-    badges: list[object] = [Status("paused") if is_paused else _status(run)]
+    badges: list[object] = [Status("paused") if is_paused else _status(run), run.key and Chips([run.key])]
     if _is_scan(run) and context.can(Permission.INVENTORY_READ):
         seen = await counts.count_seen(access.conn, access.workspace_id, [run_id])
         badges.append(any(seen[run_id].values()) and _link_findings(run_id, seen))
     return View(
         run.name, blocks, badges=badges, actions=actions, tabs=run_tabs(run_id, is_scan=_is_scan(run))
     )
+
+
+async def _summarize(context: Context, run: RunDetail, outcome: RunOutcome | None) -> list[Notice]:
+    if _is_scan(run):
+        return [*_explain_causes(run, outcome), await _describe_progress(context, run, outcome)]
+    statuses = [step.display_status for step in run.steps if step.step_id == run.current_step]
+    is_plain = run.status is RunStatus.COMPLETED and not statuses
+    return [Notice(None if is_plain else run.status_text, Status(next(iter(statuses), run.status)).tone)]
 
 
 def _explain_causes(run: RunDetail, outcome: RunOutcome | None) -> list[Notice]:
@@ -191,7 +203,7 @@ async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutco
         return Notice(outcome.warning, "warn")
     total = sum(run.jobs.values())
     parts: list[object] = [f"{total - _count_unfinished(run):,} of {plural(total, 'job')} finished"]
-    if outcome and _is_scan(run) and context.can(Permission.INVENTORY_READ):
+    if outcome and context.can(Permission.INVENTORY_READ):
         new = await counts.count_new(context.access.conn, context.access.workspace_id, run.id)
         worst = "".join(f", {new[name]:,} {name}" for name in SEVERITIES[:2] if name in new)
         text = plural(sum(new.values()), "new finding") + worst
@@ -213,15 +225,12 @@ async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutco
     if outcome and outcome.rejected_records:
         parts.append(f"{plural(outcome.rejected_records, 'result')} rejected")
     if outcome and outcome.gaps:
-        gaps = "not everything was scanned" if _is_scan(run) else "not every job completed"
-        return Notice([*parts, f"{gaps} (see below)"], "warn")
+        return Notice([*parts, "not everything was scanned (see below)"], "warn")
     return Notice(parts, _status(run).tone)
 
 
 def _explain_gaps(run: RunDetail, outcome: RunOutcome) -> Table:
-    # In a run of tasks, the results and causes already have the jobs that are a whole step.
-    listed = {step.step_id for step in run.steps if _is_scan(run) or step.for_each}
-    gaps = [gap for gap in outcome.gaps if gap.jobs and gap.step_id in listed]
+    gaps = [gap for gap in outcome.gaps if gap.jobs]
     if unstarted := [gap for gap in outcome.gaps if not gap.jobs]:
         gaps.append(replace(unstarted[0], step_id=", ".join(gap.step_id for gap in unstarted)))
     columns = [
@@ -240,7 +249,7 @@ def _explain_gaps(run: RunDetail, outcome: RunOutcome) -> Table:
             lambda gap: next((summarize_error(each.detail) for each in gap.subjects if each.detail), None),
         ),
     ]
-    return Table(gaps, columns, title="Not fully scanned" if _is_scan(run) else "Not completed", wrap=True)
+    return Table(gaps, columns, title="Not fully scanned", wrap=True)
 
 
 def _describe_run(context: Context, run: RunDetail) -> Facts:
@@ -250,6 +259,8 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
     if unlisted := run.targets_total - len(targets):
         targets.append(f"and {unlisted:,} more")
     facts: dict[str, object] = {
+        "Workflow": run.definition_id
+        and Link(f"Version {run.definition_version}", f"/workflows/{run.definition_id}"),
         "Targets": targets,
         "Started by": Link(run.created_by, f"/events/{run.event_id}")
         if run.event_id
@@ -258,7 +269,6 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
         "Created": run.created_at,
         "Duration": elapsed(run.started_at, run.closed_at) or "Not started",
         "Priority": humanize(list(Priority)[run.priority]),
-        "Key": run.key,
         "Timeout": run.timeout_s and duration(run.timeout_s),
         "Scheduled for": run.scheduled_at,
         "Rerun of": id_link("/runs", run.rerun_of),
@@ -272,20 +282,23 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
         Permission.PLATFORM_ADMIN
     ):  # Temporal's UI shows all tenants.
         url = names.run_workflow_url(settings.temporal_ui_url, settings.temporal_namespace, run.id)
-        facts["Workflow"] = ExternalLink(url, "Open in Temporal")
-    return Facts(facts)
+        facts["Timeline"] = ExternalLink(url, "Open in Temporal")
+    return Facts(facts, "Run")
 
 
-async def _explain_waiting(context: Context, run_id: UUID) -> list[Block]:
-    diagnosis = await get_run_pending_reasons(context.access, context.resources, run_id, StepQuery(step=None))
-    rows = [(step.step_id, group) for step in diagnosis.steps for group in step.groups if group.jobs]
+async def _explain_waiting(context: Context, run: RunDetail) -> tuple[Notice, Table]:
+    """Return the problem of the run's Temporal workflow, and why the jobs of its scan steps are pending."""
+    diagnosis = await get_run_pending_reasons(context.access, context.resources, run.id, StepQuery(step=None))
+    scans = {step.step_id for step in run.steps if step.tool_id not in WORKFLOW_TOOLS}
+    steps = [step for step in diagnosis.steps if step.step_id in scans]
+    rows = [(step.step_id, group) for step in steps for group in step.groups if group.jobs]
     columns = [
         Column("Step", lambda row: row[0], "s"),
         Column("Jobs", lambda row: row[1].jobs, "xs"),
         Column("Reason", lambda row: sentence(row[1].explanation.text)),
     ]
     table = Table(rows, columns, title="Why jobs are waiting", wrap=True)
-    return [Notice(diagnosis.workflow_problem, "warn"), table] if diagnosis.workflow_problem else [table]
+    return Notice(diagnosis.workflow_problem, "warn"), table
 
 
 @action("/runs/{run_id:uuid}/cancel", Permission.RUNS_WRITE, "Cancel run", "danger")
@@ -295,7 +308,7 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
     text = f"Cancel “{run.name}” and its {plural(count, 'unfinished job')}? This cannot be undone."
     message = "Run cancelled."
     if spared := plan_cancellation(await load_steps(context.access.conn, run.id)).clean_up:
-        text += f" The run ends after its clean-up steps: {', '.join(spared)}. Stop one on its own page."
+        text += f" The run ends after its clean-up steps: {', '.join(spared)}. Select one to stop it."
         message = "Run cancelled. It ends after its clean-up steps."
 
     async def submit(body: ReasonRequest) -> Done:
@@ -305,7 +318,7 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
     return Form(text, submit, count=count)
 
 
-@action("/runs/{run_id:uuid}/pause", Permission.RUNS_WRITE, "Pause")
+@action("/runs/{run_id:uuid}/pause", Permission.RUNS_WRITE, "Pause", "secondary")
 async def pause_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     text = f"Running jobs of “{run.name}” will finish. No new ones start until you resume it."

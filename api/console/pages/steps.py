@@ -1,186 +1,180 @@
-"""Console pages for one step of a run: its result, its logs and its approval."""
+"""The selected step on a run's page, with its arguments, attempts and logs, and the actions on a step."""
 
 from collections.abc import Awaitable, Callable
 from typing import Final
 from uuid import UUID
 
-from api.console.components import STATUS, Block, Column, Facts, Lines, Link, Mono, Notice, Table, Text, View
-from api.console.formatting import clip, elapsed, humanize, plural, with_query
+from api.console.components import (
+    STATUS,
+    Block,
+    Column,
+    ElementList,
+    Facts,
+    Heading,
+    Lines,
+    Link,
+    Log,
+    Mono,
+    Notice,
+    Status,
+    Table,
+    Text,
+)
+from api.console.formatting import clip, elapsed, plural, with_query
 from api.console.forms import Done, Form, validate
-from api.console.pages.jobs import describe_subject, format_result, load_logs
-from api.console.routing import Context, action, page
+from api.console.pages.jobs import format_result
+from api.console.pages.work_items import list_attempts
+from api.console.routing import Context, action
 from api.console.step_graph import describe_modifiers, get_step_status, link_step
 from api.dependencies import Access
-from api.jobs.routes import get_job, list_jobs
+from api.jobs.routes import list_jobs
 from api.jobs.schemas import JobQuery
 from api.runs import routes as rest
-from api.runs.schemas import RunDetail, SettleUndo, StepCancelled
+from api.runs.schemas import RunDetail, SettleUndo, StepCancelled, StepDetailQuery
 from api.schemas import ReasonRequest
 from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
-from runlane.registry.lifecycle.states import TASK_SKIPPED, JobStatus, StepStatus
-from runlane.registry.runs import approvals
-from runlane.registry.runs.outcome import REASON_DESCRIPTIONS, summarize_error
-from runlane.registry.runs.queries import Job, JobDetail, Step
+from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
+from runlane.registry.lifecycle.status_text import DisplayStatus
+from runlane.registry.runs.queries import Step
+from runlane.registry.runs.step_details import MAX_JOBS, StepJob, StepJobDetail, describe_jobs
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
 
-MAX_APPROVALS: Final = 20
-MAX_JOBS: Final = 10
-MAX_LOGS: Final = 3
-_MAX_RESULT_CHARS: Final = 200
+_MAX_RESULT_CHARS: Final = 120
 
 
-async def load_approvals(context: Context, run_id: UUID) -> Table:
-    """Return the waiting approvals of a run, with their buttons."""
-    access = context.access
-    found = await approvals.list_waiting(access.conn, access.workspace_id, MAX_APPROVALS, run_id)
-    columns = [
-        Column("Step", lambda row: link_step(row.run_id, row.step_id), "s"),
-        Column("Question", "question"),
-        Column("Started by", "started_by", "s"),
-        Column("Input", lambda row: _summarize_result(row.input or None)),
-        Column("Times out", "expires_at", "m"),
-    ]
-    notes = [f"These are the oldest {MAX_APPROVALS}."] if len(found) == MAX_APPROVALS else []
-    if not (may_approve := context.can(Permission.RUNS_APPROVE)):
-        notes.append(f"Deciding needs the permission '{Permission.RUNS_APPROVE}'.")
-
-    def list_actions(row: approvals.WaitingApproval) -> list[str]:
-        return [f"{link_step(row.run_id, row.step_id).path}/{verb}" for verb in ("refuse", "approve")]
-
-    return Table(
-        found,
-        columns,
-        title="Waiting for approval",
-        note=" ".join(notes),
-        actions=list_actions if may_approve else None,
-        has_export=False,
-        wrap=True,
-    )
-
-
-def list_owed_undos(run: RunDetail) -> Table:
-    """Return the undos that a run owes, with their buttons."""
-    columns = [
-        Column("Undo", lambda step: link_step(run.id, step.step_id), "m"),
-        Column("May have had an effect", lambda step: link_step(run.id, step.needs[0])),
-    ]
-    return Table(
-        [step for step in run.steps if step.step_id in run.owed_undos],
-        columns,
-        title="Owed undos",
-        note="Run each undo, or settle it if the effect never happened or you took it back by hand.",
-        key="step_id",
-        actions=lambda step: [
-            f"{link_step(run.id, step.step_id).path}/{verb}" for verb in ("settle", "undo")
-        ],
-        has_export=False,
-    )
-
-
-def list_results(run: RunDetail) -> Table:
-    """Return a row for each task, wait and approval that has jobs or a copied result."""
-    steps = [
-        s for s in run.steps if s.tool_id in WORKFLOW_TOOLS and (any(s.jobs.values()) or s.result is not None)
-    ]
+def list_steps(run: RunDetail) -> Table:
+    """Return a row for each task, wait and approval."""
     columns = [
         Column("Status", get_step_status, "s"),
         Column("Step", lambda step: link_step(run.id, step.step_id), "m"),
-        Column("Result", _summarize_step),
+        Column("Progress", lambda step: Lines(_omit_obvious(step), _summarize_result(step))),
         Column("Duration", lambda step: elapsed(step.opened_at, step.closed_at), "xs"),
-        Column(
-            "Log", lambda step: step.task and Link("Show log", link_step(run.id, step.step_id).path), "xs"
-        ),
     ]
-    return Table(steps, columns, title="Results", key="step_id", wrap=True)
+    steps = [step for step in run.steps if step.tool_id in WORKFLOW_TOOLS]
+    return Table(steps if run.steps[1:] else [], columns, title="All steps", key="step_id", wrap=True)
 
 
-def _summarize_step(step: Step) -> object:
-    if step.settlement:
-        return f"Settled by {step.settlement}"
-    if step.for_each or (step.result is None and sum(step.jobs.values()) > 1):
-        return [f"{count:,} {humanize(status).lower()}" for status, count in step.jobs.items() if count]
-    if step.tool_id == WorkflowTool.APPROVAL and isinstance(decision := step.result, dict):
-        text = f"{'Approved' if decision['approved'] else 'Refused'} by {decision['by']}"
-        return f"{text}: {decision['reason']}" if decision["reason"] else text
-    return _summarize_result(step.result)
+def _omit_obvious(subject: Step | StepJob) -> str | None:
+    """Return a sentence, unless it only repeats the status beside it."""
+    return None if subject.status_text.lower() == f"{subject.display_status}." else subject.status_text
 
 
-def _summarize_result(result: object) -> Mono | None:
-    return None if result is None else Mono(clip(" ".join(format_result(result).split()), _MAX_RESULT_CHARS))
+def _summarize_result(step: Step) -> Mono | None:
+    if step.result is None or step.tool_id == WorkflowTool.APPROVAL:
+        return None
+    return Mono(clip(" ".join(format_result(step.result).split()), _MAX_RESULT_CHARS))
 
 
-def _summarize_job(job: JobDetail) -> object:
-    if (job.status == JobStatus.FAILED or job.reason == TASK_SKIPPED) and job.errors:
-        return summarize_error(job.errors[-1].message)
-    return _summarize_result(job.result) or REASON_DESCRIPTIONS.get(job.reason or "", job.reason)
+def select_step(run: RunDetail, step_id: str | None) -> Step | None:
+    """Return the requested step, or else the one that needs attention, or else the last that has a result.
+
+    Raises `step.not_found` for an unknown `step_id`.
+    """
+    steps = {step.step_id: step for step in run.steps}
+    if wanted := step_id or run.current_step:
+        return require_found(steps.get(wanted), "step", wanted)
+    tasks = [step for step in run.steps if step.task and step.status is StepStatus.COMPLETED]
+    recovered = [step for step in tasks if step.display_status is DisplayStatus.RECOVERED]
+    return next(iter(recovered or tasks[::-1]), None)
 
 
 async def _get_step(context: Context, run_id: UUID, step_id: str) -> tuple[RunDetail, Step]:
     run = await rest.get_run(context.access, context.resources, run_id)
-    step = next((step for step in run.steps if step.step_id == step_id), None)
-    return run, require_found(step, "step", step_id)
+    return run, require_found(select_step(run, step_id), "step", step_id)
 
 
-@page("/runs/{run_id:uuid}/steps/{step_id}", Permission.RUNS_READ)
-async def show_step(context: Context, run_id: UUID, step_id: str) -> View:
-    run, step = await _get_step(context, run_id, step_id)
-    facts = {
-        "Run": Link(run.name, f"/runs/{run_id}"),
-        "Runs": Lines(Mono(step.run), describe_modifiers(step)),
-        "Needs": [link_step(run_id, each) for each in step.needs],
-        "Copied from": step.copied_from and link_step(step.copied_from, step_id),
-        "Settled by": step.settlement,
-        "Started": step.opened_at,
-        "Duration": elapsed(step.opened_at, step.closed_at),
-    }
-    is_approval = step.tool_id == WorkflowTool.APPROVAL
-    blocks: list[Block | None] = [
-        await load_approvals(context, run_id) if is_approval else None,
-        await _describe_approval(context, run, step_id) if is_approval else None,
-        Facts(facts),
-        Text("Result", format_result(step.result)),
+async def load_step(context: Context, run: RunDetail, step: Step) -> list[Block | None]:
+    """Return everything about a step that the member may read."""
+    query = context.query(StepDetailQuery)
+    notes = [
+        Mono(step.task or step.tool_id),
+        describe_modifiers(step),
+        step.opened_at,
+        elapsed(step.opened_at, step.closed_at),
+        step.task and not step.closed_at and Link("Workers", f"/runs/{run.id}/workers"),
+        step.copied_from and Link("Earlier run", link_step(step.copied_from, step.step_id).path),
     ]
-    if context.can(Permission.JOBS_READ):
-        blocks += await _load_jobs(context, run_id, step)
+    actions = _list_step_actions(context, run, step)
+    blocks: list[Block | None] = []
+    if step.tool_id == WorkflowTool.APPROVAL:
+        blocks.append(await _describe_approval(context, run, step.step_id))
+        if step.status is StepStatus.RUNNING and not context.can(Permission.RUNS_APPROVE):
+            blocks.append(Notice(f"Deciding needs the permission '{Permission.RUNS_APPROVE}'."))
+    elif not context.can(Permission.JOBS_READ):
+        blocks.append(Text("Result", format_result(step.result)))
+        blocks.append(Notice(f"The step's details need the permission '{Permission.JOBS_READ}'."))
+    elif step.tool_id not in WORKFLOW_TOOLS:
+        blocks.append(await _list_scan_jobs(context, run.id, step))
     else:
-        blocks.append(Notice(f"The step's jobs and logs need the permission '{Permission.JOBS_READ}'."))
-    may_cancel = step.tool_id not in WORKFLOW_TOOLS or context.access.may_enqueue
-    cancel = f"{link_step(run_id, step_id).path}/cancel" if may_cancel and not step.closed_at else None
-    return View(f"Step {step.name}", blocks, badges=[get_step_status(step)], actions=[cancel])
+        detail = await rest.get_step(context.access, run.id, step.step_id, query)
+        job = detail.selected
+        if detail.matched > 1 or query.element:
+            every = Link("List all", with_query("/jobs", run=step.copied_from or run.id, step=step.step_id))
+            path = link_step(run.id, step.step_id).path
+            blocks.append(ElementList(path, detail.jobs, detail.matched, job and job.id, every))
+        if job:
+            blocks += _describe_job(context, step, job)
+        if job and job.call and (job.status, job.display_status) == (JobStatus.IN_PROGRESS, "blocked"):
+            actions.append(f"/work-items/{job.call.work_item_id}/release")
+    return [Heading(step.name, get_step_status(step), _omit_obvious(step), notes, actions), *blocks]
 
 
-async def _load_jobs(context: Context, run_id: UUID, step: Step) -> list[Block]:
-    """Return the first jobs of a step, failures first, and the logs of the first of those."""
-    found: dict[UUID, Job] = {}
+def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str]:
+    verbs = []
+    if not step.closed_at and (step.tool_id not in WORKFLOW_TOOLS or context.access.may_enqueue):
+        verbs.append("cancel")
+    if (step.tool_id, step.status) == (WorkflowTool.APPROVAL, StepStatus.RUNNING):
+        verbs += ["refuse", "approve"]
+    if step.task and step.waits_until:
+        verbs.append("retry")
+    if step.step_id in run.owed_undos:
+        verbs += ["settle", "undo"]
+    return [f"{link_step(run.id, step.step_id).path}/{verb}" for verb in verbs]
+
+
+def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Block]:
+    blocks: list[Block] = []
+    if job.subject:
+        verb = "rerun" if job.status in JOBS.terminal else "cancel"
+        actions = [f"/jobs/{job.id}/{verb}"] if context.access.may_enqueue and not step.closed_at else []
+        if actions or job.subject not in step.status_text.split():  # The step's sentence may be about it.
+            blocks.append(
+                Heading(job.subject, Status(job.display_status), _omit_obvious(job), actions=actions)
+            )
+    blocks.append(Log("Error", job.error if step.task and job.status is not JobStatus.SKIPPED else None))
+    if job.call:
+        blocks.append(Text("Arguments", job.call.arguments))
+    blocks.append(Text("Result", format_result(job.result)))
+    if job.call:
+        blocks.append(Text("Last progress report", job.call.progress, is_prose=True))
+        blocks += list_attempts(job.call.work_item_id, job.call.attempts)
+    elif step.task and not context.can(Permission.WORK_ITEMS_READ):
+        blocks.append(
+            Notice(f"Arguments, attempts and logs need the permission '{Permission.WORK_ITEMS_READ}'.")
+        )
+    return blocks
+
+
+async def _list_scan_jobs(context: Context, run_id: UUID, step: Step) -> Table:
+    """Return the first jobs of a scan step, failures first."""
+    access = context.access
     filters = {"run": run_id, "step": step.step_id}
-    for statuses in ([JobStatus.FAILED], []):
-        query = validate(JobQuery, {**filters, "status": statuses, "limit": MAX_JOBS})
-        found |= {job.id: job for job in (await list_jobs(context.access, query)).items}
-    jobs = [await get_job(context.access, job_id) for job_id in list(found)[:MAX_JOBS]]
+    ids: list[UUID] = []
+    for status in (JobStatus.FAILED, JobStatus.IN_PROGRESS, JobStatus.COMPLETED, JobStatus.SKIPPED):
+        if step.jobs.get(status) and len(ids) < MAX_JOBS:
+            query = validate(JobQuery, {**filters, "status": [status], "limit": MAX_JOBS - len(ids)})
+            ids += [job.id for job in (await list_jobs(access, query)).items if job.id not in ids]
     columns = [
         STATUS,
-        Column("Job", lambda job: Link(describe_subject(job), f"/jobs/{job.id}"), "m"),
-        Column("Result", _summarize_job),
-        Column("Duration", lambda job: elapsed(job.picked_at, job.completed_at), "xs"),
+        Column(
+            "Job", lambda job: Lines(Link(job.subject or step.step_id, f"/jobs/{job.id}"), _omit_obvious(job))
+        ),
     ]
-    total, failed = sum(step.jobs.values()), step.jobs.get(JobStatus.FAILED, 0)
-    table = Table(
-        jobs,
-        columns,
-        title="Jobs",
-        note=f"{failed:,} of {total:,} failed. Failures come first, and each job's page has its log."
-        if jobs[1:]
-        else "",
-        empty="It was skipped." if step.status is StepStatus.SKIPPED else "It has no jobs.",
-        more=Link(f"All {plural(total, 'job')}", with_query("/jobs", **filters)) if jobs[1:] else None,
-        wrap=True,
-    )
-    blocks: list[Block] = [table]
-    for job in jobs[:MAX_LOGS]:
-        blocks += await load_logs(context, job, f"{describe_subject(job)}: " if jobs[1:] else "")
-    return blocks
+    jobs = await describe_jobs(access.conn, access.workspace_id, ids)
+    more = Link(f"All {plural(sum(step.jobs.values()), 'job')}", with_query("/jobs", **filters))
+    return Table(jobs, columns, title="Jobs", more=more, wrap=True)
 
 
 async def _confirm(
@@ -245,6 +239,16 @@ async def refuse_step(context: Context, run_id: UUID, step_id: str) -> Form:
         "Step refused.",
     )
     return await _confirm(context, run_id, step_id, rest.refuse_step, texts)
+
+
+@action("/runs/{run_id:uuid}/steps/{step_id}/retry", Permission.WORK_ITEMS_WRITE, "Retry now", "primary")
+async def retry_step(context: Context, run_id: UUID, step_id: str) -> Form:
+    texts = (
+        "Retry",
+        "This ends its back-off. The attempt counts toward its limit.",
+        "The next attempt is due.",
+    )
+    return await _confirm(context, run_id, step_id, rest.retry_step, texts)
 
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/cancel", Permission.RUNS_WRITE, "Cancel step", "danger")

@@ -1,15 +1,25 @@
 """Console pages for work items, their attempts and their dependencies."""
 
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 from uuid import UUID
 
+from fastapi import Response
+from fastapi.responses import PlainTextResponse
+
 from api.console.components import (
     STATUS,
+    Block,
     Column,
     Facts,
     Filters,
+    Lines,
     Link,
+    Log,
     Mono,
     Pager,
     Status,
@@ -24,9 +34,11 @@ from api.console.filters import (
     split_batches,
     with_filters,
 )
-from api.console.formatting import elapsed, plural
+from api.console.formatting import elapsed, plural, reveal_controls
 from api.console.forms import IDS, REASON, Done, Form, get_selection, report_bulk
+from api.console.pages.jobs import redirect_to_step
 from api.console.routing import Context, action, page
+from api.jobs.routes import get_job
 from api.schemas import ReasonRequest
 from api.work_items import routes as rest
 from api.work_items.schemas import (
@@ -35,12 +47,26 @@ from api.work_items.schemas import (
     RetryWorkItemsRequest,
     WorkQuery,
 )
+from runlane.core.errors import NotFound
+from runlane.registry.runs.outcome import summarize_error
+from runlane.registry.runs.queries import Job
 from runlane.work import queries
 from runlane.work.admin import CHUNK_SIZE
+from runlane.work.model import AttemptOutcome
+from runlane.work.queries import WorkAttempt, WorkItemDetail
 from runlane.work.states import ENDED, WorkStatus
 from runlane.workspaces.api_keys import Permission
 
 _KIND: Final = Column("Kind", lambda item: Link(item.kind, f"/work-items/{item.id}"), "m")
+_MAX_LOGS: Final = 10
+_OUTCOMES: Final = {
+    None: "running",
+    AttemptOutcome.DONE: "completed",
+    AttemptOutcome.LATE_DONE: "completed",
+    AttemptOutcome.RETRIED: "failed",
+    AttemptOutcome.EXPIRED: "lost",
+}
+"""The outcomes of attempts that people know by another word."""
 
 
 class MatchingItems(WorkQuery, ReasonRequest):
@@ -54,21 +80,23 @@ async def list_items(context: Context) -> View:
         STATUS,
         _KIND,
         Column("Label", "label"),
-        Column("Last error", lambda item: item.warning or item.last_error),
+        Column("Last error", lambda item: item.warning or summarize_error(item.last_error or "")),
         Column("Attempts", "attempts", "xs"),
         Column("Created", "created_at", "xs", sort="created_at"),
     ]
     empty = "No work items yet. Background work from Runlane and your applications appears here."
     table = Table(found.items, columns, empty=empty, bulk=["/work-items/retry"])
     bulk = with_filters(context, WorkQuery, "/work-items/retry-all", "/work-items/cancel-all")
-    filters = Filters(WorkQuery, ["kind", "label", "status", "queue"])
+    filters = Filters(WorkQuery, ["kind", "label", "status", "queue", "standalone"])
     filters = await add_counts(context, filters, queries.list_items, status=lambda item: [item.status])
     return View("Work items", [filters, table, Pager(found.next)], actions=bulk if found.items else ())
 
 
 @page("/work-items/{item_id:uuid}", Permission.WORK_ITEMS_READ)
-async def show_item(context: Context, item_id: UUID) -> View:
+async def show_item(context: Context, item_id: UUID) -> View | Response:
     item = await rest.get_work_item(context.access, item_id)
+    if job := await _find_job(context, item):
+        return redirect_to_step(job)
     facts = {
         "Reason": item.reason,
         "Queue": item.queue,
@@ -83,32 +111,88 @@ async def show_item(context: Context, item_id: UUID) -> View:
         "Finished": item.ended_at,
         "ID": Mono(item.id),
     }
-    attempt_columns = [
-        Column("Attempt", "attempt", "xs"),
-        Column("Outcome", lambda attempt: Status(attempt.outcome or "running"), "s"),
-        Column("Worker", "worker", "m"),
-        Column("Started", "claimed_at", "xs"),
-        Column("Duration", lambda attempt: elapsed(attempt.claimed_at, attempt.ended_at), "xs"),
-        Column("Error", "error"),
-    ]
     related = [STATUS, _KIND, Column("ID", lambda row: Mono(row.id))]
     blocks = [
         Facts(facts),
         Text("Warning", item.warning),
-        Text("Last error", item.last_error),
+        Log("Last error", item.last_error),
         Table(item.blocked_by, related, title="Blocked by"),
-        Table(item.attempt_history[::-1], attempt_columns, title="Attempts", key="attempt"),
+        *list_attempts(item.id, item.attempt_history),
         Table(item.dependencies, related, title="Depends on"),
         Table(item.dependents, related, title="Needed by"),
-        *(Text(f"Log of attempt {each.attempt}", each.log) for each in item.attempt_history[::-1]),
         Text("Progress", item.progress),
         Text("Payload", item.payload),
     ]
-    retry = f"/work-items/{item_id}/retry" if item.status is WorkStatus.FAILED else None
+    is_retrying = item.status is WorkStatus.RUNNABLE and item.failures and item.run_after > datetime.now(UTC)
+    retry = f"/work-items/{item_id}/retry" if item.status is WorkStatus.FAILED or is_retrying else None
     cancel = None if item.status in ENDED else f"/work-items/{item_id}/cancel"
     is_stalled = item.status is WorkStatus.RUNNING and item.warning
     release = f"/work-items/{item_id}/release" if is_stalled else None
     return View(item.kind, blocks, badges=[Status(item.status)], actions=[retry, release, cancel])
+
+
+async def _find_job(context: Context, item: WorkItemDetail) -> Job | None:
+    """Return the job of the step that an item runs, if the member may see that step."""
+    job_id = item.provenance.get("job") if isinstance(item.provenance, dict) else None
+    if job_id and context.can(Permission.RUNS_READ) and context.can(Permission.JOBS_READ):
+        with suppress(NotFound, ValueError):
+            job = await get_job(context.access, UUID(str(job_id)))
+            return job if job.work_item_id == item.id else None
+    return None
+
+
+def list_attempts(item_id: UUID, attempts: Sequence[WorkAttempt]) -> list[Block]:
+    """Return the latest log, a table of all attempts, and the logs and tracebacks of the earlier ones."""
+    if not attempts:
+        return []
+    latest, *earlier = newest_first = attempts[::-1]
+    download = f"/work-items/{item_id}/log"
+    columns = [
+        Column("Attempt", "attempt", "xs"),
+        Column(
+            "Outcome", lambda each: Lines(Status(_OUTCOMES.get(each.outcome, each.outcome)), _explain(each))
+        ),
+        Column("Started", lambda each: Lines(each.claimed_at, f"on {each.worker}"), "m"),
+        Column("Duration", lambda each: elapsed(each.claimed_at, each.ended_at), "xs"),
+    ]
+    table = Table(
+        newest_first,
+        columns,
+        title="Attempts",
+        key="attempt",
+        note="The logs of the oldest attempts are only in the download." if earlier[_MAX_LOGS:] else "",
+        buttons=[download] if earlier and not latest.log else (),
+        wrap=True,
+    )
+    return [
+        Log(f"Log of attempt {latest.attempt}", latest.log, download),
+        table,
+        *(
+            Log(f"Log of attempt {each.attempt}", _join_output(each), is_folded=True)
+            for each in earlier[:_MAX_LOGS]
+        ),
+    ]
+
+
+def _explain(attempt: WorkAttempt) -> str:
+    if attempt.outcome is AttemptOutcome.EXPIRED:
+        return "Its worker died or stopped responding."
+    return summarize_error(attempt.error or "")
+
+
+def _join_output(attempt: WorkAttempt) -> str:
+    return "\n".join(text.rstrip("\n") for text in (attempt.log, attempt.error) if text)
+
+
+@page("/work-items/{item_id:uuid}/log", Permission.WORK_ITEMS_READ, "Download")
+async def download_log(context: Context, item_id: UUID) -> Response:
+    item = await rest.get_work_item(context.access, item_id)
+    text = "".join(
+        f"--- Attempt {each.attempt} on {each.worker} ---\n{_join_output(each)}\n"
+        for each in item.attempt_history
+    )
+    headers = {"Content-Disposition": f'attachment; filename="{item_id}.log"'}
+    return PlainTextResponse(reveal_controls(text), headers=headers)
 
 
 @action("/work-items/retry", Permission.WORK_ITEMS_WRITE, "Retry")
@@ -117,7 +201,7 @@ async def retry_items(context: Context) -> Form:
 
     async def submit(body: RetryWorkItemsRequest) -> Done:
         result = await rest.retry_work_items(context.access, body)
-        return report_bulk("Queued", result.items, len(ids), "work item", "failed")
+        return report_bulk("Queued", result.items, len(ids), "work item", "failed outside a run")
 
     text = f"Retry {plural(len(ids), 'work item')}? Only failed items run again, and no step of a run."
     return Form(text, submit, model=RetryWorkItemsRequest, fields=[IDS, REASON])
@@ -127,6 +211,8 @@ async def retry_items(context: Context) -> Form:
 async def retry_item(context: Context, item_id: UUID) -> Form:
     item = await rest.get_work_item(context.access, item_id)
     text = f"Run this {item.kind} item again? Its failure count is reset."
+    if item.status is WorkStatus.RUNNABLE:
+        text = f"Start the next attempt of this {item.kind} item now? It counts toward the item's limit."
     return Form(text, partial(rest.retry_work_item, context.access, item_id), "Work item queued.")
 
 
@@ -151,7 +237,9 @@ async def release_item(context: Context, item_id: UUID) -> Form:
 
 @action("/work-items/retry-all", Permission.WORK_ITEMS_WRITE, "Retry all failed")
 async def retry_matching(context: Context) -> Form:
-    ids = await find_matches(context, MatchingItems, queries.list_items, WorkStatus.FAILED)
+    failed = await find_matches(context, MatchingItems, queries.list_items, WorkStatus.FAILED)
+    standalone = replace(context, values={**context.values, "standalone": ["true"]})
+    ids = await find_matches(standalone, MatchingItems, queries.list_items, WorkStatus.FAILED)
 
     async def submit(body: MatchingItems) -> Done:
         requests = [
@@ -160,7 +248,11 @@ async def retry_matching(context: Context) -> Form:
         changed = [(await rest.retry_work_items(context.access, each)).items for each in requests]
         return report_bulk("Queued", sum(changed), len(ids), "work item", "failed")
 
-    return confirm_matches(context, MatchingItems, len(ids), "Retry", "failed work item", submit)
+    form = confirm_matches(context, MatchingItems, len(ids), "Retry", "failed work item", submit)
+    if steps := len(set(failed).difference(ids)):
+        hint = f"This leaves out {plural(steps, 'item')} of steps. To repeat those, rerun their failed runs."
+        return replace(form, text=f"{form.text} {hint}")
+    return form
 
 
 @action("/work-items/cancel-all", Permission.WORK_ITEMS_WRITE, "Cancel all unfinished", "danger")

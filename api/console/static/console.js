@@ -90,7 +90,20 @@ async function refresh() {
   for (const id of ["#content", "#unread"]) if (find(id) && find(id, response)) morph(find(id), find(id, response));
   if (row?.isConnected) scrollBy(0, row.getBoundingClientRect().top - top);
   updateSelection();
+  revealStep();
   if (panel.key) refreshPanel();
+}
+
+// Center a newly selected step in its graph, and in the list that replaces the graph on a phone.
+function revealStep() {
+  const id = find(".graph [aria-current]")?.id;
+  if (id === live.revealedStep) return;
+  live.revealedStep = id;
+  for (const step of findAll(":is(.graph, .steps) [aria-current]")) {
+    const frame = step.closest(".graph, .steps");
+    const [inner, outer] = [step.getBoundingClientRect(), frame.getBoundingClientRect()];
+    frame.scrollBy(inner.x - outer.x + (inner.width - outer.width) / 2, inner.y - outer.y + (inner.height - outer.height) / 2);
+  }
 }
 
 // An open form stays, so that its input survives signing in again.
@@ -428,5 +441,6 @@ if (indicator) {
   connect();
 }
 if (find("#output")) followOutput(find("#output"));
+revealStep();
 find("[aria-invalid]")?.focus();
 addEventListener("pageshow", updateSelection);

@@ -29,6 +29,7 @@ class AuditAction(StrEnum):
     STEP_APPROVE = "step.approve"
     STEP_CANCEL = "step.cancel"
     STEP_REFUSE = "step.refuse"
+    STEP_RETRY = "step.retry"
     STEP_SEND = "step.send"
     STEP_SETTLE = "step.settle"
     CONNECTOR = "connector.add"

@@ -33,6 +33,7 @@ from runlane.cli.output import (
     print_result,
     print_rows,
 )
+from runlane.cli.step_output import print_logs
 
 app = typer.Typer(no_args_is_help=True, help="Inspect, cancel and rerun scan jobs.")
 
@@ -192,7 +193,12 @@ def tail(job: JobId, as_json: JsonFlag = False) -> None:
     """Follow a job's output. Ctrl-C stops following; the job keeps running."""
     try:
         with open_client() as client:
-            path = f"{PATH}/{client.resolve(PATH, job)}/tail"
+            found = client.get(f"{PATH}/{client.resolve(PATH, job)}")
+            if found["tool_id"] == "task":
+                query = {"step": str(found["step_id"]), "job": str(found["id"])}
+                print_logs(client, str(found["run_id"]), query, follow=True, as_json=as_json)
+                return
+            path = f"{PATH}/{found['id']}/tail"
             with client.streamed(path) as response:
                 for name, _, value in parse_sse(response.iter_bytes()):
                     if name:

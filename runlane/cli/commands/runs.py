@@ -52,6 +52,7 @@ from runlane.cli.output import (
     print_rows,
 )
 from runlane.cli.reports import CHANGE_COLUMNS, describe_results, describe_summary, list_causes
+from runlane.cli.step_output import print_logs, print_step
 from runlane.core import names
 
 app = typer.Typer(
@@ -64,6 +65,11 @@ COLUMNS = (
     Column("CLOSED", "closed_at"), Column("BLOCKED BY", "blocked_reason"),
 )  # fmt: skip
 STEP_COLUMNS = (
+    Column("STEP", "step_id"),
+    Column("STATUS", "display_status"),
+    Column("PROGRESS", "status_text"),
+)
+SCAN_STEP_COLUMNS = (
     Column("STEP", "step_id"), Column("TOOL", "tool_id"), Column("STATUS", "status"),
     Column("PENDING", "jobs.pending"), Column("RUNNING", "jobs.in_progress"),
     Column("DONE", "jobs.completed"), Column("FAILED", "jobs.failed"), Column("SKIPPED", "jobs.skipped"),
@@ -74,9 +80,10 @@ REASON_COLUMNS = (
     Column("STEP", "step_id"), Column("STATUS", "status"), Column("JOBS", "jobs"),
     Column("REASON", "reason"), Column("DETAIL", "text"),
 )  # fmt: skip
-step_app = typer.Typer(no_args_is_help=True, help="Approve, refuse or cancel a step of a run.")
+step_app = typer.Typer(no_args_is_help=True, help="Show, retry, approve, refuse or cancel a step of a run.")
 
 StepId = Annotated[str, typer.Argument(help="Step ID, as shown by `runlane run show`.")]
+Element = Annotated[str | None, typer.Option("--element", help="A part of the value of a fan-out's element.")]
 
 
 @app.command("start")
@@ -143,7 +150,7 @@ def watch(run: RunId = "@last", timeout: Timeout = None, as_json: JsonFlag = Fal
 
 @app.command("show")
 def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
-    """Show a run, the cause of its failure, its steps and what it left out."""
+    """Show a run and its steps, with the arguments and traceback of the step that needs attention."""
     with open_client() as client:
         found = client.get(f"{PATH}/{client.resolve(PATH, run)}")
         if found["closed_at"] is None:
@@ -152,16 +159,20 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
             found["blocked_reason"] = ". ".join(reasons) or None
         results = [] if as_json else list(describe_results(client, found))
         approvals = {} if as_json else _load_approvals(client, found)
+        current = None if as_json else _load_current_step(client, found)
     if as_json:
         print_json(found)
         return
     values = get_field(found, "target_values", list[str])
     hidden = get_field(found, "targets_total", int) - len(values)
-    fields = [(column.heading, found[column.key]) for column in COLUMNS]
-    fields[3:3] = [("CAUSE", cause) for cause in list_causes(found)]  # After the status.
+    fields = [(column.heading, found[column.key]) for column in COLUMNS if found[column.key]]
+    causes = [("CAUSE", cause) for cause in list_causes(found)]
+    fields[3:3] = causes or [("PROGRESS", str(found["status_text"]))]  # After the status.
     if values or found["kind"] != names.TASKS_KIND:
         fields.append(("TARGETS", ", ".join(values) + (f" and {hidden} more" if hidden else "")))
     fields.append(("STARTED BY", found["created_by"] or found["trigger"]))
+    if found["definition_id"]:
+        fields.append(("WORKFLOW", f"runlane workflow show {found['definition_id']}"))
     if found["event_id"]:
         fields.append(("EVENT", f"runlane event show {found['event_id']}"))
     fields.append(("DELIVERIES", f"runlane event list --run {found['id']}"))
@@ -180,20 +191,69 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     print_fields(fields)
     print()
     steps = get_field(found, "steps", list[Json])
-    print_rows([each | {"tool_id": each["task"] or each["tool_id"]} for each in steps], STEP_COLUMNS)
+    _print_steps(steps)
     if copied := [str(step["step_id"]) for step in steps if step["copied_from"]]:
         print(f"\nNot repeated in this run: {', '.join(copied)}")
     if results:
         print("", *results, sep="\n")
-    for step in steps:
-        name = step["step_id"]
-        if step.get("settlement"):
-            print("\n" + escape_controls(f"The undo {name} was settled by {step['settlement']}"))
+    if current:
+        print()
+        print_step(*current)
+        _suggest_for_step(found["id"], current[0])
     for name, approval in approvals.items():
         print("", *map(escape_controls, _describe_approval(name, approval)), sep="\n")
         note(f"Next: runlane run step approve {found['id']} {name}")
     if lines := list(describe_summary(found, is_detailed=True)):
         print("", *lines, sep="\n")
+
+
+def _print_steps(steps: list[Json]) -> None:
+    from runlane_sdk.step_graph import WORKFLOW_TOOLS
+
+    scans = [step for step in steps if step["tool_id"] not in WORKFLOW_TOOLS]
+    others = [step for step in steps if step["tool_id"] in WORKFLOW_TOOLS]
+    if scans:
+        print_rows(scans, SCAN_STEP_COLUMNS)
+    if scans and others:
+        print()
+    if others:
+        print_rows(others, STEP_COLUMNS)
+
+
+def _find_step(run: Json, step_id: object) -> Json:
+    return next(step for step in get_field(run, "steps", list[Json]) if step["step_id"] == step_id)
+
+
+def _load_current_step(client: ApiClient, run: Json) -> tuple[Json, Json] | None:
+    """Return the step that needs attention and its details, if it is a task's."""
+    if not (run["current_step"] and (step := _find_step(run, run["current_step"]))["task"]):
+        return None
+    try:
+        return step, client.get(f"{PATH}/{run['id']}/steps/{step['step_id']}")
+    except CommandError as error:  # The key may lack `jobs:read`.
+        note(f"warning: The details of step {step['step_id']} are not shown. {error.message}")
+        return None
+
+
+def _suggest_for_step(run_id: object, step: Json) -> None:
+    if step["display_status"] == "retrying" and step["task"]:
+        note(f"Retry now: runlane run step retry {run_id} {step['step_id']}")
+    if step["task"] and step["opened_at"]:
+        note(f"Its log: runlane run logs {run_id} --step {step['step_id']}")
+
+
+@app.command("logs")
+def logs(
+    run: RunId = "@last",
+    step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
+    element: Element = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until the run or step ends.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Print what a run's tasks logged, printed and raised, by step and attempt."""
+    with open_client() as client:
+        query = without_none(step=step, element=element)
+        print_logs(client, client.resolve(PATH, run), query, follow=follow, as_json=as_json)
 
 
 def _load_approvals(client: ApiClient, run: Json) -> dict[str, Json]:
@@ -330,19 +390,31 @@ def explain(
     step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Explain why a run's jobs are pending."""
+    """Explain what a run is waiting for, and until when."""
+    from runlane_sdk.step_graph import WORKFLOW_TOOLS
+
     with open_client() as client:
-        query = {"step": step} if step is not None else None
-        found = client.get(f"{PATH}/{client.resolve(PATH, run)}/pending-reasons", query)
+        state = client.get(f"{PATH}/{client.resolve(PATH, run)}")
+        found = client.get(f"{PATH}/{state['id']}/pending-reasons", without_none(step=step))
     if as_json:
-        print_json(found)
-    else:
-        if problem := found["workflow_problem"]:
-            print(escape_controls(problem), end="\n\n")
-        print_rows(
-            [row for each in get_field(found, "steps", list[Json]) for row in _reason_rows(each)],
-            REASON_COLUMNS,
-        )
+        print_json(found | {"status_text": state["status_text"]})
+        return
+    if problem := found["workflow_problem"]:
+        print(escape_controls(problem), end="\n\n")
+    print(escape_controls(state["status_text"]))
+    reasons = []
+    steps = []
+    for pending in get_field(found, "steps", list[Json]):
+        if (each := _find_step(state, pending["step_id"]))["tool_id"] in WORKFLOW_TOOLS:
+            steps.append(each)
+        else:
+            reasons += _reason_rows(pending)
+    for rows, columns in ((steps, STEP_COLUMNS), (reasons, REASON_COLUMNS)):
+        if rows:
+            print()
+            print_rows(rows, columns)
+    if state["current_step"]:
+        _suggest_for_step(state["id"], _find_step(state, state["current_step"]))
 
 
 def _reason_rows(step: Json) -> list[Json]:
@@ -351,6 +423,31 @@ def _reason_rows(step: Json) -> list[Json]:
         | {key: get_field(group, "explanation", Json)[key] for key in ("reason", "text")}
         for group in get_field(step, "groups", list[Json])
     ]
+
+
+@step_app.command("show")
+def show_step(run: RunId, step: StepId, element: Element = None, as_json: JsonFlag = False) -> None:
+    """Show a step's arguments, result, attempts and traceback."""
+    with open_client() as client:
+        found = client.get(f"{PATH}/{client.resolve(PATH, run)}")
+        detail = client.get(f"{PATH}/{found['id']}/steps/{step}", without_none(element=element))
+    if element and not detail["matched"]:
+        message = f"No element of step {step} contains {element!r}. Leave out --element to see the first."
+        raise CommandError(message, ExitCode.NOT_FOUND)
+    summary = _find_step(found, step)
+    if as_json:
+        print_json({"step": summary, **detail})
+    else:
+        print_step(summary, detail)
+        _suggest_for_step(found["id"], summary)
+
+
+@step_app.command("retry")
+def retry_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFlag = False) -> None:
+    """Start the next attempt of a step in back-off now. For a failed step, use `runlane run rerun`."""
+    with open_client() as client:
+        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/retry", {"reason": reason})
+    print_result(result, f"The next attempt of step {step} is due now.", as_json=as_json)
 
 
 @step_app.command("approve")

@@ -207,7 +207,7 @@ def retry(
 ) -> None:
     """Retry failed work items, selected by ID or filter.
 
-    One call retries at most 1,000 items, oldest first.
+    One call retries at most 1,000 items, oldest first. With a single ID, it also ends that item's back-off.
     """
     filters = without_none(kind=kind, queue=queue, label=label)
     _require_selection(items, filters)

@@ -125,7 +125,8 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     """Return the step that needs attention most, and the run's sentence, which has that step's."""
     notable = [step for step in run.steps if _is_notable(step)]
     if run.status is RunStatus.ACCEPTED:
-        return None, "The run has been accepted, and has not started yet."
+        first = next((step.step_id for step in notable), None)
+        return first, "The run has been accepted, and has not started yet."
     if not notable:
         return None, run.failure or f"{run.status.capitalize()}."
     lines = {step.step_id: describe_step(step, run) for step in notable}
@@ -260,7 +261,8 @@ def _describe_ended_fan_out(step: StepState) -> StatusLine:
     line = StatusLine(DisplayStatus(step.status.value), _count_jobs(step))
     job = step.job
     if step.status is StepStatus.CANCELLED:
-        return replace(line, text=f"Cancelled. {line.text}" if job else "Cancelled.")
+        text = _explain("Cancelled", job.error if job and job.status is JobStatus.CANCELLED else None)
+        return replace(line, text=f"{text} {line.text}" if job else text)
     if step.status is StepStatus.COMPLETED:
         if step.counts.get(JobStatus.FAILED):
             line = StatusLine(DisplayStatus.PARTLY_FAILED, f"{line.text} The step tolerates that.")
@@ -300,6 +302,8 @@ def _count_jobs(step: StepState) -> str:
 
 def _with_subject(job: JobState) -> str:
     text = describe_job(job).text
+    if job.subject and job.status in (JobStatus.FAILED, JobStatus.COMPLETED):
+        return f"{job.subject} {text[0].lower()}{text[1:]}"
     return f"{job.subject}: {text}" if job.subject else text
 
 

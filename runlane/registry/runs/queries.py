@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import case, func, select, text
+from sqlalchemy import case, func, literal_column, select, text
 
 from runlane.core.errors import Conflict
 from runlane.core.read_models import described, get_values, read_model
@@ -29,6 +29,7 @@ from runlane.db.tables import (
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.targets.selection import has_host_in, hosts_in, is_in_scope, targets_in
 from runlane.registry.fleet.service import SHOWN_STATUS
+from runlane.registry.jobs.elements import element_sql
 from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
@@ -96,6 +97,7 @@ class Job:
     host: str | None = described("Host name, address or network that the job scans.")
     port: int | None = described("Port, if the job scans a single service.")
     element: int | None = described("With `for_each: STEP`, the position of the job's element, from 1.")
+    element_value: object = described("That element. Of a large one, the first 2,000 characters of its JSON.")
     attempt: int
     failures: int = described("Failed attempts that count against the retry limit.")
     free_attempts: int = described("Attempts exempt from the retry limit, as after a worker crash.")
@@ -126,6 +128,7 @@ _JOB_COLUMNS: Final = query.columns(
     host=jobs.c.spec["host"].as_string(),
     port=jobs.c.spec["port"].as_integer(),
     element=jobs.c.spec["position"].as_integer(),
+    element_value=literal_column(element_sql("jobs")),
 )
 
 

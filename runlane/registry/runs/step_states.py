@@ -30,8 +30,9 @@ from runlane_sdk.step_graph import WORKFLOW_TOOLSET, Condition, WorkflowTool
 
 BY_ATTENTION: Final = f"""
   (j.{LIVE_JOB} AND j.failures > 0 AND j.due_at > statement_timestamp()) DESC, j.status = {FAILED} DESC,
-  j.status = {IN_PROGRESS} DESC, j.{LIVE_JOB} DESC, j.attempt > j.failures + 1 DESC, j.subject_id, j.id"""
-"""Orders the jobs `j` of a step: in back-off, failed, running, pending, interrupted, and then the others."""
+  j.status = {IN_PROGRESS} DESC, j.{LIVE_JOB} DESC, j.status = '{JobStatus.CANCELLED}' DESC,
+  j.attempt > j.failures + 1 DESC, j.subject_id, j.id"""
+"""Orders the jobs `j` of a step: in back-off, failed, running, pending, cancelled, interrupted, others."""
 
 # A fan-out has few jobs that did not complete, and only those pay for the lookup.
 _IS_CURRENT: Final = (

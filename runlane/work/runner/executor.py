@@ -599,7 +599,9 @@ class WorkExecutor:
             results=provenance.get("results", {}),
         )
         return Submission(
-            request, partial(self._on_message, item, child), Destination(item.log_fields, item.log)
+            request,
+            partial(self._on_message, item, child),
+            Destination(item.log_fields, item.log, self._renewer.renew_soon),
         )
 
     async def _wait_for_handler(

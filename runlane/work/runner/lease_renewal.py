@@ -63,7 +63,7 @@ class LeaseRenewer:
         self._wakeup.set()
 
     def renew_soon(self) -> None:
-        """Renew the leases within `PROGRESS_DELAY_S` seconds. A renewal also saves handlers' progress."""
+        """Renew the leases within `PROGRESS_DELAY_S` seconds. A renewal also saves progress and logs."""
         loop = asyncio.get_running_loop()
         if loop.time() >= self._progress_due_at:
             self._progress_due_at = loop.time() + PROGRESS_DELAY_S

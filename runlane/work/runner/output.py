@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -25,6 +25,8 @@ class Destination:
 
     tags: Mapping[str, object] = field(default_factory=dict)
     log: AttemptLog = field(default_factory=AttemptLog)
+    on_entry: Callable[[], None] = lambda: None
+    """Called when the log has grown, so that it is stored while somebody follows it."""
 
 
 class OutputForwarder:
@@ -89,6 +91,7 @@ class OutputForwarder:
             level = min(max(record.level // 10 * 10, logging.DEBUG), logging.CRITICAL)
             self._log(level, "handler_log", logger=record.logger, message=record.message)
             self._current.log.add(logging.getLevelName(level), record.logger, record.message)
+            self._current.on_entry()
 
     def _report_dropped(self) -> None:
         if self._dropped:

@@ -58,6 +58,9 @@ ADMIN_PERMISSIONS = {
 PATH_PERMISSIONS = {
     "POST /v1/runs/{run_id}/steps/{step_id}/approve": "runs:approve",
     "POST /v1/runs/{run_id}/steps/{step_id}/refuse": "runs:approve",
+    "GET /v1/runs/{run_id}/logs": "work_items:read",
+    "GET /v1/runs/{run_id}/steps/{step_id}": "jobs:read",
+    "POST /v1/runs/{run_id}/steps/{step_id}/retry": "work_items:write",
     "POST /v1/runs/{run_id}/steps/{step_id}/settle": "work_items:write",
     "POST /v1/hosts/{host_id}/rescan": "runs:write",
     "POST /v1/findings/{finding_id}/retest": "runs:write",
@@ -94,6 +97,7 @@ REFERENCES = {
     "caused_by": "item_id",
     "domains": "related_id",
     "findings": "finding_id",
+    "job": "job_id",
     "network": "network_id",
     "network_id": "network_id",
     "rule": "rule_id",

@@ -65,5 +65,4 @@ def talk(ending: str) -> None:
         case "emit":
             context.emit("talked")
         case "hang":
-            context.progress("Renews the lease")
             threading.Event().wait()

@@ -73,6 +73,7 @@ def test_commands_are_few_enough_to_learn() -> None:
         ("exclusion list", "`runlane policy exclusion`"),
         ("login", "`runlane connect` or `runlane sign-in`"),
         ("run lst", "`runlane run list`"),
+        ("logs", "`runlane run logs` or `runlane job tail`"),
         ("ports", "`runlane host service`"),
         ("admin api", "`runlane admin serve api`"),
         ("import nmap.xml", "`runlane target import` or `runlane run import`"),

@@ -86,7 +86,7 @@ async def test_step_with_failed_jobs_does_not_look_complete(
     console: ConsoleClient, ids: dict[str, str]
 ) -> None:
     run = await console.open(f"/runs/{ids['run_id']}")
-    assert "Partly failed 3/4" in text_of(run, "#step-urls text")
+    assert "Partly failed 1 of 4" in text_of(run, "#step-urls text")
     assert "Completed" in text_of(run, "#step-http text")
 
 

@@ -34,6 +34,7 @@ NOT_HTML: Final = {
     "/live",
     "/jobs/{job_id:uuid}/output",
     "/jobs/{job_id:uuid}/result",
+    "/work-items/{item_id:uuid}/log",
     "/screenshots/{screenshot_id:uuid}",
 }
 POLICY: Final = (

@@ -62,11 +62,16 @@ async def test_member_starts_refuses_reruns_and_approves_a_release(
         await run_lanes(api)
 
         page = await console.open(path)
-        for expected in ("Needs approval", "Ship <b>it</b>?", '"version": "1.4"', "Completed build 0"):
+        for expected in (
+            "Needs approval",
+            "Ship <b>it</b>?",
+            '"version": "1.4"',
+            "Completed build 0",
+        ):
             assert expected in text_of(page)
-        assert text_of(page, ".heading .primary") == "Approve"
-        assert "Approve" not in text_of(await analyst.open(path), ".heading")
-        assert "unlock task:steps.echo if: always" in text_of(page, ".graph text")
+        assert text_of(page, ".step .primary") == "Approve"
+        assert "Approve" not in text_of(await analyst.open(path), ".actions")
+        assert "unlock steps.echo if: always" in text_of(page, ".graph text")
         assert "clean-up steps: unlock" in text_of(await console.open(f"{path}/cancel"))
         for client in (console, analyst):
             overview, inbox = await client.open("/"), text_of(await client.open("/notifications"))
@@ -83,8 +88,8 @@ async def test_member_starts_refuses_reruns_and_approves_a_release(
         await run_lanes(api)
         page, run = await console.open(path), await runs.get(run_id)
         cause = f"Step gate failed: {MEMBER} refused: Friday"
-        assert text_of(page, ".notice").startswith(cause)
-        assert "Skipped steps: deploy, announce." in text_of(page)
+        assert text_of(page, ".notice") == f"Step gate: Refused by {MEMBER}: Friday."
+        assert text_of(page, "tbody").count("Skipped, because gate failed.") == 2
         assert list_causes(run) == [cause]
         assert "Job failed: step gate of release" in text_of(await console.open("/notifications"))
         assert_no_scan_words(text_of(page) + " ".join(describe_summary(run)))
@@ -118,13 +123,14 @@ async def test_step_shows_failures_first_and_logs_only_with_permission(
     assert "No owner" not in history
 
     run, step = await console.open(path), await console.open(f"{path}/steps/check")
-    assert text_of(run, ".notice").startswith(f"Step check failed for bad.lab.test (127.0.0.9): {error}")
-    assert text_of(step, "tbody tr").startswith(f"✕ Failed bad.lab.test {error}")
+    assert text_of(run, ".notice").startswith("Step check: 1 of ")
+    assert f"bad.lab.test failed: {error}" in text_of(run, ".notice")
+    assert text_of(step, ".elements a").startswith("✕ bad.lab.test")
     assert f"/jobs?run={run_id}&step=check" in links_of(step)
-    failed, completed, *_ = links_of(step, "tbody a")
-    job = await console.open(completed)
-    assert re.match(r"0 \S+ INFO output: Checking", text_of(job, "pre"))
-    assert [link for link in links_of(job, "dd a") if link.startswith("/work-items/")]
+    failed, completed, *_ = links_of(step, ".elements a")
+    job = await console.open(f"/jobs/{completed.rpartition('=')[2]}")
+    assert str(job.url).endswith(completed)
+    assert re.search(r"} 0 \S+ INFO output: Checking", text_of(job, "pre"))
     for permissions in (["jobs:read", "work_items:read"], ["jobs:read"], ["work_items:read"]):
         await runs.api.pool.execute(
             "UPDATE permission_groups SET permissions = $1", ["runs:read", *permissions]

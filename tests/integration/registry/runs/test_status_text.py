@@ -77,7 +77,7 @@ async def test_fan_out_counts_its_failures_and_names_an_element(flow: Flow) -> N
     for item in await flow.claim():
         await (flow.queue.complete if item.payload["value"] == "INV-1" else flow.queue.fail)(item.ref)
 
-    assert await line(flow, "charge") == "failed: 2 of 3 failed, 1 completed. INV-2: Failed: it broke."
+    assert await line(flow, "charge") == "failed: 2 of 3 failed, 1 completed. INV-2 failed: it broke."
     assert await line(flow, "total") == "skipped: Skipped, because charge failed."
     summary: Any = (await read(flow)).summary
     assert [each["subject"] for each in summary["gaps"][0]["subjects"]] == [
