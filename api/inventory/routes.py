@@ -1,5 +1,6 @@
 """Routes for hosts, services, URLs, findings and screenshots."""
 
+from dataclasses import replace
 from typing import Annotated
 from uuid import UUID
 
@@ -40,7 +41,7 @@ from runlane.inventory.lists import finding_groups, queries
 from runlane.inventory.lists.finding_groups import FindingGroup
 from runlane.inventory.lists.queries import Finding, Host, Screenshot, Service, Url
 from runlane.knowledge.documents.queries import find_subjects
-from runlane.knowledge.exposures.coverage import describe_service
+from runlane.knowledge.exposures.coverage import describe_service, has_exploitation_data
 from runlane.registry.runs import rescans
 from runlane.workspaces.api_keys import Permission
 
@@ -132,17 +133,25 @@ async def list_finding_groups(
 ) -> Page[FindingGroup]:
     """List findings grouped by check, and exposures by upgrade. Sort by `risk` or `findings`."""
     filters = query.resolve(access.principal)
-    return await finding_groups.list_groups(access.conn, access.workspace_id, filters, query.page)
+    page = await finding_groups.list_groups(access.conn, access.workspace_id, filters, query.page)
+    if await has_exploitation_data(access.conn, access.workspace_id):
+        return page
+    return replace(page, items=[replace(each, exploited=each.exploited or None) for each in page.items])
 
 
 @router.get("/findings/counts", responses=problems(NotFound))
 async def count_findings(
     access: ReadInventory, query: Annotated[FindingFilters, Query()]
 ) -> finding_groups.FindingCounts:
-    """Count the matching findings, in all and for each value of the main filters."""
-    return await finding_groups.count_findings(
-        access.conn, access.workspace_id, query.resolve(access.principal)
-    )
+    """Count the matching findings, in all and for each value of the main filters.
+
+    `exploited` is null if no data says what is exploited.
+    """
+    filters = query.resolve(access.principal)
+    counts = await finding_groups.count_findings(access.conn, access.workspace_id, filters)
+    if await has_exploitation_data(access.conn, access.workspace_id):
+        return counts
+    return replace(counts, exploited=counts.exploited or None)
 
 
 @router.get("/findings/{finding_id}", responses=problems(NotFound))

@@ -1,7 +1,7 @@
 """The figures on a report's first page."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
@@ -62,10 +62,13 @@ async def build_overview(
     risks = {row.id: Risk(row.severity, row.is_exploited) for row in certain}
     hosts = [each for each in await load_hosts(conn, workspace_id, risks) if each.id in host_ids]
     machines = rank_machines(hosts, risks)
-    exploited = sum(row.is_exploited for row in certain)
+    exploited: int | None = sum(row.is_exploited for row in certain)
+    if not await has_exploitation_data(conn, workspace_id):
+        exploited = exploited or None
+        machines = [replace(each, exploited=each.exploited or None) for each in machines]
     return Overview(
         affected_machines=len(machines),
-        exploited=exploited if exploited or await has_exploitation_data(conn, workspace_id) else None,
+        exploited=exploited,
         possible=len(findings) - len(certain),
         overdue=sum(row.is_overdue for row in certain),
         max_age_days=(now - min([now, *(row.opened_at for row in certain)])).days,

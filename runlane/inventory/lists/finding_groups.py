@@ -56,7 +56,8 @@ class FindingCounts:
     kind: dict[str, int]
     verdict: dict[str, int]
     assignee: dict[str, int]
-    exploited: int
+    exploited: int | None
+    """The API gives None if no data says what is exploited."""
     overdue: int
     undated: int
     is_partial: bool
@@ -68,7 +69,7 @@ class _GroupTotals:
     key: str = described("Pass as `group` to list or triage these findings.")
     max_rank: int = internal()
     findings: int
-    exploited: int
+    exploited: int | None = described("Null if no data says what is exploited.")
     overdue: int
     unassigned: int
     worst_id: UUID = internal()

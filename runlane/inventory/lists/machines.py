@@ -45,7 +45,8 @@ class Machine:
 
     hosts: list[str]
     severities: dict[str, int]
-    exploited: int
+    exploited: int | None
+    """A report gives None if no data says what is exploited."""
 
 
 # A name without findings is loaded too if it leads to an address that has some, because it may name it.
@@ -97,7 +98,7 @@ def rank_machines(hosts: Sequence[RankedHost], risks: Mapping[UUID, Risk]) -> li
                     sum(each.is_exploited for each in found),
                 )
             )
-    return sorted(machines, key=lambda m: (-m.exploited, [-n for n in m.severities.values()], m.hosts))
+    return sorted(machines, key=lambda m: (-(m.exploited or 0), [-n for n in m.severities.values()], m.hosts))
 
 
 def _group(hosts: Sequence[RankedHost]) -> Iterable[list[RankedHost]]:

@@ -105,7 +105,7 @@ async def test_queue_is_ordered_by_risk_and_grouped_by_check_or_upgrade(queue: Q
     assert await queue.checks() == BY_RISK
     assert [
         (each["title"], each["findings"], each["exploited"]) for each in first["items"] + rest["items"]
-    ] == [(UPGRADE, 3, 1), ("env", 2, 0), ("hsts", 1, 0), ("Upgrade Exim", 1, 1)]
+    ] == [(UPGRADE, 3, 1), ("env", 2, None), ("hsts", 1, None), ("Upgrade Exim", 1, 1)]
     assert first["items"][0]["worst"]["check_id"] == "exploited"
     assert first["items"][0]["severity"] == "high"
 

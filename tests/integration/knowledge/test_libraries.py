@@ -1,24 +1,32 @@
 """A JavaScript library that a crawl has read gets exposures, which end when it is upgraded."""
 
+import re
 from pathlib import Path
 
 import pytest
 
 from runlane.knowledge.exposures import service as exposures
+from runlane.knowledge.feeds.service import list_fingerprints
 from tests.integration.knowledge.test_feeds import load
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.knowledge.advisories import CVE, retirejs
+from tests.support.knowledge.advisories import CVE, gitleaks, kev, retirejs
 from tests.support.knowledge.pipeline import Pipeline
 from tests.support.registry.estate import ENV, Estate
 
 pytestmark = pytest.mark.integration
 
 ADDRESS = "127.3.0.1"
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture
-async def estate(api: ApiHarness, caller: Caller, tmp_path: Path) -> Estate:
-    await load(Pipeline(api.pool, caller.workspace_id, folder=tmp_path / "downloads"), retirejs=retirejs())
+def feeds(api: ApiHarness, caller: Caller, tmp_path: Path) -> Pipeline:
+    return Pipeline(api.pool, caller.workspace_id, folder=tmp_path / "downloads")
+
+
+@pytest.fixture
+async def estate(api: ApiHarness, caller: Caller, feeds: Pipeline) -> Estate:
+    await load(feeds, retirejs=retirejs())
     estate = Estate(api, caller, {"a.lab.test": [ADDRESS]}, {ADDRESS: {ENV}}, libraries={"jQuery": "1.12.4"})
     await estate.scan("lab.test")
     return estate
@@ -68,3 +76,39 @@ async def test_matching_does_not_take_a_hint_for_an_exposure(estate: Estate) -> 
     assert [(each["status"], each["status_reason"]) for each in await estate.findings(ENV)] == [
         ("open", None)
     ]
+
+
+async def count_exploited(estate: Estate) -> set[int | None]:
+    paths = ("findings/counts", "findings/groups", "report")
+    counts, groups, report = [(await estate.caller.http.get(f"/v1/{path}")).json() for path in paths]
+    totals = (counts, groups["items"][0], report["overview"], report["overview"]["worst_machines"][0])
+    return {each["exploited"] for each in totals}
+
+
+async def test_exploited_findings_are_counted_only_with_data(estate: Estate, feeds: Pipeline) -> None:
+    assert await count_exploited(estate) == {None}
+
+    estate.libraries = {}
+    await estate.scan("lab.test")
+    await load(feeds, kev=kev(1))
+
+    assert await count_exploited(estate) == {0}
+
+
+async def test_rollback_statements_hide_what_0_1_0_would_misread(estate: Estate, feeds: Pipeline) -> None:
+    pool = estate.api.pool
+    await load(feeds, gitleaks=gitleaks(), kev=kev(1))
+    await match(estate)
+    await pool.execute("UPDATE vulnerabilities SET verdict = 'possible' WHERE check_id = $1", ENV)
+    async with pool.acquire() as conn:
+        fingerprints = await list_fingerprints(conn)
+    guide = (ROOT / "docs/operations/upgrading.md").read_text().partition("## Rolling back")[2]
+
+    await pool.execute(re.findall(r"(?s)```sql(.*?)```", guide)[0])
+
+    assert [each["verdict"] for each in await estate.findings(ENV)] == [None]
+    assert [each["verdict"] for each in await estate.findings(CVE)] == ["affected"]
+    assert await pool.fetchval("SELECT array_agg(name) FROM feeds") == ["kev"]
+    await load(feeds, retirejs=retirejs(), gitleaks=gitleaks())  # After the next upgrade.
+    async with pool.acquire() as conn:
+        assert await list_fingerprints(conn) == fingerprints
