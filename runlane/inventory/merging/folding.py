@@ -1,9 +1,10 @@
-"""The lesser findings that are part of an application's missing login, and so have the same fix.
+"""The lesser findings that are part of an application's missing login or debug mode, and have the same fix.
 
 An open Alertmanager also shows its metrics, profiler and debug variables. That is one finding. If any of them
 is still open once the application has a login, it becomes a finding of its own.
 """
 
+import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -16,8 +17,11 @@ from runlane.scanning.tools.checks.model import search
 from runlane.scanning.tools.records import FindingRecord
 from runlane.scanning.tools.urls import parse_url
 
-LESSER_CHECKS: Final = frozenset({"admin-page-no-auth", "go-expvar", "go-pprof", "metrics-exposed"})
+_ENDPOINT_CHECKS: Final = frozenset({"admin-page-no-auth", "go-expvar", "go-pprof", "metrics-exposed"})
 """General checks of low severity. A leaked secret or file needs a fix of its own, so it is never folded."""
+_DEBUG_CHECKS: Final = frozenset({"django-debug", "werkzeug-debugger"})
+"""Debug modes that put Python's traceback on every error page."""
+_TRACE_CHECK: Final = "stack-trace"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +50,7 @@ class Folding:
         kept = []
         for each in sightings:
             record = each.record
-            may_fold = record.check in LESSER_CHECKS or any(_list_open_directories(each.check, record))
+            may_fold = _is_lesser(record) or any(_list_filled_directories(each.check, record))
             folds = await self._get_folds(each.check) if may_fold else {}
             if names := sorted({fold.lesser.name for fold in folds.values() if fold.cause.key == record.key}):
                 description = f"{record.description or ''} This finding includes: {'; '.join(names)}."
@@ -57,23 +61,38 @@ class Folding:
 
     async def _get_folds(self, check: CheckJob) -> dict[bytes, _Fold]:
         if check.job.job_id not in self._by_job:
-            causes: dict[str, FindingRecord] = {}
+            causes: dict[tuple[str, str], FindingRecord] = {}
             lesser = []
             async for chunk in read_ahead(chunks([check.job], FindingRecord, others={})):
                 for _, record in chunk:
-                    causes |= dict.fromkeys(_list_open_directories(check, record), record)
-                    if record.check in LESSER_CHECKS:
+                    directories = _list_filled_directories(check, record)
+                    places = itertools.product(get_lesser_checks(record.check), directories)
+                    causes |= dict.fromkeys(places, record)
+                    if _is_lesser(record):
                         lesser.append(record)
             self._by_job[check.job.job_id] = {
-                record.key: _Fold(record, causes[directory])
+                record.key: _Fold(record, causes[record.check, directory])
                 for record in lesser
                 for directory in _list_directories(record)
-                if directory in causes
+                if (record.check, directory) in causes
             }
         return self._by_job[check.job.job_id]
 
 
-def get_open_product(check_id: str) -> str | None:
+def get_lesser_checks(check_id: str) -> frozenset[str]:
+    """Return the IDs of the checks whose findings a finding of this check may include."""
+    if check_id in _DEBUG_CHECKS:
+        return frozenset({_TRACE_CHECK})
+    return _ENDPOINT_CHECKS if _get_open_product(check_id) else frozenset()
+
+
+def _is_lesser(record: FindingRecord) -> bool:
+    if record.check == _TRACE_CHECK:  # Another language's trace comes from another application.
+        return "Traceback" in (record.evidence or "")
+    return record.check in _ENDPOINT_CHECKS
+
+
+def _get_open_product(check_id: str) -> str | None:
     """Return the pattern of the web application whose missing login a built-in check proves, if any."""
     check = builtin_checks().get(check_id)
     return check.http.product if check and check.http and check.lacks_login and not check.possible else None
@@ -83,14 +102,18 @@ def _list_directories(record: FindingRecord) -> Iterator[str]:
     """Yield the URL of each directory in which a built-in check may have run to find this."""
     rule = builtin_checks()[record.check].http
     url = (record.url or "").partition("?")[0]
+    if rule and not rule.paths:  # It reads every page.
+        yield from (url[: index + 1] for index, character in enumerate(url) if character == "/")
     for path in (each.partition("?")[0] for each in (rule.paths if rule else ())):
         if url.endswith(path):
             yield url.removesuffix(path) + "/"
 
 
-def _list_open_directories(check: CheckJob, record: FindingRecord) -> Iterator[str]:
-    """Yield the URL of the directory that a product without a login fills, if the record shows one."""
-    if not (product := get_open_product(record.check)):
+def _list_filled_directories(check: CheckJob, record: FindingRecord) -> Iterator[str]:
+    """Yield the URL of the directory of an application without a login or in debug mode, if any."""
+    if record.check in _DEBUG_CHECKS:
+        yield from _list_directories(record)
+    if not (product := _get_open_product(record.check)):
         return
     # A product such as phpMyAdmin may be one path of a site whose metrics are the site's own.
     front = check.coverage.witness.get("/", "") if check.coverage else ""

@@ -20,7 +20,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.findings.locations import ended_recently_sql, finding_sql, of_host_sql
-from runlane.inventory.merging.folding import LESSER_CHECKS, get_open_product
+from runlane.inventory.merging.folding import get_lesser_checks
 from runlane.registry.jobs.port_jobs import Subject
 from runlane.scanning.tools import Probe, Tool
 from runlane.scanning.tools.certificate_expiry import EXPIRY_WARNING, is_expiring
@@ -180,8 +180,8 @@ def _keep_selected(check_ids: list[str], service: str | None, config: Mapping[st
     if check_ids:  # A service that has got a password may still face the internet.
         table = list_classes()["exposed-services"].values()
         check_ids = sorted({*check_ids, *(each.id for each in table if service in each.services)})
-    if any(map(get_open_product, check_ids)):  # A new login may leave out the metrics.
-        check_ids = sorted({*check_ids, *LESSER_CHECKS})
+    # A new login, for example, may leave out the metrics.
+    check_ids = sorted(set(check_ids).union(*map(get_lesser_checks, check_ids)))
     known = config.get("only") or {*builtin_checks(), *(each["id"] for each in config.get("checks") or ())}
     return [each for each in check_ids if each in known and each not in (config.get("skip") or ())]
 

@@ -19,9 +19,9 @@ LESSER = ("metrics-exposed metrics", "go-pprof debug/pprof/", "go-expvar debug/v
 UNENDED = "SELECT * FROM vulnerabilities WHERE workspace_id = $1 AND ended_at IS NULL ORDER BY id"
 
 
-async def scan(harness: MergeHarness, *found: str, title: str = "Alertmanager") -> list[str]:
+async def scan(harness: MergeHarness, *found: str, title: str = "Alertmanager", **fields: str) -> list[str]:
     """Merge a scan that found each `CHECK PATH`, and return the types of its events."""
-    records = [finding(check, ORIGIN + path) for check, path in map(str.split, found)]
+    records = [finding(check, ORIGIN + path, **fields) for check, path in map(str.split, found)]
     checks = [each.split()[0] for each in (BUILDS[0], OPEN_APP, *LESSER)]
     coverage = {"url": ORIGIN, "checks": checks, "witness": {"/": f"HTTP 200 '{title}'"}}
     harness.run_id = await harness.add_run()
@@ -106,3 +106,20 @@ async def test_only_an_applications_own_endpoints_are_folded(
     merge_harness: MergeHarness, found: tuple[str, ...], count: int
 ) -> None:
     assert await scan(merge_harness, *found, title="Shop") == ["vulnerability.detected"] * count
+
+
+@pytest.mark.parametrize(
+    ("found", "evidence", "count"),
+    [
+        (("werkzeug-debugger ?__debugger__=yes", "stack-trace orders/1"), "Traceback", 1),
+        (("django-debug app/runlane-not-found", "stack-trace app/"), "Traceback", 1),
+        (("django-debug app/runlane-not-found", "stack-trace shop/"), "Traceback", 2),
+        (("django-debug runlane-not-found", "stack-trace shop/"), "Cart.java:12)", 2),
+        (("django-debug runlane-not-found", "metrics-exposed metrics"), "Traceback", 2),
+        ((OPEN_APP, "stack-trace shop/"), "Traceback", 2),
+    ],
+)
+async def test_debug_mode_includes_only_its_own_tracebacks(
+    merge_harness: MergeHarness, found: tuple[str, ...], evidence: str, count: int
+) -> None:
+    assert await scan(merge_harness, *found, evidence=evidence) == ["vulnerability.detected"] * count
