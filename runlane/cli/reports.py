@@ -171,7 +171,10 @@ def _describe_gaps(
         jobs = sum(get_field(gap, "jobs", int) for gap in group)
         extent = f"{_count(jobs, 'job')} {status}".removesuffix(" completed") if jobs else "not run"
         if action := group[0].get("action"):
-            yield escape_controls(f"  {description}: {_name_subjects(group)}. {action}")
+            title = f"{description}: {names}" if (names := _name_subjects(group)) else description
+            yield escape_controls(f"  {title}. {action}")
+            if status == "failed" and not full_list:
+                yield from _describe_first_error(group[0])
         else:
             yield f"  {description} ({extent} in {', '.join(str(gap['step_id']) for gap in group)})"
         subjects = [each for gap in group for each in get_field(gap, "subjects", list[Json])[:MAX_SUBJECTS]]
@@ -185,12 +188,23 @@ def _describe_gaps(
                 yield f"    and {jobs - len(subjects)} more, listed by `{full_list}`"
 
 
+def _describe_first_error(gap: Json) -> Iterator[str]:
+    for each in get_field(gap, "subjects", list[Json])[:1]:
+        if each["detail"]:
+            yield escape_controls(f"    {each['subject']}: {each['detail']}".partition("\n")[0])
+
+
 def _name_subjects(gaps: Sequence[Json]) -> str:
-    """Name the first hosts or sites of some gaps. Each counts once, whatever its steps and addresses."""
+    """Name the first hosts or sites of some gaps. Each counts once, whatever its steps and addresses.
+
+    A host that is named stands for its ports too.
+    """
     subjects = [each for gap in gaps for each in get_field(gap, "subjects", list[Json])]
     names = list(dict.fromkeys(str(each["subject"]).partition(" (")[0] for each in subjects))
+    hosts = set(names)
+    names = [name for name in names if name.rpartition(":")[0].strip("[]") not in hosts]
     first = ", ".join(names[:MAX_EQUAL_ROWS])
-    if len(subjects) < sum(get_field(gap, "jobs", int) for gap in gaps):
+    if names and len(subjects) < sum(get_field(gap, "jobs", int) for gap in gaps):
         return f"{first} and others"
     return f"{first} and {len(others)} more" if (others := names[MAX_EQUAL_ROWS:]) else first
 
@@ -279,7 +293,10 @@ def _describe_coverage(report: Json) -> Iterator[str]:
             f"{_count(exposures, 'exposure')} to known vulnerabilities. Services were matched with "
             "advisories by software version, and were not tested."
         )
-    yield from (escape_controls(line) for line in get_field(report, "coverage", list[str]) if line[0] != " ")
+    printed = _describe_logins(get_field(report, "summary", Json))
+    for line in get_field(report, "coverage", list[str]):
+        if line[0] != " " and line not in printed:
+            yield escape_controls(line)
     if not (diff := get_field(report, "diff", Json))["previous_run_id"]:
         yield "This is the first run."
     elif not diff["changes"]:

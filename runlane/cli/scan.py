@@ -107,11 +107,13 @@ def _count_new(baseline: Baseline, report: Json, fail_on: Sequence[str]) -> list
     """Print the new findings that `fail_on` selects, and return them in the shape of a run's totals."""
     findings = get_field(report, "findings", list[Json]) if "findings" in report else []
     new = [each for each in baseline.list_new(findings) if _is_selected(each, fail_on)]
+    shown = [each for each in new if "possible" in fail_on or not is_possible(each)]
     if findings:
-        note(f"New since the baseline, and selected by --fail-on: {len(new)} of {len(findings)} findings.")
-    for each in new[:MAX_ROWS]:
-        note(escape_controls(f"  {each['severity']}: {each['name']} at {each['location']}"))
-    if hidden := new[MAX_ROWS:]:
+        note(f"New since the baseline, and selected by --fail-on: {len(shown)} of {len(findings)} findings.")
+    for each in shown[:MAX_ROWS]:
+        doubt = " (possible)" if is_possible(each) else ""
+        note(escape_controls(f"  {each['severity']}: {each['name']}{doubt} at {each['location']}"))
+    if hidden := shown[MAX_ROWS:]:
         note(f"  and {len(hidden)} more")
     return [{**each, "is_possible": is_possible(each), "count": 1} for each in new]
 

@@ -121,8 +121,10 @@ _ACTIONS: Final[dict[str, str]] = {
     **dict.fromkeys(("fatal", "budget", "merge"), "Fix the error in the details, and scan it again."),
     "infrastructure": "Check the workers, and scan it again.",
     _FOUND_LATE: "Scan again to include it.",
+    _DEFERRED: "Scan again to check the next ones.",
+    **dict.fromkeys((_UNCHANGED, _COMMON_PORTS), "A scan without --changed covers the rest."),
 }
-"""What a user can do about each kind of gap. Those that later runs close by themselves need nothing."""
+"""What a user can do about each kind of gap."""
 
 
 @read_model

@@ -6,6 +6,7 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import UUID
 
 import pytest
@@ -200,3 +201,27 @@ async def test_long_target_list_is_sent_in_bulk(
         "SELECT count(*) FROM run_targets WHERE workspace_id = $1 GROUP BY run_id"
     )
     assert max(row[0] for row in sizes) == 2_101
+
+
+async def test_new_hint_is_listed_only_if_it_counts(
+    merge_harness: MergeHarness, terminal: Terminal, end_with: Callable[[UUID], None]
+) -> None:
+    gate = ("scan", "lab.test", "--fail-on-new", "baseline.json", "--fail-on")
+    end_with(await scan(merge_harness, 1))
+    await terminal.run("scan", "lab.test", "--report", "baseline.json")
+    end_with(await scan(merge_harness, 2, finding(name="A leak", verdict="possible")))
+
+    assert "--fail-on: 0 of 1" in (await terminal.run(*gate, "high")).err
+    assert "high: A leak (possible) at" in (await terminal.run(*gate, "high,possible")).err
+
+
+async def test_sites_with_credentials_are_printed_once(
+    merge_harness: MergeHarness,
+    terminal: Terminal,
+    end_with: Callable[[UUID], None],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("runlane.registry.runs.outcome.list_login_sites", AsyncMock(return_value=[ORIGIN]))
+    end_with(await scan(merge_harness, 1, EXPOSED_ENV))
+
+    assert (await terminal.run("scan", "lab.test")).out.count("Credentials were sent") == 1

@@ -169,3 +169,21 @@ def test_gap_names_each_site_once_with_an_action() -> None:
     lines = list(describe_summary({"id": "x", "summary": summary}))
 
     assert lines[1] == "  Reason: a.test:80, b.test:80, c.test:80 and 1 more. Act."
+
+
+@pytest.mark.parametrize(
+    ("status", "names", "expected"),
+    [
+        ("completed", ["a", "a:80", "b:80", "::1", "[::1]:80"], ["  Reason: a, b:80, ::1. Act."]),
+        ("failed", ["a", "b"], ["  Reason: a, b. Act.", "    a: No DNS server responded."]),
+        ("skipped", [], ["  Reason. Act."]),
+    ],
+)
+def test_gap_names_hosts_and_errors_instead_of_jobs(
+    status: str, names: list[str], expected: list[str]
+) -> None:
+    subjects = [{"subject": name, "detail": "No DNS server responded.\n  Traceback"} for name in names]
+    gap = {"status": status, "description": "Reason", "action": "Act.", "jobs": 2, "subjects": subjects}
+    summary = {"warning": None, "gaps": [gap], "rejected_records": 0, "programs": []}
+
+    assert list(describe_summary({"id": "x", "summary": summary}))[1:-1] == expected

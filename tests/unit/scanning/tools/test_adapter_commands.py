@@ -14,7 +14,8 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.scanning.catalog import PROGRAMS, TOOLS, config_errors
 from runlane.scanning.protocol import ClaimedJob
 from runlane.scanning.tools import RateControl
-from runlane.scanning.tools.adapters.adapter import BadTarget, ToolJob, read_job
+from runlane.scanning.tools.adapters.adapter import BadTarget, ProcessResult, ToolJob, read_job
+from runlane.scanning.tools.adapters.nmap_scripts import run_scripts
 from runlane.scanning.tools.adapters.options import PORTS, BadOption, ToolOptions, read_options, schema_errors
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.address_pinning import EarlyOutcome, pin_address
@@ -25,6 +26,7 @@ from tests.support.scanner.program_jobs import (
     APP_JOB,
     IPV6_JOB,
     OWN_TEMPLATE,
+    TOOL_CONTEXT,
     first_command,
 )
 
@@ -244,3 +246,16 @@ def test_nmap_detects_no_version_on_an_excluded_port() -> None:
     argv = first_command("nmapprobe", replace(APP_JOB, open_ports=(22, 80)), ToolOptions(deny=(":22",))).argv
 
     assert argv[argv.index("-p") + 1] == "80"
+
+
+@pytest.mark.parametrize("is_intrusive", [False, True])
+def test_exploit_that_nmap_leaves_out_is_no_gap(is_intrusive: bool) -> None:
+    command, reader = run_scripts(IPV6_JOB, ToolOptions(values={"intrusive": is_intrusive}), TOOL_CONTEXT)
+    reader.feed(
+        b'<nmaprun><host><ports><port><state state="open"/></port></ports></host><finished/></nmaprun>'
+    )
+
+    outcome = reader.conclude(ProcessResult(0, ""))
+
+    assert ("ssl-heartbleed" in " ".join(command.argv)) is is_intrusive
+    assert (outcome.complete, outcome.reason, outcome.note) == (True, None, None)
