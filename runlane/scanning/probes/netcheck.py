@@ -162,6 +162,7 @@ class _ServiceChecker:
         self._checks = [check for check in checks if check.detector not in ("tls", "exposure")]
         self._starttls: tuple[tuple[bytes, bytes], ...] = ()
         self._uses_tls = False
+        self._starts_with_tls = False
 
     def list_unanswered(self) -> list[str]:
         """Return the IDs of the checks that apply to the service's protocols but have no result."""
@@ -172,6 +173,7 @@ class _ServiceChecker:
 
     async def run(self) -> None:
         banner, handshake = await retry_while_busy(self._greet)
+        self._starts_with_tls = bool(handshake.is_tls)
         try:
             if not handshake.is_tls or handshake.is_established:
                 await self._check_protocol(banner, uses_tls=handshake.is_established)
@@ -188,7 +190,8 @@ class _ServiceChecker:
         (address, port), failed = self._endpoint, [each for each in self._checks if self.results.get(each.id)]
         is_open = any(each.default_login or "CWE-306" in each.cwe for each in failed)
         for check in self._exposure_checks if self.has_responded else ():
-            if self._service in check.services and not is_open:
+            is_protected = self._starts_with_tls and "CWE-319" in check.cwe
+            if self._service in check.services and not (is_open or is_protected):
                 self.results[check.id] = f"The protocol {self._service} accepts connections."
                 command = join_command("nmap", "-n", "-Pn", *["-6"] * (":" in address), "-p", port, address)
                 self.proofs[check.id] = Proof(f"> Connection to port {port}\n< {self._service}", command)

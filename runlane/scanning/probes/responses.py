@@ -129,6 +129,10 @@ class WebResponse:
         return self.content_type in {"text/html", "application/xhtml+xml"}
 
     @property
+    def is_script(self) -> bool:
+        return self.content_type.endswith("script") or self.url.path.endswith((".js", ".mjs"))
+
+    @property
     def is_text(self) -> bool:
         """Whether the body is a page, script or other text, as opposed to a download or an image."""
         return self.is_html or _TEXT_TYPE.search(self.content_type) is not None

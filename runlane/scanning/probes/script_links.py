@@ -41,6 +41,8 @@ _CHUNK_NAME: Final = (
     r'(?: ?[\w=]+\?"[^"]*\.js":)*([^;]*?\.js["`])'
 )
 """The expression with which webpack's runtime computes the file name of a chunk from its ID."""
+_PUBLIC_PATH: Final = r'\.p ?= ?"((?:https?:)?/[\w/.:@~-]{1,200}/)"'
+"""The directory that webpack's runtime puts before the name of each chunk."""
 _CHUNK_ID: Final = r'\.e\((?:/\*[^*]*\*/ )?"?([\w-]+)"?\)'
 _CHUNK_TERM: Final = re.compile(
     r'"([^"]*+)"|\{[^{}]*+\}\)?\[\w++\](?: ?\|\| ?\w++)?|\w++ ?===[^:]{1,300}+: ?\w++|\w++'
@@ -58,6 +60,7 @@ class ScriptReader:
         self._chunk_terms: list[str | dict[str, str]] = []
         """The parts of a chunk's name: fixed text, or the text by chunk ID, which defaults to the ID."""
         self._runtime: Url | None = None
+        self._public_path = ""
 
     def read(self, response: WebResponse, document: Url) -> Iterator[tuple[Url, bool]]:
         """Yield each URL that a response may name, and whether it is a file rather than a part of an API.
@@ -65,16 +68,20 @@ class ScriptReader:
         `document` is the page that loads the response.
         """
         url, is_json = response.url, response.content_type.endswith("json")
-        is_script = response.content_type.endswith("script") or url.path.endswith((".js", ".mjs"))
         if response.is_html:
             source = "\n".join(response.page.scripts).encode(errors="replace")
         else:
-            source = response.body if (is_json or is_script) and not url.path.endswith(".map") else b""
+            source = (
+                response.body if (is_json or response.is_script) and not url.path.endswith(".map") else b""
+            )
         if not (source := source.replace(rb"\/", b"/")):
             return
         methods = MethodReader(source)
         files = [(url, name) for name in self._find_readable(_FILE, methods, url)]
-        for script, name in dict.fromkeys((*files, *self._list_chunks(source, url))):
+        for runtime, name in self._list_chunks(source, url):
+            # A page can override the public path, so the usual places are tried too.
+            files += [(runtime, self._public_path + name), (runtime, name)]
+        for script, name in dict.fromkeys(files):
             for base in _choose_bases(name, script, document):
                 if found := response.links.resolve(base, name):
                     yield found, True
@@ -123,6 +130,7 @@ class ScriptReader:
         """Yield the name of each of webpack's lazy chunks, with the script that would load it."""
         ids = []
         for expression, *_ in self._find(_CHUNK_NAME, source, url)[:1]:
+            self._public_path = next((each[0] for each in self._find(_PUBLIC_PATH, source, url)), "")
             for key, before, after in self._find(_CHUNK_BRANCH, source, url):
                 yield url, before + key + after
             if re.match(r"\s*\{\s*if\b", expression):

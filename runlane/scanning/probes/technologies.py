@@ -46,8 +46,7 @@ def add_libraries(versions: dict[str, str], response: WebResponse) -> None:
         return
     others = (url for url in list_scripts(response) if url.origin != response.url.origin)
     texts = [(retirejs.URL, f"{url.origin}{url.path}".encode()) for url in others]
-    is_script = response.content_type.endswith("script") or response.url.path.endswith((".js", ".mjs"))
-    if is_script and not PAGE_START.match(response.body):
+    if response.is_script and not PAGE_START.match(response.body):
         texts.append((retirejs.CONTENT, response.body))
     for place, text in texts:
         for name, version in retirejs.find_libraries(place, text):

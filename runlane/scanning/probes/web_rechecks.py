@@ -21,7 +21,7 @@ from runlane.scanning.probes.web_site import (
 )
 from runlane.scanning.probes.web_witness import Page, Witness, describe_directory, request_page
 from runlane.scanning.tools.checks.model import Check, search
-from runlane.scanning.tools.harmless import is_file, is_script, replace_destination
+from runlane.scanning.tools.harmless import drop_version, is_file, is_script, replace_destination
 from runlane.scanning.tools.headers import BROWSER_USER_AGENT, has_credentials
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.urls import MASK, Url
@@ -45,6 +45,8 @@ async def recheck_findings(site: Site, findings: Iterable[str], *, is_crawled: b
         location = _unmask(site, check, url) if MASK in text and is_crawled else url
         is_known = _locate_check(site, check, url) or location in site.examined or is_file(location)
         is_known = is_known or is_script(location)
+        if "CWE-798" in check.cwe:  # The secret may be in a script that has no extension.
+            is_known = is_known or may_follow(drop_version(location))
         is_allowed = is_known or may_follow(location) or location in replace_destination(location, may_follow)
         # Without the token in its path, a URL is missing whether or not the finding is.
         if not is_allowed or f"/{MASK}" in location.path or (MASK in text and not is_crawled):

@@ -32,6 +32,9 @@ MAX_FAILURES: Final = 8
 NO_RESPONSE: Final = 444
 """The status that nginx logs for a request that it refuses by closing the connection."""
 PLAIN_GET: Final = HttpRule()
+_SECRET_WORD: Final = re.compile(rb"[^\s\"'`\\=:,;)<]{8,}")
+_AWS_SECRET_LENGTH: Final = 40
+_TAG: Final = re.compile(rb"<[!A-Za-z]")
 _SERIOUS: Final = ("high", "critical")
 _MAX_SECRETS: Final = 100
 _MAX_REUSED_BYTES: Final = 1024 * 1024
@@ -206,29 +209,43 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
         or (rule.also_at and ((gate := compile_pattern(rule.also_at)).search(kind) or gate.match(start)))
     ]
     # An exposed file is one finding whatever secrets it holds, and a known secret outranks a possible one.
-    has_leak = is_exposed_file = False
+    is_exposed_file = False
+    leaked: list[bytes] = []
     for check, rule in sorted(rules, key=lambda each: (each[0].possible, not each[1].paths)):
         with site.job.omissions.isolate(check.id):
             if not (evidence := find_match(rule, page)):
                 continue
             marks, is_secret = _identify(check, rule, page, evidence), "CWE-798" in check.cwe
-            if (is_exposed_file and (is_secret or rule.paths)) or (is_secret and has_leak and check.possible):
+            if check.possible:
+                site.reported |= {mark for mark in marks if _is_same_secret(mark, leaked)}
+            if is_exposed_file and (is_secret or rule.paths):
                 site.reported |= marks
             elif not marks <= site.reported:
                 path = f"{url.path}?{url.query}".rstrip("?")
                 await (try_path(site, check, "/", path) if rule.paths else report(site, check, page))
-            has_leak |= is_secret
+            leaked += (mark for mark in marks if isinstance(mark, bytes))
             is_exposed_file |= bool(rule.paths) and not PAGE_START.match(start) and check.severity in _SERIOUS
+
+
+def _is_same_secret(mark: object, leaked: list[bytes]) -> bool:
+    """Return whether a value contains a known secret, or is the other half of an AWS access key."""
+    if not isinstance(mark, bytes):
+        return False
+    may_be_half = len(mark) == _AWS_SECRET_LENGTH
+    return any(each in mark or (may_be_half and each.startswith(b"AKIA")) for each in leaked)
 
 
 def _identify(check: Check, rule: HttpRule, response: WebResponse, evidence: str) -> set[object]:
     """Return what a finding shares with its copies, such as a key in a script and in its source map."""
     if rule.detector == "tokens":
-        return {(each.value,) for each in islice(list_tokens(rule, response), _MAX_SECRETS)}
+        return {each.value for each in islice(list_tokens(rule, response), _MAX_SECRETS)}
     if "CWE-798" in check.cwe and rule.match:
         matches = islice(find_all(rule.match[0], response.body, rule.ignore), _MAX_SECRETS)
-        return {tuple(re.findall(rb"[^\s\"'`\\=:,;)<]{8,}", each[0])[-1:]) or check for each in matches}
-    if rule.paths and not response.is_html and (rule.detector or not check.lacks_login):
+        words = (_SECRET_WORD.findall(each[0]) for each in matches)
+        return {each[-1] if each else check for each in words}
+    # Servers often give an unknown file the content type of HTML.
+    is_page = response.is_html and _TAG.search(response.body, 0, 1_024)
+    if rule.paths and not is_page and (rule.detector or not check.lacks_login):
         return {(check, re.sub(r"\d+|/$", "", response.url.path))}  # Such as a log for each day
     return {(check, "" if rule.paths else evidence.partition(" on line ")[0])}
 

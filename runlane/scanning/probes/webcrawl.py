@@ -44,7 +44,14 @@ from runlane.scanning.probes.web import (
 from runlane.scanning.probes.web_detectors import find_listing, is_control_panel
 from runlane.scanning.tools import LINKED_PAGE, Category, FanOut, Probe, Tool
 from runlane.scanning.tools.build_hashes import mask_build_hash
-from runlane.scanning.tools.harmless import has_harmless_query, is_file, is_plain, is_program, is_script
+from runlane.scanning.tools.harmless import (
+    drop_version,
+    has_harmless_query,
+    is_file,
+    is_plain,
+    is_program,
+    is_script,
+)
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.records import MAX_LINKED_NAMES
 from runlane.scanning.tools.urls import Url
@@ -302,7 +309,8 @@ class Crawler:
             if replace(self.client.exclusions, allows_unsafe=True).covers(link.url):
                 self.hidden.add(str(link.url))
             return None
-        may_follow = self.client.is_intrusive if link.is_withheld else self.client.may_follow(link.url)
+        judged = drop_version(link.url) if link.is_file and not link.is_guess else link.url
+        may_follow = self.client.is_intrusive if link.is_withheld else self.client.may_follow(judged)
         if not (link.is_trusted or may_follow):
             self.client.withheld.append(link.url.path + ("?…" if link.url.query else ""))
             return None

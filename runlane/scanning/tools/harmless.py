@@ -90,6 +90,11 @@ def is_script(url: Url) -> bool:
     return url.path.endswith((".js", ".mjs"))
 
 
+def drop_version(url: Url) -> Url:
+    """Return a script's URL without a query that only names its build, as in `/bundle?v=3`."""
+    return replace(url, query="") if _VERSION.fullmatch(url.query) else url
+
+
 def is_program(url: Url) -> bool:
     """Return whether a URL names a file that the server runs, other than a directory's front page."""
     return _PROGRAM.search(url.path) is not None

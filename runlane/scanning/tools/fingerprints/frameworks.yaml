@@ -32,8 +32,8 @@ jQuery:
   markers:
     - {in: asset, match: '/jquery[.-](\d+\.\d+(?:\.\d+)?)(?:\.slim)?(?:\.min)?\.js', example: /js/jquery-«3.7.1».min.js, source: wappalyzer/j}
     - {in: asset, match: '/jquery[@/](\d+\.\d+\.\d+)/(?:dist/)?jquery(?:\.slim)?(?:\.min)?\.js', example: /libs/jquery/«2.2.4»/jquery.min.js, source: wappalyzer/j}
-    # A query may hold the version of the site or its theme instead, so it must be one of jQuery's release lines.
-    - {in: asset, match: '(?:^|/)jquery(?:\.slim)?(?:\.min)?\.js\?v(?:er)?=((?:1\.(?:[4-9]|1[0-2])|2\.[0-2]|3\.[0-7])\.[0-4])(?:$|[&-])', example: '/js/jquery.js?ver=«1.12.4»', source: wappalyzer/j}
+    # `v` usually holds the site's own version. So may WordPress's `ver`, so it must be one of jQuery's release lines.
+    - {in: asset, match: '(?:^|/)jquery(?:\.slim)?(?:\.min)?\.js\?ver=((?:1\.(?:[4-9]|1[0-2])|2\.[0-2]|3\.[0-7])\.[0-4])(?:-wp)?(?:$|&)', example: '/js/jquery.js?ver=«1.12.4»', source: wappalyzer/j}
 Laravel:
   cpe: laravel:laravel laravel:framework
   markers:

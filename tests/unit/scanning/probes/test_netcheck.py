@@ -307,3 +307,12 @@ async def test_only_cleartext_shells_are_exposed_on_an_internal_network(
         found, _ = await check({"cleartext-shell-exposed", "database-exposed"}, port=port, service=service)
 
     assert list(found) == expected
+
+
+async def test_telnet_inside_tls_is_no_cleartext_login(tmp_path: Path) -> None:
+    port = free_port()
+    certificate = nginx_certificate(tmp_path, "app.test")
+    with run_nginx(tmp_path, f"server {{ listen 127.0.0.1:{port} ssl; {certificate} }}"):
+        found, done = await check({"cleartext-shell-exposed"}, port=port, service="telnet", tls=True)
+
+    assert (found, done.coverage["ruled_out"]) == ({}, ["cleartext-shell-exposed"])

@@ -70,6 +70,8 @@ async def check(
             'r.u = (id) => {\n// A name\nreturn "" + id + ".js";};r.e(/*! a */ "src_a")',
             "/app/static/js/src_a.js",
         ),
+        ('n.u=e=>"parts/"+e+".js",n.p="/cdn/x/";n.e(7)', "/cdn/x/parts/7.js"),
+        ('n.u=e=>e+".js",n.p="/overridden/";n.e(7)', "/app/static/js/7.js"),
         ('fetch("/api/v1/kunden")', "/api/v1/kunden"),
         ('a=create({baseURL:"/rest/v2/"});a.get("/kunden")', "/rest/v2/kunden"),
         ('const b="/api";fetch(`${b}/kunden?limit=5`)', "/api/kunden"),
@@ -380,7 +382,9 @@ async def test_missing_files_end_only_their_own_kind_of_guess() -> None:
     assert "After 10 missing files" in str(done.error)
 
 
-@pytest.mark.parametrize("path", ["/program/js/app.min.js?s=1688210976", "/js/reset.js?build=a&b=c"])
+@pytest.mark.parametrize(
+    "path", ["/program/js/app.min.js?s=1688210976", "/js/reset.js?build=a&b=c", "/bundle?v=3"]
+)
 async def test_script_of_a_page_is_read_whatever_its_query(path: str) -> None:
     script = Reply(KEY.encode(), headers={"Content-Type": "text/javascript"})
     files = {"/": page(f'<script src="{path}"></script>'), path: script}
@@ -409,3 +413,38 @@ async def test_site_is_due_again_after_a_lost_answer(prefix: str, reply: Reply |
     _, done = await check(respond, only=["exposed-env", "proxy-path-traversal"])
 
     assert ("interrupted" in done.coverage) is is_due
+
+
+async def test_secret_in_an_earlier_version_of_a_script_is_rechecked() -> None:
+    files = {"/bundle?v=3": KEY}
+
+    found, _ = await check(serve_files(files), "token-in-page /bundle?v=3", only=["token-in-page"])
+
+    assert found == ["token-in-page /bundle?v=3"]
+
+
+@pytest.mark.parametrize(
+    ("source", "checks"),
+    [
+        (f'secret:"{KEY}",smtpPassword:"Wq7rT2xk91"', ["secret-in-script", "token-in-page"]),
+        (f'secret:"{KEY}.01"', ["token-in-page"]),
+        (f'id:"AKIA{"J7NV" * 4}",secretAccessKey:"{"Wq7rT2xk91" * 4}"', ["cloud-key-in-page"]),
+    ],
+)
+async def test_known_secret_hides_only_itself(source: str, checks: list[str]) -> None:
+    only = ["cloud-key-in-page", "secret-in-script", "token-in-page"]
+
+    found, _ = await check(serve_files({"/assets/main.js": source}), only=only)
+
+    assert found == [f"{each} /assets/main.js" for each in checks]
+
+
+async def test_dumps_that_are_served_as_html_are_separate_findings() -> None:
+    files = dict.fromkeys(
+        ("/alpha.sql", "/beta.sql"), Reply(DUMP.encode(), headers={"Content-Type": "text/html"})
+    )
+    front = page("<title>Shop</title><a href=/alpha.sql><a href=/beta.sql>")
+
+    found, _ = await check(serve_files(files | {"/": front}), only=["exposed-sql-dump"])
+
+    assert found == [f"exposed-sql-dump {path}" for path in files]

@@ -132,7 +132,8 @@ async def test_script_that_is_routed_to_a_deleted_bucket_is_reported() -> None:
 
 
 @pytest.mark.parametrize(
-    ("query", "expected"), [("ver=1.12.4-wp", ["1.12.4"]), ("ver=6.4.2", []), ("v=1.0.0", [])]
+    ("query", "expected"),
+    [("ver=1.12.4-wp", ["1.12.4"]), ("ver=6.4.2", []), ("v=1.0.0", []), ("v=1.5.1", []), ("ver=1.5.1-2", [])],
 )
 async def test_query_gives_a_version_only_if_jquery_has_it(query: str, expected: list[str]) -> None:
     async with serve_http(lambda _: page(f'<script src="/js/jquery.js?{query}"></script>')) as server:
