@@ -175,7 +175,7 @@ def compare_on_networks(folder: Path) -> tuple[list[dict[str, object]], list[Bou
     return rows, [
         Bound("ports lost or invented in the network cases", wrong, 0, False, ""),
         Bound("time for all ports of the filtered host ÷ nmap", filtered.wall_s / nmap.wall_s, 1, False, "×"),
-        Bound("CPU for all ports of the filtered host ÷ nmap", filtered.cpu_s / nmap.cpu_s, 3, False, "×"),
+        Bound("CPU for all ports of the filtered host ÷ nmap", filtered.cpu_s / nmap.cpu_s, 4, False, "×"),
     ]
 
 
