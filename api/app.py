@@ -36,6 +36,7 @@ from api.rates.routes import router as rates
 from api.reports.routes import router as reports
 from api.rescans.routes import router as rescans
 from api.resources import open_resources
+from api.run_operations.routes import router as run_operations
 from api.runs.routes import router as runs
 from api.schedules.routes import router as schedules
 from api.secrets.routes import router as secrets
@@ -62,6 +63,7 @@ _ROUTERS: Final = (
     projects,
     sources,
     runs,
+    run_operations,
     imports,
     definitions,
     connectors,

@@ -145,6 +145,13 @@ class Lines:
 
 
 @dataclass(frozen=True)
+class Prose:
+    """A table cell with a sentence, which wraps onto three lines even if the other cells do not."""
+
+    text: str
+
+
+@dataclass(frozen=True)
 class Branch:
     """A table cell that is indented to its depth in a tree. A root has the depth 0."""
 
@@ -217,7 +224,7 @@ class Table(Block):
     """The text to show without rows. A table that has neither is omitted."""
     more: Link | None = None
     key: str = "id"
-    note: str = ""
+    note: str | list[Link] = ""
     buttons: Sequence[str] = ()
     """The URLs of the actions beside the title."""
     bulk: Sequence[str] = ()
@@ -241,6 +248,8 @@ class Filters(Block):
     names: Sequence[str]
     labels: Mapping[str, str] = field(default_factory=dict)
     _: KW_ONLY
+    placeholder: str = ""
+    """The hint in the search box, if not the page's title."""
     choices: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """For each filter whose values the model does not list: labels by value."""
     counts: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
@@ -255,6 +264,15 @@ class Pager(Block):
 
     next: str | None
     parameter: str = "after"
+
+
+@dataclass(frozen=True)
+class StatusCounts(Block):
+    """The number of a list's rows in each status, as links that set its filter `status`."""
+
+    counts: Mapping[Status, int]
+    bulk: Sequence[str] = ()
+    """The URLs of the actions on all matching rows."""
 
 
 @dataclass(frozen=True)
@@ -363,6 +381,7 @@ class Alerts(Block):
     """A compact list of problems that need attention."""
 
     problems: Sequence[tuple[Status, Link]]
+    title: str = "Needs attention"
 
 
 @dataclass(frozen=True)

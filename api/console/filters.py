@@ -91,12 +91,17 @@ def confirm_matches(
     verb: str,
     noun: str,
     submit: Callable[[Any], Awaitable[Done]],
+    *,
+    is_exact: bool = False,
 ) -> Form:
-    """Build the form of an action on `count` matches. `model` has the list's filters and a `reason`."""
+    """Build the form of an action on `count` matches. `model` has the list's filters and a `reason`.
+
+    Unless `is_exact`, counting has stopped at `MAX_BULK_ROWS`.
+    """
     filters = get_filters(context, model)
     conditions = "; ".join(f"{humanize(name)}: {', '.join(texts)}" for name, texts in filters.items())
     text = f"{verb} {plural(count, noun)}? " + (f"{conditions}." if filters else "No filter is set.")
-    if count >= MAX_BULK_ROWS:
+    if count >= MAX_BULK_ROWS and not is_exact:
         text += " More may match. Repeat this if any remain."
     fields = [*(Field(name, kind="hidden") for name in filters), REASON]
     return Form(text, submit, model=model, fields=fields, count=count)

@@ -238,7 +238,14 @@ def assign_errors(fields: Sequence[Field], errors: Mapping[str, str]) -> dict[st
         candidates = (path.replace(".", "_"), *path.split(".")[::-1], *re.findall(r"scope\.(\w+)s", path))
         return next((name for name in candidates if name in names), path)
 
-    return {find_field(path): message for path, message in errors.items()}
+    assigned = {}
+    for path, message in errors.items():
+        nested = re.fullmatch(r"input\.([^.]+)\.(.+)", path)  # Within the JSON text of one input.
+        if nested and (name := f"input_{nested[1]}") in names:
+            assigned[name] = f"{nested[2]}: {message}"
+        else:
+            assigned[find_field(path)] = message
+    return assigned
 
 
 class Versioned(RequestModel):

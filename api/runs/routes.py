@@ -55,12 +55,22 @@ from runlane.registry.fleet.routing import load_routes
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
 from runlane.registry.policies import pauses
 from runlane.registry.policies.pauses import NewPause, Pause
-from runlane.registry.runs import approvals, cancel, received_values, rerun, settlements, start, step_details
+from runlane.registry.runs import (
+    approvals,
+    cancel,
+    listing,
+    received_values,
+    rerun,
+    settlements,
+    start,
+    step_details,
+)
 from runlane.registry.runs import queries as run_queries
 from runlane.registry.runs.enqueued_items import describe_continuing
+from runlane.registry.runs.listing import ListedRun
 from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.plan import RunPlan, build_plan, draft_run
-from runlane.registry.runs.queries import DescribedRun, StepResult, get_progress
+from runlane.registry.runs.queries import StepResult, get_progress
 from runlane.registry.runs.start import RunRequest
 from runlane.registry.runs.step_details import LogFilter, StepDetail, StepLogPage
 from runlane.workspaces.api_keys import Permission
@@ -73,10 +83,9 @@ StepId = Annotated[str, Path(max_length=64, pattern=r"^[a-z0-9_-]+$", descriptio
 
 
 @router.get("/runs", responses=problems(NotFound))
-async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> Page[DescribedRun]:
-    """List runs. Sort by `created_at`, `name`, `status` or `started_by`."""
-    found = await run_queries.list_runs(access.conn, access.workspace_id, query.filters, query.page)
-    return Page(await run_queries.describe_runs(access.conn, access.workspace_id, found.items), found.next)
+async def list_runs(access: ReadRuns, query: Annotated[RunQuery, Query()]) -> Page[ListedRun]:
+    """List or search runs. Sort by `created_at`, `name`, `status` or `started_by`."""
+    return await listing.list_runs(access.conn, access.workspace_id, query.filters, query.page)
 
 
 @router.post(
@@ -158,9 +167,7 @@ async def cancel_run(access: WriteRuns, run_id: RunId, body: ReasonRequest | Non
     """
     audit = access.audit_context(get_reason(body))
     result = await cancel.cancel_run(access.conn, access.workspace_id, run_id, audit)
-    if result.is_too_late:
-        left = f" To stop one of {', '.join(result.clean_up)}, cancel that step." if result.clean_up else ""
-        raise Conflict(f"Run '{run_id}' has done its work and is about to end.{left}", code="run.finishing")
+    result.require_in_time()
     return RunCancelled(
         run_id=run_id,
         status=RunStatus.RUNNING if result.is_open else RunStatus.CANCELLED,

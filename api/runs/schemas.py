@@ -24,6 +24,7 @@ from api.schemas import (
 from runlane.core.names import RunKind
 from runlane.core.rate import MAX_RATE
 from runlane.core.read_models import described, read_model
+from runlane.db.pagination import MAX_LIMIT
 from runlane.registry.definitions.model import MAX_KEY_CHARS
 from runlane.registry.jobs.rotation import DEFAULT_MAX_AGE_DAYS, MAX_AGE_DAYS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
@@ -33,6 +34,7 @@ from runlane.registry.runs.outcome import RunOutcome
 from runlane.registry.runs.progress import Estimate
 from runlane.registry.runs.queries import RunDetails, RunFilter
 from runlane.registry.runs.start import MAX_TARGETS
+from runlane.registry.runs.waits import Wait
 from runlane.scanning.tools.urls import parse_url
 from runlane_sdk.durations import MAX_DURATION
 from runlane_sdk.scope import RunScope
@@ -234,14 +236,23 @@ class RunProgress(ResponseModel):
     estimate: Estimate
 
 
-class RunQuery(ScopeParams, PageQuery):
-    """Filters for listing runs."""
+class RunFilters(ScopeParams):
+    """Conditions that a run must all meet."""
 
+    search: Name | None = Field(
+        None, description="Words in the key, ID, name or input. Double quotes match only whole words."
+    )
+    workflow: Name | None = Field(None, description="The name of the run's workflow.")
+    waits_for: list[Wait] = Field(
+        default_factory=list, max_length=len(Wait), description="What a run waits for. Repeatable."
+    )
+    id: list[UUID] = Field(default_factory=list, max_length=MAX_LIMIT, description="A run's id. Repeatable.")
+    was_rerun: bool | None = Field(None, description="Whether a rerun has taken over the run's failures.")
     status: list[RunStatus] = Field(
         default_factory=list, max_length=5, description="Repeat to match several."
     )
-    kind: RunKind | None = Field(None, description="The kind of run.")
-    name: Printable | None = Field(None, max_length=200, description="A case-insensitive part of the name.")
+    kind: RunKind | None = Field(None, description="A `workflow` has no scan step.")
+    name: Name | None = Field(None, description="A case-insensitive part of the name.")
     started_by: Printable | None = Field(None, max_length=200, description="The name of the run's creator.")
     since: Timestamp | None = Field(None, description="Only runs created at or after this time.")
     until: Timestamp | None = Field(None, description="Only runs created before this time.")
@@ -255,16 +266,25 @@ class RunQuery(ScopeParams, PageQuery):
     @property
     def filters(self) -> RunFilter:
         return RunFilter(
-            self.status,
-            self.kind,
-            self.name,
-            self.started_by,
-            self.since,
-            self.until,
-            self.scope,
-            self.owes_undo,
-            self.key,
+            status=self.status,
+            kind=self.kind,
+            name=self.name,
+            started_by=self.started_by,
+            since=self.since,
+            until=self.until,
+            scope=self.scope,
+            owes_undo=self.owes_undo,
+            key=self.key,
+            search=self.search,
+            workflow=self.workflow,
+            waits_for=self.waits_for,
+            was_rerun=self.was_rerun,
+            ids=self.id,
         )
+
+
+class RunQuery(RunFilters, PageQuery):
+    """Filters for listing runs."""
 
 
 class StartQuery(BaseModel):

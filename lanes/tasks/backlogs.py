@@ -1,6 +1,6 @@
 """Background tasks that make large database changes in small chunks, one transaction per chunk.
 
-The tasks apply bulk operations to jobs, update which assets belong to each project, pass the jobs of task
+The tasks apply bulk operations, update which assets belong to each project, pass the jobs of task
 steps through the work queue, and emit the events of finished runs. Any number of processes can run the tasks
 at once.
 """
@@ -21,7 +21,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.db.listener import run_on_notify
 from runlane.inventory.projects import membership
 from runlane.registry.jobs import task_jobs
-from runlane.registry.runs import bulk, cancel
+from runlane.registry.runs import bulk, cancel, operations
 from runlane.registry.runs import events as run_events
 
 log = structlog.get_logger(__name__)
@@ -54,10 +54,12 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
     """
     chunks = 0
     while not stop.is_set():
-        async with pool.acquire() as conn, conn.transaction():
-            if not await bulk.advance(conn):
-                break
-        chunks += 1
+        before = chunks
+        for advance in (bulk.advance, operations.advance):
+            async with pool.acquire() as conn, conn.transaction():
+                chunks += await advance(conn)
+        if chunks == before:
+            break
     return chunks
 
 

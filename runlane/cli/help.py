@@ -93,7 +93,9 @@ policy pause delete --toolset probe
 report --run @last --output report.html
 report --target lab.test --format csv
 run start --tag prod --set ports.ports=80,443
+run list 1007
 run list --status failed --since 24h
+run cancel --workflow checkout --waits-for approval
 run show @last
 run logs @last --follow
 run diff @last

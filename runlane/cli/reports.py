@@ -11,7 +11,6 @@ from typing import Final, cast
 from runlane.cli.client import ApiClient, Json, Query, get_field
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.output import Column, escape_controls, print_rows
-from runlane.core.names import TASKS_KIND
 from runlane.reports.formats import ReportFormat
 from runlane.scanning.tools.login_sites import describe_login_sites
 
@@ -117,14 +116,14 @@ def describe_summary(run: Json, *, is_detailed: bool = False) -> Iterator[str]:
     gaps = get_field(summary, "gaps", list[Json])
     yield from _describe_programs(summary, is_detailed=is_detailed)
     yield from _describe_logins(summary)
-    if run.get("kind") == TASKS_KIND:
+    if run.get("kind") == "workflow":
         # The causes already have the jobs that are a whole step.
         each = {step["step_id"] for step in get_field(run, "steps", list[Json]) if step["for_each"]}
         gaps = [gap for gap in gaps if gap["step_id"] in each]
         yield from _describe_gaps(gaps, f"runlane job list --run {run['id']}", "Not completed")
     else:
         yield from _describe_gaps(gaps, f"runlane report --run {run['id']}" if is_detailed else None)
-    if gaps and not is_detailed and run.get("kind") != TASKS_KIND:
+    if gaps and not is_detailed and run.get("kind") != "workflow":
         yield f"For details, use `runlane run show {run['id']}`."
     if rejected := summary["rejected_records"]:
         yield (

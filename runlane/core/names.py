@@ -89,9 +89,12 @@ GATEWAY_INCARNATION_KEY: Final = "runlane-incarnation"
 """The gRPC metadata equivalent of `WORKER_INCARNATION_HEADER`."""
 REQUEST_ID_HEADER: Final = "X-Request-Id"
 
-RunKind = Literal["workflow", "tasks", "import"]
+RunKind = Literal["workflow", "scan", "import"]
+"""The kind of a run in the API. The database, events and Temporal keep the names below."""
+SCAN_KIND: Final = "workflow"
+"""The stored kind of a run that has a scan step."""
 TASKS_KIND: Final = "tasks"
-"""The kind of a run that has no scan step."""
+"""The stored kind of a run that has no scan step."""
 IMPORT_KIND: Final = "import"
 """The kind of a run that imports a file. It never scans, fires triggers or counts as a target's scan."""
 END_OF_LIFE: Final = "end-of-life"  # The check ID of software that is out of support.

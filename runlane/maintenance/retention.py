@@ -189,6 +189,7 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
         PruneRule("deliveries", f"{older('ended_at', 30)} AND r.state <> 'pending'"),
         PruneRule("delivery_windows", older("started_at", 1)),
         PruneRule("operations", older("finished_at", periods.jobs_days)),
+        PruneRule("run_operations", older("finished_at", periods.jobs_days)),
         PruneRule("pauses", older("resumed_at", periods.jobs_days)),
         PruneRule("schedule_firings", f"{older('due_at', periods.jobs_days)} AND r.outcome <> 'buffered'"),
         PruneRule("service_checks", older("tried_at", max(periods.jobs_days, MAX_AGE_DAYS))),

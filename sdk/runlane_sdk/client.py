@@ -510,7 +510,11 @@ class Client(RestClient):
         )
 
     def runs(self, limit: int | None = None, **filters: object) -> Iterator[Run]:
-        """Yield up to `limit` runs, newest first. `filters` include `key`, `status`, `name` and `since`."""
+        """Yield up to `limit` runs, newest first.
+
+        `filters` include `search` (words in the key, ID, name or input), `workflow`, `status`, `waits_for`,
+        `key` and `since`.
+        """
         return map(Run.model_validate, self.items("/v1/runs", _query(filters), limit))
 
     def findings(self, limit: int | None = None, **filters: object) -> Iterator[Finding]:

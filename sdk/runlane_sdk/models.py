@@ -56,6 +56,8 @@ class Run(Resource):
     current_step: str | None = None
     """The step that needs attention most."""
     key: str | None = None
+    input_summary: str | None = None
+    """In a list of runs, the start of its input as one line."""
     owed_undos: list[str] = []
     """The undo steps that a person has yet to run or settle."""
     created_at: datetime

@@ -193,7 +193,7 @@ async def set_up_and_scan(company: Company, page: Page) -> None:
 
     await follow(page, "Runs")
     scan = {"target": "\n".join(HOSTS.values()), "ports": PORT, "resolver": company.runlane.lab.resolver}
-    await act(page, "Scan", "Run started", definition="builtin_only", **scan)
+    await act(page, "scan a target", "Run started", definition="builtin_only", **scan)
     await expect(page.locator(".badges")).to_contain_text("Completed", timeout=SCAN_TIMEOUT_MS)
     await page.goto("about:blank")
     await company.wait_until_idle()

@@ -63,6 +63,11 @@ CREATE_REQUESTS: Mapping[str, tuple[str, str, dict[str, object]]] = {
         {"name": "tenants", "permissions": ["runs:read"]},
     ),
     "operation_id": ("POST", "/v1/jobs/cancel", {"tool": "nmap"}),
+    "run_operation_id": (
+        "POST",
+        "/v1/run-operations",
+        {"action": "cancel", "filter": {"id": [str(UUID(int=1))]}},
+    ),
     "pause_id": ("POST", "/v1/pauses", {"toolset": "nmap"}),
 }
 """The request that creates each resource, by path parameter name."""

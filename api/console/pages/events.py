@@ -176,7 +176,7 @@ async def list_events(context: Context) -> View:
     ]
     is_live = not (query.search or query.actor)  # These may read all events, which is too costly to repeat.
     if run:
-        tabs = run_tabs(run.id, is_scan=run.kind != names.TASKS_KIND)
+        tabs = run_tabs(run.id, is_scan=run.is_scan)
         return View(f"Events of {run.name}", blocks, badges=[run.key], tabs=tabs, is_live=is_live)
     export = with_query(
         "/events/export", **{name: context.values.get(name) for name in asdict(AuditFilter())}

@@ -46,7 +46,6 @@ from api.runs.reruns import RerunResponder
 from api.schemas import ReasonRequest, ScopeParams
 from runlane.core.errors import NotFound
 from runlane.core.hosts import format_endpoint
-from runlane.core.names import TASKS_KIND
 from runlane.core.read_models import get_values
 from runlane.registry.jobs.elements import name_element
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, JobStatus, Priority
@@ -120,7 +119,7 @@ async def list_jobs(context: Context) -> View:
     if query.run:
         with suppress(NotFound):
             run = await queries.get_run_summary(context.access.conn, context.access.workspace_id, query.run)
-            is_scan = run.kind != TASKS_KIND
+            is_scan = run.is_scan
     empty = "No jobs yet. A run creates one for each tool and host."
     return View(
         "Jobs",

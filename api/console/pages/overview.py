@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
+from uuid import UUID
 
 from api.console.components import (
     Alerts,
@@ -22,14 +23,19 @@ from api.console.components import (
     Table,
     View,
 )
-from api.console.formatting import plural, relative_time
-from api.console.forms import validate
+from api.console.formatting import plural, relative_time, with_query
+from api.console.forms import parse, validate
 from api.console.pages import findings
 from api.console.pages.progress import chart_open_findings, count_severities
 from api.console.pages.projects import list_standings
-from api.console.pages.runs import is_blocked, load_run_columns
+from api.console.pages.run_list import (
+    CREATE_WORKFLOW,
+    get_run_status,
+    get_start_path,
+    link_run,
+    load_run_columns,
+)
 from api.console.routing import Context, page
-from api.console.step_graph import link_step
 from api.events.routes import list_dead_letters
 from api.events.schemas import DeadLettersQuery
 from api.health.model import list_failures
@@ -47,7 +53,9 @@ from runlane.inventory.lists.finding_groups import FindingCounts, FindingGroup, 
 from runlane.inventory.lists.queries import InventoryFilter, list_findings
 from runlane.inventory.statistics.progress import read_progress, read_standings
 from runlane.inventory.statistics.summaries import list_unscanned_targets
-from runlane.registry.runs.approvals import list_waiting
+from runlane.registry.definitions.service import list_definition_names
+from runlane.registry.lifecycle.status_text import DisplayStatus
+from runlane.registry.runs.listing import ListedRun, count_runs
 from runlane.workspaces.api_keys import Permission
 
 MAX_HOSTS: Final = 1_000
@@ -59,6 +67,7 @@ MAX_LIMITED_FINDINGS: Final = 1_000
 _MAX_COUNTED: Final = 100
 _CHART_DAYS: Final = 90
 _ROWS: Final = 5
+_RUNS_PER_REASON: Final = 3
 _OPEN: Final = InventoryFilter(status=OPEN_STATUSES)
 _REASONS: Final = {CheckState.BLOCKED: "Firewall, login or limit", CheckState.NO_ADDRESS: "Does not resolve"}
 
@@ -74,14 +83,20 @@ async def show_overview(context: Context) -> View:
     if runs and not any(isinstance(each, Stats) for each in surface_blocks):
         columns = await load_run_columns(context, runs)
         blocks += [tasks, Table(runs, columns, title="Recent runs", more=Link("All runs", "/runs"))]
+    workflows = await list_definition_names(access.conn, access.workspace_id) if has_runs else {}
     if runs or surface_blocks:
         blocks += surface_blocks
+    elif workflows:
+        blocks.append(Notice(f"Nothing has run yet. You have {plural(len(workflows), 'workflow')} to start."))
     elif access.principal.is_limited:
         blocks.append(Notice("Your access is limited to projects, and they have no hosts."))
+    elif context.can(Permission.RUNS_WRITE):
+        blocks += [ScanPrompt(), Notice([CREATE_WORKFLOW, "if you want to run your own code instead."])]
     else:
-        blocks.append(ScanPrompt() if context.can(Permission.RUNS_WRITE) else Notice("Nothing has run yet."))
+        blocks.append(Notice("Nothing has run yet."))
     badges = ["Only your projects" if access.principal.is_limited else None]
-    return View("Overview", blocks, badges=badges, actions=["/report", "/runs/new"] if surface_blocks else [])
+    actions = ["/report", "/runs/new"] if surface_blocks else []
+    return View("Overview", blocks, badges=badges, actions=[get_start_path(workflows), *actions])
 
 
 async def _load_surface(context: Context, tasks: Table | None) -> list[Block | None]:
@@ -155,28 +170,42 @@ async def _load_coverage(context: Context) -> tuple[Stat, Table]:
 
 
 async def _load_tasks(context: Context) -> Table:
-    """List the approvals, then the runs that are blocked or have failed this week without a rerun."""
-    access, rows = context.access, list[tuple[str, Link, object, list[str]]]()
-    for each in await list_waiting(access.conn, access.workspace_id, _MAX_COUNTED):
-        path, link = link_step(each.run_id, each.step_id).path, Link(each.run_name, f"/runs/{each.run_id}")
-        rows.append(("needs_approval", link, each.question, [f"{path}/refuse", f"{path}/approve"]))
-    week_ago = datetime.now(UTC) - timedelta(days=7)
-    for filters in ({"status": ["running"]}, {"status": ["failed"], "since": week_ago}):
-        for run in (await list_runs(access, validate(RunQuery, {**filters, "limit": _MAX_COUNTED}))).items:
-            link = Link(run.name, f"/runs/{run.id}")
-            if is_blocked(run):
-                rows.append(("blocked", link, run.blocked_reason, []))
-            elif run.closed_at and not run.successor_id:
-                rows.append(("failed", link, relative_time(run.closed_at), [f"{link.path}/rerun-failed"]))
+    """Count the runs that need a person, for each reason, and list the first of each."""
+    access, week_ago = context.access, f"{datetime.now(UTC) - timedelta(days=7):%Y-%m-%dT%H:%M}"
+    reasons = {
+        "with an owed undo": {"owes_undo": "true"},
+        "waiting for approval": {"waits_for": "approval", "sort": "created_at"},
+        "blocked": {"waits_for": "repair"},
+        "failed this week": {"status": "failed", "since": week_ago, "was_rerun": "false"},
+    }
+    totals, runs = [], dict[UUID, ListedRun]()
+    for reason, filters in reasons.items():
+        asked = parse(
+            RunQuery, {name: [value] for name, value in filters.items()} | {"limit": [str(_RUNS_PER_REASON)]}
+        )
+        if count := await count_runs(access.conn, access.workspace_id, asked.filters):
+            totals.append(Link(f"{count:,} {reason}", with_query("/runs", **filters)))
+            runs |= {run.id: run for run in (await list_runs(access, asked)).items}
+
+    def describe(run: ListedRun) -> Lines:
+        link = link_run(run)
+        return Lines([link, run.label] if run.label and not run.key else link, run.status_text)
+
     return Table(
-        rows[: 2 * _ROWS],
-        [Column("Status", lambda row: Status(row[0]), "s"), Column("Run", lambda row: Lines(*row[1:3]))],
+        list(runs.values()),
+        [Column("Status", get_run_status, "s"), Column("Run", describe)],
         title="Runs that need you",
-        note=f"At least {len(rows) - 2 * _ROWS:,} more are not shown." if rows[2 * _ROWS :] else "",
+        note=totals,
         more=Link("All runs", "/runs"),
-        actions=lambda row: row[3],
+        actions=_list_actions,
         wrap=True,
     )
+
+
+def _list_actions(run: ListedRun) -> list[str]:
+    if run.current_step_status is DisplayStatus.NEEDS_APPROVAL:
+        return [f"/runs/{run.id}/steps/{run.current_step}/{verb}" for verb in ("refuse", "approve")]
+    return [f"/runs/{run.id}/rerun-failed"] if run.closed_at and not run.owed_undos else []
 
 
 async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] | None]:

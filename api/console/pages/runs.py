@@ -1,6 +1,5 @@
 """Console pages for runs, with a graph of their steps and actions such as cancelling."""
 
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from uuid import UUID
@@ -12,12 +11,10 @@ from api.console.components import (
     Column,
     ExternalLink,
     Facts,
-    Filters,
     Lines,
     Link,
     Mono,
     Notice,
-    Pager,
     SeverityCounts,
     Split,
     Status,
@@ -27,7 +24,6 @@ from api.console.components import (
     id_link,
     run_tabs,
 )
-from api.console.filters import add_counts
 from api.console.formatting import duration, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, validate
 from api.console.pages.jobs import rerun_responder
@@ -43,15 +39,14 @@ from api.jobs.routes import get_run_pending_reasons
 from api.jobs.schemas import StepQuery
 from api.pauses.routes import list_pauses
 from api.runs import routes as rest
-from api.runs.schemas import RerunRun, RunDetail, RunQuery
-from api.schemas import ReasonRequest, ScopeParams
+from api.runs.schemas import RerunRun, RunDetail
+from api.schemas import ReasonRequest
 from runlane.core import names
 from runlane.inventory import history
 from runlane.inventory.lists import counts
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
 from runlane.registry.lifecycle.step_graph import plan_rerun
-from runlane.registry.runs import queries
 from runlane.registry.runs.imports import get_import
 from runlane.registry.runs.lookups import load_steps
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize_error
@@ -75,60 +70,12 @@ def _status(run: Run) -> Status:
     return Status(run.status)
 
 
-def _is_scan(run: Run) -> bool:
-    return run.kind != names.TASKS_KIND
-
-
 def _count_unfinished(run: RunDetail) -> int:
     return sum(count for status, count in run.jobs.items() if status not in JOBS.terminal)
 
 
 def _link_findings(run_id: UUID, seen: counts.Counts) -> SeverityCounts:
     return SeverityCounts(seen[run_id], f"/findings?run={run_id}&status=any", limit=counts.MAX_COUNTED)
-
-
-def _name_targets(names: list[str]) -> list[str]:
-    return [*names[:3], "and more"] if names[3:] else names
-
-
-async def load_run_columns(context: Context, runs: Sequence[Run]) -> list[Column]:
-    args = context.access.conn, context.access.workspace_id, [run.id for run in runs]
-    targets = await queries.get_first_targets(*args, limit=4)
-    columns = [
-        Column("Status", _status, "s"),
-        Column(
-            "Run", lambda run: Lines(Link(run.name, f"/runs/{run.id}"), f"by {run.created_by or run.trigger}")
-        ),
-    ]
-    if context.is_export or any(targets[run.id] for run in runs):
-        columns.append(Column("Targets", lambda run: _name_targets(targets[run.id])))
-    if context.can(Permission.INVENTORY_READ) and (context.is_export or any(map(_is_scan, runs))):
-        seen = await counts.count_seen(*args)
-        columns.append(
-            Column("Findings", lambda run: _link_findings(run.id, seen) if _is_scan(run) else None, "m")
-        )
-    return [
-        *columns,
-        Column("Created", "created_at", "xs", sort="created_at"),
-        Column("Duration", lambda run: elapsed(run.started_at, run.closed_at), "xs"),
-    ]
-
-
-@page("/runs", Permission.RUNS_READ, "Runs")
-async def list_runs(context: Context) -> View:
-    found = await rest.list_runs(context.access, context.query(RunQuery))
-    filters = Filters(RunQuery, ["name", "status", "since", *ScopeParams.model_fields])
-    filters = await add_counts(context, filters, queries.list_runs, status=lambda run: [run.status])
-    table = Table(
-        found.items,
-        await load_run_columns(context, found.items),
-        empty="No runs yet. Start a run to see its progress here.",
-    )
-    return View(
-        "Runs",
-        [filters, table, Pager(found.next)],
-        actions=["/runs/import", "/runs/new"],
-    )
 
 
 @page("/runs/{run_id:uuid}", Permission.RUNS_READ)
@@ -158,28 +105,26 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     if outcome is None:
         actions = [f"{path}/{'resume' if is_paused else 'pause'}", f"{path}/cancel"]
     else:
-        blocks.append(_explain_gaps(run, outcome) if _is_scan(run) else None)
+        blocks.append(_explain_gaps(run, outcome) if run.is_scan else None)
         if run.kind == names.IMPORT_KIND:
             reasons = (await get_import(access.conn, access.workspace_id, run_id)).reasons
             columns = [Column("Reason", lambda row: row[0]), Column("Records", lambda row: row[1], "xs")]
             blocks.insert(0, Table(list(reasons.items()), columns, title="Not imported", wrap=True))
-        actions = [f"/report?run={run_id}"] if _is_scan(run) else []
+        actions = [f"/report?run={run_id}"] if run.is_scan else []
         if not (run.successor_id or run.owed_undos):
             actions.append(f"{path}/rerun")
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
     badges: list[object] = [Status("paused") if is_paused else _status(run), run.key and Chips([run.key])]
-    if _is_scan(run) and context.can(Permission.INVENTORY_READ):
+    if run.is_scan and context.can(Permission.INVENTORY_READ):
         seen = await counts.count_seen(access.conn, access.workspace_id, [run_id])
         badges.append(any(seen[run_id].values()) and _link_findings(run_id, seen))
-    return View(
-        run.name, blocks, badges=badges, actions=actions, tabs=run_tabs(run_id, is_scan=_is_scan(run))
-    )
+    return View(run.name, blocks, badges=badges, actions=actions, tabs=run_tabs(run_id, is_scan=run.is_scan))
 
 
 async def _summarize(context: Context, run: RunDetail, outcome: RunOutcome | None) -> list[Notice]:
-    if _is_scan(run):
+    if run.is_scan:
         return [*_explain_causes(run, outcome), await _describe_progress(context, run, outcome)]
     statuses = [step.display_status for step in run.steps if step.step_id == run.current_step]
     is_plain = run.status is RunStatus.COMPLETED and not statuses

@@ -1,17 +1,16 @@
 """The console form that starts a run. The form for schedules uses the same fields."""
 
-import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Final, cast
 
 import pydantic
 from fastapi import Response
 
-from api.console.formatting import humanize
 from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
 from api.console.pages.policies import load_network_field
 from api.console.routing import Context, action
+from api.console.run_inputs import RunInputField, read_input
 from api.definitions.routes import list_definitions
 from api.dependencies import PageQuery
 from api.runs.routes import start_run
@@ -24,7 +23,6 @@ from runlane.core.names import is_uuid
 from runlane.db.pagination import MAX_LIMIT
 from runlane.inventory.targets import service as targets
 from runlane.registry.definitions.builtin import BUILTIN
-from runlane.registry.definitions.inputs import InputSpec
 from runlane.registry.definitions.service import find_definition
 from runlane.scanning.catalog import PROGRAMS, TOOLS
 from runlane.scanning.tools import Category
@@ -63,7 +61,6 @@ class ScanForm(RunOptions, ScanOptions):
 INPUT: Final = Field(
     "input", help='For the run’s tasks: a JSON object such as {"version": "1.4"}.', kind="textarea"
 )
-_SCALAR_TYPES: Final = {"string": str, "integer": int, "number": int | float, "boolean": bool}
 
 
 async def describe_missing_programs(context: Context) -> str:
@@ -149,47 +146,25 @@ async def _add_screenshot_step(context: Context, body: ScanForm) -> object:
     }
 
 
-def _describe_input(name: str, spec: InputSpec) -> Field:
-    is_json = spec.type not in _SCALAR_TYPES
-    return Field(
-        f"input_{name}",
-        humanize(name),
-        spec.description or (f"A JSON {spec.type}." if is_json else ""),
-        kind={"boolean": "checkbox", "number": "text"}.get(spec.type, "textarea" if is_json else ""),
-        choices={str(value): str(value) for value in spec.enum or ()},
-        default=spec.default if isinstance(spec.default, str | None) else json.dumps(spec.default),
-        is_required=spec.needs_value and spec.type != "boolean",
-    )
-
-
 def build_start_form(
-    context: Context, text: str, fields: Sequence[Field], inputs: Mapping[str, InputSpec] | None = None
+    context: Context, text: str, fields: Sequence[Field], inputs: Sequence[RunInputField] = ()
 ) -> Form:
-    """Build a form that starts a run. Each of the declared `inputs` gets a field before `fields`."""
-    specs = dict(sorted((inputs or {}).items(), key=lambda each: (not each[1].needs_value, each[0])))
-    declared: dict[str, Any] = {
-        # A browser does not send a checkbox that is not ticked.
-        f"input_{name}": (
-            _SCALAR_TYPES.get(spec.type, pydantic.Json),
-            False if spec.type == "boolean" else None,
-        )
-        for name, spec in specs.items()
-    }
+    """Build a form that starts a run. The `inputs` come before the other `fields`."""
+    declared: dict[str, Any] = {each.field_name: (str | None, None) for each in inputs}
 
     async def submit(body: ScanForm) -> object:
         first, *others = (*body.target, *body.host, *body.tag, *body.project) or ("",)
         name = f"{first[:150]} and {len(others)} more" if others else first[:200]
         values = await resolve_scan(context, body) | {"name": name or None}
-        entered = {each: values.pop(f"input_{each}") for each in specs}
-        values["input"] = body.input | {each: value for each, value in entered.items() if value is not None}
-        run = validate(NewRun, values)
+        values["input"] = body.input | read_input(inputs, context.value)
+        run = validate(NewRun, {key: value for key, value in values.items() if key not in declared})
         started = await start_run(
             context.access, run, StartQuery(), Response(), context.background, context.resources
         )
         return started if isinstance(started, Response) else Done("Run started.", f"/runs/{started.run_id}")
 
     model = pydantic.create_model("StartForm", __base__=ScanForm, **declared) if declared else ScanForm
-    return Form(text, submit, model=model, fields=[*map(_describe_input, specs, specs.values()), *fields])
+    return Form(text, submit, model=model, fields=[*(each.describe() for each in inputs), *fields])
 
 
 @action("/runs/new", Permission.RUNS_WRITE, "Scan", "primary")

@@ -12,7 +12,7 @@ from api.console.forms import validate
 from api.console.pages.advisories import ADVISORY_COLUMNS
 from api.console.pages.findings import FINDING_COLUMNS
 from api.console.pages.inventory import load_host_columns, load_service_columns
-from api.console.pages.runs import load_run_columns
+from api.console.pages.run_list import load_run_columns
 from api.console.pages.targets import load_target_columns
 from api.console.routing import Context, find_route, page
 from api.runs.routes import list_runs
@@ -42,7 +42,7 @@ _INVENTORY: Final[Sequence[tuple[Any, ...]]] = (
 )
 _LISTS: Final[Sequence[tuple[Any, ...]]] = (
     ("/targets", "search", TargetQuery, list_targets, load_target_columns),
-    ("/runs", "name", RunQuery, list_runs, load_run_columns),
+    ("/runs", "search", RunQuery, list_runs, load_run_columns),
     ("/advisories", "q", SubjectQuery, list_subjects, ADVISORY_COLUMNS),
 )
 
@@ -86,7 +86,8 @@ async def search(context: Context) -> View:
                 found = await list_rows(context.access, validate(model, {parameter: text, "limit": 5}))
                 await add(route.label, path, parameter, found, columns)
     hint = Notice(
-        f"{'Nothing matches. ' if text else ''}Try a host, address, range, port, product, finding or CVE ID."
+        f"{'Nothing matches. ' if text else ''}Try a run's key, ID or input, "
+        "or a host, address, range, port, product, finding or CVE ID."
     )
     # A search can read whole tables, which is too costly to repeat on every event.
     form = Filters(SearchQuery, ["q"])

@@ -31,7 +31,6 @@ from api.pauses import routes as pauses
 from api.pauses.schemas import PauseRequest
 from api.schemas import ReasonRequest, ScopeParams, ToolId
 from api.workers import routes as rest
-from runlane.core import names
 from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.targets.networks import list_networks
@@ -132,7 +131,7 @@ async def list_run_workers(context: Context, run_id: UUID) -> View:
         Column("Online workers that can run it", _name_workers),
     ]
     table = Table(steps, columns, empty="No step of this run needs a worker.", key="step_id", wrap=True)
-    tabs = run_tabs(run_id, is_scan=run.kind != names.TASKS_KIND)
+    tabs = run_tabs(run_id, is_scan=run.is_scan)
     return View(f"Workers for {run.name}", [table], badges=[run.key], tabs=tabs)
 
 

@@ -28,9 +28,10 @@ from api.console.components import (
 )
 from api.console.formatting import duration, plural, with_query
 from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
-from api.console.pages.runs import load_run_columns
+from api.console.pages.run_list import load_run_columns
 from api.console.pages.scan_form import INPUT, SCAN_TYPES, build_start_form, describe_missing_programs
 from api.console.routing import Context, action, page
+from api.console.run_inputs import list_input_fields
 from api.console.workflow_graph import lay_out_workflow
 from api.definitions import routes as rest
 from api.definitions.schemas import NewDefinition
@@ -85,7 +86,7 @@ def _get_start_path(saved: WorkflowSummary) -> str:
         or not (step["run"] in WORKFLOW_TOOLS or step["run"].startswith(TASK_PREFIX))
         for step in body["jobs"].values()
     )
-    if needs_targets and "inputs" not in body:
+    if needs_targets and not body.keys() & {"inputs", "input_schema"}:
         return with_query("/runs/new", definition=saved.name)
     return f"/workflows/{saved.id}/start"
 
@@ -118,7 +119,7 @@ def _format_duration(seconds: float | None) -> str | None:
 
 
 def _get_runs_path(workflow: WorkflowSummary, status: str | None = None) -> str:
-    return with_query("/runs", name=workflow.name, status=status)
+    return with_query("/runs", workflow=workflow.name, status=status)
 
 
 def _link_failures(workflow: WorkflowSummary) -> object:
@@ -230,7 +231,7 @@ async def _load_blocks(
     context: Context, workflow: WorkflowSummary, *beside_triggers: Block
 ) -> list[Block | None]:
     runs = (
-        await list_runs(context.access, validate(RunQuery, {"name": workflow.name, "limit": RECENT_RUNS}))
+        await list_runs(context.access, validate(RunQuery, {"workflow": workflow.name, "limit": RECENT_RUNS}))
     ).items
     recent = Table(
         runs,
@@ -293,13 +294,14 @@ async def _load_graph(context: Context, workflow: WorkflowSummary) -> list[Block
 async def start_definition(context: Context, definition_id: UUID) -> Form:
     saved = await rest.get_definition(context.access, definition_id)
     definition = await read_definition(context.access.conn, context.access.workspace_id, saved.body)
+    inputs = list_input_fields(definition)
     fields = [
         Field("definition", kind="hidden", default=saved.name),
         *(scope_fields() if definition.needs_targets else ()),
-        *([INPUT] if definition.inputs is None else ()),
+        *([INPUT] if inputs is None else ()),
         Field("priority"),
     ]
-    return build_start_form(context, f"Run “{saved.name}”.", fields, definition.inputs)
+    return build_start_form(context, f"Run “{saved.name}”.", fields, inputs or ())
 
 
 def _build_editor(

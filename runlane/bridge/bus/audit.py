@@ -26,6 +26,8 @@ class AuditAction(StrEnum):
     RUN_CANCEL = "run.cancel"
     RUN_RERUN = "run.rerun"
     RUN_RESUME = "run.resume"
+    RUNS_BULK = "runs.bulk"
+    RUNS_BULK_ABORT = "runs.bulk.abort"
     STEP_APPROVE = "step.approve"
     STEP_CANCEL = "step.cancel"
     STEP_REFUSE = "step.refuse"

@@ -8,7 +8,6 @@ from uuid import UUID
 
 import typer
 
-from runlane.cli.choices import choices
 from runlane.cli.client import ApiClient, Json, console_url, get_field, load_profile, open_client
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import (
@@ -25,10 +24,8 @@ from runlane.cli.options import (
     RunId,
     RunKey,
     RunTimeout,
-    Since,
     Sort,
     Timeout,
-    Until,
     by_change,
     expand_target,
     is_file_argument,
@@ -52,6 +49,14 @@ from runlane.cli.output import (
     print_rows,
 )
 from runlane.cli.reports import CHANGE_COLUMNS, describe_results, describe_summary, list_causes
+from runlane.cli.run_selection import (
+    OneRun,
+    RunFilters,
+    Yes,
+    apply_to_matches,
+    require_run_or_filters,
+    with_run_filters,
+)
 from runlane.cli.step_output import print_logs, print_step
 from runlane.core import names
 
@@ -60,6 +65,10 @@ app = typer.Typer(
 )
 
 PATH = "/v1/runs"
+LIST_COLUMNS = (
+    Column("ID", "id"), Column("RUN", "name"), Column("STATUS", "status"), Column("KEY OR INPUT", "label"),
+    Column("CREATED", "created_at"), Column("PROGRESS", "status_text"),
+)  # fmt: skip
 COLUMNS = (
     Column("ID", "id"), Column("RUN", "name"), Column("STATUS", "status"), Column("CREATED", "created_at"),
     Column("CLOSED", "closed_at"), Column("BLOCKED BY", "blocked_reason"),
@@ -168,7 +177,7 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     fields = [(column.heading, found[column.key]) for column in COLUMNS if found[column.key]]
     causes = [("CAUSE", cause) for cause in list_causes(found)]
     fields[3:3] = causes or [("PROGRESS", str(found["status_text"]))]  # After the status.
-    if values or found["kind"] != names.TASKS_KIND:
+    if values or found["kind"] != "workflow":
         fields.append(("TARGETS", ", ".join(values) + (f" and {hidden} more" if hidden else "")))
     fields.append(("STARTED BY", found["created_by"] or found["trigger"]))
     if found["definition_id"]:
@@ -306,34 +315,34 @@ def diff(
 
 
 @app.command("list")
-@with_scope
+@with_run_filters
 def list_runs(
-    scope: Json,
-    status: Annotated[
-        list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")
-    ] = None,
-    kind: Annotated[str | None, typer.Option(help=f"{choices('runlane.core.names:RunKind')}.")] = None,
-    name: Annotated[str | None, typer.Option("--name", help="Filter by part of the name.")] = None,
-    started_by: Annotated[str | None, typer.Option("--by", help="Filter by creator name.")] = None,
-    key: Annotated[str | None, typer.Option("--key", help="Filter by key, such as checkout/7.")] = None,
-    owes_undo: Annotated[bool, typer.Option("--owes-undo", help="Only runs with an owed undo.")] = False,
-    since: Since = None,
-    until: Until = None,
+    filters: RunFilters,
+    words: Annotated[list[str] | None, typer.Argument(metavar="[WORD]...", help="Same as --search.")] = None,
     limit: Limit = 50,
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List runs, newest first."""
-    query: dict[str, str | int | list[str]] = {"status": status or [], **scope_query(scope)}
-    query |= without_none(kind=kind, key=key, name=name, started_by=started_by, since=since, until=until)
-    if owes_undo:
-        query["owes_undo"] = "true"
-    print_list(Listing(PATH, COLUMNS, limit, sort, as_json), query)
+    """List runs and what they are doing, newest first. Words search their keys, IDs, names and inputs."""
+    if words:
+        filters["search"] = " ".join([*words, filters.get("search", "")])
+    print_list(Listing(PATH, LIST_COLUMNS, limit, sort, as_json), filters)
 
 
 @app.command("cancel")
-def cancel(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Cancel a run and its unfinished jobs. This cannot be undone."""
+@with_run_filters
+def cancel(
+    filters: RunFilters,
+    run: OneRun = None,
+    reason: Reason = None,
+    yes: Yes = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Cancel a run, or all open runs that match the filters. This cannot be undone."""
+    require_run_or_filters(run, filters)
+    if run is None:
+        apply_to_matches("cancel", filters, reason, yes=yes, as_json=as_json)
+        return
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/cancel", {"reason": reason})
     text = f"Cancelled run {result['run_id']} and {result['jobs']} jobs."
@@ -364,8 +373,10 @@ def resume(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None
 
 
 @app.command("rerun")
+@with_run_filters
 def rerun(
-    run: RunId,
+    filters: RunFilters,
+    run: OneRun = None,
     from_step: Annotated[
         str | None, typer.Option("--from", help="Rerun this step and its dependents.")
     ] = None,
@@ -373,9 +384,19 @@ def rerun(
         bool, typer.Option("--failed", help="Rerun from the failed, cancelled and undone steps.")
     ] = False,
     reason: Reason = None,
+    yes: Yes = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Repeat a run with the same targets, as a new run."""
+    """Repeat a run as a new run, or all ended runs that match the filters.
+
+    With --failed and without --status, the filters match only failed runs.
+    """
+    require_run_or_filters(run, filters)
+    if run is None:
+        if from_step is not None:
+            raise CommandError("--from needs a run ID. With filters, use --failed.", ExitCode.USAGE)
+        apply_to_matches("rerun_failed" if failed else "rerun", filters, reason, yes=yes, as_json=as_json)
+        return
     with open_client() as client:
         path = f"{PATH}/{client.resolve(PATH, run)}/rerun"
         result = client.post(

@@ -125,7 +125,7 @@ def show(
 def _print_overview(workflow: dict[str, Any]) -> None:
     name = workflow["name"]
     with open_client() as client:
-        runs = list(client.items("/v1/runs", {"name": name}, RECENT_ROWS))
+        runs = list(client.items("/v1/runs", {"workflow": name}, RECENT_ROWS))
         versions = (
             list(client.items(f"{PATH}/{workflow['id']}/versions", limit=RECENT_ROWS))
             if workflow["id"]

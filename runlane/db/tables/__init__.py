@@ -110,6 +110,8 @@ from runlane.db.tables.runs import (
     pending_scan_events,
     run_hosts,
     run_needs,
+    run_operation_items,
+    run_operations,
     run_shards,
     run_steps,
     run_targets,

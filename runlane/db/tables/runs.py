@@ -42,6 +42,7 @@ job_histories = table(
     nullable("port", sa.Integer),  # If set, no other service is scanned.
     nullable("rescan_of", sa.Uuid),  # The asset or finding that the run checks again.
     required("input", JSONB, default="'{}'"),
+    nullable("redacted_input", JSONB),  # The input without its credentials, if it has any.
     nullable("key", sa.Text),
     nullable("timeout_s", sa.Integer),
     nullable("scheduled_at", Timestamp),
@@ -203,6 +204,37 @@ operations = table(
     nullable("finished_at", Timestamp),
     unique("workspace_id", "id"),
     index("operations_open", "progressed_at", where="finished_at IS NULL"),
+)
+
+# A bulk action on runs, applied in chunks of one transaction each.
+run_operations = table(
+    "run_operations",
+    uuid_pk(),
+    workspace_id(),
+    required("action", sa.Text),
+    required("audit", JSONB),  # The request's `AuditContext`, with its permissions.
+    required("matched", sa.Integer, default="0"),
+    required("changed", sa.Integer, default="0"),
+    required("skipped", sa.Integer, default="0"),
+    required("is_aborted", sa.Boolean, default="false"),
+    created_at(),
+    required("progressed_at", Timestamp, default=NOW),
+    nullable("finished_at", Timestamp),
+    unique("workspace_id", "id"),
+    index("run_operations_open", "progressed_at", where="finished_at IS NULL"),
+)
+
+# A run that a bulk action has yet to change, or has skipped.
+run_operation_items = table(
+    "run_operation_items",
+    required("workspace_id", sa.Uuid),
+    required("operation_id", sa.Uuid),
+    required("run_id", sa.Uuid),  # No foreign key: a run that has been deleted is reported as skipped.
+    nullable("code", sa.Text),  # The error for which it was skipped.
+    nullable("detail", sa.Text),
+    sa.PrimaryKeyConstraint("operation_id", "run_id"),
+    tenant_fk("operation_id", "run_operations", ondelete="CASCADE"),
+    index("run_operation_items_pending", "operation_id, run_id", where="code IS NULL"),
 )
 
 # A command to relay to Temporal, retried with back-off while Temporal is unavailable.

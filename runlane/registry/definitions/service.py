@@ -113,6 +113,13 @@ async def read_definition(
     return await run_in_thread(workspace_id, lambda: parse_definition(document, available))
 
 
+async def list_definition_names(conn: Connection, workspace_id: UUID) -> dict[UUID, str]:
+    """Return the names of all saved definitions by ID, in alphabetical order."""
+    saved = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id).order_by(workflow_definitions.c.name)
+    rows = await query.fetch_records(conn, saved.with_only_columns(*workflow_definitions.c["id", "name"]))
+    return {row["id"]: row["name"] for row in rows}
+
+
 async def find_definition(
     conn: Connection, workspace_id: UUID, source: str | Mapping[str, object]
 ) -> ResolvedDefinition:

@@ -32,6 +32,7 @@ from runlane.bridge.events import EVENT_CATALOG, envelope
 from runlane.bridge.events.payloads.automation import RunPayload, StepPayload
 from runlane.bridge.events.payloads.scanning import JobCancelled
 from runlane.core import names
+from runlane.core.errors import Conflict
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_attempts, job_histories, operations, run_steps
@@ -106,6 +107,13 @@ class CancelResult:
     clean_up: Sequence[str] = ()
     is_too_late: bool = False
     """See `CancelPlan` for these two."""
+
+    def require_in_time(self) -> None:
+        """Raise `run.finishing` if it was too late to cancel the run."""
+        if self.is_too_late:
+            left = f" To stop one of {', '.join(self.clean_up)}, cancel that step." if self.clean_up else ""
+            detail = f"Run '{self.run_id}' has done its work and is about to end.{left}"
+            raise Conflict(detail, code="run.finishing")
 
 
 def _cancel_sql(lock: str) -> str:

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Read-only queries for a workspace's runs, jobs and scan workers."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from typing import Final
@@ -9,6 +9,7 @@ from uuid import UUID
 
 from sqlalchemy import case, func, literal_column, select, text
 
+from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.core.read_models import described, get_values, read_model
 from runlane.db import query
@@ -25,6 +26,7 @@ from runlane.db.tables import (
     run_targets,
     targets,
     workers,
+    workflow_definitions,
 )
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.targets.selection import has_host_in, hosts_in, is_in_scope, targets_in
@@ -44,7 +46,9 @@ from runlane.registry.runs.progress import (
     estimate_run,
     estimate_step,
 )
+from runlane.registry.runs.search import matches_text
 from runlane.registry.runs.step_states import load_run_states
+from runlane.registry.runs.waits import Wait, waits_for
 from runlane_sdk.step_graph import TASK_PREFIX, WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition, WorkflowTool
 
 MAX_LISTED_TARGETS: Final = 1_000
@@ -238,7 +242,7 @@ class RunFilter:
     """Conditions for listing runs. Unset fields match everything; `name` is a case-insensitive substring."""
 
     status: Sequence[RunStatus] = ()
-    kind: str | None = None
+    kind: names.RunKind | None = None
     name: str | None = None
     started_by: str | None = None
     since: datetime | None = None
@@ -247,15 +251,27 @@ class RunFilter:
     """Matches the runs that selected any of its hosts."""
     owes_undo: bool = False
     key: str | None = None
+    search: str | None = None
+    """See `search.matches_text`."""
+    workflow: str | None = None
+    """The name of the run's definition."""
+    waits_for: Sequence[Wait] = ()
+    ids: Sequence[UUID] = ()
+    was_rerun: bool | None = None
+    """Whether a rerun has taken over the run's failures."""
+
+    @property
+    def is_empty(self) -> bool:
+        return self.was_rerun is None and not any(get_values(self).values())
 
 
 @read_model
 class Run:
-    """One execution of a scan definition on a set of targets."""
+    """One execution of a workflow, a scan or an import."""
 
     id: UUID
     name: str
-    kind: str
+    kind: names.RunKind
     status: RunStatus
     trigger: str
     priority: int
@@ -273,6 +289,11 @@ class Run:
     created_at: datetime
     started_at: datetime | None
     closed_at: datetime | None
+
+    @property
+    def is_scan(self) -> bool:
+        """Whether it scans, or imports the results of a scan."""
+        return self.kind != "workflow"
 
 
 @read_model
@@ -343,41 +364,70 @@ class RunProgress:
     estimate: Estimate
 
 
-_RUNS: Final = select(*query.columns(job_histories, Run))
+_STORED_KINDS: Final = {"workflow": names.TASKS_KIND, "import": names.IMPORT_KIND}
+_KIND: Final = case(
+    {stored: kind for kind, stored in _STORED_KINDS.items()}, value=job_histories.c.kind, else_="scan"
+)
+_RUNS: Final = select(*query.columns(job_histories, Run, kind=_KIND))
 
 
-async def list_runs(conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest) -> Page[Run]:
-    """Return one page of a workspace's runs. Only a key finds old runs whose jobs have been deleted."""
-    filters = replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
-    # Uses the index job_histories_list.
-    return await fetch_page(conn, select_runs(workspace_id, filters), RUN_ORDERS, page, Run)
+async def resolve_filter(conn: Connection, workspace_id: UUID, filters: RunFilter) -> RunFilter:
+    """Resolve the names in a filter's scope, or raise `NotFound`."""
+    return replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
 
 
 def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
-    """Build the unordered query for `list_runs`. The scope must be resolved."""
+    """Build the unordered query for the runs that match a resolved filter.
+
+    Only a key, an ID or a search finds old runs whose jobs have been deleted.
+    """
+    conditions = [*_match_identity(workspace_id, filters), *_match_state(filters)]
+    if not (filters.key or filters.ids or filters.search):
+        conditions.append(job_histories.c.jobs_pruned_at.is_(None))
+    return _RUNS.where(job_histories.c.workspace_id == workspace_id, *conditions)
+
+
+def _match_identity(workspace_id: UUID, filters: RunFilter) -> Iterator[query.Condition]:
     runs = job_histories.c
-    conditions = [runs.workspace_id == workspace_id]
-    conditions.append(runs.jobs_pruned_at.is_(None) if filters.key is None else runs.key == filters.key)
+    if filters.ids:
+        yield query.any_of(runs.id, filters.ids)
+    if filters.key is not None:
+        yield runs.key == filters.key
+    if filters.kind is not None:
+        stored = _STORED_KINDS.get(filters.kind)
+        yield runs.kind == stored if stored else runs.kind.not_in(list(_STORED_KINDS.values()))
+    if filters.name is not None:
+        yield runs.name.icontains(filters.name, autoescape=True)
+    if filters.workflow is not None:
+        # The ID spares reading each run's copy of a saved definition.
+        saved = select(workflow_definitions.c.id).filter_by(name=filters.workflow)
+        is_named = runs.definition["name"].astext == filters.workflow
+        yield runs.definition_id.in_(saved) | runs.definition_id.is_(None) & is_named
+    if filters.started_by is not None:
+        yield runs.created_by == filters.started_by
+    if filters.scope:
+        yield runs_in(workspace_id, filters.scope)
+    if filters.search is not None:
+        yield matches_text(filters.search)
+
+
+def _match_state(filters: RunFilter) -> Iterator[query.Condition]:
+    runs = job_histories.c
     if filters.status:
-        conditions.append(runs.status.in_(filters.status))
+        yield runs.status.in_(filters.status)
         # Unless `since` already limits the scan, let the planner use the indexes of open runs.
         if filters.since is None and RUNS.terminal.isdisjoint(filters.status):
-            conditions.append(runs.closed_at.is_(None))
-    if filters.kind is not None:
-        conditions.append(runs.kind == filters.kind)
-    if filters.name is not None:
-        conditions.append(runs.name.icontains(filters.name, autoescape=True))
-    if filters.started_by is not None:
-        conditions.append(runs.created_by == filters.started_by)
+            yield runs.closed_at.is_(None)
     if filters.since is not None:
-        conditions.append(runs.created_at >= filters.since)
+        yield runs.created_at >= filters.since
     if filters.until is not None:
-        conditions.append(runs.created_at < filters.until)
+        yield runs.created_at < filters.until
     if filters.owes_undo:
-        conditions.append(func.cardinality(runs.owed_undos) > 0)
-    if filters.scope:
-        conditions.append(runs_in(workspace_id, filters.scope))
-    return _RUNS.where(*conditions)
+        yield func.cardinality(runs.owed_undos) > 0
+    if filters.was_rerun is not None:
+        yield runs.successor_id.is_not(None) if filters.was_rerun else runs.successor_id.is_(None)
+    if filters.waits_for:
+        yield waits_for(filters.waits_for)
 
 
 def runs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
@@ -394,12 +444,6 @@ def runs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
         whole.where(run_targets.c.target_id.in_(overlapping)).exists()
         | single.where(is_in_scope(workspace_id, scope, targets.c.network_id, run_hosts.c.host)).exists()
     )
-
-
-async def describe_runs(conn: Connection, workspace_id: UUID, runs: Sequence[Run]) -> list[DescribedRun]:
-    """Add to each run what it is doing now. The number of queries does not depend on that of the runs."""
-    states = await load_run_states(conn, workspace_id, [run.id for run in runs])
-    return [_describe(run, states.get(run.id, RunState(run.status, ()))) for run in runs]
 
 
 def _describe(run: Run, state: RunState) -> DescribedRun:

@@ -345,7 +345,7 @@ async def _start_anew(
 ) -> RerunResult:
     """Start every step of a saved definition, with the input and targets of `run`."""
     definition = replace(await read_definition(conn, run.workspace_id, saved.body), on=())
-    current = replace(run, kind="workflow", definition_version=saved.version)  # It may have gained a scan.
+    current = replace(run, kind=names.SCAN_KIND, definition_version=saved.version)  # It may now scan.
     result = await _copy_run(conn, current, definition, audit)
     await open_steps(conn, result.run_id, {step.step_id: None for step in definition.steps if not step.needs})
     return result

@@ -44,6 +44,7 @@ from runlane.registry.policies.logins import add_login_sites
 from runlane.registry.policies.rate_limits import check_rates_sufficient
 from runlane.registry.runs.choices import RunChoices, load_choices
 from runlane.registry.runs.lookups import LockedRun, lock_run
+from runlane.registry.runs.search import redact_input
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.exclusions import Exclusion, infer_exclusion
 from runlane.scanning.tools.targets import MAX_RUN_ADDRESSES
@@ -371,6 +372,8 @@ async def insert_run(conn: Connection, request: StartRun) -> UUID:
         timeout_s=request.timeout_s,
         scheduled_at=request.scheduled_at,
     )
+    if (redacted := redact_input(request.input)) is not None:
+        statement = statement.values(redacted_input=redacted)
     while not (run_id := await query.fetch_value(conn, statement.on_conflict_do_nothing().returning(run.id))):
         holder = select(run.id).filter_by(workspace_id=request.workspace_id, key=request.key, closed_at=None)
         if holder_id := await query.fetch_value(conn, holder):  # Otherwise it has just ended.

@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 # The expected permissions are stated here, independently of the routes that declare them.
 PERMISSION_FAMILIES = {
     "targets": "sources targets projects networks related-domains",
-    "runs": "runs schedules definitions workflows secrets imports",
+    "runs": "runs run-operations schedules definitions workflows secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
     "inventory": "hosts services urls findings screenshots report progress statistics workspace",
@@ -111,7 +111,12 @@ REFERENCES = {
 }
 """The resource that a body field or query parameter of this name refers to."""
 
-SELECTIONS = {"work-items": "item_id", "dead-letters": "letter_id", "notifications": "notification_id"}
+SELECTIONS = {
+    "runs": "run_id",
+    "work-items": "item_id",
+    "dead-letters": "letter_id",
+    "notifications": "notification_id",
+}
 """The resource that the fields `ids` and `up_to` select, by the first path segment."""
 
 MAKES_ITS_OWN = {("PUT", "/v1/secrets/{name}")}

@@ -134,6 +134,7 @@ CALLS: tuple[tuple[str, dict[str, object] | None], ...] = (
     ("POST /v1/jobs/cancel", {"run": "{run_id}"}),
     ("POST /v1/runs/{run_id}/steps/{step_id}/cancel", None),
     ("POST /v1/runs/{run_id}/cancel", None),
+    ("POST /v1/run-operations", {"action": "cancel", "filter": {"id": ["{run_id}"]}}),
     ("POST /v1/runs/{run_id}/rerun", None),
     ("POST /v1/hosts/{host_id}/rescan", None),
     ("POST /v1/findings/{finding_id}/retest", None),

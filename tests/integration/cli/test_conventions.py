@@ -67,7 +67,7 @@ async def test_invalid_value_is_reported_with_its_option(terminal: Terminal) -> 
         "schedule create s --every weekly": "Invalid --every 'weekly': Use seconds, or a duration such as",
         "finding list shop.test": "Select hosts with --target, --host,",
         "job cancel --status completed --yes": "Invalid --status 'completed': Use 'pending' or 'in_",
-        "run list --kind foo": "Invalid --kind 'foo': Use 'workflow', 'tasks' or 'import'.",
+        "run list --kind foo": "Invalid --kind 'foo': Use 'workflow', 'scan' or 'import'.",
         "project create p --days-to-fix urgent=3": "Invalid --days-to-fix 'urgent=3' (urgent): Use '",
         "project create p --rule host=a.test": "Invalid --rule 'host=a.test' (kind): Use '",
         "project create p --rule port=abc": "Invalid --rule 'port=abc' (value): Invalid port 'abc'. Use a",

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 from uuid import UUID, uuid4
 
 import asyncpg
@@ -42,7 +42,9 @@ from runlane.registry.automation.registrations import Registrar
 from runlane.registry.fleet.polls import WorkerPoll, record_polls
 from runlane.registry.fleet.presence import disconnect_silent
 from runlane.registry.jobs import task_jobs
+from runlane.registry.runs import operations as run_operations
 from runlane.registry.runs.cancel import create_operation
+from runlane.registry.runs.queries import RunFilter
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
@@ -159,6 +161,22 @@ async def timeouts(site: Site) -> Case:
     for run_id in runs:
         await site.call(commands.enqueue_timeout, site.workspace_id, run_id, 0)
     return Case(partial(start_triggered, site.pool), "jobs", runs[0], "jobs WHERE completed_at IS NULL")
+
+
+async def bulk_operations_on_runs(site: Site) -> Case:
+    with patch.object(run_operations, "CHUNK_SIZE", 0):  # The request leaves all to the loop.
+        operations = [
+            await site.call(
+                run_operations.begin,
+                site.workspace_id,
+                run_operations.RunAction.CANCEL,
+                RunFilter(ids=[run]),
+                AuditContext(),
+            )
+            for run in await site.add_runs()
+        ]
+    run_pass = partial(backlogs.advance_operations, site.pool, asyncio.Event())
+    return Case(run_pass, "run_operations", operations[0].id, "jobs WHERE completed_at IS NULL")
 
 
 async def bulk_operations(site: Site) -> Case:
@@ -333,6 +351,7 @@ FROM workspaces""")
         task_steps,
         timeouts,
         bulk_operations,
+        bulk_operations_on_runs,
         project_membership,
         scan_events,
         run_summaries,

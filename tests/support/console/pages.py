@@ -40,6 +40,7 @@ CONTENT: Final = {
     "/runs/{run_id}": "urls (webcrawl): 1 of 4 failed. The step tolerates that.",
     "/runs/{run_id}/steps/{step_id}": "Failed ci.acme.test:443 Failed: The server reset the connection.",
     "/runs/{open_run_id}": "Why jobs are waiting",
+    "/runs/operations/{run_operation_id}": "Cancelled 0 of 1 run. Skipped 1.",
     "/jobs?status=failed": "Failed ci.acme.test:443",
     "/jobs/{job_id}": f"The server reset the connection.{HOSTILE}",
     "/jobs/{completed_job_id}": "merged: 2",
@@ -73,6 +74,9 @@ CONTENT: Final = {
 }
 """Text that each page shows in a workspace seeded with `HOSTILE`."""
 SELECTIONS: Final = {
+    "/runs/cancel": "open_run_id",
+    "/runs/rerun": "run_id",
+    "/runs/rerun-failed": "run_id",
     "/work-items/retry": "item_id",
     "/dead-letters/redrive": "letter_id",
     "/dead-letters/purge": "letter_id",

@@ -127,6 +127,7 @@ async def seed_workspace(api: ApiHarness, caller: Caller, suffix: str = "") -> d
     await scanner.run(ids["run_id"], STEPS)
     ids["open_run_id"] = await post("/runs", name="Release check", **scan)
     await scanner.run(ids["open_run_id"], ["subdomains"])
+    ids["run_operation_id"] = await post("/run-operations", action="cancel", filter={"id": [ids["run_id"]]})
     ids["schedule_id"] = await post("/schedules", name=f"Nightly scan{label}", cron="0 2 * * *", **scan)
     ids["project_id"] = await post(
         "/projects", name=f"Shop{label}", rules=[{"kind": "domain", "value": "shop.acme.test"}]

@@ -34,6 +34,7 @@ PRUNED_BY = {
 
 DELETED_WITH = {
     "silent_targets": "targets",
+    "run_operation_items": "run_operations",
     "job_attempts": "jobs",
     "job_error_logs": "jobs",
     "compacted_jobs": "run_outcomes",

@@ -22,6 +22,7 @@ IS_EXHAUSTIVE: Final = bool(os.environ.get("AXE_ALL"))
 SAMPLE_PAGES: Final = (
     "/",
     "/findings",
+    "/runs",
     "/runs/{run_id}",
     "/inventory/services/{service_id}",
     "/inventory/addresses/{address}",

@@ -30,7 +30,8 @@ async def test_pages_name_the_findings_that_matter(
     assert text_of(await console.open(f"/runs/{ids['run_id']}"), ".notice").startswith(
         "8 new findings, 1 critical"
     )
-    assert "acme.test 1 critical 1 high 1 medium 4 low 1 info" in text_of(await console.open("/runs"))
+    runs = text_of(await console.open("/runs"), "[data-label=Run] .note, [data-label=Findings]")
+    assert "acme.test · by test 1 critical 1 high 1 medium 4 low 1 info" in runs
     assert "1 medium 1 low ? Not scanned 22 443" in text_of(await console.open("/inventory?search=files"))
     await api.pool.execute("UPDATE vulnerabilities SET status = 'false_positive' WHERE severity = 'medium'")
     assert text_of(await console.open("/inventory?search=files"), ".counts a") == "1 low"
@@ -125,7 +126,7 @@ async def test_filters_count_their_matches(
     assert "Apache WordPress (1)" in text_of(page, "#filter-technology")
     assert text_of(await console.open("/inventory?port=8443"), "#filter-port label") == "22 (4) 443 (4) 8443"
     monkeypatch.setattr("api.console.filters.MAX_COUNTED_ROWS", 1)
-    assert "Running (1+)" in text_of(await console.open("/runs"), "#filter-status")
+    assert "All 2 ◐ Running 1" in text_of(await console.open("/runs"), ".totals")
 
 
 @pytest.mark.usefixtures("ids")

@@ -115,7 +115,7 @@ async def test_runs_can_be_filtered_and_sorted(api: ApiHarness, caller: Caller, 
     assert await list_runs("?sort=-started_by") == [1, 0, 2]
     assert await list_runs("?name=WEEKLY") == [0, 2]
     assert await list_runs("?name=100%25") == [1]
-    assert await list_runs("?kind=workflow&started_by=ana&until=2026-01-03T00:00:00Z") == [2]
+    assert await list_runs("?kind=scan&started_by=ana&until=2026-01-03T00:00:00Z") == [2]
     assert await list_runs("?since=2026-01-03T00:00:00%2B00:00") == [0, 1]
     assert await list_runs("?limit=2&sort=status") == [2, 1]
     for query in ("?since=2026-01-03T00:00:00", "?since=0001-01-01T00:00:00%2B14:00", "?name=a%00", "?by=x"):
@@ -136,7 +136,7 @@ async def test_run_list_uses_its_index_without_sorting(
     await owner.execute("ANALYZE job_histories")
     await owner.close()
     combined = RunFilter(
-        [RunStatus.ACCEPTED], "workflow", "n", since=LONG_AGO, until=LONG_AGO + timedelta(days=2)
+        [RunStatus.ACCEPTED], "scan", "n", since=LONG_AGO, until=LONG_AGO + timedelta(days=2)
     )
     for filters in (RunFilter(), combined):
         statement = (

@@ -153,7 +153,7 @@ async def test_task_runs_once_per_host_service_or_finding(
     hosts = {name: sorted(host for step_id, host in found if step_id == name) for name in steps}
     assert hosts["host"] == ["a.lab.test", "b.lab.test", "lab.test"]
     assert (len(hosts["service"]), hosts["finding"]) == (1, ["a.lab.test", "b.lab.test"])
-    assert (await idle.get(run_id))["kind"] == "tasks"
+    assert (await idle.get(run_id))["kind"] == "workflow"
 
 
 async def test_concurrent_passes_enqueue_each_job_once_and_none_while_paused(idle: Runs) -> None:

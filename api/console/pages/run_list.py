@@ -1,0 +1,224 @@
+"""The console's list of runs, and its columns for other pages."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+from uuid import UUID
+
+from api.console import security
+from api.console.components import (
+    Alerts,
+    Column,
+    Filters,
+    Lines,
+    Link,
+    Notice,
+    Pager,
+    Prose,
+    SeverityCounts,
+    Status,
+    StatusCounts,
+    Table,
+    View,
+)
+from api.console.filters import with_filters
+from api.console.formatting import elapsed
+from api.console.forms import Done, Field, Form
+from api.console.pages.run_operations import link_progress
+from api.console.routing import Context, action, page
+from api.runs import routes as rest
+from api.runs.schemas import RunFilters, RunQuery
+from api.schemas import RequestModel, ScopeParams
+from runlane.inventory.lists import counts
+from runlane.registry.definitions.service import list_definition_names
+from runlane.registry.lifecycle.states import RunStatus
+from runlane.registry.lifecycle.status_text import DisplayStatus
+from runlane.registry.runs import listing, operations, queries
+from runlane.registry.runs.listing import ListedRun
+from runlane.registry.runs.operations import RunAction
+from runlane.registry.runs.queries import Run, RunFilter
+from runlane.registry.runs.waits import Wait
+from runlane.workspaces.api_keys import Permission
+
+CREATE_WORKFLOW: Final = Link("Create a workflow", "/workflows")
+
+_MAX_TARGETS: Final = 3
+_WAITS: Final[Mapping[str, str]] = {
+    Wait.APPROVAL: "An approval",
+    Wait.VALUE: "A value to be sent",
+    Wait.TIME: "A set time",
+    Wait.RETRY: "A retry",
+    Wait.WORKER: "A worker",
+    Wait.RESUME: "The end of a pause",
+    Wait.REPAIR: "A problem to be fixed",
+}
+_OPEN_STATUSES: Final = frozenset(
+    {
+        DisplayStatus.BLOCKED,
+        DisplayStatus.RETRYING,
+        DisplayStatus.NEEDS_APPROVAL,
+        DisplayStatus.PAUSED,
+        DisplayStatus.QUEUED,
+        DisplayStatus.WAITING,
+    }
+)
+"""The statuses of a step that say more about its open run than "running" does."""
+_BULK_PATHS: Final = {
+    RunAction.RERUN: "/runs/rerun-all",
+    RunAction.RERUN_FAILED: "/runs/rerun-all-failed",
+    RunAction.CANCEL: "/runs/cancel-all",
+}
+
+
+def get_run_status(run: ListedRun) -> Status:
+    if run.owed_undos:
+        return Status("undo_owed")
+    if not run.closed_at and run.current_step_status in _OPEN_STATUSES:
+        return Status(str(run.current_step_status))
+    return Status(run.status)
+
+
+def link_run(run: Run) -> Link:
+    """Link a run by its name and key. A key that is made from the input begins with the name."""
+    text = f"{run.name} {run.key.removeprefix(f'{run.name}/')}" if run.key else run.name
+    return Link(text, f"/runs/{run.id}")
+
+
+def _describe_activity(run: ListedRun) -> Prose | None:
+    is_plain = run.status is RunStatus.COMPLETED and not run.current_step
+    return None if is_plain else Prose(run.status_text)
+
+
+def _name_targets(values: list[str]) -> str:
+    return ", ".join(values[:_MAX_TARGETS]) + (" and more" if values[_MAX_TARGETS:] else "")
+
+
+async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[Column]:
+    """Return the columns for these runs. Findings get their own only if all of the runs are scans."""
+    args = context.access.conn, context.access.workspace_id
+    targets = await queries.get_first_targets(*args, [run.id for run in runs], limit=_MAX_TARGETS + 1)
+    scan_ids = [run.id for run in runs if run.is_scan and context.can(Permission.INVENTORY_READ)]
+    seen = await counts.count_seen(*args, scan_ids) if scan_ids else {}
+
+    def identify(run: ListedRun) -> Lines:
+        details = (_name_targets(targets[run.id]), run.input_summary, f"by {run.created_by or run.trigger}")
+        return Lines(link_run(run), " · ".join(each for each in details if each and each != run.name))
+
+    def link_findings(run: ListedRun) -> SeverityCounts | None:
+        if run.id not in scan_ids:
+            return None
+        return SeverityCounts(seen[run.id], f"/findings?run={run.id}&status=any", limit=counts.MAX_COUNTED)
+
+    def summarize(run: ListedRun) -> object:
+        if run.id in scan_ids and any(seen[run.id].values()):
+            return Lines(link_findings(run), _describe_activity(run))
+        return _describe_activity(run)
+
+    if context.is_export:
+        middle = [
+            Column("Run", "name"),
+            Column("ID", "id"),
+            Column("Key", "key"),
+            Column("Input", "input_summary"),
+            Column("Started by", lambda run: run.created_by or run.trigger),
+            Column("Progress", "status_text"),
+        ]
+        if any(targets.values()):
+            middle.append(Column("Targets", lambda run: _name_targets(targets[run.id])))
+        if scan_ids:
+            middle.append(Column("Findings", link_findings))
+    elif len(scan_ids) == len(runs):
+        middle = [
+            Column("Run", identify),
+            Column("Progress", _describe_activity),
+            Column("Findings", link_findings, "m"),
+        ]
+    else:
+        middle = [Column("Run", identify), Column("Progress", summarize)]
+    return [
+        Column("Status", get_run_status, "s"),
+        *middle,
+        Column("Created", "created_at", "xs", sort="created_at"),
+        Column("Duration", lambda run: elapsed(run.started_at, run.closed_at), "xs"),
+    ]
+
+
+@page("/runs", Permission.RUNS_READ, "Runs")
+async def list_runs(context: Context) -> View:
+    args, asked = (context.access.conn, context.access.workspace_id), context.query(RunQuery)
+    found = await rest.list_runs(context.access, asked)
+    table = Table(
+        found.items,
+        await load_run_columns(context, found.items),
+        empty="No runs yet. Each run of a workflow appears here, with what it is doing.",
+        bulk=["/runs/rerun-failed", "/runs/rerun", "/runs/cancel"],
+    )
+    if context.is_export:  # It finds the table by its position.
+        return View("Runs", [None, None, None, table, Pager(found.next)])
+
+    workflows, has_scans = await list_definition_names(*args), await listing.uses_scans(*args)
+    totals = await listing.count_by_status(*args, replace(asked.filters, status=()))
+    bulk = [path for what, path in _BULK_PATHS.items() if totals.keys() & what.select_statuses(asked.filters)]
+    actions = [get_start_path(workflows)]
+    if has_scans:  # The last one is the main button.
+        scanning = ["/runs/import", "/runs/new"]
+        actions = [*actions, *scanning] if all(run.is_scan for run in found.items) else [*scanning, *actions]
+    if asked.filters.is_empty and not totals:
+        first_steps = [
+            CREATE_WORKFLOW,
+            Link("scan a target", "/runs/new"),
+            Link("import results", "/runs/import"),
+        ]
+        return View("Runs", [table, None if any(actions) else Notice(first_steps)], actions=actions)
+    blocks = [
+        await _load_filters(context, asked.filters, list(workflows.values()), has_scans=has_scans),
+        StatusCounts(
+            {Status(status): totals[status] for status in RunStatus if status in totals},
+            with_filters(context, RunFilters, *bulk),
+        ),
+        Alerts(
+            [(Status("running"), link_progress(each)) for each in await operations.list_unfinished(*args)],
+            "In progress",
+        ),
+        table,
+        Pager(found.next),
+    ]
+    return View("Runs", blocks, actions=actions)
+
+
+async def _load_filters(
+    context: Context, asked: RunFilter, workflows: Sequence[str], *, has_scans: bool
+) -> Filters:
+    names = ["search", "workflow", "waits_for", "since", "until", "status", "started_by", "owes_undo"]
+    filters = Filters(
+        RunQuery,
+        [*names, "kind", *ScopeParams.model_fields] if has_scans else names,
+        choices={"workflow": {name: name for name in workflows}, "waits_for": _WAITS},
+        placeholder="Search by key, ID or input",
+    )
+    if security.is_background(context.request):  # Live updates leave filters alone.
+        return filters
+    waiting = await listing.count_by_wait(context.access.conn, context.access.workspace_id, asked)
+    return replace(filters, counts={"waits_for": waiting})
+
+
+def get_start_path(workflows: Mapping[UUID, str]) -> str | None:
+    """Return the form that starts the only saved workflow, or that asks for one of several."""
+    if len(workflows) > 1:
+        return "/runs/start"
+    return next((f"/workflows/{key}/start" for key in workflows), None)
+
+
+class WorkflowChoice(RequestModel):
+    workflow: UUID
+
+
+@action("/runs/start", Permission.RUNS_WRITE, "Start run", "primary")
+async def choose_workflow(context: Context) -> Form:
+    workflows = await list_definition_names(context.access.conn, context.access.workspace_id)
+
+    async def submit(body: WorkflowChoice) -> Done:
+        return Done("", f"/workflows/{body.workflow}/start")
+
+    field = Field("workflow", kind="select", choices={str(key): name for key, name in workflows.items()})
+    return Form("You enter its input next.", submit, model=WorkflowChoice, fields=[field], button="Continue")

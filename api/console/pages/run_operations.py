@@ -1,0 +1,168 @@
+"""Console actions that cancel or rerun many runs, and the page that follows such an operation."""
+
+from dataclasses import dataclass, replace
+from typing import Final
+from uuid import UUID
+
+from api.console.components import Column, Facts, Link, Notice, Pager, Status, Table, View
+from api.console.filters import confirm_matches, get_filters
+from api.console.formatting import elapsed, plural
+from api.console.forms import IDS, REASON, Done, Field, Form, Selection, get_selection, parse
+from api.console.routing import Context, action, page
+from api.dependencies import PageQuery
+from api.run_operations import routes as rest
+from api.runs.schemas import RunFilters
+from api.schemas import ReasonRequest
+from runlane.registry.runs import operations
+from runlane.registry.runs.operations import RunAction, RunOperation, SkippedRun
+from runlane.registry.runs.queries import RunFilter
+from runlane.workspaces.api_keys import Permission
+
+
+@dataclass(frozen=True)
+class _Wording:
+    verb: str
+    past: str
+    effect: str
+
+
+_WORDING: Final = {
+    RunAction.CANCEL: _Wording("Cancel", "Cancelled", "Clean-up steps and undos still run. This is final."),
+    RunAction.RERUN: _Wording("Rerun", "Reran", "Every step runs again, also one that has completed."),
+    RunAction.RERUN_FAILED: _Wording("Rerun", "Reran", "Each continues from its failed and undone steps."),
+}
+
+
+class MatchingRuns(RunFilters, ReasonRequest):
+    max_runs: int
+
+
+def link_progress(operation: RunOperation) -> Link:
+    text = f"{_WORDING[operation.action].past} {operation.changed:,} of {plural(operation.matched, 'run')}."
+    if operation.skipped:
+        text += f" Skipped {operation.skipped:,}."
+    if left := operation.matched - operation.changed - operation.skipped:
+        text += f" Stopped with {left:,} left." if operation.is_aborted else f" {left:,} to go."
+    return Link(text, f"/runs/operations/{operation.id}")
+
+
+async def _begin(
+    context: Context, what: RunAction, filters: RunFilter, reason: str | None, max_runs: int
+) -> Done:
+    access = context.access
+    operation = await operations.begin(
+        access.conn, access.workspace_id, what, filters, access.audit_context(reason), max_runs=max_runs
+    )
+    progress = link_progress(operation)
+    return Done(str(progress.text)) if operation.changed == operation.matched else Done("", progress.path)
+
+
+async def _confirm_matching(context: Context, what: RunAction) -> Form:
+    access, wording = context.access, _WORDING[what]
+    filters = parse(RunFilters, get_filters(context, RunFilters)).filters
+    rest.authorize_filter(access, filters)
+    plan = await operations.plan(access.conn, access.workspace_id, what, filters)
+    given = get_filters(context, RunFilters)
+
+    async def submit(body: MatchingRuns) -> Done:
+        # If more match than the user saw, the form returns to confirm their number.
+        context.values = {**context.values, "max_runs": [str(plan.matched)]}
+        return await _begin(context, what, body.filters, body.reason, body.max_runs)
+
+    statuses = what.select_statuses(filters)
+    state = "open" if what is RunAction.CANCEL else " or ".join(statuses) or "ended"
+    form = confirm_matches(
+        context, RunFilters, plan.matched, wording.verb, f"{state} run", submit, is_exact=True
+    )
+    shown = [Field("max_runs", kind="hidden", default=plan.matched)]
+    if "until" not in given:
+        shown.append(Field("until", kind="hidden", default=plan.until.isoformat()))
+    return replace(
+        form,
+        text=f"{form.text} {wording.effect}",
+        model=MatchingRuns,
+        fields=[*shown, *form.fields],
+        button=f"{wording.verb} {plural(plan.matched, 'run')}",
+    )
+
+
+def _confirm_selected(context: Context, what: RunAction) -> Form:
+    ids, wording = get_selection(context.values), _WORDING[what]
+
+    async def submit(body: Selection) -> Done:
+        return await _begin(context, what, RunFilter(ids=ids), body.reason, len(ids))
+
+    button = f"{wording.verb} {plural(len(ids), 'run')}"
+    return Form(f"{button}? {wording.effect}", submit, model=Selection, fields=[IDS, REASON], button=button)
+
+
+@action("/runs/cancel-all", Permission.RUNS_WRITE, "Cancel all open", "danger")
+async def cancel_matching(context: Context) -> Form:
+    return await _confirm_matching(context, RunAction.CANCEL)
+
+
+@action("/runs/rerun-all-failed", Permission.RUNS_WRITE, "Rerun all failed")
+async def rerun_matching_failures(context: Context) -> Form:
+    return await _confirm_matching(context, RunAction.RERUN_FAILED)
+
+
+@action("/runs/rerun-all", Permission.RUNS_WRITE, "Run all again")
+async def rerun_matching(context: Context) -> Form:
+    return await _confirm_matching(context, RunAction.RERUN)
+
+
+@action("/runs/cancel", Permission.RUNS_WRITE, "Cancel runs", "danger")
+async def cancel_selected(context: Context) -> Form:
+    return _confirm_selected(context, RunAction.CANCEL)
+
+
+@action("/runs/rerun-failed", Permission.RUNS_WRITE, "Rerun failed steps")
+async def rerun_selected_failures(context: Context) -> Form:
+    return _confirm_selected(context, RunAction.RERUN_FAILED)
+
+
+@action("/runs/rerun", Permission.RUNS_WRITE, "Run again")
+async def rerun_selected(context: Context) -> Form:
+    return _confirm_selected(context, RunAction.RERUN)
+
+
+def _link_run(run: SkippedRun) -> Link | str:
+    return Link(run.key or run.name, f"/runs/{run.run_id}") if run.name else "A deleted run"
+
+
+@page("/runs/operations/{run_operation_id:uuid}", Permission.RUNS_READ)
+async def show_operation(context: Context, run_operation_id: UUID) -> View:
+    operation = await rest.get_run_operation(context.access, run_operation_id)
+    skipped = await rest.list_skipped_runs(context.access, run_operation_id, context.query(PageQuery))
+    progress = link_progress(operation)
+    ended = "stopped" if operation.is_aborted else "done"
+    status = Status(ended if operation.finished_at else "running")
+    facts = {
+        "Started by": operation.created_by,
+        "Reason": operation.reason,
+        "Started": operation.created_at,
+        "Duration": elapsed(operation.created_at, operation.finished_at),
+    }
+    columns = [Column("Run", _link_run, "m"), Column("Reason", "detail")]
+    return View(
+        f"{_WORDING[operation.action].verb} {plural(operation.matched, 'run')}",
+        [
+            Notice(progress.text, "warn" if operation.skipped else status.tone),
+            Facts(facts),
+            Table(skipped.items, columns, title="Skipped", key="run_id", wrap=True),
+            Pager(skipped.next),
+        ],
+        badges=[status],
+        actions=[None if operation.finished_at else f"{progress.path}/abort"],
+    )
+
+
+@action("/runs/operations/{run_operation_id:uuid}/abort", Permission.RUNS_WRITE, "Stop")
+async def abort_operation(context: Context, run_operation_id: UUID) -> Form:
+    await rest.get_run_operation(context.access, run_operation_id)
+
+    async def submit(body: ReasonRequest) -> Done:
+        operation = await rest.abort_run_operation(context.access, run_operation_id, body)
+        return Done("Stopped." if operation.is_aborted else "It had already finished.")
+
+    return Form("Leave the remaining runs as they are? What has been done is not taken back.", submit)

@@ -1,0 +1,192 @@
+"""The form fields for a workflow's input, and the JSON values that their texts stand for.
+
+A field that is left empty is not sent. A default is filled in, so a field that is emptied never gets it back.
+"""
+
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from api.console.formatting import humanize
+from api.console.forms import Field, invalid_fields
+from runlane.core.json_values import find_unstorable
+from runlane.registry.definitions.inputs import MAX_INPUTS
+from runlane.registry.definitions.model import Definition
+
+Schema = Mapping[str, Any]
+
+_PLAIN_NAME: Final = re.compile(r"[\w-]{1,64}")
+_MAX_DEPTH: Final = 3
+"""How far references and examples are followed. A schema can refer to itself."""
+_MAX_BRANCHES: Final = 10
+_EXAMPLES: Final = {"date-time": "2030-01-31T18:00:00Z", "time": "18:00:00Z", "duration": "PT30M"}
+_EMPTY_VALUES: Final = {"string": "", "integer": 0, "number": 0, "boolean": False}
+_LABELS: Final = {"true": "Yes", "false": "No", "null": "None", '""': "Empty"}
+
+
+@dataclass(frozen=True)
+class RunInputField:
+    """One property of the input. `schema` is simplified to at most one `type`."""
+
+    name: str
+    schema: Schema
+    is_required: bool
+    example: object
+
+    @property
+    def field_name(self) -> str:
+        return f"input_{self.name}"
+
+    @property
+    def _type(self) -> str | None:
+        return self.schema.get("type")
+
+    @property
+    def _has_default(self) -> bool:
+        return self.schema.get("default") not in (None, "")
+
+    @property
+    def _options(self) -> dict[str, object]:
+        """The allowed values by their texts, if they can be listed."""
+        values = list(self.schema.get("enum") or ([True, False] if self._type == "boolean" else []))
+        if values and self.schema.get("nullable") and (self.is_required or self._has_default):
+            values.append(None)
+        is_plain = all(isinstance(each, str) and each.strip() and each.isprintable() for each in values)
+        return {each if is_plain else _to_json(each): each for each in values}
+
+    def describe(self) -> Field:
+        options, default = self._options, self.schema.get("default")
+        text = default if self._type == "string" and isinstance(default, str) else _to_json(default)
+        text = next((key for key, each in options.items() if _to_json(each) == _to_json(default)), text)
+        needs_text = self.is_required or (self._has_default and self._type != "string")
+        return Field(
+            self.field_name,
+            humanize(self.name),
+            f"{self.schema.get('description', '')} {'' if options else self._describe_format()}".strip(),
+            kind="select" if options else self._get_kind(text),
+            choices={key: _LABELS.get(_to_json(each), str(each)) for key, each in options.items()},
+            default=text if self._has_default else None,
+            is_required=needs_text and (bool(options) or not self.schema.get("nullable")),
+        )
+
+    def _get_kind(self, default: str) -> str:
+        if self._type not in _EMPTY_VALUES or "\n" in default:
+            return "textarea"
+        # Not `number`, whose control changes its value when the page is scrolled.
+        return "date" if self.schema.get("format") == "date" else "text"
+
+    def _describe_format(self) -> str:
+        if self._type not in _EMPTY_VALUES:
+            return f"JSON, such as `{_to_json(self.example)}`."
+        if example := _EXAMPLES.get(str(self.schema.get("format"))):
+            return f"Such as {example}."
+        return {"integer": "A whole number.", "number": "A number."}.get(str(self._type), "")
+
+    def read(self, text: str) -> dict[str, object]:
+        """Return the input's entry for a submitted text, if any, or raise `ValueError` with the remedy."""
+        options = self._options
+        if text in options:
+            return {self.name: options[text]}
+        if not (text if self._type == "string" else text.strip()):
+            return self._read_empty()
+        if options:
+            raise ValueError(f"{text!r:.64} is not a choice. Select one.")
+        if self._type == "string":
+            return {self.name: text.replace("\r\n", "\n")}  # A browser sends each line break as CRLF.
+        try:
+            value = json.loads(text)
+        except (ValueError, RecursionError):
+            raise ValueError(f"Cannot read {text!r:.64}. Expected: {self._describe_format()}") from None
+        for _, problem in find_unstorable(value):
+            raise ValueError(problem)
+        return {self.name: value}
+
+    def _read_empty(self) -> dict[str, object]:
+        if not (self.is_required or self._has_default):
+            return {}
+        if not self._options and self.schema.get("nullable"):
+            return {self.name: None}
+        if not self._options and self._has_default and self._type == "string":
+            return {self.name: ""}
+        raise ValueError("This is required.")
+
+
+def list_input_fields(definition: Definition) -> list[RunInputField] | None:
+    """Return a field for each input, required ones first, or None if the input must be entered as JSON."""
+    root: Schema = definition.input_schema or {}
+    if definition.inputs is not None:
+        root = {
+            "properties": {name: spec.rules for name, spec in definition.inputs.items()},
+            "required": [name for name, spec in definition.inputs.items() if spec.needs_value],
+        }
+    properties, required = root.get("properties"), root.get("required", [])
+    has_others = any(
+        root.get(each) for each in ("additionalProperties", "patternProperties", "anyOf", "oneOf", "allOf")
+    )
+    if properties is None or has_others or not properties.keys() >= set(required):
+        return None
+    if len(properties) > MAX_INPUTS or not all(map(_PLAIN_NAME.fullmatch, properties)):
+        return None
+    # PostgreSQL keeps the order of a list, but not that of keys.
+    return [
+        RunInputField(
+            name, _simplify(properties[name], root), name in required, _build_example(properties[name], root)
+        )
+        for name in dict.fromkeys([*required, *sorted(properties)])
+    ]
+
+
+def read_input(fields: Sequence[RunInputField], get_text: Callable[[str], str]) -> dict[str, object]:
+    """Return the input that a form's texts stand for, or raise `Invalid` with a message for each bad one."""
+    values: dict[str, object] = {}
+    errors = {}
+    for field in fields:
+        try:
+            values |= field.read(get_text(field.field_name))
+        except ValueError as error:
+            errors[field.field_name] = str(error)
+    if errors:
+        raise invalid_fields(errors)
+    return values
+
+
+def _simplify(schema: object, root: Schema, depth: int = 0) -> Schema:
+    """Resolve a reference, and turn an alternative of null into `nullable`. Other unions get no type."""
+    if not isinstance(schema, dict) or depth > _MAX_DEPTH:
+        return {}
+    own = {key: value for key, value in schema.items() if key not in ("$ref", "anyOf", "type")}
+    if "const" in own:
+        own["enum"] = [own["const"]]
+    if "$ref" in schema:
+        target = root.get("$defs", {}).get(schema["$ref"].removeprefix("#/$defs/"))
+        return {**_simplify(target, root, depth + 1), **own}
+    declared = schema.get("type", [])
+    members = schema.get("anyOf") or [{"type": each} for each in declared if isinstance(declared, list)]
+    if isinstance(declared, str) or not members:
+        return own | {"type": declared or None}
+    others = [each for each in members if each != {"type": "null"}]
+    own["nullable"] = len(others) < len(members)
+    if len(others) == 1:
+        return {**_simplify(others[0], root, depth + 1), **own}
+    # Pydantic describes a `Decimal` like this. Only a text keeps all of its digits.
+    is_decimal = [isinstance(each, dict) and each.get("type") for each in others] == ["number", "string"]
+    return own | {"type": "string" if is_decimal else None}
+
+
+def _build_example(schema: object, root: Schema, depth: int = 0) -> object:
+    simple = _simplify(schema, root)
+    if simple.get("enum"):
+        return simple["enum"][0]
+    is_deep = depth >= _MAX_DEPTH
+    if simple.get("type") == "array":
+        return [] if is_deep else [_build_example(simple.get("items"), root, depth + 1)]
+    if simple.get("type") == "object":
+        properties = [] if is_deep else list(simple.get("properties", {}).items())[:_MAX_BRANCHES]
+        return {name: _build_example(each, root, depth + 1) for name, each in properties}
+    return _EMPTY_VALUES.get(str(simple.get("type")), "text")
+
+
+def _to_json(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,1 @@
+"""The API for cancelling or rerunning many runs at once."""

@@ -1,0 +1,109 @@
+"""The options that select runs, and the bulk actions of `run cancel` and `run rerun`."""
+
+import sys
+import time
+from collections.abc import Callable
+from functools import wraps
+from typing import Annotated, Any, Final
+
+import typer
+
+from runlane.cli.choices import choices
+from runlane.cli.client import ApiClient, Json, get_field, open_client
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.options import Since, Until, replace_parameter, scope_query, with_scope
+from runlane.cli.output import Column, note, print_json, print_rows
+
+PATH: Final = "/v1/run-operations"
+POLL_INTERVAL_S: Final = 1.0
+
+RunFilters = dict[str, Any]
+OneRun = Annotated[str | None, typer.Argument(help="Run ID, ID suffix or @last. Or use filters.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")]
+
+_WAITS: Final = choices("runlane.registry.runs.waits:Wait")
+_OPTIONS: Final = {
+    "search": Annotated[str | None, typer.Option("--search", help="Words in the key, ID, name or input.")],
+    "workflow": Annotated[str | None, typer.Option("--workflow", help="Filter by workflow name.")],
+    "status": Annotated[list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")],
+    "waits_for": Annotated[list[str] | None, typer.Option("--waits-for", help=f"{_WAITS}. Repeatable.")],
+    "kind": Annotated[str | None, typer.Option(help=f"{choices('runlane.core.names:RunKind')}.")],
+    "name": Annotated[str | None, typer.Option("--name", help="Filter by part of the name.")],
+    "started_by": Annotated[str | None, typer.Option("--by", help="Filter by creator name.")],
+    "key": Annotated[str | None, typer.Option("--key", help="Filter by key, such as checkout/7.")],
+    "owes_undo": Annotated[bool | None, typer.Option("--owes-undo", help="Only runs with an owed undo.")],
+    "since": Since,
+    "until": Until,
+}
+_SKIPPED_COLUMNS: Final = (Column("SKIPPED", "run_id"), Column("KEY", "key"), Column("REASON", "detail"))
+
+
+def with_run_filters(command: Callable[..., None]) -> Callable[..., None]:
+    """Replace a command's parameter `filters` with options. It receives those that are set, by API name."""
+
+    @wraps(command)
+    def run(**options: Any) -> None:
+        # An empty text, as from an unset shell variable, must not widen a bulk action.
+        given = {name: value for name in _OPTIONS if (value := options.pop(name)) not in (None, [], False)}
+        command(filters={**given, **scope_query(options.pop("scope"))}, **options)
+
+    return with_scope(replace_parameter(run, "filters", {**_OPTIONS, "scope": Json}))
+
+
+def require_run_or_filters(run: str | None, filters: RunFilters) -> None:
+    if (run is None) is (not filters):
+        message = "Specify either a run ID or filters such as --workflow, but not both."
+        raise CommandError(message, ExitCode.USAGE)
+
+
+def apply_to_matches(
+    action: str, filters: RunFilters, reason: str | None, *, yes: bool, as_json: bool
+) -> None:
+    """Confirm the number of matching runs, apply a `RunAction` to them, and print the skipped ones."""
+    verb, past = ("cancel", "Cancelled") if action == "cancel" else ("rerun", "Reran")
+    body: Json = {"action": action, "filter": filters, "reason": reason}
+    with open_client() as client:
+        if not yes:
+            plan = client.post(f"{PATH}?plan=true", body)
+            _confirm(verb, get_field(plan, "matched", int))
+            body |= {"filter": filters | {"until": plan["until"]}, "max_runs": plan["matched"]}
+        operation = _follow(client, client.post(PATH, body, idempotent=True), past)
+        skipped = list(client.items(f"{PATH}/{operation['id']}/skipped"))
+    if as_json:
+        print_json(operation | {"skipped_runs": skipped})
+        return
+    if skipped:
+        print_rows(skipped, _SKIPPED_COLUMNS)
+    note(_describe(operation, past))
+
+
+def _confirm(verb: str, count: int) -> None:
+    if not count:
+        return
+    if not sys.stdin.isatty():
+        raise CommandError(f"This would {verb} {_count_runs(count)}. Confirm with --yes.", ExitCode.USAGE)
+    typer.confirm(f"{verb.capitalize()} {_count_runs(count)}?", abort=True, err=True)
+
+
+def _follow(client: ApiClient, operation: Json, past: str) -> Json:
+    if operation["finished_at"] is None:
+        abort = f"runlane api POST run-operations/{operation['id']}/abort"
+        note(f"This continues if you press Ctrl-C. Stop it with `{abort}`.")
+    shown = ""
+    while operation["finished_at"] is None:
+        if shown != (shown := _describe(operation, past)):
+            note(shown)
+        time.sleep(POLL_INTERVAL_S)
+        operation = client.get(f"{PATH}/{operation['id']}")
+    return operation
+
+
+def _describe(operation: Json, past: str) -> str:
+    text = f"{past} {operation['changed']:,} of {_count_runs(get_field(operation, 'matched', int))}."
+    if operation["skipped"]:
+        text += f" Skipped {operation['skipped']:,}."
+    return f"{text} The operation was aborted." if operation["is_aborted"] else text
+
+
+def _count_runs(count: int) -> str:
+    return "1 run" if count == 1 else f"{count:,} runs"

@@ -1,0 +1,104 @@
+"""The list of a workspace's runs, and its counts."""
+
+from dataclasses import replace
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import func, select
+
+from runlane.core import names
+from runlane.core.read_models import described, get_values, read_model
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.pagination import Page, PageRequest, fetch_page
+from runlane.db.tables import job_histories
+from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
+from runlane.registry.runs.queries import (
+    RUN_ORDERS,
+    DescribedRun,
+    Run,
+    RunFilter,
+    resolve_filter,
+    select_runs,
+)
+from runlane.registry.runs.search import summarize_input
+from runlane.registry.runs.step_states import load_run_states
+from runlane.registry.runs.waits import Wait
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET
+
+
+@read_model
+class ListedRun(DescribedRun):
+    """A run, with what tells it apart from the others in a list."""
+
+    current_step_status: DisplayStatus | None = described("The `display_status` of `current_step`.")
+    input_summary: str | None = described("The start of its input as one line, without credentials.")
+    label: str | None = described("Its `key`, or else its `input_summary`.")
+
+
+async def list_runs(
+    conn: Connection, workspace_id: UUID, filters: RunFilter, page: PageRequest
+) -> Page[ListedRun]:
+    """Return one page of the matching runs. The number of queries does not depend on its size."""
+    # Uses the index job_histories_list.
+    statement = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    found = await fetch_page(conn, statement, RUN_ORDERS, page, Run)
+    run_ids = [run.id for run in found.items]
+    if not run_ids:
+        return Page([], None)
+    states = await load_run_states(conn, workspace_id, run_ids)
+    inputs = select(*job_histories.c["id", "input"]).where(query.any_of(job_histories.c.id, run_ids))
+    summaries = {row["id"]: summarize_input(row["input"]) for row in await query.fetch_records(conn, inputs)}
+    runs = [
+        _describe(run, states.get(run.id, RunState(run.status, ())), summaries.get(run.id))
+        for run in found.items
+    ]
+    return Page(runs, found.next)
+
+
+def _describe(run: Run, state: RunState, input_summary: str | None) -> ListedRun:
+    step_id, status_text = describe_run(state)
+    step = next((each for each in state.steps if each.step_id == step_id), None)
+    return ListedRun(
+        **get_values(run),
+        status_text=status_text,
+        current_step=step_id,
+        current_step_status=describe_step(step, state).status if step else None,
+        input_summary=input_summary,
+        label=run.key or input_summary,
+    )
+
+
+async def count_by_status(conn: Connection, workspace_id: UUID, filters: RunFilter) -> dict[str, int]:
+    """Count all matching runs. A status without runs is left out."""
+    status = job_histories.c.status
+    matches = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    rows = await query.fetch_records(conn, matches.with_only_columns(status, func.count()).group_by(status))
+    return {row[0]: row[1] for row in rows}
+
+
+async def count_runs(conn: Connection, workspace_id: UUID, filters: RunFilter) -> int:
+    return sum((await count_by_status(conn, workspace_id, filters)).values())
+
+
+async def count_by_wait(conn: Connection, workspace_id: UUID, filters: RunFilter) -> dict[str, int]:
+    """Count the runs that would match with each single value of `waits_for`."""
+    return {wait: await count_runs(conn, workspace_id, replace(filters, waits_for=[wait])) for wait in Wait}
+
+
+# Uses the index job_histories_scans.
+_USES_SCANS: Final = f"""
+SELECT EXISTS (SELECT FROM targets WHERE workspace_id = $1)
+  OR EXISTS (
+    SELECT FROM job_histories
+    WHERE workspace_id = $1 AND jobs_pruned_at IS NULL AND kind <> '{names.TASKS_KIND}')
+  OR EXISTS (
+    SELECT FROM workflow_definitions d, jsonb_each(d.body -> 'jobs') step, tools t
+    WHERE d.workspace_id = $1 AND d.deleted_at IS NULL
+      AND t.id = step.value ->> 'run' AND t.toolset <> '{WORKFLOW_TOOLSET}')
+"""  # noqa: S608  # It interpolates only constants.
+
+
+async def uses_scans(conn: Connection, workspace_id: UUID) -> bool:
+    """Return whether a workspace has a target, a listed scan or import, or a saved definition that scans."""
+    return bool(await conn.fetchval(_USES_SCANS, workspace_id))

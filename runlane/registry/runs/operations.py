@@ -1,0 +1,278 @@
+"""Bulk operations on runs, which cancel or rerun all that match a filter.
+
+The request records the matching runs and handles the first chunk. The lanes process handles the others, with
+the permissions that the request had. A run's item is deleted in the transaction that changes the run, so any
+process can continue after a crash, and no run is repeated twice.
+"""
+
+from dataclasses import asdict, replace
+from datetime import datetime
+from enum import StrEnum
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import delete, insert, literal, select, text, update
+
+from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
+from runlane.bridge.events import Actor
+from runlane.core import names
+from runlane.core.errors import Conflict, Invalid, Refused
+from runlane.core.read_models import described, internal, read_model
+from runlane.core.redaction.scrub import scrub_text
+from runlane.db import parking, query
+from runlane.db.connection import Connection
+from runlane.db.crud import require_found
+from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
+from runlane.db.tables import job_histories, run_operation_items, run_operations
+from runlane.registry.lifecycle.states import RUNS, RunStatus
+from runlane.registry.runs import cancel, rerun
+from runlane.registry.runs.lookups import lock_run
+from runlane.registry.runs.queries import RunFilter, resolve_filter, select_runs
+
+CHUNK_SIZE: Final = 10
+"""The runs of a chunk stay locked until its last one is done."""
+MORE_MATCHES: Final = "run_operation.more_matches"
+
+_LOOP: Final = parking.Loop("bulk operations on runs")
+_ORDERS: Final[Orders] = {"created_at": (run_operations.c.id,)}
+_SKIPPED_ORDERS: Final[Orders] = {"created_at": (run_operation_items.c.run_id,)}
+
+
+class RunAction(StrEnum):
+    """`cancel` takes open runs, and `rerun` repeats ended ones entirely.
+
+    `rerun_failed` repeats the failed steps. It takes only failed runs, unless the filter has statuses or IDs.
+    """
+
+    CANCEL = "cancel"
+    RERUN = "rerun"
+    RERUN_FAILED = "rerun_failed"
+
+    def select_statuses(self, filters: RunFilter) -> list[RunStatus]:
+        """Return the statuses of the matching runs to which the action applies."""
+        wanted = list(filters.status or RunStatus)
+        if filters.ids:  # A run that was picked by hand is reported as skipped.
+            return wanted
+        if self is RunAction.CANCEL:
+            return [status for status in wanted if status not in RUNS.terminal]
+        if self is RunAction.RERUN_FAILED and not filters.status:
+            return [RunStatus.FAILED]
+        return [status for status in wanted if status in RUNS.terminal]
+
+
+@read_model
+class RunOperation:
+    """A bulk action on runs, and its progress."""
+
+    id: UUID
+    workspace_id: UUID = internal()
+    audit: dict[str, Any] = internal()
+    action: RunAction
+    created_by: str | None
+    reason: str | None
+    matched: int = described("The number of runs that matched when it was created.")
+    changed: int = described("How many of those have been cancelled or rerun.")
+    skipped: int = described("How many of those refused the action.")
+    is_aborted: bool
+    created_at: datetime
+    finished_at: datetime | None
+
+
+@read_model
+class RunOperationPlan:
+    """What a bulk action on runs would apply to."""
+
+    matched: int = described("The number of runs. Pass it as `max_runs`.")
+    until: datetime = described("Add this to the filter to spare the runs that are created from now on.")
+
+
+@read_model
+class SkippedRun:
+    """A run that a bulk action left as it was, with the error of the single action."""
+
+    run_id: UUID
+    name: str | None = described("Null if the run has been deleted.")
+    key: str | None
+    code: str
+    detail: str
+
+
+_COLUMNS: Final = query.columns(
+    run_operations,
+    RunOperation,
+    created_by=run_operations.c.audit["name"].astext,
+    reason=run_operations.c.audit["reason"].astext,
+)
+
+
+async def plan(
+    conn: Connection, workspace_id: UUID, action: RunAction, filters: RunFilter
+) -> RunOperationPlan:
+    """Count the runs to which `begin` would apply an action."""
+    until = filters.until or await query.fetch_value(conn, select(query.clock_timestamp()))
+    matches = await _select_matches(conn, workspace_id, action, replace(filters, until=until))
+    return RunOperationPlan(await query.count(conn, matches.subquery()), until)
+
+
+async def begin(
+    conn: Connection,
+    workspace_id: UUID,
+    action: RunAction,
+    filters: RunFilter,
+    audit: AuditContext,
+    *,
+    max_runs: int | None = None,
+) -> RunOperation:
+    """Create a bulk operation and process its first chunk. Roll the transaction back after an error.
+
+    Raises:
+        Invalid: `filter.empty` if the filter has no condition.
+        Conflict: `run_operation.more_matches` if more than `max_runs` runs match.
+    """
+    if filters.is_empty:
+        detail = "The filter is empty. Specify a workflow, a status or a search, for example."
+        raise Invalid(detail, code="filter.empty", fields={"filter": detail})
+    actor = audit.actor and replace(audit.actor, traceparent=None)
+    stored = asdict(replace(audit, actor=actor, reason=audit.clean_reason))
+    created = insert(run_operations).values(workspace_id=workspace_id, action=action, audit=stored)
+    operation_id = await query.fetch_value(conn, created.returning(run_operations.c.id))
+
+    matches = await _select_matches(conn, workspace_id, action, filters)
+    items = matches.with_only_columns(
+        *job_histories.c["workspace_id", "id"], literal(operation_id, run_operations.c.id.type)
+    )
+    matched = await query.execute(
+        conn, insert(run_operation_items).from_select(["workspace_id", "run_id", "operation_id"], items)
+    )
+    if max_runs is not None and matched > max_runs:
+        detail = f"The filter now matches {matched:,} instead of {max_runs:,}. Confirm the new number."
+        raise Conflict(detail, code=MORE_MATCHES)
+
+    operation = await _update(conn, operation_id, matched=matched)
+    await _record(conn, operation, AuditAction.RUNS_BULK, audit)
+    operation = await _process_chunk(conn, operation)
+    if operation.finished_at is None:
+        await cancel.notify_operations(conn)
+    return operation
+
+
+async def advance(conn: Connection) -> bool:
+    """Process a chunk of the operation that has waited longest. Return False if none is ready."""
+    statement = (
+        select(*_COLUMNS)
+        .where(run_operations.c.finished_at.is_(None), text(parking.is_due_sql(_LOOP, "run_operations.id")))
+        .order_by(run_operations.c.progressed_at)
+        .limit(1)
+        .with_for_update(skip_locked=True)
+    )
+    if operation := await query.fetch_optional(conn, statement, RunOperation):
+        async with parking.isolate(conn, _LOOP, operation.id):
+            await _process_chunk(conn, operation)
+    return operation is not None
+
+
+async def abort(
+    conn: Connection, workspace_id: UUID, operation_id: UUID, audit: AuditContext
+) -> RunOperation:
+    """Leave the remaining runs as they are, or raise `run_operation.not_found`. Idempotent."""
+    statement = (
+        update(run_operations)
+        .filter_by(workspace_id=workspace_id, id=operation_id, finished_at=None)
+        .values(finished_at=query.clock_timestamp(), is_aborted=True)
+    )
+    is_changed = await query.execute(conn, statement)
+    operation = await get_operation(conn, workspace_id, operation_id)
+    if is_changed:
+        await _record(conn, operation, AuditAction.RUNS_BULK_ABORT, audit)
+    return operation
+
+
+async def get_operation(conn: Connection, workspace_id: UUID, operation_id: UUID) -> RunOperation:
+    """Return a bulk operation on runs, or raise `run_operation.not_found`."""
+    statement = select(*_COLUMNS).filter_by(workspace_id=workspace_id, id=operation_id)
+    row = await query.fetch_optional(conn, statement, RunOperation)
+    return require_found(row, "run_operation", operation_id, "See `runlane api GET run-operations`.")
+
+
+async def list_operations(conn: Connection, workspace_id: UUID, page: PageRequest) -> Page[RunOperation]:
+    statement = select(*_COLUMNS).filter_by(workspace_id=workspace_id)
+    return await fetch_page(conn, statement, _ORDERS, page, RunOperation)
+
+
+async def list_unfinished(conn: Connection, workspace_id: UUID) -> list[RunOperation]:
+    statement = select(*_COLUMNS).filter_by(workspace_id=workspace_id, finished_at=None)
+    return await query.fetch_all(conn, statement.order_by(run_operations.c.id), RunOperation)
+
+
+async def list_skipped(
+    conn: Connection, workspace_id: UUID, operation_id: UUID, page: PageRequest
+) -> Page[SkippedRun]:
+    """Return one page of the runs that an operation has skipped, or raise `run_operation.not_found`."""
+    await get_operation(conn, workspace_id, operation_id)
+    item, run = run_operation_items.c, job_histories.c
+    statement = (
+        select(item.run_id, run.name, run.key, item.code, item.detail)
+        .outerjoin_from(run_operation_items, job_histories, run.id == item.run_id)
+        .where(item.workspace_id == workspace_id, item.operation_id == operation_id, item.code.is_not(None))
+    )
+    return await fetch_page(conn, statement, _SKIPPED_ORDERS, page, SkippedRun)
+
+
+async def _select_matches(
+    conn: Connection, workspace_id: UUID, action: RunAction, filters: RunFilter
+) -> Statement:
+    statement = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    return statement.where(query.any_of(job_histories.c.status, action.select_statuses(filters)))
+
+
+async def _process_chunk(conn: Connection, operation: RunOperation) -> RunOperation:
+    item, run = run_operation_items.c, job_histories.c
+    pending = select(item.run_id).filter_by(operation_id=operation.id, code=None).order_by(item.run_id)
+    run_ids = await query.fetch_values(conn, pending.limit(CHUNK_SIZE))
+    # In the lock order, all runs come before the steps and jobs of the first.
+    chunk = select(run.id).where(query.any_of(run.id, run_ids)).order_by(run.id)
+    await query.execute(conn, chunk.with_for_update(key_share=True))
+
+    changed, skipped = operation.changed, operation.skipped
+    for run_id in run_ids:
+        is_item = (item.operation_id == operation.id) & (item.run_id == run_id)
+        try:
+            async with conn.transaction():
+                await _apply(conn, operation, run_id)
+        except Refused as error:
+            refusal = {"code": error.code, "detail": scrub_text(error.describe())}
+            await query.execute(conn, update(run_operation_items).where(is_item).values(refusal))
+            skipped += 1
+        else:
+            await query.execute(conn, delete(run_operation_items).where(is_item))
+            changed += 1
+
+    now = query.clock_timestamp()
+    finished_at = None if await query.fetch_value(conn, pending.limit(1)) else now
+    return await _update(
+        conn, operation.id, changed=changed, skipped=skipped, progressed_at=now, finished_at=finished_at
+    )
+
+
+async def _apply(conn: Connection, operation: RunOperation, run_id: UUID) -> None:
+    actor = operation.audit["actor"]
+    audit = AuditContext(**operation.audit | {"actor": actor and Actor(**actor)})
+    if operation.action is RunAction.CANCEL:
+        (await lock_run(conn, operation.workspace_id, run_id)).require_open()
+        (await cancel.cancel_run(conn, operation.workspace_id, run_id, audit)).require_in_time()
+    else:
+        failed = operation.action is RunAction.RERUN_FAILED
+        await rerun.rerun_run(conn, operation.workspace_id, run_id, audit, failed=failed)
+
+
+async def _update(conn: Connection, operation_id: UUID, **values: object) -> RunOperation:
+    statement = update(run_operations).filter_by(id=operation_id).values(values)
+    return await query.fetch_one(conn, statement.returning(*_COLUMNS), RunOperation)
+
+
+async def _record(
+    conn: Connection, operation: RunOperation, action: AuditAction, audit: AuditContext
+) -> None:
+    subject = names.operation_subject(operation.id)
+    value = f"action={operation.action} matched={operation.matched}"
+    await record_audit(conn, audit, AuditEntry(action, operation.workspace_id, subject, value=value))

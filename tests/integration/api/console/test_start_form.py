@@ -1,0 +1,125 @@
+"""The form that starts a workflow sends what the person chose."""
+
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final, Literal
+
+import pytest
+from pydantic import BaseModel
+
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.console.client import ConsoleClient, select, text_of
+from tests.support.registry.triggers import save
+
+pytestmark = pytest.mark.integration
+
+LAST_INPUT: Final = "SELECT input FROM job_histories ORDER BY id DESC LIMIT 1"
+VALUES: Final[dict[str, list[tuple[str, object]]]] = {
+    "boolean": [("false", False), ("true", True)],
+    "integer": [("0", 0), ("9007199254740993", 9007199254740993)],
+    "number": [("0", 0), ("-0.25", -0.25)],
+    "string": [(" a, b ", " a, b "), ("007\r\nnull", "007\nnull")],
+    "array": [("[]", []), ('["a,b", null]', ["a,b", None])],
+    "object": [("{}", {}), ('{"a": false}', {"a": False})],
+}
+
+
+class Speed(Enum):
+    SLOW = "slow"
+    FAST = "fast"
+
+
+class Line(BaseModel):
+    sku: str
+    parts: "list[Line]" = []
+
+
+class Order(BaseModel):
+    is_gift: bool
+    price: Decimal
+    lines: list[Line]
+    coupon: str | None
+    speed: Speed = Speed.SLOW
+    size: Literal[1, "1", ""] | None = None
+    is_insured: bool | None = True
+    limit: int | None = 5
+    copies: int = 1
+    greeting: str = "Hello"
+    day: date | None = None
+    due: datetime | None = None
+
+
+FILLED: Final = {"input_is_gift": "false", "input_price": "1.10", "input_lines": "[]"}
+
+
+async def save_form(caller: Caller, **fields: Any) -> str:
+    definition_id = await save(caller, "release", jobs={"gate": {"run": "approval"}}, **fields)
+    return f"/workflows/{definition_id}/start"
+
+
+async def test_each_type_is_sent_as_entered_or_not_at_all(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    form = await save_form(caller, inputs={name: {"type": name, "required": False} for name in VALUES})
+    assert text_of(await console.open(form), "#field-input_boolean") == "Not set Yes No"
+    await console.submit(form)
+    assert await api.pool.fetchval(LAST_INPUT) == {}
+
+    for n in (0, 1):
+        await console.submit(form, {f"input_{name}": each[n][0] for name, each in VALUES.items()})
+        assert await api.pool.fetchval(LAST_INPUT) == {name: each[n][1] for name, each in VALUES.items()}
+
+
+@pytest.mark.parametrize("n", [0, 1])
+async def test_untouched_defaults_arrive_unchanged(
+    api: ApiHarness, caller: Caller, console: ConsoleClient, n: int
+) -> None:
+    defaults = {name: each[n][1] for name, each in VALUES.items()}
+    form = await save_form(
+        caller, inputs={name: {"type": name, "default": defaults[name]} for name in VALUES}
+    )
+    await console.submit(form)
+    assert await api.pool.fetchval(LAST_INPUT) == defaults
+
+
+async def test_model_gets_a_field_for_each_of_its_own(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    form = await save_form(caller, input_schema=Order.model_json_schema())
+    await console.submit(form, FILLED)
+    expected = Order(is_gift=False, price=Decimal("1.10"), lines=[], coupon=None).model_dump(mode="json")
+    assert await api.pool.fetchval(LAST_INPUT) == expected
+
+    chosen = {"speed": "fast", "greeting": "", "day": "2030-01-31", "due": "2030-01-31T18:00:00+01:00"}
+    texts = chosen | {"size": '"1"', "is_insured": "null", "limit": ""}
+    await console.submit(form, FILLED | {f"input_{name}": text for name, text in texts.items()})
+    assert await api.pool.fetchval(LAST_INPUT) == expected | chosen | {
+        "size": "1",
+        "is_insured": None,
+        "limit": None,
+    }
+
+
+async def test_bad_value_is_refused_beside_its_field(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    form = await console.open(await save_form(caller, input_schema=Order.model_json_schema()))
+    texts = {
+        "is_gift": ["", "maybe"],
+        "copies": ["", "1.5", "1,000", "NaN", "1e999", "9" * 30, "true"],
+        "lines": ["[", "null", '[{"sku": 1}]'],
+    }
+    for name, each in texts.items():
+        for text in each:
+            response = await console.submit(form, FILLED | {f"input_{name}": text})
+            assert select(response, f"#field-input_{name}-note.error"), (text, text_of(response))
+    assert await api.pool.fetchval(LAST_INPUT) is None
+
+
+async def test_open_schema_is_entered_as_json(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    schema = {"type": "object", "properties": {"a": {"type": "integer"}}, "additionalProperties": True}
+    await console.submit(await save_form(caller, input_schema=schema), {"input": '{"a": 1, "b": null}'})
+    assert await api.pool.fetchval(LAST_INPUT) == {"a": 1, "b": None}
