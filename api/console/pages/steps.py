@@ -49,7 +49,7 @@ def list_steps(run: RunDetail) -> Table:
     columns = [
         Column("Status", get_step_status, "s"),
         Column("Step", lambda step: link_step(run.id, step.step_id), "m"),
-        Column("Progress", lambda step: Lines(_omit_obvious(step), _summarize_result(step))),
+        Column("Progress or result", lambda step: Lines(_omit_obvious(step), _summarize_result(step))),
         Column("Duration", lambda step: elapsed(step.opened_at, step.closed_at), "xs"),
     ]
     steps = [step for step in run.steps if step.tool_id in WORKFLOW_TOOLS]
@@ -139,7 +139,8 @@ def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Bloc
     if job.subject:
         verb = "rerun" if job.status in JOBS.terminal else "cancel"
         actions = [f"/jobs/{job.id}/{verb}"] if context.access.may_enqueue and not step.closed_at else []
-        if actions or job.subject not in step.status_text.split():  # The step's sentence may be about it.
+        is_in_sentence = f". {job.subject} {job.status}" in step.status_text
+        if actions or not is_in_sentence:
             blocks.append(
                 Heading(job.subject, Status(job.display_status), _omit_obvious(job), actions=actions)
             )
@@ -162,7 +163,7 @@ async def _list_scan_jobs(context: Context, run_id: UUID, step: Step) -> Table:
     access = context.access
     filters = {"run": run_id, "step": step.step_id}
     ids: list[UUID] = []
-    for status in (JobStatus.FAILED, JobStatus.IN_PROGRESS, JobStatus.COMPLETED, JobStatus.SKIPPED):
+    for status in dict.fromkeys((JobStatus.FAILED, JobStatus.IN_PROGRESS, *JobStatus)):
         if step.jobs.get(status) and len(ids) < MAX_JOBS:
             query = validate(JobQuery, {**filters, "status": [status], "limit": MAX_JOBS - len(ids)})
             ids += [job.id for job in (await list_jobs(access, query)).items if job.id not in ids]

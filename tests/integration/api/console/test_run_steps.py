@@ -91,7 +91,7 @@ async def test_member_starts_refuses_reruns_and_approves_a_release(
         assert text_of(page, ".notice") == f"Step gate: Refused by {MEMBER}: Friday."
         assert text_of(page, "tbody").count("Skipped, because gate failed.") == 2
         assert list_causes(run) == [cause]
-        assert "Job failed: step gate of release" in text_of(await console.open("/notifications"))
+        assert "Run failed: release, at gate" in text_of(await console.open("/notifications"))
         assert_no_scan_words(text_of(page) + " ".join(describe_summary(run)))
         assert (await console.submit(f"{path}/steps/gate/approve")).status_code == 409
 
