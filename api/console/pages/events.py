@@ -141,7 +141,7 @@ async def _load_columns(
         run_id = run_ids.get(event.sequence)
         subject = Link(keys[run_id], f"/runs/{run_id}") if run_id in keys else _link_subject(event)
         actor = actors.get(event.sequence)
-        return Lines(subject, actor and f"by {actor}")
+        return Lines(subject or "Your application", actor and f"by {actor}")
 
     columns = [
         Column("Event", _link_event),

@@ -81,7 +81,7 @@ def _link_queue_worker(name: str) -> Link:
 async def _load_queue_workers(context: Context) -> Table:
     columns = [
         STATUS,
-        Column("Worker", lambda each: Lines(_link_queue_worker(each.name), each.modules), "m"),
+        Column("Worker", lambda each: Lines(_link_queue_worker(each.name), each.modules)),
         Column("Can run", lambda each: Chips(each.tasks) if each.tasks else "No task is in its queues"),
         Column("Running", "running", "xs"),
         Column("Last heartbeat", "heartbeat_at", "s"),

@@ -115,7 +115,9 @@ def _format_rate(statistics: RunStatistics) -> str | None:
 def _format_duration(seconds: float | None) -> str | None:
     if seconds is None:
         return None
-    return f"{seconds:.2g} s" if seconds < 10 else duration(seconds)
+    if seconds < 1:
+        return f"{1000 * seconds:.0f} ms"
+    return f"{seconds:.1f} s" if seconds < 10 else duration(seconds)
 
 
 def _get_runs_path(workflow: WorkflowSummary, status: str | None = None) -> str:

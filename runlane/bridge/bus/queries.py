@@ -166,7 +166,9 @@ class Event:
         """Return the event as the stream carries it, in the JSON format of CloudEvents 1.0."""
         attributes = {name: str(value) for name, value in self.attributes.items()}
         envelope = Envelope(self.event_id, self.type, self.workspace_id, self.subject, self.data, attributes)
-        return {**to_fields(BusEvent(envelope, self.sequence, self.occurred_at)), "data": self.data}
+        fields = to_fields(BusEvent(envelope, self.sequence, self.occurred_at))
+        del fields["data"]  # There it is JSON text.
+        return {"type": self.type, "data": self.data, **fields}
 
 
 @read_model

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from tests.support.console.client import MEMBER
 from tests.support.console.seed import HOSTILE
 
 CONTENT: Final = {
@@ -62,7 +63,7 @@ CONTENT: Final = {
     "/members?limit=50": "Sessions Member Link issued by",
     "/keys": "CI pipeline",
     "/events": "2 dead letters in the integrations lane",
-    "/events?audited=true": "member.sign_in",
+    "/events?audited=true&search=member.sign_in": f"by {MEMBER}",
     "/events?run={run_id}": "workflow.run.completed",
     "/events/{sequence}": "All events of this subject",
     "/events/{event_id}": "CloudEvent",

@@ -34,6 +34,7 @@ SAMPLE_PAGES: Final = (
     "/events",
     "/events/{sequence}",
     "/lanes",
+    "/runs/{run_id}/workers",
     "/workers",
 )
 """Pages that together use every component."""

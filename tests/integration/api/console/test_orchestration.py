@@ -135,6 +135,7 @@ async def test_reactions_and_runs_need_their_own_permissions(
     page = await console.open(f"/events/{orders.event_id}")
     assert "Nothing that you may read" in text_of(page)
     assert orders.run_id not in page.text
+    assert "checkout/1007" not in (await console.open("/events")).text
 
 
 async def test_other_workspace_sees_only_its_own_events_lag_and_dead_letters(
