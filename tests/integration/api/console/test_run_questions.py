@@ -33,7 +33,7 @@ async def open_order(page: Page, terminal: Terminal, number: str) -> str:
     await page.wait_for_url("**/search?*")
     await page.locator("tbody a[href*='/runs/']").first.click()
     await expect(page.locator(".heading")).to_contain_text(f"order/{number}")
-    _, row = (await terminal.run("run", "list", "--key", f"order/{number}")).out.splitlines()
+    _, row = (await terminal.run("run", "list", number)).out.splitlines()
     return (await terminal.run("run", "show", row.split()[0])).out
 
 
@@ -86,9 +86,7 @@ async def test_run_answers_why_it_is_stuck_what_failed_and_what_was_undone(
         terminal = Terminal(url, caller.key, tmp_path, api.settings)
         await runs.harness.until("SELECT count(*) > 0 FROM work_kinds")
         for number in (1007, 1008):
-            await runs.start(
-                ORDER, name=str(number), key=f"order/{number}", input={"number": number, "country": "AQ"}
-            )
+            await runs.start(ORDER, key=f"order/{number}", input={"number": number, "country": "AQ"})
         followed = (await terminal.run("run", "logs", "--follow")).out
         assert followed.count("Comparing the rates") == 400
         assert "ship #1 | ValueError: no carrier" in followed
