@@ -108,6 +108,11 @@ def is_due_sql(loop: Loop, unit: str) -> str:
   SELECT unit FROM parked_units WHERE loop = '{loop.name}' AND retry_at > statement_timestamp()))"""
 
 
+def unpark_sql(loop: Loop, units: str) -> str:
+    """Build the statement that forgets the errors of the units which the query `units` names."""
+    return f"DELETE FROM parked_units WHERE loop = '{loop.name}' AND unit = ANY(ARRAY({units}))"
+
+
 @asynccontextmanager
 async def isolate(conn: Connection, loop: Loop, unit: object) -> AsyncIterator[UnitOutcome]:
     """Run the block in a transaction or savepoint. If it raises, park the unit `str(unit)` and go on.

@@ -211,8 +211,7 @@ WITH RECURSIVE {f"{limits.USAGE}, {limits.RECORD_STARTS}," if has_limits else ""
   SELECT workspace_id, id, attempt, epoch, lease_token, worker, lease_expires_at, $is_prefetch::boolean
   FROM claimed
 ), unparked AS (
-  DELETE FROM parked_units WHERE loop = '{_LOOP.name}'
-    AND unit = ANY(ARRAY(SELECT id::text FROM claimed UNION ALL SELECT id::text FROM lost))
+  {parking.unpark_sql(_LOOP, "SELECT id::text FROM claimed UNION ALL SELECT id::text FROM lost")}
 )
 SELECT c.*, c.lane AS queue, d.payload, d.provenance, d.progress
 FROM (SELECT * FROM claimed UNION ALL SELECT *, NULL, NULL FROM recovered) AS c
