@@ -7,7 +7,7 @@ again. See `runlane.db.parking`.
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -47,6 +47,7 @@ from runlane.work import sweeps, triggers
 
 PAGE_SIZE: Final = 1_000  # Rows per transaction.
 TIME_BUDGET_S: Final = 20.0  # A call starts no new page after this long.
+LIST_TIMEOUT_S: Final = 20.0  # Less than the Temporal client's own limit.
 BUSY_WAIT_S: Final = 5.0  # How long a call waits for an earlier one of the same part.
 HANGS_AFTER_S: Final = 150.0  # If that one has run this long, the call fails so that somebody learns of it.
 PURGE_PAGE_S: Final = 1.0  # The pages of a purge grow until one takes this long.
@@ -246,31 +247,46 @@ class SweepActivities:
         )
 
     async def _restart_lost_workflows(self, loop: Loop, cursor: str) -> SweepCounts:
-        """Start a new Temporal workflow for each unfinished scan run whose workflow is missing or stuck.
+        """Start a new workflow for each unfinished run whose workflow is missing or stuck.
 
-        The run keeps its existing jobs.
+        The run keeps its existing jobs. A run that only waits is not examined while Temporal lists its
+        workflow. If that is stuck or the listing is stale, the run is found once it has something to do.
         """
         async with self._pool.acquire() as conn:
-            found = await recovery.find_open_runs(conn, _parse_cursor(cursor), PAGE_SIZE)
+            open_runs = await recovery.find_open_runs(conn, _parse_cursor(cursor))
+            waiting = await recovery.find_waiting_runs(conn) if open_runs else set()
         try:
-            if not cursor:
-                await self._terminate_stuck_workflows(except_for=set(found))
-            problems = await workflow_health.find_problems(self._temporal, found)
+            listed = await self._list_workflows(default=waiting)
+            if listed and not cursor:
+                await self._terminate_leftover_workflows(listed)
+            healthy = waiting & listed
+            suspects = [run_id for run_id in open_runs if run_id not in healthy]
+            checked = await workflow_health.find_problems(self._temporal, suspects, TIME_BUDGET_S)
         except RPCError as error:
-            raise Unavailable(
-                "Temporal is unavailable. Check that the Temporal server is running."
-            ) from error
+            raise Unavailable(f"Temporal did not list or describe the workflows: {error.message}") from error
+        problems = {run_id: problem for run_id, problem in checked.items() if problem}
+        async with self._pool.acquire() as conn:
+            await workflow_health.record_problems(conn, [*checked, *healthy], problems)
         lost = [run_id for run_id, problem in problems.items() if problem.needs_new_workflow]
         started, failed = await self._apply(loop, lost, recovery.restart_runs)
-        return _page_result(found, SweepCounts(len(found), len(started), failed))
+        next_cursor = str(max(checked)) if len(checked) < len(suspects) else ""
+        return SweepCounts(len(checked), len(started), failed, next_cursor)
 
-    async def _terminate_stuck_workflows(self, except_for: set[UUID]) -> None:
+    async def _list_workflows(self, default: set[UUID]) -> set[UUID]:
+        """Return the runs with a running workflow, or `default` if Temporal is too busy to list them."""
+        try:
+            async with asyncio.timeout(LIST_TIMEOUT_S):
+                return await workflow_health.list_running(self._temporal)
+        except TimeoutError:
+            activity.logger.warning("workflow_listing_timed_out")
+            return default
+
+    async def _terminate_leftover_workflows(self, listed: set[UUID]) -> None:
         """End stuck workflows that nothing will replace, such as that of a run that was then cancelled."""
-        query = f"WorkflowType = '{names.RUN_WORKFLOW}' AND ExecutionStatus = 'Running'"
-        async for workflow in self._temporal.list_workflows(query, page_size=PAGE_SIZE):
-            with suppress(ValueError):  # Runlane did not start a workflow with another form of id.
-                if (run_id := UUID(workflow.id.removeprefix(names.RUN_PREFIX))) not in except_for:
-                    await workflow_health.terminate_if_stuck(self._temporal, run_id)
+        async with self._pool.acquire() as conn:
+            ended = await recovery.omit_open_runs(conn, listed)
+        for run_id in ended:
+            await workflow_health.terminate_if_stuck(self._temporal, run_id)
 
     async def _recover_orphans(self, loop: Loop, cursor: str) -> SweepCounts:
         """Recover batches of scan jobs whose scan worker or Temporal workflow is gone.

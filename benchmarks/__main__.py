@@ -21,6 +21,7 @@ from benchmarks import (
     slow_lane,
     task_step,
     unchanged,
+    waiting_runs,
 )
 from benchmarks.cost import wait_until_drained
 from benchmarks.installation import announce, open_installation
@@ -90,6 +91,10 @@ async def _unchanged(session: Session) -> list[Bound]:
     return await unchanged.measure(session.platform, session.pool)
 
 
+async def _waiting_runs(session: Session) -> list[Bound]:
+    return await waiting_runs.measure(session.platform, session.pool, session.options.runs)
+
+
 PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "growth": _growth,
     "idle": _idle,
@@ -100,6 +105,7 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "large": _large,
     "task-step": _task_step,
     "unchanged": _unchanged,
+    "waiting-runs": _waiting_runs,
 }
 
 
@@ -141,6 +147,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--large", action="store_const", dest="only", const=["large"], help="--only large")
     parser.add_argument("--jobs", type=int, default=large.JOBS, help="jobs of the large run")
     parser.add_argument("--records", type=int, default=merges.RECORDS, help="records of each merge")
+    parser.add_argument("--runs", type=int, nargs="+", default=[waiting_runs.RUNS], help="waiting runs")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the sizes of the scaling curves")
     options = parser.parse_args()
     if len(options.only) > 1 and not set(options.only) <= set(DEFAULT_PARTS):

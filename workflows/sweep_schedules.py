@@ -26,10 +26,12 @@ from temporalio.client import (
     ScheduleUpdateInput,
     WorkflowExecutionDescription,
     WorkflowExecutionStatus,
+    WorkflowFailureError,
 )
 from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.core import names
+from runlane.db.parking import MAX_ERROR_LENGTH
 from runlane.maintenance.model import DAY, SWEEPS, Sweep
 from workflows.sweeps import SweepInput, SweepResult, SweepWorkflow
 
@@ -125,6 +127,22 @@ async def has_failed(client: Client, state: SweepState) -> bool:
     """Return whether the latest execution of a sweep that has ended did not complete."""
     ended = await _find_ended(client, state)
     return ended is not None and ended.status is not WorkflowExecutionStatus.COMPLETED
+
+
+async def describe_failure(client: Client, state: SweepState) -> str:
+    """Return the error of the latest execution that has ended as one sentence, or "" if it had none."""
+    try:
+        if ended := await _find_ended(client, state):
+            await wait_for_result(client, ended.id)
+    except WorkflowFailureError as error:
+        return str(error.cause).partition("\n")[0][:MAX_ERROR_LENGTH].rstrip(".") + "."
+    return ""
+
+
+async def has_started_since(client: Client, time: datetime) -> bool:
+    """Return whether Temporal lists any sweep that started after `time`."""
+    query = f"WorkflowType = '{names.SWEEP_WORKFLOW}' AND StartTime > '{time.isoformat()}'"
+    return (await client.count_workflows(query)).count > 0
 
 
 async def get_latest_result(client: Client, state: SweepState) -> SweepResult | None:

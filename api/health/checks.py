@@ -1,7 +1,7 @@
 """The list of health checks.
 
-A check fails only for a fault that an operator must repair, never for load. It needs no process but its own,
-starts no workflow, and reads the database through the snapshot.
+A check fails only for a fault that an operator must repair, never for load. It needs no process but its own
+and starts no workflow. What a workspace must repair is a warning of the check `workspaces`.
 """
 
 import asyncio
@@ -9,11 +9,12 @@ import hashlib
 import secrets
 import shutil
 import time
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
+from uuid import UUID
 
 from temporalio.api.enums.v1 import TaskQueueType
 from temporalio.api.taskqueue.v1 import TaskQueue
@@ -23,23 +24,41 @@ from temporalio.api.workflowservice.v1 import (
     GetSystemInfoRequest,
 )
 from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
 
-from api.health.model import CHECK_TIMEOUT_S, MAX_CHECK_S, CheckResult, HealthCheck, Unhealthy, evaluate
-from api.health.snapshot import MAX_CHECKED_RUNS, Snapshot, load_snapshot
+from api.health.model import (
+    CHECK_TIMEOUT_S,
+    MAX_CHECK_S,
+    CheckResult,
+    HealthCheck,
+    Inconclusive,
+    Unhealthy,
+    WorkspaceProblem,
+    WorkspacesUnhealthy,
+    evaluate,
+)
+from api.health.snapshot import Snapshot, limit_lock_waits, load_snapshot
+from api.health.workspace_problems import find_workspace_problems
 from runlane.bridge.bus import stream
 from runlane.clients.storage import Storage, StorageRejected
 from runlane.core import names
 from runlane.core.errors import Invalid
-from runlane.db.connection import is_behind_pooler, open_connection
+from runlane.db.connection import Record, is_behind_pooler, open_connection
 from runlane.knowledge.feeds.model import FEEDS
 from runlane.knowledge.feeds.service import summarize
-from runlane.maintenance import db_health, workflow_health
+from runlane.maintenance import db_health
 from runlane.maintenance.model import DAY, MINUTE, SWEEPS
 from runlane.registry.fleet.service import Refusal, WorkerStatus
-from runlane.registry.lifecycle.states import RunStatus
 from runlane.settings import DIRECT_URL_REQUIRED, Settings, variable
+from runlane.workspaces.api_keys import Permission
 from workflows.schedule_reconciliation import find_drift
-from workflows.sweep_schedules import SweepState, has_failed, read_schedule
+from workflows.sweep_schedules import (
+    SweepState,
+    describe_failure,
+    has_failed,
+    has_started_since,
+    read_schedule,
+)
 
 FULL_DISK_BYTES: Final = 16 << 20
 LOW_DISK_BYTES: Final = 1 << 30
@@ -48,7 +67,15 @@ MAX_GAP_S: Final = 90.0
 MAX_LANE_LAG_S: Final = 900.0
 """A lane without errors may fall this far behind during a large scan."""
 MAX_LISTED: Final = 3
+MAX_SCHEDULE_READ_S: Final = 15.0
+MAX_SWEEP_GAP: Final = timedelta(minutes=10)
+WORKSPACES: Final = "workspaces"
 
+_BUSY_STATUSES: Final = (
+    RPCStatusCode.DEADLINE_EXCEEDED,
+    RPCStatusCode.RESOURCE_EXHAUSTED,
+    RPCStatusCode.CANCELLED,
+)
 _LANES_REMEDY: Final = "Start or restart `runlane admin serve lanes`, and read its log."
 
 
@@ -64,6 +91,14 @@ class Installation:
         if not (value := getattr(self.settings, setting)):
             raise Unhealthy(f"{variable(setting)} is not set. Use the API's settings, or start `runlane up`.")
         return str(value)
+
+
+@dataclass(frozen=True, slots=True)
+class _WorkerFault:
+    row: Record
+    """The worker, or the run that waits for one."""
+    cause: str
+    remedy: str = ""
 
 
 def _fail_if_any(problems: Collection[str], remedy: str = "") -> None:
@@ -94,8 +129,20 @@ async def _check_postgres(site: Installation) -> str:
             if setting == "database_system_url":
                 if not direct and await is_behind_pooler(conn):
                     raise Unhealthy(DIRECT_URL_REQUIRED)
-                site.snapshot = await load_snapshot(conn)
+                async with limit_lock_waits(conn):
+                    site.snapshot = await load_snapshot(conn)
     return f"accepts new data, schema at {site.snapshot.revision}"
+
+
+async def _check_locks(site: Installation) -> str:
+    _fail_if_any(
+        [
+            f"Runlane waits for a lock of the database session {pid} (role {role}, program {program!r})."
+            for pid, role, program in site.snapshot.blockers
+        ],
+        "End its transaction, or the session with pg_terminate_backend().",
+    )
+    return "No other program blocks Runlane."
 
 
 async def _check_redis(site: Installation) -> str:
@@ -165,6 +212,7 @@ async def _check_lanes(site: Installation) -> str:
     _fail_if_any(paused, "Resume it on the console's Health page within 7 days, or it loses events.")
     stalled = [
         f"The {each.lane} lane is {each.health}, {each.lag_events} events behind."
+        + (f" Its last error: {each.last_error.splitlines()[0].rstrip('.')}." if each.last_error else "")
         for each in bus.lanes
         if each.health == "down" or each.lag_s > (MAX_GAP_S if each.health == "failing" else MAX_LANE_LAG_S)
     ]
@@ -175,6 +223,10 @@ async def _check_lanes(site: Installation) -> str:
 async def _check_commands(site: Installation) -> str:
     if site.snapshot.are_commands_delayed:
         raise Unhealthy(f"Queued requests, such as starts of runs, do not reach Temporal. {_LANES_REMEDY}")
+    if error := site.snapshot.command_error:
+        raise Unhealthy(
+            f"Queued requests to Temporal keep failing: {error.rstrip('.')}. Read Temporal's log."
+        )
     return "reach Temporal"
 
 
@@ -193,30 +245,71 @@ async def _check_gateway(site: Installation) -> str:
 
 
 async def _check_scan_workers(site: Installation) -> str:
-    """Fail for a refused worker, and for a pool whose workers are all unusable. Having none is no fault."""
-    workers = site.snapshot.workers
-    refused = [w for w in workers if w["refusal"] and w["status"] == WorkerStatus.DRAINING]
-    _fail_if_any(
-        [f"{w['name']} gets no jobs. {Refusal(w['refusal']).describe(w['version'])}" for w in refused]
-    )
-    usable = [w for w in workers if w["status"] == WorkerStatus.ONLINE and not w["not_polling"]]
-    pools = {(w["workspace_id"], w["network_id"]) for w in usable}
-    stranded = [
-        f"{w['name']} is {'not polling the gateway' if w['not_polling'] else w['status']}."
-        for w in workers
-        if (w["workspace_id"], w["network_id"]) not in pools
-        and not (w["allow_shared"] and not w["network_id"] and (None, None) in pools)
-    ]
-    _fail_if_any(
-        stranded,
-        "No other worker can take over. Restart or resume it, or add one with `runlane worker invite`. "
-        "If you need none there, delete it.",
-    )
-    if reason := site.snapshot.no_worker:
-        raise Unhealthy(
-            f"A run waits: {reason}. Start `runlane worker scan`, undrain one, or cancel the run."
-        )
-    return f"{len(usable)} online"
+    faults = _find_worker_faults(site.snapshot)
+    if own := [each for each in faults if each.row["workspace_id"] in site.snapshot.operated_workspaces]:
+        remedy = own[0].remedy  # Faults with another remedy may be its consequences.
+        _fail_if_any([each.cause for each in own if each.remedy == remedy], remedy)
+    return f"{sum(map(_is_usable, site.snapshot.workers))} online"
+
+
+def _is_usable(worker: Record) -> bool:
+    return worker["status"] == WorkerStatus.ONLINE and not worker["not_polling"]
+
+
+def _find_worker_faults(snapshot: Snapshot) -> Iterator[_WorkerFault]:
+    """Yield refused workers, pools without a usable one, and runs that wait. Having no worker is no fault."""
+    for worker in snapshot.workers:
+        if worker["refusal"] and worker["status"] == WorkerStatus.DRAINING:
+            reason = Refusal(worker["refusal"]).describe(worker["version"])
+            yield _WorkerFault(worker, f"{worker['name']} gets no jobs. {reason}")
+    pools = {(each["workspace_id"], each["network_id"]) for each in snapshot.workers if _is_usable(each)}
+    for worker in snapshot.workers:
+        has_shared = worker["allow_shared"] and not worker["network_id"] and (None, None) in pools
+        if (worker["workspace_id"], worker["network_id"]) not in pools and not has_shared:
+            state = "not polling the gateway" if worker["not_polling"] else worker["status"]
+            yield _WorkerFault(
+                worker,
+                f"{worker['name']} is {state}.",
+                "No other worker can take over. Restart or resume it, or add one with "
+                "`runlane worker invite`. If you need none there, delete it.",
+            )
+    for run in snapshot.runs_without_worker:
+        remedy = "Start `runlane worker scan`, undrain one, or cancel the run."
+        yield _WorkerFault(run, f"A run waits: {run['blocked_reason']}.", remedy)
+
+
+async def _check_workspaces(site: Installation) -> str:
+    # Not part of the snapshot, so that no workspace's data can keep the installation from being checked.
+    url = site.settings.database_system_url
+    async with (
+        open_connection(url, "runlane-health", MAX_CHECK_S) as conn,
+        conn.transaction(),
+        limit_lock_waits(conn),
+    ):
+        await conn.execute("SET LOCAL jit = off")
+        problems = await find_workspace_problems(conn)
+    if problems := [*_list_tenant_worker_problems(site.snapshot), *problems]:
+        raise WorkspacesUnhealthy(problems)
+    return "Their schedules, triggers, sources, integrations and tasks work."
+
+
+def _list_tenant_worker_problems(snapshot: Snapshot) -> list[WorkspaceProblem]:
+    """Return the first fault of each workspace that runs its own scan workers."""
+    if not snapshot.has_api or (snapshot.workers and not snapshot.has_gateway):
+        return []  # Then no worker can work.
+    problems: dict[UUID, WorkspaceProblem] = {}
+    for fault in _find_worker_faults(snapshot):
+        workspace_id = fault.row["workspace_id"]
+        if workspace_id not in snapshot.operated_workspaces and workspace_id not in problems:
+            problems[workspace_id] = WorkspaceProblem(
+                workspace_id=workspace_id,
+                workspace=fault.row["workspace"],
+                subject=fault.row["subject"],
+                summary="A scan worker is unavailable",
+                detail=f"{fault.cause} {fault.remedy}".strip(),
+                permission=Permission.WORKERS_READ,
+            )
+    return list(problems.values())
 
 
 async def _check_work_queue(site: Installation) -> str:
@@ -227,7 +320,32 @@ async def _check_work_queue(site: Installation) -> str:
         )
     problems = [f"No queue worker takes the due items of {kind}." for kind in site.snapshot.unclaimed_kinds]
     _fail_if_any(problems, "Start `runlane worker queue` with their handlers (--app), or cancel them.")
+    homeless = site.snapshot.tasks_without_workspace
+    _fail_if_any(
+        [f"The task {task} never starts, because no workspace is named {name}." for task, name in homeless],
+        "Correct its `workspace=`.",
+    )
     return "Every due item has a worker."
+
+
+async def _unless_busy(check: Callable[[Installation], Awaitable[str]], site: Installation) -> str:
+    """Run a check that reads Temporal's schedules, which is slow under load.
+
+    A late answer is no fault during a burst, or if a sweep has started recently.
+    """
+    try:
+        async with asyncio.timeout(MAX_SCHEDULE_READ_S):
+            return await check(site)
+    except (TimeoutError, RPCError) as error:
+        if isinstance(error, RPCError) and error.status not in _BUSY_STATUSES:
+            raise
+        if site.snapshot.has_burst or await has_started_since(
+            site.temporal, datetime.now(UTC) - MAX_SWEEP_GAP
+        ):
+            raise Inconclusive("Not checked, because Temporal is busy.") from error
+        raise Unhealthy(
+            "Temporal's schedules neither answer nor run. Check its worker service and its database."
+        ) from error
 
 
 async def _check_sweeps(site: Installation) -> str:
@@ -236,8 +354,12 @@ async def _check_sweeps(site: Installation) -> str:
     _fail_if_any(missing, "Restart `runlane admin serve core`.")
     paused = [f"The sweep {each.sweep.name} is paused ({each.note})." for each in states if each.is_paused]
     _fail_if_any(paused, "Unpause its schedule in Temporal.")
-    failing = [f"The sweep {each.sweep.name} fails." for each in states if await _is_failing(site, each)]
-    _fail_if_any(failing, "`runlane admin sweep run NAME` repeats it and shows the error.")
+    failing = [
+        f"The sweep {each.sweep.name} fails. {await describe_failure(site.temporal, each)}"
+        for each in states
+        if await _is_failing(site, each)
+    ]
+    _fail_if_any(failing, "`runlane admin sweep run NAME` repeats it.")
     return f"{len(states)} schedules"
 
 
@@ -250,15 +372,8 @@ async def _is_failing(site: Installation, state: SweepState) -> bool:
 
 
 async def _check_run_workflows(site: Installation) -> str:
-    runs = site.snapshot.open_runs
-    problems = await workflow_health.find_problems(site.temporal, list(runs))
-    stuck = [
-        f"{run_id}: {problem.describe(run_id)}"
-        for run_id, problem in problems.items()
-        if problem is not workflow_health.MISSING or runs[run_id] is not RunStatus.ACCEPTED
-    ]
-    _fail_if_any(stuck)
-    return f"{'The oldest ' * (len(runs) == MAX_CHECKED_RUNS)}{len(runs)} open runs can progress."
+    _fail_if_any([f"{each.unit}: {each.error}" for each in site.snapshot.stuck_runs])
+    return "The last sweep found none that is lost or stuck."
 
 
 async def _check_schedules(site: Installation) -> str:
@@ -297,6 +412,8 @@ QUEUE_CHECKS: Final[tuple[HealthCheck[Installation], ...]] = (
     ),
     HealthCheck("work queue", _check_work_queue, ("postgres",)),
     HealthCheck("background work", _check_background_work, ("postgres",)),
+    HealthCheck("database locks", _check_locks, ("postgres",)),
+    HealthCheck(WORKSPACES, _check_workspaces, ("postgres",)),
 )
 HEALTH_CHECKS: Final = (
     *QUEUE_CHECKS,
@@ -311,9 +428,9 @@ HEALTH_CHECKS: Final = (
     HealthCheck("queued commands", _check_commands, ("lanes", "core worker")),
     HealthCheck("gateway", _check_gateway, ("temporal",)),
     HealthCheck("scan workers", _check_scan_workers, ("api", "gateway")),
-    HealthCheck("sweeps", _check_sweeps, ("core worker", "results worker", "s3")),
-    HealthCheck("run workflows", _check_run_workflows, ("queued commands", "results worker", "s3")),
-    HealthCheck("schedules", _check_schedules, ("queued commands",)),
+    HealthCheck("sweeps", partial(_unless_busy, _check_sweeps), ("core worker", "results worker", "s3")),
+    HealthCheck("run workflows", _check_run_workflows, ("queued commands", "sweeps")),
+    HealthCheck("schedules", partial(_unless_busy, _check_schedules), ("queued commands",)),
     HealthCheck("feeds", _check_feeds, ("work queue", "sweeps")),
 )
 

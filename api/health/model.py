@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, Generic, TypeVar
+from uuid import UUID
 
 CHECK_TIMEOUT_S: Final = 10.0
 MAX_CHECK_S: Final = 30.0
@@ -19,7 +20,30 @@ class CheckLevel(StrEnum):
     """Functional, but with reduced speed, fairness or safety."""
     FAIL = "fail"
     UNKNOWN = "unknown"
-    """Not checked, because something that the check needs has failed."""
+    """Not checked, because something that the check needs has failed or is too busy."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkspaceProblem:
+    """Work of one workspace that does not get done, although the installation works."""
+
+    workspace_id: UUID
+    workspace: str
+    subject: str
+    """Where to look, as the subject of an event, such as `schedule/ID`."""
+    summary: str
+    """What does not get done. It quotes no error, and stays the same while the problem lasts."""
+    detail: str
+    """The last error, the last success and a remedy."""
+    permission: str
+    """What a member needs to see it on the overview."""
+
+    @property
+    def key(self) -> tuple[UUID, str]:
+        return self.workspace_id, self.summary
+
+    def describe(self) -> str:
+        return f"{self.summary}: {self.detail}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +53,23 @@ class CheckResult:
     name: str
     level: CheckLevel
     detail: str
+    problems: tuple[WorkspaceProblem, ...] = ()
 
 
 class Unhealthy(Exception):
     """A check has found a problem. The message gives its cause and a remedy."""
+
+
+class Inconclusive(Exception):
+    """A check got no answer from a server that is busy."""
+
+
+class WorkspacesUnhealthy(Exception):
+    """Some workspaces have problems of their own. For the installation, that is only a warning."""
+
+    def __init__(self, problems: Sequence[WorkspaceProblem]) -> None:
+        super().__init__("\n".join(f"Workspace {each.workspace}: {each.describe()}" for each in problems))
+        self.problems = tuple(problems)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +97,10 @@ async def evaluate(checks: Sequence[HealthCheck[ContextT]], context: ContextT) -
                 return CheckResult(check.name, CheckLevel.OK, await check.run(context))
         except Unhealthy as problem:
             return CheckResult(check.name, CheckLevel.FAIL, str(problem))
+        except WorkspacesUnhealthy as found:
+            return CheckResult(check.name, CheckLevel.WARN, str(found), found.problems)
+        except Inconclusive as reason:
+            return CheckResult(check.name, CheckLevel.UNKNOWN, str(reason))
         except Exception as error:  # noqa: BLE001  # Each client library has its own errors.
             return CheckResult(check.name, CheckLevel.FAIL, f"{describe_error(error)} {check.remedy}")
 
@@ -69,7 +110,11 @@ async def evaluate(checks: Sequence[HealthCheck[ContextT]], context: ContextT) -
 
 def confirm(previous: Sequence[CheckResult], current: Sequence[CheckResult]) -> list[CheckResult]:
     """Reduce a failure to a warning until it is seen twice in a row, so that a restart alerts nobody."""
-    seen = {each.name for each in previous if each.level in (CheckLevel.WARN, CheckLevel.FAIL)}
+    seen = {
+        each.name
+        for each in previous
+        if each.level in (CheckLevel.WARN, CheckLevel.FAIL) and not each.problems
+    }
     return [
         replace(each, level=CheckLevel.WARN)
         if each.level is CheckLevel.FAIL and each.name not in seen

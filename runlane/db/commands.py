@@ -21,14 +21,16 @@ from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import func, select, update
+from sqlalchemy import func, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core import names, tracing
 from runlane.core.redaction.scrub import scrub_text
 from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.db.tables.runs import commands, job_histories
+from runlane.db.lookups import AS_LOOKUP
+from runlane.db.tables.runs import commands
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 
 MAX_LABEL_TARGETS: Final = 3
 
@@ -334,17 +336,37 @@ def _parse_run_ids(workflow_ids: Sequence[str]) -> list[UUID]:
     return [UUID(parts[1]) for parts in (name.split("/") for name in workflow_ids) if len(parts) == 2]
 
 
-async def nudge_blocked(conn: Connection, workspace_id: UUID | None) -> None:
-    """Signal the workflows of blocked runs to check again whether their jobs can start.
+def is_scanning_sql(run: str) -> str:
+    """Build the condition that the run with this alias has a running scan step."""
+    return _has_scan_step_sql(run, "step.status = 'running'")
 
-    A run is blocked while its jobs have to wait, for example because no scan worker is available or a limit
+
+def _has_scan_step_sql(run: str, condition: str) -> str:
+    return f"""({run}.kind <> '{names.TASKS_KIND}' AND EXISTS (
+  SELECT FROM run_steps step JOIN tools tool ON tool.id = step.tool_id
+  WHERE step.run_id = {run}.id AND {condition} AND tool.toolset <> '{WORKFLOW_TOOLSET}' {AS_LOOKUP}))"""
+
+
+_OPEN_RUNS: Final = """
+SELECT h.id FROM job_histories h WHERE h.closed_at IS NULL AND ($1::uuid IS NULL OR h.workspace_id = $1)"""
+_BLOCKED_SCANS: Final = f"{_OPEN_RUNS} AND h.blocked_reason IS NOT NULL AND {is_scanning_sql('h')}"
+# A step that still waits may start, and read the old policy, before the caller commits.
+_UNFINISHED_SCANS: Final = f"{_OPEN_RUNS} AND {_has_scan_step_sql('h', 'step.closed_at IS NULL')}"
+
+
+async def nudge_blocked_scans(conn: Connection, workspace_id: UUID | None) -> None:
+    """Signal the workflows of blocked scans to check again whether their jobs can start.
+
+    A scan is blocked while its jobs have to wait, for example because no scan worker is available or a limit
     has been reached. A `workspace_id` of None means all workspaces.
     """
-    runs = job_histories.c
-    blocked = select(runs.id).where(runs.closed_at.is_(None), runs.blocked_reason.is_not(None))
-    if workspace_id is not None:
-        blocked = blocked.where(runs.workspace_id == workspace_id)
-    if run_ids := await query.fetch_values(conn, blocked.order_by(runs.id)):
+    if run_ids := await query.fetch_values(conn, _BLOCKED_SCANS, workspace_id):
+        await nudge_runs(conn, run_ids)
+
+
+async def nudge_scans(conn: Connection, workspace_id: UUID) -> None:
+    """Nudge the runs that have an unfinished scan step, after a change of where or when they may scan."""
+    if run_ids := await query.fetch_values(conn, _UNFINISHED_SCANS, workspace_id):
         await nudge_runs(conn, run_ids)
 
 

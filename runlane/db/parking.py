@@ -208,9 +208,9 @@ async def bisect(
     return BatchOutcome(first.results + second.results, first.errors + second.errors)
 
 
-async def park(conn: Connection, loop: Loop, unit: object, error: Exception) -> None:
+async def park(conn: Connection, loop: Loop, unit: object, error: Exception | str) -> None:
     """Store a unit's error, and double the delay of its next attempt, up to `MAX_DELAY`."""
-    reason = summarize_error(error)
+    reason = error if isinstance(error, str) else summarize_error(error)
     await query.execute(
         conn,
         _PARK,
@@ -223,8 +223,14 @@ async def park(conn: Connection, loop: Loop, unit: object, error: Exception) -> 
     )
     if unit != WHOLE_LOOP:  # Its supervisor logs that.
         # The traceback of a database error would end with the row's data.
-        traceback = None if isinstance(error, DRIVER_ERRORS) else error
+        traceback = None if isinstance(error, (str, *DRIVER_ERRORS)) else error
         log.error("unit_parked", loop=loop.name, unit=str(unit), error=reason, exc_info=traceback)
+
+
+async def unpark(conn: Connection, loop: Loop, units: Sequence[object]) -> None:
+    """Forget the errors of units that have succeeded outside `isolate`."""
+    if units:
+        await conn.execute(_UNPARK, loop.name, [str(unit) for unit in units])
 
 
 async def unpark_all(conn: Connection, loop: Loop) -> None:

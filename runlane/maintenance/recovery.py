@@ -34,6 +34,7 @@ from runlane.registry.lifecycle.states import MAX_FAILURES, RunStatus, StepStatu
 from runlane.registry.policies import blackouts
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
 from runlane.scanning.tools import FanOut
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 
 CAUSE: Final = "sweep"
 """The `jobs.cause` and `job_histories.trigger` of reruns that a sweep creates."""
@@ -289,6 +290,16 @@ WHERE h.id > $1 AND h.created_at < clock_timestamp() - interval '{START_GRACE_S}
 ORDER BY h.id LIMIT $2
 """
 
+# A wait, approval or receive step ends at its job's `due_at`. The end of a task causes a nudge.
+_FIND_WAITING: Final = f"""
+SELECT h.id FROM job_histories h
+WHERE h.closed_at IS NULL AND h.owner IS NOT NULL AND h.nudged_at IS NULL AND (
+  SELECT bool_and(s.admitted_at IS NOT NULL AND coalesce((
+    SELECT j.toolset = '{WORKFLOW_TOOLSET}' AND (s.task IS NOT NULL OR j.due_at > statement_timestamp())
+    FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id AND j.{LIVE_JOB} LIMIT 1), false))
+  FROM run_steps s WHERE s.run_id = h.id AND s.status = '{StepStatus.RUNNING}')
+"""
+
 _RESTART_RUNS: Final = f"""
 WITH written AS (
   INSERT INTO commands (workspace_id, kind, workflow_id)
@@ -357,18 +368,21 @@ async def repeat_nudges(conn: Connection, limit: int) -> int:
     return int(await conn.fetchval(_REPEAT_NUDGES, limit))
 
 
-async def find_open_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find unfinished scan runs that are old enough that their Temporal workflow should have started."""
+async def find_open_runs(conn: Connection, after: UUID, limit: int | None = None) -> list[UUID]:
+    """Find unfinished runs that are old enough that their Temporal workflow should have started."""
     # Uses the index job_histories_open.
     return await query.fetch_values(conn, _FIND_OPEN_RUNS, after, limit)
 
 
-async def list_open_runs(conn: Connection, limit: int) -> dict[UUID, RunStatus]:
-    """Return the statuses of the oldest unfinished runs of all workspaces, by run id."""
-    runs = job_histories.c
-    oldest = select(runs.id, runs.status).where(runs.closed_at.is_(None)).order_by(runs.created_at)
-    rows = await query.fetch_records(conn, oldest.limit(limit))
-    return {run_id: RunStatus(status) for run_id, status in rows}
+async def find_waiting_runs(conn: Connection) -> set[UUID]:
+    """Find the runs whose workflows have nothing to do until a task ends, a person acts or a time comes."""
+    return set(await query.fetch_values(conn, _FIND_WAITING))
+
+
+async def omit_open_runs(conn: Connection, run_ids: set[UUID]) -> set[UUID]:
+    """Return those of the runs that have ended or do not exist."""
+    open_runs = select(job_histories.c.id).where(job_histories.c.closed_at.is_(None))
+    return run_ids.difference(await query.fetch_values(conn, open_runs))
 
 
 async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:

@@ -5,7 +5,8 @@ history to replay, and adopts the run from its rows.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -22,11 +23,14 @@ from temporalio.api.workflowservice.v1 import (
     DescribeWorkflowExecutionRequest,
     DescribeWorkflowExecutionResponse,
     GetWorkflowExecutionHistoryReverseRequest,
+    ListWorkflowExecutionsRequest,
 )
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.core import names
+from runlane.db import parking
+from runlane.db.connection import Connection
 from runlane.registry.lifecycle.states import RUNS, RunStatus
 
 MAX_FAILURES: Final = 3
@@ -36,6 +40,7 @@ CLOSE_GRACE: Final = timedelta(seconds=10)
 """A workflow that ended this recently may have closed its run after the caller read the run."""
 EXPLAIN_TIMEOUT_S: Final = 3.0
 MAX_CONCURRENT_CHECKS: Final = 8
+LIST_PAGE_SIZE: Final = 1_000
 _RECENT_EVENTS: Final = 100
 
 
@@ -59,6 +64,45 @@ class WorkflowProblem:
 
 
 MISSING: Final = WorkflowProblem("does not exist in Temporal")
+WAITING: Final = WorkflowProblem(
+    "is waiting for a core worker", "Check that `runlane admin serve core` is running."
+)
+"""This also happens under load, so it is not parked. A missing worker has its own health check."""
+
+LOOP: Final = parking.Loop("run workflows")
+"""Under this name the sweep parks the runs with a problem, which the health check of that name reads."""
+
+
+async def list_running(client: Client) -> set[UUID]:
+    """Return the runs whose workflows Temporal lists as running. Raises `RPCError` if it is unavailable.
+
+    The listing is eventually consistent, so confirm with `find_problem` before acting on it.
+    """
+    # `Client.list_workflows` would also decode the search attributes of each.
+    request = ListWorkflowExecutionsRequest(
+        namespace=client.namespace,
+        query=f"WorkflowType = '{names.RUN_WORKFLOW}' AND ExecutionStatus = 'Running'",
+        page_size=LIST_PAGE_SIZE,
+    )
+    run_ids = set()
+    while True:
+        page = await client.workflow_service.list_workflow_executions(request, retry=True)
+        for each in page.executions:
+            with suppress(ValueError):  # Runlane did not start a workflow with another form of id.
+                run_ids.add(UUID(each.execution.workflow_id.removeprefix(names.RUN_PREFIX)))
+        if not page.next_page_token:
+            return run_ids
+        request.next_page_token = page.next_page_token
+
+
+async def record_problems(
+    conn: Connection, checked: Sequence[UUID], problems: Mapping[UUID, WorkflowProblem]
+) -> None:
+    """Park the runs that have a problem, and unpark the rest of those that were checked."""
+    faults = {run_id: problem for run_id, problem in problems.items() if problem is not WAITING}
+    await parking.unpark(conn, LOOP, [run_id for run_id in checked if run_id not in faults])
+    for run_id, problem in faults.items():
+        await parking.park(conn, LOOP, run_id, problem.describe(run_id))
 
 
 async def find_problem(client: Client, run_id: UUID) -> WorkflowProblem | None:
@@ -80,14 +124,20 @@ async def find_problem(client: Client, run_id: UUID) -> WorkflowProblem | None:
     return next(filter(None, map(_find_worker_problem, executions)), None)
 
 
-async def find_problems(client: Client, run_ids: Sequence[UUID]) -> dict[UUID, WorkflowProblem]:
-    """Apply `find_problem` to several runs, and return the problems by run id."""
-    problems: dict[UUID, WorkflowProblem] = {}
+async def find_problems(
+    client: Client, run_ids: Sequence[UUID], budget_s: float
+) -> dict[UUID, WorkflowProblem | None]:
+    """Apply `find_problem` to runs in order, for about `budget_s`. Return the results of those it reached."""
+    clock = asyncio.get_running_loop().time
+    until = clock() + budget_s
+    results: dict[UUID, WorkflowProblem | None] = {}
     for start in range(0, len(run_ids), MAX_CONCURRENT_CHECKS):
         group = run_ids[start : start + MAX_CONCURRENT_CHECKS]
         found = await asyncio.gather(*(find_problem(client, run_id) for run_id in group))
-        problems |= {run_id: problem for run_id, problem in zip(group, found, strict=True) if problem}
-    return problems
+        results.update(zip(group, found, strict=True))
+        if clock() > until:
+            break
+    return results
 
 
 async def explain_workflow(client: Client, run_id: UUID, status: RunStatus) -> str | None:
@@ -159,9 +209,7 @@ def _find_worker_problem(workflow: DescribeWorkflowExecutionResponse) -> Workflo
     task = workflow.pending_workflow_task
     is_waiting = task.state == PendingWorkflowTaskState.PENDING_WORKFLOW_TASK_STATE_SCHEDULED
     if is_waiting and _age(task.scheduled_time) > MAX_TASK_WAIT:
-        return WorkflowProblem(
-            "is waiting for a core worker", "Check that `runlane admin serve core` is running."
-        )
+        return WAITING
     for activity in workflow.pending_activities:  # A batch has only one attempt.
         if activity.attempt > MAX_FAILURES:
             return WorkflowProblem(

@@ -22,6 +22,7 @@ from temporalio.worker import PollerBehaviorAutoscaling, UnsandboxedWorkflowRunn
 from activities.deliveries import DeliveryActivities, SenderResources
 from activities.failures import DATA_CONVERTER
 from activities.results import ResultActivities
+from activities.retries import ParkingInterceptor
 from activities.runs import RunActivities
 from activities.schedules import ScheduleActivities
 from activities.sweeps import SweepActivities, SweepBuckets
@@ -114,6 +115,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
         activities=[*activities.all(), ScheduleActivities(pool).decide_firing],
         workflow_runner=RUNNER,
         max_concurrent_activities=CORE_SLOTS,
+        interceptors=[ParkingInterceptor(pool)],
         workflow_task_poller_behavior=PollerBehaviorAutoscaling(),
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
         build_id=BUILD_ID,
@@ -169,6 +171,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
         task_queue=names.RESULT_QUEUE,
         activities=[ResultActivities(pool, Storage(settings.storage)).finalize_batches],
         max_concurrent_activities=RESULT_SLOTS,
+        interceptors=[ParkingInterceptor(pool)],
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
         build_id=BUILD_ID,
     )
@@ -218,6 +221,7 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
             task_queue=names.DELIVERY_QUEUE,
             activities=[DeliveryActivities(pool, outbound, watcher=DueWatcher(pool, stop)).deliver],
             max_concurrent_activities=DELIVERY_SLOTS,
+            interceptors=[ParkingInterceptor(pool)],
             graceful_shutdown_timeout=SHUTDOWN_GRACE,
             build_id=BUILD_ID,
         )

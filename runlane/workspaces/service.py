@@ -20,7 +20,7 @@ from runlane.core.names import validate_resource_name
 from runlane.db import commands, locks, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
-from runlane.db.tables import job_histories, workspaces
+from runlane.db.tables import workspaces
 from runlane.workspaces.api_keys import revoke_keys
 from runlane.workspaces.issuers import MEMBER_QUOTA, revoke_workers
 
@@ -198,10 +198,7 @@ async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspaceP
     )
     (row,) = await query.fetch_records(conn, statement)
     if policy.allow_shared is not None:
-        open_runs = select(job_histories.c.id).where(
-            job_histories.c.workspace_id == workspace_id, job_histories.c.closed_at.is_(None)
-        )
-        await commands.nudge_runs(conn, await query.fetch_values(conn, open_runs))
+        await commands.nudge_scans(conn, workspace_id)
     if changes := [name for name in fields if row[name] != row[f"old_{name}"]]:
         await _emit_updated(conn, workspace_id, row["name"], changes)
     return query.to_row(row, WorkspacePolicy)

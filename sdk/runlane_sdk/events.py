@@ -120,6 +120,7 @@ class AssetUrlDiscovered(EventPayload):
 
 class HealthFailed(EventPayload):
     check: str
+    problem: str | None = None
     description: str | None = None
 
 

@@ -21,7 +21,7 @@ async def show_health(context: Context) -> View:
     checks = Table(
         sorted(monitor.results, key=lambda each: list(_STATUSES).index(each.level)),
         [
-            Column("Status", lambda each: Status(_STATUSES[each.level]), "s"),
+            Column("Status", lambda each: Status("warning" if each.problems else _STATUSES[each.level]), "s"),
             Column("Check", "name", "m"),
             Column("Details", "detail"),
         ],

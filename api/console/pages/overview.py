@@ -45,6 +45,7 @@ from api.runs.schemas import RunQuery
 from api.work_items.routes import list_work_items
 from api.work_items.schemas import WorkQuery
 from runlane.alerts.integrations.service import list_all_integrations
+from runlane.alerts.messages.model import get_subject_path
 from runlane.db.pagination import PageRequest
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
 from runlane.inventory.lists import surface
@@ -220,6 +221,10 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
     if context.can(Permission.PLATFORM_ADMIN):
         for name, detail in list_failures(context.resources.health.results).items():
             yield Status("failing"), Link(f"{name}: {detail}", "/health")
+    for problem in context.resources.health.problems:
+        is_own = problem.workspace_id == access.workspace_id and not access.principal.is_limited
+        if is_own and context.can(Permission(problem.permission)):
+            yield Status("failing"), Link(problem.describe(), get_subject_path(problem.subject))
     if context.can(Permission.RUNS_READ):
         yield report((await list_pauses(access)).items, "paused", "pause", "in effect", "/workers")
     if context.can(Permission.WORK_ITEMS_READ):

@@ -132,13 +132,16 @@ def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
         "scan.schedule.missed",
         "scan.unanswered",
         "work_item.failed",
+        "health.failed",
     )
     presets = {
         Preset.URGENT_FINDINGS: PresetFilter("New high and critical findings", new, "high"),
         Preset.NEW_FINDINGS: PresetFilter("All new findings", new),
         Preset.FINDING_ACTIVITY: PresetFilter("New, triaged and resolved findings", ("vulnerability.*",)),
         Preset.NEW_HOSTS: PresetFilter("New hosts and open ports", ("asset.discovered", "asset.port.opened")),
-        Preset.FAILURES: PresetFilter("Failed runs, schedules and work items", failures, "low"),
+        Preset.FAILURES: PresetFilter(
+            "Failed runs, schedules, work items and health checks", failures, "low"
+        ),
         Preset.EVERYTHING: PresetFilter("Everything but routine events", ()),
     }
     if closing:

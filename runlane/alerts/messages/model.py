@@ -242,6 +242,7 @@ def describe(event: EventSummary, fields: Mapping[str, object], base_url: str) -
         texts["after"] = texts["after"].replace("_", " ")
     words = defaultdict(lambda: "(unknown)", _UNKNOWN)
     words |= {name: sanitize_text(text, MAX_TITLE_VALUE) for name, text in texts.items()}
+    words["description"] = texts.get("description", "")  # It ends its title, so it needs no limit of its own.
     verb = event.type.rpartition(".")[2].replace("_", " ")
     words |= {"type": event.type, "verb": verb, "severity": severity.capitalize()}
     # Counts can be equal by chance.
@@ -262,6 +263,8 @@ def describe(event: EventSummary, fields: Mapping[str, object], base_url: str) -
 
 
 def _choose_title(event: EventSummary, fields: Mapping[str, object]) -> str:
+    if event.type == "health.failed" and event.data.get("problem"):
+        return "{problem}: {description}" if event.data.get("description") else "{problem}"
     if event.data.get("previous_severity"):
         return _RAISED_TITLE
     if event.type.startswith("job.") and event.data.get("tool_id") in WORKFLOW_TOOLS:

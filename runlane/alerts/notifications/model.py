@@ -155,7 +155,7 @@ def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
             recipients |= set(rule.recipients) or (audience.approvers if is_approval else audience.eligible)
     if is_personal and facts.actor_id:
         recipients.discard(names.member_subject(facts.actor_id))
-    if facts.type == EVENT_CATALOG.health.failed.name:
+    if facts.type == EVENT_CATALOG.health.failed.name and not facts.data.get("problem"):
         recipients &= audience.operators
     selected = audience.eligible & recipients - (audience.invited - {inbox})
     personal = selected.intersection(audience.preferences)

@@ -72,6 +72,11 @@ job_histories = table(
     index("job_histories_by_key", "workspace_id, key, created_at DESC, id DESC", where="key IS NOT NULL"),
     index("job_histories_rescans", "rescan_of, id", where="rescan_of IS NOT NULL"),
     index("job_histories_scans", "id", where="jobs_pruned_at IS NULL AND kind <> 'tasks'"),
+    index(
+        "job_histories_triggered",
+        "definition_id, closed_at",
+        where="trigger = 'event' AND closed_at IS NOT NULL",
+    ),
     index("job_histories_open", "created_at", where="closed_at IS NULL"),
     index("job_histories_open_by_workspace", "workspace_id", where="closed_at IS NULL"),
 )

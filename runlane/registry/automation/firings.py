@@ -344,7 +344,7 @@ async def _execute(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -
                     await cancel_run(conn, schedule.workspace_id, run_id, audit)
             return FiringResult(FiringOutcome.RAN, await _start_run(conn, schedule, firing))
     except Refused as error:
-        return FiringResult(FiringOutcome.SKIPPED, reason=f"{error.code}: {error.detail}"[:500])
+        return FiringResult(FiringOutcome.SKIPPED, reason=f"{error.code}: {error.describe()}"[:500])
 
 
 async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -> UUID:

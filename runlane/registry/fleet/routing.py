@@ -25,6 +25,7 @@ WITH blocked AS (
   SELECT DISTINCT h.id
   FROM workers w
   JOIN job_histories h ON h.closed_at IS NULL AND h.blocked_reason IS NOT NULL
+    AND {commands.is_scanning_sql("h")}
   JOIN workspaces s ON s.id = h.workspace_id
   WHERE w.id = ANY($worker_ids::uuid[])
     AND (w.workspace_id = h.workspace_id OR (w.tenancy = 'shared' AND s.allow_shared))

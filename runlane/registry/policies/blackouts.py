@@ -19,7 +19,7 @@ from runlane.core import names
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
-from runlane.db.tables import blackout_windows, job_histories, pauses
+from runlane.db.tables import blackout_windows, pauses
 from runlane.inventory.scopes import Scope
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.policies import coverage
@@ -245,8 +245,6 @@ def _to_period(row: Record) -> WeeklyPeriod | OneOffPeriod:
 async def _announce_change(
     conn: Connection, workspace_id: UUID, window_id: UUID, audit: AuditContext, action: AuditAction
 ) -> None:
-    """Audit a change to a blackout window, and nudge unfinished runs to apply it."""
-    open_runs = select(job_histories.c.id).filter_by(workspace_id=workspace_id, closed_at=None).order_by("id")
-    if run_ids := await query.fetch_values(conn, open_runs):
-        await commands.nudge_runs(conn, run_ids)
+    """Audit a change to a blackout window, and nudge unfinished scans to apply it."""
+    await commands.nudge_scans(conn, workspace_id)
     await record_audit(conn, audit, AuditEntry(action, workspace_id, names.blackout_subject(window_id)))

@@ -144,12 +144,13 @@ def exists_sql(workspace: str) -> str:
 _IS_ACTIVE: Final = pauses.c.resumed_at.is_(None)
 _ACTIVE: Final = select(pauses).where(_IS_ACTIVE)
 
-_AFFECTED_RUNS: Final = """
+_AFFECTED_RUNS: Final = f"""
 SELECT h.id FROM job_histories h
 WHERE h.closed_at IS NULL AND ($1::uuid IS NULL OR h.workspace_id = $1) AND ($2::uuid IS NULL OR h.id = $2)
-  AND ($3::text IS NULL OR EXISTS (
+  AND ($4 OR EXISTS (
     SELECT FROM run_steps s JOIN tools t ON t.id = s.tool_id
-    WHERE s.run_id = h.id AND s.closed_at IS NULL AND t.toolset = $3))
+    WHERE s.run_id = h.id AND s.closed_at IS NULL
+      AND coalesce(t.toolset = $3, t.toolset <> '{WORKFLOW_TOOLSET}')))
 ORDER BY h.id
 """
 
@@ -230,7 +231,9 @@ async def list_active_pauses(conn: Connection, workspace_id: UUID | None) -> lis
 
 async def _announce_change(conn: Connection, row: Pause, audit: AuditContext, action: AuditAction) -> None:
     """Audit a change to a pause, and nudge the affected runs."""
-    if run_ids := await query.fetch_values(conn, _AFFECTED_RUNS, row.workspace_id, row.run_id, row.toolset):
+    covers_any_step = row.toolset is None and row.level in (PauseLevel.RUN, PauseLevel.RESTORE)
+    selection = row.workspace_id, row.run_id, row.toolset, covers_any_step
+    if run_ids := await query.fetch_values(conn, _AFFECTED_RUNS, *selection):
         await commands.nudge_runs(conn, run_ids)
     subject = names.pause_subject(row.id)
     value = f"{row.level} {row.toolset}" if row.toolset else str(row.scope or row.level)[:200]

@@ -202,7 +202,7 @@ async def _announce_change(
     conn: Connection, limit: RateLimitRow, audit: AuditContext, action: AuditAction
 ) -> None:
     """Audit a change to a rate limit, and nudge the runs that it may have been holding back."""
-    await commands.nudge_blocked(conn, limit.workspace_id)
+    await commands.nudge_blocked_scans(conn, limit.workspace_id)
     subject, value = names.rate_subject(limit.id), f"{limit.per_second}/s"
     await record_audit(
         conn, audit, AuditEntry(action, limit.workspace_id, subject, ordinal=None, value=value)
@@ -385,11 +385,12 @@ SELECT s.job_id, s.per_second FROM rate_shares s
 JOIN unnest($1::uuid[], $2::int[]) AS u (job_id, attempt) USING (job_id, attempt)
 """
 
-_WAITING_RUNS: Final = """
+_WAITING_RUNS: Final = f"""
 SELECT h.id FROM job_histories h
 WHERE h.closed_at IS NULL AND h.blocked_reason IS NOT NULL AND h.workspace_id IN (
   SELECT d.workspace_id FROM dispatches d
   WHERE d.id = ANY($1::uuid[]) AND EXISTS (SELECT FROM rate_shares s WHERE s.workspace_id = d.workspace_id))
+  AND {commands.is_scanning_sql("h")}
 ORDER BY h.id
 """
 

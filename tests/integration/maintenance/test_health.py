@@ -4,22 +4,29 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from functools import partial
+from uuid import UUID
 
 import pytest
 
 from api.health import checks, snapshot
 from api.health.model import CheckLevel
 from runlane.cli.errors import ExitCode
+from runlane.core import names
 from runlane.core.tasks import StoppedDuringStartup
-from runlane.db.connection import Connection, Pool
+from runlane.db.connection import Connection, Pool, open_connection
 from runlane.processes.queue_worker import run_queue_worker
 from runlane.processes.temporal_workers import run_core, run_results
 from runlane.settings import Settings
 from tests.support.api_harness import open_api
 from tests.support.bus.event_bus import running
+from tests.support.factories import insert_pending_run
 from tests.support.health import run_check
-from tests.support.waiting import until
+from tests.support.registry.run_harness import RunHarness, graph
+from tests.support.registry.sweep_harness import SweepHarness
+from tests.support.waiting import WAIT_S, until
+from workflows.sweeps import SweepInput, SweepWorkflow
 
 pytestmark = pytest.mark.integration
 
@@ -85,6 +92,17 @@ async def test_full_database_disk_is_named(settings: Settings, monkeypatch: pyte
             "VALUES ('audit', 0, 0, 0, '2020-01-01')",
             "The audit lane is down",
         ),
+        (
+            "queued commands",
+            "INSERT INTO commands (kind, workflow_id, attempts, error) VALUES ('nudge', 'x', 8, 'Denied')",
+            "keep failing: Denied.",
+        ),
+        (
+            "work queue",
+            """INSERT INTO work_kinds (name, spec, registered_at, worker, modules, lanes, live_until)
+               VALUES ('bill', '{"workspace": "renamed"}', now(), 'w', '{}', '{}', 'infinity')""",
+            "bill never starts, because no workspace is named renamed",
+        ),
         ("api", "UPDATE api_replicas SET seen_at = '2020-01-01'", "No API process"),
     ],
 )
@@ -99,6 +117,89 @@ async def test_stalled_process_is_named(
 
     assert before.level is CheckLevel.OK
     assert cause in (await run_check(settings, name)).detail
+
+
+@pytest.mark.parametrize(("sent_due_at", "level"), [("2019-01-01", "ok"), ("2021-01-01", "fail")])
+async def test_old_command_is_no_fault_while_those_ahead_of_it_are_sent(
+    settings: Settings, pool: Pool, sent_due_at: str, level: str
+) -> None:
+    await pool.execute(
+        """INSERT INTO commands (kind, workflow_id, due_at, done_at)
+           VALUES ('nudge', 'x', '2020-01-01', NULL), ('nudge', 'y', $1::text::date, now())""",
+        sent_due_at,
+    )
+
+    assert (await run_check(settings, "queued commands")).level == level
+
+
+async def test_locked_table_is_not_blamed_on_the_server(
+    settings: Settings, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot, "LOCK_TIMEOUT", "1ms")
+    async with pool.acquire() as conn, conn.transaction():
+        await conn.execute("LOCK work_items")
+
+        assert "keeps a table locked" in (await run_check(settings, "postgres")).detail
+
+
+@pytest.mark.parametrize(("program", "level"), [("psql", "fail"), ("runlane-core", "ok")])
+async def test_session_of_another_program_that_blocks_runlane_is_named(
+    settings: Settings, pool: Pool, monkeypatch: pytest.MonkeyPatch, program: str, level: str
+) -> None:
+    monkeypatch.setattr(snapshot, "MAX_LOCK_WAIT", timedelta(0))
+    lock = "SELECT FROM bus_state FOR UPDATE"
+    is_waiting = "SELECT true FROM pg_locks WHERE pid = $1 AND waitstart IS NOT NULL"
+    async with (
+        open_connection(settings.database_url, program) as holder,
+        open_connection(settings.database_system_url, "runlane-lanes", WAIT_S) as waiter,
+    ):
+        async with holder.transaction():
+            await holder.execute(lock)
+            waiting = asyncio.create_task(waiter.execute(lock))
+            await until(lambda: pool.fetchval(is_waiting, waiter.get_server_pid()))
+            check = await run_check(settings, "database locks")
+        await waiting
+
+    assert check.level == level
+    assert (program in check.detail) == (level == "fail")
+
+
+@pytest.mark.parametrize("excuse", ["burst", "sweep"])
+async def test_slow_temporal_is_a_fault_only_without_a_burst_or_a_recent_sweep(
+    settings: Settings, workspace_id: UUID, excuse: str, sweeps: SweepHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_excused() -> bool:
+        return (await run_check(settings, "sweeps")).level is CheckLevel.UNKNOWN
+
+    monkeypatch.setattr(checks, "MAX_SCHEDULE_READ_S", 0)
+    assert "neither answer nor run" in (await run_check(settings, "sweeps")).detail
+
+    if excuse == "burst":
+        for _ in range(snapshot.MIN_BURST_RUNS):
+            await insert_pending_run(sweeps.pool, workspace_id, jobs=1)
+    else:
+        await sweeps.temporal.start_workflow(
+            SweepWorkflow.run, SweepInput("empty", []), id="empty", task_queue=names.CORE_QUEUE
+        )
+    await until(is_excused)
+
+
+@pytest.mark.slow
+async def test_activity_that_keeps_failing_is_named_until_it_succeeds(
+    settings: Settings, idle_harness: RunHarness
+) -> None:
+    await idle_harness.alter_schema("ALTER TABLE job_histories ADD CONSTRAINT planted CHECK (owner IS NULL)")
+    async with running(partial(run_core, settings)):
+        try:
+            run_id = await idle_harness.start(graph(a=[]))
+            await idle_harness.until("SELECT count(*) = 1 FROM parked_units")
+            check = await run_check(settings, "background work")
+        finally:
+            await idle_harness.alter_schema("ALTER TABLE job_histories DROP CONSTRAINT planted")
+        await idle_harness.until("SELECT count(*) = 0 FROM parked_units")
+
+    assert f"'activity advance_run' fails on run/{run_id}" in check.detail
+    assert 'constraint "planted"' in check.detail
 
 
 @pytest.mark.slow

@@ -192,7 +192,8 @@ async def test_failed_part_fails_the_sweep_after_the_others_have_run(
     history = await handle.fetch_history()
     done = [e for e in history.events if e.HasField("activity_task_completed_event_attributes")]
     assert len(done) == len(RULES)
-    assert check.detail.startswith("The sweep rows fails. `runlane admin sweep run")
+    assert check.detail.startswith("The sweep rows fails. sweep.incomplete: no_such_part: ")
+    assert "`runlane admin sweep run" in check.detail
 
 
 @pytest.mark.slow

@@ -169,7 +169,11 @@ class OperatorActed(Payload):
 
 
 class HealthFailed(Payload):
-    """A health check of the installation fails. Only operators' notifications have the `description`."""
+    """A health check fails, or the workspace has the `problem` that work does not get done.
+
+    Only notifications have the `description`.
+    """
 
     check: Text
+    problem: Text | None = None
     description: Text | None = None

@@ -15,6 +15,8 @@ from runlane.core.config import DispatchLimits
 from runlane.maintenance import workflow_health
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.maintenance.workflow_health import find_problem
+from runlane.registry.definitions.model import parse_definition
+from runlane.settings import Settings
 from tests.replay.nondeterministic_workflows import ExtraCommandRunWorkflow, ExtraCommandShard
 from tests.support.api_harness import Caller
 from tests.support.cli import Terminal
@@ -60,15 +62,13 @@ async def test_nondeterminism_is_reported_and_resume_replaces_the_workflow(
         await until(lambda: find_problem(harness.temporal, run_id))
         shown = await terminal.run("run", "show", str(run_id))
         explained = await terminal.run("run", "explain", str(run_id))
-        check = await run_check(terminal.settings, "run workflows")
 
         await terminal.run("run", "resume", str(run_id))
         await harness.relay()
         async with harness.host(completed):
             assert await harness.wait_for_result(run_id) == "completed"
 
-    assert check.level is CheckLevel.FAIL
-    for text in (shown.out, explained.out, check.detail):
+    for text in (shown.out, explained.out):
         assert "nondeterminism error" in text
         assert f"runlane run resume {run_id}" in text
         assert ("has a shard" in text) is (culprit == "shard")
@@ -76,7 +76,7 @@ async def test_nondeterminism_is_reported_and_resume_replaces_the_workflow(
 
 @pytest.mark.parametrize("culprit", ["run", "shard"])
 async def test_sweep_replaces_a_stuck_workflow(
-    idle_harness: RunHarness, sweeps: SweepHarness, culprit: str
+    idle_harness: RunHarness, sweeps: SweepHarness, settings: Settings, culprit: str
 ) -> None:
     run_id = await start_with_another_version(idle_harness, culprit)
     await sweeps.pool.execute(AGE_RUNS)
@@ -84,9 +84,35 @@ async def test_sweep_replaces_a_stuck_workflow(
         await until(lambda: find_problem(sweeps.temporal, run_id))
 
         assert await sweeps.sweep(SweepPart.LOST_WORKFLOWS) == SweepCounts(1, 1)
+        check = await run_check(settings, "run workflows")
         await sweeps.relay()
         async with idle_harness.host(completed):
             assert await idle_harness.wait_for_result(run_id) == "completed"
+
+    assert check.level is CheckLevel.FAIL
+    assert "nondeterminism error" in check.detail
+    assert f"runlane run resume {run_id}" in check.detail
+    assert ("has a shard" in check.detail) is (culprit == "shard")
+    assert (await run_check(settings, "run workflows")).level is CheckLevel.OK
+
+
+async def test_sweep_replaces_a_waiting_runs_workflow_that_gets_stuck_when_it_is_woken(
+    idle_harness: RunHarness, sweeps: SweepHarness
+) -> None:
+    old = replace(idle_harness, workflows=[ExtraCommandRunWorkflow])
+    async with old.workers():
+        run_id = await old.start(parse_definition({"name": "n", "jobs": {"a": {"run": "approval"}}}), count=0)
+        await old.until("SELECT status = 'in_progress' FROM jobs")
+        await old.until_timer(run_id)
+    await sweeps.pool.execute(AGE_RUNS)
+    await sweeps.pool.execute("UPDATE jobs SET due_at = now()")
+    async with idle_harness.workers():
+        await idle_harness.handle(run_id).signal(names.NUDGE_SIGNAL)  # In place of its timer.
+        await until(lambda: find_problem(sweeps.temporal, run_id))
+
+        assert await sweeps.sweep(SweepPart.LOST_WORKFLOWS) == SweepCounts(1, 1)
+        await sweeps.relay()
+        await idle_harness.until("SELECT reason = 'not_approved' FROM jobs")
 
 
 async def test_sweep_ends_the_stuck_workflow_of_a_cancelled_run(
@@ -146,6 +172,7 @@ async def test_missing_core_worker_is_reported_but_replaces_nothing(
     assert problem
     assert "runlane admin serve core" in problem.remedy
     assert await sweeps.sweep(SweepPart.LOST_WORKFLOWS) == SweepCounts(1, 0)
+    assert not await sweeps.pool.fetch("SELECT FROM parked_units"), "Load looks the same."
 
 
 async def test_unchecked_workflow_is_not_shown_as_healthy(

@@ -1,0 +1,283 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The work that workspaces expect to happen by itself, and that does not get done.
+
+Each kind of work has one statement, which reads outcomes and knows no causes. The cause is whatever error the
+latest attempt has stored. Work that waits its turn, or that a person has paused, is never a problem.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from api.health.model import WorkspaceProblem
+from runlane.core.json_values import clean_text
+from runlane.core.redaction.scrub import scrub_text
+from runlane.core.schedule_spec import FiringOutcome
+from runlane.db.commands import CommandKind
+from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane.db.parking import MAX_ERROR_LENGTH
+from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, REFUSED
+from runlane.registry.lifecycle.pending_reason import format_time
+from runlane.work.kinds import SYNC_SOURCE
+from runlane.work.states import has_paused_run_sql, is_held_sql, runnable_sql, running_sql
+from runlane.workspaces.api_keys import Permission
+
+MIN_FAILURES: Final = 3
+"""Failures in a row, for work whose input varies. A single one may be due to its input."""
+
+_A_MINUTE_AGO: Final = "statement_timestamp() - interval '1 minute'"
+_STALLED_SINCE: Final = "statement_timestamp() - interval '10 minutes'"
+_AN_HOUR_AGO: Final = "statement_timestamp() - interval '1 hour'"
+_FORGOTTEN_BEFORE: Final = "statement_timestamp() - interval '1 day'"
+"""Work that runs on demand may never be tried again, so its failures must expire."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Work:
+    """A kind of work. `{}` in `summary` stands for the name.
+
+    `statement` returns the workspace, event subject, name, error and last success. Work that gets done
+    has a null error.
+    """
+
+    summary: str
+    remedy: str
+    permission: Permission
+    statement: str
+
+
+def _run_error_sql(run: str) -> str:
+    """Build the error of a failed run. It is null if a person refused the run, or has repeated it."""
+    return f"""CASE WHEN {run}.status = 'failed' AND {run}.successor_id IS NULL THEN coalesce({run}.failure, (
+  SELECT format('Step %s failed: %s', j.step_id, coalesce((
+    SELECT message FROM job_error_logs WHERE workspace_id = j.workspace_id AND job_id = j.id
+    ORDER BY last_occurred_at DESC LIMIT 1), j.reason))
+  FROM jobs j WHERE j.run_id = {run}.id AND j.completed_at IS NOT NULL AND j.status = 'failed'
+    AND j.reason IS DISTINCT FROM '{REFUSED}'
+  ORDER BY j.completed_at DESC LIMIT 1)) END"""
+
+
+_SCHEDULED_RUNS: Final = f"""FROM schedule_firings f, {lookup_sql("job_histories", "id = f.run_id")} h
+  WHERE f.schedule_id = s.id"""
+
+# The reason of a refused start begins with an error code. Other firings are skipped by design, unless the run
+# that they give way to gets nowhere.
+_SCHEDULES: Final = f"""
+SELECT s.workspace_id, 'schedule/' || s.id, s.name, coalesce(
+  CASE WHEN latest.outcome = '{FiringOutcome.MISSED}' OR latest.reason ~ '^[a-z_.]+: ' THEN latest.reason END,
+  (SELECT format('Its run %s is still open (%s)', h.id, coalesce(h.blocked_reason, 'no job ends'))
+   FROM job_histories h
+   WHERE latest.outcome = '{FiringOutcome.SKIPPED}' AND h.workspace_id = s.workspace_id
+     AND h.closed_at IS NULL AND h.schedule_id = s.id AND h.blocked_reason IS DISTINCT FROM 'paused'
+     AND (SELECT coalesce(max(completed_at), h.created_at) FROM jobs WHERE run_id = h.id)
+       < CASE WHEN h.blocked_reason ~ '{AWAITS_APPROVAL}' THEN {_A_MINUTE_AGO} ELSE {_STALLED_SINCE} END
+   LIMIT 1),
+  (SELECT {_run_error_sql("h")} FROM (
+     SELECT h.* {_SCHEDULED_RUNS} AND h.closed_at IS NOT NULL ORDER BY f.due_at DESC LIMIT 1) h)),
+  (SELECT h.closed_at {_SCHEDULED_RUNS} AND h.status = 'completed' ORDER BY f.due_at DESC LIMIT 1)
+FROM schedules s,
+  LATERAL (SELECT * FROM schedule_firings WHERE schedule_id = s.id ORDER BY due_at DESC LIMIT 1) latest
+WHERE s.deleted_at IS NULL AND s.paused_at IS NULL
+"""
+
+# Index: job_histories_triggered.
+_TRIGGERED_RUNS: Final = (
+    "FROM job_histories WHERE definition_id = d.id AND trigger = 'event' AND closed_at IS NOT NULL"
+)
+
+_TRIGGERS: Final = f"""
+SELECT d.workspace_id, 'definition/' || d.id, d.name, coalesce(
+  (SELECT min(c.error) FROM commands c
+   WHERE c.done_at IS NULL AND c.due_at < statement_timestamp() + interval '1 hour'
+     AND c.kind IN ('{CommandKind.TRIGGER}', '{CommandKind.EVENT_RUNS}')
+     AND c.payload ->> 'definition' = d.id::text
+     AND (c.parked_at IS NOT NULL OR c.created_at < {_AN_HOUR_AGO})),
+  (SELECT (array_agg(error ORDER BY closed_at DESC))[1] FROM (
+     SELECT h.closed_at, h.failure, {_run_error_sql("h")} AS error
+     FROM (SELECT * {_TRIGGERED_RUNS} ORDER BY closed_at DESC LIMIT {MIN_FAILURES}) h) latest
+   HAVING max(closed_at) > {_FORGOTTEN_BEFORE}
+     AND (count(error) = {MIN_FAILURES} OR (array_agg(failure ORDER BY closed_at DESC))[1] IS NOT NULL))),
+  (SELECT max(closed_at) {_TRIGGERED_RUNS} AND status = 'completed')
+FROM workflow_definitions d WHERE d.deleted_at IS NULL AND d.body ? 'on'
+"""
+
+_SOURCES: Final = f"""
+SELECT s.workspace_id, 'source/' || s.id, s.name, coalesce((
+  SELECT last_error FROM work_items w
+  JOIN work_item_details d ON (d.workspace_id, d.item_id) = (w.workspace_id, w.id)
+  WHERE w.workspace_id = s.workspace_id AND w.id = s.item_id
+    AND (w.status = 'failed' OR w.created_at < {_A_MINUTE_AGO})), s.error), s.synced_at
+FROM sources s
+"""
+
+_INTEGRATIONS: Final = f"""
+SELECT i.workspace_id, 'integration/' || i.id, i.name, CASE
+  WHEN i.status <> 'active' OR i.failing_since < {_A_MINUTE_AGO} THEN
+    CASE WHEN i.status = 'active' THEN '' ELSE 'It was disabled. ' END || coalesce((
+      SELECT error FROM delivery_attempts WHERE delivery_id = (
+        SELECT id FROM deliveries
+        WHERE integration_id = i.id AND attempts > 0 AND error IS NOT NULL ORDER BY id DESC LIMIT 1)
+      ORDER BY attempt DESC LIMIT 1), 'Its deliveries fail')
+  WHEN i.poll_error IS NOT NULL THEN 'Its tickets cannot be read. ' || i.poll_error
+  WHEN greatest(i.created_at, i.delivered_at, i.held_until) < {_STALLED_SINCE} AND EXISTS (
+    SELECT FROM deliveries
+    WHERE integration_id = i.id AND state = 'pending' AND due_at < {_STALLED_SINCE} {AS_LOOKUP})
+    AND NOT {is_held_sql("i.workspace_id")} THEN 'Its deliveries are due, but none is attempted'
+  END, i.delivered_at
+FROM integrations i WHERE i.deleted_at IS NULL AND i.disabled_reason IS DISTINCT FROM 'manual'
+"""
+
+# An item's ID begins with the time of its creation, which limits the search. Index: work_items_list.
+_DONE_ITEMS: Final = """FROM work_items done
+  WHERE done.workspace_id = t.workspace_id AND done.status = 'done' AND done.kind = t.kind
+    AND done.id >= least(t.item_id, (SELECT uuidv7(interval '-2 days')))"""
+_LAST_DONE: Final = f"(SELECT done.ended_at {_DONE_ITEMS} ORDER BY done.id DESC LIMIT 1)"
+
+# A periodic task has no input, so one failed item is enough.
+_FAILING_TASKS: Final = f"""
+WITH troubled AS (
+  SELECT w.workspace_id, w.id, w.kind, w.ended_at AS at, w.label ^@ 'cron/' AS is_conclusive
+  FROM workspaces s,
+    {lookup_sql("work_dead_letters", f"workspace_id = s.id AND created_at > {_FORGOTTEN_BEFORE}")} l,
+    {lookup_sql("work_items", "workspace_id = l.workspace_id AND id = l.item_id")} w
+  WHERE w.status = 'failed' AND w.epoch = l.epoch
+  UNION ALL
+  SELECT w.workspace_id, w.id, w.kind, w.run_after, false FROM work_items w
+  WHERE ({runnable_sql("w")} OR {running_sql("w")}) AND w.failures + w.losses > 0
+), attempts AS (
+  SELECT w.workspace_id, w.id, w.kind, w.is_conclusive, a.ended_at,
+    coalesce(a.error, 'Its worker died or stopped responding') AS error,
+    row_number() OVER (PARTITION BY w.workspace_id, w.kind ORDER BY a.ended_at DESC) AS age
+  FROM (SELECT *, row_number() OVER (PARTITION BY workspace_id, kind ORDER BY at DESC) AS age
+        FROM troubled) w,
+    {lookup_sql("work_attempts", "workspace_id = w.workspace_id AND item_id = w.id")} a
+  WHERE w.age <= {MIN_FAILURES} AND a.outcome IN ('failed', 'retried', 'expired')
+    AND w.kind <> '{SYNC_SOURCE.name}'
+), tasks AS (
+  SELECT latest.workspace_id, latest.kind, latest.id AS item_id, latest.error, first.ended_at AS since
+  FROM attempts latest JOIN attempts first USING (workspace_id, kind)
+  WHERE latest.age = 1 AND first.age = CASE WHEN latest.is_conclusive THEN 1 ELSE {MIN_FAILURES} END
+)
+SELECT t.workspace_id, 'work_item/' || t.item_id, t.kind, t.error, {_LAST_DONE}
+FROM tasks t
+WHERE (SELECT done.id {_DONE_ITEMS} AND done.ended_at > t.since ORDER BY done.id DESC LIMIT 1) IS NULL
+"""
+
+# Items wait their turn while their queue moves, or while a rate limit holds them. A task that no worker has
+# at all is left to the check `work queue`.
+_WAITING_TASKS: Final = f"""
+WITH oldest AS (
+  SELECT DISTINCT ON (w.workspace_id, w.kind, w.refused_by IS NULL)
+    w.workspace_id, w.kind, w.lane, w.id AS item_id, w.refused_by,
+    greatest(w.run_after, w.created_at) AS due_at
+  FROM work_items w
+  WHERE {runnable_sql("w")} AND {has_paused_run_sql("w")} IS NOT TRUE AND NOT {is_held_sql("w.workspace_id")}
+    AND greatest(w.run_after, w.created_at)
+      < CASE WHEN w.refused_by IS NULL THEN {_STALLED_SINCE} ELSE {_A_MINUTE_AGO} END
+  ORDER BY w.workspace_id, w.kind, w.refused_by IS NULL, due_at
+)
+SELECT t.workspace_id, 'work_item/' || t.item_id, t.kind, CASE
+  WHEN live.workers <@ t.refused_by THEN concat('No running worker accepts its items. ', (
+    SELECT last_error FROM work_item_details WHERE workspace_id = t.workspace_id AND item_id = t.item_id))
+  WHEN t.due_at > {_STALLED_SINCE} OR EXISTS (
+    SELECT FROM work_starts WHERE workspace_id = t.workspace_id AND expires_at > statement_timestamp()
+      AND (limit_name = t.kind OR limit_name ^@ 'shared/')) THEN NULL
+  WHEN (SELECT id FROM work_items
+        WHERE archived_at IS NULL AND ended_at > {_STALLED_SINCE} AND lane = t.lane
+          AND (kind = t.kind OR running.kind IS DISTINCT FROM t.kind) ORDER BY id DESC LIMIT 1) IS NULL
+    THEN coalesce('They wait behind item ' || running.id || ' of ' || running.kind || ', which does not end',
+                  'The workers of the queue ' || t.lane || ' finish nothing')
+  END, {_LAST_DONE}
+FROM oldest t
+JOIN LATERAL (
+  SELECT array_agg(worker) AS workers FROM work_kinds
+  WHERE name = t.kind AND live_until > statement_timestamp() AND (lanes = '{{}}' OR t.lane = ANY (lanes))
+) live ON live.workers IS NOT NULL
+LEFT JOIN LATERAL (
+  SELECT id, kind FROM work_items WHERE workspace_id = t.workspace_id AND status = 'running' AND lane = t.lane
+  ORDER BY kind <> t.kind, id LIMIT 1
+) running ON true
+"""
+
+_DISABLED_TOOLS: Final = """
+SELECT DISTINCT ON (h.workspace_id, t.id) h.workspace_id, 'run/' || h.id, t.id, h.blocked_reason, NULL
+FROM job_histories h JOIN run_steps s ON s.run_id = h.id JOIN tools t ON t.id = s.tool_id
+WHERE h.closed_at IS NULL AND h.blocked_reason LIKE '% is disabled%'
+  AND s.status = 'running' AND NOT t.enabled
+ORDER BY h.workspace_id, t.id, h.id
+"""
+
+_DEAD_LETTERS: Final = f"""
+SELECT DISTINCT ON (workspace_id, lane) workspace_id, 'dead-letter/' || id, lane, error, NULL
+FROM dead_letters WHERE status = 'open' AND created_at > {_FORGOTTEN_BEFORE}
+ORDER BY workspace_id, lane, created_at DESC
+"""
+
+_WORK: Final = (
+    _Work(
+        "The schedule {} completes no runs",
+        "Repair the cause and run the schedule, or pause it.",
+        Permission.JOBS_READ,
+        _SCHEDULES,
+    ),
+    _Work(
+        "The trigger of {} completes no runs",
+        "Repair the cause, and repeat the failed runs.",
+        Permission.JOBS_READ,
+        _TRIGGERS,
+    ),
+    _Work("The source {} does not sync", "Repair the cause, and sync it.", Permission.TARGETS_READ, _SOURCES),
+    _Work(
+        "The integration {} does not work",
+        "Repair the cause, and test it.",
+        Permission.INTEGRATIONS_READ,
+        _INTEGRATIONS,
+    ),
+    _Work(
+        "The task {} keeps failing",
+        "Repair the cause, and retry its items.",
+        Permission.WORK_ITEMS_READ,
+        _FAILING_TASKS,
+    ),
+    _Work(
+        "Due items of the task {} do not start",
+        "Check the queue workers, or cancel the items.",
+        Permission.WORK_ITEMS_READ,
+        _WAITING_TASKS,
+    ),
+    _Work("Scans wait for the tool {}", "Enable it, or cancel them.", Permission.RUNS_READ, _DISABLED_TOOLS),
+    _Work(
+        "The {} lane has given up on events",
+        "Repair the cause, and redrive its dead letters.",
+        Permission.EVENTS_READ,
+        _DEAD_LETTERS,
+    ),
+)
+
+
+async def find_workspace_problems(conn: Connection) -> list[WorkspaceProblem]:
+    """Return the problems of all workspaces, except those of scan workers. Needs the system role."""
+    problems = []
+    for work in _WORK:
+        rows = await conn.fetch(
+            f"""SELECT p.*, w.name AS workspace
+            FROM ({work.statement} {AS_LOOKUP}) AS p (workspace_id, subject, name, error, succeeded_at)
+            JOIN workspaces w ON w.id = p.workspace_id AND w.deleted_at IS NULL
+            WHERE p.error IS NOT NULL ORDER BY w.name, p.name"""
+        )
+        for row in rows:
+            error = clean_text(scrub_text(row["error"]).partition("\n")[0], MAX_ERROR_LENGTH).rstrip(". ")
+            sentences = [f"{error}.", work.remedy]
+            if row["succeeded_at"]:
+                sentences.insert(1, f"Last success: {format_time(row['succeeded_at'])}.")
+            problems.append(
+                WorkspaceProblem(
+                    workspace_id=row["workspace_id"],
+                    workspace=row["workspace"],
+                    subject=row["subject"],
+                    summary=work.summary.format(row["name"]),
+                    detail=" ".join(sentences),
+                    permission=work.permission,
+                )
+            )
+    return problems
