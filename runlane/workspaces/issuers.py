@@ -2,7 +2,7 @@
 
 The creator of a credential sees its secret and can keep using it. So each credential lists its creator,
 followed by the issuers of the credential that the creator used, and ends with any of them. The list is empty
-for single sign-on and for the operator's CLI. Source: docs/guides/access.md, "Ending access".
+for single sign-on and for the operator's CLI. Source: docs/guides/access/removal.md.
 """
 
 from collections.abc import Collection

@@ -1,7 +1,6 @@
 """The workflows in `examples/patterns` and in the guide run without a server."""
 
 import json
-import re
 import runpy
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -15,7 +14,7 @@ import pytest
 from runlane.registry.definitions.model import parse_definition
 from runlane_sdk import Finding, RunHandle
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
-from tests.support.paths import ROOT
+from tests.support.guides import read_examples
 from tests.support.registry.examples import EXAMPLES, Example, load_pattern
 
 
@@ -75,11 +74,26 @@ def test_saga_cancels_only_what_a_crashed_step_booked(
 @pytest.fixture
 def guide(queue: InlineQueue, tmp_path: Path) -> dict[str, Any]:
     """Execute the guide's snippets from top to bottom, and return their variables."""
-    page = (ROOT / "docs/guides/workflows.md").read_text()
+    pages = ("fan-out", "branches", "undo", "clean-up", "callbacks", "waits", "scans", "testing")
     module = tmp_path / "shop.py"
-    module.write_text("\n".join(re.findall(r"^```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)))
+    module.write_text(read_examples("workflows", *(f"workflows/{page}" for page in pages)))
     payments = Mock(**{"charge.return_value": "ch_1"})
     return runpy.run_path(str(module), {"payments": payments}, "shop")
+
+
+def test_guides_other_examples_run(tmp_path: Path) -> None:
+    pages = ("schedules", "approvals", "context", "idempotency", "start")
+    module = tmp_path / "shop.py"
+    module.write_text(read_examples("workflows", *(f"workflows/{page}" for page in pages)))
+    names = runpy.run_path(str(module), {"payments": Mock(**{"charge.return_value": "ch_1"})}, "shop")
+
+    launch = names["launch"].start()
+    launch.approve(names["sign_off"])
+
+    assert launch.result(names["open_shop"]) == "Open"
+    assert names["daily"].start().wait().status == "completed"
+    assert names["run"].result(names["record"]).endswith("wrote Invoice 10: 5")
+    assert names["run"].result(names["take_deposit"]) == "ch_1"
 
 
 def test_guides_own_test_passes(guide: dict[str, Any], queue: InlineQueue) -> None:

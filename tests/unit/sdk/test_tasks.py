@@ -3,7 +3,6 @@
 import asyncio
 import json
 import pickle
-import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -39,6 +38,7 @@ from runlane_sdk.protocol import build_failure
 from runlane_sdk.rest import parse_sse
 from runlane_sdk.steps import StepTask
 from runlane_sdk.testing import InlineQueue
+from tests.support.guides import read_examples
 from tests.support.paths import ROOT
 from tests.support.work import atomic_handlers, everyday_tasks
 
@@ -288,9 +288,8 @@ def test_task_in_a_class_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_examples_in_the_guide_run(runlane_queue: InlineQueue) -> None:
-    page = (ROOT / "docs/guides/work-queue.md").read_text()
     names: dict[str, Any] = {"__name__": "shop"}
-    exec("".join(re.findall(r"^```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)), names)  # noqa: S102
+    exec(read_examples("tasks", "tasks/atomic-effects"), names)  # noqa: S102
 
     names["bill"].enqueue("ada", 5)
 
@@ -298,6 +297,28 @@ def test_examples_in_the_guide_run(runlane_queue: InlineQueue) -> None:
     assert attempt.follow_ups == [("shop.send_letter", {"to": "ada", "copies": 1})]
     assert attempt.events == [("invoice.created", {"customer": "ada"})]
     assert attempt.writes[0][1][1:] == ["ada", 5]
+
+
+@pytest.mark.parametrize(
+    ("page", "name", "arguments"),
+    [
+        ("at-most-once", "charge", [8]),
+        ("context", "print_pages", [["one"]]),
+        ("names", "purge", []),
+        ("order", "post_entry", ["ada", 5]),
+        ("periodic", "send_newsletter", []),
+        ("retries", "fetch_rate", ["EUR"]),
+    ],
+)
+def test_opening_example_of_a_guide_runs(
+    runlane_queue: InlineQueue, page: str, name: str, arguments: list[object]
+) -> None:
+    names: dict[str, Any] = {"__name__": "shop"}
+    exec(read_examples(f"tasks/{page}"), names)  # noqa: S102
+
+    names[name].enqueue(*arguments).result()
+
+    assert runlane_queue.attempts[-1].kind.endswith(name)
 
 
 def test_variadic_arguments_keep_their_types(runlane_queue: InlineQueue) -> None:
