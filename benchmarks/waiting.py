@@ -1,4 +1,4 @@
-"""Waiting for the end of a load without disturbing it."""
+"""Pacing a load, and waiting for its end without disturbing it."""
 
 import asyncio
 import time
@@ -23,3 +23,14 @@ async def wait_until(condition: Callable[[], Awaitable[object]], began: float | 
     async with asyncio.timeout(TIMEOUT_S):
         while not await condition():  # noqa: ASYNC110  # Other processes do the work.
             await asyncio.sleep(max(MIN_POLL_S, RESOLUTION * (time.perf_counter() - began)))
+
+
+async def repeat(action: Callable[[], Awaitable[object]], count: int, at_once: int) -> None:
+    """Call an action `count` times, with `at_once` calls under way."""
+    turns = iter(range(count))
+
+    async def take_turns() -> None:
+        for _ in turns:
+            await action()
+
+    await asyncio.gather(*(take_turns() for _ in range(at_once)))

@@ -16,7 +16,7 @@ from temporalio.client import Client
 from benchmarks import docs, latency, publishing, registry, work_kinds
 from benchmarks.cost import Cost
 from benchmarks.installation import announce, describe_servers, open_installation
-from benchmarks.peers import chain
+from benchmarks.peers import chain, runs
 from benchmarks.peers import work_kinds as recovery_kinds
 from benchmarks.peers.contenders import Contender, Peer, Registry, WorkQueue, open_peer
 from benchmarks.peers.model import HELD_JOBS, RECOVERY_LIMIT_S, Comparison, System, Workload
@@ -45,7 +45,7 @@ The registry and pgqueuer have several, because they differ by less than a share
 WARM_UP: Final = 0.1
 """The size of the unmeasured load that begins the turn of each system, relative to a measured one."""
 LATENCY_JOBS: Final = 50
-PARTS: Final = ("throughput", "latency", "chain", "recovery")
+PARTS: Final = ("throughput", "latency", "chain", "runs", "recovery")
 
 Contenders = Mapping[System, Contender]
 
@@ -53,8 +53,8 @@ Contenders = Mapping[System, Contender]
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="bench-peers",
-        description="Compare Runlane with other queues. A run without options, or with just `--only chain`, "
-        "also updates the docs.",
+        description="Compare Runlane with other queues. A run without options, or with just `--only chain` "
+        "or `--only runs`, also updates the docs.",
     )
     systems, workloads = list(map(str, JOBS)), list(map(str, Workload))
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to run")
@@ -86,7 +86,7 @@ async def _open_contenders(
     contenders: dict[System, Contender] = {}
     for system in map(System, options.systems):
         if system is System.REGISTRY:
-            count = 1 if options.only == ["chain"] else _jobs(system, options.scale)
+            count = 1 if set(options.only) <= {"chain", "runs"} else _jobs(system, options.scale)
             targets = await registry.make_targets(pool, platform.workspace_id, count)
             client = await Client.connect(platform.settings.temporal_address)
             contenders[system] = Registry(platform, pool, http, client, targets)
@@ -137,6 +137,19 @@ async def _measure_chains(contenders: Contenders, options: argparse.Namespace, r
             results.chains.setdefault(system, []).append(cost)
             announce(f"Round {number} of {options.rounds}, {chain.LABELS[system]}: {cost.line()}")
     print(chain.table(asdict(results)))
+
+
+async def _measure_runs(contenders: Contenders, options: argparse.Namespace, results: Comparison) -> None:
+    for number in range(1, options.rounds + 1):
+        for system in filter(contenders.__contains__, runs.LABELS):
+            contender = contenders[system]
+            assert isinstance(contender, Registry | Peer)
+            async with contender.running(workers=1):
+                await contender.run_many(runs.WARM_UP_RUNS)
+                cost = await contender.run_many(round(runs.RUNS[system] * options.scale))
+            results.runs.setdefault(system, []).append(cost)
+            announce(f"Round {number} of {options.rounds}, runs of {runs.LABELS[system]}: {cost.line()}")
+    print(runs.table(asdict(results)))
 
 
 @asynccontextmanager
@@ -196,6 +209,8 @@ async def _compare(options: argparse.Namespace, results: Comparison) -> None:
             await _measure_latency(contenders, options, results)
         if "chain" in options.only:
             await _measure_chains(contenders, options, results)
+        if "runs" in options.only:
+            await _measure_runs(contenders, options, results)
         if "recovery" in options.only:
             await _measure_recovery(contenders, results)
         announce("Stopping")
@@ -206,6 +221,7 @@ def main() -> None:
     options = parser.parse_args()
     has_defaults = options == parser.parse_args([])
     has_chains = has_defaults or options == parser.parse_args(["--only", "chain"])
+    has_runs = has_defaults or options == parser.parse_args(["--only", "runs"])
     if options.smoke:
         options.rounds, options.scale = 1, 0.1
     results, is_complete = Comparison(_versions()), False
@@ -217,6 +233,10 @@ def main() -> None:
     if has_chains:
         chains = {name: asdict(results)[name] for name in ("versions", "servers", "chains")}
         publishing.save("chain", chains, is_complete=True)
+    if has_runs:
+        measured = {name: asdict(results)[name] for name in ("versions", "servers", "runs")}
+        publishing.save("runs", measured, is_complete=True)
+    if has_chains or has_runs:
         docs.regenerate()
 
 

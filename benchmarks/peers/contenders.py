@@ -5,7 +5,7 @@ import os
 import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Protocol
 from urllib.parse import urlsplit, urlunsplit
@@ -22,7 +22,7 @@ from benchmarks.cost import Cost, measure_cost, vacuum, wait_for_summaries, wait
 from benchmarks.peers.model import HELD_JOBS, System, Workload
 from benchmarks.peers.queues import application
 from benchmarks.peers.work_kinds import HOLD
-from benchmarks.waiting import wait_until
+from benchmarks.waiting import repeat, wait_until
 from benchmarks.work_kinds import NOOP
 from runlane.cli.platform import Platform
 from runlane.core import names
@@ -97,22 +97,29 @@ class Registry(_Runlane):
         return cost
 
     async def run_chains(self, count: int) -> Cost:
+        cost = await self._run_workflows(count, application.CHAIN_STEPS, at_once=1)
+        return replace(cost, jobs=count * application.CHAIN_STEPS)
+
+    async def run_many(self, count: int) -> Cost:
+        return await self._run_workflows(count, application.RUN_STEPS, application.RUNS_AT_ONCE)
+
+    async def _run_workflows(self, count: int, length: int, at_once: int) -> Cost:
         steps = {
-            f"s{n}": {"run": "task:bench.step", "needs": [f"s{n - 1}"] if n else []}
-            for n in range(application.CHAIN_STEPS)
+            f"s{n}": {"run": "task:bench.step", "needs": [f"s{n - 1}"] if n else []} for n in range(length)
         }
 
+        async def execute() -> None:
+            body = {"definition": {"name": "chain", "jobs": steps}}
+            response = await self.http.post("/v1/runs", json=body, timeout=60)
+            await wait_until(partial(self._wait_for_run, response.raise_for_status().json()["run_id"]))
+
         async def load() -> None:
-            for _ in range(count):
-                response = await self.http.post(
-                    "/v1/runs", json={"definition": {"name": "chain", "jobs": steps}}
-                )
-                await wait_until(partial(self._wait_for_run, response.raise_for_status().json()["run_id"]))
+            await repeat(execute, count, at_once)
             await wait_until_drained(self.pool)
 
         await wait_until(lambda: self.pool.fetchval("SELECT true FROM work_kinds WHERE name = 'bench.step'"))
         await wait_until_drained(self.pool)
-        return await measure_cost(self.pool, lambda: cpu.spent(self.platform.stack), count * len(steps), load)
+        return await measure_cost(self.pool, lambda: cpu.spent(self.platform.stack), count, load)
 
     async def _wait_for_run(self, run_id: str) -> bool:
         """Wait for a run's workflow, which must complete. Return False at once if it has not started."""
@@ -254,6 +261,10 @@ class Peer:
                 await self._request("chain", number, number + 1)
 
         return await measure_cost(self._pool, self._cpu, count * application.CHAIN_STEPS, load)
+
+    async def run_many(self, count: int) -> Cost:
+        load = partial(self._request, "runs", count, count + 1)
+        return await measure_cost(self._pool, self._cpu, count, load)
 
     async def latencies_ms(self, jobs: int) -> list[float]:
         await self._pool.execute("TRUNCATE starts")

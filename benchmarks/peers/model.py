@@ -62,6 +62,8 @@ class Comparison:
     servers: list[str] = field(default_factory=list)
     chains: dict[System, list[Cost]] = field(default_factory=dict)
     """By round. These are recorded separately, so that they can be measured alone."""
+    runs: dict[System, list[Cost]] = field(default_factory=dict)
+    """Likewise."""
 
     @classmethod
     def from_document(cls, document: Document) -> Self:

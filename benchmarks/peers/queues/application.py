@@ -26,6 +26,8 @@ EVENTS_PER_JOB: Final = 4
 POOL_SIZE: Final = 10
 HOLD_S: Final = 600
 CHAIN_STEPS: Final = 20
+RUN_STEPS: Final = 3
+RUNS_AT_ONCE: Final = 16
 
 SCHEMA: Final = """
 CREATE TABLE results (job bigint PRIMARY KEY, body jsonb NOT NULL);
@@ -61,7 +63,8 @@ INSERT INTO starts VALUES ($1, $2, $3) RETURNING NOT EXISTS (SELECT FROM starts 
 class Job(TypedDict):
     """`action` is `empty`, `write`, `record` (the start time) or `hold` (record it, and hang once).
 
-    DBOS and Temporal also have `chain`, a workflow of `CHAIN_STEPS` empty steps.
+    DBOS and Temporal also have `chain`, a workflow of `CHAIN_STEPS` empty steps, and `runs`, which is `number`
+    workflows of `RUN_STEPS` empty steps, `RUNS_AT_ONCE` at a time.
     """
 
     action: str
@@ -119,6 +122,6 @@ async def _produce(producer: Producer) -> None:
         request, began = orjson.loads(line), time.perf_counter()
         action, now = request["action"], time.time()
         await producer.enqueue([Job(action=action, number=n, sent_at=now) for n in range(*request["range"])])
-        if action in ("empty", "write", "chain"):
+        if action in ("empty", "write", "chain", "runs"):
             await wait_until(producer.is_idle, began)
         report_ready()

@@ -7,6 +7,7 @@ checkpoints it. A restarted worker keeps its executor ID, which DBOS needs in or
 import asyncio
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 import sqlalchemy
@@ -58,11 +59,15 @@ def _launch(name: str) -> None:
     )
 
     step = DBOS.step(name="step")(lambda: None)
+    run = DBOS.workflow(name="run")(lambda _: [step() for _ in range(application.RUN_STEPS)])
 
     def handle(job: Job) -> None:
         if job["action"] == "chain":
             for _ in range(application.CHAIN_STEPS):
                 step()
+        elif job["action"] == "runs":  # In new threads, they are not children of this workflow.
+            with ThreadPoolExecutor(application.RUNS_AT_ONCE) as threads:
+                list(threads.map(run, range(job["number"])))
         elif job["action"] == "write":
             with pool.connection() as conn:
                 conn.execute(write, {"1": job["number"]})

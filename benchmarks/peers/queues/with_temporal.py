@@ -15,12 +15,15 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from benchmarks.peers.queues.application import (
     CHAIN_STEPS,
+    RUN_STEPS,
+    RUNS_AT_ONCE,
     TEMPORAL_VARIABLE,
     Job,
     main,
     open_handler,
     report_ready,
 )
+from benchmarks.waiting import repeat
 
 TASK_QUEUE: Final = "bench-peer"
 JOBS_PER_WORKFLOW: Final = 50
@@ -47,17 +50,31 @@ class Jobs:
         )
 
 
+@workflow.defn
+class Run:
+    @workflow.run
+    async def run(self) -> None:
+        for _ in range(RUN_STEPS):
+            await workflow.execute_activity("step", start_to_close_timeout=timedelta(hours=1))
+
+
 class Producer:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._results: list[asyncio.Task[None]] = []
 
     async def enqueue(self, jobs: list[Job]) -> None:
+        if jobs and jobs[0]["action"] == "runs":
+            await repeat(self._execute_run, jobs[0]["number"], RUNS_AT_ONCE)
+            return
         for offset in range(0, len(jobs), JOBS_PER_WORKFLOW):
             handle = await self._client.start_workflow(
                 Jobs.run, jobs[offset : offset + JOBS_PER_WORKFLOW], id=str(uuid4()), task_queue=TASK_QUEUE
             )
             self._results.append(asyncio.create_task(handle.result()))
+
+    async def _execute_run(self) -> None:
+        await self._client.execute_workflow(Run.run, id=str(uuid4()), task_queue=TASK_QUEUE)
 
     async def is_idle(self) -> bool:
         await asyncio.gather(*self._results)
@@ -82,7 +99,7 @@ async def work(_name: str) -> None:
     worker = Worker(
         await Client.connect(os.environ[TEMPORAL_VARIABLE]),
         task_queue=TASK_QUEUE,
-        workflows=[Jobs],
+        workflows=[Jobs, Run],
         activities=[run_job, run_step],
         workflow_runner=UnsandboxedWorkflowRunner(),
     )

@@ -1,0 +1,85 @@
+"""Runs a second, and the CPU of one run, with many short workflows under way. A cost's `jobs` are runs."""
+
+import math
+from statistics import median
+from typing import Final
+
+from benchmarks.cost import Cost
+from benchmarks.peers.model import System
+from benchmarks.peers.queues.application import RUN_STEPS
+from benchmarks.publishing import Document, describe_origin, markdown_table
+
+LABELS: Final = {System.REGISTRY: "Runlane", System.TEMPORAL: "Temporal alone", System.DBOS: "DBOS"}
+RUNS: Final = {System.REGISTRY: 100, System.TEMPORAL: 150, System.DBOS: 300}
+"""The runs of one turn."""
+WARM_UP_RUNS: Final = 16
+MAX_RATIO: Final = 3.3
+"""The target for a run's CPU, in multiples of a plain Temporal workflow's."""
+
+MAX_CORES_PER_REPLICA: Final = 0.7
+FACTORS: Final = (10, 100)
+_SERVERS: Final = {"postgres": "PostgreSQL", "temporal": "Temporal"}
+_PROCESSES: Final = {"core": "Core worker", "lanes": "Lanes process", "work": "Queue worker", "api": "API"}
+
+
+def _read_rounds(document: Document) -> dict[System, list[Cost]]:
+    return {System(system): [Cost(**cost) for cost in rounds] for system, rounds in document["runs"].items()}
+
+
+def _get_rate(costs: list[Cost]) -> float:
+    return median(cost.jobs_per_s for cost in costs)
+
+
+def _get_cpu_ms(costs: list[Cost]) -> float:
+    return median(cost.cpu_ms_per_job for cost in costs)
+
+
+def _compare(document: Document, title: str) -> str:
+    rounds = _read_rounds(document)
+    rows = [
+        ["Runs per second", *(f"{_get_rate(costs):.1f}" for costs in rounds.values())],
+        ["CPU per run", *(f"{_get_cpu_ms(costs):.0f} ms" for costs in rounds.values())],
+    ]
+    return markdown_table([title, *(LABELS[system] for system in rounds)], rows)
+
+
+def headline(document: Document) -> str:
+    return _compare(document, "{cores} cores, `{commit}`".format(**document["origin"]))
+
+
+def table(document: Document) -> str:
+    """Format the medians of the rounds."""
+    rounds = _read_rounds(document)
+    text = _compare(document, f"{RUN_STEPS} empty steps")
+    if {System.REGISTRY, System.TEMPORAL} <= rounds.keys():
+        ratio = _get_cpu_ms(rounds[System.REGISTRY]) / _get_cpu_ms(rounds[System.TEMPORAL])
+        text += f"\n\nA run takes {ratio:.2f} times the CPU of Temporal alone. The target is at most {MAX_RATIO}."
+    return text
+
+
+def section(document: Document) -> str:
+    return f"{table(document)}\n\n{describe_origin(document)}\nServers: {', '.join(document['servers'])}."
+
+
+def projection(document: Document) -> str:
+    """Format each process's measured CPU per run, and what it would need for multiples of the measured rate."""
+    costs = _read_rounds(document)[System.REGISTRY]
+    rate = _get_rate(costs)
+    rows = []
+    for name, label in (_SERVERS | _PROCESSES).items():
+        cpu_s = median(cost.cpu_s[name] / cost.jobs for cost in costs)
+        needs = [_describe_need(name, cpu_s * rate * factor) for factor in FACTORS]
+        rows.append([label, f"{1000 * cpu_s:.0f} ms", f"{1 / cpu_s:.0f}", *needs])
+    header = [
+        f"At {rate:.1f} runs a second",
+        "CPU per run, measured",
+        "Runs a second that fill a core, calculated",
+        *(f"For {rate * factor:,.0f} a second, calculated" for factor in FACTORS),
+    ]
+    return f"{markdown_table(header, rows)}\n\n{describe_origin(document)}"
+
+
+def _describe_need(process: str, cores: float) -> str:
+    if process in _SERVERS:
+        return f"{cores:.1f} cores"
+    return f"{math.ceil(cores / MAX_CORES_PER_REPLICA)} × 1 core"
