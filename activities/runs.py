@@ -205,16 +205,13 @@ class RunActivities:
             async with self._transaction() as conn:
                 owner = run_service.RunOwner(request.owner, call.started_at)
                 batches = _to_batches_view((await run_service.adopt_run(conn, run_id, owner)).orphans)
+        is_nudged = call.is_nudged and not call.started_at
         async with self._transaction() as conn:
-            run = await advance.advance_run(conn, request)
+            run = await advance.advance_run(conn, request, is_nudged=is_nudged)
             if run.is_superseded:
                 return RunView(run.status, is_superseded=True)
-            if call.is_nudged and not call.started_at:
-                await run_service.clear_nudge(conn, run_id, workflow_id)
-                if any(step.is_scan for step in run.steps):
-                    batches = _to_batches_view(
-                        *await run_service.find_late_batches(conn, run_id, workflow_id)
-                    )
+            if is_nudged and any(step.is_scan for step in run.steps):
+                batches = _to_batches_view(*await run_service.find_late_batches(conn, run_id, workflow_id))
         view = await self._to_run_view(call, run, batches)
         ended = [step for step in view.steps if step.status in STEPS.terminal and step.step_id in call.rows]
         view.ended_rows = [step.step_id for step in ended if await _end_row(step, view.counts)]

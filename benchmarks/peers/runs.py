@@ -53,7 +53,9 @@ def table(document: Document) -> str:
     text = _compare(document, f"{RUN_STEPS} empty steps")
     if {System.REGISTRY, System.TEMPORAL} <= rounds.keys():
         ratio = _get_cpu_ms(rounds[System.REGISTRY]) / _get_cpu_ms(rounds[System.TEMPORAL])
-        text += f"\n\nA run takes {ratio:.2f} times the CPU of Temporal alone. The target is at most {MAX_RATIO}."
+        text += (
+            f"\n\nA run takes {ratio:.2f} times the CPU of Temporal alone. The target is at most {MAX_RATIO}."
+        )
     return text
 
 
@@ -62,7 +64,7 @@ def section(document: Document) -> str:
 
 
 def projection(document: Document) -> str:
-    """Format each process's measured CPU per run, and what it would need for multiples of the measured rate."""
+    """Format each process's CPU per run, and what it would need for multiples of the measured rate."""
     costs = _read_rounds(document)[System.REGISTRY]
     rate = _get_rate(costs)
     rows = []

@@ -89,7 +89,7 @@ async def _relay(pool: Pool, client: Client, settings: Settings, stop: asyncio.E
     async def step() -> bool | timedelta:
         result = await relay_once(pool, client, settings.dispatch_limits, settings.browser_url)
         health.report_progress("commands")
-        return result.done > 0 or (result.has_open and POLL_INTERVAL)
+        return result.has_open and (result.done > 0 or POLL_INTERVAL)
 
     await run_on_notify(pool, names.COMMANDS_CHANNEL, step, IDLE_POLL_INTERVAL, stop)
 

@@ -6,22 +6,21 @@ at once.
 """
 
 import asyncio
+import random
+import time
 from datetime import timedelta
 from functools import partial
 from typing import Final
-from uuid import UUID
 
 import structlog
 
-from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.backoff import pause
-from runlane.db import parking
 from runlane.db.connection import Connection, Pool
 from runlane.db.listener import run_on_notify
 from runlane.inventory.projects import membership
-from runlane.registry.jobs import task_jobs
-from runlane.registry.runs import bulk, cancel, operations
+from runlane.registry.jobs import watched_steps
+from runlane.registry.runs import bulk, operations, task_steps
 from runlane.registry.runs import events as run_events
 
 log = structlog.get_logger(__name__)
@@ -36,6 +35,11 @@ TASK_POLL_INTERVAL: Final = timedelta(milliseconds=500)
 CHANGED_STEP_DELAY: Final = timedelta(milliseconds=100)
 """A step that has just changed may have more jobs than one pass handles."""
 LOCKED_STEP_DELAY: Final = timedelta(milliseconds=20)
+LINGER_PER_RUN: Final = timedelta(milliseconds=15)
+MAX_LINGER: Final = timedelta(milliseconds=150)
+"""While several runs are under way, a pass first waits for more changes, so that they share a batch."""
+REVIEW_INTERVAL: Final = timedelta(minutes=5)
+"""Circumstances can change and change back between two polls, so all steps are also reviewed this often."""
 
 
 async def run_operations(pool: Pool, stop: asyncio.Event) -> None:
@@ -64,31 +68,49 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
 
 
 async def run_task_steps(pool: Pool, stop: asyncio.Event) -> None:
-    clock, warnings_due = asyncio.get_running_loop().time, 0.0
+    await run_on_notify(pool, names.TASK_STEPS_CHANNEL, TaskStepLoop(pool).run_pass, POLL_INTERVAL, stop)
 
-    async def step() -> bool | timedelta:
-        nonlocal warnings_due
-        async with pool.acquire() as conn:
-            if (steps := await task_jobs.find_steps(conn)) is None:
-                return False
-            is_complete = all([await _advance_task_step(conn, *each) for each in steps])
-            if clock() >= warnings_due:
-                warnings_due = clock() + TASK_POLL_INTERVAL.total_seconds()
-                await task_jobs.update_warnings(conn)
-        if not is_complete:
+
+class TaskStepLoop:
+    """Advances the task steps that have changed. See `watched_steps`."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self._linger = timedelta(0)
+        self._poll_due = 0.0
+        self._review_due = 0.0
+        self._circumstances = ""
+        """As of the latest review of all steps."""
+
+    async def run_pass(self) -> timedelta:
+        """Return the time until the next pass, unless a notification comes first."""
+        # The jitter keeps one replica from always being first.
+        await asyncio.sleep(self._linger.total_seconds() * random.uniform(0.5, 1.5))  # noqa: S311
+        async with self._pool.acquire() as conn:
+            if time.monotonic() < self._poll_due:
+                return await self._advance(conn, with_starts=False)
+            self._poll_due = time.monotonic() + TASK_POLL_INTERVAL.total_seconds()
+            return await self._poll(conn)
+
+    async def _poll(self, conn: Connection) -> timedelta:
+        overview = await watched_steps.get_overview(conn)
+        self._linger = min(MAX_LINGER, LINGER_PER_RUN * max(0, overview.watched_runs - 1))
+        is_outdated = overview.circumstances != self._circumstances or time.monotonic() >= self._review_due
+        needs_review = overview.has_steps and is_outdated
+        if needs_review and await watched_steps.review_all(conn):
+            self._circumstances = overview.circumstances
+            self._review_due = time.monotonic() + REVIEW_INTERVAL.total_seconds()
+        if not overview.has_changes and not needs_review:
+            return TASK_POLL_INTERVAL if overview.has_steps else POLL_INTERVAL
+        delay = await self._advance(conn, with_starts=True)
+        await watched_steps.review_changed(conn)
+        return delay
+
+    async def _advance(self, conn: Connection, *, with_starts: bool) -> timedelta:
+        batches = await watched_steps.find_batches(conn, with_starts=with_starts)
+        if not all([await task_steps.advance_steps(conn, batch) for batch in batches]):
             return LOCKED_STEP_DELAY
-        return CHANGED_STEP_DELAY if steps else TASK_POLL_INTERVAL
-
-    await run_on_notify(pool, names.TASK_STEPS_CHANNEL, step, POLL_INTERVAL, stop)
-
-
-async def _advance_task_step(conn: Connection, run_id: UUID, step_id: str) -> bool:
-    """Return False if the step was locked."""
-    async with parking.isolate(conn, task_jobs.LOOP, f"{run_id}/{step_id}") as outcome:
-        cancelled = await task_jobs.advance_step(conn, run_id, step_id)
-        for each in cancelled or ():
-            await cancel.cancel_jobs(conn, each.workspace_id, each.job_ids, AuditContext(reason=each.reason))
-    return outcome.is_parked or cancelled is not None
+        return CHANGED_STEP_DELAY if batches else TASK_POLL_INTERVAL
 
 
 async def run_projects(pool: Pool, stop: asyncio.Event) -> None:

@@ -63,8 +63,8 @@ INSERT INTO starts VALUES ($1, $2, $3) RETURNING NOT EXISTS (SELECT FROM starts 
 class Job(TypedDict):
     """`action` is `empty`, `write`, `record` (the start time) or `hold` (record it, and hang once).
 
-    DBOS and Temporal also have `chain`, a workflow of `CHAIN_STEPS` empty steps, and `runs`, which is `number`
-    workflows of `RUN_STEPS` empty steps, `RUNS_AT_ONCE` at a time.
+    DBOS and Temporal also have `chain`, a workflow of `CHAIN_STEPS` empty steps, and `runs`, which is
+    `number` workflows of `RUN_STEPS` empty steps, `RUNS_AT_ONCE` at a time.
     """
 
     action: str

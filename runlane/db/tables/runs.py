@@ -146,7 +146,9 @@ run_steps = table(
     nullable("key_seed", sa.Uuid),  # The earlier run whose idempotency keys the step keeps.
     nullable("received", JSONB),  # The value that was sent to a `receive` step.
     nullable("settlement", sa.Text),  # Who settled an owed undo, and why.
+    required("is_watched", sa.Boolean, default="true"),  # See `runlane.registry.jobs.watched_steps`.
     sa.PrimaryKeyConstraint("run_id", "step_id"),
+    index("run_steps_watched", "run_id", where="task IS NOT NULL AND status = 'running' AND is_watched"),
     unique("workspace_id", "run_id", "step_id"),
     index("run_steps_tasks", "run_id", where="task IS NOT NULL AND status = 'running'"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),

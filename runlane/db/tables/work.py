@@ -15,6 +15,12 @@ from runlane.db.tables.base import (
     workspace_id,
 )
 
+ITEM_VERSION = "2 * attempt - (lease_expires_at IS NOT NULL)::int + failures + (ended_at IS NOT NULL)::int"
+"""SQL for a number that grows whenever an attempt of a step's item starts or ends, or the item ends."""
+
+# The planner expects an equality to match few rows. For `>` it would expect a third, and read the table.
+IS_UNSEEN = f"label LIKE 'run/%' AND sign({ITEM_VERSION} - seen_version) = 1"
+
 # The scheduling state of a work item. The row remains after the item is archived.
 work_items = table(
     "work_items",
@@ -50,7 +56,9 @@ work_items = table(
     # Attempts that did not start, or whose handler raised `Skip` or `PermanentError`.
     required("attempts_without_effect", sa.Integer, default="0"),
     nullable("held_limits", ARRAY(sa.Text)),  # The limits toward which the latest claim counts while it runs.
+    nullable("seen_version", sa.Integer, default="0"),  # See `runlane.work.changes`.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
+    index("work_items_unseen", "id", where=IS_UNSEEN),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
     index("work_items_label", "workspace_id, label, id", where="label IS NOT NULL"),
     index("work_items_list", "workspace_id, status, id"),

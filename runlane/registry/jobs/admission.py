@@ -290,11 +290,6 @@ WHERE $resolves_one_name AND a.created_at <= $scope_as_of
 ORDER BY a.id
 LIMIT $chunk_size"""
 
-_ONCE: Final = """
-SELECT $run_id::uuid AS subject_id, NULL AS target_id, NULL AS asset_id, NULL AS service_id,
-       NULL AS network_id, '{}'::jsonb AS spec
-"""
-
 # `spec.subject` becomes the task's argument. See the models in `runlane_sdk.models`.
 _TASK_SUBJECTS: Final = {
     "host": f"""
@@ -447,7 +442,8 @@ async def _fetch_subjects(
     if step["condition"] == Condition.UNDO:
         return await undo_jobs.fetch_subjects(conn, step, CHUNK_SIZE)
     if tool is None and not step["for_each"]:
-        return list(await query.fetch_records(conn, _ONCE, run_id=step["run_id"])), True
+        no_host = dict.fromkeys(("target_id", "asset_id", "service_id", "network_id"))
+        return [no_host | {"subject_id": step["run_id"], "spec": {}}], True
     if tool is None and step["for_each"] not in INVENTORY_SUBJECTS:
         return await elements.fetch_elements(conn, step, CHUNK_SIZE)
     sql, params = await _choose_statement(conn, step, tool)

@@ -3,32 +3,32 @@
 
 An item is inserted in the transaction that links it to its job, so a job never has two. Copying compares the
 two tables and keeps no cursor, so it misses nothing. It happens outside the workflow, whose history therefore
-does not grow with the number of jobs.
+does not grow with the number of jobs. `watched_steps` finds the steps to compare.
 
 Source: `docs/adr/0043-run-tasks-as-steps.md`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import func, select, update
+from sqlalchemy import select
 
 from runlane.core import names
 from runlane.core.errors import Invalid
-from runlane.db import commands, parking, query
+from runlane.db import parking, query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.db.tables import jobs, parked_units, run_steps, work_items
+from runlane.db.tables import jobs, work_items
 from runlane.registry.jobs import task_arguments
 from runlane.registry.jobs.step_counts import count_step_jobs
 from runlane.registry.jobs.workflow_jobs import TASK_FAILED, JobEnding, copy_attempts, end_jobs, start_jobs
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
+from runlane.registry.lifecycle.metrics import record_task_jobs
 from runlane.registry.lifecycle.states import TASK_SKIPPED, JobStatus, StepStatus
 from runlane.registry.policies.pauses import is_paused_sql
 from runlane.work.enqueue import enqueue
-from runlane.work.queries import ITEM_WARNING
 from runlane.work.states import SKIPPED, WorkStatus
 from runlane_sdk.step_graph import SKIPPED_AFTER_EFFECT, Condition, Step, exceeds_tolerance
 
@@ -39,16 +39,17 @@ STOP_WAIT_S: Final = 7
 """A cancelled task has five seconds to clean up. Its run starts no other task until it has stopped."""
 
 LOOP: Final = parking.Loop("task steps")
-_WARNINGS_LOOP: Final = parking.Loop("step warnings")
-_IS_DUE: Final = parking.is_due_sql(LOOP, "s.run_id || '/' || s.step_id")
 
-_IS_RUNNING: Final = f"s.task IS NOT NULL AND s.status = '{StepStatus.RUNNING}'"
+IS_RUNNING: Final = f"s.task IS NOT NULL AND s.status = '{StepStatus.RUNNING}'"
 _IN_STEP: Final = f"j.run_id = s.run_id AND j.step_id = s.step_id AND j.{LIVE_JOB}"
+
+HAS_NEW_OUTCOME: Final = "(w.ended_at IS NOT NULL OR w.failures > j.failures)"
+HAS_NEW_START: Final = "w.attempt > j.attempt"
+"""SQL conditions: the item `w` is ahead of its unfinished job `j`."""
 
 _CHANGED: Final = f"""
 FROM jobs j, {lookup_sql("work_items", "workspace_id = j.workspace_id AND id = j.work_item_id")} w
-WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL
-  AND (w.ended_at IS NOT NULL OR w.attempt > j.attempt OR w.failures > j.failures)"""
+WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL AND ({HAS_NEW_OUTCOME} OR {HAS_NEW_START})"""
 
 # A step with `fail_fast` lets no item wait for its task's concurrency limit. A worker would claim it as soon
 # as the previous one had failed.
@@ -58,10 +59,12 @@ _FREE_WITHIN_LIMIT: Final = f"""CASE WHEN s.fail_fast THEN (
     WHERE k.name = s.task AND rule ->> 'per' IS NULL AND rule ->> 'per_key' IS DISTINCT FROM 'true'
   ) - (SELECT count(*) FROM jobs j WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL) END"""
 
-_FREE: Final = f"""CASE WHEN {is_paused_sql("s.workspace_id", "s.run_id", "'workflow'")} OR EXISTS (
-    SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.status = '{JobStatus.CANCELLED}'
-      AND j.completed_at > statement_timestamp() - interval '{STOP_WAIT_S} s' AND j.step_id <> s.step_id
-      AND (SELECT attempt > 0 FROM work_items WHERE workspace_id = j.workspace_id AND id = j.work_item_id))
+AWAITS_STOP: Final = f"""EXISTS (
+  SELECT FROM jobs j WHERE j.run_id = s.run_id AND j.status = '{JobStatus.CANCELLED}'
+    AND j.completed_at > statement_timestamp() - interval '{STOP_WAIT_S} s' AND j.step_id <> s.step_id
+    AND (SELECT attempt > 0 FROM work_items WHERE workspace_id = j.workspace_id AND id = j.work_item_id))"""
+
+_FREE: Final = f"""CASE WHEN {is_paused_sql("s.workspace_id", "s.run_id", "'workflow'")} OR {AWAITS_STOP}
   THEN 0 ELSE least({_FREE_WITHIN_LIMIT}, {MAX_WAITING} - (
     SELECT count(*) FROM jobs j WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL AND j.status = {PENDING}))
   END"""
@@ -70,24 +73,28 @@ _NOT_ENQUEUED: Final = f"""
 FROM jobs j WHERE {_IN_STEP} AND j.dispatch_id IS NULL AND j.work_item_id IS NULL
 ORDER BY j.priority, j.created_at, j.id"""
 
-# Index: run_steps_tasks. The random order keeps concurrent processes on different steps.
-_OPEN_STEPS: Final = f"""
-SELECT s.run_id, s.step_id, {_IS_DUE} AS is_due,
-  EXISTS (SELECT {_CHANGED}) OR (SELECT {_FREE} > 0 {_NOT_ENQUEUED} LIMIT 1) IS TRUE AS has_work
-FROM run_steps s WHERE {_IS_RUNNING} ORDER BY random()
-"""
+CAN_ENQUEUE: Final = f"(SELECT {_FREE} > 0 {_NOT_ENQUEUED} LIMIT 1) IS TRUE"
+
+# The subqueries hide the lengths of the arrays. PostgreSQL would otherwise plan each small batch anew, which
+# costs more than running it.
+_KEYS: Final = "unnest((SELECT $run_ids::uuid[]), (SELECT $step_ids::text[])) AS k (run_id, step_id)"
+_STEPS: Final = f"{_KEYS} CROSS JOIN {lookup_sql('run_steps', 'run_id = k.run_id AND step_id = k.step_id')} s"
 
 # The lock on the run keeps a cancellation from missing an item that is being enqueued.
-_LOCK_STEP: Final = f"""
-SELECT s.*, h.hops FROM run_steps s JOIN job_histories h ON h.id = s.run_id
-WHERE s.run_id = $1 AND s.step_id = $2 AND {_IS_RUNNING}
-FOR SHARE OF h SKIP LOCKED FOR NO KEY UPDATE OF s SKIP LOCKED
+_LOCK_STEPS: Final = f"""
+SELECT s.*,
+  EXISTS (SELECT FROM jobs j WHERE {_IN_STEP} AND j.work_item_id IS NOT NULL {AS_LOOKUP}) AS has_items,
+  EXISTS (SELECT {_NOT_ENQUEUED} {AS_LOOKUP}) AS lacks_items
+FROM {_KEYS}, LATERAL (
+  SELECT s.*, h.hops FROM run_steps s JOIN job_histories h ON h.id = s.run_id
+  WHERE s.run_id = k.run_id AND s.step_id = k.step_id AND {IS_RUNNING}
+  FOR SHARE OF h SKIP LOCKED FOR NO KEY UPDATE OF s SKIP LOCKED) s
 """
 
 _LOCK_CHANGED: Final = f"""
-SELECT c.*, coalesce(d.result, a.details -> 'result')::text AS result,
+SELECT s.run_id, s.step_id, c.*, coalesce(d.result, a.details -> 'result')::text AS result,
   coalesce(d.last_error, a.details ->> 'last_error', c.reason) AS error
-FROM run_steps s CROSS JOIN LATERAL (
+FROM {_STEPS} CROSS JOIN LATERAL (
   SELECT j.id, j.work_item_id, j.attempt > 0 AS is_started, w.status, w.attempt, w.failures, w.reason,
     w.reason = '{SKIPPED}' AND w.attempt > w.attempts_without_effect AND EXISTS (
       SELECT FROM run_needs n JOIN run_steps u USING (run_id, step_id)
@@ -97,18 +104,19 @@ LEFT JOIN
   {lookup_sql("work_item_details", "(workspace_id, item_id) = (s.workspace_id, c.work_item_id)")} d ON true
 LEFT JOIN
   {lookup_sql("work_item_archive", "(workspace_id, item_id) = (s.workspace_id, c.work_item_id)")} a ON true
-WHERE s.run_id = $1 AND s.step_id = $2
 """
 
 _LOCK_NEXT: Final = f"""
-SELECT n.* FROM run_steps s, LATERAL (SELECT {_FREE} AS free {AS_LOOKUP}) f, LATERAL (
+SELECT s.run_id, s.step_id, n.* FROM {_STEPS}, LATERAL (SELECT {_FREE} AS free {AS_LOOKUP}) f, LATERAL (
   SELECT j.id, j.subject_id, j.spec {_NOT_ENQUEUED} LIMIT greatest(f.free, 0) FOR UPDATE OF j SKIP LOCKED) n
-WHERE s.run_id = $1 AND s.step_id = $2
 """
 
-_COUNT_LIVE: Final = f"""
-SELECT count(*) FROM (SELECT FROM jobs WHERE run_id = $1 AND step_id = $2 AND {LIVE_JOB} LIMIT $3) j
+_FINISHED: Final = f"""
+SELECT k.* FROM {_KEYS} WHERE NOT EXISTS (
+  SELECT FROM jobs WHERE run_id = k.run_id AND step_id = k.step_id AND {LIVE_JOB} {AS_LOOKUP})
 """
+
+_WATCH: Final = "UPDATE run_steps SET is_watched = true WHERE run_id = $1 AND step_id = $2 AND NOT is_watched"
 
 _LINK: Final = """
 UPDATE jobs SET work_item_id = u.item_id FROM unnest($1::uuid[], $2::uuid[]) AS u (id, item_id)
@@ -136,77 +144,80 @@ WHERE id = ANY ($1::uuid[]) AND (
   WHERE workspace_id = j.workspace_id AND id = j.work_item_id)
 """
 
-_OLDEST_ITEM: Final = (
-    select(jobs.c.work_item_id)
-    .filter_by(run_id=run_steps.c.run_id, step_id=run_steps.c.step_id, completed_at=None)
-    .where(jobs.c.work_item_id.is_not(None))
-    .order_by(jobs.c.id)
-    .limit(1)
-    .correlate(run_steps)
-    .scalar_subquery()
-)
-_ITEM_WARNING: Final = (
-    select(ITEM_WARNING)
-    .where(work_items.c.workspace_id == run_steps.c.workspace_id, work_items.c.id == _OLDEST_ITEM)
-    .correlate(run_steps)
-    .scalar_subquery()
-)
-_PARKED_WARNING: Final = (
-    select(query.inline("An internal error holds up this step. `runlane doctor` shows it."))
-    .where(parked_units.c.loop == query.inline(LOOP.name), parked_units.c.expires_at > func.now())
-    .where(parked_units.c.unit == func.concat(run_steps.c.run_id, query.inline("/"), run_steps.c.step_id))
-    .correlate(run_steps)
-    .scalar_subquery()
-)
-_WARNING: Final = func.coalesce(_PARKED_WARNING, _ITEM_WARNING)
-_WITH_NEW_WARNING: Final = select(run_steps.c.run_id, run_steps.c.step_id).where(
-    run_steps.c.task.is_not(None),
-    run_steps.c.status == query.inline(StepStatus.RUNNING),
-    run_steps.c.warning.is_distinct_from(_WARNING),
-)
+
+class StepKey(NamedTuple):
+    run_id: UUID
+    step_id: str
+
+    def __str__(self) -> str:
+        return f"{self.run_id}/{self.step_id}"
+
+    @classmethod
+    def of(cls, row: Record) -> "StepKey":
+        return cls(row["run_id"], row["step_id"])
 
 
 @dataclass(frozen=True, slots=True)
 class Cancellation:
-    """Locked jobs that the caller of `advance_step` must cancel."""
+    """Locked jobs that the caller of `update_jobs` must cancel."""
 
     workspace_id: UUID
     job_ids: list[UUID]
     reason: str
 
 
-async def find_steps(conn: Connection) -> list[tuple[UUID, str]] | None:
-    """Return the run and step ids of the task steps that are out of date, or None if none is running."""
-    if not (rows := await conn.fetch(_OPEN_STEPS)):
-        return None
-    return [(row["run_id"], row["step_id"]) for row in rows if row["has_work"] and row["is_due"]]
+async def _fetch_by_step(
+    conn: Connection, statement: str, keys: Collection[StepKey]
+) -> dict[StepKey, list[Record]]:
+    found: dict[StepKey, list[Record]] = {}
+    if keys:
+        for row in await query.fetch_records(conn, statement, **query.arrays(keys, "run_ids", "step_ids")):
+            found.setdefault(StepKey.of(row), []).append(row)
+    return found
 
 
-async def update_warnings(conn: Connection) -> None:
-    """Store why running task steps cannot proceed, and nudge the workflows of those where it has changed.
-
-    Each step has its own transaction. A locked one is left for the next call.
-    """
-    for run_id, step_id in await query.fetch_records(conn, _WITH_NEW_WARNING):
-        async with parking.isolate(conn, _WARNINGS_LOOP, f"{run_id}/{step_id}"):
-            if await conn.fetchrow(_LOCK_STEP, run_id, step_id):
-                store = update(run_steps).filter_by(run_id=run_id, step_id=step_id).values(warning=_WARNING)
-                await query.execute(conn, store)
-                await commands.nudge_nowait(conn, [names.run_workflow_id(run_id)])
+async def lock_steps(conn: Connection, keys: Collection[StepKey]) -> dict[StepKey, Record]:
+    """Lock running task steps and return their rows, without those that are locked or have ended."""
+    return {key: rows[0] for key, rows in (await _fetch_by_step(conn, _LOCK_STEPS, keys)).items()}
 
 
-async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> list[Cancellation] | None:
-    """Copy the outcomes of a step's items to their jobs, and enqueue items for its next jobs. Idempotent.
+async def find_finished(conn: Connection, keys: Collection[StepKey]) -> set[StepKey]:
+    """Return those of the steps that have no unfinished job."""
+    return set(await _fetch_by_step(conn, _FINISHED, keys))
 
-    The workflow is nudged when the last job has ended.
+
+async def watch(conn: Connection, key: StepKey) -> None:
+    """Have the lanes process look at a step again. The caller has locked the step or its run."""
+    await conn.execute(_WATCH, *key)
+
+
+async def update_jobs(conn: Connection, steps: Mapping[StepKey, Record]) -> list[Cancellation]:
+    """Copy the outcomes of items to their jobs, and enqueue items for the next jobs. Idempotent.
+
+    `steps` is the result of `lock_steps`.
 
     Returns:
-        The jobs whose items an operator has cancelled, and those that `fail_fast` stops. None if the step is
-        locked or has ended.
+        The jobs whose items an operator has cancelled, and those that `fail_fast` stops.
     """
-    if not (step := await conn.fetchrow(_LOCK_STEP, run_id, step_id)):
-        return None
-    changed = await conn.fetch(_LOCK_CHANGED, run_id, step_id)
+    changed = await _fetch_by_step(conn, _LOCK_CHANGED, [key for key in steps if steps[key]["has_items"]])
+    await _copy_outcomes(conn, [row for rows in changed.values() for row in rows])
+    unfilled = [
+        key for key, step in steps.items() if step["lacks_items"] and not await _is_failing_fast(conn, step)
+    ]
+    for key, due in (await _fetch_by_step(conn, _LOCK_NEXT, unfilled)).items():
+        await _enqueue_or_fail(conn, steps[key], due)
+    cancellations = []
+    for key, step in steps.items():
+        workspace_id = step["workspace_id"]
+        if cancelled := [row["id"] for row in changed.get(key, ()) if _is_cancelled(row)]:
+            cancellations.append(Cancellation(workspace_id, cancelled, "Its work item was cancelled."))
+        if await _is_failing_fast(conn, step):  # Enqueuing can fail jobs too.
+            _, waiting = await lock_live_jobs(conn, workspace_id, *key)
+            cancellations.append(Cancellation(workspace_id, waiting, "The step exceeded its tolerance."))
+    return cancellations
+
+
+async def _copy_outcomes(conn: Connection, changed: Sequence[Record]) -> None:
     endings = {row["id"]: ending for row in changed if (ending := _find_ending(row))}
     retried = {row["id"] for row in changed if row["attempt"] > 1 or row["failures"]}
     started = {row["id"] for row in changed if row["attempt"] and not row["is_started"]}
@@ -214,20 +225,11 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> list[Can
     await copy_attempts(conn, list(retried))
     await end_jobs(conn, list(endings.values()))
     await mark_unknown_outcomes(conn, [job_id for job_id, ending in endings.items() if ending.reason])
-    cancellations = []
-    if cancelled := [
-        row["id"] for row in changed if row["status"] == WorkStatus.CANCELLED and row["reason"] != SKIPPED
-    ]:
-        cancellations.append(Cancellation(step["workspace_id"], cancelled, "Its work item was cancelled."))
-    if not await _is_failing_fast(conn, step) and (due := await conn.fetch(_LOCK_NEXT, run_id, step_id)):
-        await _enqueue_or_fail(conn, step, due)
-    if await _is_failing_fast(conn, step):  # Enqueuing can fail jobs too.
-        _, waiting = await lock_live_jobs(conn, step["workspace_id"], run_id, step_id)
-        cancellations.append(Cancellation(step["workspace_id"], waiting, "The step exceeded its tolerance."))
-    to_cancel = sum(len(each.job_ids) for each in cancellations)
-    if await conn.fetchval(_COUNT_LIVE, run_id, step_id, to_cancel + 1) <= to_cancel:
-        await commands.nudge_nowait(conn, [names.run_workflow_id(run_id)])
-    return cancellations
+    record_task_jobs("ended", len(endings))
+
+
+def _is_cancelled(item: Record) -> bool:
+    return bool(item["status"] == WorkStatus.CANCELLED and item["reason"] != SKIPPED)
 
 
 async def _is_failing_fast(conn: Connection, row: Record) -> bool:
@@ -313,3 +315,4 @@ async def _enqueue(conn: Connection, step: Record, due: Sequence[Record]) -> Non
     if items:
         results = await enqueue(conn, step["workspace_id"], list(items.values()))
         await conn.execute(_LINK, list(items), [each.id for each in results])
+        record_task_jobs("enqueued", len(items))

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from datetime import timedelta
 from itertools import product
-from typing import Final
+from typing import Final, Literal
 
 from prometheus_client import Counter, Histogram
 from prometheus_client.core import GaugeMetricFamily
@@ -31,6 +31,9 @@ _ATTEMPT_SECONDS: Final = Histogram(
     "Time from the claim of a job to the arrival of its result.",
     ["category"],
     buckets=DURATION_BUCKETS_S,
+)
+_TASK_JOBS: Final = Counter(
+    "runlane_task_jobs_total", "Jobs of task steps that got their work item, or its outcome.", ["change"]
 )
 
 # Indexes: job_histories_open, jobs_live, workers_live.
@@ -65,6 +68,10 @@ def initialize_job_metrics() -> None:
 
 def record_run_end(status: RunStatus, duration: timedelta) -> None:
     _RUN_SECONDS.labels(status).observe(duration.total_seconds())
+
+
+def record_task_jobs(change: Literal["enqueued", "ended"], count: int) -> None:
+    _TASK_JOBS.labels(change).inc(count)
 
 
 def record_attempts(category: str, outcome: Outcome, durations: Sequence[timedelta | None]) -> None:

@@ -10,16 +10,18 @@ from dataclasses import dataclass, field
 from typing import Final
 from uuid import UUID
 
+from runlane.core import names
 from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.containment import containing_sql
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
-from runlane.registry.jobs import admission, dispatch
+from runlane.registry.jobs import admission, dispatch, task_jobs
+from runlane.registry.jobs.task_jobs import StepKey
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, advance_control_job
 from runlane.registry.lifecycle.states import RUNS, RunStatus, StepStatus
 from runlane.registry.policies.pauses import is_paused_sql
-from runlane.registry.runs import cancel, service
+from runlane.registry.runs import cancel, service, task_steps
 from runlane.registry.runs.lookups import load_steps
 from runlane_sdk.step_graph import (
     WORKFLOW_TOOLSET,
@@ -48,7 +50,7 @@ WHERE p.workspace_id = (SELECT workspace_id FROM job_histories WHERE id = $1) AN
 ORDER BY p.due_at LIMIT $2
 """
 
-_WARNING: Final = "SELECT warning FROM run_steps WHERE run_id = $1 AND step_id = $2"
+_TASK_STATE: Final = "SELECT warning, is_watched FROM run_steps WHERE run_id = $1 AND step_id = $2"
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,10 +93,11 @@ async def find_pending_matches(conn: Connection, run_id: UUID, limit: int) -> li
     return await query.fetch_values(conn, _PENDING_MATCHES, run_id, limit)
 
 
-async def advance_run(conn: Connection, request: AdvanceRequest) -> AdvanceResult:
+async def advance_run(conn: Connection, request: AdvanceRequest, *, is_nudged: bool = False) -> AdvanceResult:
     """Make every change to a run's steps that is possible now, and return the new state. Idempotent.
 
     A step that starts gets its first chunk of jobs. If `is_admitted` stays False, the caller adds the rest.
+    A task step also gets its first work items. With `is_nudged`, the run's nudge is marked as handled.
 
     Tasks and the report of an ended run must see the exposures of the scans before them. So in a run that
     scans, no task starts and the run does not end while a changed host waits to be matched.
@@ -108,8 +111,16 @@ async def advance_run(conn: Connection, request: AdvanceRequest) -> AdvanceResul
     result = AdvanceResult(
         run["workspace_id"], RunStatus(run["status"]), steps, run["owner"] != request.owner
     )
-    if not result.is_superseded and result.status not in RUNS.terminal:
+    if result.is_superseded:
+        return result
+    if result.status not in RUNS.terminal:
         await _Advance(conn, request, run, result).run()
+    if is_nudged:
+        await service.clear_nudge(conn, request.run_id, names.run_workflow_id(request.run_id))
+    # This comes last, because it nudges the run again if a step's jobs end without items.
+    waited = {step.step_id for step in steps if step.task and step.status is StepStatus.WAITING}
+    started = [step for step in result.steps if step.step_id in waited and step.status is StepStatus.RUNNING]
+    await task_steps.advance_steps(conn, [StepKey(request.run_id, step.step_id) for step in started])
     return result
 
 
@@ -214,7 +225,10 @@ class _Advance:
             result.blocked_reasons.append("paused")
             result.deadlines.append(Deadline("Wait until the pause ends", dispatch.PAUSED_RECHECK_S))
         elif step.task:
-            if warning := await conn.fetchval(_WARNING, self._run_id, step_id):
+            ((warning, is_watched),) = await conn.fetch(_TASK_STATE, self._run_id, step_id)
+            if not is_watched:  # The nudge may be for a job that was rerun or cancelled, or a pause's end.
+                await task_jobs.watch(conn, StepKey(self._run_id, step_id))
+            if warning:
                 result.blocked_reasons.append(f"task {step.task}: {warning}")
         elif not (job := await advance_control_job(conn, self._run_id, step_id)):
             return True

@@ -22,7 +22,6 @@ from runlane.maintenance import recovery
 from runlane.maintenance.model import SweepPart
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.fleet.presence import handle_lost_workers
-from runlane.registry.jobs import task_jobs
 from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
 from runlane.registry.runs.advance import AdvanceRequest, advance_run
 from runlane.registry.runs.cancel import cancel_run
@@ -41,7 +40,7 @@ from tests.support.guards import commit, list_rows, list_subjects, race, sql, su
 from tests.support.registry.dispatched_run import OWNER, RunShape, dispatched_run
 from tests.support.registry.single_batch import SingleBatch
 from tests.support.registry.sweep_harness import SweepHarness
-from tests.support.registry.task_steps import CLAIM, KINDS, echo
+from tests.support.registry.task_steps import CLAIM, KINDS, advance_changed_steps, echo
 from tests.support.scanner.scan_host import FakeResult, enroll
 from tests.support.work.work_queue_harness import QueueHarness
 
@@ -260,8 +259,7 @@ async def test_each_task_job_follows_its_own_item(
         """Do one pass of the workflow and of the loop for task steps, and claim the due items."""
         async with pool.acquire() as conn, conn.transaction():
             await advance_run(conn, AdvanceRequest(run_id, OWNER.workflow_run_id, drained=list(drained)))
-            for step in await task_jobs.find_steps(conn) or ():
-                await backlogs._advance_task_step(conn, *step)
+            await advance_changed_steps(conn)
             return [each.ref for each in await claim_items(conn, CLAIM)]
 
     await queue.complete(*await advance(), result=list(range(12)))

@@ -21,7 +21,7 @@ from runlane.db.parking import Loop
 from runlane.maintenance import recovery
 from runlane.registry.automation import firings
 from runlane.registry.definitions.service import read_definition
-from runlane.registry.jobs import admission, task_jobs
+from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import service, shards
 from runlane.registry.runs.advance import AdvanceRequest, advance_run
@@ -46,7 +46,7 @@ from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.registry.single_batch import SingleBatch
 from tests.support.registry.sweep_harness import SweepHarness
-from tests.support.registry.task_steps import KINDS, echo
+from tests.support.registry.task_steps import KINDS, advance_step, echo
 from tests.support.work.work_queue_harness import QueueHarness
 
 pytestmark = pytest.mark.integration
@@ -194,7 +194,7 @@ async def task_run(pool: Pool, workspace_id: UUID) -> UUID:
 
 
 async def test_task_job_gets_one_item_and_none_while_it_is_locked(pool: Pool, task_run: UUID) -> None:
-    advance = partial(task_jobs.advance_step, run_id=task_run, step_id="only")
+    advance = partial(advance_step, run_id=task_run, step_id="only")
 
     for table in TABLES:
         await race(pool, sql(f"SELECT FROM {table} FOR NO KEY UPDATE"), advance)
@@ -205,11 +205,11 @@ async def test_task_job_gets_one_item_and_none_while_it_is_locked(pool: Pool, ta
 
 
 async def test_task_job_ends_together_with_its_event(pool: Pool, workspace_id: UUID, task_run: UUID) -> None:
-    await commit(pool, partial(task_jobs.advance_step, run_id=task_run, step_id="only"))
+    await commit(pool, partial(advance_step, run_id=task_run, step_id="only"))
     await QueueHarness(pool, workspace_id).cancel(await pool.fetchval("SELECT id FROM work_items"))
 
     async with pool.acquire() as conn, unchanged(pool, "jobs"), crash_after_event("job.cancelled"):
-        await backlogs._advance_task_step(conn, task_run, "only")
+        await advance_step(conn, task_run, "only")
 
 
 async def test_dispatch_waits_for_a_takeover_and_then_gets_nothing(pool: Pool, batch: SingleBatch) -> None:

@@ -41,7 +41,7 @@ from runlane.processes.queue_worker import _sweep_forever
 from runlane.registry.automation.registrations import Registrar
 from runlane.registry.fleet.polls import WorkerPoll, record_polls
 from runlane.registry.fleet.presence import disconnect_silent
-from runlane.registry.jobs import task_jobs
+from runlane.registry.jobs import watched_steps
 from runlane.registry.runs import operations as run_operations
 from runlane.registry.runs.cancel import create_operation
 from runlane.registry.runs.queries import RunFilter
@@ -61,7 +61,7 @@ from tests.support.databases import Database
 from tests.support.factories import insert_pending_run, insert_target, insert_workspace
 from tests.support.health import run_check
 from tests.support.registry.sweep_harness import open_sweep_harness
-from tests.support.registry.task_steps import KINDS, echo
+from tests.support.registry.task_steps import KINDS, advance_changed_steps, echo
 from tests.support.registry.triggers import save
 from tests.support.waiting import until
 from tests.support.work.work_queue_harness import QueueHarness, item
@@ -150,8 +150,7 @@ async def task_steps(site: Site) -> Case:
 
     async def run_pass() -> None:
         async with site.pool.acquire() as conn:
-            for step in await task_jobs.find_steps(conn) or []:
-                assert await backlogs._advance_task_step(conn, *step)
+            await advance_changed_steps(conn)
 
     return Case(run_pass, "work_items", runs[0], "jobs WHERE work_item_id IS NULL")
 
@@ -322,7 +321,7 @@ async def step_warnings(site: Site) -> Case:
     runs = [await site.start(echo()) for _ in range(3)]
     await site.pool.execute("UPDATE run_steps SET warning = 'outdated'")
     waiting = "run_steps WHERE warning = 'outdated'"
-    return Case(partial(site.call, task_jobs.update_warnings), "run_steps", runs[0], waiting)
+    return Case(partial(site.call, watched_steps.review_all), "run_steps", runs[0], waiting)
 
 
 async def workflow_registrations(site: Site) -> Case:
@@ -418,7 +417,7 @@ async def test_parked_step_tells_its_run(site: Site) -> None:
     async with site.poison(case.table, case.bad):
         await case.run_pass()
 
-    await site.call(task_jobs.update_warnings)
+    await site.call(watched_steps.review_all)
 
     warned = "SELECT array_agg(run_id::text) FROM run_steps WHERE warning ~ 'internal error'"
     assert await site.pool.fetchval(warned) == [case.bad]

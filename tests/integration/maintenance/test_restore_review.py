@@ -12,7 +12,6 @@ from runlane.db.connection import Pool
 from runlane.maintenance.restore import hold_work, release_work
 from runlane.maintenance.restore_review import discard_waiting, list_waiting
 from runlane.registry.automation.firings import fire_now
-from runlane.registry.jobs import task_jobs
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.triggers import enqueue_scheduled
@@ -20,7 +19,7 @@ from runlane_sdk.kinds import Payload, WorkKind
 from tests.support.api_harness import Caller
 from tests.support.bus.delivery_harness import UNREACHABLE_URL, cancelled, open_delivery_harness
 from tests.support.cli import Terminal
-from tests.support.registry.task_steps import KINDS, echo
+from tests.support.registry.task_steps import KINDS, advance_step, echo
 from tests.support.registry.triggers import save
 from tests.support.work.work_queue_harness import QueueHarness, another_workspace, item
 
@@ -57,7 +56,7 @@ async def test_discarded_orders_are_neither_paid_nor_undone_and_new_ones_stay(
     await place_orders(caller, pool, "ada", "ada", "ada", "ada")
     run_id = await pool.fetchval("SELECT id FROM job_histories")
     async with pool.acquire() as conn, conn.transaction():
-        await task_jobs.advance_step(conn, run_id, "pay")
+        await advance_step(conn, run_id, "pay")
         await hold_work(conn)
     await place_orders(caller, pool, "bob")
 

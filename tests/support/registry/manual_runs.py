@@ -7,19 +7,18 @@ from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
 
-from runlane.bridge.bus.audit import AuditContext
-from runlane.registry.jobs import task_jobs
 from runlane.registry.runs import service, task_functions
 from runlane.registry.runs.advance import AdvanceRequest, advance_run
-from runlane.registry.runs.cancel import cancel_jobs
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.model import ClaimedItem
 from runlane_sdk.arguments import ResultRef
 from runlane_sdk.steps import add_results
 from tests.support.api_harness import Caller
-from tests.support.registry.task_steps import CLAIM, Runs, echo, read_key
+from tests.support.registry.task_steps import CLAIM, Runs, advance_changed_steps, echo, read_key
 from tests.support.work.work_queue_harness import QueueHarness
+
+_IS_NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
 
 
 class Flow:
@@ -52,11 +51,8 @@ class Flow:
             )
             await service.adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
             await advance_run(conn, AdvanceRequest(run_id, "test"))
-            while steps := await task_jobs.find_steps(conn):
-                for step in steps:
-                    for each in await task_jobs.advance_step(conn, *step) or ():
-                        await cancel_jobs(conn, each.workspace_id, each.job_ids, AuditContext())
-                await advance_run(conn, AdvanceRequest(run_id, "test"))
+            while await advance_changed_steps(conn) or await conn.fetchval(_IS_NUDGED, run_id):
+                await advance_run(conn, AdvanceRequest(run_id, "test"), is_nudged=True)
 
     async def claim(self, slots: int = 100) -> list[ClaimedItem]:
         await self.advance()

@@ -10,9 +10,12 @@ from uuid import UUID
 
 from lanes.tasks.backlogs import run_task_steps
 from runlane.core.backoff import pause
+from runlane.db.connection import Connection
 from runlane.registry.definitions.model import Definition, parse_definition
-from runlane.registry.jobs.task_jobs import advance_step
+from runlane.registry.jobs import watched_steps
+from runlane.registry.jobs.task_jobs import StepKey
 from runlane.registry.runs import task_functions
+from runlane.registry.runs.task_steps import advance_steps
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
@@ -89,6 +92,19 @@ class Runs:
         target_id, hosts = await self.api.add_target(self.caller, domain), [f"{x}.{domain}" for x in labels]
         await self.api.pool.execute(_INSERT_HOSTS, self.caller.workspace_id, target_id, hosts)
         await self.api.pool.execute(LOCATE_FINDINGS)
+
+
+async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> None:
+    await advance_steps(conn, [StepKey(run_id, step_id)])
+
+
+async def advance_changed_steps(conn: Connection) -> bool:
+    """Do one pass of the loop for task steps, and return whether a step had changed."""
+    batches = await watched_steps.find_batches(conn)
+    for batch in batches:
+        assert await advance_steps(conn, batch)
+    await watched_steps.review_changed(conn)
+    return bool(batches)
 
 
 async def read_key(runs: Runs, item_id: UUID) -> str:

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import pytest
 
-from runlane.registry.jobs.task_jobs import update_warnings
+from runlane.registry.jobs.watched_steps import review_all
 from runlane.registry.runs.waits import Wait
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.manual_runs import Flow
@@ -124,5 +124,5 @@ async def test_task_without_a_worker_waits_for_a_repair(flow: Flow) -> None:
     await flow.advance()
     async with flow.runs.api.pool.acquire() as conn:
         await conn.execute("UPDATE work_kinds SET live_until = now() - interval '1 hour'")
-        await update_warnings(conn)
+        await review_all(conn)
     assert await read_waits(flow) == {"worker", "repair"}

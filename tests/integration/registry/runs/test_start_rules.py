@@ -12,12 +12,11 @@ import pytest_asyncio
 
 from lanes.tasks.triggers import start_triggered
 from runlane.maintenance.recovery import reschedule_commands
-from runlane.registry.jobs import task_jobs
 from runlane.work.applications import register_kinds
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.run_harness import RunHarness
-from tests.support.registry.task_steps import KINDS, Runs, echo, fake_queue_worker, lanes
+from tests.support.registry.task_steps import KINDS, Runs, advance_step, echo, fake_queue_worker, lanes
 from tests.support.registry.triggers import save
 
 pytestmark = pytest.mark.integration
@@ -195,7 +194,7 @@ async def test_policies_for_scans_do_not_hold_back_a_task(
 
     reasons = (await idle.caller.http.get(f"/v1/runs/{run_id}/pending-reasons")).json()
     async with idle.api.pool.acquire() as conn, conn.transaction():
-        await task_jobs.advance_step(conn, UUID(run_id), "a")
+        await advance_step(conn, UUID(run_id), "a")
 
     assert reasons["steps"][0]["groups"][0]["explanation"]["reason"] == (
         "in_line" if items else "toolset_paused"

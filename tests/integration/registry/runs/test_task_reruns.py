@@ -13,14 +13,13 @@ import pytest_asyncio
 from runlane.alerts.messages.model import EventSummary
 from runlane.alerts.messages.service import describe_events
 from runlane.registry.automation.timeouts import fail_run
-from runlane.registry.jobs import task_jobs
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef, WorkClaimRequest
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.sweep_jobs import completed
-from tests.support.registry.task_steps import KINDS, Runs, echo, fake_queue_worker, lanes
+from tests.support.registry.task_steps import KINDS, Runs, advance_step, echo, fake_queue_worker, lanes
 from tests.support.work.work_queue_harness import QueueHarness
 
 pytestmark = pytest.mark.integration
@@ -58,7 +57,7 @@ async def claim(runs: Runs, run_id: str, step_id: str, slots: int) -> list[Claim
         "fake", {"general": slots}, {each.name: timedelta(minutes=5) for each in KINDS}
     )
     async with runs.api.pool.acquire() as conn, conn.transaction():
-        await task_jobs.advance_step(conn, UUID(run_id), step_id)
+        await advance_step(conn, UUID(run_id), step_id)
         return [item.ref for item in await claim_items(conn, request)]
 
 

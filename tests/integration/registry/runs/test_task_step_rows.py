@@ -69,6 +69,8 @@ async def claim(harness: RunHarness) -> ClaimRef:
     await harness.until("SELECT true FROM work_items WHERE status = 'runnable'")
     request = WorkClaimRequest("test", {"general": 1}, {each.name: timedelta(minutes=5) for each in KINDS})
     async with harness.pool.acquire() as conn, conn.transaction():
+        # A claim would skip an item that the loop is marking as seen. A real worker tries again.
+        await conn.execute("SELECT FROM work_items WHERE status = 'runnable' FOR NO KEY UPDATE")
         return (await claim_items(conn, request))[0].ref
 
 

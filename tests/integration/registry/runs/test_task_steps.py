@@ -16,7 +16,7 @@ from runlane.work.applications import mark_stopped, register_kinds
 from runlane_sdk import Client
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.registry.run_harness import RunHarness
-from tests.support.registry.task_steps import KINDS, Runs, echo, fake_queue_worker, lanes
+from tests.support.registry.task_steps import KINDS, Runs, advance_step, echo, fake_queue_worker, lanes
 from tests.support.waiting import WAIT_S, until
 from tests.support.work import step_tasks
 from tests.support.work.work_runner_harness import queue_worker
@@ -104,7 +104,7 @@ async def test_only_a_declared_input_replaces_a_default(idle: Runs) -> None:
     for inputs in (None, {"value": "integer"}):
         run_id = UUID((await start(inputs, value=7)).json()["run_id"])
         async with idle.api.pool.acquire() as conn, conn.transaction():
-            await task_jobs.advance_step(conn, run_id, "a")
+            await advance_step(conn, run_id, "a")
 
     payloads = "SELECT jsonb_agg(payload ORDER BY item_id) FROM work_item_details"
     assert await idle.harness.value(payloads) == [{}, {"value": 7}]
@@ -163,7 +163,7 @@ async def test_concurrent_passes_enqueue_each_job_once_and_none_while_paused(idl
 
     async def advance() -> object:
         async with idle.api.pool.acquire() as conn, conn.transaction():
-            await task_jobs.advance_step(conn, UUID(run_id), "a")
+            await advance_step(conn, UUID(run_id), "a")
         return await idle.harness.value("SELECT count(*) FROM work_items WHERE ended_at IS NULL")
 
     await idle.post(f"runs/{run_id}/pause")

@@ -1,0 +1,228 @@
+"""The loop for task steps reads only the steps that have changed, and misses no change of one that waits."""
+
+from datetime import timedelta
+from unittest.mock import Mock
+from uuid import UUID
+
+import pytest
+
+from lanes.tasks import backlogs
+from runlane.db import parking, query
+from runlane.registry.jobs import task_jobs, watched_steps
+from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.runs.task_steps import advance_steps
+from runlane.work.applications import register_kinds
+from runlane.work.changes import UNSEEN_ITEMS, mark_seen
+from runlane.work.claims import claim_items
+from runlane.work.leases import record_refusal, release_leases
+from runlane.work.model import ClaimRef
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.query_plans import count_rows_read, plan
+from tests.support.registry.manual_runs import Flow
+from tests.support.registry.task_steps import CLAIM, KINDS, Runs, echo
+
+EACH = {"run": "task:steps.echo", "for_each": "list"}
+
+
+class Site(Flow):
+    """A run whose changes only the real loop notices."""
+
+    def __init__(self, runs: Runs) -> None:
+        super().__init__(runs)
+        self.pool = runs.api.pool
+        self.loop = backlogs.TaskStepLoop(self.pool)
+
+    async def settle(self) -> None:
+        """Poll until every step only waits."""
+        for _ in range(3):
+            await self.loop.run_pass()
+        async with self.pool.acquire() as conn:
+            assert await parking.list_parked(conn) == []
+            assert not (await watched_steps.get_overview(conn)).has_changes
+
+    async def take(self) -> list[ClaimRef]:
+        async with self.pool.acquire() as conn, conn.transaction():
+            return [item.ref for item in await claim_items(conn, CLAIM)]
+
+    async def handle_nudge(self) -> None:
+        async with self.pool.acquire() as conn, conn.transaction():
+            await advance_run(conn, AdvanceRequest(UUID(self.id), "test"), is_nudged=True)
+
+    async def read(self, selection: str) -> object:
+        await self.settle()
+        return await self.pool.fetchval(f"SELECT {selection}")
+
+
+@pytest.fixture
+async def site(api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch) -> Site:
+    monkeypatch.setattr(backlogs, "TASK_POLL_INTERVAL", timedelta(0))
+    monkeypatch.setattr(watched_steps, "MIN_REVIEW_AGE", timedelta(0))
+    async with api.pool.acquire() as conn, conn.transaction():
+        await register_kinds(conn, KINDS, "fake")
+        await conn.execute("UPDATE work_kinds SET live_until = 'infinity'")
+    return Site(Runs(api, caller, Mock()))
+
+
+async def test_queued_running_and_backed_off_steps_are_not_read(site: Site) -> None:
+    await site.start(a=echo(), b=echo(), c=echo(), d=echo())
+    await site.settle()
+    await site.queue.fail(*(await site.take())[:2], transient=True, delay=timedelta(hours=1))
+    await site.start(a=echo(), b=echo())
+    await site.settle()
+
+    for table in ("run_steps", "jobs", "work_items"):
+        assert await count_rows_read(site.pool, table, watched_steps._OUT_OF_DATE, True) == 0
+    for statement in ((watched_steps._OUT_OF_DATE, True), query.to_sql(watched_steps._OVERVIEW)):
+        explained = await plan(site.pool, *statement)
+        assert "work_items_unseen" in explained
+        assert "run_steps_watched" in explained
+
+
+async def test_job_of_a_waiting_step_follows_each_change_of_its_item(site: Site) -> None:
+    job = "(status, attempt, failures) FROM jobs"
+    await site.start(a=echo())
+    assert await site.read(job) == ("pending", 0, 0)
+
+    refs = await site.take()
+    assert await site.read(job) == ("in_progress", 1, 0)
+    await site.queue.fail(*refs, transient=True, delay=timedelta(0))
+    assert await site.read(job) == ("in_progress", 1, 1)
+    refs = await site.take()
+    assert await site.read(job) == ("in_progress", 2, 1)
+    await site.queue.complete(*refs)
+    assert await site.read(job) == ("completed", 2, 1)
+
+
+async def test_item_that_ends_while_it_is_marked_as_seen_is_still_copied(site: Site) -> None:
+    await site.start(a=echo())
+    await site.settle()
+    refs = await site.take()
+    seen = await site.pool.fetch(f"SELECT * FROM {UNSEEN_ITEMS} w")  # noqa: S608
+
+    await site.queue.complete(*refs)
+    async with site.pool.acquire() as conn:
+        await mark_seen(conn, seen)
+
+    assert await site.read("status FROM jobs") == "completed"
+
+
+@pytest.mark.parametrize("table", ["job_histories", "run_steps", "jobs", "work_items"])
+async def test_change_outlasts_a_lock(site: Site, table: str) -> None:
+    await site.start(a=echo())
+    await site.settle()
+    await site.queue.complete(*await site.take())
+
+    async with site.pool.acquire() as conn, conn.transaction():
+        await conn.execute(f"SELECT FROM {table} FOR NO KEY UPDATE")
+        await site.loop.run_pass()
+
+    assert await site.read("status FROM jobs") == "completed"
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        ("UPDATE work_kinds SET live_until = $1::text::timestamptz", "No running worker has this task"),
+        ("UPDATE work_items SET lease_expires_at = $1::text::timestamptz", "has stopped responding"),
+    ],
+)
+async def test_waiting_step_gains_and_loses_its_warning(site: Site, change: str, warning: str) -> None:
+    await site.start(a=echo())
+    await site.settle()
+    if "lease" in change:
+        await site.take()
+        await site.settle()
+
+    await site.pool.execute(change, "2020-01-01Z")
+    async with site.pool.acquire() as conn, conn.transaction():
+        await conn.execute("SELECT FROM run_steps FOR NO KEY UPDATE")
+        await site.loop.run_pass()
+    assert warning in str(await site.read("warning FROM run_steps"))
+    await site.pool.execute(change, "2100-01-01Z")
+    assert await site.read("warning FROM run_steps") is None
+
+
+async def test_waiting_step_is_warned_when_its_worker_refuses_the_item(site: Site) -> None:
+    await site.start(a=echo())
+    await site.settle()
+    (ref,) = await site.take()
+    await site.settle()
+
+    async with site.pool.acquire() as conn, conn.transaction():
+        await release_leases(conn, [ref], has_started=False)
+        await record_refusal(conn, ref, "unknown field")
+
+    assert "can parse this payload" in str(await site.read("warning FROM run_steps"))
+
+
+async def test_paused_step_waits_unwatched_and_gets_its_item_afterwards(site: Site) -> None:
+    await site.start(a=echo())
+    await site.runs.post(f"runs/{site.id}/pause", reason="test")
+    assert await site.read("count(*) FROM work_items") == 0
+
+    await site.runs.post(f"runs/{site.id}/resume")
+
+    assert await site.read("count(*) FROM work_items") == 1
+
+
+async def test_full_step_waits_unwatched_until_it_has_room(site: Site) -> None:
+    items = "count(work_item_id) FROM jobs WHERE step_id = 'each'"
+    await site.start(list(range(task_jobs.MAX_WAITING + 2)), each=EACH)
+    await site.advance()
+    assert await site.read(items) == task_jobs.MAX_WAITING
+
+    job_id = await site.read("id FROM jobs WHERE status = 'pending' AND work_item_id IS NOT NULL")
+    await site.runs.post(f"jobs/{job_id}/cancel", reason="test")
+    await site.handle_nudge()
+    assert await site.read(items) == task_jobs.MAX_WAITING + 1
+
+    await site.take()
+    assert await site.read(items) == task_jobs.MAX_WAITING + 2
+
+
+async def test_step_stays_watched_until_a_cancelled_task_has_stopped(site: Site) -> None:
+    await site.start(a=echo(), b=echo("a", when="always"))
+    await site.claim()
+    await site.runs.post(f"runs/{site.id}/cancel", reason="test")
+    await site.handle_nudge()
+    await site.loop.run_pass()
+    assert await site.take() == []
+
+    await site.pool.execute("UPDATE jobs SET completed_at = completed_at - interval '1 min'")
+
+    assert await site.read("count(*) FROM work_items") == 2
+
+
+async def test_workflow_enqueues_the_first_items_of_the_step_that_it_starts(site: Site) -> None:
+    await site.start(a=echo(), b=echo("a"))
+    await site.complete()
+    await site.settle()
+
+    await site.handle_nudge()
+
+    assert len(await site.take()) == 1
+
+
+async def test_run_is_nudged_again_if_a_new_step_ends_without_an_item(site: Site) -> None:
+    await site.start(a=echo(), b=echo("a"))
+    await site.complete()
+    await site.settle()
+    await site.pool.execute("DELETE FROM work_kinds; DELETE FROM commands")
+
+    await site.handle_nudge()
+
+    assert await site.pool.fetchval("SELECT status FROM jobs WHERE step_id = 'b'") == "failed"
+    assert await site.pool.fetchval("SELECT array_agg(kind) FROM commands") == ["nudge"]
+
+
+async def test_replica_takes_the_steps_of_a_batch_that_another_has_not_locked(site: Site) -> None:
+    for _ in range(3):
+        await site.start(a=echo())
+
+    async with site.pool.acquire() as first, site.pool.acquire() as second, first.transaction():
+        (batch,) = await watched_steps.find_batches(first)
+        assert await advance_steps(first, batch[:1])
+        assert not await advance_steps(second, batch)
+        assert await second.fetchval("SELECT count(*) FROM work_items") == 2
+
+    assert await site.read("count(*) FROM work_items") == 3
