@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from runlane.telemetry.logs import configure
-from tests.chaos import bus_report, ledger, neighbours_run, recovery_run, work_run
+from tests.chaos import bus_report, ledger, neighbours_run, recovery_run, replicas_run, work_run
 from tests.chaos.bus_run import BusOutcome, BusPlan, open_bus_run
 from tests.chaos.containers import open_engine
 from tests.chaos.registry_run import Outcome, Plan, RegistryChaosRun
@@ -141,6 +141,25 @@ def _run_neighbours() -> int:
         )
 
 
+async def _run_replicas(runs: int) -> int:
+    configure("console", "error")
+    with tempfile.TemporaryDirectory(prefix="runlane-replicas-", ignore_cleanup_errors=True) as folder:
+        async with open_cluster(Path(folder) / "temporal") as cluster:
+            settings = {"RUNLANE_TEMPORAL_ADDRESS": cluster.address}
+            outcome = await replicas_run.run_replicas(Path(folder) / "state", runs, settings)
+    print(f"{runs} runs in {outcome.seconds:.0f} s; {outcome.open_at_loss} were open at the loss")
+    checks = {
+        f"each step committed once: {dict(outcome.endings)}": outcome.endings == {"completed abc": runs}
+    }
+    for process, counts in outcome.work.items():
+        share = outcome.get_smaller_share(process)
+        text = f"smaller share of {process} {share:.0%} ≥ {replicas_run.MIN_SHARE:.0%}: {counts}"
+        checks[text] = share >= replicas_run.MIN_SHARE
+    for text, holds in checks.items():
+        print("ok  " if holds else "MISS", text)
+    return 0 if all(checks.values()) else 1
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make chaos", description=__doc__)
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(3)), help="default: random")
@@ -160,12 +179,22 @@ def main() -> int:
         "--recovery", nargs="*", choices=recovery_run.FAILURES, help="run only the partial failures, or some"
     )
     parser.add_argument("--neighbours", action="store_true", help="run a hostile workspace beside another")
+    parser.add_argument(
+        "--replicas",
+        type=int,
+        nargs="?",
+        const=replicas_run.RUNS,
+        metavar="RUNS",
+        help="run task steps on two replicas of each process, and kill one of each",
+    )
     arguments = parser.parse_args()
     os.environ.update({**WHEELS, **os.environ})
     if arguments.recovery is not None:
         return 0 if _run_recovery(arguments.recovery or recovery_run.FAILURES) else 1
     if arguments.neighbours:
         return _run_neighbours()
+    if arguments.replicas:
+        return asyncio.run(_run_replicas(arguments.replicas))
     if arguments.times:
         return _print_times(arguments.samples)
     if arguments.work:

@@ -36,6 +36,12 @@ def once() -> str:
     return _work(None)
 
 
+@task(name="chaos.record", max_attempts=20, backoff=timedelta(seconds=1))
+def record() -> None:
+    step = current_step()
+    current_context().commit(_COMMIT, [str(step.run_id), step.step_id, None, None, {}])
+
+
 @task(name="chaos.undo", max_attempts=20, backoff=timedelta(seconds=1))
 def undo(result: str | None) -> str:
     if result is None:
