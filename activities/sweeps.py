@@ -37,7 +37,7 @@ from runlane.inventory.sources import service as sources
 from runlane.knowledge.documents import maintenance as knowledge
 from runlane.knowledge.exposures import service as exposures
 from runlane.knowledge.feeds import service as feeds
-from runlane.maintenance import compaction, purge, recovery, retention, workers, workflow_health
+from runlane.maintenance import compaction, purge, recovery, retention, thin_runs, workers, workflow_health
 from runlane.maintenance.model import SWEEPS, SweepConfig, SweepCounts, SweepPart
 from runlane.registry.automation import firings
 from runlane.registry.jobs import finalization, staging
@@ -129,6 +129,7 @@ class SweepActivities:
             SweepPart.OLD_RUNS: singly(
                 partial(compaction.find_expired_runs, days=periods.jobs_days), compaction.prune_runs
             ),
+            SweepPart.THIN_RUNS: singly(thin_runs.find_runs, thin_runs.thin_runs),
             SweepPart.RUN_OUTCOMES: singly(compaction.find_finished_runs, compaction.save_outcomes),
             SweepPart.ROUTINE_JOBS: paged(
                 compaction.find_routine_jobs, compaction.compact_jobs, days=periods.routine_jobs_days

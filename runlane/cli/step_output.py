@@ -75,7 +75,9 @@ def print_logs(client: ApiClient, run_id: str, query: Query, *, follow: bool, as
             break
         query = {**query, "since": (datetime.fromisoformat(str(first["as_of"])) - _LATE_WRITES).isoformat()}
         time.sleep(POLL_S)
-    if printer.is_empty:
+    if printer.is_empty and client.get(f"/v1/runs/{run_id}")["thinned_at"]:
+        note("The logs of this run are past their retention period.")
+    elif printer.is_empty:
         note("No matching task has logged anything. For the output of a scan, use `runlane job tail`.")
 
 

@@ -12,11 +12,11 @@ other target contained the asset then.
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import bindparam, func, select, text
+from sqlalchemy import Subquery, bindparam, func, select, text
 
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.query import Condition
-from runlane.db.tables import assets, targets
+from runlane.db.tables import assets, job_histories, run_targets, targets
 
 _OWNER: Final = targets.alias("owner")
 
@@ -50,6 +50,14 @@ def of_run_targets(run_id: UUID) -> Condition:
     """Build a condition on `assets` for those that a run selected."""
     ids = text(f"ARRAY(SELECT a.id FROM {run_assets_sql(':run_id')} a)")
     return assets.c.id == func.any(ids.bindparams(bindparam("run_id", run_id, unique=True)))
+
+
+def select_target_ids(workspace_id: UUID, run_id: UUID) -> Subquery:
+    """Build a subquery with the `target_id` of each target of a run, also if the run is thin."""
+    rows = select(run_targets.c.target_id).filter_by(workspace_id=workspace_id, run_id=run_id)
+    run = job_histories.c
+    folded = select(func.unnest(run.target_ids)).where(run.workspace_id == workspace_id, run.id == run_id)
+    return rows.union_all(folded).subquery()
 
 
 def domain_sql(workspace: str, network: str, name: str) -> str:

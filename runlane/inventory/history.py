@@ -263,24 +263,33 @@ SELECT coalesce((SELECT max(o.observed_at) FROM run_observations o WHERE o.run_i
 FROM job_histories h WHERE h.workspace_id = $1 AND h.id = $2
 """
 
-_PREVIOUS_RUN: Final = """
+
+def _shares_target_sql(runs: str) -> str:
+    """Build the condition that the run `h` has a target of `runs`, an operand of `=`. Either may be thin."""
+    ours = f"""(SELECT target_id FROM run_targets WHERE run_id = {runs}
+    UNION ALL SELECT unnest(target_ids) FROM job_histories WHERE id = {runs})"""
+    return f"""(
+  EXISTS (SELECT FROM run_targets WHERE run_id = h.id AND target_id IN {ours} {AS_LOOKUP})
+  OR h.target_ids IS NOT NULL AND EXISTS (SELECT unnest(h.target_ids) INTERSECT {ours}))"""
+
+
+_PREVIOUS_RUN: Final = f"""
 SELECT h.id FROM job_histories h
-WHERE h.workspace_id = $1 AND h.kind NOT IN ('import', 'tasks')
-  AND h.created_at < (SELECT created_at FROM job_histories WHERE workspace_id = $1 AND id = $2)
-  AND EXISTS (SELECT FROM run_targets theirs JOIN run_targets ours USING (target_id)
-              WHERE theirs.run_id = h.id AND ours.run_id = $2)
+WHERE h.workspace_id = $workspace_id AND h.kind NOT IN ('import', 'tasks')
+  AND h.created_at < (
+    SELECT created_at FROM job_histories WHERE workspace_id = $workspace_id AND id = $run_id)
+  AND {_shares_target_sql("$run_id")}
 ORDER BY h.created_at DESC
 LIMIT 1
 """
 
 # A pruned run lacks the rows of what it saw unchanged. If they differ, a run in between recorded the change.
-_RUNS_BETWEEN: Final = """
+_RUNS_BETWEEN: Final = f"""
 SELECT h.id FROM job_histories h, (
   SELECT min(created_at) AS since, max(created_at) AS until FROM job_histories
-  WHERE workspace_id = $1 AND id = ANY ($2) HAVING count(jobs_pruned_at) > 0) span
-WHERE h.workspace_id = $1 AND h.created_at BETWEEN span.since AND span.until
-  AND EXISTS (SELECT FROM run_targets theirs JOIN run_targets ours USING (target_id)
-              WHERE theirs.run_id = h.id AND ours.run_id = ANY ($2))
+  WHERE workspace_id = $workspace_id AND id = ANY ($run_ids) HAVING count(jobs_pruned_at) > 0) span
+WHERE h.workspace_id = $workspace_id AND h.created_at BETWEEN span.since AND span.until
+  AND {_shares_target_sql("ANY ($run_ids)")}
 """
 
 
@@ -371,7 +380,7 @@ async def diff_run(
     run_ids = [run_id]
     if base_run_id is not None:
         run_ids.append(base_run_id)
-        run_ids += await query.fetch_values(conn, _RUNS_BETWEEN, workspace_id, run_ids)
+        run_ids += await query.fetch_values(conn, _RUNS_BETWEEN, workspace_id=workspace_id, run_ids=run_ids)
         since = await _observed_at(conn, workspace_id, base_run_id)
         (since, base_run_id), (until, run_id) = sorted([(since, base_run_id), (until, run_id)])
     runs = {"run_id": run_id, "base_run_id": base_run_id, "run_ids": run_ids}
@@ -386,7 +395,9 @@ async def diff_run(
         raise Invalid(detail, code="diff.too_large")
     changes = [each for each in map(_to_change, rows) if each.detail or each.change is not ChangeType.CHANGED]
     changes.sort(key=lambda each: list(ChangeType).index(each.change))
-    return RunDiff(run_id, base_run_id or await conn.fetchval(_PREVIOUS_RUN, workspace_id, run_id), changes)
+    if base_run_id is None:
+        base_run_id = await query.fetch_value(conn, _PREVIOUS_RUN, workspace_id=workspace_id, run_id=run_id)
+    return RunDiff(run_id, base_run_id, changes)
 
 
 async def _observed_at(conn: Connection, workspace_id: UUID, run_id: UUID) -> datetime:

@@ -32,6 +32,7 @@ class SweepPart(StrEnum):
     STALE_INVENTORY = "stale_inventory"
     OLD_JOBS = "old_jobs"
     OLD_RUNS = "old_runs"
+    THIN_RUNS = "thin_runs"
     RUN_OUTCOMES = "run_outcomes"
     ROUTINE_JOBS = "routine_jobs"
     REPLACED_RESPONSES = "replaced_responses"
@@ -126,6 +127,7 @@ _ALL: Final = (
         (
             SweepPart.OLD_JOBS,
             SweepPart.OLD_RUNS,
+            SweepPart.THIN_RUNS,
             SweepPart.ROUTINE_JOBS,
             SweepPart.REPLACED_RESPONSES,
         ),

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Periodic deletion of old outbox partitions, audit events, finished jobs, raw results and other rows.
 
-Unfinished work is never deleted, however old it is. Runs are kept because findings refer to them.
+Unfinished work is never deleted, however old it is. Each run keeps a row; see `thin_runs`.
 Source: job registry specification, "Retention".
 """
 

@@ -14,10 +14,11 @@ from runlane.core.errors import Invalid
 from runlane.core.names import END_OF_LIFE
 from runlane.db import query, tables
 from runlane.db.connection import Connection
+from runlane.db.containment import select_target_ids
 from runlane.db.crud import require_found
 from runlane.db.pagination import Page, PageRequest
 from runlane.db.project_limits import is_limited, read_as_team, whole_workspace
-from runlane.db.tables import run_targets, targets
+from runlane.db.tables import targets
 from runlane.inventory import history
 from runlane.inventory.findings.lifecycle import DISMISSED_STATUSES, OPEN_STATUSES, FindingStatus
 from runlane.inventory.history import RunDiff
@@ -299,7 +300,7 @@ async def _read_all(
 
 def _is_in_scope(workspace_id: UUID, filters: InventoryFilter) -> query.Condition:
     if filters.run_id is not None:
-        members = select(run_targets.c.target_id).filter_by(workspace_id=workspace_id, run_id=filters.run_id)
+        members = select(select_target_ids(workspace_id, filters.run_id))
         return targets.c.id.in_(members)
     return targets.c.deleted_at.is_(None) & targets_in(workspace_id, filters.scope)
 

@@ -62,6 +62,8 @@ class Run(Resource):
     """The undo steps that a person has yet to run or settle."""
     created_at: datetime
     closed_at: datetime | None
+    thinned_at: datetime | None = None
+    """When retention deleted its steps, input and results."""
     steps: list[RunStep] = []
     """Empty in a list of runs."""
     summary: dict[str, Any] | None = None
@@ -78,10 +80,13 @@ class Run(Resource):
         return {step.step_id: step.status for step in self.steps}
 
     def get_step(self, step_id: str) -> RunStep:
-        """Return a step, or raise `InvalidInput` (`step.not_found`)."""
+        """Return a step, or raise `InvalidInput` (`step.not_found`, or `step.pruned` after retention)."""
         for step in self.steps:
             if step.step_id == step_id:
                 return step
+        if self.thinned_at:
+            detail = f"Run {self.id} is {self.status}. Its steps and results are past their retention period."
+            raise InvalidInput(detail, code="step.pruned")
         detail = f"Run {self.id} has no step {step_id!r}. Its version has: {', '.join(self.statuses)}."
         raise InvalidInput(detail, code="step.not_found")
 

@@ -83,6 +83,10 @@ def _link_findings(run_id: UUID, seen: counts.Counts) -> SeverityCounts:
 async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -> View:
     access, path = context.access, f"/runs/{run_id}"
     run = await rest.get_run(access, context.resources, run_id)
+    if run.thinned_at and not run.steps:
+        notice = Notice(run.status_text, _status(run).tone)
+        key = run.key and Chips([run.key])
+        return View(run.name, [notice, _describe_run(context, run)], badges=[_status(run), key])
     is_open = run.status not in RUNS.terminal
     is_paused = is_open and any(pause.run_id == run_id for pause in (await list_pauses(access)).items)
     outcome = None if is_open else await get_run_outcome(access.conn, access.workspace_id, run_id, 5)
@@ -111,7 +115,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             columns = [Column("Reason", lambda row: row[0]), Column("Records", lambda row: row[1], "xs")]
             blocks.insert(0, Table(list(reasons.items()), columns, title="Not imported", wrap=True))
         actions = [f"/report?run={run_id}"] if run.is_scan else []
-        if not (run.successor_id or run.owed_undos):
+        if not (run.successor_id or run.owed_undos or run.thinned_at):
             actions.append(f"{path}/rerun")
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:

@@ -175,11 +175,15 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
     values = get_field(found, "target_values", list[str])
     hidden = get_field(found, "targets_total", int) - len(values)
     fields = [(column.heading, found[column.key]) for column in COLUMNS if found[column.key]]
-    causes = [("CAUSE", cause) for cause in list_causes(found)]
+    is_thin = found.get("thinned_at") and not found["steps"]
+    causes = [] if is_thin else [("CAUSE", cause) for cause in list_causes(found)]
     fields[3:3] = causes or [("PROGRESS", str(found["status_text"]))]  # After the status.
     if values or found["kind"] != "workflow":
         fields.append(("TARGETS", ", ".join(values) + (f" and {hidden} more" if hidden else "")))
     fields.append(("STARTED BY", found["created_by"] or found["trigger"]))
+    if is_thin:
+        print_fields([*fields, ("KEY", found["key"])])
+        return
     if found["definition_id"]:
         fields.append(("WORKFLOW", f"runlane workflow show {found['definition_id']}"))
     if found["event_id"]:

@@ -60,6 +60,8 @@ job_histories = table(
     nullable("started_at", Timestamp),
     nullable("closed_at", Timestamp),
     nullable("jobs_pruned_at", Timestamp),  # Pruned runs are not listed but stay readable by ID.
+    nullable("thinned_at", Timestamp),  # See `runlane.maintenance.thin_runs`.
+    nullable("target_ids", ARRAY(sa.Uuid)),  # The targets that a thin run no longer has in run_targets.
     unique("workspace_id", "id"),
     tenant_fk("definition_id", "workflow_definitions", ondelete="SET NULL"),
     tenant_fk("project_id", "projects", ondelete="SET NULL"),
@@ -70,6 +72,8 @@ job_histories = table(
         "job_histories_key", "workspace_id, key", where="key IS NOT NULL AND closed_at IS NULL", unique=True
     ),
     index("job_histories_by_key", "workspace_id, key, created_at DESC, id DESC", where="key IS NOT NULL"),
+    index("job_histories_to_thin", "id", where="jobs_pruned_at IS NOT NULL AND thinned_at IS NULL"),
+    index("job_histories_reruns", "rerun_of", where="rerun_of IS NOT NULL"),
     index("job_histories_rescans", "rescan_of, id", where="rescan_of IS NOT NULL"),
     index("job_histories_scans", "id", where="jobs_pruned_at IS NULL AND kind <> 'tasks'"),
     index(

@@ -116,6 +116,8 @@ class RunState:
     owed_undos: Sequence[str] = ()
     failure: str | None = None
     has_successor: bool = False
+    is_thin: bool = False
+    """Whether retention has deleted its steps."""
 
     def find_undo(self, step_id: str) -> StepState | None:
         return next((step for step in self.steps if step.undoes == step_id), None)
@@ -128,7 +130,10 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
         first = next((step.step_id for step in notable), None)
         return first, "The run has been accepted, and has not started yet."
     if not notable:
-        return None, run.failure or f"{run.status.capitalize()}."
+        text = run.failure or f"{run.status.capitalize()}."
+        if run.is_thin:
+            text += " Its steps, input and results are past their retention period."
+        return None, text
     lines = {step.step_id: describe_step(step, run) for step in notable}
     order = list(DisplayStatus)
     current = min(notable, key=lambda step: (order.index(lines[step.step_id].status), step.job is None))

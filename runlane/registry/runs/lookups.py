@@ -110,9 +110,20 @@ class LockedRun:
     key: str | None
     timeout_s: int | None
     scheduled_at: datetime | None
+    thinned_at: datetime | None
+
+    def require_details(self) -> None:
+        """Raise the error `run.pruned` if retention has left only a thin row of the run."""
+        if self.thinned_at:
+            detail = (
+                f"Run '{self.id}' ({self.status}) is past its retention period, so it can no longer be rerun "
+                "or changed. Start a new run."
+            )
+            raise Conflict(detail, code="run.pruned")
 
     def require_open(self) -> None:
-        """Raise the error `run.closed` if the run has ended."""
+        """Raise the error `run.closed` if the run has ended, or `run.pruned` if it is thin."""
+        self.require_details()
         if self.status in RUNS.terminal:
             detail = f"Run '{self.id}' has already ended ({self.status}). Repeat it with `runlane run rerun`."
             raise Conflict(detail, code="run.closed")
@@ -174,7 +185,8 @@ async def lock_run(conn: Connection, workspace_id: UUID, run_id: UUID) -> Locked
 
 
 async def lock_step(conn: Connection, run: LockedRun, step_id: str) -> LockedStep:
-    """Lock a step, or raise `step.not_found`."""
+    """Lock a step, or raise `step.not_found` or `run.pruned`."""
+    run.require_details()
     statement = select(*query.columns(run_steps, LockedStep)).where(is_step(run.id, step_id))
     step = await query.fetch_optional(conn, statement.with_for_update(key_share=True), LockedStep)
     return require_found(step, "step", step_id, f"List the steps with `runlane run show {run.id}`.")

@@ -3,7 +3,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
 
@@ -14,7 +14,8 @@ from runlane.core.errors import Conflict
 from runlane.core.read_models import described, get_values, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.crud import not_found, require_found
+from runlane.db.containment import select_target_ids
+from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import (
     assets,
@@ -289,6 +290,7 @@ class Run:
     created_at: datetime
     started_at: datetime | None
     closed_at: datetime | None
+    thinned_at: datetime | None = described("When retention deleted its details. It then cannot be rerun.")
 
     @property
     def is_scan(self) -> bool:
@@ -464,8 +466,8 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
     """
     run = await get_run_summary(conn, workspace_id, run_id)
     counts = await cache.count_jobs(conn, workspace_id, run_id)
-    in_run = (run_targets.c.workspace_id == workspace_id, run_targets.c.run_id == run_id)
-    ids = select(run_targets.c.target_id).where(*in_run).order_by(run_targets.c.target_id)
+    in_run = select_target_ids(workspace_id, run_id)
+    ids = select(in_run).order_by(in_run.c.target_id)
     target_ids = await query.fetch_values(conn, ids.limit(MAX_LISTED_TARGETS))
     is_listed = targets.c.id.in_(target_ids[:MAX_LISTED_TARGET_VALUES])
     values = select(targets.c.value).where(targets.c.workspace_id == workspace_id, is_listed)
@@ -481,7 +483,7 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
         steps=await _list_steps(conn, workspace_id, run_id, counts, state),
         targets=target_ids,
         target_values=await query.fetch_values(conn, values.order_by(targets.c.id)),
-        targets_total=await query.count(conn, run_targets, *in_run),
+        targets_total=await query.count(conn, in_run),
         **asdict(await load_choices(conn, workspace_id, run_id)),
     )
 
@@ -501,7 +503,8 @@ async def get_progress(
     """Count a run's jobs and estimate its remaining time, or raise `run.not_found`."""
     rows = await conn.fetch(_PROGRESS, workspace_id, run_id)
     if not rows:
-        raise not_found("run", run_id, RUN_HINT)
+        run = await get_run_summary(conn, workspace_id, run_id)  # A thin run has no steps.
+        return RunProgress(run_id, run.status, datetime.now(UTC), 0, 0, [], estimate_run([]))
     counts = await cache.count_jobs(conn, workspace_id, run_id)
     steps = []
     for step_id, status, is_admitted, opened_at, _, blocked_reason, as_of in rows:
@@ -576,16 +579,16 @@ async def list_step_results(
         NotFound: `run.not_found`, `step.not_found`.
         Conflict: `step.pruned` if retention has deleted jobs of the step.
     """
-    await get_run_summary(conn, workspace_id, run_id)
+    pruned = Conflict(f"The results of step '{step_id}' are past their retention period.", code="step.pruned")
+    if (await get_run_summary(conn, workspace_id, run_id)).thinned_at:
+        raise pruned
     step = select(EXECUTED_IN).where(run_steps.c.workspace_id == workspace_id, is_step(run_id, step_id))
     source_id = require_found(await query.fetch_value(conn, step), "step", step_id, "See `runlane run show`.")
     in_step = (jobs.c.workspace_id == workspace_id, jobs.c.run_id == source_id, jobs.c.step_id == step_id)
     kept = select(func.count()).where(*in_step).scalar_subquery()
     is_pruned = (run_steps.c.tool_id.in_(WORKFLOW_TOOLS), run_steps.c.jobs_total > kept)
     if page.after is None and await query.exists(conn, run_steps, is_step(source_id, step_id), *is_pruned):
-        raise Conflict(
-            f"The results of step '{step_id}' are past their retention period.", code="step.pruned"
-        )
+        raise pruned
     statement = select(jobs.c.id, jobs.c.status, jobs.c.result.label("value"))
     statement = statement.where(*in_step, jobs.c.toolset == WORKFLOW_TOOLSET, text(f"NOT {is_rerun('jobs')}"))
     return await fetch_page(conn, statement, _RESULT_ORDERS, page, StepResult)

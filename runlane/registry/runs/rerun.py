@@ -301,11 +301,12 @@ async def rerun_run(
         NotFound: `run.not_found`, `step.not_found`.
         Conflict: `run.open` if the run has not ended; `run.has_successor` if its failures
             have been rerun; `run.no_target` if there is no target to scan; `run.imported` if the run was a
-            file import; those of `plan_rerun`.
+            file import; `run.pruned` if it is past its retention period; those of `plan_rerun`.
         Forbidden: `run.intrusive`, `run.tasks`, `run.key_reserved`.
     """
     run = await lock_run(conn, workspace_id, run_id)  # Concurrent requests see each other's successor.
     _refuse_import(run)
+    run.require_details()
     if from_step is not None:
         await lock_step(conn, run, from_step)
     if run.status not in RUNS.terminal:

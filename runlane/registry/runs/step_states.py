@@ -100,11 +100,16 @@ LEFT JOIN {lookup_sql("work_item_details", "(workspace_id, item_id) = (w.workspa
 WHERE j.workspace_id = $workspace_id
 """
 
+_STEPLESS: Final = """
+SELECT id, status, failure, thinned_at IS NOT NULL FROM job_histories
+WHERE workspace_id = $1 AND id = ANY ($2)
+"""
+
 
 async def load_run_states(
     conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID], *, has_all_jobs: bool = False
 ) -> dict[UUID, RunState]:
-    """Return the state of each of these runs that exists and has steps.
+    """Return the state of each of these runs that exists.
 
     Without `has_all_jobs`, the jobs of steps that went well are not read. That is enough for `describe_run`.
     """
@@ -115,7 +120,7 @@ async def load_run_states(
     steps = defaultdict(list)
     for row in rows:
         steps[row["run_id"]].append(_build_step(row, jobs.get(row["job_id"])))
-    return {
+    states = {
         run_id: RunState(
             RunStatus(row["run_status"]),
             steps[run_id],
@@ -125,6 +130,10 @@ async def load_run_states(
         )
         for run_id, row in {row["run_id"]: row for row in rows}.items()
     }
+    if stepless := [run_id for run_id in run_ids if run_id not in states]:
+        for run_id, status, failure, is_thin in await conn.fetch(_STEPLESS, workspace_id, stepless):
+            states[run_id] = RunState(RunStatus(status), (), failure=failure, is_thin=is_thin)
+    return states
 
 
 def _build_step(row: Record, job: JobState | None) -> StepState:

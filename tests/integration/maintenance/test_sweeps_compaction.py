@@ -8,12 +8,14 @@ import pytest
 
 from activities import sweeps as sweep_activities
 from runlane.db.connection import Pool
+from runlane.inventory.statistics import summaries
 from runlane.maintenance import compaction
 from runlane.maintenance.model import SWEEPS, SweepCounts, SweepPart
 from runlane.registry.runs.progress import JobCountCache
 from runlane.registry.runs.queries import get_run
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller
+from tests.support.guards import commit
 from tests.support.registry.estate import REDIS, Estate
 from tests.support.registry.merge_harness import MergeHarness, screenshot
 from tests.support.registry.sweep_harness import SweepHarness
@@ -148,6 +150,7 @@ async def test_pruned_runs_keep_their_changes(
         runs.append(await scan(estate, 181))
     await sweeps.sweep(SweepPart.RUN_OUTCOMES)
     await sweeps.sweep(SweepPart.ROUTINE_JOBS)
+    await commit(pool, summaries.rebuild_all)
 
     async def read() -> list[Any]:
         diffs = [await get(estate, f"runs/{runs[3]}/diff", base=runs[1])]
@@ -164,6 +167,35 @@ async def test_pruned_runs_keep_their_changes(
     assert "no longer listed" in (await get(estate, f"runs/{runs[3]}"))["summary"]["warning"]
     assert await pool.fetchval("SELECT count(*) FROM compacted_jobs") == 0
     assert [row[0] for row in await pool.fetch("SELECT run_id FROM http_responses")] == [runs[4]] * 3
+
+
+@pytest.mark.parametrize(("last_status", "kept"), [("completed", 1), ("failed", 2)])
+async def test_thin_scans_keep_only_the_target_rows_that_a_summary_needs(
+    estate: Estate, sweeps: SweepHarness, pool: Pool, last_status: str, kept: int
+) -> None:
+    target = await estate.api.add_target(estate.caller)
+    runs = []
+    for _ in range(3):
+        await estate.api.start_run(estate.caller, target)
+        runs.append(await pool.fetchval("SELECT id FROM job_histories WHERE closed_at IS NULL"))
+        await pool.execute(COMPLETE_JOBS, runs[-1], 181)
+    await pool.execute("UPDATE job_histories SET status = $2 WHERE id = $1", runs[-1], last_status)
+
+    async def read() -> list[Any]:
+        await commit(pool, summaries.rebuild_all)
+        first = await get(estate, f"runs/{runs[0]}")
+        return [
+            await pool.fetch("SELECT last_run_id, scanned_at FROM target_summaries"),
+            [first["target_values"], first["targets_total"], len(first["steps"])],
+            [await get(estate, f"runs/{run_id}/diff") for run_id in runs],
+            (await report(estate, run=runs[0]))["targets"],
+        ]
+
+    before = await read()
+    await sweep_jobs(sweeps)
+
+    assert await pool.fetchval("SELECT array_agg(run_id ORDER BY run_id) FROM run_targets") == runs[-kept:]
+    assert await read() == before
 
 
 async def test_first_and_latest_urls_screenshots_and_open_runs_responses_stay(

@@ -14,6 +14,7 @@ from runlane.maintenance.retention import build_prune_rules
 PRUNED_BY = {
     "maintenance/retention.py": "jobs job_results audit_events outbox_batches",
     "maintenance/compaction.py": "run_outcomes http_responses run_observations url_observations screenshots",
+    "maintenance/thin_runs.py": "run_targets run_hosts run_triggers run_steps",
     "bridge/bus/checkpoints.py": "lane_inbox",
     "bridge/bus/dead_letters.py": "dead_letters",
     "inventory/findings/silence.py": "pending_evidence",
@@ -35,6 +36,7 @@ PRUNED_BY = {
 DELETED_WITH = {
     "silent_targets": "targets",
     "run_operation_items": "run_operations",
+    "run_needs": "run_steps",
     "job_attempts": "jobs",
     "job_error_logs": "jobs",
     "compacted_jobs": "run_outcomes",
@@ -61,8 +63,7 @@ KEPT_BECAUSE = {
     "They hold the current knowledge about advisories.": """
         advisories advisory_ranges knowledge_subjects knowledge_names knowledge_slots knowledge_claims
         knowledge_articles""",
-    "The specification keeps runs, because findings refer to them.": """
-        job_histories run_targets run_hosts run_triggers run_steps run_needs""",
+    "The specification keeps runs, because findings refer to them.": "job_histories",
     "A trigger deletes them when their step ends.": "step_hosts",
     "They name the archived objects.": "audit_archives",
 }
