@@ -7,7 +7,7 @@ from typing import Final
 
 from benchmarks import publishing, scaling
 from benchmarks.estate import rendering as estate_rendering
-from benchmarks.peers import chain, rendering
+from benchmarks.peers import chain, rendering, runs
 from benchmarks.publishing import README, Document, Section, describe_origin
 from benchmarks.report import Bound, bounds_table
 from benchmarks.scan import rendering as scan_rendering
@@ -53,6 +53,9 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(ROOT / "README.md", "peers"): ("peers", rendering.headline),
     Section(README, "peers"): ("peers", rendering.tables),
     Section(README, "chain"): ("chain", chain.section),
+    Section(ROOT / "README.md", "runs"): ("runs", runs.headline),
+    Section(README, "runs"): ("runs", runs.section),
+    Section(SIZING_GUIDE, "runs"): ("runs", runs.projection),
     Section(README, "idle"): ("bench", _idle),
     Section(README, "growth"): ("bench", _growth),
     Section(README, "lists"): ("bench", _lists),

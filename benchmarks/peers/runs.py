@@ -6,7 +6,7 @@ from typing import Final
 
 from benchmarks.cost import Cost
 from benchmarks.peers.model import System
-from benchmarks.peers.queues.application import RUN_STEPS
+from benchmarks.peers.queues.application import RUN_STEPS, RUNS_AT_ONCE
 from benchmarks.publishing import Document, describe_origin, markdown_table
 
 LABELS: Final = {System.REGISTRY: "Runlane", System.TEMPORAL: "Temporal alone", System.DBOS: "DBOS"}
@@ -44,7 +44,13 @@ def _compare(document: Document, title: str) -> str:
 
 
 def headline(document: Document) -> str:
-    return _compare(document, "{cores} cores, `{commit}`".format(**document["origin"]))
+    introduction = (
+        f"**Workflows** of {RUN_STEPS} empty steps, {RUNS_AT_ONCE} at a time. Runlane also records each "
+        "step as a job and a work item, with their events. "
+        "[Sizing](docs/operations/sizing.md#runs-of-workflows) says how to get more."
+    )
+    origin = "{cores} cores, `{commit}`".format(**document["origin"])
+    return f"{introduction}\n\n{_compare(document, origin)}"
 
 
 def table(document: Document) -> str:
@@ -84,4 +90,5 @@ def projection(document: Document) -> str:
 def _describe_need(process: str, cores: float) -> str:
     if process in _SERVERS:
         return f"{cores:.1f} cores"
-    return f"{math.ceil(cores / MAX_CORES_PER_REPLICA)} × 1 core"
+    replicas = math.ceil(cores / MAX_CORES_PER_REPLICA)
+    return "1 replica" if replicas == 1 else f"{replicas} replicas"

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks import docs
 from benchmarks.cost import Cost
-from benchmarks.peers import rendering
+from benchmarks.peers import rendering, runs
 from benchmarks.peers.model import Comparison, System, Workload
 from benchmarks.publishing import describe_commit
 from benchmarks.scaling import Point
@@ -52,6 +52,17 @@ def test_peer_tables_and_chart_show_losses() -> None:
     texts = [element.text for element in chart.findall("{*}text")]
     start = texts.index("Equal writes: jobs per second")
     assert texts[start + 1 : start + 5] == ["pgqueuer", "2,000", "Runlane registry", "1,000"]
+
+
+def test_tables_of_runs_show_the_loss_and_mark_what_is_calculated() -> None:
+    cpu_s = dict.fromkeys(("postgres", "temporal", "core", "lanes", "work", "api"), 4.0)
+    rounds = {System.REGISTRY: [Cost(100, 20, cpu_s, 0, 0)], System.TEMPORAL: [cost(20, cpu_ms=80)]}
+    document = {"origin": ORIGIN, **asdict(Comparison(runs=rounds))}
+
+    assert "| Runs per second | 5.0 | 20.0 |" in runs.headline(document)
+    assert "3.00 times the CPU" in runs.section(document)
+    assert "| For 50 a second, calculated |" in runs.projection(document)
+    assert "| Core worker | 40 ms | 25 | 3 replicas | 29 replicas |" in runs.projection(document)
 
 
 def test_point_is_the_total_of_its_rounds() -> None:
