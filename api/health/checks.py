@@ -75,6 +75,7 @@ _BUSY_STATUSES: Final = (
     RPCStatusCode.DEADLINE_EXCEEDED,
     RPCStatusCode.RESOURCE_EXHAUSTED,
     RPCStatusCode.CANCELLED,
+    RPCStatusCode.FAILED_PRECONDITION,  # A task of the schedule's own workflow has timed out.
 )
 _LANES_REMEDY: Final = "Start or restart `runlane admin serve lanes`, and read its log."
 
