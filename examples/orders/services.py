@@ -25,7 +25,7 @@ class Payment(BaseModel):
 
 
 def _query(statement: str, *values: str) -> list[str]:
-    with closing(sqlite3.connect("books.sqlite", isolation_level=None)) as books:
+    with closing(sqlite3.connect("books.sqlite", timeout=60, isolation_level=None)) as books:
         books.execute("CREATE TABLE IF NOT EXISTS entries (key PRIMARY KEY, order_id, entry)")
         return [row[0] for row in books.execute(statement, values)]
 

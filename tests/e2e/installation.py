@@ -17,7 +17,7 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from runlane.bridge.bus.queries import count_unpublished
+from runlane.bridge.bus.checkpoints import get_bus_status
 from runlane.cli.client import ApiClient
 from runlane.cli.lab_scan import read_inventory, start_scan
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
@@ -295,7 +295,7 @@ class Installation:
         async with self.pool.acquire() as conn:
             counts = {
                 "commands": await conn.fetchval("SELECT count(*) FROM commands WHERE done_at IS NULL"),
-                "unpublished events": await count_unpublished(conn),
+                "unpublished events": (await get_bus_status(conn)).unpublished,
                 "staged results": await conn.fetchval("SELECT count(*) FROM job_results"),
             }
         return [f"{count} {label}" for label, count in counts.items() if count]

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import shlex
 import signal
 import sys
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from runlane.cli.errors import ExitCode
 from runlane.knowledge.feeds.model import FEEDS
 from runlane.local.embedded.urls import running_environment
 from runlane.local.lab.server import Lab
+from runlane_sdk import Client
 from tests.e2e.commands import (
     CommandResult,
     find_processes,
@@ -32,10 +34,6 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 BASE = "127.21.0.0/24"
 SITE = "127.21.0.200"
-DEMO_KEYS = [
-    "run_id", "status", "seconds", "jobs", "hosts", "services", "urls", "findings", "screenshots", "missing",
-    "unexpected", "events", "work_items", "exposures",
-]  # fmt: skip
 
 
 async def test_demo_matches_the_lab_and_leaves_nothing_running(tmp_path: Path) -> None:
@@ -44,25 +42,59 @@ async def test_demo_matches_the_lab_and_leaves_nothing_running(tmp_path: Path) -
     demo = await run_command(tmp_path, "demo", "--json", "--base", BASE)
 
     assert demo.code == 0, demo.err
-    result = json.loads(demo.out)
-    assert list(result) == DEMO_KEYS
+    whole = json.loads(demo.out)
+    result = whole["scan"]
+    assert list(whole) == ["orders", "scan", "events", "lanes", "problems"]
+    assert [order["status"] for order in whole["orders"]] == ["completed", "failed"]
+    assert whole["events"]["work_item.released"] > 0
+    assert len(whole["lanes"]) == 5
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
     assert result["jobs"].keys() == {"completed"}
-    assert result["events"]["job.completed"] == sum(result["jobs"].values())
+    jobs = sum(result["jobs"].values()) + sum(order["jobs"] for order in whole["orders"])
+    assert f"{jobs} jobs, {jobs} recorded outcomes" in demo.err
     alarming = sum(each["verdict"] != "possible" for each in result["exposures"])
-    assert result["events"]["vulnerability.detected"] == result["findings"] + alarming
+    assert whole["events"]["vulnerability.detected"] == result["findings"] + alarming
     assert {"LABDB", "lab-vendor"} <= {c["publisher"] for e in result["exposures"] for c in e["citations"]}
     assert f"{result['findings'] + alarming} open findings: " in demo.err
-    assert f"up --state-dir {folder}" in demo.err
-    assert "Temporal Web UI" not in demo.err  # The server stops with the demo.
+    assert "Temporal UI   http" not in demo.err  # The server stops with the demo.
     if "No usable browser" not in demo.err:
         assert result["screenshots"] > 0
         assert result["screenshots"] + demo.err.count("warning: The screenshot ") == 17
-    assert folder.is_dir()
+    assert find_processes(tmp_path) == []
+
+    _, *printed = shlex.split(demo.err.rpartition("Temporal's UI: ")[2])
+    async with start_command(tmp_path, *printed) as opened:
+        await wait_for_output(opened, "Running until Ctrl-C.")
+        await asyncio.to_thread(retest_and_start, folder)
+        assert (await stop_command(opened, signal.SIGINT)).code == 0
     assert find_processes(tmp_path) == []
 
 
-@pytest.mark.parametrize("moment", ["Starting the lab", "subdomains"])
+def retest_and_start(folder: Path) -> None:
+    profile = json.loads((folder / "cli.json").read_text())
+    with Client(profile["api_url"], profile["api_key"]) as client:
+        finding = next(client.items("/v1/findings", {"check": "exposed-env"}))
+        path = f"/v1/findings/{finding['id']}"
+        client.wait_for_run(str(client.post(f"{path}/retest", {})["run_id"]), timeout=120)
+        assert str(client.get(path)["last_seen"]) > str(finding["last_seen"])
+
+        order = {"order_id": "7", "lines": [{"sku": "tea", "price": 4}], "postcode": "10115"}
+        run = client.start_run("checkout", input=order)
+        client.post(f"/v1/runs/{run.id}/steps/payment/send", {"value": {"charge_id": "ch_7"}})
+        assert client.wait_for_run(run.id, timeout=120).status == "completed"
+
+
+async def test_demo_runs_its_workflows_without_the_lab_and_says_why(tmp_path: Path) -> None:
+    async with Lab.open("127.22.0.0/24"):
+        demo = await run_command(tmp_path, "demo", "--json", "--base", "127.22.0.0/24")
+
+    assert demo.code == 0, demo.err
+    assert json.loads(demo.out)["scan"] is None
+    assert "undo invoice 40" in demo.err
+    assert "Nothing can be scanned. The lab cannot listen on 127.22.0." in demo.err
+
+
+@pytest.mark.parametrize("moment", ["Starting Temporal", "is killed", "A scan of the lab"])
 async def test_interrupted_demo_stops_what_it_started(tmp_path: Path, moment: str) -> None:
     async with start_command(tmp_path, "demo", "--base", BASE) as process:
         await wait_for_output(process, moment)

@@ -155,7 +155,7 @@ def test_demo_runs_in_another_application_without_a_browser(release: Path, tmp_p
 
     demo = run_shell(f"{env} runlane demo --json --base 127.29.0.0/24", tmp_path, release)
 
-    result = json.loads(demo.stdout)
+    result = json.loads(demo.stdout)["scan"]
     assert (result["status"], result["missing"], result["unexpected"]) == ("completed", [], [])
     assert result["screenshots"] == 0
     assert "No usable browser" in demo.stderr

@@ -14,7 +14,6 @@ from uuid import UUID
 
 from sqlalchemy import select
 
-from runlane.bridge.bus.outbox import UNSEQUENCED_EVENTS
 from runlane.bridge.bus.outbox_rows import MAX_BATCH_EVENTS
 from runlane.bridge.events import BusEvent, Envelope
 from runlane.bridge.events.wire import to_fields
@@ -256,11 +255,6 @@ async def count_events(conn: Connection, workspace_id: UUID) -> dict[str, int]:
     """Count a workspace's events in the outbox by type."""
     rows = await conn.fetch(_COUNT_BY_TYPE, workspace_id)
     return {row[0]: row[1] for row in rows}
-
-
-async def count_unpublished(conn: Connection) -> int:
-    """Count the events of all workspaces that have not been published to Redis yet."""
-    return int(await conn.fetchval(f"SELECT {UNSEQUENCED_EVENTS} + last_seq - published_seq FROM bus_state"))
 
 
 def _parse_cursor(after: str | None) -> int:

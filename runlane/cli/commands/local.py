@@ -89,7 +89,9 @@ def doctor(
 
 
 def demo(
-    keep: Annotated[bool, typer.Option("--keep", help="Leave everything running.")] = False,
+    reopen: Annotated[
+        bool, typer.Option("--open", help="Run the last demo's console, example and lab until Ctrl-C.")
+    ] = False,
     base: Annotated[
         str, typer.Option("--base", help="Loopback network for the demo's simulated hosts.")
     ] = "127.7.0.0/24",
@@ -99,10 +101,10 @@ def demo(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Scan a test network on this machine and verify the results."""
-    from runlane.cli.demo import DemoOptions, run_demo
+    """Take a workflow through a crash, scan a test network and verify the records."""
+    from runlane.cli.demo.command import DemoOptions, run_demo
 
-    options = DemoOptions(state or state_dir() / "demo", base, keep_running=keep, is_json=as_json)
+    options = DemoOptions(state or state_dir() / "demo", base, is_reopened=reopen, is_json=as_json)
     if not asyncio.run(run_demo(options)):
         raise typer.Exit(ExitCode.RUN_FAILED)
 

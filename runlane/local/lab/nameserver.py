@@ -58,10 +58,10 @@ class NameServer(asyncio.DatagramProtocol):
         self._tcp = TcpServer(self._serve_tcp)
         self.port = 0
 
-    async def open(self, address: str, avoid: tuple[int, ...]) -> None:
-        """Bind a port that is free for both UDP and TCP and is not in `avoid`, or raise `OSError`."""
+    async def open(self, address: str, avoid: tuple[int, ...], wanted: int = 0) -> None:
+        """Bind the `wanted` port or else a free one, not in `avoid`, for UDP and TCP. Raises `OSError`."""
         for _ in range(_PORT_TRIES):
-            port = await self._tcp.open(address, 0)
+            port = await self._tcp.open(address, wanted)
             if port not in avoid and await self._open_udp(address, port):
                 self.port = port
                 return

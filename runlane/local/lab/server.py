@@ -42,20 +42,20 @@ class Lab:
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, base: str = DEFAULT_BASE, scenario: str = "full", slow_ms: int = 0
+        cls, base: str = DEFAULT_BASE, scenario: str = "full", slow_ms: int = 0, dns_port: int = 0
     ) -> AsyncIterator["Lab"]:
         """Run a lab for the duration of an `async with` block.
 
         `base` is its loopback CIDR range; networks on different ranges can run concurrently. `slow_ms` delays
         every connection except DNS. Keep it below about a second, or scanners stop waiting for a service's
-        greeting.
+        greeting. The name server listens on `dns_port`, or on a free port.
 
         Raises:
             Invalid: The scenario is unknown or `base` is not a loopback range.
             Unavailable: An address or port cannot be bound.
         """
         async with AsyncExitStack() as stack:
-            lab = await _start(stack, find_scenario(scenario), parse_base(base), slow_ms / 1000)
+            lab = await _start(stack, find_scenario(scenario), parse_base(base), slow_ms / 1000, dns_port)
             log.info("lab_opened", scenario=scenario, base=base, resolver=lab.resolver)
             yield lab
         log.info("lab_closed", base=base)
@@ -71,7 +71,9 @@ def _check_port_free(address: str, port: int) -> None:
         trial.bind((address, port))
 
 
-async def _start(stack: AsyncExitStack, scenario: Scenario, base: BaseNetwork, latency_s: float) -> Lab:
+async def _start(
+    stack: AsyncExitStack, scenario: Scenario, base: BaseNetwork, latency_s: float, dns_port: int
+) -> Lab:
     """Start all servers and register their shutdown on `stack`."""
     scenario = scenario.with_ipv6_port(base.ipv6_port if has_ipv6_loopback() else None)
     manifest = derive_manifest(scenario, base)
@@ -92,7 +94,7 @@ async def _start(stack: AsyncExitStack, scenario: Scenario, base: BaseNetwork, l
     nameserver, dns_address = NameServer(build_zones(scenario, base)), base.address(NAMESERVER_HOST)
     stack.push_async_callback(nameserver.close)
     with binding(dns_address):
-        await nameserver.open(dns_address, scenario.ports)
+        await nameserver.open(dns_address, scenario.ports, dns_port)
 
     lab = Lab(f"{dns_address}:{nameserver.port}", manifest, Counter())
     certificates = CertificateFactory(datetime.now(UTC))

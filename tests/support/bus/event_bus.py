@@ -23,7 +23,7 @@ from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.runner import BackgroundTask, supervise
 from lanes.sinks.audit import AuditSink
 from runlane.bridge.bus import outbox
-from runlane.bridge.bus.queries import count_unpublished
+from runlane.bridge.bus.checkpoints import get_bus_status
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads import scanning
 from runlane.core import names
@@ -155,7 +155,7 @@ async def sequences(redis: Redis) -> list[int]:
 async def are_published(pool: Pool) -> bool:
     """Return whether every event in the outbox has been published."""
     async with pool.acquire() as conn:
-        return await count_unpublished(conn) == 0
+        return (await get_bus_status(conn)).unpublished == 0
 
 
 async def checkpoint(pool: Pool) -> int:

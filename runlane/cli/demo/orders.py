@@ -1,0 +1,122 @@
+"""The demo's workflows. One order survives the loss of its worker, and another fails and is undone.
+
+Every line that is printed comes from the API or from the books of the example's services.
+"""
+
+import shutil
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import runlane
+from runlane.cli.client import ApiClient, Json, get_field
+from runlane.cli.demo.polling import wait_for
+from runlane.cli.errors import CommandError, ExitCode
+from runlane.cli.output import note
+from runlane.cli.reports import list_causes
+from runlane.core.names import RUN_PREFIX
+
+APPLICATION: Final = "shop"
+WORKFLOW: Final = "checkout"
+
+_FILES: Final = ("shop.py", "services.py")
+_EXPECTED: Final = {
+    "1001": ("completed", ["reserve desk", "reserve chair", "reserve lamp", "invoice 1250", "ship ch_1001"]),
+    "1002": ("failed", ["reserve tea", "invoice 40", "undo invoice 40", "undo reserve tea"]),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class OrderResult:
+    order_id: str
+    run_id: str
+    status: str
+    jobs: int
+    entries: list[str]
+    """What the example's services have done for the order."""
+
+    @property
+    def problems(self) -> list[str]:
+        status, entries = _EXPECTED[self.order_id]
+        if (self.status, sorted(self.entries)) == (status, sorted(entries)):
+            return []
+        return [f"Order {self.order_id} should have {status} with: {', '.join(entries)}."]
+
+
+def install_example(folder: Path) -> None:
+    """Copy `examples/orders` to `folder`, where its services keep their books."""
+    package = Path(runlane.__file__).parent
+    root = package if (package / "examples").is_dir() else package.parent  # A wheel, or a checkout.
+    folder.mkdir()
+    for name in _FILES:
+        shutil.copyfile(root / "examples/orders" / name, folder / name)
+
+
+class Shop:
+    """Places orders with the example in `folder`."""
+
+    def __init__(self, client: ApiClient, folder: Path) -> None:
+        self._client = client
+        self._books = folder / "books.sqlite"
+
+    async def survive_crash(self, kill_worker: Callable[[], int]) -> OrderResult:
+        """Complete a large order, although its worker is killed while it reserves the lines."""
+        await wait_for("the example's worker", self._has_workflow)
+        # The lock on the books holds the tasks, so that the kill is certain to interrupt them.
+        with closing(sqlite3.connect(self._books, isolation_level=None)) as books:
+            books.execute("BEGIN EXCLUSIVE")
+            run_id = self._place("1001", {"desk": 900, "chair": 300, "lamp": 50}, "10115")
+            await wait_for(
+                "a task", lambda: any(each["status"] == "running" for each in self._list_tasks(run_id))
+            )
+            note(f"  Order 1001 fans out to reserve its {len(self._list_tasks(run_id))} lines.")
+            note(f"    Its worker is killed in the middle of that: kill -9 {kill_worker()}")
+
+        await wait_for("the approval", lambda: self._get_step(run_id, "review")["status"] == "running")
+        attempts = [get_field(each, "attempt", int) for each in self._list_tasks(run_id)]
+        if max(attempts) == 1:
+            raise CommandError("The kill interrupted no task, so it proves nothing.", ExitCode.RUN_FAILED)
+        note(f"    A new worker takes over. Attempts per line: {', '.join(map(str, attempts))}.")
+        self._client.post(f"/v1/runs/{run_id}/steps/review/approve", {"reason": "A known customer"})
+        note("    It waits for an approval, which the demo gives.")
+        return await self._finish("1001", run_id)
+
+    async def fail_and_undo(self) -> OrderResult:
+        """Place an order that cannot be shipped."""
+        note("  Order 1002 has a wrong postcode.")
+        return await self._finish("1002", self._place("1002", {"tea": 40}, "none"))
+
+    def _has_workflow(self) -> bool:
+        return any(each["name"] == WORKFLOW for each in self._client.items("/v1/definitions"))
+
+    def _place(self, order_id: str, prices: dict[str, int], postcode: str) -> str:
+        lines = [{"sku": sku, "price": price} for sku, price in prices.items()]
+        order = {"order_id": order_id, "lines": lines, "postcode": postcode}
+        started = self._client.post("/v1/runs", {"definition": WORKFLOW, "input": order}, idempotent=True)
+        return str(started["run_id"])
+
+    async def _finish(self, order_id: str, run_id: str) -> OrderResult:
+        path = f"/v1/runs/{run_id}"
+        self._client.post(f"{path}/steps/payment/send", {"value": {"charge_id": f"ch_{order_id}"}})
+        await wait_for(f"order {order_id}", lambda: self._client.get(path)["closed_at"])
+        run = self._client.get(path)
+        with closing(sqlite3.connect(self._books)) as books:
+            rows = books.execute("SELECT entry FROM entries WHERE order_id = ? ORDER BY rowid", [order_id])
+            entries = [entry for (entry,) in rows]
+        for cause in list_causes(run):
+            note(f"    {cause}")
+        note(f"    The run {run['status']}. The books say: {', '.join(entries)}.")
+        jobs = sum(get_field(run, "jobs", dict[str, int]).values())
+        return OrderResult(order_id, run_id, str(run["status"]), jobs, entries)
+
+    def _get_step(self, run_id: str, step_id: str) -> Json:
+        steps = get_field(self._client.get(f"/v1/runs/{run_id}"), "steps", list[Json])
+        return next(each for each in steps if each["step_id"] == step_id)
+
+    def _list_tasks(self, run_id: str) -> list[Json]:
+        """Return the work items of the step `reserve`."""
+        items = self._client.items("/v1/work-items", {"label": RUN_PREFIX + run_id})
+        return [each for each in items if "reserve" in str(each["kind"])]
