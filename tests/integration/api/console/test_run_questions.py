@@ -24,6 +24,12 @@ ORDER: Final = {
     "ship": {"run": "task:orders.ship", "needs": ["charge"], "arguments": {"payment": "charge"}},
     "refund": {"run": "task:orders.refund", "undoes": "charge"},
 }
+_INSERT_LATER_ORDERS: Final = """
+INSERT INTO job_histories (workspace_id, name, kind, definition, status, started_at, closed_at, key, input)
+SELECT workspace_id, name, kind, definition, 'completed', now(), now(),
+  'order/' || n, jsonb_build_object('number', n)
+FROM job_histories, generate_series(2001, 3997) AS n WHERE key = 'order/1007'
+"""
 
 
 async def open_order(page: Page, terminal: Terminal, number: str) -> str:
@@ -95,6 +101,7 @@ async def test_run_answers_why_it_is_stuck_what_failed_and_what_was_undone(
         }
         chain["s24"]["run"] = "approval"
         long_run = await runs.start(chain)
+        await api.pool.execute(_INSERT_LATER_ORDERS)
         await browser.sign_in(page, await create_link(api, caller.workspace_id, origin=url))
 
         await ask_why_it_is_not_moving(page, terminal)
