@@ -58,7 +58,8 @@ def test_hints_lead_from_an_empty_folder_through_a_stop_and_a_taken_port(project
     run_id = succeed(subfolder, "run start release.yaml")
     succeed(subfolder, "run start --definition release.yaml")
 
-    refused = run(subfolder, "api GET platform/workers")
+    succeed(subfolder, "event lanes")
+    refused = run(subfolder, "api GET platform/lanes")
     url, create_key, again = read_hint(r"RUNLANE_API_URL=(\S+) RUNLANE_API_KEY=\$\((.+)\) (.+)", refused)
     succeed(subfolder, again, RUNLANE_API_URL=url, RUNLANE_API_KEY=succeed(subfolder, create_key))
 

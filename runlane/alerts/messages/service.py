@@ -31,7 +31,8 @@ from runlane.scanning.tools.records import MAX_EVIDENCE_LENGTH
 
 _PLACES: Final = affected_sql("r")
 _LOOKUPS: Final = {
-    "run": """SELECT concat(r.name, ' (' || r.key || ')') AS run, r.created_by AS started_by, array(
+    "run": """SELECT concat(r.name, ' (' || replace(r.key, r.name || '/', '') || ')') AS run,
+        r.created_by AS started_by, array(
         SELECT step_id FROM run_steps WHERE run_id = r.id AND status = 'failed' ORDER BY position
         ) AS failed_steps, array(
         SELECT t.value FROM run_targets rt JOIN targets t ON t.id = rt.target_id WHERE rt.run_id = r.id
