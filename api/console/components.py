@@ -231,6 +231,7 @@ class Table(Block):
     has_export: bool = True
     actions: Callable[[Any], Sequence[str]] | None = None
     wrap: bool = False
+    is_on_phones: bool = True
 
     @property
     def is_long(self) -> bool:

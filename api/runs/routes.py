@@ -261,7 +261,8 @@ async def retry_step(
     """
     step = StepIdentity(access.workspace_id, run_id, step_id)
     count = await step_details.retry_now(access.conn, step, access.audit_context(get_reason(body)))
-    return StepRetried(run_id=run_id, step_id=step_id, tasks=count)
+    warning = await step_details.explain_pause(access.conn, access.workspace_id, run_id)
+    return StepRetried(run_id=run_id, step_id=step_id, tasks=count, warning=warning)
 
 
 @router.post("/runs/{run_id}/steps/{step_id}/cancel", responses=problems(NotFound, Conflict))

@@ -156,6 +156,7 @@ class StepRetried(ResponseModel):
     run_id: UUID
     step_id: str
     tasks: int = Field(description="The tasks whose next attempt is now due.")
+    warning: str | None = Field(description="Set if a pause keeps them from starting.")
 
 
 class StepDecided(ResponseModel):

@@ -105,12 +105,22 @@ class ApiClient(RestClient):
         """Convert a user's reference to a resource (`text`) into the resource's full ID.
 
         `text` is an ID, the last 6 or more characters of an ID, or `@last` for the newest resource. `path` is
-        the API path that lists such resources, for example `/v1/runs`.
+        the API path that lists such resources, for example `/v1/runs`. A run also goes by its key, which
+        takes precedence over the end of an ID.
 
         Raises:
             CommandError: No resource matches, or several do.
         """
+        with suppress(ValueError):
+            return str(UUID(text))
+        if path == "/v1/runs" and text != "@last" and (run_id := self.find_run_by_key(text)):
+            return run_id
         return match_id(path, text, self.search_ids(path, text))
+
+    def find_run_by_key(self, key: str) -> str | None:
+        """Return the ID of the newest run with this key."""
+        rows = self.items("/v1/runs", {"key": key}, limit=1) if key else ()
+        return next((str(row["id"]) for row in rows), None)
 
     def search_ids(self, path: str, text: str) -> Iterator[object]:
         """Yield the IDs in the list at `path` to which an ID suffix or `@last` may refer."""

@@ -73,7 +73,7 @@ Sort = Annotated[
 ]
 
 
-RunId = Annotated[str, typer.Argument(help="Run ID, ID suffix or @last.")]
+RunId = Annotated[str, typer.Argument(help="Run ID, ID suffix, key or @last.")]
 Definition = Annotated[
     str,
     typer.Option(

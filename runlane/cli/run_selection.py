@@ -18,7 +18,7 @@ PATH: Final = "/v1/run-operations"
 POLL_INTERVAL_S: Final = 1.0
 
 RunFilters = dict[str, Any]
-OneRun = Annotated[str | None, typer.Argument(help="Run ID, ID suffix or @last. Or use filters.")]
+OneRun = Annotated[str | None, typer.Argument(help="Run ID, ID suffix, key or @last. Or use filters.")]
 Yes = Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")]
 
 _WAITS: Final = choices("runlane.registry.runs.waits:Wait")

@@ -11,12 +11,14 @@ from sqlalchemy import ColumnElement, FromClause, ScalarSelect, Table, Text, any
 from sqlalchemy.dialects.postgresql import array
 from sqlalchemy.sql import text
 
+from runlane.core.names import RUN_PREFIX
 from runlane.core.read_models import described, get_values, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import (
+    pauses,
     work_item_archive,
     work_item_details,
     work_item_edges,
@@ -240,11 +242,20 @@ _STALLED_WORKER_AHEAD: Final = (
     .correlate(work_items)
     .scalar_subquery()
 )
+_PAUSED_RUN: Final = pauses.c.run_id.cast(Text)
+_RESUME_HINT: Final = func.coalesce(
+    select("Resume it with: runlane run resume " + func.min(_PAUSED_RUN))
+    .where(pauses.c.workspace_id == work_items.c.workspace_id, pauses.c.resumed_at.is_(None))
+    .where(work_items.c.label == RUN_PREFIX + _PAUSED_RUN)
+    .correlate(work_items)
+    .scalar_subquery(),
+    "See: runlane policy pause list",
+)
 _RELEASE_HINT: Final = " has stopped responding. If it is dead, run: runlane work release "
 ITEM_WARNING: Final = case(
     (IS_STALLED, "Its worker" + _RELEASE_HINT + work_items.c.worker),
     (work_items.c.status != WorkStatus.RUNNABLE, None),
-    (text(has_paused_run_sql("work_items")), "Its run is paused. See: runlane policy pause list"),
+    (text(has_paused_run_sql("work_items")), "Its run is paused. " + _RESUME_HINT),
     (query.any_of(work_items.c.kind, list(BUILT_IN)), None),
     (text(is_held_sql("work_items.workspace_id")), "Paused after a restore. See: runlane policy pause list"),
     (

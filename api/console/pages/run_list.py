@@ -36,7 +36,7 @@ from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.registry.runs import listing, operations, queries
 from runlane.registry.runs.listing import ListedRun
 from runlane.registry.runs.operations import RunAction
-from runlane.registry.runs.queries import Run, RunFilter
+from runlane.registry.runs.queries import DescribedRun, Run, RunFilter
 from runlane.registry.runs.waits import Wait
 from runlane.workspaces.api_keys import Permission
 
@@ -70,7 +70,7 @@ _BULK_PATHS: Final = {
 }
 
 
-def get_run_status(run: ListedRun) -> Status:
+def get_run_status(run: DescribedRun) -> Status:
     if run.owed_undos:
         return Status("undo_owed")
     if not run.closed_at and run.current_step_status in _OPEN_STATUSES:

@@ -59,10 +59,10 @@ async def _begin(
 
 async def _confirm_matching(context: Context, what: RunAction) -> Form:
     access, wording = context.access, _WORDING[what]
-    filters = parse(RunFilters, get_filters(context, RunFilters)).filters
+    given = get_filters(context, RunFilters)
+    filters = parse(RunFilters, given).filters
     rest.authorize_filter(access, filters)
     plan = await operations.plan(access.conn, access.workspace_id, what, filters)
-    given = get_filters(context, RunFilters)
 
     async def submit(body: MatchingRuns) -> Done:
         # If more match than the user saw, the form returns to confirm their number.

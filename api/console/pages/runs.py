@@ -27,6 +27,7 @@ from api.console.components import (
 from api.console.formatting import duration, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, validate
 from api.console.pages.jobs import rerun_responder
+from api.console.pages.run_list import get_run_status
 from api.console.pages.steps import (
     describe_suppliers,
     list_steps,
@@ -62,14 +63,6 @@ def is_blocked(run: Run) -> bool:
     return not all(reason.endswith(AWAITS_APPROVAL) for reason in reasons)
 
 
-def _status(run: Run) -> Status:
-    if run.owed_undos:
-        return Status("undo_owed")
-    if run.blocked_reason and not run.closed_at:
-        return Status("blocked" if is_blocked(run) else "needs_approval")
-    return Status(run.status)
-
-
 def _count_unfinished(run: RunDetail) -> int:
     return sum(count for status, count in run.jobs.items() if status not in JOBS.terminal)
 
@@ -84,9 +77,9 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     access, path = context.access, f"/runs/{run_id}"
     run = await rest.get_run(access, context.resources, run_id)
     if run.thinned_at and not run.steps:
-        notice = Notice(run.status_text, _status(run).tone)
+        notice = Notice(run.status_text, get_run_status(run).tone)
         key = run.key and Chips([run.key])
-        return View(run.name, [notice, _describe_run(context, run)], badges=[_status(run), key])
+        return View(run.name, [notice, _describe_run(context, run)], badges=[get_run_status(run), key])
     is_open = run.status not in RUNS.terminal
     is_paused = is_open and any(pause.run_id == run_id for pause in (await list_pauses(access)).items)
     outcome = None if is_open else await get_run_outcome(access.conn, access.workspace_id, run_id, 5)
@@ -120,7 +113,10 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
-    badges: list[object] = [Status("paused") if is_paused else _status(run), run.key and Chips([run.key])]
+    badges: list[object] = [
+        Status("paused") if is_paused else get_run_status(run),
+        run.key and Chips([run.key]),
+    ]
     if run.is_scan and context.can(Permission.INVENTORY_READ):
         seen = await counts.count_seen(access.conn, access.workspace_id, [run_id])
         badges.append(any(seen[run_id].values()) and _link_findings(run_id, seen))
@@ -130,9 +126,8 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
 async def _summarize(context: Context, run: RunDetail, outcome: RunOutcome | None) -> list[Notice]:
     if run.is_scan:
         return [*_explain_causes(run, outcome), await _describe_progress(context, run, outcome)]
-    statuses = [step.display_status for step in run.steps if step.step_id == run.current_step]
-    is_plain = run.status is RunStatus.COMPLETED and not statuses
-    return [Notice(None if is_plain else run.status_text, Status(next(iter(statuses), run.status)).tone)]
+    is_plain = run.status is RunStatus.COMPLETED and not run.current_step
+    return [Notice(None if is_plain else run.status_text, Status(run.current_step_status or run.status).tone)]
 
 
 def _explain_causes(run: RunDetail, outcome: RunOutcome | None) -> list[Notice]:
@@ -175,7 +170,7 @@ async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutco
         parts.append(f"{plural(outcome.rejected_records, 'result')} rejected")
     if outcome and outcome.gaps:
         return Notice([*parts, "not everything was scanned (see below)"], "warn")
-    return Notice(parts, _status(run).tone)
+    return Notice(parts, get_run_status(run).tone)
 
 
 def _explain_gaps(run: RunDetail, outcome: RunOutcome) -> Table:

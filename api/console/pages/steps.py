@@ -30,7 +30,7 @@ from api.dependencies import Access
 from api.jobs.routes import list_jobs
 from api.jobs.schemas import JobQuery
 from api.runs import routes as rest
-from api.runs.schemas import RunDetail, SettleUndo, StepCancelled, StepDetailQuery
+from api.runs.schemas import RunDetail, SettleUndo, StepCancelled, StepDetailQuery, StepRetried
 from api.schemas import ReasonRequest
 from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
@@ -45,7 +45,7 @@ _MAX_RESULT_CHARS: Final = 120
 
 
 def list_steps(run: RunDetail) -> Table:
-    """Return a row for each task, wait and approval."""
+    """Return a row for each task, wait and approval. On a phone, the graph is such a list already."""
     columns = [
         Column("Status", get_step_status, "s"),
         Column("Step", lambda step: link_step(run.id, step.step_id), "m"),
@@ -53,7 +53,14 @@ def list_steps(run: RunDetail) -> Table:
         Column("Duration", lambda step: elapsed(step.opened_at, step.closed_at), "xs"),
     ]
     steps = [step for step in run.steps if step.tool_id in WORKFLOW_TOOLS]
-    return Table(steps if run.steps[1:] else [], columns, title="All steps", key="step_id", wrap=True)
+    return Table(
+        steps if run.steps[1:] else [],
+        columns,
+        title="All steps",
+        key="step_id",
+        wrap=True,
+        is_on_phones=False,
+    )
 
 
 def _omit_obvious(subject: Step | StepJob) -> str | None:
@@ -139,7 +146,9 @@ def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Bloc
     if job.subject:
         verb = "rerun" if job.status in JOBS.terminal else "cancel"
         actions = [f"/jobs/{job.id}/{verb}"] if context.access.may_enqueue and not step.closed_at else []
-        is_in_sentence = f". {job.subject} {job.status}" in step.status_text
+        is_in_sentence = any(
+            f". {prefix}{job.subject} {job.status}" in step.status_text for prefix in ("", "Element ")
+        )
         if actions or not is_in_sentence:
             blocks.append(
                 Heading(job.subject, Status(job.display_status), _omit_obvious(job), actions=actions)
@@ -150,7 +159,9 @@ def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Bloc
     blocks.append(Text("Result", format_result(job.result)))
     if job.call:
         blocks.append(Text("Last progress report", job.call.progress, is_prose=True))
-        blocks += list_attempts(job.call.work_item_id, job.call.attempts)
+        blocks += list_attempts(
+            job.call.work_item_id, job.call.attempts, is_skipped=job.status is JobStatus.SKIPPED
+        )
     elif step.task and not context.can(Permission.WORK_ITEMS_READ):
         blocks.append(
             Notice(f"Arguments, attempts and logs need the permission '{Permission.WORK_ITEMS_READ}'.")
@@ -193,6 +204,8 @@ async def _confirm(
         result = await route(context.access, run_id, step_id, body)
         if isinstance(result, StepCancelled) and result.continues:
             return Done(f"{message} {result.continues}", f"/runs/{run_id}")
+        if isinstance(result, StepRetried) and result.warning:
+            return Done(result.warning, f"/runs/{run_id}")
         return Done(message, f"/runs/{run_id}")
 
     text = f"{verb} the step {step_id} of “{run.name}”? {consequence}"

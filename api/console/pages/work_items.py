@@ -54,7 +54,7 @@ from runlane.work import queries
 from runlane.work.admin import CHUNK_SIZE
 from runlane.work.model import AttemptOutcome
 from runlane.work.queries import WorkAttempt, WorkItemDetail
-from runlane.work.states import ENDED, WorkStatus
+from runlane.work.states import ENDED, SKIPPED, WorkStatus
 from runlane.workspaces.api_keys import Permission
 
 _KIND: Final = Column("Kind", lambda item: Link(item.kind, f"/work-items/{item.id}"), "m")
@@ -117,7 +117,7 @@ async def show_item(context: Context, item_id: UUID) -> View | Response:
         Text("Warning", item.warning),
         Log("Last error", item.last_error),
         Table(item.blocked_by, related, title="Blocked by"),
-        *list_attempts(item.id, item.attempt_history),
+        *list_attempts(item.id, item.attempt_history, is_skipped=item.reason == SKIPPED),
         Table(item.dependencies, related, title="Depends on"),
         Table(item.dependents, related, title="Needed by"),
         Text("Progress", item.progress),
@@ -141,17 +141,20 @@ async def _find_job(context: Context, item: WorkItemDetail) -> Job | None:
     return None
 
 
-def list_attempts(item_id: UUID, attempts: Sequence[WorkAttempt]) -> list[Block]:
+def list_attempts(item_id: UUID, attempts: Sequence[WorkAttempt], *, is_skipped: bool) -> list[Block]:
     """Return the latest log, a table of all attempts, and the logs and tracebacks of the earlier ones."""
     if not attempts:
         return []
     latest, *earlier = newest_first = attempts[::-1]
     download = f"/work-items/{item_id}/log"
+
+    def describe(attempt: WorkAttempt) -> Lines:
+        outcome = _OUTCOMES.get(attempt.outcome, attempt.outcome)  # A `Skip` is stored as a cancellation.
+        return Lines(Status("skipped" if is_skipped and attempt is latest else outcome), _explain(attempt))
+
     columns = [
         Column("Attempt", "attempt", "xs"),
-        Column(
-            "Outcome", lambda each: Lines(Status(_OUTCOMES.get(each.outcome, each.outcome)), _explain(each))
-        ),
+        Column("Outcome", describe),
         Column("Started", lambda each: Lines(each.claimed_at, f"on {each.worker}"), "m"),
         Column("Duration", lambda each: elapsed(each.claimed_at, each.ended_at), "xs"),
     ]

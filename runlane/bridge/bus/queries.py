@@ -80,7 +80,9 @@ LIST_ALL_EVENTS: Final = _build_list_query("true")
 """Lists the events of all workspaces. Uses the indexes outbox_by_sequence and audit_events_all."""
 
 # As with `type` above, CASE keeps the planner from expecting so few matches that it sorts them all.
-_HAS_TEXT: Final = "CASE WHEN concat_ws(' ', type, subject, data) ~* $pattern::text THEN true ELSE false END"
+_HAS_TEXT: Final = """
+CASE WHEN event_id::text = lower($text::text) OR concat_ws(' ', type, subject, data) ~* $pattern::text
+  THEN true ELSE false END"""
 
 _BY_ACTOR: Final = """
 string_to_array(concat_ws(' ', attributes ->> 'actorid', attributes ->> 'actorissuers'), ' ') && ARRAY(
@@ -137,7 +139,7 @@ class EventSearch:
     since: datetime | None = None
     until: datetime | None = None
     text: str | None = None
-    """The start of a word in the type, subject or redacted data, in any case."""
+    """An event's ID, or the start of a word in the type, subject or redacted data, in any case."""
     run_id: UUID | None = None
     """Selects the events that started the run, and those of its steps, jobs and work items."""
     actor: str | None = None

@@ -472,7 +472,9 @@ def retry_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFla
     """Start the next attempt of a step in back-off now. For a failed step, use `runlane run rerun`."""
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/retry", {"reason": reason})
-    print_result(result, f"The next attempt of step {step} is due now.", as_json=as_json)
+    print_result(
+        result, str(result["warning"] or f"The next attempt of step {step} is due now."), as_json=as_json
+    )
 
 
 @step_app.command("approve")
@@ -496,7 +498,7 @@ def send_value(
     run: RunId,
     step: StepId,
     value: Annotated[str, typer.Argument(help="The value, as JSON.")],
-    by_key: Annotated[bool, typer.Option("--by-key", help="RUN is a key, such as checkout/7.")] = False,
+    by_key: Annotated[bool, typer.Option("--by-key", help="RUN is a key, even if it is a UUID.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Give a receive step its value, even before it has started. Repeating that value has no effect."""
@@ -507,9 +509,9 @@ def send_value(
         raise CommandError(detail, ExitCode.USAGE) from None
     with open_client() as client:
         if by_key:
-            if not (found := next(client.items(PATH, {"key": run}, 1), None)):
+            if not (found := client.find_run_by_key(run)):
                 raise CommandError(f"No run has the key {run!r}. See `runlane run show`.", ExitCode.USAGE)
-            run = str(found["id"])
+            run = found
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/send", body, idempotent=True)
     outcome = "has received the value" if result["changed"] else "already had this value"
     print_result(result, f"Step {step} of run {result['run_id']} {outcome}.", as_json=as_json)

@@ -4,6 +4,7 @@ The API, the console, the CLI and the SDK all show these sentences. `runs.step_s
 Times are absolute, so that a sentence changes only when the state does.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -16,6 +17,8 @@ from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepSt
 from runlane_sdk.step_graph import UNSUCCESSFUL, WORKFLOW_TOOLS, Condition, WorkflowTool, find_upstream
 
 _MAX_NAMES: Final = 5
+_NUMBER: Final = re.compile(r"-?[\d,]+(\.\d+)?")
+"""An element that would read as a count."""
 
 
 class DisplayStatus(StrEnum):
@@ -68,6 +71,8 @@ class JobState:
     error: str = ""
     """One line: the latest error, or why it was skipped or cancelled."""
     warning: str | None = None
+    limits: Sequence[str] = ()
+    """The limits of a queued task, such as `concurrency=1`."""
     progress: object = None
     decision: Mapping[str, Any] | None = None
     started_at: datetime | None = None
@@ -86,6 +91,7 @@ class StepState:
     question: str | None = None
     settlement: str | None = None
     warning: str | None = None
+    has_started: bool = True
     is_copied: bool = False
     is_paused: bool = False
     is_cancelling: bool = False
@@ -102,6 +108,12 @@ class StepState:
     @property
     def undoes(self) -> str | None:
         return self.needs[0] if self.condition is Condition.UNDO else None
+
+    @property
+    def had_nothing_to_undo(self) -> bool:
+        """Whether it is an undo that counts as completed although all of its tasks raised `Skip`."""
+        is_completed_undo = bool(self.undoes) and self.status is StepStatus.COMPLETED
+        return is_completed_undo and self.counts.keys() == {JobStatus.SKIPPED}
 
     @property
     def is_scan(self) -> bool:
@@ -129,7 +141,8 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     if run.status is RunStatus.ACCEPTED:
         first = next((step.step_id for step in notable), None)
         return first, "The run has been accepted, and has not started yet."
-    if not notable:
+    could_not_start = run.failure and not any(step.has_started for step in run.steps)
+    if could_not_start or not notable:
         text = run.failure or f"{run.status.capitalize()}."
         if run.is_thin:
             text += " Its steps, input and results are past their retention period."
@@ -141,9 +154,13 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     parts = [run.failure, f"Step {step_id}: {lines[step_id].text}"]
     if others := [s.step_id for s in notable if s.status is StepStatus.RUNNING and s is not current]:
         parts.append(f"Also in progress: {_join(others)}.")
-    undone = [s.undoes for s in run.steps if s.undoes and (s.status is StepStatus.COMPLETED or s.settlement)]
-    if undone := [each for each in undone if each != step_id]:
+    undos = {
+        s.undoes: s for s in run.steps if s.undoes and (s.status is StepStatus.COMPLETED or s.settlement)
+    }
+    undos.pop(step_id, None)
+    if undone := [name for name, undo in undos.items() if not undo.had_nothing_to_undo]:
         parts.append(f"Undone: {_join(undone)}.")
+    parts += [_describe_skipped_undo(undo) for undo in undos.values() if undo.had_nothing_to_undo]
     if run.has_successor:
         parts.append("A rerun has taken over.")
     return step_id, " ".join(filter(None, parts))
@@ -167,14 +184,24 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
     if step.step_id in run.owed_undos:
         return StatusLine(DisplayStatus.UNDO_OWED, f"{line.text} Run or settle this undo of {step.undoes}.")
     undo = run.find_undo(step.step_id)
-    return _add_undo(line, undo, run) if undo else line
+    if undo is None or not (step.has_started or undo.has_started or undo.step_id in run.owed_undos):
+        return line
+    return _add_undo(line, undo, run)
+
+
+def _describe_skipped_undo(undo: StepState) -> str:
+    return _explain(f"Nothing to undo for {undo.undoes}", undo.job.error if undo.job else None)
 
 
 def _add_undo(line: StatusLine, undo: StepState, run: RunState) -> StatusLine:
     if undo.settlement:
         line = line.add(_end(f"Its undo {undo.step_id} was settled by {undo.settlement}"))
+    elif undo.had_nothing_to_undo:
+        return line.add(_describe_skipped_undo(undo))
     elif undo.status is StepStatus.COMPLETED:
         line = line.add(f"Then undone by {undo.step_id}.")
+        if skipped := undo.counts.get(JobStatus.SKIPPED):
+            line = line.add(f"Nothing to undo for {skipped:,} of {undo.total:,}.")
     elif undo.status is StepStatus.RUNNING:
         return line.add(f"Not undone yet: {undo.step_id} is in progress.")
     elif undo.status in UNSUCCESSFUL:
@@ -243,6 +270,8 @@ def _describe_timer(step: StepState) -> StatusLine:
 def _describe_ended_step(step: StepState, run: RunState) -> StatusLine:
     status = DisplayStatus(step.status.value)
     job = step.job
+    if step.had_nothing_to_undo:
+        return StatusLine(DisplayStatus.SKIPPED, _describe_skipped_undo(step))
     if status is DisplayStatus.SKIPPED and job is None:
         return StatusLine(status, _explain_skip(step, run))
     if step.is_scan or step.for_each or step.total > 1:
@@ -307,9 +336,12 @@ def _count_jobs(step: StepState) -> str:
 
 def _with_subject(job: JobState) -> str:
     text = describe_job(job).text
-    if job.subject and job.status in (JobStatus.FAILED, JobStatus.COMPLETED):
-        return f"{job.subject} {text[0].lower()}{text[1:]}"
-    return f"{job.subject}: {text}" if job.subject else text
+    if not job.subject:
+        return text
+    subject = f"Element {job.subject}" if _NUMBER.fullmatch(job.subject) else job.subject
+    if job.status in (JobStatus.FAILED, JobStatus.COMPLETED):
+        return f"{subject} {text[0].lower()}{text[1:]}"
+    return f"{subject}: {text}"
 
 
 def describe_job(job: JobState) -> StatusLine:
@@ -340,8 +372,11 @@ def _describe_open_job(job: JobState) -> StatusLine:
         line = StatusLine(DisplayStatus.WAITING, f"Postponed until {format_time(job.due_at)}.", job.due_at)
     else:
         text = f"Attempt {job.attempt + 1} is queued" if job.attempt else "Queued"
-        reason = "" if job.warning else " until a worker is free and its limits allow it"
-        line = StatusLine(DisplayStatus.QUEUED, f"{text}{reason}.")
+        if job.limits and not job.warning:
+            text += f" until a worker is free and its limits allow it: {'; '.join(job.limits)}"
+        elif not job.warning:
+            text += " until a worker takes it"
+        line = StatusLine(DisplayStatus.QUEUED, f"{text}.")
     return line.add(_explain("Last error", job.error)) if job.error else line
 
 

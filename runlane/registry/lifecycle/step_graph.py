@@ -6,7 +6,7 @@ Source: `docs/adr/0048-rerun-and-undo-on-the-whole-graph.md` and `docs/adr/0054-
 """
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final
@@ -273,3 +273,17 @@ def start_to_close(size: int, *, timeout_s: float, parallelism: int) -> timedelt
     """
     rounds = math.ceil(size / max(1, parallelism))
     return timedelta(seconds=rounds * timeout_s) + _TIMEOUT_MARGIN
+
+
+def order_by_needs(needs: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the step ids in their order, except that each comes after those that it needs.
+
+    A step's `position` is not enough, because `jsonb` does not keep the order of a saved definition's steps.
+    """
+    left = dict(needs)
+    ordered = []
+    while left:
+        ready = next(step_id for step_id, needed in left.items() if left.keys().isdisjoint(needed))
+        ordered.append(ready)
+        del left[ready]
+    return ordered

@@ -21,6 +21,7 @@ from runlane.registry.jobs import admission
 from runlane.registry.jobs.workflow_jobs import REFUSED, JobEnding, advance_control_job, end_jobs
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JobStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import order_by_needs
 from runlane.registry.runs.choices import RunChoices, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, STEP_NEEDS, is_step, lock_run, lock_step
 from runlane.registry.runs.start import check_approval_limit
@@ -143,7 +144,7 @@ async def get_approval(conn: Connection, ref: StepIdentity) -> Approval:
     _require_approval(ref, own["tool_id"])
     needs = {step_id: step["needs"] for step_id, step in steps.items()}
     above = sorted(find_upstream(needs, ref.step_id), key=lambda each: (each not in own["needs"], each))
-    below = [step for step_id, step in steps.items() if ref.step_id in find_upstream(needs, step_id)]
+    below = [steps[each] for each in order_by_needs(needs) if ref.step_id in find_upstream(needs, each)]
     return Approval(
         **get_values(choices),
         question=own["config"].get("message"),

@@ -37,6 +37,7 @@ from runlane.registry.lifecycle.pending_reason import (
     format_time,
 )
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
+from runlane.registry.lifecycle.step_graph import order_by_needs
 from runlane.registry.policies import pauses, rate_limits
 from runlane.registry.policies.blackouts import OpenWindow, list_open_windows
 from runlane.registry.policies.fair_share import ShareKey, get_shared_usage
@@ -248,8 +249,9 @@ async def explain_run(
             steps.setdefault(row["step_id"], []).append(row)
     groups = [row for rows in steps.values() for row in rows]
     policies = await _load_policies(conn, workspace_id, groups, exhausted_rates)
+    order = order_by_needs({name: rows[0]["open_needs"] for name, rows in steps.items()})
     return RunDiagnosis(
-        run_id, RunStatus(status), [_explain_step(name, rows, policies) for name, rows in steps.items()]
+        run_id, RunStatus(status), [_explain_step(name, steps[name], policies) for name in order]
     )
 
 

@@ -12,12 +12,13 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories
-from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
+from runlane.registry.lifecycle.status_text import RunState
 from runlane.registry.runs.queries import (
     RUN_ORDERS,
     DescribedRun,
     Run,
     RunFilter,
+    add_description,
     resolve_filter,
     select_runs,
 )
@@ -31,7 +32,6 @@ from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 class ListedRun(DescribedRun):
     """A run, with what tells it apart from the others in a list."""
 
-    current_step_status: DisplayStatus | None = described("The `display_status` of `current_step`.")
     input_summary: str | None = described("The start of its input as one line, without credentials.")
     label: str | None = described("Its `key`, or else its `input_summary`.")
 
@@ -57,16 +57,8 @@ async def list_runs(
 
 
 def _describe(run: Run, state: RunState, input_summary: str | None) -> ListedRun:
-    step_id, status_text = describe_run(state)
-    step = next((each for each in state.steps if each.step_id == step_id), None)
-    return ListedRun(
-        **get_values(run),
-        status_text=status_text,
-        current_step=step_id,
-        current_step_status=describe_step(step, state).status if step else None,
-        input_summary=input_summary,
-        label=run.key or input_summary,
-    )
+    values = get_values(add_description(run, state))
+    return ListedRun(**values, input_summary=input_summary, label=run.key or input_summary)
 
 
 async def count_by_status(conn: Connection, workspace_id: UUID, filters: RunFilter) -> dict[str, int]:

@@ -36,6 +36,7 @@ from runlane.registry.jobs.elements import element_sql
 from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
+from runlane.registry.lifecycle.step_graph import order_by_needs
 from runlane.registry.runs.attempts import Attempt, JobError, list_attempts, list_errors
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step
@@ -304,6 +305,7 @@ class DescribedRun(Run):
 
     status_text: str = described("What it is doing, why and until when, for people. The wording may change.")
     current_step: str | None = described("The step that needs attention most, which `status_text` is about.")
+    current_step_status: DisplayStatus | None = described("The `display_status` of `current_step`.")
 
 
 @read_model
@@ -448,9 +450,15 @@ def runs_in(workspace_id: UUID, scope: Scope) -> query.Condition:
     )
 
 
-def _describe(run: Run, state: RunState) -> DescribedRun:
+def add_description(run: Run, state: RunState) -> DescribedRun:
     step_id, status_text = describe_run(state)
-    return DescribedRun(**get_values(run), status_text=status_text, current_step=step_id)
+    step = next((each for each in state.steps if each.step_id == step_id), None)
+    return DescribedRun(
+        **get_values(run),
+        status_text=status_text,
+        current_step=step_id,
+        current_step_status=describe_step(step, state).status if step else None,
+    )
 
 
 async def get_run_summary(conn: Connection, workspace_id: UUID, run_id: UUID) -> Run:
@@ -477,7 +485,7 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
     states = await load_run_states(conn, workspace_id, [run_id], has_all_jobs=True)
     state = states.get(run_id, RunState(run.status, ()))
     return RunDetails(
-        **get_values(_describe(run, state)),
+        **get_values(add_description(run, state)),
         jobs=counts.by_status(),
         compacted_jobs=await query.fetch_value(conn, compacted) or 0,
         steps=await _list_steps(conn, workspace_id, run_id, counts, state),
@@ -542,20 +550,17 @@ async def _list_steps(
     ).where(step.workspace_id == workspace_id, step.run_id == run_id)
     rows = await query.fetch_records(conn, statement.order_by(run_steps.c.position))
     lines = {each.step_id: describe_step(each, state) for each in state.steps}
-    left = {}
+    steps = {}
     for row in rows:
         line = lines[row["step_id"]]
-        left[row["step_id"]] = Step(
+        steps[row["step_id"]] = Step(
             **row,
             jobs=counts.for_step(row["step_id"]),
             display_status=line.status,
             status_text=line.text,
             waits_until=line.until,
         )
-    steps = []
-    while left:  # `jsonb` does not keep the order of a saved definition's steps.
-        steps.append(left.pop(next(key for key, each in left.items() if left.keys().isdisjoint(each.needs))))
-    return steps
+    return [steps[step_id] for step_id in order_by_needs({key: each.needs for key, each in steps.items()})]
 
 
 @read_model

@@ -19,15 +19,16 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import run_steps
 from runlane.registry.jobs.elements import element_sql, name_element
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB, is_rerun
-from runlane.registry.lifecycle.states import JobStatus
+from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus, describe_job, describe_progress
-from runlane.registry.runs.lookups import EXECUTED_IN, is_step, lock_run, lock_step
+from runlane.registry.policies.pauses import covers_sql
+from runlane.registry.runs.lookups import EXECUTED_IN, LockedStep, is_step, lock_run, lock_step
 from runlane.registry.runs.queries import get_job, get_run_summary
-from runlane.registry.runs.step_states import BY_ATTENTION, load_job_states
+from runlane.registry.runs.step_states import BY_ATTENTION, JOB_ATTEMPTS, JOB_HOST, load_job_states
 from runlane.work.admin import end_backoffs
 from runlane.work.queries import WorkAttempt, get_item
 from runlane_sdk.arguments import ResultRef
-from runlane_sdk.step_graph import WORKFLOW_TOOLS
+from runlane_sdk.step_graph import UNSUCCESSFUL, WORKFLOW_TOOLS, WORKFLOW_TOOLSET, WorkflowTool
 from runlane_sdk.untyped import as_plain_json
 
 MAX_JOBS: Final = 10
@@ -105,8 +106,7 @@ class LogFilter:
     after: str | None = None
 
 
-_HOST: Final = "coalesce(j.spec -> 'undone', j.spec) ->> 'host'"
-_VALUE: Final = f"coalesce({_HOST}, j.spec -> 'undone' ->> 'element', j.spec ->> 'element')"
+_VALUE: Final = f"coalesce({JOB_HOST}, j.spec -> 'undone' ->> 'element', j.spec ->> 'element')"
 _MATCHES: Final = f"($element::text IS NULL OR strpos(lower({_VALUE}), lower($element)) > 0)"
 _IN_STEP: Final = "j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.step_id = $step_id"
 
@@ -125,22 +125,16 @@ WHERE {_IN_STEP} AND j.status = {COMPLETED} AND ($subject_id::uuid IS NULL OR j.
 ORDER BY j.subject_id LIMIT {_MAX_VALUES}
 """
 
-_OF_ITEM: Final = "(workspace_id, item_id) = (j.workspace_id, j.work_item_id)"
 _LOGS: Final = f"""
-SELECT j.step_id, j.id, {_HOST} AS host, {element_sql("j")} AS element, j.spec -> 'position' AS position,
-  a.attempt, a.log, a.error
+SELECT j.step_id, j.id, {JOB_HOST} AS host, {element_sql("j")} AS element,
+  j.spec -> 'position' AS position, a.attempt, a.log, a.error
 FROM (
   SELECT j.* FROM run_steps s,
     {lookup_sql("jobs", "run_id = (SELECT coalesce(s.copied_from, s.run_id)) AND step_id = s.step_id")} j
   WHERE s.workspace_id = $workspace_id AND s.run_id = $run_id AND s.task IS NOT NULL
     AND ($step::text IS NULL OR s.step_id = $step) AND ($job::uuid IS NULL OR j.id = $job) AND {_MATCHES}
     AND j.work_item_id IS NOT NULL AND j.id >= $after_job AND (j.completed_at < $since) IS NOT TRUE
-  ORDER BY j.id {AS_LOOKUP}) j, LATERAL (
-    SELECT attempt, ended_at, log, error FROM work_attempts WHERE {_OF_ITEM}
-    UNION ALL
-    SELECT t.* FROM work_item_archive,
-      jsonb_to_recordset(attempts) AS t (attempt int, ended_at timestamptz, log text, error text)
-    WHERE {_OF_ITEM} {AS_LOOKUP}) a
+  ORDER BY j.id {AS_LOOKUP}) j, LATERAL ({JOB_ATTEMPTS} {AS_LOOKUP}) a
 WHERE (j.id, a.attempt) > ($after_job, $after_attempt) AND (a.ended_at < $since) IS NOT TRUE
   AND (a.log IS NOT NULL OR a.error IS NOT NULL)
 ORDER BY j.id, a.attempt LIMIT {MAX_LOGS + 1}
@@ -152,6 +146,8 @@ UPDATE jobs SET due_at = least(due_at, clock_timestamp()) WHERE id = ANY (ARRAY(
   ORDER BY j.id FOR NO KEY UPDATE))
 RETURNING work_item_id
 """
+
+_PAUSED_RUNS: Final = f"SELECT p.run_id FROM pauses p WHERE {covers_sql('p', '$1', '$2', '$3::text')}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,16 +286,33 @@ async def retry_now(conn: Connection, ref: StepIdentity, audit: AuditContext) ->
         NotFound: `run.not_found`, `step.not_found`.
         Conflict: `step.not_retrying` if no task of the step waits for its next attempt.
     """
-    await lock_step(conn, await lock_run(conn, ref.workspace_id, ref.run_id), ref.step_id)
+    step = await lock_step(conn, await lock_run(conn, ref.workspace_id, ref.run_id), ref.step_id)
     item_ids = await query.fetch_values(conn, _END_BACKOFFS, **get_values(ref))
     if not (count := await end_backoffs(conn, ref.workspace_id, item_ids)):
-        detail = (
-            f"No task of step '{ref.step_id}' waits for its next attempt. "
-            f"To repeat a step that has failed, use `runlane run rerun {ref.run_id} --failed`."
-        )
+        detail = f"No task of step '{ref.step_id}' waits for its next attempt. {_suggest(ref.run_id, step)}"
         raise Conflict(detail, code="step.not_retrying")
     entry = AuditEntry(
         AuditAction.STEP_RETRY, ref.workspace_id, ref.subject, run_id=ref.run_id, step_id=ref.step_id
     )
     await record_audit(conn, audit, entry)
     return count
+
+
+def _suggest(run_id: UUID, step: LockedStep) -> str:
+    """Name the command that helps with a step that is not in back-off."""
+    if step.status in UNSUCCESSFUL:
+        return f"To repeat it, use `runlane run rerun {run_id} --failed`."
+    if (step.tool_id, step.status) == (WorkflowTool.APPROVAL, StepStatus.RUNNING):
+        return f"To approve it, use `runlane run step approve {run_id} {step.step_id}`."
+    if (step.tool_id, step.status) == (WorkflowTool.RECEIVE, StepStatus.RUNNING):
+        return f"To give it its value, use `runlane run step send {run_id} {step.step_id} VALUE`."
+    return f"See `runlane run step show {run_id} {step.step_id}`."
+
+
+async def explain_pause(conn: Connection, workspace_id: UUID, run_id: UUID) -> str | None:
+    """Say how to end the pause that holds a run's tasks. Return None if there is none."""
+    paused = await query.fetch_values(conn, _PAUSED_RUNS, workspace_id, run_id, WORKFLOW_TOOLSET)
+    if not paused:
+        return None
+    remedy = f"Use `runlane run resume {run_id}`." if run_id in paused else "See `runlane policy pause list`."
+    return f"The run is paused, so the next attempt starts only once it is resumed. {remedy}"

@@ -41,13 +41,14 @@ _IS_CURRENT: Final = (
 _IN_STEP: Final = "j.run_id = (SELECT coalesce(s.copied_from, s.run_id)) AND j.step_id = s.step_id"
 _IS_SCAN: Final = f"t.toolset <> '{WORKFLOW_TOOLSET}'"
 _READS_JOBS: Final = f"""NOT {_IS_SCAN} AND s.status <> '{StepStatus.WAITING}' AND (
-  $has_all_jobs OR s.jobs_failed > 0 OR s.status NOT IN ('{StepStatus.COMPLETED}', '{StepStatus.SKIPPED}'))"""
+  $has_all_jobs OR s.jobs_failed > 0 OR s.condition = '{Condition.UNDO}' AND s.jobs_total > 0
+  OR s.status NOT IN ('{StepStatus.COMPLETED}', '{StepStatus.SKIPPED}'))"""
 
 # A scan step can have a million ended jobs, which are not counted.
 _STEPS: Final = f"""
 SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.settlement, s.warning,
   s.is_cancelling, s.jobs_total, s.jobs_failed, s.copied_from IS NOT NULL AS is_copied,
-  s.received IS NOT NULL AS has_value, {_IS_SCAN} AS is_scan,
+  s.opened_at, s.received IS NOT NULL AS has_value, {_IS_SCAN} AS is_scan,
   CASE s.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN s.config ->> 'message' END AS question,
   h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reason,
   ARRAY(SELECT needs FROM run_needs n WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id)) AS needs,
@@ -71,24 +72,31 @@ WHERE h.workspace_id = $workspace_id
 ORDER BY s.closed_at, s.position
 """
 
+_WAITING: Final = (WorkStatus.PENDING, WorkStatus.RUNNABLE)
 _IS_LIVE_ITEM: Final = f"j.{LIVE_JOB} AND (workspace_id, id) = (j.workspace_id, j.work_item_id)"
 _OF_ITEM: Final = "(workspace_id, item_id) = (j.workspace_id, j.work_item_id)"
+
+JOB_HOST: Final = "coalesce(j.spec -> 'undone', j.spec) ->> 'host'"
+"""The host of the job `j`, or of the job that it undoes."""
+
+JOB_ATTEMPTS: Final = f"""
+  SELECT attempt, outcome, ended_at, log, error FROM work_attempts WHERE {_OF_ITEM}
+  UNION ALL
+  SELECT t.* FROM work_item_archive,
+    jsonb_to_recordset(attempts) AS t (attempt int, outcome text, ended_at timestamptz, log text, error text)
+  WHERE {_OF_ITEM}"""
+"""Selects the attempts of the task of the job `j`, whether or not they are archived."""
 
 _JOBS: Final = f"""
 SELECT j.id, j.status, j.reason, j.attempt, j.failures, j.picked_at, j.due_at, statement_timestamp() AS as_of,
   {element_sql("j")} AS element, j.spec -> 'position' AS position,
-  coalesce(j.spec -> 'undone', j.spec) ->> 'host' AS host,
-  coalesce(j.spec -> 'undone', j.spec) -> 'port' AS port,
+  {JOB_HOST} AS host, coalesce(j.spec -> 'undone', j.spec) -> 'port' AS port,
   CASE j.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN j.result END AS decision,
   (SELECT message FROM job_error_logs e
    WHERE (e.workspace_id, e.job_id) = (j.workspace_id, j.id) AND j.status NOT IN ({COMPLETED}, 'cancelled')
    ORDER BY last_occurred_at DESC LIMIT 1) AS error,
   CASE WHEN coalesce(w.attempt, j.attempt - 1) > 0 THEN (
-    SELECT max(attempt) FROM (
-      SELECT attempt, outcome FROM work_attempts WHERE {_OF_ITEM}
-      UNION ALL
-      SELECT a.* FROM work_item_archive, jsonb_to_recordset(attempts) AS a (attempt int, outcome text)
-      WHERE {_OF_ITEM}) attempts
+    SELECT max(attempt) FROM ({JOB_ATTEMPTS}) attempts
     WHERE outcome = '{AttemptOutcome.EXPIRED}') END AS lost_attempt,
   w.kind, w.status AS item_status, w.attempt AS item_attempt, w.failures AS item_failures, w.run_after,
   w.id AS item_id, d.last_error, d.progress,
@@ -152,6 +160,7 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
         question=row["question"],
         settlement=row["settlement"],
         warning=_describe_block(row["blocked_reason"]) if is_idle_scan else row["warning"],
+        has_started=row["opened_at"] is not None or row["is_copied"],
         is_copied=row["is_copied"],
         is_paused=row["is_paused"] or row["blocked_reason"] == "paused",
         is_cancelling=row["is_cancelling"],
@@ -177,8 +186,8 @@ async def load_job_states(
     if not job_ids:
         return {}
     rows = await query.fetch_records(conn, _JOBS, workspace_id=workspace_id, job_ids=job_ids)
-    retried = {row["kind"] for row in rows if row["item_failures"]}
-    kinds = await load_kinds(conn, retried) if retried else {}
+    waiting = {row["kind"] for row in rows if row["item_status"] in _WAITING}
+    kinds = await load_kinds(conn, waiting) if waiting else {}
     warnings = await _load_warnings(conn, workspace_id, [row["item_id"] for row in rows if row["item_id"]])
     return {row["id"]: _build_job(row, kinds, warnings.get(row["item_id"])) for row in rows}
 
@@ -213,17 +222,29 @@ def _build_job(row: Record, kinds: Mapping[str, AnyKind], warning: str | None) -
     )
     if row["item_status"] is None:
         return job
-    limit = kinds[row["kind"]].max_attempts if row["kind"] in kinds else None
-    is_waiting = row["item_status"] in (WorkStatus.PENDING, WorkStatus.RUNNABLE)
+    kind = kinds.get(row["kind"])
+    limit = kind.max_attempts if kind else None
     return replace(
         job,
-        status=JobStatus.PENDING if is_waiting else JobStatus.IN_PROGRESS,
+        status=JobStatus.PENDING if row["item_status"] in _WAITING else JobStatus.IN_PROGRESS,
         attempt=row["item_attempt"],
         last_attempt=limit and row["item_attempt"] + max(limit - row["item_failures"], 1),
         failures=row["item_failures"],
         error=summarize_error(row["last_error"] or ""),
         warning=warning,
+        limits=_name_limits(kind) if kind else (),
         progress=row["progress"],
         started_at=row["claimed_at"],
         due_at=row["run_after"] if row["run_after"] > row["as_of"] else None,
     )
+
+
+def _name_limits(kind: AnyKind) -> list[str]:
+    """Name a task's own and shared limits as its code declares them."""
+
+    def name(**settings: object) -> str:
+        return ", ".join(f"{key}={value}" for key, value in settings.items() if value)
+
+    own = name(concurrency=kind.concurrency, rate=kind.rate, ordered=kind.ordered, per=kind.per)
+    shared = [f"{each.name} ({name(concurrency=each.concurrency, rate=each.rate)})" for each in kind.limits]
+    return [own, *shared] if own else shared

@@ -54,6 +54,13 @@ async def test_run_lists_its_own_events_from_its_start_to_its_webhook(
     assert '"specversion": "1.0"' in text_of(await console.open(f"/events/{orders.event_id}"))
 
 
+async def test_event_is_found_by_its_whole_id(orders: Orders) -> None:
+    (found,) = (await orders.get(f"events?type=application.*&search={orders.event_id.upper()}"))["items"]
+
+    assert found["event_id"] == orders.event_id
+    assert not (await orders.get(f"events?type=application.*&search={orders.event_id[-12:]}"))["items"]
+
+
 async def test_run_lists_the_events_that_its_tasks_emit(api: ApiHarness, orders: Orders) -> None:
     started = await orders.caller.http.post(
         "/v1/runs", json={"definition": {"name": "t", "jobs": {"a": echo()}}}

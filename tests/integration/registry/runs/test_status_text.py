@@ -6,11 +6,15 @@ from uuid import UUID
 
 import pytest
 
+from lanes.tasks.triggers import start_triggered
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.registry.runs.step_states import load_run_states
+from runlane.work.states import SKIPPED
 from runlane_sdk.models import Run
+from tests.support.console.client import signed_in, text_of
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
+from tests.support.registry.triggers import save
 
 pytestmark = pytest.mark.integration
 
@@ -123,6 +127,48 @@ async def test_missing_worker_and_pause_are_named(flow: Flow) -> None:
 
     await flow.post("pause")
     assert (await line(flow, "reserve")).startswith("paused: ")
+    assert (await read(flow)).status_text.endswith(f"runlane run resume {flow.id}")
+
+
+async def test_undo_that_skips_had_nothing_to_undo(flow: Flow) -> None:
+    await flow.start(charge=echo(), ship=echo("charge"), refund=echo() | {"undoes": "charge"})
+    await flow.complete()
+    await flow.crash()
+    (item,) = await flow.claim()
+    await flow.queue.fail(item.ref, reason=SKIPPED, error="No charge found", had_no_effect=True)
+
+    nothing = "Nothing to undo for charge: No charge found."
+    assert await line(flow, "charge") == f"completed: Completed. {nothing}"
+    assert await line(flow, "refund") == f"skipped: {nothing}"
+    assert (await read(flow)).status_text == f"Step ship: Failed: it broke. {nothing}"
+    async with signed_in(flow.runs.api, flow.runs.caller.workspace_id) as console:
+        assert "Cancelled" not in text_of(await console.open(f"/runs/{flow.id}/steps/refund"))
+
+
+async def test_run_that_could_not_start_misses_no_undo(flow: Flow) -> None:
+    steps = {"charge": echo(), "refund": echo() | {"undoes": "charge"}}
+    schema = {"type": "object", "properties": {"cents": {"type": "integer"}}}
+    await save(flow.runs.caller, "order", on="emitted:order.placed", input_schema=schema, jobs=steps)
+    await flow.runs.post("events", name="order.placed", data={"cents": "lots"})
+    await start_triggered(flow.runs.api.pool)
+
+    run = Run(**await flow.runs.get(await flow.runs.api.pool.fetchval("SELECT id FROM job_histories")))
+
+    assert run.status_text.startswith("The run could not start.")
+    assert run.current_step is None
+    assert "undone" not in run.get_step("charge").status_text
+
+
+async def test_queued_step_names_its_limits_and_heads_its_run(flow: Flow) -> None:
+    await flow.start(reserve=RESERVE)
+    assert await line(flow, "reserve") == "queued: Queued until a worker takes it."
+
+    limits = {"concurrency": 1, "limits": [{"name": "bank", "rate": "5/minute"}]}
+    await flow.runs.api.pool.execute("UPDATE work_kinds SET spec = spec || $1::jsonb", limits)
+
+    assert (await line(flow, "reserve")).endswith("limits allow it: concurrency=1; bank (rate=5/minute).")
+    async with signed_in(flow.runs.api, flow.runs.caller.workspace_id) as console:
+        assert "Queued" in text_of(await console.open(f"/runs/{flow.id}"), ".heading")
 
 
 async def test_more_runs_take_no_more_queries_and_stay_in_their_workspace(flow: Flow) -> None:

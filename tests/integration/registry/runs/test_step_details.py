@@ -26,8 +26,10 @@ async def test_retry_ends_only_the_back_off_of_its_step_and_keeps_the_failures(f
     await flow.queue.fail(*(each.ref for each in items), transient=True, delay=HOUR)
     await flow.post("pause")
 
-    assert (await flow.post("steps/a/retry")).json()["tasks"] == 1
+    retried = (await flow.post("steps/a/retry")).json()
 
+    assert retried["tasks"] == 1
+    assert f"runlane run resume {flow.id}" in retried["warning"]
     assert not await flow.claim()
     await flow.post("resume")
     (again,) = await flow.claim()
@@ -35,6 +37,39 @@ async def test_retry_ends_only_the_back_off_of_its_step_and_keeps_the_failures(f
     assert await flow.queue.pool.fetchval(
         "SELECT count(*) FROM outbox WHERE data ->> 'action' = 'step.retry'"
     )
+    assert (await flow.post("steps/b/retry")).json()["warning"] is None
+
+
+async def test_refused_retry_names_the_command_that_helps(flow: Flow) -> None:
+    await flow.start(a={"run": "approval"}, b={"run": "receive"}, c=echo(), d=echo("a"))
+    await flow.crash()
+    await flow.advance()
+
+    for step, command in {"a": "step approve", "b": "step send", "c": "rerun", "d": "step show"}.items():
+        assert f"runlane run {command} {flow.id}" in (await flow.post(f"steps/{step}/retry")).json()["detail"]
+
+
+async def test_steps_come_after_those_that_they_need(flow: Flow) -> None:
+    await flow.start(ship=echo("charge"), charge=echo("review"), review={"run": "approval"})
+    await flow.advance()
+
+    pending = (await flow.runs.get(f"{flow.id}/pending-reasons"))["steps"]
+    below = (await flow.runs.get(f"{flow.id}/steps/review/approval"))["next_steps"]
+
+    assert [each["step_id"] for each in pending] == ["review", "charge", "ship"]
+    assert [each["step_id"] for each in below] == ["charge", "ship"]
+
+
+async def test_commands_take_the_newest_run_with_a_key(flow: Flow, tmp_path: Path) -> None:
+    async with served(flow.runs.api.app) as url:
+        terminal = Terminal(url, flow.runs.caller.key, tmp_path, flow.runs.api.settings)
+        for _ in range(2):
+            flow.id = await flow.runs.start({"a": echo()}, key="order/7")
+            other = await flow.runs.start({"a": echo()})
+            assert flow.id in (await terminal.run("run", "cancel", "order/7")).err
+            await flow.advance()
+
+        assert other in (await terminal.run("run", "pause", other[-8:])).err
 
 
 async def test_work_retry_ends_a_back_off(flow: Flow) -> None:
@@ -77,7 +112,7 @@ async def test_commands_select_an_element_and_read_every_page_of_archived_logs(
 
     assert logs.out.splitlines() == [f"each[{element}] #1 | it broke" for element in (71, 7, 8)]
     assert "ELEMENT    7\n" in step.out
-    assert explained.out.startswith("Step each: 3 of 3 failed. 71 failed: it broke.")
+    assert explained.out.startswith("Step each: 3 of 3 failed. Element 71 failed: it broke.")
     assert tail.out == "each[8] #1 | it broke\n"
 
 
