@@ -58,7 +58,11 @@ async def _growth(session: Session) -> list[Bound]:
 
 
 async def _lists(session: Session) -> list[Bound]:
-    return [timing.bound() for timing in await lists.measure(session.platform)]
+    timings = await lists.measure(session.platform)
+    for timing in timings:
+        if timing.is_counting:
+            announce(timing.bound().name)
+    return [timing.bound() for timing in timings if not timing.is_counting]
 
 
 async def _scaling(session: Session) -> list[Bound]:

@@ -6,6 +6,7 @@ and rendering. The two sizes take turns, so that background load affects both.
 
 import base64
 import json
+import re
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -18,6 +19,7 @@ import httpx2
 
 from benchmarks.growth import SET_UNLOGGED, temporary_database
 from benchmarks.report import Bound
+from lanes.tasks import summaries
 from runlane.cli.platform import Platform
 from runlane.db.connection import Connection
 from tests.support.api_harness import open_api
@@ -97,6 +99,11 @@ PAGES: Final = (
     "/inventory?mark=released",
 )
 """Pages that are not one long list. The target has all hosts, and a quarter share the IPv6 address."""
+
+COUNTING_PAGES: Final = re.compile(
+    r"/findings|/targets/|/inventory/addresses/|/(runs|jobs|targets|work-items|inventory(/services)?)[?,]"
+)
+"""These count all their matches, so their time grows with the rows. It is printed, but has no bound here."""
 
 # Row n of every table has the same id, so that rows can refer to each other without joins.
 _ROWS: Final = """
@@ -192,6 +199,10 @@ class Timing:
     small_ms: float
     large_ms: float
 
+    @property
+    def is_counting(self) -> bool:
+        return COUNTING_PAGES.match(self.page) is not None
+
     def bound(self) -> Bound:
         name = f"{self.page}: {self.small_ms:.0f} ms, then {self.large_ms:.0f} ms"
         return Bound(name, self.large_ms / self.small_ms, MAX_RATIO, False, "×", is_timed=True)
@@ -272,6 +283,9 @@ async def _open_console(platform: Platform, rows: int) -> AsyncIterator[_Console
         admin = await asyncpg.connect(database_url(str(stack.database_admin), name))
         try:
             first_id = await _insert_rows(admin, rows)
+            while (await summaries.apply_changes(pool)).has_more:
+                pass
+            await admin.execute("VACUUM ANALYZE")
             target_id = str(await admin.fetchval("SELECT id FROM targets WHERE value = 'bench.test'"))
         finally:
             await admin.close()

@@ -1,8 +1,8 @@
 """What 50,000 hosts cost while nothing changes: background work, the end of a run, and pages.
 
 An idle installation gives the cost of an empty hour. Each periodic job then runs in a database of 50,000
-hosts, and its CPU time is added as often as it runs in an hour. The end of a run and the pages are compared
-with a database of 1,000 hosts.
+hosts, and its CPU time is added as often as it runs in an hour. The end of a run is compared with a database
+of 1,000 hosts, and each page with one count of all findings.
 """
 
 import asyncio
@@ -39,6 +39,8 @@ LARGE: Final = 50_000
 IDLE_S: Final = 120
 ROUNDS: Final = 9
 MAX_TRANSACTIONS_PER_MINUTE: Final = 550
+MAX_PAGE_RATIO: Final = 4
+PAGES: Final = ("/", "/findings", "/search?q=c4ca4238", "/search?q=nginx", "/search?q=nothing-like-this")
 
 # Each target has 1,000 hosts. A host has four services and two findings, and every hundredth an exposure.
 # The project has the first target, and the last of 90 daily runs saw everything.
@@ -104,6 +106,11 @@ _REOPEN: Final = """
 WITH steps AS (UPDATE run_steps SET closed_at = clock_timestamp() WHERE run_id = $1)
 UPDATE job_histories SET status = 'running', closed_at = NULL WHERE id = $1
 """
+# No index has all these columns, so this reads the table.
+_COUNT_FINDINGS: Final = """
+SELECT count(*) FROM vulnerabilities WHERE workspace_id = (SELECT id FROM workspaces)
+GROUP BY status, severity_rank, is_exploited, verdict, assignee_id, due_on, project_due_on
+"""
 _BACKENDS: Final = "SELECT array_agg(pid) FROM pg_stat_activity WHERE datname = current_database()"
 
 
@@ -140,6 +147,15 @@ class Estate:
             await job()
         return (time.process_time() - started_s + max(0.0, cpu.spent_by(pids) - database_s)) / rounds
 
+    async def measure_database_ms(self, job: Callable[[], Awaitable[object]]) -> float:
+        """Return the mean CPU time that `job` takes in PostgreSQL, once its connection is open."""
+        await job()
+        pids = await self.pool.fetchval(_BACKENDS)
+        spent_s = cpu.spent_by(pids)
+        for _ in range(ROUNDS):
+            await job()
+        return 1000 * (cpu.spent_by(pids) - spent_s) / ROUNDS
+
 
 async def measure(platform: Platform, pool: Pool) -> list[Bound]:
     """Measure the idle installation, which must be empty, and then both estates."""
@@ -154,7 +170,7 @@ async def measure(platform: Platform, pool: Pool) -> list[Bound]:
         open_estate(*small_database) as small,
         open_estate(*large_database) as large,
     ):
-        compared = await compare(small, large)
+        compared = [await compare_closing(small, large), *await compare_pages(large)]
         hour_s = empty_s + await measure_hour_s(large)
         return [
             Bound("idle transactions a minute", per_minute, MAX_TRANSACTIONS_PER_MINUTE, False, ""),
@@ -182,29 +198,28 @@ async def measure_hour_s(estate: Estate) -> float:
     return total_s
 
 
-async def compare(small: Estate, large: Estate) -> list[Bound]:
-    """Time the end of a run and the pages in both estates, in turns."""
-    actions: dict[str, Callable[[Estate], Awaitable[object]]] = {
-        "closing a run": Estate.close_run,
-        "search for a host": lambda each: each.operator.open("/search?q=c4ca4238"),
-        "search without a match": lambda each: each.operator.open("/search?q=nothing-like-this"),
-        "a run's page": lambda each: each.operator.open(f"/runs/{each.run_id}"),
-        "a limited member's overview": lambda each: each.member.open("/"),
-    }
+async def compare_closing(small: Estate, large: Estate) -> Bound:
+    """Time the end of a run in both estates, in turns."""
+    samples: tuple[list[float], list[float]] = [], []
+    for _ in range(ROUNDS):
+        for estate, times in zip((small, large), samples, strict=True):
+            started = time.perf_counter()
+            await estate.close_run()
+            times.append(1000 * (time.perf_counter() - started))
+    small_ms, large_ms = map(median, samples)
+    text = f"closing a run: {small_ms:.0f} ms, then {large_ms:.0f} ms"
+    return Bound(text, large_ms / small_ms, 1.5, False, "×", is_timed=True)
+
+
+async def compare_pages(estate: Estate) -> list[Bound]:
+    """Compare the database CPU of each page with that of counting all findings."""
+    count_ms = await estate.measure_database_ms(partial(estate.pool.fetch, _COUNT_FINDINGS))
     bounds = []
-    for name, action in actions.items():
-        samples: tuple[list[float], list[float]] = [], []
-        for _ in range(ROUNDS):
-            for estate, times in zip((small, large), samples, strict=True):
-                started = time.perf_counter()
-                await action(estate)
-                times.append(1000 * (time.perf_counter() - started))
-        small_ms, large_ms = map(median, samples)
-        limit, text = (
-            1.5 if action is Estate.close_run else 3,
-            f"{name}: {small_ms:.0f} ms, then {large_ms:.0f} ms",
-        )
-        bounds.append(Bound(text, large_ms / small_ms, limit, False, "×", is_timed=True))
+    for name, client in (("operator", estate.operator), ("limited member", estate.member)):
+        for path in PAGES:
+            page_ms = await estate.measure_database_ms(partial(client.open, path))
+            text = f"{name}, {path}: {page_ms:.0f} ms ÷ {count_ms:.0f} ms"
+            bounds.append(Bound(text, page_ms / count_ms, MAX_PAGE_RATIO, False, "×", is_timed=True))
     return bounds
 
 

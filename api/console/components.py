@@ -115,18 +115,12 @@ class SeverityCounts:
     path: str
     check: str | None = None
     """A `CheckState` or a target's `no_full_scan`. Only `checked` makes a lack of findings look clean."""
-    limit: int | None = None
-    """The number at which counting stopped."""
 
     @property
     def status(self) -> Status | None:
         if self.check == "checked":
             return None if any(self.counts.values()) else Status("no_findings")
         return Status(self.check) if self.check else None
-
-    def format(self, severity: str) -> str:
-        count = self.counts.get(severity, 0)
-        return f"{count:,}{'+' if count == self.limit else ''}"
 
 
 @dataclass(frozen=True)
@@ -255,8 +249,6 @@ class Filters(Block):
     """For each filter whose values the model does not list: labels by value."""
     counts: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """For each filter with counts: the number of rows by value."""
-    is_partial: bool = False
-    """Whether only some rows were counted."""
 
 
 @dataclass(frozen=True)

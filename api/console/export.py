@@ -1,12 +1,15 @@
 """CSV export of any list page, with the page's own columns, filters and order."""
 
-import csv
-import io
-from collections.abc import Iterator
+import asyncio
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
+import orjson
 from fastapi import Response
 
 from api.console import security
@@ -28,45 +31,73 @@ from api.console.components import (
 from api.console.formatting import humanize, reveal_controls
 from api.console.forms import invalid_fields
 from api.console.routing import ConsoleRoute, Context
-from runlane.core.csv_cells import csv_cell
-from runlane.core.errors import TooLarge
+from runlane.core.csv_cells import csv_cell, encode_rows
+from runlane.core.offload import run_in_thread
 
 PARAMETER: Final = "_csv"
 """The query parameter that requests an export. Its value is the table's position among the page's blocks."""
 
-MAX_ROWS: Final = 100_000
-
 
 async def export_table(route: ConsoleRoute, context: Context) -> Response:
-    """Return all pages of a table as a CSV file. Raises `TooLarge` if there are more than `MAX_ROWS` rows."""
+    """Return all pages of a table as a CSV file. Only one page at a time is in memory."""
+    labels: dict[str, None] = {}  # Any page can add a column, so the header is known only after the last.
+
+    async def read_pages() -> AsyncIterator[bytes]:
+        async for table in _read_tables(route, context):
+            rows = await run_in_thread(context.access.workspace_id, partial(_format_rows, table))
+            found = [label for row in rows for label in row] or [each.label for each in table.columns]
+            labels.update(dict.fromkeys(found))
+            yield orjson.dumps(rows)
+
+    def write_csv(pages: Iterator[bytes]) -> Iterator[bytes]:
+        yield encode_rows([labels])
+        for page in pages:
+            yield encode_rows(map(row.get, labels) for row in orjson.loads(page))
+
+    name = "-".join(part for part in route.path.split("/") if part and "{" not in part) or "overview"
+    return security.download(
+        write_csv(await spool(read_pages())), "text/csv", f"{name}-{datetime.now(UTC):%F}.csv"
+    )
+
+
+async def spool(chunks: AsyncIterator[bytes]) -> Iterator[bytes]:
+    """Store chunks in a temporary file and replay them, so that a slow download holds no transaction."""
+    with ExitStack() as cleanup:
+        file = cleanup.enter_context(tempfile.TemporaryFile())
+        sizes = [await asyncio.to_thread(file.write, chunk) async for chunk in chunks]
+        cleanup.pop_all()
+
+    def replay() -> Iterator[bytes]:
+        with file:
+            file.seek(0)
+            yield from map(file.read, sizes)
+
+    return replay()
+
+
+async def _read_tables(route: ConsoleRoute, context: Context) -> AsyncIterator[Table]:
     position = context.values[PARAMETER][0]
     values = {name: texts for name, texts in context.values.items() if name not in (PARAMETER, "after")}
-    rows: list[dict[str, str]] = []
     while True:
         view = await route.handler(
             replace(context, values=values, is_export=True), **context.request.path_params
         )
         table, cursor = _find_table(view, position)
-        rows += [
-            {
-                label: csv_cell(reveal_controls(_as_text(value)))
-                for column in table.columns
-                for label, value in _split(column.label, column.cell(row))
-            }
-            for row in table.rows
-        ]
-        if len(rows) > MAX_ROWS:
-            raise TooLarge(f"The list has more than {MAX_ROWS:,} rows. Narrow it with a filter.")
+        yield table
         if cursor is None:
-            break
+            return
         values = {**values, "after": [cursor]}
-    labels = dict.fromkeys(label for row in rows for label in row) or [each.label for each in table.columns]
-    output = io.StringIO()
-    writer = csv.DictWriter(output, list(labels))
-    writer.writeheader()
-    writer.writerows(rows)
-    name = "-".join(part for part in route.path.split("/") if part and "{" not in part) or "overview"
-    return security.download(output.getvalue().encode(), "text/csv", f"{name}-{datetime.now(UTC):%F}.csv")
+
+
+def _format_rows(table: Table) -> list[dict[str, str]]:
+    return [
+        {
+            label: csv_cell(reveal_controls(_as_text(value)))
+            for column in table.columns
+            for label, value in _split(column.label, column.cell(row))
+        }
+        for row in table.rows
+    ]
 
 
 def _find_table(view: object, position: str) -> tuple[Table, str | None]:
@@ -82,7 +113,7 @@ def _find_table(view: object, position: str) -> tuple[Table, str | None]:
 def _split(label: str, cell: object) -> Iterator[tuple[str, object]]:
     """Give each value of a compound cell its own column, so that a spreadsheet can sort by it."""
     if isinstance(cell, SeverityCounts):
-        yield from ((humanize(name), cell.format(name).replace(",", "")) for name in SEVERITIES)
+        yield from ((humanize(name), cell.counts.get(name, 0)) for name in SEVERITIES)
     elif isinstance(cell, Lines):
         yield from ((label, cell.main), (f"{label} details", cell.note))
     else:

@@ -1,7 +1,6 @@
 """Counts for the filters of a list, and actions on all rows that match them."""
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 from uuid import UUID
@@ -17,43 +16,23 @@ from api.dependencies import PageQuery
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest
 
-MAX_COUNTED_ROWS: Final = 300
-"""Counts cover only the newest rows, so that a long list opens as fast as a short one."""
-MAX_CHOICES: Final = 100
 MAX_BULK_ROWS: Final = 10_000
-_SUBSTRING_FILTERS: Final = frozenset({"product", "technology"})
 
 ListRows: TypeAlias = Callable[[Connection, UUID, Any, PageRequest], Awaitable[Page[Any]]]
 """A domain function that lists rows. Its third argument is the `filters` property of a query model."""
+CountBy: TypeAlias = Callable[[Connection, UUID, Any, str], Awaitable[dict[str, int]]]
+"""Likewise, one that counts rows by their values for the filter that its last argument names."""
 
 
-async def add_counts(
-    context: Context,
-    filters: Filters,
-    list_rows: ListRows,
-    key: str = "id",
-    **values: Callable[[Any], Iterable[object]],
-) -> Filters:
-    """Count the rows that each value of a filter would match, given the other filters.
-
-    `values` maps a filter's name to a function that returns a row's values. Rows with the same attribute
-    `key` count once.
-    """
+async def add_counts(context: Context, filters: Filters, count_by: CountBy, *names: str) -> Filters:
+    """Count the rows that each value of the named filters would match, given the other filters."""
     if context.is_export or security.is_background(context.request):  # Live updates leave filters alone.
         return filters
-    pages: dict[str | None, Page[Any]] = {}
     counts = {}
-    for name, get_values in values.items():
-        ignored = name if name in context.values else None
-        if ignored not in pages:
-            pages[ignored] = await _list(context, filters.model, list_rows, MAX_COUNTED_ROWS, **{name: []})
-        rows = pages[ignored].items
-        pairs = {(str(value), getattr(row, key)) for row in rows for value in get_values(row) if value}
-        counts[name] = dict(Counter(sorted(value for value, _ in pairs)).most_common(MAX_CHOICES))
-        if name in _SUBSTRING_FILTERS:
-            for part in counts[name]:
-                counts[name][part] = len({row for value, row in pairs if part.lower() in value.lower()})
-    return replace(filters, counts=counts, is_partial=any(page.next for page in pages.values()))
+    for name in names:
+        others: Any = parse(filters.model, get_filters(context, filters.model) | {name: []})
+        counts[name] = await count_by(context.access.conn, context.access.workspace_id, others.filters, name)
+    return replace(filters, counts=counts)
 
 
 def get_filters(context: Context, model: type[BaseModel]) -> dict[str, Sequence[str]]:

@@ -165,11 +165,8 @@ def describe_filter(filters: Filters, name: str, selected: Sequence[str]) -> Fie
         for value in filter(None, ",".join(selected).split(",") if is_list else selected):
             choices.setdefault(value, value)
     if counts is not None:
-        more = "+" if filters.is_partial else ""
         choices |= {
-            value: f"{label} ({counts[value]:,}{more})"
-            for value, label in choices.items()
-            if counts.get(value)
+            value: f"{label} ({counts[value]:,})" for value, label in choices.items() if counts.get(value)
         }
     return describe(filters.model, replace(field, choices=choices))
 

@@ -17,7 +17,6 @@ from api.console.project_routes import PERSONAL_ROUTES, PROJECT_ROUTES
 from api.dependencies import Access, PlatformAccess, get_resources
 from api.resources import Resources
 from runlane.core.errors import Forbidden
-from runlane.db.pagination import MAX_LIMIT
 from runlane.workspaces.api_keys import Permission, Principal
 from runlane.workspaces.sessions import Session
 
@@ -56,6 +55,8 @@ MENU_GROUPS: Final = {
 }
 """The heading above each menu entry."""
 
+EXPORT_PAGE_SIZE: Final = 2_000
+
 
 @dataclass(slots=True)
 class Context:
@@ -92,8 +93,9 @@ class Context:
         The console rejects a request that has query parameters unless the page's handler calls this method.
         """
         self.is_query_parsed = True
+        parsed = parse(model, self.values)
         is_paged = self.is_export and "limit" in model.model_fields
-        return parse(model, {**self.values, "limit": [str(MAX_LIMIT)]} if is_paged else self.values)
+        return parsed.model_copy(update={"limit": EXPORT_PAGE_SIZE}) if is_paged else parsed
 
     @asynccontextmanager
     async def platform(self) -> AsyncIterator[PlatformAccess]:

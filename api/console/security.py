@@ -1,10 +1,12 @@
 """CSRF protection, safe redirects and security headers."""
 
 import hmac
+from collections.abc import Iterable
 from ipaddress import ip_address
 from typing import Final
 
 from fastapi import Request, Response
+from starlette.responses import StreamingResponse
 
 from api.console.routing import find_route
 from api.cookies import SESSION_COOKIE, get_cookie, is_https
@@ -92,7 +94,7 @@ def safe_return_path(path: str, default: str = "/") -> str:
     return path if is_safe and find_route(path) else default
 
 
-def download(body: bytes, media_type: str, filename: str) -> Response:
+def download(body: Iterable[bytes], media_type: str, filename: str) -> Response:
     """Build a response that makes the browser save `body` as a file instead of displaying it.
 
     `filename` is not escaped, so it must never contain user input.
@@ -101,4 +103,4 @@ def download(body: bytes, media_type: str, filename: str) -> Response:
         "Content-Disposition": f'attachment; filename="{filename}"',
         "Content-Security-Policy": "sandbox",
     }
-    return Response(body, media_type=media_type, headers=headers)
+    return StreamingResponse(body, media_type=media_type, headers=headers)

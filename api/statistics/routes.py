@@ -65,5 +65,5 @@ async def get_target_summary(access: ReadInventory, target_id: TargetId) -> Targ
 
 @router.post("/platform/summaries/rebuild")
 async def rebuild_summaries(access: PlatformAdmin) -> RebuildResult:
-    """Recompute the host and finding counts of all targets in all workspaces, in the background."""
+    """Recompute the summaries of all targets and hosts in all workspaces, in the background."""
     return RebuildResult(marked=await summaries.rebuild_all(access.conn))

@@ -1,6 +1,7 @@
-"""The task that recounts targets' assets and findings after changes, and saves daily workspace totals."""
+"""The task that refreshes the summaries of targets and hosts, and saves daily workspace totals."""
 
 import asyncio
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
@@ -9,6 +10,7 @@ import structlog
 from runlane.core.backoff import pause
 from runlane.db.connection import Pool
 from runlane.db.locks import SUMMARIES, try_lock
+from runlane.inventory.lists import host_summaries
 from runlane.inventory.statistics import daily, summaries
 
 log = structlog.get_logger(__name__)
@@ -27,6 +29,13 @@ PAGES_PER_ROUND: Final = summaries.TARGETS_PER_RUN // PAGE_SIZE
 SNAPSHOT_PAGE_SIZE: Final = 50
 
 
+@dataclass(frozen=True, slots=True)
+class AppliedChanges:
+    targets: int = 0
+    """The targets whose latest run was updated."""
+    has_more: bool = False
+
+
 async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
     clock = asyncio.get_running_loop().time
     while not stop.is_set():
@@ -37,22 +46,26 @@ async def run_summaries(pool: Pool, stop: asyncio.Event) -> None:
 
 
 async def update_summaries(pool: Pool) -> bool:
-    """Apply one batch of changed runs and recount stale targets. Return whether more work may be waiting."""
-    updated = await apply_run_changes(pool)
+    """Apply one batch of changed hosts, runs and targets. Return whether more work may be waiting."""
+    applied = await apply_changes(pool)
     for _ in range(PAGES_PER_ROUND):
         if await refresh_stale(pool) < PAGE_SIZE:
-            return updated > 0
+            return applied.has_more
     return True
 
 
-async def apply_run_changes(pool: Pool) -> int:
-    """Update the "latest run" shown for each target, after the target's runs have changed.
+async def apply_changes(pool: Pool) -> AppliedChanges:
+    """Refresh one batch of changed hosts, and the "latest run" of one batch of targets.
 
-    One call updates one batch of targets and returns its size. Returns 0 if another process is updating
-    target summaries.
+    Does nothing if another process is updating summaries.
     """
     async with pool.acquire() as conn, conn.transaction():
-        return await summaries.apply_queued_runs(conn) if await try_lock(conn, SUMMARIES) else 0
+        if not await try_lock(conn, SUMMARIES):
+            return AppliedChanges()
+        # Hosts go first, because the lane waits for the targets' rows once they are locked.
+        has_more_hosts = await host_summaries.refresh_pending(conn)
+        targets = await summaries.apply_queued_runs(conn)
+    return AppliedChanges(targets, has_more_hosts or targets > 0)
 
 
 async def refresh_stale(pool: Pool) -> int:

@@ -32,7 +32,6 @@ T = TypeVar("T")
 __all__ = ["PROFILE_FILE", "ClientProfile", "Json", "Query", "parse_sse", "state_dir"]  # From the SDK.
 
 _MIN_SUFFIX_LENGTH: Final = 6
-_SEARCH_LIMIT: Final = 1_000
 _TARGETS_PER_IMPORT: Final = 2_000
 """This many names of the maximum length fit the default size limit of a request."""
 
@@ -153,7 +152,7 @@ class ApiClient(RestClient):
 
         `path` is the API path that lists such resources.
         """
-        ids = (str(row["id"]) for row in self.items(path, limit=_SEARCH_LIMIT) if row["name"] == text)
+        ids = (str(row["id"]) for row in self.items(path, limit=None) if row["name"] == text)
         return next(ids, None) or self.resolve(path, text)
 
     def resolve_target(self, text: str) -> str:

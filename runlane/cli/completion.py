@@ -9,7 +9,6 @@ from runlane.cli.errors import CommandError
 if TYPE_CHECKING:
     from typer._click import Command, Context, Parameter
 
-_MAX_NAMES: Final = 1_000
 _SOURCES: Final = {
     "target": ("/v1/targets", "value"),
     "host": ("/v1/hosts", "value"),
@@ -26,7 +25,8 @@ def add_completion(command: "Command") -> None:
 
 def _complete(_ctx: "Context", param: "Parameter", prefix: str) -> list[str]:
     path, field = _SOURCES[str(param.name)]
+    search = {"search": prefix} if prefix and field == "value" else None  # Only these lists can be long.
     with suppress(CommandError), open_client() as client:
-        names = {str(row[field]) for row in client.items(path, limit=_MAX_NAMES)}
+        names = {str(row[field]) for row in client.items(path, search, limit=None)}
         return sorted(name for name in names if name.startswith(prefix) and name.isprintable())
     return []

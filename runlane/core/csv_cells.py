@@ -1,6 +1,9 @@
 """Escaping of CSV cells, so that spreadsheets do not run them as formulas."""
 
+import csv
+import io
 import re
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
 
@@ -25,3 +28,10 @@ def csv_cell(value: object) -> str:
 def read_csv_cell(cell: str) -> str:
     """Remove the apostrophes that `csv_cell` puts before formulas."""
     return _ESCAPE.sub("", cell)
+
+
+def encode_rows(rows: Iterable[Iterable[str | None]]) -> bytes:
+    """Return a part of a CSV file in UTF-8. Untrusted cells must come from `csv_cell`."""
+    output = io.StringIO()
+    csv.writer(output).writerows(rows)
+    return output.getvalue().encode()

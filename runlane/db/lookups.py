@@ -1,7 +1,9 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The planner hint "look up each row by key". CONTRIBUTING.md explains when to use it."""
 
-from typing import Final
+from typing import Any, Final
+
+from sqlalchemy import ColumnElement, func, select
 
 AS_LOOKUP: Final = "OFFSET 0"
 """Ends a subquery that `lookup_sql` cannot build. In SQLAlchemy Core, write `.suffix_with(AS_LOOKUP)`.
@@ -17,3 +19,11 @@ def lookup_sql(table: str, key: str, columns: str = "*") -> str:
     lookup, or any index that starts with that column would look good enough to the planner.
     """
     return f"LATERAL (SELECT {columns} FROM {table} WHERE {key} {AS_LOOKUP})"
+
+
+def in_hashed(key: ColumnElement[Any], array: ColumnElement[Any]) -> ColumnElement[bool]:
+    """Build `key = ANY (array)` as a lookup in a hash table, to filter many rows by many values.
+
+    The planner cannot size this subquery, so it never falls back to comparing each row with each value.
+    """
+    return key.in_(select(func.unnest(select(array).scalar_subquery()))).is_(True)

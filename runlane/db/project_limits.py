@@ -15,9 +15,10 @@ from runlane.db.connection import Connection
 _SET_PROJECTS: Final = "SELECT set_config('runlane.projects', $1::uuid[]::text, true)"
 # A migration locks this view first, and so must a member, or the two could deadlock. The lock also fails if
 # the view is missing, where a query would read the table behind it.
+# A merge join would read a whole table, because the policies hide the row at which it expects to stop.
 _LIMIT: Final = """SET LOCAL ROLE runlane_member; SET LOCAL search_path = runlane_member, public;
-LOCK runlane_member.vulnerabilities IN ACCESS SHARE MODE"""
-_LIFT: Final = "SET LOCAL ROLE NONE; SET LOCAL search_path = DEFAULT"
+SET LOCAL enable_mergejoin = off; LOCK runlane_member.vulnerabilities IN ACCESS SHARE MODE"""
+_LIFT: Final = "SET LOCAL ROLE NONE; SET LOCAL search_path = DEFAULT; SET LOCAL enable_mergejoin = DEFAULT"
 
 _limited: ContextVar[Connection | None] = ContextVar("limited_connection", default=None)
 

@@ -23,6 +23,7 @@ from sqlalchemy import (
     ColumnElement,
     DateTime,
     FromClause,
+    Select,
     Text,
     any_,
     func,
@@ -189,6 +190,13 @@ async def exists(conn: Connection, table: FromClause, *conditions: Condition) ->
 async def count(conn: Connection, table: FromClause, *conditions: Condition) -> int:
     """Count the rows of a table or join that meet all conditions."""
     return int(await fetch_value(conn, select(func.count()).select_from(table).where(*conditions)))
+
+
+async def count_by(conn: Connection, rows: Select[Any], value: ColumnElement[Any]) -> dict[Any, int]:
+    """Count the rows of a query by the value of an expression, the most frequent first."""
+    [key] = rows.with_only_columns(value.label("value"), maintain_column_froms=True).subquery().c
+    counts = select(key, func.count()).group_by(key).order_by(func.count().desc(), key)
+    return {row[0]: row[1] for row in await fetch_records(conn, counts)}
 
 
 async def explain(conn: Connection, statement: Query, /, *args: object, **params: object) -> str:

@@ -7,13 +7,14 @@ for an entry that the run did not check. An unreachable host or a shorter port l
 a change. When a run is pruned, its rows for unchanged assets and services are deleted.
 """
 
+import sys
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
-from runlane.core.errors import Invalid
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import MANUAL_TOOL
 from runlane.core.read_models import described, read_model
@@ -32,7 +33,7 @@ from runlane.scanning.tools import Category
 from runlane.scanning.tools.products import NON_WEB_SERVICES
 from runlane.scanning.tools.records import FindingRecord, HttpRecord, PortRecord, SubdomainRecord, Technology
 
-MAX_CHANGES: Final = 150_000
+FETCH_SIZE: Final = 2_000
 
 
 class EntryKind(StrEnum):
@@ -78,6 +79,21 @@ class RunDiff:
         "The requested base, or the previous run on any of the targets. Null for a first run."
     )
     changes: list[InventoryChange]
+    totals: dict[str, int] = described("The number of changes of each type, on all pages.")
+    next: str | None = described("Pass as `after` to get the next page. Null on the last page.")
+
+
+@dataclass(frozen=True, slots=True)
+class ChangePage:
+    """The changes that `diff_run` lists. Only `kind` also applies to its totals."""
+
+    kind: EntryKind | None = None
+    change: ChangeType | None = None
+    offset: int = 0
+    limit: int = sys.maxsize
+
+
+_ALL_CHANGES: Final = ChangePage()
 
 
 _RECORD_SEEN: Final = """
@@ -338,13 +354,14 @@ async def count_reopened(conn: Connection, workspace_id: UUID, run_id: UUID) -> 
 
 
 _DIFF: Final = f"""
-SELECT e.entry_id, after.kind, before.is_present AS was_present, after.is_present,
+DECLARE changes NO SCROLL CURSOR FOR
+SELECT e.entry_id, after.kind, judged.change,
   coalesce(before.attributes, '{{}}') AS before, after.attributes AS after,
   a.value AS host, coalesce(v.port, s.port) AS port, s.protocol, v.url, v.name, v.discriminator, v.verdict,
-  reopening.is_reopened, CASE WHEN NOT after.is_present AND v.{IS_OPEN}
+  CASE WHEN NOT after.is_present AND v.{IS_OPEN}
     THEN concat_ws(' ', 'The finding is still open.', v.status_reason) END AS caveat
 FROM (SELECT DISTINCT entry_id FROM run_observations
-  WHERE workspace_id = $workspace_id AND run_id = ANY ($run_ids)) e
+  WHERE workspace_id = $workspace_id AND run_id = ANY ($run_ids) AND kind = ANY ($kinds)) e
 CROSS JOIN LATERAL ({_state_sql("$run_id", "$until", "NULL")}) after
 LEFT JOIN LATERAL ({_state_sql("$base_run_id", "coalesce($since, after.observed_at)", "$run_id")}) before
   ON true
@@ -355,17 +372,27 @@ LEFT JOIN vulnerabilities v ON v.id = e.entry_id
 CROSS JOIN LATERAL (SELECT after.kind = 'finding' AND after.is_present
   AND ($base_run_id IS NULL OR NOT before.is_present)
   AND {_is_reopened_sql("after", "before.observed_at")} AS is_reopened {AS_LOOKUP}) reopening
+CROSS JOIN LATERAL (SELECT CASE
+  WHEN NOT after.is_present THEN '{ChangeType.GONE}'
+  WHEN before.is_present IS NULL THEN '{ChangeType.NEW}'
+  WHEN reopening.is_reopened THEN '{ChangeType.REOPENED}'
+  WHEN before.is_present THEN '{ChangeType.CHANGED}'
+  ELSE '{ChangeType.RETURNED}' END AS change) judged
 WHERE after.is_present <> coalesce(before.is_present, false) OR reopening.is_reopened
    OR before.attributes || after.attributes <> after.attributes || before.attributes
    OR after.kind = 'service'
       AND NOT (before.attributes @> after.attributes OR before.attributes <@ after.attributes)
-ORDER BY a.value, port NULLS FIRST, v.name NULLS FIRST, e.entry_id
-LIMIT $limit
+ORDER BY array_position($types::text[], judged.change), a.value, port NULLS FIRST, v.name NULLS FIRST,
+  e.entry_id
 """
 
 
 async def diff_run(
-    conn: Connection, workspace_id: UUID, run_id: UUID, base_run_id: UUID | None = None
+    conn: Connection,
+    workspace_id: UUID,
+    run_id: UUID,
+    base_run_id: UUID | None = None,
+    page: ChangePage = _ALL_CHANGES,
 ) -> RunDiff:
     """Return the assets, services and findings that a scan run found to be new, back, changed or gone.
 
@@ -374,7 +401,6 @@ async def diff_run(
 
     Raises:
         NotFound: `run.not_found`.
-        Invalid: `diff.too_large`.
     """
     until, since = await _observed_at(conn, workspace_id, run_id), None
     run_ids = [run_id]
@@ -384,20 +410,26 @@ async def diff_run(
         since = await _observed_at(conn, workspace_id, base_run_id)
         (since, base_run_id), (until, run_id) = sorted([(since, base_run_id), (until, run_id)])
     runs = {"run_id": run_id, "base_run_id": base_run_id, "run_ids": run_ids}
-    rows = await query.fetch_records(
-        conn, _DIFF, workspace_id=workspace_id, **runs, since=since, until=until, limit=MAX_CHANGES + 1
-    )
-    if len(rows) > MAX_CHANGES:
-        detail = (
-            f"Run '{run_id}' has more than {MAX_CHANGES} changes, which is too many to compare. "
-            f"List what it found instead, for example with `runlane finding list --run {run_id}`."
+    wanted = {"kinds": [page.kind] if page.kind else list(EntryKind), "types": list(ChangeType)}
+    totals = {each.value: 0 for each in ChangeType}
+    listed = range(page.offset, page.offset + page.limit)
+    position = 0
+    changes = []
+    async with conn.transaction():  # A cursor keeps all but the page out of memory.
+        await query.execute(
+            conn, _DIFF, workspace_id=workspace_id, **runs, **wanted, since=since, until=until
         )
-        raise Invalid(detail, code="diff.too_large")
-    changes = [each for each in map(_to_change, rows) if each.detail or each.change is not ChangeType.CHANGED]
-    changes.sort(key=lambda each: list(ChangeType).index(each.change))
+        while rows := await conn.fetch(f"FETCH {FETCH_SIZE} FROM changes"):
+            for row in filter(_is_change, rows):
+                totals[row["change"]] += 1
+                if page.change in (None, row["change"]):
+                    if position in listed:
+                        changes.append(_to_change(row))
+                    position += 1
+        await conn.execute("CLOSE changes")
     if base_run_id is None:
         base_run_id = await query.fetch_value(conn, _PREVIOUS_RUN, workspace_id=workspace_id, run_id=run_id)
-    return RunDiff(run_id, base_run_id, changes)
+    return RunDiff(run_id, base_run_id, changes, totals, str(listed.stop) if position > listed.stop else None)
 
 
 async def _observed_at(conn: Connection, workspace_id: UUID, run_id: UUID) -> datetime:
@@ -405,22 +437,19 @@ async def _observed_at(conn: Connection, workspace_id: UUID, run_id: UUID) -> da
     return require_found(moment, "run", run_id, "See `runlane run list`.")
 
 
+def _is_change(row: Record) -> bool:
+    """Stored attributes can differ in ways that say nothing, such as in the tool that reported them."""
+    return row["change"] != ChangeType.CHANGED or bool(describe_changes(row["before"], row["after"]))
+
+
 def _to_change(row: Record) -> InventoryChange:
-    if not row["is_present"]:
-        change = ChangeType.GONE
-    elif row["was_present"] is None:
-        change = ChangeType.NEW
-    elif row["is_reopened"]:
-        change = ChangeType.REOPENED
-    else:
-        change = ChangeType.CHANGED if row["was_present"] else ChangeType.RETURNED
     attributes = flatten(row["before"]) | flatten(row["after"])
     suffix = "/udp" if row["protocol"] == "udp" else ""
     name = f"{row['name']} ({row['discriminator']})" if row["discriminator"] else row["name"]
     if row["verdict"] == UNCOUNTED_VERDICT:
         name += " (possible)"
     return InventoryChange(
-        change=change,
+        change=ChangeType(row["change"]),
         kind=EntryKind(row["kind"]),
         id=row["entry_id"],
         location=row["url"] or format_endpoint(row["host"], row["port"]) + suffix,

@@ -33,11 +33,14 @@ _KEPT: Final = (tables.audit_events, outbox_batches)
 """These expire as usual. Deleting outbox rows early would leave gaps in the event sequence."""
 _FIRST: Final = (tables.jobs, tables.work_items, tables.knowledge_slots)
 """These go first and cascade, because the invariants do not let them outlive their details."""
-TABLES: Final = _FIRST + tuple(
+_LAST: Final = (tables.host_summaries, tables.pending_summary_hosts)
+"""Deleting the inventory adds rows to these."""
+_OTHERS: Final = tuple(
     table
     for table in reversed(metadata.sorted_tables)
-    if "workspace_id" in table.c and table not in _KEPT + _FIRST
+    if "workspace_id" in table.c and table not in _KEPT + _FIRST + _LAST
 )
+TABLES: Final = _FIRST + _OTHERS + _LAST
 """The tables to empty, in an order that satisfies their foreign keys."""
 
 _HAS_NO_DEPENDENTS: Final = (

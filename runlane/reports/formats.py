@@ -1,17 +1,13 @@
-"""Rendering of reports as HTML, JSON, CSV or SARIF.
+"""Rendering of reports as HTML, JSON or SARIF. `findings_csv` streams the fourth format.
 
 Much of a report's text comes from scanned hosts and is untrusted, so every renderer escapes all text.
 Renderers import their dependencies lazily, to keep CLI startup fast.
 """
 
-import csv
-import io
 from collections import defaultdict
 from enum import StrEnum
 from functools import cache
-from typing import TYPE_CHECKING, Final
-
-from runlane.core.csv_cells import csv_cell
+from typing import TYPE_CHECKING, Final, Literal
 
 if TYPE_CHECKING:
     from jinja2 import Template
@@ -35,18 +31,16 @@ MEDIA_TYPES: Final = {
     ReportFormat.SARIF: "application/sarif+json",
 }
 
-_FIRST_CSV_COLUMNS: Final = ("severity", "name", "check_id", "status", "location")
 
-
-def render(report: "Report", report_format: ReportFormat) -> bytes:
+def render(
+    report: "Report", report_format: Literal[ReportFormat.HTML, ReportFormat.JSON, ReportFormat.SARIF]
+) -> bytes:
     """Return the report as UTF-8. This is CPU-bound, so servers should call it in a thread."""
     match report_format:
         case ReportFormat.HTML:
             return _render_html(report)
         case ReportFormat.JSON:
             return _render_json(report)
-        case ReportFormat.CSV:
-            return _render_csv(report)
         case ReportFormat.SARIF:
             from runlane.reports.sarif import build_sarif
 
@@ -58,18 +52,6 @@ def _render_json(value: object) -> bytes:
 
     options = orjson.OPT_INDENT_2 | orjson.OPT_UTC_Z | orjson.OPT_APPEND_NEWLINE
     return orjson.dumps(value, default=str, option=options)
-
-
-def _render_csv(report: "Report") -> bytes:
-    from runlane.reports.model import FINDING_FIELDS
-
-    columns = dict.fromkeys((*_FIRST_CSV_COLUMNS, *FINDING_FIELDS))
-    output = io.StringIO()
-    writer = csv.writer(output)
-    writer.writerow(columns)
-    for finding in (*report.findings, *report.suppressed, *report.closed, *report.resolved):
-        writer.writerow(csv_cell(getattr(finding, column)) for column in columns)
-    return output.getvalue().encode()
 
 
 def _render_html(report: "Report") -> bytes:

@@ -40,7 +40,7 @@ from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.scanning.tools.records import SEVERITIES
 
 MAX_ENTRIES: Final = 50_000
-"""Services or findings per report, which is built in memory."""
+"""Services or findings per report, which is built in memory. `findings_csv` has no limit."""
 MAX_HOSTS: Final = 250_000
 """Hosts per report. They are small, and one zone transfer can add this many."""
 
@@ -155,27 +155,52 @@ async def _build_run_report(
     return replace(report, not_rechecked=unchecked, run=run, summary=summary, diff=diff)
 
 
+def get_team(filters: InventoryFilter) -> list[UUID]:
+    """Return the projects of a resolved scope that names nothing else. Its report is for handing to them."""
+    return list(map(UUID, filters.scope.projects)) if filters.scope.as_json().keys() == {"projects"} else []
+
+
+def with_default_status(filters: InventoryFilter) -> InventoryFilter:
+    """Leave out the findings that have ended, unless the filters name a status or a run."""
+    if filters.status or filters.run_id:
+        return filters
+    return replace(filters, status=(*OPEN_STATUSES, *DISMISSED_STATUSES))
+
+
+async def present_findings(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, findings: list[Finding]
+) -> list[Finding]:
+    """Return findings as every format shows them: the riskiest first, and without other teams' assignees."""
+    team = get_team(filters)
+    if is_limited(conn):
+        team = await query.fetch_values(conn, select(tables.projects.c.id))
+    async with whole_workspace(conn):
+        others = await list_other_teams(conn, workspace_id, list(map(str, team)))
+    findings = [replace(row, assignee=OTHER_TEAM) if row.assignee in others else row for row in findings]
+    findings = [
+        replace(row, severity=row.severity_override) if row.severity_override else row for row in findings
+    ]
+    # The end of support is no advisory, so it is listed under its own name.
+    findings = [replace(row, upgrade=None) if row.check_id == END_OF_LIFE else row for row in findings]
+    return sorted(
+        findings, key=lambda row: (*risk_order(row), -row.address_count, row.check_id, row.location)
+    )
+
+
 async def _read_inventory(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, days: int = DEFAULT_DAYS
 ) -> Report:
-    described = await _describe_filters(conn, workspace_id, filters)
-    unresolved = (*OPEN_STATUSES, *DISMISSED_STATUSES)
-    wanted = filters if filters.status or filters.run_id else replace(filters, status=unresolved)
-    team = filters.scope.projects if filters.scope.as_json().keys() == {"projects"} else []
-    async with read_as_team(conn, list(map(UUID, team))):  # The report is for handing to the team.
-        findings = await _read_all(
-            conn, workspace_id, wanted, partial(queries.list_findings, all_hosts=True), "findings"
+    described = await describe_filters(conn, workspace_id, filters)
+    async with read_as_team(conn, get_team(filters)):
+        found = await _read_all(
+            conn,
+            workspace_id,
+            with_default_status(filters),
+            partial(queries.list_findings, all_hosts=True),
+            "findings",
         )
-        services, assets = await _read_hosts(conn, workspace_id, filters, findings)
-    if is_limited(conn):
-        team = list(map(str, await query.fetch_values(conn, select(tables.projects.c.id))))
-    async with whole_workspace(conn):
-        others = await list_other_teams(conn, workspace_id, team)
-    findings = [replace(row, assignee=OTHER_TEAM) if row.assignee in others else row for row in findings]
-    findings = [replace(row, severity=row.severity_override or row.severity) for row in findings]
-    # The end of support is no advisory, so it is listed under its own name.
-    findings = [replace(row, upgrade=None) if row.check_id == END_OF_LIFE else row for row in findings]
-    findings.sort(key=lambda row: (*risk_order(row), -row.address_count, row.check_id, row.location))
+        services, assets = await _read_hosts(conn, workspace_id, filters, found)
+    findings = await present_findings(conn, workspace_id, filters, found)
     fixed = () if filters.run_id else (FindingStatus.RESOLVED,)
     gone = () if filters.run_id else (FindingStatus.CLOSED,)
     async with whole_workspace(conn):
@@ -259,7 +284,8 @@ async def _read_hosts(
     return services, await _read_all(conn, workspace_id, scope, queries.list_assets, "hosts")
 
 
-async def _describe_filters(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> dict[str, str]:
+async def describe_filters(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> dict[str, str]:
+    """Put resolved filters into words. Raises `NotFound` for an unknown host or service."""
     values = {name: getattr(filters, name) for name in sorted(filters.names - {"run_id", "include_gone"})}
     if filters.scope:
         values["scope"] = await name_scope(conn, workspace_id, filters.scope)
@@ -289,13 +315,20 @@ async def _read_all(
     if page.next is not None:
         detail = (
             f"The report has more than {limit} {noun}. "
-            "Narrow it with a filter, or use list commands such as `runlane finding list`."
+            "Narrow it with a filter, or choose the format CSV, which has all findings at any size."
         )
         raise Invalid(detail, code="report.too_large")
-    if filters.run_id is None:
-        return page.items
-    seen = await history.get_attributes(conn, workspace_id, filters.run_id, [row.id for row in page.items])
-    return [replace(row, **seen.get(row.id, {})) for row in page.items]
+    return await as_observed(conn, workspace_id, filters.run_id, page.items)
+
+
+async def as_observed(
+    conn: Connection, workspace_id: UUID, run_id: UUID | None, entries: list[_EntryT]
+) -> list[_EntryT]:
+    """Give entries the values that a run saw, if there is one."""
+    if run_id is None:
+        return entries
+    seen = await history.get_attributes(conn, workspace_id, run_id, [row.id for row in entries])
+    return [replace(row, **seen.get(row.id, {})) for row in entries]
 
 
 def _is_in_scope(workspace_id: UUID, filters: InventoryFilter) -> query.Condition:

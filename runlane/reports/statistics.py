@@ -59,7 +59,7 @@ async def count_summary(conn: Connection, workspace_id: UUID, scope: Scope) -> W
         "ports": open_ports.where(ports.c.asset_id.in_(hosts)).distinct(),
     }
     totals: dict[str, Any] = {name: await query.count(conn, each.subquery()) for name, each in rows.items()}
-    totals["findings"] = await count_by_severity(conn, workspace_id, scope, limit=0)
+    totals["findings"] = await count_by_severity(conn, workspace_id, scope)
     statement = select(
         func.max(runs.closed_at).filter(runs.status == "completed"),
         func.count().filter(runs.closed_at.is_(None)),

@@ -16,7 +16,7 @@ from runlane.core.read_models import described, get_values, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
-from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import (
     pauses,
     work_item_archive,
@@ -309,6 +309,22 @@ async def list_items(
     conn: Connection, workspace_id: UUID, filters: ItemFilter, request: PageRequest
 ) -> Page[WorkItem]:
     """Return a page of the workspace's work items that match `filters`."""
+    statement = _select_items(workspace_id, filters)
+    if filters.selector.status is None:
+        return await fetch_page(conn, statement, _ORDERS, request, WorkItem)
+    return await fetch_page(
+        conn, statement, _STATUS_ORDERS, request, WorkItem, fixed_keys=[work_items.c.status]
+    )
+
+
+async def count_items_by(
+    conn: Connection, workspace_id: UUID, filters: ItemFilter, name: str
+) -> dict[str, int]:
+    """Count the matching work items by a column, such as `status`."""
+    return await query.count_by(conn, _select_items(workspace_id, filters), work_items.c[name])
+
+
+def _select_items(workspace_id: UUID, filters: ItemFilter) -> Statement:
     # Uses the primary key or the index work_items_list, work_items_label or work_items_key.
     item, selector = work_items.c, filters.selector
     equal = {"kind": selector.kind, "lane": selector.queue, "label": selector.label, "key": filters.key}
@@ -324,9 +340,7 @@ async def list_items(
     statement = _SELECT.where(item.workspace_id == workspace_id, *conditions)
     if filters.is_standalone:
         statement = statement.where(text(f"NOT {is_step_item_sql('work_items')}"))
-    if selector.status is None:
-        return await fetch_page(conn, statement, _ORDERS, request, WorkItem)
-    return await fetch_page(conn, statement, _STATUS_ORDERS, request, WorkItem, fixed_keys=[item.status])
+    return statement
 
 
 async def get_item(conn: Connection, workspace_id: UUID, item_id: UUID) -> WorkItemDetail:

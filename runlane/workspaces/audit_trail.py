@@ -2,9 +2,10 @@
 
 import csv
 import io
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import asdict, dataclass, fields
 from datetime import datetime
+from functools import partial
 from typing import Final, Literal, TypeAlias
 from uuid import UUID, uuid4
 
@@ -25,7 +26,6 @@ from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
 from runlane.db.tables import api_keys, audit_events, members
 from runlane.workspaces.issuers import select_names
 
-MAX_EXPORT_EVENTS: Final = 50_000
 _EXPORT_PAGE_SIZE: Final = 1_000
 _ORDERS: Final[Orders] = {"recorded_at": (audit_events.c.audit_id,)}
 
@@ -113,48 +113,49 @@ async def name_actors(conn: Connection, workspace_id: UUID, ids: Sequence[str]) 
 
 async def export_records(
     conn: Connection, workspace_id: UUID, filters: AuditFilter, file_format: ExportFormat, actor: Actor
-) -> bytes:
-    """Return the matching records as a UTF-8 file, oldest first, and publish `audit.exported`.
+) -> AsyncIterator[bytes]:
+    """Yield the matching records as parts of a UTF-8 file, oldest first, and then publish `audit.exported`.
 
     Raises:
-        Invalid: `audit.empty` if no record matches; `audit.too_many` for more than `MAX_EXPORT_EVENTS`
-            records.
+        Invalid: `audit.empty` if no record matches.
     """
-    records: list[AuditRecord] = []
+    count = 0
+    times: list[datetime] = []
     cursor = None
     while True:
         request = PageRequest(_EXPORT_PAGE_SIZE, cursor, "recorded_at")
         page = await list_records(conn, workspace_id, filters, request)
-        records += page.items
-        if len(records) > MAX_EXPORT_EVENTS:
-            detail = f"More than {MAX_EXPORT_EVENTS:,} events match. Export a shorter period."
-            raise Invalid(detail, code="audit.too_many")
+        yield await run_in_thread(
+            workspace_id, partial(_encode, page.items, file_format, has_header=not count)
+        )
+        count += len(page.items)
+        times = sorted([*times, *(record.occurred_at for record in page.items)])
+        del times[1:-1]
         if (cursor := page.next) is None:
             break
-    if not records:
+    if not count:
         raise Invalid(
             "No events match, so there is nothing to export. Remove a filter or choose a longer period.",
             code="audit.empty",
         )
-    times = [record.occurred_at for record in records]
     event = envelope(
         EVENT_CATALOG.audit.exported,
-        AuditExported(first_at=min(times).isoformat(), last_at=max(times).isoformat(), events=len(records)),
+        AuditExported(first_at=min(times).isoformat(), last_at=max(times).isoformat(), events=count),
         workspace_id=workspace_id,
         subject=names.workspace_subject(workspace_id),
         ordinal=str(uuid4()),
         actor=actor,
     )
     await outbox.insert(conn, [event])
-    return await run_in_thread(workspace_id, lambda: _encode(records, file_format))
 
 
-def _encode(records: Sequence[AuditRecord], file_format: ExportFormat) -> bytes:
+def _encode(records: Sequence[AuditRecord], file_format: ExportFormat, *, has_header: bool) -> bytes:
     if file_format == "ndjson":
         return b"".join(orjson.dumps(record) + b"\n" for record in records)
     output = io.StringIO()
     writer = csv.writer(output, quoting=csv.QUOTE_ALL)
-    writer.writerow(field.name for field in fields(AuditRecord))
+    if has_header:
+        writer.writerow(field.name for field in fields(AuditRecord))
     for record in records:
         writer.writerow(map(csv_cell, (asdict(record) | {"data": encode_json(record.data)}).values()))
     return output.getvalue().encode()

@@ -27,6 +27,7 @@ from api.console.components import (
     id_link,
     run_tabs,
 )
+from api.console.export import spool
 from api.console.formatting import absolute_time, humanize, with_query
 from api.console.forms import Field, Form
 from api.console.pages.lanes import load_lane_alerts
@@ -230,15 +231,17 @@ async def _show(context: Context, event: EventDetail) -> View:
 async def export_records(context: Context) -> Form:
     async def submit(body: ExportForm) -> Response:
         access = context.access
-        content = await audit_trail.export_records(
+        parts = audit_trail.export_records(
             access.conn, access.workspace_id, body.filters, body.format, access.actor
         )
         media_type = "text/csv" if body.format == "csv" else "application/x-ndjson"
-        return security.download(content, media_type, f"audit-{datetime.now(UTC):%Y-%m-%d}.{body.format}")
+        return security.download(
+            await spool(parts), media_type, f"audit-{datetime.now(UTC):%Y-%m-%d}.{body.format}"
+        )
 
     fields = [
         Field("format", choices={"csv": "CSV", "ndjson": "JSON Lines"}),
         *map(Field, asdict(AuditFilter())),
     ]
-    text = f"Download up to {audit_trail.MAX_EXPORT_EVENTS:,} events. The export is itself recorded."
+    text = "Download all matching events. The export is itself recorded."
     return Form(text, submit, model=ExportForm, fields=fields)

@@ -1,7 +1,8 @@
 """Console pages for the triage queue, and for a finding's evidence and timeline."""
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from typing import Final, Literal
 from uuid import UUID
 
@@ -43,13 +44,12 @@ from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.db.tables import vulnerabilities
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES, FindingStatus
 from runlane.inventory.lists.finding_groups import FindingCounts, FindingGroup, count_findings
-from runlane.inventory.lists.queries import UNASSIGNED, Finding
+from runlane.inventory.lists.queries import UNASSIGNED, Finding, InventoryFilter, resolve_filter
 from runlane.inventory.projects.service import list_projects, list_projects_of
 from runlane.knowledge.exposures.coverage import NO_CVE_DATA, has_cve_data
 from runlane.registry.runs.rescans import MANUAL_FINDING_NOTE
 from runlane.workspaces.api_keys import Permission
 
-MAX_COUNTED: Final = 1_000
 _DUE_SOON_DAYS: Final = 3
 _FILTERS: Final = ("search", "severity", "status", "project", "assignee", "since", "tag", "kind")
 _EMPTY: Final = "No open findings. New ones appear here during a run."
@@ -146,8 +146,6 @@ async def list_findings(context: Context) -> View:
     }
     context.values = {"status": OPEN_STATUSES, **context.values}
     access, query = context.access, context.query(QueueQuery)
-    filters = query.resolve(access.principal)
-    counts = await count_findings(access.conn, access.workspace_id, filters, MAX_COUNTED)
     if query.view != "groups":
         found = await rest.list_findings(access, query)
         bulk = ["/findings/triage", "/findings/assign", "/findings/comment"]
@@ -158,6 +156,10 @@ async def list_findings(context: Context) -> View:
     else:
         groups = await rest.list_finding_groups(access, query)
         table, cursor = _group_table(groups.items, given), groups.next
+    if context.is_export:  # The table keeps its position, and nothing is counted again for each page.
+        return View("Findings", [None, None, table, Pager(cursor)])
+    filters = await resolve_filter(access.conn, access.workspace_id, query.resolve(access.principal))
+    counts = await count_findings(access.conn, access.workspace_id, filters)
     triage_all = with_query("/findings/triage-all", matching=with_query("", **given) or None)
     report = with_query("/report", **given | {"status": query.status})
     return View(
@@ -171,19 +173,19 @@ async def list_findings(context: Context) -> View:
         ],
         badges=_totals(counts, given),
         actions=["/findings/new", "/runs/import", triage_all if table.rows else None, report],
-        tabs=run_tabs(query.run) or await _list_views(context, given, counts),
+        tabs=run_tabs(query.run) or await _list_views(context, given, filters, counts),
     )
 
 
-async def _list_views(context: Context, given: dict[str, object], counts: FindingCounts) -> list[Link]:
+async def _list_views(
+    context: Context, given: dict[str, object], filters: InventoryFilter, counts: FindingCounts
+) -> list[Link]:
     """Return the tabs, which keep the other filters. They have counts unless a view has narrowed those."""
     access = context.access
     kept = {name: value for name, value in given.items() if name not in ("assignee", "overdue", "since")}
-    is_counted = kept == given and not counts.is_partial
-    recent = context.query(QueueQuery).model_copy(update={"since": "7d"}).resolve(access.principal)
-    new = (
-        await count_findings(access.conn, access.workspace_id, recent, MAX_COUNTED) if is_counted else counts
-    )
+    is_counted = kept == given
+    recent = replace(filters, since=datetime.now(UTC) - timedelta(days=7))
+    new = await count_findings(access.conn, access.workspace_id, recent) if is_counted else counts
 
     def tab(name: str, count: int | None = None, **view: str) -> Link:
         return Link(Lines(name, is_counted and count), with_query("/findings", **kept, **view))
@@ -203,8 +205,6 @@ async def warn_without_cve_data(context: Context) -> Notice | None:
 
 
 def _totals(counts: FindingCounts, given: dict[str, object]) -> list[object]:
-    if counts.is_partial:
-        return [f"At least {plural(counts.total, 'finding')}" if counts.total else None]
     return [
         plural(counts.total, "finding"),
         counts.total
@@ -240,7 +240,6 @@ async def _filters(context: Context, counts: FindingCounts) -> Filters:
             "kind": counts.kind,
             "assignee": counts.assignee | {"me": counts.assignee.get(access.principal.name, 0)},
         },
-        is_partial=counts.is_partial,
     )
 
 

@@ -1,6 +1,5 @@
 """Console pages for the discovered hosts, services, URLs and screenshots."""
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -32,7 +31,7 @@ from api.console.components import (
     link_addresses,
     run_tabs,
 )
-from api.console.filters import add_counts, get_filters
+from api.console.filters import CountBy, add_counts, get_filters
 from api.console.formatting import with_query
 from api.console.forms import Done, Form, validate
 from api.console.pages.findings import FINDING_COLUMNS
@@ -48,9 +47,8 @@ from runlane.core.errors import NotFound
 from runlane.core.hosts import format_endpoint, parse_range
 from runlane.core.read_models import get_values
 from runlane.db.crud import require_found
-from runlane.db.pagination import MAX_LIMIT
 from runlane.db.tables import assets
-from runlane.inventory.lists import counts, queries, surface
+from runlane.inventory.lists import counts, facets, surface
 from runlane.inventory.lists.check_states import load_checks
 from runlane.inventory.lists.queries import Host, Screenshot, Service
 from runlane.inventory.projects.service import list_projects_of
@@ -241,20 +239,11 @@ def _link_software(service: Service) -> Chips:
 
 
 async def _list_view(
-    context: Context, table: Table, cursor: str | None, counted_by: str | None = None
+    context: Context, table: Table, cursor: str | None, count_by: CountBy | None = None
 ) -> View:
-    """Build an inventory page. Its filters count services, once per attribute `counted_by`."""
     filters = Filters(InventoryQuery, [*_SEARCH_FIELDS, "gone"], {"gone": "Include gone"})
-    if counted_by:
-        filters = await add_counts(
-            context,
-            filters,
-            partial(queries.list_services, per_host=counted_by == "host_id"),
-            counted_by,
-            port=lambda service: [service.port],
-            product=lambda service: [service.product],
-            technology=lambda service: [re.sub(r" \d\S*$", "", name) for name in service.technologies],
-        )
+    if count_by:
+        filters = await add_counts(context, filters, count_by, "port", "product", "technology")
     tabs = [
         Link(route.label, with_query(route.path, **get_filters(context, EntryQuery)))
         for route in filter(None, map(find_route, NAVIGATION["Inventory"]))
@@ -272,14 +261,17 @@ async def list_hosts(context: Context) -> View:
     if (query.sort or "").endswith("risk"):
         note = "By their riskiest finding, exploited ones first. A shared finding ranks one of its hosts."
         table = replace(table, title="Hosts with open findings", note=note, empty="None is known.")
-    return await _list_view(context, table, found.next, "host_id")
+    return await _list_view(context, table, found.next, facets.count_hosts_by)
 
 
 @page("/inventory/services", Permission.INVENTORY_READ, "Services")
 async def list_services(context: Context) -> View:
-    found = await rest.list_services(context.access, context.query(ServiceQuery))
+    query = context.query(ServiceQuery)
+    found = await rest.list_services(context.access, query)
     table = Table(found.items, await load_service_columns(context, found.items), empty=_EMPTY)
-    return await _list_view(context, table, found.next, "id")
+    return await _list_view(
+        context, table, found.next, partial(facets.count_services_by, per_host=query.per_host)
+    )
 
 
 @page("/inventory/certificates", Permission.INVENTORY_READ, "Certificates")
@@ -373,29 +365,17 @@ async def show_address(context: Context, address: str) -> View:
     if not (parsed and await find_used_ranges(context.access.conn, context.access.workspace_id, [address])):
         raise NotFound(f"No host has the address {address[:64]!r} now. Search the inventory for a name.")
     address = str(parsed[0])
-    query = validate(ServiceQuery, {"host": [address], "limit": MAX_LIMIT, "per_host": True})
-    found = await rest.list_services(context.access, query)
-    by_port: dict[tuple[int, str], list[Service]] = {}
-    for service in sorted(found.items, key=lambda each: (each.port, each.protocol, each.id)):
-        by_port.setdefault((service.port, service.protocol), []).append(service)
+    ports = await surface.list_address_ports(context.access.conn, context.access.workspace_id, address)
+    others = {each.service.id: each.hosts - 1 for each in ports}
 
     def link_others(service: Service) -> Link | None:
-        others = len(by_port[service.port, service.protocol]) - 1
         path = with_query("/inventory/services", host=address, port=service.port, per_host="true")
-        return Link(f"{others}{'+' if found.next else ''} more", path) if others else None
+        return Link(f"{others[service.id]:,} more", path) if others[service.id] else None
 
-    ids = [each.id for each in found.items]
-    listeners = await surface.get_listeners(context.access.conn, context.access.workspace_id, ids)
+    def omit_software(service: Service) -> Service:
+        return Service(**get_values(service) | dict.fromkeys(_IDENTIFICATION) | {"technologies": []})
 
-    def choose(services: list[Service]) -> Service:
-        """Prefer a name that has the port only here, and omit what was seen on another address."""
-        known = [
-            each for each in services if each.id in listeners and listeners[each.id].is_identified_on(address)
-        ]
-        unknown = Service(**get_values(services[0]) | dict.fromkeys(_IDENTIFICATION) | {"technologies": []})
-        return min(known, key=lambda each: len(listeners[each.id].addresses), default=unknown)
-
-    shown = list(map(choose, by_port.values()))
+    shown = [each.service if each.is_identified else omit_software(each.service) for each in ports]
     # The findings of one name would seem to be those of the whole port.
     omitted = ("Address", "Open findings")
     columns = [each for each in await load_service_columns(context, shown) if each.label not in omitted]
@@ -403,7 +383,6 @@ async def show_address(context: Context, address: str) -> View:
         shown,
         [*columns, Column("Other names", link_others, "xs")],
         title="Services",
-        note=f"The ports of the newest {MAX_LIMIT} services." if found.next else "",
         empty="No open ports found.",
         more=Link("All services", with_query("/inventory/services", host=address)),
     )

@@ -104,9 +104,7 @@ async def list_jobs(context: Context) -> View:
     query = context.query(JobQuery)
     found = await rest.list_jobs(context.access, query)
     filters = Filters(JobQuery, ["tool", "status", "retried", *ScopeParams.model_fields])
-    filters = await add_counts(
-        context, filters, queries.list_jobs, tool=lambda job: [job.tool_id], status=lambda job: [job.status]
-    )
+    filters = await add_counts(context, filters, queries.count_jobs_by, "tool", "status")
     bulk = [
         "/jobs/retry-all",
         *(

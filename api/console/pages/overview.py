@@ -1,9 +1,7 @@
 """The web console's home page: what to fix first, what was checked, and the runs that need a person."""
 
-from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Final
 from uuid import UUID
 
@@ -36,36 +34,33 @@ from api.console.pages.run_list import (
     load_run_columns,
 )
 from api.console.routing import Context, page
-from api.events.routes import list_dead_letters
-from api.events.schemas import DeadLettersQuery
 from api.health.model import list_failures
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
-from api.work_items.routes import list_work_items
 from api.work_items.schemas import WorkQuery
 from runlane.alerts.integrations.service import list_all_integrations
 from runlane.alerts.messages.model import get_subject_path
+from runlane.bridge.bus import dead_letters
 from runlane.db.pagination import PageRequest
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
-from runlane.inventory.lists import surface
-from runlane.inventory.lists.check_states import CheckState, load_checks
-from runlane.inventory.lists.finding_groups import FindingCounts, FindingGroup, count_findings, list_groups
-from runlane.inventory.lists.queries import InventoryFilter, list_findings
-from runlane.inventory.statistics.progress import read_progress, read_standings
-from runlane.inventory.statistics.summaries import list_unscanned_targets
+from runlane.inventory.lists.check_states import CheckState
+from runlane.inventory.lists.finding_groups import (
+    FindingGroup,
+    count_open_totals,
+    has_findings,
+    list_groups,
+)
+from runlane.inventory.lists.host_summaries import count_states
+from runlane.inventory.lists.queries import InventoryFilter
+from runlane.inventory.statistics.progress import read_days, read_standings
+from runlane.inventory.statistics.summaries import count_unscanned_targets
 from runlane.registry.definitions.service import list_definition_names
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.registry.runs.listing import ListedRun, count_runs
+from runlane.work.queries import count_items_by
 from runlane.workspaces.api_keys import Permission
 
-MAX_HOSTS: Final = 1_000
-"""The newest hosts whose checks are counted."""
-MAX_FINDINGS: Final = 10_000
-"""Progress reads every finding, and the overview reloads on events. Above this, it only links to the page."""
-MAX_LIMITED_FINDINGS: Final = 1_000
-"""The same for a member who is limited to projects, for whom each finding costs far more."""
-_MAX_COUNTED: Final = 100
 _CHART_DAYS: Final = 90
 _ROWS: Final = 5
 _RUNS_PER_REASON: Final = 3
@@ -102,33 +97,27 @@ async def show_overview(context: Context) -> View:
 
 async def _load_surface(context: Context, tasks: Table | None) -> list[Block | None]:
     """Return the sections about hosts and findings, if any. `tasks` is among them only beside the tiles."""
-    args, is_limited = (context.access.conn, context.access.workspace_id), context.access.principal.is_limited
+    args = context.access.conn, context.access.workspace_id
     checked, coverage = await _load_coverage(context)
     if not coverage.rows:
         return []
-    totals = await count_findings(*args, _OPEN, MAX_LIMITED_FINDINGS if is_limited else None)
-    if not totals.status and not any(state is CheckState.CHECKED for state, *_ in coverage.rows):
+    is_checked = any(state is CheckState.CHECKED for state, *_ in coverage.rows)
+    if not is_checked and not await has_findings(*args):
         return [coverage]  # Zeros would look like a clean result.
-    progress = chart = None
-    projects: Block = Notice("With this many findings, see Projects and Progress for each team's figures.")
-    if not totals.is_partial and sum(totals.status.values()) <= MAX_FINDINGS:
-        progress = await read_progress(*args, _OPEN, _CHART_DAYS)
-        chart = chart_open_findings(progress)
-        projects = list_standings((await read_standings(*args, _OPEN))[:_ROWS])
-    worst = await _load_worst_findings(context, totals, _ROWS if tasks and tasks.rows else _ROWS + 3)
+    totals = await count_open_totals(*args, _OPEN.scope)
+    days = await read_days(*args, _OPEN, _CHART_DAYS)
+    projects = list_standings((await read_standings(*args, _OPEN))[:_ROWS])
+    worst = await _load_worst_findings(context, _ROWS if tasks and tasks.rows else _ROWS + 3)
     return [
         await findings.warn_without_cve_data(context),
-        Stats([*count_severities(totals, progress), checked]),
+        Stats([*count_severities(totals, days), checked]),
         Row([worst, projects, tasks or Notice(None), coverage]),
-        chart,
+        chart_open_findings(days),
     ]
 
 
-async def _load_worst_findings(context: Context, totals: FindingCounts, limit: int) -> Table:
+async def _load_worst_findings(context: Context, limit: int) -> Table:
     args = context.access.conn, context.access.workspace_id, _OPEN, PageRequest(limit, sort="-risk")
-    table = partial(Table, title="Fix first", more=Link("All findings", "/findings"))
-    if totals.is_partial:  # Grouping reads all findings.
-        return table((await list_findings(*args)).items, findings.FINDING_COLUMNS)
 
     def describe_time(group: FindingGroup) -> Lines:
         late = group.overdue and f"{group.overdue:,} of {group.findings:,} late"
@@ -140,34 +129,37 @@ async def _load_worst_findings(context: Context, totals: FindingCounts, limit: i
 
     severity = Column("Severity", lambda group: Severity(group.severity), "xs")
     columns = [severity, Column("Finding", findings.describe_group), Column("Due", describe_time, "s")]
-    return table((await list_groups(*args)).items, columns)
+    groups = await list_groups(*args)
+    return Table(groups.items, columns, title="Fix first", more=Link("All findings", "/findings"))
 
 
 async def _load_coverage(context: Context) -> tuple[Stat, Table]:
     """Return a tile with the share of hosts that were checked, and a table of the hosts in each state."""
     args = context.access.conn, context.access.workspace_id
-    hosts = await surface.list_new_hosts(*args, MAX_HOSTS)
-    checks = await load_checks(*args, list(hosts))
-    links = defaultdict(list)
-    for key, name in hosts.items():
-        links[checks[key]].append(Link(name, f"/inventory/hosts/{key}"))
-    rows = [(state, f"{len(own):,}", own[0]) for state in CheckState if (own := links[state])]
-    when = f"Last scan {relative_time(checks.last_tried_at)}" if checks.last_tried_at else "No scan yet"
+    states = await count_states(*args)
+    rows = [
+        (each.state, f"{each.hosts:,}", Link(each.example, f"/inventory/hosts/{each.example_id}"))
+        for each in states
+    ]
+    tried_at = max((each.tried_at for each in states if each.tried_at), default=None)
+    when = f"Last scan {relative_time(tried_at)}" if tried_at else "No scan yet"
     has_targets = context.can(Permission.TARGETS_READ) and not context.access.principal.is_limited
-    if has_targets and (targets := await list_unscanned_targets(*args, MAX_HOSTS)):
-        (key, name), count = next(iter(targets.items())), plural(len(targets), "target")
-        rows.append((CheckState.NOT_SCANNED, count, Link(name, f"/targets/{key}")))
+    if has_targets and (unscanned := await count_unscanned_targets(*args)):
+        count = plural(unscanned.targets, "target")
+        rows.append(
+            (CheckState.NOT_SCANNED, count, Link(unscanned.newest, f"/targets/{unscanned.newest_id}"))
+        )
         when += f", {count} never scanned"
-    note = f"The newest {MAX_HOSTS:,} hosts." if len(hosts) == MAX_HOSTS else ""
-    share = f"{len(links[CheckState.CHECKED]):,} of {len(hosts):,}"
-    stat = Stat("New hosts checked" if note else "Hosts checked", share, "/inventory", when)
+    hosts = {each.state: each.hosts for each in states}
+    share = f"{hosts.get(CheckState.CHECKED, 0):,} of {sum(hosts.values()):,}"
+    stat = Stat("Hosts checked", share, "/inventory", when)
     columns = [
         Column("State", lambda row: Lines(Status(row[0]), _REASONS.get(row[0]))),
         Column("Hosts", lambda row: row[1], "xs"),
         Column("Such as", lambda row: row[2]),
     ]
     more = Link("Hosts", "/inventory")
-    return stat, Table(rows, columns, title="What was checked", note=note, more=more, wrap=True)
+    return stat, Table(rows, columns, title="What was checked", more=more, wrap=True)
 
 
 async def _load_tasks(context: Context) -> Table:
@@ -210,13 +202,10 @@ def _list_actions(run: ListedRun) -> list[str]:
 
 
 async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] | None]:
-    access, limit = context.access, {"limit": _MAX_COUNTED}
+    access = context.access
 
-    def report(
-        rows: Sequence[object], status: str, noun: str, text: str, path: str
-    ) -> tuple[Status, Link] | None:
-        count = ("At least " if len(rows) == _MAX_COUNTED else "") + plural(len(rows), noun)
-        return (Status(status), Link(f"{count} {text}", path)) if rows else None
+    def report(count: int, status: str, noun: str, text: str, path: str) -> tuple[Status, Link] | None:
+        return (Status(status), Link(f"{plural(count, noun)} {text}", path)) if count else None
 
     if context.can(Permission.PLATFORM_ADMIN):
         for name, detail in list_failures(context.resources.health.results).items():
@@ -226,16 +215,18 @@ async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] 
         if is_own and context.can(Permission(problem.permission)):
             yield Status("failing"), Link(problem.describe(), get_subject_path(problem.subject))
     if context.can(Permission.RUNS_READ):
-        yield report((await list_pauses(access)).items, "paused", "pause", "in effect", "/workers")
+        yield report(len((await list_pauses(access)).items), "paused", "pause", "in effect", "/workers")
     if context.can(Permission.WORK_ITEMS_READ):
         # A step's failure is reported once, as its run's.
-        failed = validate(WorkQuery, {**limit, "status": "failed", "standalone": True})
-        items = (await list_work_items(access, failed)).items
-        yield report(items, "failed", "work item", "failed", "/work-items?status=failed&standalone=true")
+        failed = validate(WorkQuery, {"status": "failed", "standalone": True})
+        items = await count_items_by(access.conn, access.workspace_id, failed.filters, "status")
+        yield report(
+            sum(items.values()), "failed", "work item", "failed", "/work-items?status=failed&standalone=true"
+        )
     if context.can(Permission.EVENTS_READ):
-        letters = await list_dead_letters(access, validate(DeadLettersQuery, {**limit, "status": "open"}))
-        yield report(letters.items, "failed", "event", "could not be handled", "/dead-letters?status=open")
+        letters = await dead_letters.count_open(access.conn, access.workspace_id)
+        yield report(letters, "failed", "event", "could not be handled", "/dead-letters?status=open")
     if context.can(Permission.INTEGRATIONS_READ):
         integrations = await list_all_integrations(access.conn, access.workspace_id)
         failing = [each for each in integrations if each.failures and each.disabled_reason != "manual"]
-        yield report(failing, "failing", "integration", "cannot deliver", "/integrations")
+        yield report(len(failing), "failing", "integration", "cannot deliver", "/integrations")

@@ -1,5 +1,6 @@
 """The progress page, and its chart that the overview shows."""
 
+from collections.abc import Sequence
 from operator import itemgetter
 from typing import Final
 
@@ -28,10 +29,16 @@ from api.schemas import RequestModel
 from api.statistics.routes import get_progress
 from api.statistics.schemas import ProgressQuery
 from runlane.db.pagination import MAX_LIMIT, PageRequest
-from runlane.inventory.lists.finding_groups import FindingCounts
+from runlane.inventory.lists.finding_groups import FindingCounts, OpenTotals
 from runlane.inventory.projects.service import list_projects
 from runlane.inventory.statistics.model import MAX_DAYS
-from runlane.inventory.statistics.progress import DEFAULT_DAYS, Progress, ProgressFigures
+from runlane.inventory.statistics.progress import (
+    DEFAULT_DAYS,
+    Progress,
+    ProgressDay,
+    ProgressFigures,
+    skip_quiet_days,
+)
 from runlane.reports.progress_labels import EXPLANATION, LABELS, format_figures
 from runlane.workspaces.api_keys import Permission
 
@@ -83,12 +90,12 @@ def _summarize(progress: Progress, project: str | None) -> list[Block]:
         "overdue": with_query("/findings", project=project, overdue="true"),
         "postponed": with_query("/findings", project=project, postponed="true"),
     }
-    opened, fixed = (_plot(progress, name) for name in ("opened", "fixed"))
+    opened, fixed = (_plot(progress.days, name) for name in ("opened", "fixed"))
     peak = max((sum(each.values()) for each in (*opened.values(), *fixed.values())), default=0)
     total = progress.total
     return [
         Stats([Stat(LABELS[name], texts[name], path) for name, path in paths.items()]),
-        chart_open_findings(progress),
+        chart_open_findings(progress.days),
         Row(
             [
                 Chart("New and reopened", opened, f"{total.new + total.reopened:,} in all", peak),
@@ -98,17 +105,18 @@ def _summarize(progress: Progress, project: str | None) -> list[Block]:
     ]
 
 
-def count_severities(totals: FindingCounts, progress: Progress | None = None, **scope: object) -> list[Stat]:
-    """Build the tiles of open findings. With `progress`, they show their change in a week."""
+def count_severities(
+    totals: OpenTotals | FindingCounts, days: Sequence[ProgressDay] = (), **scope: object
+) -> list[Stat]:
+    """Build the tiles of open findings. With `days`, they show their change in a week."""
 
     def count(label: object, number: int, note: object, **filters: str) -> Stat:
-        text = f"{number:,}{'+' if totals.is_partial else ''}"
-        return Stat(label, text, with_query("/findings", **scope, **filters), note)
+        return Stat(label, f"{number:,}", with_query("/findings", **scope, **filters), note)
 
     def count_severity(name: str) -> Stat:
         note: object = None
-        if progress and progress.active_days[7:]:
-            change = progress.days[-1].open[name] - progress.days[-8].open[name]
+        if skip_quiet_days(days)[7:]:
+            change = days[-1].open[name] - days[-8].open[name]
             note = Toned(f"{change:+,} in 7 days", "bad" if change > 0 else "good") if change else "No change"
         return count(Severity(name), totals.severity.get(name, 0), note, severity=name)
 
@@ -118,13 +126,14 @@ def count_severities(totals: FindingCounts, progress: Progress | None = None, **
     return [*map(count_severity, SEVERITIES[: 5 if totals.severity.get("info") else 4]), *exploited, overdue]
 
 
-def chart_open_findings(progress: Progress) -> Chart:
-    note = f"{progress.total.open:,} now, {progress.total.fixed:,} fixed in {len(progress.days)} days"
-    return Chart("Open findings", _plot(progress, "open"), note)
+def chart_open_findings(days: Sequence[ProgressDay]) -> Chart:
+    fixed = sum(sum(day.fixed.values()) for day in days)
+    note = f"{sum(days[-1].open.values()):,} now, {fixed:,} fixed in {len(days)} days"
+    return Chart("Open findings", _plot(days, "open"), note)
 
 
-def _plot(progress: Progress, series: str) -> dict[str, dict[str, int]]:
-    return {f"{day.day:%b %d, %Y}": getattr(day, series) for day in progress.active_days}
+def _plot(days: Sequence[ProgressDay], series: str) -> dict[str, dict[str, int]]:
+    return {f"{day.day:%b %d, %Y}": getattr(day, series) for day in skip_quiet_days(days)}
 
 
 def _describe_balance(figures: ProgressFigures) -> Facts:

@@ -4,8 +4,6 @@ from functools import partial
 from typing import Final
 from uuid import UUID
 
-import pydantic
-
 from api.console.components import (
     Column,
     Filters,
@@ -25,10 +23,9 @@ from api.console.forms import Field, Form
 from api.console.routing import Context, action, page
 from api.inventory.schemas import FindingFilters
 from api.reports import routes as rest
-from api.reports.schemas import ReportQuery
+from api.reports.schemas import DIFF_PAGE_SIZE, DiffQuery, ReportQuery
 from api.runs.routes import get_run
-from api.schemas import RequestModel
-from runlane.inventory.history import ChangeType, EntryKind
+from runlane.inventory.history import ChangeType
 from runlane.reports.formats import ReportFormat
 from runlane.workspaces.api_keys import Permission
 
@@ -43,31 +40,20 @@ CHANGE_COLUMNS: Final = (
 )
 
 
-class ChangesQuery(RequestModel):
-    change: ChangeType | None = None
-    kind: EntryKind | None = None
-    base: UUID | None = None
-    after: int = pydantic.Field(0, ge=0)
-
-
 @page("/runs/{run_id:uuid}/changes", Permission.INVENTORY_READ)
 async def show_changes(context: Context, run_id: UUID) -> View:
-    query = context.query(ChangesQuery)
+    query = context.query(DiffQuery)
     run = await get_run(context.access, context.resources, run_id)
-    diff = await rest.diff_run(context.access, run_id, query.base)
-    of_kind = [change for change in diff.changes if query.kind in (None, change.kind)]
+    limit = DIFF_PAGE_SIZE if context.is_export else _PAGE_SIZE
+    diff = await rest.diff_run(context.access, run_id, query.model_copy(update={"limit": limit}))
     stats = [
         Stat(
             Status(name),
-            sum(change.change is name for change in of_kind),
+            diff.totals[name],
             with_query(f"/runs/{run_id}/changes", change=name, kind=query.kind, base=query.base),
         )
         for name in ChangeType
     ]
-    changes, end = (
-        [change for change in of_kind if query.change in (None, change.change)],
-        len(of_kind) if context.is_export else query.after + _PAGE_SIZE,
-    )
     compared = [
         Link("Compared with an earlier run", f"/runs/{diff.previous_run_id}"),
         "counting only what was checked again.",
@@ -75,9 +61,9 @@ async def show_changes(context: Context, run_id: UUID) -> View:
     blocks = [
         Notice(compared if diff.previous_run_id else "This is the first run of these targets."),
         Stats(stats),
-        Filters(ChangesQuery, ["change", "kind", "base"], {"base": "Compare with run ID"}),
-        Table(changes[query.after : end], CHANGE_COLUMNS, empty="Nothing has changed.", wrap=True),
-        Pager(str(end) if end < len(changes) else None),
+        Filters(DiffQuery, ["change", "kind", "base"], {"base": "Compare with run ID"}),
+        Table(diff.changes, CHANGE_COLUMNS, empty="Nothing has changed.", wrap=True),
+        Pager(diff.next),
     ]
     # A comparison reads all of the run's observations, which is too costly to repeat on every event.
     return View(
@@ -104,7 +90,7 @@ async def download_report(context: Context) -> Form:
     fields = [formats, days, *(Field(name, kind="hidden") for name in given)]
     return Form(
         f"The report covers {'; '.join(scope) or 'the whole workspace'}.",
-        partial(rest.download_report, context.access),
+        partial(rest.download_report, context.access, context.resources),
         model=ReportQuery,
         fields=fields,
     )

@@ -107,7 +107,7 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
     def link_findings(run: ListedRun) -> SeverityCounts | None:
         if run.id not in scan_ids:
             return None
-        return SeverityCounts(seen[run.id], f"/findings?run={run.id}&status=any", limit=counts.MAX_COUNTED)
+        return SeverityCounts(seen[run.id], f"/findings?run={run.id}&status=any")
 
     def summarize(run: ListedRun) -> object:
         if run.id in scan_ids and any(seen[run.id].values()):

@@ -68,7 +68,7 @@ def _count_unfinished(run: RunDetail) -> int:
 
 
 def _link_findings(run_id: UUID, seen: counts.Counts) -> SeverityCounts:
-    return SeverityCounts(seen[run_id], f"/findings?run={run_id}&status=any", limit=counts.MAX_COUNTED)
+    return SeverityCounts(seen[run_id], f"/findings?run={run_id}&status=any")
 
 
 @page("/runs/{run_id:uuid}", Permission.RUNS_READ)

@@ -20,20 +20,11 @@ from api.runs.schemas import RunQuery
 from api.schemas import Name, RequestModel
 from api.targets.routes import list_targets
 from api.targets.schemas import TargetQuery
-from runlane.db import query
 from runlane.db.pagination import PageRequest
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
 from runlane.inventory.lists import queries
 from runlane.inventory.lists.queries import InventoryFilter
 from runlane.workspaces.api_keys import Permission
-
-NEWEST_HOSTS: Final = 1_000
-NAMED_HOSTS: Final = 100
-
-_HOSTS: Final = """
-(SELECT id FROM assets WHERE workspace_id = $1 ORDER BY id DESC LIMIT $3)
-UNION (SELECT id FROM assets WHERE workspace_id = $1 AND value >= lower($2) ORDER BY value LIMIT $4)
-"""
 
 _INVENTORY: Final[Sequence[tuple[Any, ...]]] = (
     ("Hosts", "/inventory", queries.list_assets, load_host_columns, ()),
@@ -49,12 +40,11 @@ _LISTS: Final[Sequence[tuple[Any, ...]]] = (
 
 class SearchQuery(RequestModel):
     q: Name | None = None
-    all: bool = False
 
 
 @page("/search", Permission.INVENTORY_READ)
 async def search(context: Context) -> View:
-    asked, notice = context.query(SearchQuery), None
+    asked = context.query(SearchQuery)
     tables: list[Block] = []
 
     async def add(title: str, path: str, parameter: str, found: Any, columns: Any) -> None:
@@ -65,21 +55,9 @@ async def search(context: Context) -> View:
 
     if text := asked.q:
         conn, workspace_id = context.access.conn, context.access.workspace_id
-        filters, first = InventoryFilter(search=text), PageRequest(5)
-        hosts = await query.fetch_values(conn, _HOSTS, workspace_id, text, NEWEST_HOSTS + 1, NAMED_HOSTS)
-        is_text = isinstance((await queries.resolve_filter(conn, workspace_id, filters)).search, str)
-        if is_text and len(hosts) > NEWEST_HOSTS and not asked.all:  # No index finds a part of a text.
-            # With these settings and an order that no index has, PostgreSQL starts from the hosts.
-            await conn.execute("SET LOCAL enable_seqscan = off; SET LOCAL random_page_cost = 1")
-            filters, first = replace(filters, asset_ids=hosts), PageRequest(5, sort="-last_seen")
-            searched = (
-                f"Only the {NEWEST_HOSTS:,} newest hosts and names that begin with this text were searched."
-            )
-            notice = Notice(
-                [searched, Link("Search all hosts", with_query("/search", q=text, all="true"))], "warn"
-            )
+        filters = await queries.resolve_filter(conn, workspace_id, InventoryFilter(search=text))
         for title, path, list_rows, columns, status in _INVENTORY:
-            found = await list_rows(conn, workspace_id, replace(filters, status=status), first)
+            found = await list_rows(conn, workspace_id, replace(filters, status=status), PageRequest(5))
             await add(title, path, "search", found, columns)
         for path, parameter, model, list_rows, columns in _LISTS:
             if (route := find_route(path)) and route.allows(context.access.principal):
@@ -91,4 +69,4 @@ async def search(context: Context) -> View:
     )
     # A search can read whole tables, which is too costly to repeat on every event.
     form = Filters(SearchQuery, ["q"])
-    return View("Search", [form, notice, *(tables or [hint])], is_live=False)
+    return View("Search", [form, *(tables or [hint])], is_live=False)

@@ -73,7 +73,7 @@ async def load_surface(context: Context, target: Target, run_id: UUID | None) ->
         empty="Nothing matches these filters." if query.filters.names else "Nothing has been found yet.",
         more=Link("All hosts", f"/inventory?target={target.id}"),
     )
-    rows, is_partial = await surface.list_changes(*args, MAX_CHANGES)
+    rows = await surface.list_changes(*args, MAX_CHANGES)
     changes = Table(
         rows,
         [
@@ -82,7 +82,6 @@ async def load_surface(context: Context, target: Target, run_id: UUID | None) ->
             Column("When", "at", "xs"),
         ],
         title="Recent changes",
-        note=f"New ports: only the workspace's {surface.MAX_RECENT_PORTS} newest." if is_partial else "",
         empty="Nothing has been found yet.",
         key="number",  # Rows have no such key and are numbered, because one host can have several changes.
         more=Link("Changes of the latest run", f"/runs/{run_id}/changes") if run_id else None,

@@ -33,7 +33,8 @@ from api.targets import routes as rest
 from api.targets.schemas import TargetImport, TargetQuery, UpdateTagsRequest
 from runlane.core.errors import Invalid
 from runlane.inventory import scopes
-from runlane.inventory.lists.check_states import CheckState, find_blocked_targets
+from runlane.inventory.lists.check_states import CheckState
+from runlane.inventory.lists.host_summaries import count_states, find_blocked_targets
 from runlane.inventory.statistics.summaries import TargetSummary, get_target_summaries
 from runlane.inventory.targets import service
 from runlane.inventory.targets.service import Target, count_assets, get_target_values
@@ -69,6 +70,18 @@ def _summarize(summary: TargetSummary) -> Block:
     return Stats([*findings, hosts, services])
 
 
+async def _warn_if_blocked(context: Context, target_id: UUID) -> Notice | None:
+    states = await count_states(context.access.conn, context.access.workspace_id, target_id)
+    hosts = plural(sum(each.hosts for each in states), "host")
+    for each in states:
+        if each.state is CheckState.BLOCKED:
+            example = Link(f"such as {each.example}", f"/inventory/hosts/{each.example_id}")
+            return Notice(
+                [f"Blocked: the scanner was kept out of {each.hosts:,} of {hosts}", example], "warn"
+            )
+    return None
+
+
 async def load_target_columns(context: Context, targets: Sequence[Target]) -> list[Column]:
     columns = [
         Column("Target", lambda target: Link(target.value, f"/targets/{target.id}"), sort="value"),
@@ -82,10 +95,12 @@ async def load_target_columns(context: Context, targets: Sequence[Target]) -> li
 
     def count_findings(target: Target) -> SeverityCounts:
         summary, path = summaries.get(target.id), f"/findings?target={target.id}"
+        if summary and target.id in blocked:
+            return SeverityCounts(summary.findings, path, CheckState.BLOCKED)
         if summary is None or _is_unscanned(summary):
             return SeverityCounts({}, path, CheckState.NOT_SCANNED)
         state = None if summary.scanned_at else "no_full_scan"
-        return SeverityCounts(summary.findings, path, CheckState.BLOCKED if target.id in blocked else state)
+        return SeverityCounts(summary.findings, path, state)
 
     def describe_last_scan(target: Target) -> Lines:
         if not (run := summaries[target.id].last_run if target.id in summaries else None):
@@ -114,7 +129,7 @@ async def list_targets(context: Context) -> View:
         ["search", "host", "tag", "project", *(["network"] if networks else [])],
         choices={"network": networks},
     )
-    filters = await add_counts(context, filters, service.list_targets, tag=lambda target: target.tags)
+    filters = await add_counts(context, filters, service.count_targets_by, "tag")
     empty = "No targets yet. Add the domains, addresses and networks that you want to scan."
     table = Table(found.items, columns, empty=empty, actions=lambda target: [_scan_path(target)])
     return View("Targets", [filters, table, Pager(found.next)], actions=["/targets/new"])
@@ -134,7 +149,7 @@ async def show_target(context: Context, target_id: UUID) -> View:
         summary = await get_target_summary(context.access, target_id)
         run = summary.last_run
         surface = await load_surface(context, target, run.run_id if run else None)
-        blocks = [_summarize(summary), *surface]
+        blocks = [await _warn_if_blocked(context, target_id), _summarize(summary), *surface]
         facts["Last successful scan"] = summary.scanned_at or "Never"
         facts["Latest run"] = run and Link(f"{run.name} ({run.status})", f"/runs/{run.run_id}")
     actions = [

@@ -88,7 +88,7 @@ async def list_items(context: Context) -> View:
     table = Table(found.items, columns, empty=empty, bulk=["/work-items/retry"])
     bulk = with_filters(context, WorkQuery, "/work-items/retry-all", "/work-items/cancel-all")
     filters = Filters(WorkQuery, ["kind", "label", "status", "queue", "standalone"])
-    filters = await add_counts(context, filters, queries.list_items, status=lambda item: [item.status])
+    filters = await add_counts(context, filters, queries.count_items_by, "status")
     return View("Work items", [filters, table, Pager(found.next)], actions=bulk if found.items else ())
 
 

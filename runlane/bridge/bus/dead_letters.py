@@ -277,6 +277,12 @@ async def list_dead_letters(
     return await fetch_page(conn, _select(workspace_id, filters), _ORDERS, page, DeadLetterRow)
 
 
+async def count_open(conn: Connection, workspace_id: UUID) -> int:
+    """Count the dead letters that wait for a person."""
+    letters = _select(workspace_id, DeadLetterFilter(status=DeadLetterStatus.OPEN))
+    return await query.count(conn, letters.subquery())
+
+
 async def get_dead_letter(conn: Connection, workspace_id: UUID, letter_id: UUID) -> DeadLetterRow:
     """Return one dead letter, or raise `dead_letter.not_found`."""
     row = await query.fetch_optional(

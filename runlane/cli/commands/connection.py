@@ -63,8 +63,7 @@ def status(scope: Json, as_json: JsonFlag = False) -> None:
             for pause in get_field(client.get("/v1/pauses"), "items", list[Json]):
                 note(f"Paused ({pause['level']}). {pause['reason'] or 'See `runlane policy pause list`.'}")
     totals = get_field(found, "findings", dict[str, int])
-    stop = max(totals.values()) if found["is_partial"] else None
-    counts = [f"{n}{'+' if n == stop else ''} {name}" for name, n in totals.items() if n]
+    counts = [f"{count} {name}" for name, count in totals.items() if count]
     fields = [
         ("CONSOLE", found["console_url"]),
         *((name.upper(), found[name]) for name in ("targets", "hosts", "services")),

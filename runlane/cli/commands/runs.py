@@ -303,8 +303,13 @@ def diff(
     newer run is compared with the older one.
     """
     with open_client() as client:
-        query = None if other is None else {"base": client.resolve(PATH, other)}
-        found = client.get(f"{PATH}/{client.resolve(PATH, run)}/diff", query)
+        query = {} if other is None else {"base": client.resolve(PATH, other)}
+        path = f"{PATH}/{client.resolve(PATH, run)}/diff"
+        found = client.get(path, query)
+        while found["next"]:
+            earlier = get_field(found, "changes", list[Json])
+            found = client.get(path, {**query, "after": str(found["next"])})
+            found["changes"] = earlier + get_field(found, "changes", list[Json])
         state = client.get(f"{PATH}/{found['run_id']}")
     if as_json:
         print_json(found)

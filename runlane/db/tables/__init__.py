@@ -126,7 +126,13 @@ from runlane.db.tables.scope import (
     sources,
     targets,
 )
-from runlane.db.tables.statistics import daily_statistics, pending_summary_runs, target_summaries
+from runlane.db.tables.statistics import (
+    daily_statistics,
+    host_summaries,
+    pending_summary_hosts,
+    pending_summary_runs,
+    target_summaries,
+)
 from runlane.db.tables.tenancy import (
     api_keys,
     idempotency_keys,

@@ -344,6 +344,11 @@ vulnerabilities = table(
         "group_key, workspace_id, risk, COALESCE(project_due_on,due_on), id, assignee_id",
         include="severity_rank, is_exploited, due_on, project_due_on, asset_id, status",
     ),
+    index(
+        "vulnerabilities_for_totals",
+        "workspace_id, id",
+        include="first_seen, risk, due_on, project_due_on, status, effective_severity, verdict, asset_id",
+    ),
     index("vulnerabilities_service", "service_id"),
     index("vulnerabilities_exploited", "workspace_id, risk, id", where="is_exploited"),
     index("vulnerabilities_run", "run_id"),

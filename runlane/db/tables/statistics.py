@@ -1,6 +1,7 @@
 """Tables for daily statistics and inventory summaries."""
 
 import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import INET
 
 from runlane.db.tables.base import (
     NOW,
@@ -10,6 +11,7 @@ from runlane.db.tables.base import (
     required,
     table,
     tenant_fk,
+    uuid_pk,
     workspace_id,
 )
 
@@ -60,4 +62,37 @@ pending_summary_runs = table(
     sa.PrimaryKeyConstraint("workspace_id", "run_id"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     index("pending_summary_runs_due", "due_at"),
+)
+
+# Whether a host was checked, and the text that a search can find on it. No key refers to the host, so that a
+# refresh locks nothing that a merge or deletion needs.
+host_summaries = table(
+    "host_summaries",
+    required("asset_id", sa.Uuid),
+    workspace_id(),
+    required("target_id", sa.Uuid),
+    required("is_live", sa.Boolean),  # Neither gone, nor an address that never had a service.
+    required("check_state", sa.Text),
+    nullable("tried_at", Timestamp),
+    nullable("path", sa.Text(collation="C")),
+    required("host_text", sa.Text),  # These three are in lower case.
+    required("service_text", sa.Text),
+    required("finding_text", sa.Text),
+    sa.PrimaryKeyConstraint("asset_id"),
+    index(
+        "host_summaries_by_state",
+        "workspace_id, check_state, path",
+        include="asset_id, target_id, is_live, tried_at",
+    ),
+)
+
+# A host whose summary is out of date, as are those of the hosts that share this address and port.
+pending_summary_hosts = table(
+    "pending_summary_hosts",
+    uuid_pk(),
+    required("workspace_id", sa.Uuid),
+    required("asset_id", sa.Uuid),
+    nullable("address", INET),
+    nullable("port", sa.Integer),
+    index("pending_summary_hosts_asset", "workspace_id, asset_id"),
 )

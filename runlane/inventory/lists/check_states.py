@@ -12,10 +12,13 @@ from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
+from sqlalchemy import func, select
+
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.lookups import lookup_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.project_limits import whole_workspace
+from runlane.db.tables import asset_services, assets
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import FanOut
 from runlane.scanning.tools.outcomes import JobReason
@@ -73,7 +76,8 @@ class Attempt:
 class Checks(dict[UUID, CheckState]):
     """The states of hosts and of their open services, by ID. Other IDs count as not scanned."""
 
-    last_tried_at: datetime | None = None
+    tried_at: dict[UUID, datetime | None]
+    """The time of each host's latest attempt."""
 
     def __missing__(self, _key: UUID) -> CheckState:
         return CheckState.NOT_SCANNED
@@ -97,13 +101,17 @@ FROM unnest($ids::uuid[]) AS wanted (id), {lookup_sql("assets", "id = wanted.id"
       AND (workspace_id, address, port) = (s.workspace_id, s.address, s.port)
       AND network_id IS NOT DISTINCT FROM a.network_id) c ON true
 WHERE s.closed_at IS NULL
-ORDER BY tried_at NULLS FIRST
+ORDER BY tried_at NULLS FIRST, reason NULLS FIRST, has_checked DESC
 """
-_SOME_HOSTS: Final = """
-SELECT a.id, a.target_id FROM unnest($ids::uuid[]) AS wanted (id),
-  LATERAL (SELECT id, target_id, workspace_id FROM assets WHERE target_id = wanted.id LIMIT 20) a
-WHERE a.workspace_id = $workspace_id
-"""
+
+# Every address of a scanned range is a host, whether or not anything responds there.
+IS_IN_USE: Final = ~func.pg_input_is_valid(assets.c.value, query.inline("inet")).is_(True) | (
+    select(asset_services.c.id)
+    .filter_by(workspace_id=assets.c.workspace_id, asset_id=assets.c.id)
+    .correlate(assets)
+    .suffix_with(AS_LOOKUP)
+    .exists()
+)
 
 
 def judge(attempts: Sequence[Attempt]) -> CheckState:
@@ -128,12 +136,5 @@ async def load_checks(conn: Connection, workspace_id: UUID, host_ids: Sequence[U
         for key in filter(None, {each.host_id, each.service_id}):
             groups[key].append(each)
     checks = Checks({key: judge(own) for key, own in groups.items()})
-    checks.last_tried_at = attempts[-1].tried_at if attempts else None
+    checks.tried_at = {each.host_id: each.tried_at for each in attempts}
     return checks
-
-
-async def find_blocked_targets(conn: Connection, workspace_id: UUID, ids: Sequence[UUID]) -> set[UUID]:
-    """Return the targets that have a blocked host. Only 20 hosts of each are read."""
-    hosts = await query.fetch_records(conn, _SOME_HOSTS, workspace_id=workspace_id, ids=ids)
-    checks = await load_checks(conn, workspace_id, [host["id"] for host in hosts])
-    return {host["target_id"] for host in hosts if checks[host["id"]] is CheckState.BLOCKED}

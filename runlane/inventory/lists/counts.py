@@ -12,9 +12,6 @@ from runlane.inventory.findings.locations import finding_sql, of_host_sql
 from runlane.inventory.findings.triage import counted_sql
 from runlane.scanning.tools.records import RecordSeverity
 
-MAX_COUNTED: Final = 1_000
-"""The number of findings after which a count stops, so that its cost does not grow with the inventory."""
-
 Counts: TypeAlias = defaultdict[UUID, dict[str, int]]
 """For each id, the number of findings by severity."""
 
@@ -30,10 +27,10 @@ GROUP BY 1, 2
 """
 
 # Uses the index run_observations_severity.
-_SEEN: Final = f"""
-SELECT r.id, s.name, (SELECT count(*) FROM (
-  SELECT FROM run_observations WHERE workspace_id = $workspace_id AND run_id = r.id AND severity = s.name
-  ORDER BY observed_at LIMIT {MAX_COUNTED}) seen)
+_SEEN: Final = """
+SELECT r.id, s.name, (
+  SELECT count(*) FROM run_observations
+  WHERE workspace_id = $workspace_id AND run_id = r.id AND severity = s.name)
 FROM unnest($ids::uuid[]) AS r (id), unnest($severities::text[]) AS s (name)
 """
 
@@ -56,7 +53,7 @@ async def count_open(
 
 
 async def count_seen(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> Counts:
-    """Count the findings that each run reported, before triage: up to `MAX_COUNTED` of each severity."""
+    """Count the findings that each run reported, before triage."""
     return await _fetch_counts(
         conn, _SEEN, workspace_id=workspace_id, ids=run_ids, severities=list(RecordSeverity)
     )

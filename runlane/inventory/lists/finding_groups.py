@@ -1,12 +1,12 @@
-"""The totals and groups of the triage queue. Exact ones take time in proportion to the matching findings."""
+"""The totals and groups of the triage queue. They take time in proportion to the matching findings."""
 
 from collections import Counter
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from typing import Final
 from uuid import UUID
 
 from pydantic import computed_field
-from sqlalchemy import Integer, cast, func, select, union_all
+from sqlalchemy import Integer, cast, func, select
 
 from runlane.core.errors import Invalid
 from runlane.core.read_models import described, internal, read_model
@@ -60,8 +60,16 @@ class FindingCounts:
     """The API gives None if no data says what is exploited."""
     overdue: int
     undated: int
-    is_partial: bool
-    """Whether counting stopped at the limit, so that all numbers are lower bounds."""
+
+
+@dataclass(frozen=True, slots=True)
+class OpenTotals:
+    """The same-named `FindingCounts` of open findings, which an index alone can answer."""
+
+    severity: dict[str, int]
+    exploited: int
+    overdue: int
+    undated: int
 
 
 @read_model
@@ -93,24 +101,9 @@ class FindingGroup(_GroupTotals):
         return self.worst.upgrade or self.worst.name
 
 
-async def count_findings(
-    conn: Connection, workspace_id: UUID, filters: InventoryFilter, limit: int | None = None
-) -> FindingCounts:
-    """Count findings. With a `limit`, read about that many, the riskiest first."""
+async def count_findings(conn: Connection, workspace_id: UUID, filters: InventoryFilter) -> FindingCounts:
     filters = await resolve_filter(conn, workspace_id, filters)
-    counts = await _count(conn, workspace_id, filters, filters.without(*_FACETS), limit)
-    if counts.is_partial and limit and counts.total + counts.possible < limit // 2:
-        # The riskiest findings may have none of the wanted severity or status.
-        return replace(await _count(conn, workspace_id, filters, filters, limit), is_partial=True)
-    return counts
-
-
-async def _count(
-    conn: Connection, workspace_id: UUID, filters: InventoryFilter, read: InventoryFilter, limit: int | None
-) -> FindingCounts:
-    v = vulnerabilities.c
-    matches = select_findings(workspace_id, read, *v[_COLUMNS])
-    source = (matches.order_by(v.risk.desc()).limit(limit + 1) if limit else matches).subquery()
+    source = select_findings(workspace_id, filters.without(*_FACETS), *vulnerabilities.c[_COLUMNS]).subquery()
     counts = select(source, func.count().label("findings")).group_by(*source.c).subquery()
     conditions = facet_conditions(counts, workspace_id, filters)
     shown = [
@@ -144,26 +137,43 @@ async def _count(
         for name, value in values.items():
             if value and failed <= {name}:
                 facets[name][value] += row["findings"]
-    is_cut = limit is not None and sum(row["findings"] for row in rows) > limit
     return FindingCounts(
         total=facets.pop("total").total(),
         possible=facets.pop("possible").total(),
         exploited=facets.pop("exploited").total(),
         overdue=facets.pop("overdue").total(),
         undated=facets.pop("undated").total(),
-        is_partial=is_cut,
         **{name: dict(counted) for name, counted in facets.items()},
     )
 
 
-async def count_by_severity(conn: Connection, workspace_id: UUID, scope: Scope, limit: int) -> dict[str, int]:
-    """Count a resolved scope's open findings except `possible` ones, up to any `limit` per severity."""
-    rank, risk = vulnerabilities.c.severity_rank, vulnerabilities.c.risk
-    rows = select_findings(workspace_id, InventoryFilter(scope), rank).where(risk >= OPEN_RISK + COUNTED_RISK)
-    parts = [rows.where(rank == n).order_by(risk).limit(limit) for n, _ in enumerate(RecordSeverity, 1)]
-    [key] = (union_all(*parts) if limit else rows).subquery().c
-    found = {r[0]: r[1] for r in await query.fetch_records(conn, select(key, func.count()).group_by(key))}
-    return {severity.value: found.get(rank, 0) for rank, severity in enumerate(RecordSeverity, 1)}
+async def count_by_severity(conn: Connection, workspace_id: UUID, scope: Scope) -> dict[str, int]:
+    return (await count_open_totals(conn, workspace_id, scope)).severity
+
+
+async def count_open_totals(conn: Connection, workspace_id: UUID, scope: Scope) -> OpenTotals:
+    """Count a resolved scope's open findings, except `possible` ones."""
+    # Uses the index vulnerabilities_by_group.
+    v = vulnerabilities.c
+    subsets = {
+        "exploited": v.is_exploited,
+        "overdue": is_overdue(vulnerabilities),
+        "undated": get_deadline(vulnerabilities).is_(None),
+    }
+    counts = (func.count().filter(condition).label(name) for name, condition in subsets.items())
+    matches = select_findings(workspace_id, InventoryFilter(scope), v.severity_rank, func.count(), *counts)
+    statement = matches.where(v.risk >= OPEN_RISK + COUNTED_RISK).group_by(v.severity_rank)
+    rows = await query.fetch_records(conn, statement)
+    by_rank = {row[0]: row[1] for row in rows}
+    severities = {severity.value: by_rank.get(rank, 0) for rank, severity in enumerate(RecordSeverity, 1)}
+    return OpenTotals(severities, **{name: sum(row[name] for row in rows) for name in subsets})
+
+
+async def has_findings(conn: Connection, workspace_id: UUID) -> bool:
+    """Return whether there is a finding of any status."""
+    return await query.exists(
+        conn, select_findings(workspace_id, InventoryFilter(), vulnerabilities.c.id).subquery()
+    )
 
 
 async def list_groups(

@@ -1,7 +1,6 @@
 """Paginated queries for assets, services, URLs, findings and screenshots."""
 
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from datetime import date, datetime
 from typing import Any, Final, Literal
@@ -12,12 +11,11 @@ from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by, array
 from sqlalchemy.types import Boolean, Integer, Text
 
 from runlane.core.addresses import Address
-from runlane.core.hosts import MalformedHost, normalize_name
 from runlane.core.read_models import described, read_model
 from runlane.db import containment, query
 from runlane.db.connection import Connection
 from runlane.db.crud import require_found
-from runlane.db.lookups import AS_LOOKUP
+from runlane.db.lookups import AS_LOOKUP, in_hashed
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.project_limits import is_limited
 from runlane.db.tables import (
@@ -49,25 +47,17 @@ from runlane.inventory.findings.triage import (
     is_postponed,
     projects_of_sql,
 )
+from runlane.inventory.lists import search_texts
+from runlane.inventory.lists.host_summaries import TextSearch, prepare_search
+from runlane.inventory.lists.search_texts import PRODUCT, TECHNOLOGY
 from runlane.inventory.scopes import ListScope, Scope, find_used_ranges, resolve_list_scope
 from runlane.inventory.sources import marks
 from runlane.inventory.sources.marks import HostMark
 from runlane.inventory.targets.selection import hosts_in, in_ranges
 from runlane.scanning.tools.records import RecordSeverity
 
-
-def _bracket(host: ColumnElement[str]) -> ColumnElement[str]:
-    return case((host.contains(":"), "[" + host + "]"), else_=host)
-
-
-_HOST: Final = _bracket(assets.c.value)
 _LOCATION: Final = func.coalesce(
-    vulnerabilities.c.url, _HOST + ":" + cast(vulnerabilities.c.port, Text), assets.c.value
-)
-_TECHNOLOGY: Final = technologies.c.name + func.coalesce(" " + technologies.c.version, "")
-
-_SEARCHED: Final = frozenset(
-    {"addresses", "address", "url", "name", "check_id", "cve", "title", "banner", "product", "server"}
+    vulnerabilities.c.url, search_texts.HOST + ":" + cast(vulnerabilities.c.port, Text), assets.c.value
 )
 
 _NO_LIMIT: Final = 2**31 - 1
@@ -154,10 +144,11 @@ class InventoryFilter:
     """The earliest time at which a finding was first seen."""
     mark: str | None = None
     """A `HostMark` of the entry's host."""
-    search: str | ListScope | None = None
+    search: str | TextSearch | ListScope | None = None
     """A case-insensitive part of the host name or of the entry's text. See `_matches_search`.
 
-    `resolve_filter` turns a known address or range into a scope. An unknown one may be a version.
+    `resolve_filter` turns a known address or range into a scope, and any other text into a `TextSearch`.
+    An unknown address may be a version.
     """
 
     @property
@@ -404,6 +395,18 @@ def select_assets(workspace_id: UUID, filters: InventoryFilter) -> Statement:
     return statement if filters.include_gone else statement.where(assets.c.gone_at.is_(None))
 
 
+def select_services_of_hosts(workspace_id: UUID, filters: InventoryFilter) -> Statement:
+    """Select the IDs of the services by which hosts match a resolved filter."""
+    of_host = filters.without("port", "product", "title", "technology")
+    hosts = select_assets(workspace_id, of_host).with_only_columns(assets.c.id)
+    statement = select(asset_services.c.id).where(
+        asset_services.c.workspace_id == workspace_id,
+        asset_services.c.asset_id.in_(hosts),
+        *_service_conditions(asset_services, filters),
+    )
+    return statement if filters.include_gone else statement.where(asset_services.c.closed_at.is_(None))
+
+
 async def list_services(
     conn: Connection,
     workspace_id: UUID,
@@ -422,14 +425,24 @@ async def list_services(
 
 
 def select_services(
-    workspace_id: UUID, filters: InventoryFilter, *, per_host: bool = False, all_hosts: bool = False
+    workspace_id: UUID,
+    filters: InventoryFilter,
+    *,
+    per_host: bool = False,
+    all_hosts: bool = False,
+    per_product: bool = False,
 ) -> Statement:
-    """Build the unordered query for `list_services`. The filter must be resolved."""
+    """Build the unordered query for `list_services`. The filter must be resolved.
+
+    With `per_product`, a shared service whose hosts disagree about its product has a row for each product.
+    """
     service_id = asset_services.c.id
     conditions = _conditions(asset_services, workspace_id, filters.without("run_id"))
     if not filters.include_gone:
         conditions.append(asset_services.c.closed_at.is_(None))
     earlier = _select_peers(service_id).where(service_id < _OWN.c.id, *conditions).suffix_with(AS_LOOKUP)
+    if per_product:
+        earlier = earlier.where(asset_services.c.product.is_not_distinct_from(_OWN.c.product))
     if filters.run_id:  # Without statistics, a join would pair each of the run's entries with each host.
         seen = select(run_observations).filter_by(run_id=filters.run_id, entry_id=service_id, is_present=True)
         earlier = earlier.where(seen.suffix_with(AS_LOOKUP).exists())
@@ -559,6 +572,8 @@ async def resolve_filter(conn: Connection, workspace_id: UUID, filters: Inventor
         require_found(found, "member", filters.assignee, "See `runlane admin member list`.")
     if isinstance(filters.search, str) and await find_used_ranges(conn, workspace_id, [filters.search]):
         filters = replace(filters, search=ListScope(hosts=[filters.search]))
+    if isinstance(filters.search, str):
+        filters = replace(filters, search=await prepare_search(conn, workspace_id, filters.search))
     return replace(filters, scope=await resolve_list_scope(conn, workspace_id, filters.scope))
 
 
@@ -678,10 +693,12 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
     # With NOT EXISTS, the planner would expect no rows if one target has all hosts, and would sort them all.
     is_listed: query.Condition = assets.c.target_id.not_in(deleted)
     at_address = [_listens_in] if table is asset_services or table is screenshots else []
-    if table is vulnerabilities:  # Without deleted targets, counting findings reads no hosts.
+    if table is vulnerabilities:  # Counting findings reads only the hosts of deleted targets.
         host, at_address = assets.alias(), [_is_found_in]
-        is_kept = select(host.c.target_id.not_in(deleted)).where(host.c.id == table.c.asset_id)
-        is_listed = ~deleted.exists() | is_kept.scalar_subquery()
+        of_deleted = select(host.c.id).where(
+            host.c.target_id == func.any(func.array(deleted.scalar_subquery()))
+        )
+        is_listed = ~deleted.exists() | ~in_hashed(table.c.asset_id, func.array(of_deleted.scalar_subquery()))
     conditions = [hosts_in(workspace_id, filters.scope, *at_address)]
     if filters.asset_id is not None:
         conditions.append(assets.c.id == filters.asset_id)
@@ -700,8 +717,10 @@ def _conditions(table: FromClause, workspace_id: UUID, filters: InventoryFilter)
         conditions.append(query.any_of(assets.c.id, filters.asset_ids))
     if table is vulnerabilities and (filters.scope or conditions[1:]):
         conditions = [_has_location(*conditions)]
-    if isinstance(filters.search, str):
-        conditions.append(_matches_search(table, filters.search))
+    if isinstance(filters.search, TextSearch):
+        conditions.append(filters.search.candidates.get(table, true()))
+    if isinstance(filters.search, str | TextSearch):
+        conditions.append(_matches_search(table, str(filters.search)))
     if filters.run_id is not None:
         conditions.append(_is_seen_by(table, workspace_id, filters.run_id))
     return [
@@ -751,30 +770,22 @@ def _has_location(*conditions: query.Condition) -> query.Condition:
 
 
 def _matches_search(table: FromClause, text: str) -> query.Condition:
-    """Match the host and the columns in `_SEARCHED`. Assets and services also match by port and software."""
-    searched = (column for column in table.c if column.name in _SEARCHED)
-    match = _contains(func.concat_ws(" ", assets.c.value, *searched, type_=Text), text)
-    with suppress(MalformedHost):  # DNS tools show a name with a final dot, and browsers in Unicode.
-        if (name := normalize_name(text, underscores=True)) != text.lower():
-            match |= _contains(assets.c.value + ".", f"{name}.")
+    """Match a row by its `search_texts`. Hosts also match by their services, and findings by all hosts."""
+    match = _contains(search_texts.text_of(table), text)
+    if name := search_texts.as_stored_name(text):
+        match |= _contains(assets.c.value + ".", f"{name}.")
     if table is asset_services:
-        hosts = _HOST, _bracket(func.host(table.c.address, type_=Text))
-        endpoints = (host + ":" + cast(table.c.port, Text) for host in hosts)
-        details = func.concat_ws(" ", *endpoints, *table.c["service", "product", "version"], type_=Text)
-        uses = _select_technologies(technologies.c.id).where(_contains(_TECHNOLOGY, text))
-        return match | _contains(details, text) | uses.exists()
+        uses = _select_technologies(technologies.c.id).where(_contains(TECHNOLOGY, text))
+        return match | _contains(search_texts.SERVICE_DETAILS, text) | uses.suffix_with(AS_LOOKUP).exists()
     if table is assets:
-        services = select(asset_services.c.id).filter_by(closed_at=None)
-        return (
-            match
-            | services.where(
-                _references(asset_services, "asset_id", assets), _matches_search(asset_services, text)
-            ).exists()
+        services = select(asset_services.c.id).where(
+            _references(asset_services, "asset_id", assets),
+            asset_services.c.closed_at.is_(None),
+            _matches_search(asset_services, text),
         )
+        return match | _contains(search_texts.TAGS, text) | services.exists()
     if table is vulnerabilities:
-        return match | _has_location(
-            _contains(func.concat_ws(" ", assets.c.value, finding_locations.c.address, type_=Text), text)
-        )
+        return match | _has_location(_contains(search_texts.LOCATION, text))
     return match
 
 
@@ -809,13 +820,12 @@ def _service_conditions(table: FromClause, filters: InventoryFilter) -> list[que
     elif filters.port:
         matches.append(services.port.in_(filters.port))
     if filters.product is not None:
-        product = services.product + func.coalesce(" " + services.version, "")
-        matches.append(_contains(product, filters.product) | _contains(services.server, filters.product))
+        matches.append(_contains(PRODUCT, filters.product) | _contains(services.server, filters.product))
     if filters.title is not None:
         matches.append(_contains(services.title, filters.title))
     if filters.technology is not None:
         matches.append(
-            _select_technologies(technologies.c.id).where(_contains(_TECHNOLOGY, filters.technology)).exists()
+            _select_technologies(technologies.c.id).where(_contains(TECHNOLOGY, filters.technology)).exists()
         )
     if not matches or table is asset_services or table is screenshots:
         return direct + matches
@@ -832,11 +842,13 @@ def _contains(column: ColumnElement[str], text: str) -> query.Condition:
 
 
 def _select_technologies(column: ColumnElement[Any]) -> Statement:
-    return select(column).where(
-        _references(technologies, "service_id", asset_services), technologies.c.gone_at.is_(None)
+    return (
+        select(column)
+        .where(_references(technologies, "service_id", asset_services), technologies.c.gone_at.is_(None))
+        .correlate_except(technologies)
     )
 
 
 def _technologies() -> ColumnElement[list[str]]:
-    labels = func.array_agg(aggregate_order_by(_TECHNOLOGY, technologies.c.name), type_=ARRAY(Text))
+    labels = func.array_agg(aggregate_order_by(TECHNOLOGY, technologies.c.name), type_=ARRAY(Text))
     return _select_technologies(func.coalesce(labels, array([], type_=Text))).scalar_subquery()

@@ -8,20 +8,28 @@ from datetime import datetime
 from typing import Any, Final, Literal
 from uuid import UUID
 
-from sqlalchemy import ColumnElement, false, func, null, select
+from sqlalchemy import ColumnElement, false, null, select
 
 from runlane.core.addresses import Address
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.pagination import Page, PageRequest, Statement, fetch_page
-from runlane.db.project_limits import is_limited
-from runlane.db.tables import asset_addresses, asset_services, assets, project_assets, targets
+from runlane.db.tables import asset_addresses, asset_services, assets, targets
+from runlane.inventory.lists.check_states import IS_IN_USE
 from runlane.inventory.lists.counts import Counts, count_open
-from runlane.inventory.lists.queries import Host, InventoryFilter, resolve_filter, select_assets
+from runlane.inventory.lists.queries import (
+    Host,
+    InventoryFilter,
+    Service,
+    resolve_filter,
+    select_assets,
+    select_services,
+)
+from runlane.inventory.scopes import ListScope
 
 MAX_SORTED_HOSTS: Final = 2_000
-MAX_RECENT_PORTS: Final = 500
+"""The changes of a larger target are read from indexes instead of being sorted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +67,16 @@ class SurfaceChange:
     protocol: str | None
 
 
+@dataclass(frozen=True, slots=True)
+class AddressPort:
+    """An open port of an address, as one of its hosts sees it."""
+
+    service: Service
+    hosts: int
+    is_identified: bool
+    """False if the service's software was seen on another address of its host."""
+
+
 def _listeners_sql(key: str) -> str:
     return f"""
 SELECT s.id, s.asset_id AS host_id, s.port, s.protocol, s.service, s.scheme, s.address,
@@ -83,16 +101,6 @@ FROM unnest($2::uuid[]) AS a (id)
 """
 
 
-# Every address of a scanned range is a host, whether or not anything responds there.
-_IS_IN_USE: Final = ~func.pg_input_is_valid(assets.c.value, query.inline("inet")).is_(True) | (
-    select(asset_services.c.id)
-    .filter_by(workspace_id=assets.c.workspace_id, asset_id=assets.c.id)
-    .correlate(assets)
-    .suffix_with(AS_LOOKUP)
-    .exists()
-)
-
-
 async def list_tree(
     conn: Connection, workspace_id: UUID, target_id: UUID, filters: InventoryFilter, page: PageRequest
 ) -> Page[Host]:
@@ -101,7 +109,7 @@ async def list_tree(
     Addresses that never had a service are omitted. The only order is `tree`.
     """
     statement = select_assets(workspace_id, await resolve_filter(conn, workspace_id, filters))
-    statement = statement.where(await _in_target(conn, workspace_id, target_id), _IS_IN_USE)
+    statement = statement.where(await _in_target(conn, workspace_id, target_id), IS_IN_USE)
     request = PageRequest(page.limit, page.after, page.sort or "tree", page.id_suffix)
     return await fetch_page(conn, statement, {"tree": (assets.c.path,)}, request, Host)
 
@@ -119,15 +127,6 @@ async def get_addresses(
 ) -> dict[UUID, list[Address]]:
     """Return the current addresses of each host. Unlike `Host.addresses`, they include an alias's."""
     return {row[0]: row[1] for row in await conn.fetch(_ADDRESSES, workspace_id, host_ids)}
-
-
-async def list_new_hosts(conn: Connection, workspace_id: UUID, limit: int) -> dict[UUID, str]:
-    """Return the names of the hosts that were added last, except addresses that never had a service."""
-    statement = select_assets(workspace_id, InventoryFilter()).with_only_columns(*assets.c["id", "value"])
-    if is_limited(conn):  # Unlike the policy, this lets the planner start from a small project's hosts.
-        statement = statement.where(assets.c.id.in_(select(project_assets.c.asset_id)))
-    statement = statement.where(_IS_IN_USE).order_by(assets.c.id.desc()).limit(limit)
-    return {row[0]: row[1] for row in await query.fetch_records(conn, statement)}
 
 
 async def list_listeners(conn: Connection, workspace_id: UUID, host_ids: Sequence[UUID]) -> list[Listener]:
@@ -160,14 +159,35 @@ async def get_listeners(
     return {each.id: each for each in found}
 
 
+async def list_address_ports(conn: Connection, workspace_id: UUID, address: str) -> list[AddressPort]:
+    """List the open ports of an address in order, preferably each by a host that has it only here."""
+    services = select_services(workspace_id, InventoryFilter(ListScope(hosts=[address])), per_host=True)
+    ids = await query.fetch_values(conn, services.with_only_columns(asset_services.c.id))
+    listeners = await get_listeners(conn, workspace_id, ids)
+    by_port = defaultdict(list)
+    for each in listeners.values():
+        by_port[each.port, each.protocol].append(each)
+
+    def preference(listener: Listener) -> tuple[bool, int, UUID]:
+        return not listener.is_identified_on(address), len(listener.addresses), listener.id
+
+    hosts = {min(own, key=preference).id: len(own) for own in by_port.values()}
+    chosen = services.where(query.any_of(asset_services.c.id, hosts))
+    return [
+        AddressPort(service, hosts[service.id], listeners[service.id].is_identified_on(address))
+        for service in await query.fetch_all(
+            conn, chosen.order_by(*asset_services.c["port", "protocol"]), Service
+        )
+    ]
+
+
 async def list_changes(
     conn: Connection, workspace_id: UUID, target_id: UUID, limit: int
-) -> tuple[list[SurfaceChange], bool]:
+) -> list[SurfaceChange]:
     """List the hosts and ports of a target that appeared or went last, and the names that got a new address.
 
     The newest come first. They are read from the current inventory, so a change that was undone is missing.
-    `history.diff_run` has everything that one run changed. The flag says that the target is large, so that
-    new ports were sought only among the workspace's last `MAX_RECENT_PORTS`.
+    `history.diff_run` has everything that one run changed.
     """
     host, service, address = assets.c, asset_services.c, asset_addresses.c
     shared = select(host.value.label("host"), host.addresses).where(
@@ -180,15 +200,13 @@ async def list_changes(
     moved = hosts.where(address.workspace_id == workspace_id, address.asset_id == host.id)
     # An index has all targets' rows, so it pays only for a large target. The others are sorted by time.
     is_large = await query.fetch_value(conn, select(shared.offset(MAX_SORTED_HOSTS).exists()))
-    latest = select(service.id).filter_by(workspace_id=workspace_id).order_by(service.id.desc())
-    is_recent = service.id.in_(latest.limit(MAX_RECENT_PORTS).correlate(None))
     # The change, its rows, its time, and an indexed column in the order of that time.
     sources: list[tuple[str, Statement, ColumnElement[Any], ColumnElement[Any]]] = [
         ("gone", hosts, host.gone_at, host.gone_at),
         ("closed", services, service.closed_at, service.closed_at),
         ("moved", moved, address.moved_at, address.moved_at),
-        ("new", hosts.where(_IS_IN_USE), host.first_seen, host.id),
-        ("new", services.where(is_recent) if is_large else services, service.first_seen, service.id),
+        ("new", hosts.where(IS_IN_USE), host.first_seen, host.id),
+        ("new", services, service.first_seen, service.id),
     ]
     changes: dict[tuple[str, UUID], SurfaceChange] = {}
     for change, rows, time, order in sources:
@@ -197,4 +215,4 @@ async def list_changes(
         statement = statement.where(order.is_not(None)).order_by(order.desc()).limit(limit)
         for row in await query.fetch_all(conn, statement, SurfaceChange):
             changes.setdefault((change, row.id), row)
-    return sorted(changes.values(), key=lambda each: each.at, reverse=True)[:limit], is_large
+    return sorted(changes.values(), key=lambda each: each.at, reverse=True)[:limit]

@@ -164,6 +164,20 @@ def _is_selected_sql(host: str, run: str) -> str:
     AND NOT is_partial {AS_LOOKUP}) selected)"""
 
 
+_AT_TARGET: Final = (
+    "workspace_id = o.workspace_id AND address = CASE WHEN o.kind = 'ip' THEN o.value::inet END"
+)
+
+# For each address or range of the run in the network of target `t`, the names that point to it.
+_NAMES_BY_ADDRESS: Final = f"""
+  SELECT ARRAY(
+    SELECT a.id FROM {lookup_sql("asset_addresses", _AT_TARGET)} d,
+      {lookup_sql("assets", "id = d.asset_id")} a
+    WHERE a.path <> o.path AND a.gone_at IS NULL AND a.network_id IS NOT DISTINCT FROM o.network_id) AS ids
+  FROM run_targets r, {lookup_sql("targets", "id = r.target_id")} o
+  WHERE r.run_id = $run_id AND NOT r.is_partial AND o.kind <> 'domain' AND o.deleted_at IS NULL
+    AND o.network_id IS NOT DISTINCT FROM t.network_id"""
+
 _KNOWN_NAMES: Final = f"""
 SELECT t.id, ARRAY(
   SELECT a.value FROM {contained_sql("z")} a WHERE a.enabled
@@ -172,10 +186,14 @@ FROM targets t, {domain_sql("t.workspace_id", "t.network_id", "coalesce($zone::t
 WHERE t.workspace_id = $workspace_id AND t.id = ANY($target_ids::uuid[]) AND t.kind = 'domain'
 UNION ALL
 SELECT t.id, ARRAY(
+  WITH named AS ({_NAMES_BY_ADDRESS}),
+  run AS (SELECT EXISTS (SELECT FROM named WHERE ids = '{{}}') AS has_unnamed)
   SELECT a.value FROM (
+    SELECT DISTINCT unnest(ids) AS asset_id, 0 AS risk FROM named WHERE NOT (SELECT has_unnamed FROM run)
+    UNION ALL
     SELECT l.asset_id, max(v.risk) AS risk FROM (
       SELECT id, risk FROM vulnerabilities
-      WHERE workspace_id = $workspace_id AND ended_at IS NULL
+      WHERE (SELECT has_unnamed FROM run) AND workspace_id = $workspace_id AND ended_at IS NULL
         AND port IS NOT NULL ORDER BY risk DESC LIMIT 10 * $limit) v,
       {lookup_sql("finding_locations", "finding_id = v.id", "asset_id")} l
     GROUP BY 1) l, {lookup_sql("assets", "id = l.asset_id")} a
@@ -242,7 +260,8 @@ async def list_known_names(
     successive scans eventually check them all. Names that are marked as gone come last.
 
     The run's first address or range in each network gets the names outside the run that have the riskiest
-    findings, because their servers may have moved to the run's addresses.
+    findings, because their servers may have moved to the run's addresses. If it scans only single addresses
+    to which names already point, it gets just those names.
     """
     params = {"workspace_id": workspace_id, "run_id": run_id, "target_ids": target_ids}
     rows = await query.fetch_records(conn, _KNOWN_NAMES, **params, zone=zone, limit=MAX_KNOWN_NAMES)

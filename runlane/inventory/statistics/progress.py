@@ -6,6 +6,7 @@ are.
 """
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from itertools import dropwhile
@@ -16,18 +17,19 @@ from sqlalchemy import (
     ColumnElement,
     Date,
     Float,
+    Integer,
+    Select,
     Subquery,
     case,
     cast,
     extract,
     func,
-    null,
     select,
-    union_all,
+    true,
 )
 
 from runlane.db import query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.tables import finding_activity, finding_locations, project_assets, projects, vulnerabilities
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES, CauseKind, FindingStatus
 from runlane.inventory.findings.triage import TODAY, is_counted, is_overdue, is_postponed
@@ -100,8 +102,12 @@ class Progress:
 
     @property
     def active_days(self) -> list[ProgressDay]:
-        """The days from the first one with a finding, which is where charts start."""
-        return list(dropwhile(lambda day: not any([*day.open.values(), *day.opened.values()]), self.days))
+        return skip_quiet_days(self.days)
+
+
+def skip_quiet_days(days: Sequence[ProgressDay]) -> list[ProgressDay]:
+    """Return the days from the first one with a finding, which is where charts start."""
+    return list(dropwhile(lambda day: not any([*day.open.values(), *day.opened.values()]), days))
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +143,15 @@ class _Change:
         if is_open != was_open:
             effects["dismissed" if was_open else "reopened" if self.previous_status else "new"] = self.count
         return effects
+
+
+@dataclass(frozen=True, slots=True)
+class _History:
+    open_before: Counter[str]
+    """By severity."""
+    changes: Counter[tuple[date, str, str]]
+    """By day, figure and severity."""
+    days: list[ProgressDay]
 
 
 _HISTORY: Final = finding_activity.c
@@ -189,6 +204,44 @@ async def read_progress(
     """
     filters = await resolve_filter(conn, workspace_id, filters.without("status"))
     findings = _select_counted(workspace_id, filters)
+    history = await _read_history(conn, workspace_id, findings, days)
+    dates = [each.day for each in history.days]
+    ages = await _read_ages(conn, findings)
+    fixes = await _read_fixes(conn, workspace_id, findings, dates[0])
+
+    def summarize(severity: str | None) -> ProgressFigures:
+        chosen = [severity] if severity else SEVERITIES
+        age, fix = ages.get(severity, {}), fixes.get(severity, {})
+        on_time, late, overdue = fix.get("on_time", 0), fix.get("late", 0), age.get("overdue", 0)
+        return ProgressFigures(
+            open_before=sum(history.open_before[each] for each in chosen),
+            **{
+                name: sum(history.changes[day, name, each] for day in dates for each in chosen)
+                for name in ("new", "reopened", "fixed", "no_longer_seen", "dismissed", "were_dismissed")
+            },
+            open=sum(history.days[-1].open[each] for each in chosen),
+            overdue=overdue,
+            postponed=age.get("postponed", 0),
+            median_age_days=age.get("median"),
+            ages={band: age.get(f"band_{number}", 0) for number, band in enumerate(AGE_BANDS)},
+            median_days_to_fix=fix.get("median"),
+            fixed_on_time=on_time,
+            fixed_late=late,
+            on_time_share=on_time / due if (due := on_time + late + overdue) else None,
+        )
+
+    return Progress(summarize(None), {each: summarize(each) for each in SEVERITIES}, history.days)
+
+
+async def read_days(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter, days: int
+) -> list[ProgressDay]:
+    """Return only the `days` of `read_progress`, which is much cheaper. The filters must be resolved."""
+    findings = _select_counted(workspace_id, filters.without("status"))
+    return (await _read_history(conn, workspace_id, findings, days)).days
+
+
+async def _read_history(conn: Connection, workspace_id: UUID, findings: Subquery, days: int) -> _History:
     today: date = await query.fetch_value(conn, select(TODAY))
     dates = [today - timedelta(days=age) for age in reversed(range(days))]
 
@@ -208,31 +261,7 @@ async def read_progress(
         series.append(
             ProgressDay(day, running, opened, {each: changes[day, "fixed", each] for each in SEVERITIES})
         )
-    ages = await _read_ages(conn, findings)
-    fixes = await _read_fixes(conn, workspace_id, findings, dates[0])
-
-    def summarize(severity: str | None) -> ProgressFigures:
-        chosen = [severity] if severity else SEVERITIES
-        age, fix = ages.get(severity, {}), fixes.get(severity, {})
-        on_time, late, overdue = fix.get("on_time", 0), fix.get("late", 0), age.get("overdue", 0)
-        return ProgressFigures(
-            open_before=sum(before[each] for each in chosen),
-            **{
-                name: sum(changes[day, name, each] for day in dates for each in chosen)
-                for name in ("new", "reopened", "fixed", "no_longer_seen", "dismissed", "were_dismissed")
-            },
-            open=sum(running[each] for each in chosen),
-            overdue=overdue,
-            postponed=age.get("postponed", 0),
-            median_age_days=age.get("median"),
-            ages={band: age.get(f"band_{number}", 0) for number, band in enumerate(AGE_BANDS)},
-            median_days_to_fix=fix.get("median"),
-            fixed_on_time=on_time,
-            fixed_late=late,
-            on_time_share=on_time / due if (due := on_time + late + overdue) else None,
-        )
-
-    return Progress(summarize(None), {each: summarize(each) for each in SEVERITIES}, series)
+    return _History(before, changes, series)
 
 
 async def read_standings(
@@ -242,21 +271,47 @@ async def read_standings(
 
     The filters must be resolved. As for `read_progress`, their status is ignored and the cost is linear.
     """
-    findings, t = _select_counted(workspace_id, filters.without("status")), _HISTORY
-    f, place, is_late = findings.c, finding_locations.c, _utc_day(t.created_at) > t.due_on
-    owned = finding_locations.join(project_assets, project_assets.c.asset_id == place.asset_id)
-    owned = owned.join(projects, projects.c.id == project_assets.c.project_id)
-    applies = (place.finding_id == f.id) & func.runlane_location_applies(place.status, f.status)
-    is_ending = (t.finding_id == f.id) & _ENDING.is_not(None) & (TODAY - _utc_day(t.created_at) < days)
-    totals = (
-        func.count(f.id.distinct()).filter(f.status.in_(OPEN_STATUSES)).label("open"),
-        func.count(f.id.distinct()).filter(f.overdue).label("overdue"),
-        func.count(t.id.distinct()).filter(~is_late).label("fixed_on_time"),
-        func.count(t.id.distinct()).filter(is_late).label("fixed_late"),
+    findings = _select_counted(workspace_id, filters.without("status"))
+    f = findings.c
+    t = _HISTORY
+    place = finding_locations.c
+    # Both have one row per finding and project at most, so that the totals need no DISTINCT.
+    owners = (
+        select(place.finding_id, project_assets.c.project_id)
+        .add_columns(func.max(place.status).filter(place.status == "open").label("status"))
+        .where(place.workspace_id == workspace_id, project_assets.c.workspace_id == workspace_id)
+        .where(place.asset_id == project_assets.c.asset_id)
+        .where(projects.c.id == project_assets.c.project_id, projects.c.deleted_at.is_(None))
+        .group_by(place.finding_id, project_assets.c.project_id)
+        .subquery()
     )
-    rows = findings.outerjoin(finding_activity, is_ending)
-    rows = rows.outerjoin(owned, applies & projects.c.deleted_at.is_(None))
-    statement = select(*projects.c["id", "name"], *totals).select_from(rows).group_by(projects.c.id)
+    is_late = _utc_day(t.created_at) > t.due_on
+    endings = (
+        select(
+            t.finding_id,
+            func.count().filter(~is_late).label("on_time"),
+            func.count().filter(is_late).label("late"),
+        )
+        .where(t.workspace_id == workspace_id, t.due_on.is_not(None), _ENDING.is_not(None))
+        .where(TODAY - _utc_day(t.created_at) < days)
+        .group_by(t.finding_id)
+        .subquery()
+    )
+    applies = (owners.c.finding_id == f.id) & func.runlane_location_applies(owners.c.status, f.status)
+    rows = findings.outerjoin(endings, endings.c.finding_id == f.id).outerjoin(owners, applies)
+    statement = (
+        select(
+            owners.c.project_id.label("id"),
+            select(projects.c.name).where(projects.c.id == owners.c.project_id).label("name"),
+            func.count().filter(f.status.in_(OPEN_STATUSES)).label("open"),
+            func.count().filter(f.overdue).label("overdue"),
+            cast(func.coalesce(func.sum(endings.c.on_time), 0), Integer).label("fixed_on_time"),
+            cast(func.coalesce(func.sum(endings.c.late), 0), Integer).label("fixed_late"),
+        )
+        .select_from(rows)
+        .group_by(owners.c.project_id)
+    )
+    await conn.execute("SET LOCAL plan_cache_mode = force_custom_plan")  # A generic plan takes twice as long.
     found = await query.fetch_all(conn, statement, Standing)
     return sorted(found, key=lambda row: (not row.id, -row.overdue, -row.open, row.name))
 
@@ -266,15 +321,28 @@ async def _read_changes(
 ) -> list[_Change]:
     """Count the new findings and the changes of status, by day."""
     t = _HISTORY
-    changes = union_all(
-        select(t.created_at, findings.c.severity, t.previous_status, t.status, _ENDING.label("ending")).where(
-            t.workspace_id == workspace_id, t.finding_id == findings.c.id, t.status.is_not(None)
+    changed = select(t.created_at, findings.c.severity, t.previous_status, t.status, _ENDING.label("ending"))
+    changed = changed.where(
+        t.workspace_id == workspace_id, t.finding_id == findings.c.id, t.status.is_not(None)
+    )
+    new = select(findings.c.first_seen, findings.c.severity)
+
+    async def count_by_day(changes: Select[Any]) -> list[Record]:
+        at, *others = changes.subquery().c
+        # Cheaper than converting each row's time zone.
+        midnight = func.date_bin(query.inline("1 day"), at, query.inline("epoch"))
+        counts = select(_utc_day(midnight).label("day"), *others, func.count().label("count"))
+        return await query.fetch_records(
+            conn, counts.where(at >= since if since else true()).group_by(midnight, *others)
+        )
+
+    return [
+        *(_Change(**row) for row in await count_by_day(changed)),
+        *(
+            _Change(**row, previous_status=None, status="open", ending=None)
+            for row in await count_by_day(new)
         ),
-        select(findings.c.first_seen, findings.c.severity, null(), query.inline("open"), null()),
-    ).subquery()
-    at, *others = changes.c
-    rows = select(_utc_day(at).label("day"), *others).where(*([at >= since] if since else [])).subquery()
-    return await query.fetch_all(conn, select(rows, func.count().label("count")).group_by(*rows.c), _Change)
+    ]
 
 
 async def _read_ages(conn: Connection, findings: Subquery) -> dict[str | None, dict[str, Any]]:

@@ -9,6 +9,7 @@ targets.
 """
 
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from operator import itemgetter
 from typing import Final
@@ -22,7 +23,7 @@ from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
 from runlane.inventory.findings.triage import counted_sql
-from runlane.inventory.lists.counts import MAX_COUNTED
+from runlane.inventory.lists import host_summaries
 from runlane.inventory.lists.finding_groups import count_by_severity
 from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.model import AffectedResources
@@ -74,7 +75,6 @@ class WorkspaceSummary(_Summary):
 
     targets: int
     runs_open: int = described("The number of unfinished runs.")
-    is_partial: bool = described("Whether a severity's count stopped at 1,000 findings.", default=False)
     today: dict[str, int] = described(
         "Job counters since midnight UTC, by metric name.", default_factory=dict
     )
@@ -292,8 +292,9 @@ ON CONFLICT (workspace_id, target_id) DO UPDATE SET
 async def rebuild_all(conn: Connection) -> int:
     """Schedule a recount of every target's assets and findings, and return the number of targets.
 
-    This reads all targets and runs.
+    The summaries of hosts are rebuilt too. This reads all targets, hosts and runs.
     """
+    await host_summaries.request_all(conn)
     return await query.execute(conn, _REBUILD)
 
 
@@ -343,16 +344,24 @@ async def get_target_summaries(
 
 
 _UNSCANNED: Final = """
-SELECT t.id, t.value FROM targets t LEFT JOIN target_summaries s ON s.target_id = t.id
+SELECT count(*) OVER () AS targets, t.id AS newest_id, t.value AS newest
+FROM targets t LEFT JOIN target_summaries s ON s.target_id = t.id
 WHERE t.workspace_id = $1 AND t.deleted_at IS NULL AND s.scanned_at IS NULL AND coalesce(s.assets, 0) = 0
   AND NOT EXISTS (SELECT FROM assets WHERE target_id = t.id)
-ORDER BY t.id DESC LIMIT $2
+ORDER BY t.id DESC LIMIT 1
 """
 
 
-async def list_unscanned_targets(conn: Connection, workspace_id: UUID, limit: int) -> dict[UUID, str]:
-    """Return the values, by ID, of the newest targets that have no hosts because no run has reached them."""
-    return {row[0]: row[1] for row in await conn.fetch(_UNSCANNED, workspace_id, limit)}
+@dataclass(frozen=True, slots=True)
+class UnscannedTargets:
+    targets: int
+    newest_id: UUID
+    newest: str
+
+
+async def count_unscanned_targets(conn: Connection, workspace_id: UUID) -> UnscannedTargets | None:
+    """Count the targets that have no hosts because no run has reached them, if there are any."""
+    return await query.fetch_optional(conn, _UNSCANNED, UnscannedTargets, workspace_id)
 
 
 async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> WorkspaceSummary:
@@ -362,5 +371,5 @@ async def get_workspace_summary(conn: Connection, workspace_id: UUID) -> Workspa
     """
     # Uses the index job_histories_open_by_workspace.
     [totals] = await conn.fetch(_WORKSPACE_SUMMARY, workspace_id)
-    findings = await count_by_severity(conn, workspace_id, Scope(), MAX_COUNTED)
-    return WorkspaceSummary(**totals, findings=findings, is_partial=MAX_COUNTED in findings.values())
+    findings = await count_by_severity(conn, workspace_id, Scope())
+    return WorkspaceSummary(**totals, findings=findings)

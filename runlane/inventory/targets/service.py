@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import case, cast, select, update
+from sqlalchemy import Text, case, cast, func, select, update
 from sqlalchemy.dialects.postgresql import INET, insert
 
 from runlane.bridge.bus import outbox
@@ -179,11 +179,24 @@ async def list_targets(
     conn: Connection, workspace_id: UUID, filters: TargetFilter, page: PageRequest
 ) -> Page[Target]:
     """List targets. Filtering by an unknown name raises `NotFound`."""
+    return await fetch_page(conn, await _select_matches(conn, workspace_id, filters), ORDERS, page, Target)
+
+
+async def count_targets_by(
+    conn: Connection, workspace_id: UUID, filters: TargetFilter, name: str
+) -> dict[str, int]:
+    """Count the matching targets by `tag`."""
+    value = {"tag": func.unnest(targets.c.tags)}[name]
+    return await query.count_by(conn, await _select_matches(conn, workspace_id, filters), value)
+
+
+async def _select_matches(conn: Connection, workspace_id: UUID, filters: TargetFilter) -> Statement:
     statement = select_targets(workspace_id)
     if filters.values:
         statement = statement.where(query.any_of(targets.c.value, filters.values))
     if filters.search is not None:
-        matches = targets.c.value.icontains(filters.search, autoescape=True)
+        text = func.concat_ws(" ", targets.c.value, func.array_to_string(targets.c.tags, " "), type_=Text)
+        matches = text.icontains(filters.search, autoescape=True)
         if searched := parse_range(filters.search):
             overlaps = case((targets.c.kind != "domain", cast(targets.c.value, INET).op("&&")(searched)))
             matches = has_host_in(workspace_id, ListScope(hosts=[str(searched)])) | overlaps.is_(True)
@@ -193,7 +206,7 @@ async def list_targets(
     if filters.network is not None:
         network_id = await pin_network(conn, workspace_id, filters.network)
         statement = statement.where(targets.c.network_id == network_id)
-    return await fetch_page(conn, statement, ORDERS, page, Target)
+    return statement
 
 
 # Rows are inserted in a fixed order, so that overlapping imports cannot deadlock.

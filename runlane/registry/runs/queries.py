@@ -140,6 +140,18 @@ _JOB_COLUMNS: Final = query.columns(
 
 async def list_jobs(conn: Connection, workspace_id: UUID, filters: JobFilter, page: PageRequest) -> Page[Job]:
     """Return one page of a workspace's jobs that match `filters`."""
+    return await fetch_page(conn, await _select_jobs(conn, workspace_id, filters), JOB_ORDERS, page, Job)
+
+
+async def count_jobs_by(
+    conn: Connection, workspace_id: UUID, filters: JobFilter, name: str
+) -> dict[str, int]:
+    """Count the matching jobs by `tool` or `status`."""
+    value = {"tool": jobs.c.tool_id, "status": jobs.c.status}[name]
+    return await query.count_by(conn, await _select_jobs(conn, workspace_id, filters), value)
+
+
+async def _select_jobs(conn: Connection, workspace_id: UUID, filters: JobFilter) -> Statement:
     # Uses the primary key, or the index on (run_id, step_id, ...) when filtering by run.
     ids = {"run_id": filters.run_id, "step_id": filters.step_id, "tool_id": filters.tool_id}
     ids |= {"worker_id": filters.worker_id, "asset_id": filters.asset_id, "category": filters.category}
@@ -152,8 +164,7 @@ async def list_jobs(conn: Connection, workspace_id: UUID, filters: JobFilter, pa
         conditions.append(jobs_in(workspace_id, scope))
     if filters.retried:
         conditions.append(jobs.c.attempt > 1)
-    statement = select(*_JOB_COLUMNS).where(jobs.c.workspace_id == workspace_id, *conditions)
-    return await fetch_page(conn, statement, JOB_ORDERS, page, Job)
+    return select(*_JOB_COLUMNS).where(jobs.c.workspace_id == workspace_id, *conditions)
 
 
 def jobs_in(workspace_id: UUID, scope: Scope) -> query.Condition:

@@ -141,10 +141,8 @@ async def test_status_tells_of_pauses_and_failing_checks(
     ]
 
 
-async def test_status_marks_only_the_counts_that_stopped(
-    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for low, text in ((999, "3 high, 999 low"), (1_000, "3 high, 1000+ low")):
+async def test_status_shows_counts_of_any_size(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    for low, text in ((999, "3 high, 999 low"), (1_827, "3 high, 1827 low")):
         counts = AsyncMock(return_value={"low": low, "high": 3})
         monkeypatch.setattr("runlane.inventory.statistics.summaries.count_by_severity", counts)
         assert text in (await terminal.run("status")).out

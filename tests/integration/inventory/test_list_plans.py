@@ -8,11 +8,8 @@ import pytest
 from benchmarks.growth import count_buffers
 from runlane.db.connection import Connection, Pool, open_connection
 from runlane.db.pagination import PageRequest
-from runlane.inventory.lists.counts import MAX_COUNTED
-from runlane.inventory.lists.finding_groups import count_by_severity
 from runlane.inventory.lists.queries import InventoryFilter, list_assets, list_findings, list_services
 from runlane.inventory.lists.surface import list_changes
-from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.summaries import get_workspace_summary
 from tests.support.databases import Database
 from tests.support.factories import LOCATE_FINDINGS, insert_target
@@ -112,50 +109,38 @@ async def test_later_page_among_equal_sort_keys_looks_up_no_row_twice(
     assert await count_buffers(pool, lambda conn: list_assets(conn, *args, page)) < 1_000
 
 
-async def test_workspace_summary_stops_counting_findings_and_says_so(
+async def test_workspace_summary_counts_all_findings(
     pool: Pool, database: Database, merge_harness: MergeHarness
 ) -> None:
     workspace_id = merge_harness.workspace_id
     async with open_connection(database.owner) as owner, pool.acquire() as conn:
-        assert not (await get_workspace_summary(conn, workspace_id)).is_partial
         await conn.execute(INSERT_FINDINGS, workspace_id, merge_harness.asset_id, PER_SEVERITY)
         await conn.execute(
             """UPDATE vulnerabilities SET severity = 'medium'
-               WHERE id = (SELECT id FROM vulnerabilities LIMIT 1)"""
+               WHERE id = (SELECT id FROM vulnerabilities WHERE severity = 'low' LIMIT 1)"""
         )
         await owner.execute("ANALYZE vulnerabilities")
         summary = await get_workspace_summary(conn, workspace_id)
-        exact = await count_by_severity(conn, workspace_id, Scope(), limit=0)
 
-    assert summary.is_partial
-    assert summary.findings == {"info": 0, "medium": 1} | dict.fromkeys(
-        ("low", "high", "critical"), MAX_COUNTED
-    )
-    assert sum(exact.values()) == 3 * PER_SEVERITY
-    rows = await count_rows(pool, "vulnerabilities", lambda conn: get_workspace_summary(conn, workspace_id))
-    assert rows < 4 * MAX_COUNTED
+    assert summary.findings == {"info": 0, "low": 5_999, "medium": 1, "high": 6_000, "critical": 6_000}
 
 
-async def test_changes_of_a_large_old_target_skip_the_ports_of_newer_ones_and_say_so(
+async def test_changes_of_a_large_old_target_are_not_hidden_by_the_ports_of_newer_ones(
     pool: Pool, database: Database, workspace_id: UUID
 ) -> None:
     old = await add_target(pool, database, workspace_id, "old.test", 3_000)
     small = await add_target(pool, database, workspace_id, "small.test", 1)
-    await add_target(pool, database, workspace_id, "new.test", 6_000)
     await pool.execute(
         """INSERT INTO asset_services (workspace_id, asset_id, port, protocol, first_seen, last_seen)
            SELECT workspace_id, id, 22, 'tcp', now(), now() FROM assets WHERE value = 'h1.old.test'"""
     )
+    await add_target(pool, database, workspace_id, "new.test", 6_000)
     async with pool.acquire() as conn:
-        changes, is_partial = await list_changes(conn, workspace_id, old, 5)
-        all_changes, is_small_partial = await list_changes(conn, workspace_id, small, 5)
+        changes = await list_changes(conn, workspace_id, old, 5)
+        all_changes = await list_changes(conn, workspace_id, small, 5)
 
-    assert (changes[0].port, len(changes), is_partial) == (22, 5, True)
-    assert ({each.port for each in all_changes}, is_small_partial) == ({None, 80}, False)
-    assert (
-        await count_rows(pool, "asset_services", lambda conn: list_changes(conn, workspace_id, old, 5))
-        < 2_000
-    )
+    assert (changes[0].port, len(changes)) == (22, 5)
+    assert {each.port for each in all_changes} == {None, 80}
 
 
 async def test_changes_of_a_target_are_found_without_reading_the_other_targets(

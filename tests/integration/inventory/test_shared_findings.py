@@ -12,6 +12,7 @@ from runlane.alerts.messages.scopes import limit_to_scope
 from runlane.alerts.messages.service import describe_events
 from runlane.bridge.events.filters import EventFacts
 from runlane.inventory.event_filters import select_events
+from runlane.inventory.merging.assets import list_known_names
 from runlane.inventory.statistics import summaries
 from runlane.inventory.targets.overlaps import request_recount
 from runlane_sdk.event_filter import EventFilter
@@ -400,6 +401,19 @@ async def test_total_follows_a_name_that_moves_to_or_from_the_server_of_another_
             totals = await summaries.get_workspace_summary(conn, estate.caller.workspace_id)
 
     assert totals.services == total * len(PORTS)
+
+
+async def test_scan_of_a_named_address_resolves_only_its_own_names(estate: Estate) -> None:
+    estate.names = {"a.lab.test": ["127.3.0.1"], "b.lab.test": ["127.3.0.2"]}
+    estate.servers = {"127.3.0.1": {REDIS}, "127.3.0.2": {REDIS}}
+    await estate.scan("lab.test")
+
+    for address, expected in (("127.3.0.1", ["a.lab.test"]), ("127.3.0.9", ["a.lab.test", "b.lab.test"])):
+        run_id = await estate.scan(address)
+        async with estate.api.pool.acquire() as conn:
+            target_id = await conn.fetchval("SELECT id FROM targets WHERE value = $1", address)
+            known = await list_known_names(conn, estate.caller.workspace_id, run_id, [target_id])
+        assert known == {target_id: expected}
 
 
 async def test_name_reclaims_its_finding_from_a_range_that_could_not_resolve_it(estate: Estate) -> None:

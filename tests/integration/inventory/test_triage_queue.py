@@ -152,14 +152,14 @@ async def test_lists_groups_and_totals_take_the_same_filters(queue: Queue) -> No
     assert (counts["status"], counts["assignee"]) == ({"open": 1, "false_positive": 1}, {MEMBER: 1})
 
 
-async def test_counts_say_that_they_stopped_at_the_limit(queue: Queue, api: ApiHarness) -> None:
+async def test_counts_cover_all_matches(queue: Queue, api: ApiHarness) -> None:
     filters = InventoryFilter(), InventoryFilter(search="shop"), InventoryFilter(severity=["low"])
     async with api.pool.acquire() as conn:
         counts = [
-            await finding_groups.count_findings(conn, queue.caller.workspace_id, each, 2) for each in filters
+            await finding_groups.count_findings(conn, queue.caller.workspace_id, each) for each in filters
         ]
 
-    assert [(each.total, each.is_partial) for each in counts] == [(3, True), (2, False), (1, True)]
+    assert [each.total for each in counts] == [6, 2, 1]
 
 
 async def test_deleted_hosts_and_targets_leave_the_counts(queue: Queue, api: ApiHarness) -> None:

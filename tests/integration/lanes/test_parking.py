@@ -221,6 +221,16 @@ async def target_summaries(site: Site) -> Case:
     return Case(partial(summaries.update_summaries, site.pool), "target_summaries", ids[0], waiting)
 
 
+async def host_summaries(site: Site) -> Case:
+    target_id = await insert_target(site.pool, site.workspace_id, "domain", "a.test")
+    insert = """INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen)
+                VALUES ($1, $2, $3, now(), now()) RETURNING id"""
+    ids = [await site.pool.fetchval(insert, site.workspace_id, target_id, f"{name}.a.test") for name in "abc"]
+    return Case(
+        partial(summaries.update_summaries, site.pool), "host_summaries", ids[0], "pending_summary_hosts"
+    )
+
+
 async def daily_statistics(site: Site) -> Case:
     ids = [await insert_workspace(site.pool, name) for name in "abc"]
     await site.pool.execute("UPDATE workspaces SET created_at = '2020-01-01Z'")
@@ -355,6 +365,7 @@ FROM workspaces""")
         scan_events,
         run_summaries,
         target_summaries,
+        host_summaries,
         daily_statistics,
         cron_tasks,
         sweeps,

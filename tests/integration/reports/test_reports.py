@@ -273,13 +273,44 @@ async def test_accepted_findings_are_listed_but_not_counted(
 async def test_oversized_results_fail_instead_of_being_truncated(
     merge_harness: MergeHarness, owner: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run_id = await scan(merge_harness, 1, EXPOSED_GIT, EXPOSED_ENV)
+    await scan(merge_harness, 1, EXPOSED_GIT, EXPOSED_ENV)
     monkeypatch.setattr("runlane.reports.model.MAX_ENTRIES", 1)
     monkeypatch.setattr("runlane.reports.model.MAX_HOSTS", 1)
-    monkeypatch.setattr("runlane.inventory.history.MAX_CHANGES", 1)
 
     assert_problem(await owner.http.get("/v1/report"), 422, "report.too_large")
-    assert_problem(await owner.http.get(f"/v1/runs/{run_id}/diff"), 422, "diff.too_large")
+
+
+async def test_csv_has_all_findings_of_a_report_that_is_too_large(
+    merge_harness: MergeHarness, owner: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await scan(merge_harness, 1, EXPOSED_GIT, EXPOSED_ENV)
+    expected = [each["id"] for each in (await get(owner, "report"))["findings"]]
+    monkeypatch.setattr("runlane.reports.model.MAX_ENTRIES", 1)
+    monkeypatch.setattr("runlane.reports.findings_csv.BATCH_SIZE", 1)
+
+    rows = csv.DictReader((await get(owner, "report", format="csv")).splitlines())
+
+    assert [row["id"] for row in rows] == expected
+    assert len(expected) == 2
+
+
+async def test_pages_of_changes_add_up_and_each_has_the_totals(
+    merge_harness: MergeHarness, owner: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await scan(merge_harness, 1)
+    path = f"runs/{await scan(merge_harness, 2, EXPOSED_GIT, EXPOSED_ENV, ports=[8080], title='Store')}/diff"
+    whole = await get(owner, path)
+    monkeypatch.setattr("runlane.inventory.history.FETCH_SIZE", 3)
+
+    first = await get(owner, path, limit=2)
+    last = await get(owner, path, limit=2, after=first["next"])
+    gone = await get(owner, path, kind="service", change="gone")
+
+    assert (first["changes"] + last["changes"], last["next"]) == (whole["changes"], None)
+    assert (
+        first["totals"] == last["totals"] == {"new": 2, "reopened": 0, "returned": 0, "changed": 1, "gone": 1}
+    )
+    assert (gone["changes"], gone["totals"]) == (whole["changes"][3:], whole["totals"] | {"new": 0})
 
 
 async def test_report_checks_the_workspace_and_permissions(

@@ -19,5 +19,12 @@ async def project_events(pool: Pool, events: Sequence[Envelope]) -> None:
 
 
 async def refresh_summaries(pool: Pool) -> None:
-    while await summaries.apply_run_changes(pool) or await summaries.refresh_stale(pool):
+    while (await summaries.apply_changes(pool)).has_more or await summaries.refresh_stale(pool):
         pass
+
+
+async def refresh_hosts(pool: Pool) -> None:
+    """Refresh the summaries of all hosts that are out of date."""
+    while await pool.fetch("SELECT FROM pending_summary_hosts LIMIT 1"):
+        await summaries.apply_changes(pool)
+        assert not await pool.fetch("SELECT * FROM parked_units")

@@ -18,6 +18,7 @@ PRUNED_BY = {
     "bridge/bus/checkpoints.py": "lane_inbox",
     "bridge/bus/dead_letters.py": "dead_letters",
     "inventory/findings/silence.py": "pending_evidence",
+    "inventory/lists/host_summaries.py": "host_summaries pending_summary_hosts",
     "inventory/statistics/summaries.py": "pending_summary_runs",
     "knowledge/exposures/service.py": "pending_matches",
     "knowledge/documents/maintenance.py": "knowledge_docs knowledge_artifacts",

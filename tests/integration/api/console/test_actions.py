@@ -347,8 +347,9 @@ async def test_audit_export_is_filtered_escaped_bounded_and_audited(
         await run_lanes(api)
         exported = (await client.submit("/events/export?action=audit.", {"format": "ndjson"})).json()
         assert (exported["actor"], exported["data"]["events"]) == ("=1+1", 2)
-        monkeypatch.setattr("runlane.workspaces.audit_trail.MAX_EXPORT_EVENTS", 2)
-        assert "shorter period" in text_of(await client.submit("/events/export"))
+        whole = await client.submit("/events/export")
+        monkeypatch.setattr("runlane.workspaces.audit_trail._EXPORT_PAGE_SIZE", 1)
+        assert (await client.submit("/events/export")).text == whole.text
 
 
 async def test_edit_keeps_the_settings_that_the_form_lacks(caller: Caller, console: ConsoleClient) -> None:

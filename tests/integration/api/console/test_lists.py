@@ -112,9 +112,7 @@ async def test_excluded_hosts_say_so(console: ConsoleClient, ids: dict[str, str]
 
 
 @pytest.mark.usefixtures("ids")
-async def test_filters_count_their_matches(
-    api: ApiHarness, console: ConsoleClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_filters_count_their_matches(api: ApiHarness, console: ConsoleClient) -> None:
     await api.pool.execute("UPDATE technologies SET name = 'Apache WordPress' WHERE name ILIKE 'jetty'")
     assert "ci.acme.test:443" in text_of(await console.open("/inventory/services?search=wordpress"))
     page = await console.open("/inventory/services?technology=nginx")
@@ -125,8 +123,7 @@ async def test_filters_count_their_matches(
         assert label.text().endswith(f"({len(rows)})")
     assert "Apache WordPress (1)" in text_of(page, "#filter-technology")
     assert text_of(await console.open("/inventory?port=8443"), "#filter-port label") == "22 (4) 443 (4) 8443"
-    monkeypatch.setattr("api.console.filters.MAX_COUNTED_ROWS", 1)
-    assert "All 2 ◐ Running 1" in text_of(await console.open("/runs"), ".totals")
+    assert "All 2 ◐ Running 1" in text_of(await console.open("/runs?limit=1"), ".totals")
 
 
 @pytest.mark.usefixtures("ids")
@@ -146,12 +143,11 @@ async def test_csv_has_every_matching_page_and_no_formulas(
     await console.submit("/targets/new", {"text": "\n".join(f"h{n:03}.test,t{n % 2}" for n in range(420))})
     for query, links in (("", 1), ("limit=2", 1), ("search=h001.test", 0)):
         assert len(links_of(await console.open(f"/targets?{query}"), ".export")) == links, query
+    monkeypatch.setattr("api.console.routing.EXPORT_PAGE_SIZE", 100)
     rows = await download(console, "/targets?tag=t1&sort=value&limit=2")
     assert [row["Target"] for row in rows] == [f"h{n:03}.test" for n in range(1, 420, 2)]
     await console.submit("/projects/new", {"name": "=1+1;@x", "port": "80"})
     assert (await download(console, "/projects"))[0]["Project"] == "'=1+1;'@x"
-    monkeypatch.setattr("api.console.export.MAX_ROWS", 419)
-    assert "Narrow it" in text_of(await console.http.get("/targets?_csv=1"))
 
 
 async def test_rare_options_are_folded_until_they_have_a_value_or_an_error(console: ConsoleClient) -> None:

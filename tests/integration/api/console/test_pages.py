@@ -9,6 +9,7 @@ import pytest
 from api.console import security
 from api.console.app import load_routes
 from api.console.routing import find_route
+from lanes.tasks import summaries
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import ConsoleClient, anonymous, links_of, select, signed_in, text_of
 from tests.support.console.pages import CONTENT
@@ -200,17 +201,12 @@ async def test_cve_data_says_when_it_is_missing_failed_or_loaded(
 
 
 @pytest.mark.usefixtures("ids")
-async def test_search_of_many_hosts_says_what_it_left_out(
-    console: ConsoleClient, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("few_hosts", [0, 100])
+async def test_search_finds_the_same_among_few_and_many_candidates(
+    api: ApiHarness, console: ConsoleClient, monkeypatch: pytest.MonkeyPatch, few_hosts: int
 ) -> None:
-    assert "Search all hosts" not in text_of(await console.open("/search?q=jetty"))
-    monkeypatch.setattr("api.console.pages.search.NEWEST_HOSTS", 0)
-    monkeypatch.setattr("api.console.pages.search.NAMED_HOSTS", 1)
+    monkeypatch.setattr("runlane.inventory.lists.host_summaries.FEW_HOSTS", few_hosts)
+    await summaries.apply_changes(api.pool)
 
-    named, limited = await console.open("/search?q=ci.acme"), await console.open("/search?q=acme.test:443")
-    [link] = [each for each in links_of(limited) if "all=true" in each]
-    complete = text_of(await console.open(link))
-
-    assert "ci.acme.test:443" in text_of(named)
-    assert "Search all hosts" in text_of(limited)
-    assert ("ci.acme.test:443" in complete, "Search all hosts" in complete) == (True, False)
+    for text in ("jetty", "ci.acme", "acme.test:443", "CI.acme.test."):
+        assert "ci.acme.test:443" in text_of(await console.open(f"/search?q={text}")), text

@@ -245,8 +245,8 @@ async def check_totals(story: Story) -> None:
         "progress": (await story.get("progress"))["total"]["open"],
     }
     assert totals == dict.fromkeys(totals, 4)
-    for figures, exploited in zip((counts, report["overview"]), (0, None), strict=True):
-        assert [figures[name] for name in ("possible", "exploited", "overdue")] == [1, exploited, 2]
+    for figures in (counts, report["overview"]):
+        assert [figures[name] for name in ("possible", "exploited", "overdue")] == [1, None, 2]
     assert "4 open findings on 4 sites or servers" in (await caller.http.get("/v1/report?format=html")).text
     async with signed_in(api, caller.workspace_id) as console:
         overview = await console.open("/")

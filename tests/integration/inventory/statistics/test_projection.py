@@ -142,7 +142,7 @@ async def test_summary_matches_the_inventory_despite_reordered_and_repeated_even
         size = random.randint(1, 5)
         for start in range(0, len(events), size):
             await project_events(pool, events[start : start + size])
-            await summaries.apply_run_changes(pool)
+            await summaries.apply_changes(pool)
             await summaries.refresh_stale(pool)
     await refresh_summaries(pool)
 
@@ -182,12 +182,12 @@ async def test_large_run_is_queued_by_the_lane_and_applied_in_chunks(
     await insert_run_target(pool, harness.workspace_id, other, harness.target_id)
     await project_events(pool, [run_event(harness, "started")])
     assert await pool.fetchval("SELECT count(*) FROM target_summaries") == 0
-    assert await summaries.apply_run_changes(pool) == 20
+    assert (await summaries.apply_changes(pool)).targets == 20
     await project_events(pool, [run_event(harness, "completed")])  # restarts from the first target
     async with pool.acquire() as conn, conn.transaction():
         await statistics_summaries.queue_runs(conn, [(harness.workspace_id, other)])
 
-    chunks = [await summaries.apply_run_changes(pool) for _ in range(4)]
+    chunks = [(await summaries.apply_changes(pool)).targets for _ in range(4)]
 
     assert chunks == [21, 20, 10, 0]  # the small run does not wait for the large one
     rows = await pool.fetch("SELECT last_run_id, count(*)::int AS n FROM target_summaries GROUP BY 1")
@@ -274,7 +274,7 @@ async def test_closed_run_does_not_recount_a_target_without_findings(pool: Pool)
 
     await project_events(pool, [await complete_run(harness)])
 
-    assert await summaries.apply_run_changes(pool) == 1
+    assert (await summaries.apply_changes(pool)).targets == 1
     assert await summaries.refresh_stale(pool) == 0
     assert await pool.fetchval("SELECT scanned_at IS NOT NULL FROM target_summaries")
 
