@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from api.advisories.routes import list_subjects
 from api.advisories.schemas import SubjectQuery
-from api.console.components import Block, Filters, Link, Notice, Table, View
+from api.console.components import Block, Column, Filters, Link, Notice, Table, View
 from api.console.formatting import with_query
 from api.console.forms import validate
 from api.console.pages.advisories import ADVISORY_COLUMNS
@@ -15,16 +15,44 @@ from api.console.pages.inventory import load_host_columns, load_service_columns
 from api.console.pages.run_list import load_run_columns
 from api.console.pages.targets import load_target_columns
 from api.console.routing import Context, find_route, page
+from api.dependencies import Access
 from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
 from api.schemas import Name, RequestModel
 from api.targets.routes import list_targets
 from api.targets.schemas import TargetQuery
-from runlane.db.pagination import PageRequest
+from runlane.db.pagination import Page, PageRequest
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
 from runlane.inventory.lists import queries
 from runlane.inventory.lists.queries import InventoryFilter
+from runlane.registry.definitions.builtin import BUILTIN
+from runlane.registry.definitions.service import list_definition_names
+from runlane.registry.runs.listing import ListedRun
+from runlane.registry.runs.search import quote_words
 from runlane.workspaces.api_keys import Permission
+
+
+async def _find_runs(access: Access, asked: RunQuery) -> Page[ListedRun]:
+    """Return the first matches. Those of whole words come first, so that 11007 does not hide 1007."""
+    found = await list_runs(access, asked)
+    runs = list(found.items)
+    if asked.search and len(runs) > 1:
+        whole = await list_runs(access, asked.model_copy(update={"search": quote_words(asked.search)}))
+        runs = list({run.id: run for run in (*whole.items, *runs)}.values())
+    return Page(runs[: asked.limit], found.next)
+
+
+async def _find_workflows(access: Access, text: str) -> list[Link]:
+    saved = await list_definition_names(access.conn, access.workspace_id)
+    names = {f"/workflows/{key}": name for key, name in saved.items()}
+    names |= {f"/workflows/builtin/{name}": name for name in BUILTIN}
+    return [Link(name, path) for path, name in names.items() if text.lower() in name.lower()]
+
+
+def _may_open(context: Context, path: str) -> bool:
+    route = find_route(path)
+    return route is not None and route.allows(context.access.principal)
+
 
 _INVENTORY: Final[Sequence[tuple[Any, ...]]] = (
     ("Hosts", "/inventory", queries.list_assets, load_host_columns, ()),
@@ -33,7 +61,7 @@ _INVENTORY: Final[Sequence[tuple[Any, ...]]] = (
 )
 _LISTS: Final[Sequence[tuple[Any, ...]]] = (
     ("/targets", "search", TargetQuery, list_targets, load_target_columns),
-    ("/runs", "search", RunQuery, list_runs, load_run_columns),
+    ("/runs", "search", RunQuery, _find_runs, load_run_columns),
     ("/advisories", "q", SubjectQuery, list_subjects, ADVISORY_COLUMNS),
 )
 
@@ -42,7 +70,7 @@ class SearchQuery(RequestModel):
     q: Name | None = None
 
 
-@page("/search", Permission.INVENTORY_READ)
+@page("/search", None)
 async def search(context: Context) -> View:
     asked = context.query(SearchQuery)
     tables: list[Block] = []
@@ -53,20 +81,30 @@ async def search(context: Context) -> View:
             shown = await columns(context, found.items) if callable(columns) else columns
             tables.append(Table(found.items, shown, title=title, more=more))
 
-    if text := asked.q:
+    text = asked.q
+    if text and _may_open(context, "/workflows") and (links := await _find_workflows(context.access, text)):
+        tables.append(
+            Table(links, [Column("Name", lambda link: link)], title="Workflows", key="path", has_export=False)
+        )
+    if text and context.can(Permission.INVENTORY_READ):
         conn, workspace_id = context.access.conn, context.access.workspace_id
         filters = await queries.resolve_filter(conn, workspace_id, InventoryFilter(search=text))
         for title, path, list_rows, columns, status in _INVENTORY:
             found = await list_rows(conn, workspace_id, replace(filters, status=status), PageRequest(5))
             await add(title, path, "search", found, columns)
+    if text:
         for path, parameter, model, list_rows, columns in _LISTS:
             if (route := find_route(path)) and route.allows(context.access.principal):
                 found = await list_rows(context.access, validate(model, {parameter: text, "limit": 5}))
                 await add(route.label, path, parameter, found, columns)
+    events = None
+    if text and _may_open(context, "/events"):  # No index finds an event by its name or ID.
+        link = Link("so search them for this name, ID or text", with_query("/events", search=text))
+        events = Notice(["Events are not included here", link])
     hint = Notice(
-        f"{'Nothing matches. ' if text else ''}Try a run's key, ID or input, "
+        f"{'Nothing matches. ' if text else ''}Try a workflow, a run's key, ID or input, "
         "or a host, address, range, port, product, finding or CVE ID."
     )
     # A search can read whole tables, which is too costly to repeat on every event.
     form = Filters(SearchQuery, ["q"])
-    return View("Search", [form, *(tables or [hint])], is_live=False)
+    return View("Search", [form, *(tables or [hint]), events], is_live=False)

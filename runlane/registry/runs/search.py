@@ -37,6 +37,12 @@ def matches_text(text: str) -> query.Condition:
     return and_(*map(_matches_term, _TERM.finditer(text))) if _TERM.search(text) else _contains(text)
 
 
+def quote_words(text: str) -> str:
+    """Return a search for the same words that matches them only as whole words."""
+    words = (term["phrase"] or term[0].strip(_PUNCTUATION) for term in _TERM.finditer(text))
+    return " ".join(f'"{word}"' for word in words if word) or text
+
+
 def _matches_term(term: re.Match[str]) -> query.Condition:
     if phrase := term["phrase"]:
         return _contains(phrase, is_whole=True)

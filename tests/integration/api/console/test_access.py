@@ -36,6 +36,7 @@ async def csrf_of(client: ConsoleClient) -> dict[str, list[str]]:
 
 def test_only_personal_routes_need_no_permission_and_changes_need_a_write_permission() -> None:
     assert {route.path for route in ROUTES if not route.permission} == {
+        "/search",  # It searches the lists that the member may open.
         "/",
         "/live",
         "/account",

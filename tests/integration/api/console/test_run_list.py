@@ -74,6 +74,35 @@ async def test_counts_are_exact_and_lead_to_their_runs(
     assert (await console.open(links_of(runs, ".export")[0])).text.count("checkout/") == 401
 
 
+@pytest.mark.breaks_invariants
+async def test_search_puts_whole_words_first(api: ApiHarness, console: ConsoleClient, order: str) -> None:
+    await copy_order(api.pool, order, range(10, 20))
+
+    found = await console.open("/search?q=checkout/1")
+
+    first, *others = links_of(found, "tbody a")
+    assert (first, len(others)) == (f"/runs/{order}", 4)
+    assert "More matches" in text_of(found)
+
+
+@pytest.mark.usefixtures("order")
+async def test_search_has_only_the_lists_that_a_member_may_read(
+    api: ApiHarness, caller: Caller, console: ConsoleClient
+) -> None:
+    await api.pool.execute(
+        "INSERT INTO assets (workspace_id, target_id, value, first_seen, last_seen) "
+        "VALUES ($1, $2, 'checkout.test', now(), now())",
+        caller.workspace_id,
+        await api.add_target(caller),
+    )
+    sections = {"runs:read": {"runs", "workflows"}, "events:read": {"events"}, "inventory:read": {"hosts"}}
+    for permission, expected in sections.items():
+        await api.pool.execute("UPDATE permission_groups SET permissions = $1", [permission])
+        found = await console.open("/search?q=CheckOut")
+        text = text_of(found).lower()
+        assert {name for name in ("runs", "workflows", "events", "hosts") if name in text} == expected
+
+
 async def test_search_shows_runs_only_to_their_readers(
     api: ApiHarness, caller: Caller, console: ConsoleClient, order: str
 ) -> None:
