@@ -120,7 +120,8 @@ async def run_now(client: Client, sweep: Sweep) -> str:
 
 async def wait_for_result(client: Client, workflow_id: str) -> SweepResult:
     """Wait for a sweep's result. Raises `WorkflowFailureError` if any of its parts failed."""
-    return await client.get_workflow_handle_for(SweepWorkflow.run, workflow_id).result()
+    result: SweepResult = await client.get_workflow_handle(workflow_id, result_type=SweepResult).result()
+    return result
 
 
 async def has_failed(client: Client, state: SweepState) -> bool:

@@ -745,6 +745,7 @@ async def test_preset_keeps_the_types_that_a_scope_allows(site: Site) -> None:
         "workflow.trigger.stopped",
         "scan.schedule.missed",
         "scan.unanswered",
+        "work_item.failed",
     ]
     assert created["scope"]["projects"] == ["data"]
 

@@ -149,7 +149,8 @@ def list_attempts(item_id: UUID, attempts: Sequence[WorkAttempt], *, is_skipped:
     download = f"/work-items/{item_id}/log"
 
     def describe(attempt: WorkAttempt) -> Lines:
-        outcome = _OUTCOMES.get(attempt.outcome, attempt.outcome)  # A `Skip` is stored as a cancellation.
+        outcome = _OUTCOMES.get(attempt.outcome, str(attempt.outcome))
+        # A `Skip` is stored as a cancellation.
         return Lines(Status("skipped" if is_skipped and attempt is latest else outcome), _explain(attempt))
 
     columns = [

@@ -147,7 +147,9 @@ UPDATE jobs SET due_at = least(due_at, clock_timestamp()) WHERE id = ANY (ARRAY(
 RETURNING work_item_id
 """
 
-_PAUSED_RUNS: Final = f"SELECT p.run_id FROM pauses p WHERE {covers_sql('p', '$1', '$2', '$3::text')}"
+_PAUSED_RUNS: Final = f"""
+SELECT p.run_id FROM pauses p WHERE {covers_sql("p", "$workspace_id", "$run_id", "$toolset::text")}
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,7 +313,9 @@ def _suggest(run_id: UUID, step: LockedStep) -> str:
 
 async def explain_pause(conn: Connection, workspace_id: UUID, run_id: UUID) -> str | None:
     """Say how to end the pause that holds a run's tasks. Return None if there is none."""
-    paused = await query.fetch_values(conn, _PAUSED_RUNS, workspace_id, run_id, WORKFLOW_TOOLSET)
+    paused = await query.fetch_values(
+        conn, _PAUSED_RUNS, workspace_id=workspace_id, run_id=run_id, toolset=WORKFLOW_TOOLSET
+    )
     if not paused:
         return None
     remedy = f"Use `runlane run resume {run_id}`." if run_id in paused else "See `runlane policy pause list`."

@@ -92,7 +92,7 @@ async def test_lookups_find_rows_only_in_their_own_workspace(
 ) -> None:
     resources = api.app.state.resources
     ids = theirs | {"vulnerability_id": theirs["finding_id"], "asset_id": theirs["host_id"]}
-    sequence = int(ids["sequence"])
+    sequence = int(ids["event"])
     tables = [name for (name,) in await api.pool.fetch(TENANT_TABLES)]
     any_row = " UNION ALL ".join(f"SELECT 1 FROM {name} WHERE workspace_id = $1" for name in tables)
     await notify(api.pool, [detected(workspace_id)])
