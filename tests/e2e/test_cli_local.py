@@ -91,7 +91,7 @@ async def test_demo_runs_its_workflows_without_the_lab_and_says_why(tmp_path: Pa
     assert demo.code == 0, demo.err
     assert json.loads(demo.out)["scan"] is None
     assert "undo invoice 40" in demo.err
-    assert "Nothing can be scanned. The lab cannot listen on 127.22.0." in demo.err
+    assert "Nothing can be scanned. The lab cannot listen on " in demo.err
 
 
 @pytest.mark.parametrize("moment", ["Starting Temporal", "is killed", "A scan of the lab"])

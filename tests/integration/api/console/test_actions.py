@@ -228,10 +228,10 @@ NEED_STEPS: Final = {
     "/runs/{run_id:uuid}/rerun-failed",
     *(
         f"/runs/{{run_id:uuid}}/steps/{{step_id}}/{verb}"
-        for verb in ("approve", "refuse", "cancel", "settle", "undo")
+        for verb in ("approve", "refuse", "cancel", "settle", "undo", "retry")
     ),
 }
-"""Covered by `test_run_steps.py`."""
+"""Covered by `test_run_steps.py` and `test_run_questions.py`."""
 
 
 @pytest.mark.slow
