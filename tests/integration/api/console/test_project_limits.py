@@ -161,7 +161,6 @@ def test_open_routes_exist() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 async def test_no_route_shows_or_changes_anything_of_another_project(api: ApiHarness, teams: Teams) -> None:
     http, secrets = teams.shop.http, [*_OTHER_NAMES, *(row[0] for row in await api.pool.fetch(_OTHER_IDS))]
     csrf = {"_csrf": form_values(await teams.shop.open("/account/theme"))["_csrf"]}
