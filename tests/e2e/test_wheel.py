@@ -59,8 +59,8 @@ timeout 120 sh -c 'until runlane run show | grep "awaits approval"; do sleep 1; 
 runlane run step approve @last review
 runlane run watch
 runlane run show    # Prints: "Deployed app-1.4.tar"
-runlane finding list    # Prints: exposed-env
 """
+LIST_FINDINGS = "runlane finding list    # Prints: exposed-env\n"
 ADD_WORKER = """
 runlane worker queue --app workflows &
 timeout 180 .venv/bin/python later.py || true
@@ -177,9 +177,11 @@ def test_scan_tutorial_ends_with_a_resolved_finding(release: Path, tmp_path: Pat
 def test_readme_leads_to_a_finding_and_a_finished_workflow(release: Path, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
-    steps = [step.replace("8099", port) for step in read_steps("../README.md")]
+    *workflow, scan = [step.replace("8099", port) for step in read_steps("../README.md")]
 
-    run_tutorial([*steps, APPROVE, "runlane down\nkill $! || true\nwait\n"], tmp_path, release)
+    run_tutorial(
+        [*workflow, APPROVE, scan, LIST_FINDINGS, "runlane down\nkill $! || true\nwait\n"], tmp_path, release
+    )
 
 
 def test_task_and_workflow_tutorials_need_only_the_sdk(release: Path, tmp_path: Path) -> None:

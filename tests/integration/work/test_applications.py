@@ -278,8 +278,8 @@ async def test_application_overrides_built_in_handlers_and_server_packages(
     ("source", "python", "message"),
     [
         ("import nowhere", "", "(?s)No module named 'nowhere'\n.*broken.py\", line 1,.*--python"),
-        ("raise ModuleNotFoundError('Kein Modul')", "", "Kein Modul\n.*\n.*--python"),
-        ("raise ValueError('No module named x')", "", "in <module>$"),
+        ("raise ModuleNotFoundError('Kein Modul')", "", "(?s)Kein Modul\n.*--python"),
+        ("raise ValueError('No module named x')", "", "ValueError: No module named x$"),
         ("raise SystemExit('bad config')", "", "SystemExit: bad config"),
         ("import os; print('last words'); os._exit(3)", "", "exit code 3. last words"),
         ("", "", "has no handlers"),
