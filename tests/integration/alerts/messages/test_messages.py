@@ -29,7 +29,9 @@ from tests.support.servers.smtp import serve_smtp
 pytestmark = pytest.mark.integration
 
 UUID_PATTERN = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-NAMES = re.compile(r"acme\.test|Weekly perimeter|edge-01|some-(name|value|kind|lane|host|check”)|7 findings")
+NAMES = re.compile(
+    r"acme\.test|Weekly perimeter|edge-01|some-(name|value|kind|lane|host|problem|check”)|7 findings"
+)
 """What identifies a subject for a reader: a name from the workspace or from `build_event`."""
 
 
