@@ -246,7 +246,7 @@ def _identify(check: Check, rule: HttpRule, response: WebResponse, evidence: str
     # Servers often give an unknown file the content type of HTML.
     is_page = response.is_html and _TAG.search(response.body, 0, 1_024)
     if rule.paths and not is_page and (rule.detector or not check.lacks_login):
-        return {(check, re.sub(r"\d+|/$", "", response.url.path))}  # Such as a log for each day
+        return {(check, response.url.path.removesuffix("/"))}
     return {(check, "" if rule.paths else evidence.partition(" on line ")[0])}
 
 

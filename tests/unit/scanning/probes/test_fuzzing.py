@@ -68,8 +68,6 @@ from runlane.scanning.worker.lines import parse_line
 from tests.support.scanner.program_jobs import APP_JOB, TOOL_CONTEXT
 from tests.support.scanner.scan_samples import NMAP_XML, json_lines, nuclei_result
 
-pytestmark = pytest.mark.slow
-
 SEED, SCALE = os.environ.get("FUZZ_SEED", "0"), float(os.environ.get("FUZZ_SCALE", "1"))
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 REPLIES = {
@@ -318,7 +316,13 @@ PAGE = (
     "<script src='https://bücher.app.test/jquery-3.1.0.js'></script><a href=http://[::1]:8/>"
     "<form action=/search><input name=q>"
 ).encode()
+SCRIPT = (
+    b'r.p="/cdn/";r.u=e=>"js/"+e+"."+{7:"9c0d11ef"}[e]+".js";import("./a.js");const u="/api/users";fetch(u);'
+    b'fetch(`/api/items/${id}`,{method:"POST",body:f("(")});axios.put("/api/a");x.open("DELETE","/api/b")'
+)
 WEB_SAMPLES = [
+    [HEAD % (b"text/javascript", b""), SCRIPT],
+    [HEAD % (b"application/json", b""), b'{"links": [{"href": "/api/a", "method": "POST"}, "/api/b"]}'],
     [HEAD % (b"text/html", b""), PAGE],
     [HEAD % (b"text/html; charset=utf-16", b""), PAGE.decode().encode("utf-16")],
     [HEAD % (b"text/html", b"Content-Encoding: gzip\r\n"), gzip.compress(PAGE, mtime=0)],
@@ -395,6 +399,7 @@ TARGETS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 async def test_parser_survives_mutated_input(name: str) -> None:
     for parts in TARGETS[name].generate():

@@ -439,11 +439,11 @@ async def test_known_secret_hides_only_itself(source: str, checks: list[str]) ->
     assert found == [f"{each} /assets/main.js" for each in checks]
 
 
-async def test_dumps_that_are_served_as_html_are_separate_findings() -> None:
-    files = dict.fromkeys(
-        ("/alpha.sql", "/beta.sql"), Reply(DUMP.encode(), headers={"Content-Type": "text/html"})
-    )
-    front = page("<title>Shop</title><a href=/alpha.sql><a href=/beta.sql>")
+@pytest.mark.parametrize("content_type", ["text/html", "application/sql"])
+@pytest.mark.parametrize("paths", [("/alpha.sql", "/beta.sql"), ("/tenant-1.sql", "/tenant-2.sql")])
+async def test_each_dump_is_a_finding(paths: tuple[str, str], content_type: str) -> None:
+    files = dict.fromkeys(paths, Reply(DUMP.encode(), headers={"Content-Type": content_type}))
+    front = page("<title>Shop</title>" + "".join(f"<a href={path}>" for path in paths))
 
     found, _ = await check(serve_files(files | {"/": front}), only=["exposed-sql-dump"])
 
