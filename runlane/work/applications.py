@@ -54,7 +54,8 @@ WHERE k.spec -> 'application' = s -> 'application'
 
 # A version keeps the time at which it first appeared, so that restarting an old worker does not make it new.
 _REGISTER: Final = """
-INSERT INTO work_kinds (name, spec, worker, modules, lanes, registered_at, live_until, triggered_since)
+INSERT INTO work_kinds (name, spec, worker, modules, lanes, registered_at, live_until, triggered_since,
+  signature)
 SELECT s ->> 'name', s, $2, $3, $4,
   (SELECT coalesce(min(k.registered_at), statement_timestamp()) FROM work_kinds k
    WHERE k.name = s ->> 'name' AND k.spec = s),
@@ -63,8 +64,9 @@ SELECT s ->> 'name', s, $2, $3, $4,
     SELECT coalesce(min(k.triggered_since), statement_timestamp()) FROM work_kinds k
     WHERE k.name = s ->> 'name' AND k.spec -> 'cron' = s -> 'cron'
       AND k.spec -> 'time_zone' = s -> 'time_zone'
-  ) END
-FROM unnest($1::jsonb[]) AS s
+  ) END,
+  signature
+FROM unnest($1::jsonb[], $6::text[]) AS declared (s, signature)
 ON CONFLICT (name, worker) DO UPDATE SET live_until = excluded.live_until
 RETURNING old.live_until IS NULL OR old.live_until < statement_timestamp() AS has_started
 """
@@ -116,6 +118,7 @@ async def register_kinds(
     """
     specs = [kind if isinstance(kind, KindSpec) else kind.spec for kind in kinds if kind.name not in BUILT_IN]
     values = [json.loads(spec.model_dump_json()) for spec in specs]
+    signatures = [value.pop("signature") for value in values]
     for value in values:
         value["lane"] = value.pop("queue")  # The key that the SQL function for enqueueing reads.
     await locks.lock(conn, _LOCK)
@@ -134,7 +137,7 @@ async def register_kinds(
                 "moved, keep the earlier --app modules, or stop their workers first.",
                 code="kind.application",
             )
-    if any(await query.fetch_values(conn, _REGISTER, values, worker, modules, queues, LIVE_FOR)):
+    if any(await query.fetch_values(conn, _REGISTER, values, worker, modules, queues, LIVE_FOR, signatures)):
         await query.execute(conn, _NOTIFY)
     for name, stopped_at, had_events in await conn.fetch(_REMOVE_REPLACED, worker, ACCEPTED_FOR):
         if had_events:

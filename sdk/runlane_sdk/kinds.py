@@ -123,6 +123,7 @@ class KindSpec(_KindSettings):
     payload_schema: dict[str, Any]
     first_parameter: str = ""  # PostgreSQL does not keep the order of the schema's properties.
     application: str = ""
+    signature: str = ""  # The `Task.signature`, or empty if it has none.
 
 
 def _require_extra_forbidden(payload: type[Payload]) -> type[Payload]:

@@ -166,6 +166,7 @@ work_kinds = table(
     required("lanes", ARRAY(sa.Text)),  # The queues that the worker serves, or empty for all.
     required("live_until", Timestamp),
     nullable("triggered_since", Timestamp),  # When any worker first declared this `cron` or `on`.
+    required("signature", sa.Text, default="''"),  # Not in `spec`, where 0.1.0 allows no new key.
     sa.PrimaryKeyConstraint("name", "worker"),
 )
 

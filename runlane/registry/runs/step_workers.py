@@ -34,10 +34,14 @@ SELECT s.step_id, s.task, s.tool_id, t.toolset,
         AND (SELECT every(workspace_workers_only) FROM jobs WHERE run_id = $2) IS NOT TRUE)
     ORDER BY 1) AS scan_workers,
   ARRAY(
-    SELECT DISTINCT unnest(i.refused_by)
+    SELECT unnest(i.refused_by)
     FROM jobs j JOIN work_items i ON i.workspace_id = $1 AND i.id = j.work_item_id
     WHERE s.task IS NOT NULL AND j.run_id = $2 AND j.step_id = s.step_id AND j.completed_at IS NULL
-  ) AS refused_by
+    UNION
+    SELECT k.worker FROM work_kinds k, job_histories h
+    WHERE h.id = $2 AND k.name = s.task AND k.live_until > statement_timestamp()
+      AND k.signature <> h.definition #>> ARRAY['jobs', s.step_id, 'signature']
+  ) AS incompatible
 FROM run_steps s JOIN tools t ON t.id = s.tool_id
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND (s.task IS NOT NULL OR t.toolset <> $3)
 ORDER BY s.opened_at, s.position
@@ -55,7 +59,7 @@ async def list_step_workers(conn: Connection, workspace_id: UUID, run_id: UUID) 
     for step in await conn.fetch(_STEPS, workspace_id, run_id, WORKFLOW_TOOLSET):
         if task := step["task"]:
             names = [
-                each.name for each in online if task in each.tasks and each.name not in step["refused_by"]
+                each.name for each in online if task in each.tasks and each.name not in step["incompatible"]
             ]
         else:
             names = step["scan_workers"]
@@ -65,7 +69,7 @@ async def list_step_workers(conn: Connection, workspace_id: UUID, run_id: UUID) 
 
 
 def _describe_remedy(step: Record) -> str:
-    if step["refused_by"]:
+    if step["incompatible"]:
         return "Start `runlane worker queue` with the version of the code that this run needs."
     if step["task"]:
         return "Start `runlane worker queue` with this task's module in `--app`, and serve its queue."

@@ -37,7 +37,7 @@ from runlane_sdk.handlers import (
     use_context,
 )
 from runlane_sdk.hooks import HOOKS, attempt_hooks, run_hooks
-from runlane_sdk.kinds import Payload
+from runlane_sdk.kinds import KindSpec, Payload
 from runlane_sdk.protocol import (
     LENGTH_PREFIX,
     LOG_PREFIX,
@@ -419,6 +419,14 @@ def _run_batch(
     return result.retire
 
 
+def _describe_kind(handler: WorkHandler[Any]) -> KindSpec:
+    try:
+        signature = handler.signature
+    except InvalidInput:  # Such a task cannot be a workflow's step, but it can be enqueued.
+        signature = ""
+    return handler.kind.spec.model_copy(update={"signature": signature})
+
+
 def serve(config_json: str) -> None:
     """Import the handlers, then run attempts until the process is killed."""
     config = json.loads(config_json)
@@ -428,7 +436,7 @@ def serve(config_json: str) -> None:
     asyncio.set_event_loop(loop)
     try:
         handlers = _load(config)
-        kinds = tuple(each.kind.spec for each in handlers.values()) if config["is_application"] else ()
+        kinds = tuple(map(_describe_kind, handlers.values())) if config["is_application"] else ()
         workflows = find_workflows(config["modules"])
         run_hooks("start", loop.run_until_complete)
         tracing.add_hooks()

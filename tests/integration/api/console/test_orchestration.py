@@ -190,6 +190,22 @@ async def test_only_an_online_worker_of_the_tasks_queue_can_run_a_step(
     ]
 
 
+async def test_only_a_worker_with_the_steps_version_can_run_it(api: ApiHarness, caller: Caller) -> None:
+    async with api.pool.acquire() as conn, conn.transaction():
+        for version in ("old", "new"):
+            kinds = [each.spec.model_copy(update={"signature": version}) for each in KINDS]
+            await register_kinds(conn, kinds, f"shop.{version}", ["shop"])
+    steps = {"any": echo(), "old": echo() | {"signature": "old"}, "gone": echo() | {"signature": "gone"}}
+    run = await caller.http.post("/v1/runs", json={"definition": {"name": "versions", "jobs": steps}})
+
+    found = (await caller.http.get(f"/v1/runs/{run.json()['run_id']}/workers")).json()["items"]
+
+    workers = {step["step_id"]: step["workers"] for step in found}
+    assert workers == {"any": ["shop.new", "shop.old"], "old": ["shop.old"], "gone": []}
+    (remedy,) = filter(None, (step["remedy"] for step in found))
+    assert "the version of the code" in remedy
+
+
 async def test_workflow_shows_its_graph_triggers_runs_and_changes(
     orders: Orders, console: ConsoleClient, terminal: Terminal
 ) -> None:
