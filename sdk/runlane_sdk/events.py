@@ -373,18 +373,21 @@ class TargetScanCompleted(EventPayload):
     target_id: UUID
     run_id: UUID
     reason: str | None = None
+    has_run_failed: bool
 
 
 class TargetScanFailed(EventPayload):
     target_id: UUID
     run_id: UUID
     reason: str | None = None
+    has_run_failed: bool
 
 
 class TargetScanStarted(EventPayload):
     target_id: UUID
     run_id: UUID
     reason: str | None = None
+    has_run_failed: bool
 
 
 class TargetUpdated(EventPayload):

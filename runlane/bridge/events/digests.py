@@ -15,7 +15,6 @@ from typing import Final, get_args
 
 from runlane.bridge.events import EVENT_POLICY, Severity
 from runlane.bridge.events.payloads.base import FindingSeverity
-from runlane_sdk.step_graph import WORKFLOW_TOOLS
 
 DIGEST_THRESHOLD: Final = 20
 DIGEST_WINDOW: Final = timedelta(minutes=1)
@@ -46,10 +45,10 @@ def count_individual(events: int, recent: int, *, is_bulk: bool, is_digest_open:
 def get_severity(event_type: str, data: Mapping[str, object]) -> Severity:
     """Return an event's severity.
 
-    An event about a vulnerability has the severity of that vulnerability. A failure within a workflow's step
-    is only information, because the run reports it if it matters. Any other event has its type's severity.
+    An event about a vulnerability has the severity of that vulnerability. A failure that is left to its run
+    to report is only information. Any other event has its type's severity.
     """
-    if event_type == "job.failed" and data.get("tool_id") in WORKFLOW_TOOLS:
+    if event_type == "target.scan.failed" and data.get("has_run_failed"):
         return Severity.INFO
     if event_type == "work_item.failed" and data.get("run_id"):
         return Severity.INFO

@@ -40,6 +40,7 @@ _LOOP: Final = parking.Loop("scan events")
 
 _LOCK_NEXT_RUN: Final = f"""
 SELECT u.workspace_id, u.run_id, u.is_start, u.after_id, h.hops,
+       NOT u.is_start AND h.status = {FAILED} AS has_failed,
        (SELECT coalesce(sum(s.jobs_total), 0) FROM run_steps s WHERE s.run_id = u.run_id)::bigint AS jobs
 FROM pending_scan_events u JOIN job_histories h ON h.id = u.run_id
 WHERE (u.is_start OR NOT EXISTS (SELECT FROM pending_scan_events s WHERE s.run_id = u.run_id AND s.is_start))
@@ -165,7 +166,9 @@ def _build_scan_events(run: Record, targets: list[Record]) -> list[TemplatedEven
         ended = leaves.failed if reason else leaves.completed
         example = envelope(
             leaves.started if run["is_start"] else ended,
-            TargetScanPayload(target_id=TEMPLATE_ID, run_id=run["run_id"], reason=reason),
+            TargetScanPayload(
+                target_id=TEMPLATE_ID, run_id=run["run_id"], reason=reason, has_run_failed=run["has_failed"]
+            ),
             workspace_id=run["workspace_id"],
             subject=names.target_subject(TEMPLATE_ID),
             cause=CAUSE_RUN,

@@ -20,7 +20,7 @@ from runlane.maintenance.model import Retention
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import revoke_key
 from tests.support.api_harness import ApiHarness, assert_problem, open_api, served
-from tests.support.bus.inboxes import add_key, failed, notify, sequence_events
+from tests.support.bus.inboxes import add_key, failed, notify, scan_failed, sequence_events
 from tests.support.factories import insert_workspace
 from tests.support.waiting import until
 
@@ -152,7 +152,7 @@ async def test_reconnect_to_a_lagging_replica_does_not_resync(
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
     offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    sent = [failed(workspace_id, uuid4()) for _ in range(9)]
+    sent = [scan_failed(workspace_id, uuid4()) for _ in range(9)]
 
     async def publish(start: int, end: int) -> None:
         await sequence_events(pool, sent[start:end])
@@ -163,7 +163,8 @@ async def test_reconnect_to_a_lagging_replica_does_not_resync(
         open_api(offline, pool) as other_api,
         served(other_api.app) as other,
     ):
-        reader, slow = Reader(f"{one}{stream}?type=job.*", key), Reader(f"{other}{stream}?type=job.*", key)
+        reader = Reader(f"{one}{stream}?type=target.*", key)
+        slow = Reader(f"{other}{stream}?type=target.*", key)
         async with reading(slow), reading(reader):
             await until(lambda: reader.names() == slow.names() == ["ready"])
             hub = other_api.app.state.resources.events
@@ -171,7 +172,7 @@ async def test_reconnect_to_a_lagging_replica_does_not_resync(
             async with _held(hub):
                 await publish(0, 3)
                 await until(lambda: len(reader.ids()) == 3)
-                resumed = Reader(f"{other}{stream}?type=job.*", key, list(reader.seen), reader.last_id)
+                resumed = Reader(f"{other}{stream}?type=target.*", key, list(reader.seen), reader.last_id)
                 async with reading(resumed):
                     await until(lambda: len(hub._subscribers) == 2)
                     await publish(3, 6)
@@ -193,12 +194,12 @@ async def test_updated_digest_does_not_cause_a_resync(
         reader = Reader(f"{url}{NOTIFICATIONS}", key)
         async with reading(reader):
             await until(lambda: reader.names() == ["ready"])
-            await notify(pool, [failed(workspace_id, run_id) for _ in range(25)])
+            await notify(pool, [scan_failed(workspace_id, run_id) for _ in range(25)])
             await until(lambda: len(reader.ids()) == 21)
         early = await pool.fetchval("SELECT min(seq) FROM notifications")
         await pool.execute("DELETE FROM notifications WHERE NOT is_digest")
         for _ in range(5):
-            await notify(pool, [failed(workspace_id, run_id)])
+            await notify(pool, [scan_failed(workspace_id, run_id)])
         reader.last_id = str(early)
         async with reading(reader):
             await until(lambda: len(reader.ids()) == 22)
@@ -211,7 +212,7 @@ async def test_only_clients_that_missed_pruned_items_resync(
     api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:
     key = await add_key(pool, settings, workspace_id, "ann")
-    await notify(pool, [failed(workspace_id, uuid4()) for _ in range(6)])
+    await notify(pool, [scan_failed(workspace_id, uuid4()) for _ in range(6)])
     newest = await pool.fetchval("SELECT max(seq) FROM notifications")
     await pool.execute("UPDATE notifications SET updated_at = updated_at - interval '31 days'")
     async with pool.acquire() as conn:
@@ -226,7 +227,7 @@ async def test_only_clients_that_missed_pruned_items_resync(
         early.last_id, late.last_id = str(newest - 1), str(newest)
         async with reading(early), reading(late):
             await until(lambda: early.names() == ["resync"])
-            await notify(pool, [failed(workspace_id, uuid4())])
+            await notify(pool, [scan_failed(workspace_id, uuid4())])
             await until(lambda: len(early.ids()) == len(late.ids()) == 1)
 
     assert late.names() == ["notification"]
@@ -244,19 +245,19 @@ async def test_notifications_reach_their_recipient_and_nobody_else(
         events = Reader(f"{url}{EVENTS}?min_severity=medium", keys[2])
         async with reading(ann), reading(ben), reading(other), reading(events):
             await until(lambda: all(reader.seen for reader in (ann, ben, other, events)))
-            await notify(pool, [failed(workspace_id, run_id) for _ in range(30)])
-            await sequence_events(pool, [failed(workspace_id)])
+            await notify(pool, [scan_failed(workspace_id, run_id) for _ in range(30)])
+            await sequence_events(pool, [scan_failed(workspace_id)])
             await until(lambda: len(ann.ids()) == len(ben.ids()) == 21)
-            await notify(pool, [failed(workspace_id, run_id)])
+            await notify(pool, [scan_failed(workspace_id, run_id)])
             await until(lambda: len(ann.ids()) == 22)
-            await notify(pool, [failed(theirs)])
-            await sequence_events(pool, [failed(theirs)])
+            await notify(pool, [scan_failed(theirs)])
+            await sequence_events(pool, [scan_failed(theirs)])
             await until(lambda: other.ids() and events.ids())
 
     assert not set(ann.ids()) & set(ben.ids())
     assert ann.ids()[-1] == ann.ids()[-2]  # the digest has grown
     assert ann.seen[-1][1]["events"] == 11
-    assert ann.seen[-1][1]["text"] == "Job failed: portprobe on a deleted host (and 10 more)"
+    assert ann.seen[-1][1]["text"] == "Scan of one or more targets failed (and 10 more)"
     assert (len(other.ids()), len(events.ids())) == (1, 1)
 
 

@@ -10,7 +10,7 @@ import pytest
 from runlane.cli.errors import ExitCode
 from runlane.db.connection import Pool
 from tests.support.api_harness import ApiHarness, Caller, served
-from tests.support.bus.inboxes import failed, notify, sequence_events
+from tests.support.bus.inboxes import failed, notify, scan_failed, sequence_events
 from tests.support.cli import Terminal
 from tests.support.paths import ROOT
 from tests.support.waiting import until
@@ -26,7 +26,7 @@ async def test_notifications_are_listed_and_read(
         saved = await terminal.api(
             "PUT notifications/rules -f name=mine -F 'types=[\"job.*\"]' -F 'recipients=[\"test\"]'"
         )
-        await notify(pool, [failed(caller.workspace_id), failed(caller.workspace_id)])
+        await notify(pool, [scan_failed(caller.workspace_id), scan_failed(caller.workspace_id)])
         listed = await terminal.run("notification", "list", "--unread", "--json")
         rows = listed.json["items"]
         assert isinstance(rows, list)

@@ -6,7 +6,7 @@ from uuid import UUID, uuid4
 from runlane.alerts.notifications import service as notification_service
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, BusEvent, Envelope, envelope
-from runlane.bridge.events.payloads import scanning
+from runlane.bridge.events.payloads import inventory, scanning
 from runlane.core import names
 from runlane.db.connection import Pool, Record
 from runlane.settings import Settings
@@ -15,7 +15,7 @@ from tests.support.bus.event_bus import produce
 
 
 def failed(workspace_id: UUID, run_id: UUID | None = None, reason: str = "fatal") -> Envelope:
-    """Build a `job.failed` event, which has medium severity."""
+    """Build a `job.failed` event."""
     job = uuid4()
     payload = scanning.JobFailed(
         job_id=job, run_id=run_id or job, step_id="ports", tool_id="portprobe", attempt=1,
@@ -23,6 +23,14 @@ def failed(workspace_id: UUID, run_id: UUID | None = None, reason: str = "fatal"
     )  # fmt: skip
     subject = names.job_subject(job)
     return envelope(EVENT_CATALOG.job.failed, payload, workspace_id=workspace_id, subject=subject)
+
+
+def scan_failed(workspace_id: UUID, run_id: UUID | None = None) -> Envelope:
+    """Build a `target.scan.failed` event, which has medium severity."""
+    target = uuid4()
+    payload = inventory.TargetScanPayload(target_id=target, run_id=run_id or target, reason="fatal")
+    subject = names.target_subject(target)
+    return envelope(EVENT_CATALOG.target.scan.failed, payload, workspace_id=workspace_id, subject=subject)
 
 
 def cancelled(workspace_id: UUID, run_id: UUID) -> Envelope:

@@ -92,7 +92,7 @@ class _ProjectRun(Branch):
         "project.run.completed", automation.ProjectRun, Severity.INFO, _PROJECT_RUNS, outbound=True
     )
     failed: Final = transient(
-        "project.run.failed", automation.ProjectRun, Severity.MEDIUM, _PROJECT_RUNS, outbound=True
+        "project.run.failed", automation.ProjectRun, Severity.INFO, _PROJECT_RUNS, outbound=True
     )
 
 

@@ -51,7 +51,7 @@ class JobEvents(Branch):
         "job.started", scanning.JobStarted, Severity.NONE, "runlane.registry.jobs.claims"
     )
     completed: Final = transient("job.completed", scanning.JobCompleted, Severity.NONE, _FINALIZE)
-    failed: Final = transient("job.failed", scanning.JobFailed, Severity.MEDIUM, _FINALIZE, outbound=True)
+    failed: Final = transient("job.failed", scanning.JobFailed, Severity.INFO, _FINALIZE, outbound=True)
     skipped: Final = transient(
         "job.skipped", scanning.JobSkipped, Severity.NONE, "runlane.registry.lifecycle.events"
     )

@@ -16,6 +16,7 @@ class TargetScanPayload(Payload):
     target_id: UUID
     run_id: UUID
     reason: Text | None
+    has_run_failed: bool = False
 
 
 class AssetPayload(Payload):

@@ -7,7 +7,7 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
-from tests.support.bus.inboxes import add_key, failed, notify
+from tests.support.bus.inboxes import add_key, notify, scan_failed
 
 pytestmark = pytest.mark.integration
 
@@ -18,7 +18,7 @@ async def test_recipient_lists_counts_and_marks_only_its_own_inbox(
     api: ApiHarness, caller: Caller, settings: Settings, pool: Pool
 ) -> None:
     key = await add_key(pool, settings, caller.workspace_id, "ann")
-    await notify(pool, [failed(caller.workspace_id) for _ in range(5)])
+    await notify(pool, [scan_failed(caller.workspace_id) for _ in range(5)])
     async with api.client(key) as ann:
         page = (await ann.get(ROOT, params={"limit": 3})).json()
         rest = (await ann.get(ROOT, params={"limit": 3, "after": page["next"]})).json()
@@ -26,7 +26,7 @@ async def test_recipient_lists_counts_and_marks_only_its_own_inbox(
         ids = [row["id"] for row in rows]
         assert len(set(ids)) == 5
         assert rest["next"] is None
-        assert rows[0]["text"].startswith("Job failed")
+        assert rows[0]["text"].startswith("Scan of")
 
         assert (await ann.post(f"{ROOT}/read", json={"ids": ids[:1]})).json() == {"changed": 1}
         assert (await ann.post(f"{ROOT}/read", json={"ids": ids[:2]})).json() == {"changed": 1}
@@ -47,7 +47,7 @@ async def test_recipient_lists_counts_and_marks_only_its_own_inbox(
 async def test_notifications_are_isolated_between_workspaces(
     api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:
-    await notify(pool, [failed(caller.workspace_id)])
+    await notify(pool, [scan_failed(caller.workspace_id)])
     (mine,) = (await caller.http.get(ROOT)).json()["items"]
     async with api.caller("theirs") as other_tenant:  # its key has the same name
         assert (await other_tenant.http.get(ROOT)).json()["items"] == []
@@ -66,7 +66,7 @@ async def test_rules_are_replaced_by_name_and_deletion_restores_the_default(
     assert await names() == [("default", True)]
     body = {
         "name": "ours",
-        "types": ["vulnerability.*", "job.failed"],
+        "types": ["vulnerability.*", "target.scan.failed"],
         "min_severity": "low",
         "recipients": ["test"],
     }

@@ -27,7 +27,7 @@ from runlane.workspaces import api_keys
 from runlane_sdk import EventFilter
 from tests.support.bus.delivery_harness import detected
 from tests.support.bus.event_bus import are_published, lane, produce, quick_lanes, relay, running
-from tests.support.bus.inboxes import add_key, cancelled, failed, notify, read_inbox
+from tests.support.bus.inboxes import add_key, cancelled, notify, read_inbox, scan_failed
 from tests.support.factories import insert_workspace
 from tests.support.waiting import until
 
@@ -42,7 +42,7 @@ async def test_each_recipient_is_notified_once_despite_lane_restarts(
     await add_key(pool, settings, workspace_id, "ann")
     await add_key(pool, settings, workspace_id, "ben", ["jobs:read", "notifications:read"])
     await add_key(pool, settings, workspace_id, "host", ["worker:join"])
-    events = [failed(workspace_id) for _ in range(120)]
+    events = [scan_failed(workspace_id) for _ in range(120)]
 
     async def has_notifications(count: int) -> bool:
         return len(await read_inbox(pool, "ann")) >= count
@@ -76,8 +76,8 @@ async def test_minor_events_are_relevant_only_from_the_first_rule_on(pool: Pool,
         )
         earlier = created_at - timedelta(seconds=1)
         relevant = [
-            BusEvent(failed(workspace_id), 1, earlier),
-            BusEvent(failed(other_id), 2, created_at),
+            BusEvent(scan_failed(workspace_id), 1, earlier),
+            BusEvent(scan_failed(other_id), 2, created_at),
             BusEvent(cancelled(workspace_id, uuid4()), 3, created_at),
         ]
         ignored = [
@@ -119,8 +119,8 @@ async def test_large_audience_is_notified_once_across_chunks(
     )
     run_id = uuid4()
 
-    await notify(pool, [*(failed(workspace_id, run_id) for _ in range(7)), failed(other)])
-    await notify(pool, [failed(workspace_id, run_id) for _ in range(30)])
+    await notify(pool, [*(scan_failed(workspace_id, run_id) for _ in range(7)), scan_failed(other)])
+    await notify(pool, [scan_failed(workspace_id, run_id) for _ in range(30)])
 
     rows = await pool.fetch(
         "SELECT workspace_id, sum(events)::int AS events, count(*) FILTER (WHERE is_digest) AS digests"
@@ -159,7 +159,7 @@ async def test_lane_transaction_respects_the_row_limit(
         " FROM generate_series(1, 10) n",
         workspace_id,
     )
-    await produce(pool, [failed(workspace_id) for _ in range(150)])
+    await produce(pool, [scan_failed(workspace_id) for _ in range(150)])
     async with running(relay(settings)):
         await until(lambda: are_published(pool))
     if is_healing:
@@ -182,7 +182,7 @@ async def test_lane_transaction_respects_the_row_limit(
 def test_bulk_events_count_as_one_row_per_recipient(workspace_id: UUID) -> None:
     run_id, sizes = uuid4(), {workspace_id: 100}
     bulk = [BusEvent(cancelled(workspace_id, run_id), n, datetime.now(UTC)) for n in range(500)]
-    individual = [BusEvent(failed(workspace_id), n, datetime.now(UTC)) for n in range(500)]
+    individual = [BusEvent(scan_failed(workspace_id), n, datetime.now(UTC)) for n in range(500)]
 
     assert count_within_row_limit(bulk, sizes, 100) == 500
     assert count_within_row_limit(individual, sizes, 1_000) == 10
@@ -242,12 +242,12 @@ async def test_digest_becomes_unread_when_it_grows(
     await add_key(pool, settings, workspace_id, "ann")
     run_id = uuid4()
 
-    await notify(pool, [failed(workspace_id, run_id) for _ in range(15)])
-    await notify(pool, [failed(workspace_id, run_id) for _ in range(15)])
+    await notify(pool, [scan_failed(workspace_id, run_id) for _ in range(15)])
+    await notify(pool, [scan_failed(workspace_id, run_id) for _ in range(15)])
     await pool.execute("UPDATE notifications SET read_at = clock_timestamp()")
     before = (await read_inbox(pool, "ann"))[-1]["seq"]
-    await notify(pool, [failed(workspace_id, run_id) for _ in range(70)])
-    await notify(pool, [failed(workspace_id, uuid4())])
+    await notify(pool, [scan_failed(workspace_id, run_id) for _ in range(70)])
+    await notify(pool, [scan_failed(workspace_id, uuid4())])
 
     rows = await read_inbox(pool, "ann")
     assert [row["events"] for row in rows] == [1] * DIGEST_THRESHOLD + [80, 1]
@@ -258,13 +258,13 @@ async def test_digest_becomes_unread_when_it_grows(
 async def test_digest_closes_after_an_idle_minute(pool: Pool, settings: Settings, workspace_id: UUID) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     run_id = uuid4()
-    await notify(pool, [failed(workspace_id, run_id) for _ in range(30)])
+    await notify(pool, [scan_failed(workspace_id, run_id) for _ in range(30)])
     await pool.execute(
         "UPDATE notifications SET created_at = created_at - interval '2 minutes',"
         " updated_at = updated_at - interval '2 minutes'"
     )
 
-    await notify(pool, [failed(workspace_id, run_id)])
+    await notify(pool, [scan_failed(workspace_id, run_id)])
 
     assert [row["events"] for row in await read_inbox(pool, "ann")][-2:] == [10, 1]
 
@@ -274,19 +274,19 @@ async def test_mute_suppresses_notifications_until_it_expires(
 ) -> None:
     await add_key(pool, settings, workspace_id, "ann")
     async with pool.acquire() as conn, conn.transaction():
-        mute = Mute(filter=EventFilter(types=("job.*",)))
+        mute = Mute(filter=EventFilter(types=("target.*",)))
         await rules.create_mute(conn, workspace_id, mute, timedelta(hours=1), AuditContext())
 
-    await notify(pool, [failed(workspace_id)])
+    await notify(pool, [scan_failed(workspace_id)])
     assert await read_inbox(pool, "ann") == []
     await pool.execute("UPDATE notification_mutes SET until = clock_timestamp()")
-    await notify(pool, [failed(workspace_id)])
+    await notify(pool, [scan_failed(workspace_id)])
 
     assert len(await read_inbox(pool, "ann")) == 1
 
 
 async def test_event_of_a_deleted_workspace_creates_no_notification(pool: Pool, workspace_id: UUID) -> None:
-    await notify(pool, [failed(uuid4()), failed(workspace_id)])
+    await notify(pool, [scan_failed(uuid4()), scan_failed(workspace_id)])
 
     assert await pool.fetchval("SELECT count(*) FROM notifications") == 0
 
@@ -295,7 +295,7 @@ async def test_retention_prunes_old_notifications_and_expired_mutes(
     pool: Pool, settings: Settings, workspace_id: UUID
 ) -> None:
     await add_key(pool, settings, workspace_id, "ann")
-    await notify(pool, [failed(workspace_id), failed(workspace_id)])
+    await notify(pool, [scan_failed(workspace_id), scan_failed(workspace_id)])
     await pool.execute(
         "UPDATE notifications SET updated_at = updated_at - interval '31 days'"
         " WHERE id = (SELECT id FROM notifications ORDER BY id LIMIT 1)"

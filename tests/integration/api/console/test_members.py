@@ -10,7 +10,7 @@ import pytest
 from runlane.cli.errors import ExitCode
 from runlane.core.errors import Invalid
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
-from tests.support.bus.inboxes import add_key, cancelled, failed, notify
+from tests.support.bus.inboxes import add_key, cancelled, notify, scan_failed
 from tests.support.cli import Terminal
 from tests.support.console.client import (
     MEMBER,
@@ -191,14 +191,14 @@ async def test_members_have_their_own_inbox_and_preferences(api: ApiHarness, cal
 
         rule = {"name": "all", "min_severity": "info", "recipients": [long_name]}
         assert (await caller.http.put("/v1/notifications/rules", json=rule)).is_success
-        await notify(api.pool, [failed(workspace_id), cancelled(workspace_id, workspace_id)])
+        await notify(api.pool, [scan_failed(workspace_id), cancelled(workspace_id, workspace_id)])
         assert await count_unread() == [1, 2, 1]
         await namesake.submit("/notifications/read-all")
         await namesake.submit("/notifications/preferences", {"min_severity": "high"})
-        await other.submit("/notifications/preferences", {"muted_types": "job.*"})
-        await notify(api.pool, [failed(workspace_id)])
+        await other.submit("/notifications/preferences", {"muted_types": "target.*"})
+        await notify(api.pool, [scan_failed(workspace_id)])
         assert await count_unread() == [0, 2, 2]
-        assert form_values(await other.open("/notifications/preferences"))["muted_types"] == ["job.*"]
+        assert form_values(await other.open("/notifications/preferences"))["muted_types"] == ["target.*"]
 
     assert await api.pool.fetchval("SELECT count(DISTINCT recipient) FROM notifications") == 3
     with pytest.raises(Invalid, match="member/"):

@@ -8,11 +8,14 @@ from uuid import UUID, uuid4
 import pytest
 
 from lanes.tasks import backlogs
+from runlane.bridge.bus import outbox
 from runlane.db.connection import Pool
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs.service import adopt_run, close_run
+from runlane.settings import Settings
 from runlane.workspaces.service import WorkspacePolicy, allow_networks, update_policy
+from tests.support.bus import inboxes
 from tests.support.factories import insert_pending_run, insert_run_target
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.merge_harness import MergeHarness
@@ -221,3 +224,24 @@ async def test_all_start_events_precede_the_end_events(pool: Pool, monkeypatch: 
 
     types = [row["type"] for row in await pool.fetch(SCAN_EVENTS)]
     assert types == ["target.scan.started"] * 3 + ["target.scan.completed"] * 3
+
+
+@pytest.mark.parametrize(
+    ("verb", "expected"), [(RunVerb.FAIL, "workflow.run.failed"), (RunVerb.COMPLETE, "target.scan.failed")]
+)
+async def test_scan_with_failed_jobs_notifies_once(
+    pool: Pool, settings: Settings, verb: RunVerb, expected: str
+) -> None:
+    harness = await MergeHarness.create(pool)
+    await inboxes.add_key(pool, settings, harness.workspace_id, "ann")
+    await add_scanned_targets(harness, {name: [("failed", None)] for name in ("a.test", "b.test")})
+    await close(harness, verb)
+    while await backlogs.emit_scan_events(pool):
+        pass
+    await inboxes.sequence_events(pool, [inboxes.failed(harness.workspace_id, harness.run_id)])
+
+    async with pool.acquire() as conn:
+        events = await outbox.read(conn, 1, 1_000, 1_000)
+    await inboxes.notify(pool, [each.envelope for each in events])
+
+    assert [row["type"] for row in await inboxes.read_inbox(pool, "ann")] == [expected]

@@ -85,7 +85,7 @@ def test_mute_applies_to_its_rule_and_filter(mute: Mute, is_notified: bool) -> N
 def test_severity_comes_from_the_finding_or_else_the_policy() -> None:
     assert get_severity("vulnerability.detected", {"severity": "low"}) is Severity.LOW
     assert get_severity("vulnerability.detected", {"severity": "odd"}) is Severity.HIGH
-    assert get_severity("job.failed", {"severity": "critical"}) is Severity.MEDIUM
+    assert get_severity("workflow.run.failed", {"severity": "critical"}) is Severity.MEDIUM
 
 
 def test_notification_events_and_events_without_severity_never_notify() -> None:
