@@ -1,4 +1,4 @@
-"""The event bus metrics that are read from PostgreSQL and Redis on each Prometheus scrape."""
+"""The event bridge metrics that are read from PostgreSQL and Redis on each Prometheus scrape."""
 
 from contextlib import suppress
 

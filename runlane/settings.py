@@ -111,7 +111,7 @@ class Settings(BaseSettings):
         description="Maximum connections in each pool of the API and of the server's workers.",
     )
     redis_url: RedisUrl = Field(
-        "", description="URL of the Redis or Valkey server that carries the event bus."
+        "", description="URL of the Redis or Valkey server that carries the event bridge."
     )
     s3_endpoint: HttpOrigin = Field("", description="S3 URL that the server processes use.")
     s3_public_url: HttpOrigin = Field(
@@ -258,7 +258,7 @@ class Settings(BaseSettings):
         1, ge=1, le=100, description="Minimum jobs per batch when enough are due. Raise it for throughput."
     )
 
-    # Event bus and integrations
+    # Event bridge and integrations
     outbound_allowed_networks: str = Field(
         "",
         description="Non-public networks for integrations and advisory URLs, also over plain HTTP. CIDR "

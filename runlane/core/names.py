@@ -37,7 +37,7 @@ REQUEST_SPAN: Final = "HTTP"
 
 # Redis
 EVENT_STREAM: Final = "oasm:events"
-"""The event bus. Source: event bridge specification."""
+"""The event bridge. Source: event bridge specification."""
 DLQ_PREFIX: Final = "oasm:events:dlq:"
 DLQ_INDEX_PREFIX: Final = "oasm:events:dlqindex:"
 """Prefix of the index that records when each event was copied to a dead-letter stream."""

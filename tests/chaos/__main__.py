@@ -168,7 +168,7 @@ def main() -> int:
     parser.add_argument(
         "--temporal-cluster", action="store_true", help="use two production Temporal nodes, and kill one"
     )
-    parser.add_argument("--bus", action="store_true", help="test the event bus instead of the registry")
+    parser.add_argument("--bus", action="store_true", help="test the event bridge instead of the registry")
     parser.add_argument("--events", type=int, default=bus_report.EVENTS, help="events per bus run")
     parser.add_argument("--times", action="store_true", help="measure release and cancel latency instead")
     parser.add_argument("--samples", type=int, default=SAMPLES, help="samples per case for --times")

@@ -1,4 +1,4 @@
-"""A chaos run of the event bus.
+"""A chaos run of the event bridge.
 
 Several workspaces publish while lanes, senders, PostgreSQL and Valkey are killed and Valkey loses data.
 Afterwards every committed event must have reached each consumer once.

@@ -1,4 +1,4 @@
-"""Prometheus metrics of the event bus that are read from the database on each scrape."""
+"""Prometheus metrics of the event bridge that are read from the database on each scrape."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final

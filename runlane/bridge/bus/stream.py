@@ -254,7 +254,7 @@ def require_supported(info: Mapping[str, object]) -> None:
     """Raise `Invalid` if an INFO reply is from a server that runs in cluster mode or is too old."""
     if int(str(info.get("cluster_enabled", 0))):
         raise Invalid(
-            "The Redis server runs in cluster mode, which the event bus does not support. Use a single "
+            "The Redis server runs in cluster mode, which the event bridge does not support. Use a single "
             "Redis primary.",
             code="redis.cluster",
         )

@@ -41,7 +41,7 @@ outbox_batches = table(
     postgresql_partition_by="RANGE (created_at)",
 )
 
-# The single row that holds the sequence counters of the event bus.
+# The single row that holds the sequence counters of the event bridge.
 bus_state = table(
     "bus_state",
     required("singleton", sa.Boolean, default="true"),

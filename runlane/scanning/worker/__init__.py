@@ -1,1 +1,1 @@
-"""The scan worker. It runs on untrusted hosts and has no access to the database or the event bus."""
+"""The scan worker. It runs on untrusted hosts and has no access to the database or the event bridge."""

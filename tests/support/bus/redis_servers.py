@@ -1,4 +1,4 @@
-"""Additional Redis-compatible servers for the event bus tests."""
+"""Additional Redis-compatible servers for the event bridge tests."""
 
 import asyncio
 import shutil
