@@ -177,9 +177,9 @@ INSERT INTO dead_letters (workspace_id, lane, event_id, bus_seq, type, subject, 
                           first_failed_at)
 SELECT workspace, 'audit', id, n, 'job.failed', 'job/' || id, '{{}}', 5, 'Failed', at FROM rows;
 INSERT INTO notifications (workspace_id, recipient, type, severity, subject, data, digest_key, is_digest,
-                           events, event_ids, occurred_at)
+                           events, event_ids, occurred_at, read_at)
 SELECT workspace, (SELECT 'member/' || id FROM members), 'job.failed', severity, 'job/' || id, '{{}}', host,
-       false, 1, ARRAY[id], at
+       false, 1, ARRAY[id], at, CASE WHEN n > 10000 THEN at END  -- Every page counts the unread ones.
 FROM rows;
 INSERT INTO integrations (id, workspace_id, kind, name, config)
 SELECT id, workspace, 'webhook', 'bench', '{{"url": "https://bench.test"}}' FROM rows WHERE n = 1;

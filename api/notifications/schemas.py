@@ -30,7 +30,7 @@ class InboxQuery(ScopeParams, PageQuery):
 class UnreadCount(ResponseModel):
     """The number of unread notifications."""
 
-    unread: int = Field(description="Counting stops at 10,000.")
+    unread: int
 
 
 class MarkRequest(RequestModel):

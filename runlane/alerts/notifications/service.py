@@ -6,10 +6,10 @@ recipient, and is either one event or a digest. Rows are created only under the 
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from pydantic import computed_field
@@ -50,19 +50,16 @@ from runlane.core import names
 from runlane.core.read_models import described, internal, read_model
 from runlane.db import query
 from runlane.db.connection import Connection, Record
-from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.project_limits import whole_workspace
 from runlane.db.query import Condition
 from runlane.db.tables import notifications
-from runlane.inventory.event_filters import locate_events, select_events
+from runlane.inventory.event_filters import SEARCH_CHUNK_SIZE, locate_events, select_events
 from runlane.inventory.merging.upserts import to_json
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.workspaces.api_keys import MAX_RECIPIENTS
 from runlane_sdk.event_filter import EventFilter
 
-MAX_UNREAD_COUNT: Final = 10_000
-MAX_SEARCHED: Final = 5_000
-"""The newest notifications of an inbox that are compared with a scope."""
 MAX_ROWS_PER_BATCH: Final = MAX_RECIPIENTS
 
 ORDERS: Final[Orders] = {
@@ -197,14 +194,27 @@ async def list_inbox(
         statement = statement.where(_IS_UNREAD)
     async with whole_workspace(conn):  # The inbox was filled within the member's limit.
         if scope:
-            newest = statement.order_by(notifications.c.id.desc()).limit(MAX_SEARCHED)
-            ids = {to_facts(row): row["id"] for row in await query.fetch_records(conn, newest)}
-            found = [ids[each] for each in await select_events(conn, workspace_id, wanted, ids)]
+            found = await _find_matches(conn, workspace_id, statement, wanted, page)
             statement = statement.where(query.any_of(notifications.c.id, found))
         return await fetch_page(conn, statement, ORDERS, page, Notification)
 
 
-def to_facts(row: Record) -> EventFacts:
+async def _find_matches(
+    conn: Connection, workspace_id: UUID, inbox: Statement, wanted: EventFilter, page: PageRequest
+) -> list[UUID]:
+    """Read on from the start of a page until more notifications match than it holds. Return their IDs."""
+    found: list[UUID] = []
+    request = replace(page, limit=SEARCH_CHUNK_SIZE)
+    while True:
+        chunk = await fetch_page(conn, inbox, ORDERS, request, Notification)
+        ids = {to_facts(asdict(each) | {"workspace_id": workspace_id}): each.id for each in chunk.items}
+        found += [ids[each] for each in await select_events(conn, workspace_id, wanted, ids)]
+        if len(found) > page.limit or chunk.next is None:
+            return found
+        request = replace(request, after=chunk.next)
+
+
+def to_facts(row: Record | Mapping[str, Any]) -> EventFacts:
     """Return the properties of a stored notification that filters test."""
     # A digest has the payload of its first event only, but all of its events belong to one run.
     data = {"run_id": row["run_id"]} if row["events"] > 1 and row["run_id"] else row["data"]
@@ -212,10 +222,8 @@ def to_facts(row: Record) -> EventFacts:
 
 
 async def count_unread(conn: Connection, workspace_id: UUID, recipient: str) -> int:
-    """Count a recipient's unread notifications, stopping at `MAX_UNREAD_COUNT`."""
     # Uses the index notifications_unread.
-    unread = select(1).where(_in_inbox(workspace_id, recipient), _IS_UNREAD).limit(MAX_UNREAD_COUNT)
-    return await query.count(conn, unread.subquery())
+    return await query.count(conn, notifications, _in_inbox(workspace_id, recipient), _IS_UNREAD)
 
 
 async def mark_notifications(

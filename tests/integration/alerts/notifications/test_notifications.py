@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from uuid import UUID, uuid4
 
 import pytest
@@ -20,6 +21,8 @@ from runlane.bridge.events.digests import DIGEST_THRESHOLD
 from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db.connection import Connection, Pool
+from runlane.db.pagination import PageRequest
+from runlane.inventory.scopes import Scope
 from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.settings import Settings
@@ -28,7 +31,7 @@ from runlane_sdk import EventFilter
 from tests.support.bus.delivery_harness import detected
 from tests.support.bus.event_bus import are_published, lane, produce, quick_lanes, relay, running
 from tests.support.bus.inboxes import add_key, cancelled, notify, read_inbox, scan_failed
-from tests.support.factories import insert_workspace
+from tests.support.factories import insert_target, insert_workspace
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -334,6 +337,31 @@ async def test_digest_lookup_uses_its_index(pool: Pool, settings: Settings, work
     plan = "\n".join(row[0] for row in rows)
     assert "notifications_by_digest_key" in plan
     assert "Seq Scan on notifications" not in plan
+
+
+async def test_scope_and_unread_count_cover_the_whole_inbox(pool: Pool, workspace_id: UUID) -> None:
+    target_id = await insert_target(pool, workspace_id, "domain", "shop.test")
+    await pool.execute(
+        """INSERT INTO notifications (workspace_id, recipient, type, severity, subject, data, digest_key,
+                                      is_digest, events, event_ids, occurred_at)
+           SELECT $1, 'ann', 'target.scan.failed', 'medium', 'target/' || n,
+                  CASE WHEN n IN (1, 2, 9000) THEN $2::jsonb ELSE '{}' END, '', false, 1, '{}', now()
+           FROM generate_series(1, 10001) n""",
+        workspace_id,
+        {"target_id": str(target_id)},
+    )
+
+    async with pool.acquire() as conn, conn.transaction():
+        inbox = (conn, workspace_id, "ann")
+        read = partial(
+            notification_service.list_inbox, *inbox, Scope(targets=["shop.test"]), only_unread=False
+        )
+        first = await read(PageRequest(2))
+        last = await read(PageRequest(2, first.next))
+        assert await notification_service.count_unread(*inbox) == 10_001
+
+    assert [each.subject for each in first.items + last.items] == ["target/9000", "target/2", "target/1"]
+    assert last.next is None
 
 
 async def save_rule(pool: Pool, workspace_id: UUID, event_filter: EventFilter) -> None:
