@@ -15,6 +15,7 @@ from tests.support.paths import ROOT
 
 CHART: Final = ROOT / "docs" / "images" / "peers.svg"
 SIZING_GUIDE: Final = ROOT / "docs" / "operations" / "sizing.md"
+SIZING_PAGES: Final = ROOT / "docs" / "operations" / "sizing"
 
 
 def _growth(document: Document) -> str:
@@ -49,7 +50,7 @@ def _lists(document: Document) -> str:
 _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(README, "scan"): ("scan", scan_rendering.tables),
     Section(README, "estate"): ("estate", estate_rendering.tables),
-    Section(SIZING_GUIDE, "estate"): ("estate", estate_rendering.projection),
+    Section(SIZING_PAGES / "scans.md", "estate"): ("estate", estate_rendering.projection),
     Section(ROOT / "README.md", "peers"): ("peers", rendering.headline),
     Section(README, "peers"): ("peers", rendering.tables),
     Section(README, "chain"): ("chain", chain.section),
@@ -59,7 +60,7 @@ _SECTIONS: Final[dict[Section, tuple[str, Callable[[Document], str]]]] = {
     Section(README, "idle"): ("bench", _idle),
     Section(README, "growth"): ("bench", _growth),
     Section(README, "lists"): ("bench", _lists),
-    Section(SIZING_GUIDE, "scaling"): ("scaling", scaling.tables),
+    Section(SIZING_PAGES / "jobs.md", "scaling"): ("scaling", scaling.tables),
 }
 """The name of the results that each section shows, and the function that formats them."""
 

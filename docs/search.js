@@ -50,6 +50,7 @@ function buildIndex(sections) {
   const index = new Map();
   const meanLength = sections.reduce((sum, { text }) => sum + text.length, 0) / sections.length;
   sections.forEach(({ title, path, text }, id) => {
+    if (title === "See also") return; // Its links would compete with the pages that they lead to.
     const textWeight = 1 / (1 + LENGTH_NORMALIZATION * (text.length / meanLength - 1));
     for (const [field, weight] of [[title, HEADING_WEIGHT], [path.at(-1) ?? "", 1], [text, textWeight]]) {
       for (const { term } of tokenize(field)) {

@@ -575,8 +575,8 @@ def render_settings() -> str:
     parts = [
         "<!-- Generated from runlane/settings.py by `runlane admin docs`. Do not edit. -->\n# Settings",
         "Each setting is an environment variable. The deployment guide explains how to\n"
-        "[change them](../operations/deployment.md#changing-settings), and lists\n"
-        "[a few other variables](../operations/deployment.md#settings).",
+        "[change them](../operations/deployment/settings.md), and lists\n"
+        "[a few other variables](../operations/deployment/settings.md#environment-variables).",
     ]
     for name, default, description in sorted(_describe_settings()):
         parts += [f"## `{name}`", f"{description} Default: `{default}`." if default else description]

@@ -3,7 +3,7 @@
 
 Discarded work has usually happened since the backup. It is therefore neither repeated nor undone.
 
-Source: `docs/operations/backup.md`, "After a restore".
+Source: `docs/operations/backup/after-restore.md`.
 """
 
 from collections import defaultdict

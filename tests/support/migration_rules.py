@@ -10,7 +10,7 @@ from typing import Final
 
 REMEDY: Final = (
     "These statements may break the previous version or hold a long lock. If one does neither, end it with "
-    "`-- expand-only: <reason>`. See docs/guides/extending.md."
+    "`-- expand-only: <reason>`. See docs/guides/extending/schema.md."
 )
 
 # Alembic appends the semicolon even to a comment.

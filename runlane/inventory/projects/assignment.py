@@ -5,7 +5,7 @@ A value that a project gave follows the finding's current projects and severity.
 cleared is left alone, but the project's date is kept beside it, because figures are measured against that.
 Everything is computed from the current rows, so it is safe to repeat.
 
-Source: `docs/guides/projects.md`.
+Source: `docs/guides/projects/deadlines.md`.
 """
 
 from collections import Counter

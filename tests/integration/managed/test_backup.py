@@ -109,12 +109,12 @@ async def test_documented_commands_restore_an_installation(servers: Stack, tmp_p
     dump = 'pg_dump --dbname "$BACKUP_URL" --restrict-key same --no-statistics'
     before = await run(dump, tmp_path, env)
 
-    await run(documented_commands("backup.md", "Backup"), tmp_path, env)
+    await run(documented_commands("backup/own-servers.md", "Backup"), tmp_path, env)
     async with open_connection(urls.database_system) as conn:
         await insert_workspace(conn, "lost")
     for bucket in buckets:
         await bucket.discard(["folder/object"])
-    await run(documented_commands("backup.md", "Restore"), tmp_path, env)
+    await run(documented_commands("backup/own-servers.md", "Restore"), tmp_path, env)
     await migrate_database(settings)
 
     assert "ours.test" in before

@@ -5,7 +5,7 @@ import re
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from tests.support.paths import ROOT
 
-PAGE = (ROOT / "docs/guides/runs.md").read_text()
+PAGE = (ROOT / "docs/guides/runs/stuck.md").read_text()
 
 
 def test_guide_lists_every_pending_reason() -> None:

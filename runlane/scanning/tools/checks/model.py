@@ -1,4 +1,4 @@
-"""The format of a check file. `docs/guides/checks.md` describes it for authors."""
+"""The format of a check file. `docs/guides/checks/custom.md` describes it for authors."""
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

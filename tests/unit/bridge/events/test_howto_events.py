@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.paths import ROOT
 
-PAGE = ROOT / "docs/guides/extending.md"
+PAGE = ROOT / "docs/guides/extending/events.md"
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 LOCATION = re.compile(r'^# ([\w/]+\.py)(?:, (at the end|after|before|inside)(?: "(.+)")?)?\n', re.MULTILINE)
 PACKAGES = ("runlane", "lanes", "api", "activities", "workflows")

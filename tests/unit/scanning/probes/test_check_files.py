@@ -27,7 +27,7 @@ from runlane.scanning.tools.records import parse_finding_record
 from tests.support.scanner.probe_servers import Reply, Request, page, run_job, serve_http
 from tests.support.tcp import serve_tcp
 
-GUIDE = (Path(__file__).parents[4] / "docs/guides/checks.md").read_text()
+GUIDE = (Path(__file__).parents[4] / "docs/guides/checks/custom.md").read_text()
 WEB_CHECK, TCP_SECTION = map(yaml.safe_load, re.findall("(?s)```yaml(.*?)```", GUIDE))
 TCP_CHECK = {**WEB_CHECK, "http": None, "services": ["billing"], **TCP_SECTION}
 ID = WEB_CHECK["id"]
