@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 from uuid import UUID
@@ -142,14 +143,18 @@ class RealEstate:
             return (await start_run(conn, run)).run_id
 
     async def finish_runs(self) -> None:
-        async def have_ended() -> object:
+        """Wait for all runs. The time limit applies to each, because there may be dozens."""
+        count_open = "SELECT count(*) FROM job_histories WHERE closed_at IS NULL"
+
+        async def are_fewer_open(before: int) -> object:
             await self.harness.relay()
             failures = "SELECT array_agg(job_id) FROM job_attempts WHERE merge_failures > 0"
             assert await self.harness.value(failures) is None
-            return await self.harness.value("SELECT bool_and(closed_at IS NOT NULL) FROM job_histories")
+            return await self.harness.value(count_open) < before
 
         await self.harness.pool.execute("UPDATE commands SET due_at = clock_timestamp()")
-        await until(have_ended, limit_s=240, poll_s=0.2)
+        while before := await self.harness.value(count_open):
+            await until(partial(are_fewer_open, before), limit_s=240, poll_s=0.2)
 
     def restart(self, key: object, servers: Sequence[Server], address: str) -> None:
         """Replace the servers that run under `key`. Call it inside the namespace."""
