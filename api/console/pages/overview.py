@@ -53,7 +53,7 @@ from runlane.inventory.lists.finding_groups import (
 )
 from runlane.inventory.lists.host_summaries import count_states
 from runlane.inventory.lists.queries import InventoryFilter
-from runlane.inventory.statistics.progress import read_days, read_standings
+from runlane.inventory.statistics.progress import read_days_and_standings
 from runlane.inventory.statistics.summaries import count_unscanned_targets
 from runlane.registry.definitions.service import list_definition_names
 from runlane.registry.lifecycle.status_text import DisplayStatus
@@ -105,8 +105,8 @@ async def _load_surface(context: Context, tasks: Table | None) -> list[Block | N
     if not is_checked and not await has_findings(*args):
         return [coverage]  # Zeros would look like a clean result.
     totals = await count_open_totals(*args, _OPEN.scope)
-    days = await read_days(*args, _OPEN, _CHART_DAYS)
-    projects = list_standings((await read_standings(*args, _OPEN))[:_ROWS])
+    days, standings = await read_days_and_standings(*args, _OPEN, _CHART_DAYS)
+    projects = list_standings(standings[:_ROWS])
     worst = await _load_worst_findings(context, _ROWS if tasks and tasks.rows else _ROWS + 3)
     return [
         await findings.warn_without_cve_data(context),

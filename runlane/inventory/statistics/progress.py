@@ -6,7 +6,8 @@ are.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from itertools import dropwhile
@@ -30,6 +31,7 @@ from sqlalchemy import (
 
 from runlane.db import query
 from runlane.db.connection import Connection, Record
+from runlane.db.project_limits import is_limited, whole_workspace
 from runlane.db.tables import finding_activity, finding_locations, project_assets, projects, vulnerabilities
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES, CauseKind, FindingStatus
 from runlane.inventory.findings.triage import TODAY, is_counted, is_overdue, is_postponed
@@ -165,19 +167,38 @@ _ENDING: Final = case(
 )
 
 
+_COLUMNS: Final = (
+    *vulnerabilities.c["id", "status", "first_seen", "reopened_at"],
+    vulnerabilities.c.effective_severity.label("severity"),
+    is_overdue(vulnerabilities).label("overdue"),
+    is_postponed(vulnerabilities).label("postponed"),
+)
+
+
 def _select_counted(workspace_id: UUID, filters: InventoryFilter) -> Subquery:
     """Select the matching findings, except exposures that are only possible or never applied."""
     v = vulnerabilities.c
-    columns = (v.id, v.status, v.first_seen, v.reopened_at, v.effective_severity.label("severity"))
-    matching = select_findings(
-        workspace_id,
-        filters,
-        *columns,
-        is_overdue(vulnerabilities).label("overdue"),
-        is_postponed(vulnerabilities).label("postponed"),
-    )
+    matching = select_findings(workspace_id, filters, *_COLUMNS)
     has_applied = v.verdict.is_distinct_from("fixed") | (v.status != FindingStatus.CLOSED)
     return matching.where(is_counted(vulnerabilities), has_applied).subquery()
+
+
+@asynccontextmanager
+async def _open_counted(
+    conn: Connection, workspace_id: UUID, filters: InventoryFilter
+) -> AsyncIterator[Subquery]:
+    """Yield the findings of `_select_counted` with any status, for a block that only counts them.
+
+    A member's limit costs several lookups for each row of each table. So it is applied once, to select the
+    findings, and is lifted for the block.
+    """
+    findings = _select_counted(workspace_id, filters.without("status"))
+    if is_limited(conn):
+        v = vulnerabilities.c
+        ids = await query.fetch_values(conn, select(findings.c.id))
+        findings = select(*_COLUMNS).where(v.workspace_id == workspace_id, query.any_of(v.id, ids)).subquery()
+    async with whole_workspace(conn):
+        yield findings
 
 
 async def count_changes(
@@ -203,11 +224,11 @@ async def read_progress(
         NotFound: A project, target or assignee of the filter does not exist.
     """
     filters = await resolve_filter(conn, workspace_id, filters.without("status"))
-    findings = _select_counted(workspace_id, filters)
-    history = await _read_history(conn, workspace_id, findings, days)
-    dates = [each.day for each in history.days]
-    ages = await _read_ages(conn, findings)
-    fixes = await _read_fixes(conn, workspace_id, findings, dates[0])
+    async with _open_counted(conn, workspace_id, filters) as findings:
+        history = await _read_history(conn, workspace_id, findings, days)
+        dates = [each.day for each in history.days]
+        ages = await _read_ages(conn, findings)
+        fixes = await _read_fixes(conn, workspace_id, findings, dates[0])
 
     def summarize(severity: str | None) -> ProgressFigures:
         chosen = [severity] if severity else SEVERITIES
@@ -233,12 +254,14 @@ async def read_progress(
     return Progress(summarize(None), {each: summarize(each) for each in SEVERITIES}, history.days)
 
 
-async def read_days(
+async def read_days_and_standings(
     conn: Connection, workspace_id: UUID, filters: InventoryFilter, days: int
-) -> list[ProgressDay]:
-    """Return only the `days` of `read_progress`, which is much cheaper. The filters must be resolved."""
-    findings = _select_counted(workspace_id, filters.without("status"))
-    return (await _read_history(conn, workspace_id, findings, days)).days
+) -> tuple[list[ProgressDay], list[Standing]]:
+    """Return the `days` of `read_progress`, and `read_standings` for its default period, more cheaply."""
+    project_ids = await _list_project_ids(conn, workspace_id)
+    async with _open_counted(conn, workspace_id, filters) as findings:
+        history = await _read_history(conn, workspace_id, findings, days)
+        return history.days, await _read_standings(conn, workspace_id, findings, project_ids, DEFAULT_DAYS)
 
 
 async def _read_history(conn: Connection, workspace_id: UUID, findings: Subquery, days: int) -> _History:
@@ -271,7 +294,20 @@ async def read_standings(
 
     The filters must be resolved. As for `read_progress`, their status is ignored and the cost is linear.
     """
-    findings = _select_counted(workspace_id, filters.without("status"))
+    project_ids = await _list_project_ids(conn, workspace_id)
+    async with _open_counted(conn, workspace_id, filters) as findings:
+        return await _read_standings(conn, workspace_id, findings, project_ids, days)
+
+
+async def _list_project_ids(conn: Connection, workspace_id: UUID) -> list[UUID]:
+    """Return the projects that the caller may see. Call it outside `_open_counted`."""
+    statement = select(projects.c.id).filter_by(workspace_id=workspace_id, deleted_at=None)
+    return await query.fetch_values(conn, statement)
+
+
+async def _read_standings(
+    conn: Connection, workspace_id: UUID, findings: Subquery, project_ids: Sequence[UUID], days: int
+) -> list[Standing]:
     f = findings.c
     t = _HISTORY
     place = finding_locations.c
@@ -281,7 +317,7 @@ async def read_standings(
         .add_columns(func.max(place.status).filter(place.status == "open").label("status"))
         .where(place.workspace_id == workspace_id, project_assets.c.workspace_id == workspace_id)
         .where(place.asset_id == project_assets.c.asset_id)
-        .where(projects.c.id == project_assets.c.project_id, projects.c.deleted_at.is_(None))
+        .where(query.any_of(project_assets.c.project_id, project_ids))
         .group_by(place.finding_id, project_assets.c.project_id)
         .subquery()
     )
