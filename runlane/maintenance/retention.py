@@ -20,6 +20,7 @@ from runlane.bridge.bus.checkpoints import LANE_DEAD_AFTER
 from runlane.bridge.events import EVENT_CATALOG, Envelope, envelope
 from runlane.bridge.events.payloads.scanning import JobResultCleaned
 from runlane.core import names
+from runlane.core.names import RUN_PREFIX
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
@@ -112,17 +113,21 @@ async def delete_audit_events(conn: Connection, archive: AuditArchive, count: in
     await conn.execute("SELECT runlane_drop_archived_audit($1, $2, $3, $4, $5)", *arguments)
 
 
+_NEEDED_RUNS: Final = """
+SELECT id FROM job_histories WHERE closed_at IS NULL
+UNION ALL
+SELECT unnest(s.resumes || coalesce(s.copied_from, s.run_id))
+FROM job_histories h JOIN run_steps s ON s.run_id = h.id AND s.task IS NOT NULL
+WHERE h.owed_undos <> '{}' OR h.closed_at IS NULL AND h.rerun_of IS NOT NULL"""
+"""The runs that keep their jobs and work items at any age."""
+
 # Ids sort by creation time, and a job finishes after it is created. The bound on the id therefore skips all
 # younger jobs without an index on `completed_at`.
-_OLD_JOBS: Final = """
+_OLD_JOBS: Final = f"""
 SELECT id FROM jobs
 WHERE id > $1 AND id < (SELECT uuidv7(make_interval(days => -$3::int)))
   AND completed_at < clock_timestamp() - make_interval(days => $3)
-  AND run_id NOT IN (SELECT id FROM job_histories WHERE closed_at IS NULL)
-  AND run_id NOT IN (
-    SELECT unnest(s.resumes || coalesce(s.copied_from, s.run_id))
-    FROM job_histories h JOIN run_steps s ON s.run_id = h.id AND s.task IS NOT NULL
-    WHERE h.owed_undos <> '{}' OR h.closed_at IS NULL AND h.rerun_of IS NOT NULL)
+  AND run_id NOT IN ({_NEEDED_RUNS})
 ORDER BY id LIMIT $2
 """
 
@@ -171,8 +176,9 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
         f"{older('closed_at', periods.routine_jobs_days)} AND r.run_id IN (SELECT run_id FROM run_outcomes)"
     )
     # Callers' idempotency keys never expire, and a failed dependency stays a barrier.
-    unneeded = """(r.key IS NULL OR r.key ^@ 'cron/' AND r.key ^@ r.label) AND NOT EXISTS (
-        SELECT FROM work_item_edges e WHERE e.workspace_id = r.workspace_id AND e.dep_id = r.id)"""
+    unneeded = f"""(r.key IS NULL OR r.key ^@ 'cron/' AND r.key ^@ r.label) AND NOT EXISTS (
+        SELECT FROM work_item_edges e WHERE e.workspace_id = r.workspace_id AND e.dep_id = r.id)
+        AND (r.label IN (SELECT '{RUN_PREFIX}' || id FROM ({_NEEDED_RUNS}) needed)) IS NOT TRUE"""
     # Each deployment of a site may rename its scripts. A host that is no longer crawled keeps its URLs.
     replaced = f"""EXISTS (SELECT FROM urls u WHERE u.last_seen > least(r.gone_at, r.stale_at)
         AND (u.workspace_id, u.asset_id) = (r.workspace_id, r.asset_id) {AS_LOOKUP})"""

@@ -9,7 +9,7 @@ import pytest
 from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.maintenance import compaction, thin_runs
-from runlane.maintenance.model import SWEEPS
+from runlane.maintenance.model import SWEEPS, SweepPart
 from runlane.registry.runs.rerun import rerun_run
 from runlane.work.applications import register_kinds
 from runlane_sdk import InvalidInput
@@ -118,6 +118,28 @@ async def test_run_keeps_everything_until_its_owed_undo_is_settled(
 
     await flow.runs.post(f"runs/{flow.id}/steps/refund/settle", reason="Refunded by hand")
     assert await sweep_after(181, pool, sweeps) == [flow.id]
+
+
+async def test_work_items_stay_while_their_run_is_open_or_owes_an_undo(
+    flow: Flow, pool: Pool, sweeps: SweepHarness
+) -> None:
+    async def count_kept() -> object:
+        await pool.execute("UPDATE work_items SET ended_at = ended_at - interval '200 days'")
+        await sweeps.sweep(SweepPart.OLD_ROWS)
+        return await pool.fetchval("SELECT count(ended_at) FROM work_items")
+
+    await flow.start(pay=echo(), ship=echo("pay"), refund={"run": "task:steps.echo", "undoes": "pay"})
+    await flow.complete("receipt")
+    await flow.advance()
+    assert await count_kept() == 1
+
+    await flow.crash()
+    await flow.crash()
+    assert await flow.state() == ("failed", ["refund"])
+    assert await count_kept() == 3
+
+    await flow.runs.post(f"runs/{flow.id}/steps/refund/settle", reason="Refunded by hand")
+    assert await count_kept() == 0
 
 
 async def test_run_becomes_thin_only_after_a_rerun_that_was_starting(
