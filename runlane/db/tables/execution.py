@@ -101,6 +101,7 @@ jobs = table(
     index("jobs_dispatched", "dispatch_id", where="completed_at IS NULL AND dispatch_id IS NOT NULL"),
     index("jobs_live", "run_id, step_id", where="completed_at IS NULL"),
     index("jobs_ended", "run_id, completed_at", where="completed_at IS NOT NULL"),
+    index("jobs_unanswered", "run_id", where="reason IN ('unreachable', 'out_of_scope')"),
     index("jobs_asset", "asset_id", where="asset_id IS NOT NULL"),
     index("jobs_service", "service_id", where="service_id IS NOT NULL"),
     index("jobs_retryable", "completed_at", where="retryable"),

@@ -50,11 +50,13 @@ _IS_PORT_SCAN: Final = f"j.category = '{Category.PORTS_SCANNER}'"
 _WAS_REFUSED: Final = "j.status = 'skipped' AND j.attempt > 0"
 """Whether the worker may not contact the address of job `j`."""
 
+# Index: jobs_unanswered.
 _HAS_WORK: Final = f"""
 SELECT rescan_of IS NOT NULL AS is_rescan FROM job_histories WHERE id = $run_id AND (
   EXISTS (SELECT FROM pending_evidence WHERE workspace_id = $workspace_id)
   OR EXISTS (SELECT FROM silent_targets WHERE workspace_id = $workspace_id AND is_current)
-  OR EXISTS (SELECT FROM jobs j WHERE {_OF_RUN} AND (j.reason = '{JobReason.UNREACHABLE}' OR {_WAS_REFUSED})))
+  OR EXISTS (SELECT FROM jobs j
+             WHERE {_OF_RUN} AND j.attempt > 0 AND j.reason IN ('{JobReason.UNREACHABLE}', 'out_of_scope')))
 """
 
 # Port scans decide if the run has any. Other tools report a refused connection only in their note.
