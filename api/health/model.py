@@ -61,7 +61,7 @@ class Unhealthy(Exception):
 
 
 class Inconclusive(Exception):
-    """A check got no answer from a server that is busy."""
+    """A check cannot tell, because a server is busy or a process that it needs has stopped."""
 
 
 class WorkspacesUnhealthy(Exception):

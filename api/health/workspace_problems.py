@@ -2,11 +2,14 @@
 """The work that workspaces expect to happen by itself, and that does not get done.
 
 Each kind of work has one statement, which reads outcomes and knows no causes. The cause is whatever error the
-latest attempt has stored. Work that waits its turn, or that a person has paused, is never a problem.
+latest attempt has stored. Work that waits its turn or for a time, or that a person has paused, is never a
+problem. Work that is held up by something that gets nowhere is one, and that is named as the cause.
 """
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
+from uuid import UUID
 
 from api.health.model import WorkspaceProblem
 from runlane.core.json_values import clean_text
@@ -20,7 +23,9 @@ from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, REFUSED
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.work.kinds import SYNC_SOURCE
 from runlane.work.states import has_paused_run_sql, is_held_sql, runnable_sql, running_sql
+from runlane.work.triggers import find_overrunning
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 MIN_FAILURES: Final = 3
 """Failures in a row, for work whose input varies. A single one may be due to its input."""
@@ -44,6 +49,8 @@ class _Work:
     remedy: str
     permission: Permission
     statement: str
+    find_ids: Callable[[Connection], Awaitable[list[UUID]]] | None = None
+    """Supplies the statement's `$1`, where SQL cannot select the work."""
 
 
 def _run_error_sql(run: str) -> str:
@@ -57,6 +64,28 @@ def _run_error_sql(run: str) -> str:
   ORDER BY j.completed_at DESC LIMIT 1)) END"""
 
 
+def _is_stalled_sql(run: str, since: str) -> str:
+    """Build the condition that no job of an open run has ended since a time.
+
+    It is false if all jobs wait for a time, as those of a `wait` step or in a blackout window do.
+    """
+    return f"""
+  (SELECT coalesce(max(completed_at), {run}.created_at) FROM jobs WHERE run_id = {run}.id) < {since}
+  AND (SELECT every(due_at > statement_timestamp()
+                    AND (toolset <> '{WORKFLOW_TOOLSET}' OR tool_id = '{WorkflowTool.WAIT}'))
+       FROM jobs WHERE run_id = {run}.id AND completed_at IS NULL) IS NOT TRUE"""
+
+
+_HOLD_UP: Final = f"""coalesce(h.blocked_reason, (
+  SELECT 'step ' || step_id || CASE tool_id WHEN '{WorkflowTool.RECEIVE}' THEN ' awaits a value'
+                                            ELSE ' does not end' END
+  FROM run_steps WHERE run_id = h.id AND status = 'running' ORDER BY position LIMIT 1), 'no job ends')"""
+"""Why the open run `h` gets nowhere."""
+
+_OVERLAP_SINCE: Final = (
+    f"CASE WHEN h.blocked_reason ~ '{AWAITS_APPROVAL}' THEN {_A_MINUTE_AGO} ELSE {_STALLED_SINCE} END"
+)
+
 _SCHEDULED_RUNS: Final = f"""FROM schedule_firings f, {lookup_sql("job_histories", "id = f.run_id")} h
   WHERE f.schedule_id = s.id"""
 
@@ -65,12 +94,11 @@ _SCHEDULED_RUNS: Final = f"""FROM schedule_firings f, {lookup_sql("job_histories
 _SCHEDULES: Final = f"""
 SELECT s.workspace_id, 'schedule/' || s.id, s.name, coalesce(
   CASE WHEN latest.outcome = '{FiringOutcome.MISSED}' OR latest.reason ~ '^[a-z_.]+: ' THEN latest.reason END,
-  (SELECT format('Its run %s is still open (%s)', h.id, coalesce(h.blocked_reason, 'no job ends'))
+  (SELECT format('Its run %s is still open (%s)', h.id, {_HOLD_UP})
    FROM job_histories h
    WHERE latest.outcome = '{FiringOutcome.SKIPPED}' AND h.workspace_id = s.workspace_id
      AND h.closed_at IS NULL AND h.schedule_id = s.id AND h.blocked_reason IS DISTINCT FROM 'paused'
-     AND (SELECT coalesce(max(completed_at), h.created_at) FROM jobs WHERE run_id = h.id)
-       < CASE WHEN h.blocked_reason ~ '{AWAITS_APPROVAL}' THEN {_A_MINUTE_AGO} ELSE {_STALLED_SINCE} END
+     AND {_is_stalled_sql("h", _OVERLAP_SINCE)}
    LIMIT 1),
   (SELECT {_run_error_sql("h")} FROM (
      SELECT h.* {_SCHEDULED_RUNS} AND h.closed_at IS NOT NULL ORDER BY f.due_at DESC LIMIT 1) h)),
@@ -99,6 +127,17 @@ SELECT d.workspace_id, 'definition/' || d.id, d.name, coalesce(
      AND (count(error) = {MIN_FAILURES} OR (array_agg(failure ORDER BY closed_at DESC))[1] IS NOT NULL))),
   (SELECT max(closed_at) {_TRIGGERED_RUNS} AND status = 'completed')
 FROM workflow_definitions d WHERE d.deleted_at IS NULL AND d.body ? 'on'
+"""
+
+_HELD_EVENTS: Final = f"""
+SELECT DISTINCT ON (d.id) d.workspace_id, 'run/' || h.id, d.name,
+  format('The run %s holds their key (%s)', h.id, {_HOLD_UP}), NULL
+FROM (SELECT DISTINCT definition_id, key FROM pending_triggers
+      WHERE target_id IS NULL AND queued_at < {_AN_HOUR_AGO}) g
+JOIN workflow_definitions d ON d.id = g.definition_id AND d.deleted_at IS NULL
+JOIN job_histories h ON (h.workspace_id, h.key) = (d.workspace_id, g.key) AND h.closed_at IS NULL
+WHERE {_is_stalled_sql("h", _AN_HOUR_AGO)}
+ORDER BY d.id, h.id
 """
 
 _SOURCES: Final = f"""
@@ -199,6 +238,29 @@ LEFT JOIN LATERAL (
 ) running ON true
 """
 
+# An item that is due belongs to `_WAITING_TASKS`.
+_OVERRUNNING_TASKS: Final = f"""
+SELECT t.workspace_id, 'work_item/' || t.item_id, t.kind, 'Its item ' || t.item_id || CASE
+  WHEN t.status = 'running' THEN ' is still running'
+  WHEN t.run_after > statement_timestamp() THEN concat(' waits for its next attempt. ', d.last_error)
+  END, {_LAST_DONE}
+FROM workspaces s,
+  {lookup_sql("work_items", "workspace_id = s.id AND id = ANY ($1::uuid[])", "*, id AS item_id")} t,
+  {lookup_sql("work_item_details", "workspace_id = s.id AND item_id = t.id")} d
+WHERE t.created_at < {_STALLED_SINCE}
+"""
+
+_BLOCKED_TASKS: Final = f"""
+SELECT DISTINCT ON (w.workspace_id, w.kind) w.workspace_id, 'work_item/' || w.id, w.kind,
+  format('They need item %s of %s, which is %s', needed.id, needed.kind, needed.status), NULL
+FROM workspaces s,
+  {lookup_sql("work_items", "workspace_id = s.id AND status = 'pending'")} w,
+  {lookup_sql("work_item_edges", "workspace_id = s.id AND item_id = w.id AND satisfied_at IS NULL")} e,
+  {lookup_sql("work_items", "workspace_id = s.id AND id = e.dep_id")} needed
+WHERE w.created_at < {_A_MINUTE_AGO} AND needed.status <> 'done' AND needed.ended_at < {_A_MINUTE_AGO}
+ORDER BY w.workspace_id, w.kind, w.id
+"""
+
 _DISABLED_TOOLS: Final = """
 SELECT DISTINCT ON (h.workspace_id, t.id) h.workspace_id, 'run/' || h.id, t.id, h.blocked_reason, NULL
 FROM job_histories h JOIN run_steps s ON s.run_id = h.id JOIN tools t ON t.id = s.tool_id
@@ -226,6 +288,7 @@ _WORK: Final = (
         Permission.JOBS_READ,
         _TRIGGERS,
     ),
+    _Work("Events for {} start no runs", "Finish or cancel that run.", Permission.RUNS_READ, _HELD_EVENTS),
     _Work("The source {} does not sync", "Repair the cause, and sync it.", Permission.TARGETS_READ, _SOURCES),
     _Work(
         "The integration {} does not work",
@@ -245,6 +308,19 @@ _WORK: Final = (
         Permission.WORK_ITEMS_READ,
         _WAITING_TASKS,
     ),
+    _Work(
+        "The periodic task {} skips its times",
+        "Cancel that item, or give the task a shorter timeout or a longer period.",
+        Permission.WORK_ITEMS_READ,
+        _OVERRUNNING_TASKS,
+        find_overrunning,
+    ),
+    _Work(
+        "Items of the task {} cannot start",
+        "Retry that item if it has failed, or cancel those that need it.",
+        Permission.WORK_ITEMS_READ,
+        _BLOCKED_TASKS,
+    ),
     _Work("Scans wait for the tool {}", "Enable it, or cancel them.", Permission.RUNS_READ, _DISABLED_TOOLS),
     _Work(
         "The {} lane has given up on events",
@@ -259,11 +335,13 @@ async def find_workspace_problems(conn: Connection) -> list[WorkspaceProblem]:
     """Return the problems of all workspaces, except those of scan workers. Needs the system role."""
     problems = []
     for work in _WORK:
+        arguments = [await work.find_ids(conn)] if work.find_ids else []
         rows = await conn.fetch(
             f"""SELECT p.*, w.name AS workspace
             FROM ({work.statement} {AS_LOOKUP}) AS p (workspace_id, subject, name, error, succeeded_at)
             JOIN workspaces w ON w.id = p.workspace_id AND w.deleted_at IS NULL
-            WHERE p.error IS NOT NULL ORDER BY w.name, p.name"""
+            WHERE p.error IS NOT NULL ORDER BY w.name, p.name""",
+            *arguments,
         )
         for row in rows:
             error = clean_text(scrub_text(row["error"]).partition("\n")[0], MAX_ERROR_LENGTH).rstrip(". ")

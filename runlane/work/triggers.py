@@ -1,5 +1,4 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-# SQL interpolates only constants; values are bound parameters.
 """Enqueuing of the tasks that run on a schedule (`cron=`) or for events (`on=`).
 
 While several versions of a task are deployed, each one's schedule and events apply, and a time or an event
@@ -61,6 +60,12 @@ _SCHEDULES: Final = _triggers_sql(
       SELECT FROM work_kinds own
       WHERE least(own.live_until, statement_timestamp()) > k.live_until AND {replaces_sql("own", "k")})"""
 )
+
+_UNFINISHED_SCHEDULED: Final = """
+SELECT w.id, w.created_at, statement_timestamp() FROM workspaces s, LATERAL (
+  SELECT * FROM work_items WHERE workspace_id = s.id AND label = 'cron/' || $1 ORDER BY id DESC LIMIT 1) w
+WHERE w.ended_at IS NULL
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +152,19 @@ async def _enqueue_time(conn: Connection, kind: AnyKind, workspace_id: UUID, due
     if await query.fetch_value(conn, select(is_enqueued | previous.scalar_subquery())):
         return False
     return (await enqueue(conn, workspace_id, [new]))[0].is_new
+
+
+async def find_overrunning(conn: Connection) -> list[UUID]:
+    """Return the unfinished scheduled items for which a later time of their task has been skipped."""
+    found = []
+    for trigger in await query.fetch_all(conn, _SCHEDULES, _TriggerRow):
+        for item_id, created_at, now in await conn.fetch(_UNFINISHED_SCHEDULED, trigger.name):
+            timing = parse_timing(_schedule(parse_version(trigger.spec)), UUID(int=0))
+            delayed_at = timing.next_firing(created_at)
+            skipped_at = delayed_at and timing.next_firing(delayed_at)
+            if skipped_at and skipped_at <= now:
+                found.append(item_id)
+    return found
 
 
 def from_bus(events: Sequence[BusEvent]) -> list[TaskEvent]:

@@ -14,6 +14,8 @@ from runlane.inventory.sources.model import SourceKind
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool
 from runlane.registry.runs.advance import AdvanceRequest, advance_run
 from runlane.settings import Settings
+from runlane.work.applications import register_kinds
+from runlane_sdk import Payload, WorkKind
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import signed_in, text_of
 from tests.support.factories import INSERT_DEAD_LETTERS, insert_pending_run, insert_workspace
@@ -102,6 +104,64 @@ async def test_overlap_is_a_problem_only_behind_a_run_that_gets_nowhere(
 
     await pool.execute("UPDATE job_histories SET created_at = now() - interval '1 day'")
     assert "is still open (step gate awaits approval)" in await describe(pool)
+
+
+@pytest.mark.parametrize(
+    ("step", "cause"),
+    [({"run": "receive"}, "(step hold awaits a value)"), ({"run": "wait", "config": {"duration": "2d"}}, "")],
+)
+async def test_run_that_holds_up_others_is_named_unless_it_waits_for_a_time(
+    pool: Pool, caller: Caller, step: dict[str, object], cause: str
+) -> None:
+    await save(caller, "orders", on="emitted:placed", key="stock", jobs={"hold": step})
+    await save(caller, "billing", jobs={"hold": step})
+    schedule_id = await post(caller, "schedules", name="nightly", definition="billing", cron="0 2 * * *")
+    for _ in range(3):
+        await post(caller, "events", name="placed", data={})
+        await post(caller, f"schedules/{schedule_id}/run")
+    while await start_triggered(pool):
+        pass
+    await advance_runs(pool, is_late=False)
+    await pool.execute("UPDATE pending_triggers SET queued_at = now() - interval '1 day'")
+    assert not await describe(pool)  # The line moves.
+
+    await pool.execute("UPDATE job_histories SET created_at = now() - interval '1 day'")
+    problems = (await describe(pool)).splitlines()
+
+    expected = ["The schedule nightly completes no runs", "Events for orders start no runs"] if cause else []
+    assert [each.partition(":")[0] for each in problems if cause in each] == expected
+
+
+@pytest.mark.parametrize(("cron", "is_named"), [("*/5 * * * *", True), ("0 6 * * *", False)])
+async def test_long_periodic_item_is_named_once_a_time_is_skipped(
+    queue: QueueHarness, cron: str, is_named: bool
+) -> None:
+    async with queue.pool.acquire() as conn, conn.transaction():
+        await register_kinds(conn, [WorkKind(name="tick", payload=Payload, cron=cron)], "w1")
+    await queue.add(item(label="cron/tick"))
+    hanging = await queue.claim_one()
+    assert not await describe(queue.pool)
+
+    await queue.pool.execute(AGE_ITEMS)
+    assert (f"Its item {hanging.id} is still running" in await describe(queue.pool)) is is_named
+
+    await queue.complete(hanging)
+    assert not await describe(queue.pool)
+
+
+@pytest.mark.parametrize("ending", ["failed", "cancelled"])
+async def test_item_is_named_if_its_dependency_will_not_finish(queue: QueueHarness, ending: str) -> None:
+    needed_id, waiting_id = await queue.add(item(1), item(2, after=(0,)))
+    await queue.pool.execute(AGE_ITEMS)
+    needed = await queue.claim_one()
+    assert not await describe(queue.pool)
+
+    await (queue.fail(needed) if ending == "failed" else queue.cancel(needed_id))
+    await queue.pool.execute("UPDATE work_items SET ended_at = ended_at - interval '2 min'")
+    assert f"They need item {needed_id} of {KIND}, which is {ending}" in await describe(queue.pool)
+
+    await queue.cancel(waiting_id)
+    assert not await describe(queue.pool)
 
 
 async def test_trigger_is_named_after_three_failed_runs(pool: Pool, caller: Caller) -> None:
