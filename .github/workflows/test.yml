@@ -24,7 +24,7 @@ jobs:
       RUNS_ALL: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
     steps:
       - uses: actions/checkout@v5
-        with: {persist-credentials: false}
+        with: {persist-credentials: false, fetch-depth: 0} # A test upgrades from the previous release.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update && apt-get install -y --no-install-recommends python3-pip
       - uses: mamba-org/setup-micromamba@v2

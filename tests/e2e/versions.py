@@ -1,0 +1,121 @@
+"""Running different versions of Runlane on one state directory, and leaving work for the next."""
+
+import asyncio
+import sysconfig
+import venv
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from uuid import UUID
+
+from temporalio.client import Client as Temporal
+
+from runlane.cli.client import PROFILE_FILE, ApiClient, ClientProfile, read_profile
+from runlane.core import names
+from runlane.db.connection import open_pool
+from runlane.local.embedded.urls import running_environment
+from runlane_sdk import Client
+from tests.e2e.commands import find_processes, run_command
+from tests.e2e.installation_client import LIMIT_S, InstallationClient, task_environment
+from tests.replay.description import describe
+from tests.support.scanner.probe_servers import WebServer
+from tests.support.waiting import until
+from tests.support.work import restore_tasks
+
+_COMPLETIONS = "SELECT count(*) FROM outbox WHERE type = 'workflow.run.completed' AND data ->> 'run_id' = $1"
+SKIP_A_DAY = "UPDATE work_items SET run_after = run_after - interval '1 day' WHERE id = $1"
+
+
+def create_environment(folder: Path) -> Path:
+    """Create a virtual environment that borrows the dependencies of this one. Return its `site-packages`.
+
+    `PYTHONPATH` would not do, because the processes that run the checks do not inherit it.
+    """
+    venv.create(folder, symlinks=True)
+    for program in Path(sysconfig.get_path("scripts")).iterdir():  # Some are embedded servers.
+        if not (link := folder / "bin" / program.name).exists():
+            link.symlink_to(program)
+    (packages,) = folder.glob("lib/*/site-packages")
+    borrowed = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n"
+    (packages / "dependencies.pth").write_text(borrowed)
+    return packages
+
+
+@dataclass
+class Version(InstallationClient):
+    """A version that is running on the state directory."""
+
+    python: str
+    profile: ClientProfile
+
+    async def command(self, *arguments: str) -> str:
+        """Run this version's CLI, which must succeed, and return its output."""
+        result = await run_command(self.folder, *arguments, python=self.python)
+        assert result.code == 0, result.out + result.err
+        return result.out
+
+    async def scan(self, web: WebServer, mode: str) -> None:
+        await self.command("scan", web.host, "--ports", str(web.port), "--no-external", mode)
+
+
+@asynccontextmanager
+async def run_up(folder: Path, python: str, **settings: str) -> AsyncIterator[Version]:
+    run = partial(run_command, folder, env=task_environment(folder) | settings, python=python)
+    try:
+        up = await run("up", "--detach", "--allow", "127.0.0.0/30")
+        assert up.code == 0, up.err
+        profile = read_profile(folder / PROFILE_FILE)
+        assert profile is not None
+        url = running_environment(folder)["RUNLANE_DATABASE_SYSTEM_URL"]
+        async with await open_pool(url, size=1, name="test") as pool:
+            with ApiClient(profile) as api:
+                yield Version(folder, api, pool, python, profile)
+    finally:
+        await run("down")
+    await until(lambda: not find_processes(folder))
+
+
+async def start_paused_scan(client: InstallationClient, web: WebServer) -> tuple[str, str]:
+    """Return the IDs of a scan that has found a site, and of the pause that holds back its checks."""
+    jobs = {
+        "ports": {"run": "portprobe", "config": {"ports": str(web.port)}},
+        "http": {"run": "webprobe", "needs": ["ports"]},
+        "gate": {"run": "approval", "needs": ["http"]},  # Gives the pause time to begin.
+        "checks": {"run": "webcheck", "needs": ["http", "gate"]},
+    }
+    target = (await client.post("/targets", value=web.host))["id"]
+    run_id = await client.start({"name": "scan", "jobs": jobs}, scope={"targets": [target]})
+    await client.wait_for_run(run_id, "awaits approval")
+    pause = await client.post("/pauses", scope={"targets": [target]})
+    await client.post(f"/runs/{run_id}/steps/gate/approve")
+    await client.wait_for("SELECT 1 FROM jobs WHERE run_id = $1 AND step_id = 'checks'", run_id)
+    return run_id, pause["id"]
+
+
+async def enqueue_for_tomorrow(version: Version) -> UUID:
+    with Client(version.profile.api_url, version.profile.api_key) as sdk:
+        later = restore_tasks.build.using(sdk).using(delay=timedelta(days=1))
+        return (await asyncio.to_thread(later.enqueue, "delayed")).id
+
+
+async def read_commands(folder: Path, run_id: str) -> tuple[str, ...]:
+    """Describe the commands of a run's latest workflow, which must have had no trouble with replaying."""
+    temporal = await Temporal.connect(running_environment(folder)["RUNLANE_TEMPORAL_ADDRESS"])
+    history = await temporal.get_workflow_handle(names.run_workflow_id(UUID(run_id))).fetch_history()
+    failures = [event.workflow_task_failed_event_attributes.failure.message for event in history.events]
+    assert [message for message in failures if "nondetermin" in message.lower()] == []
+    return describe(history)
+
+
+async def wait_for_completion(version: Version, run_id: str) -> None:
+    """Wait for a run that the previous version started, and check that its workflow kept the old path."""
+
+    async def is_closed() -> bool:
+        assert "patch next" not in await read_commands(version.folder, run_id)
+        return bool(await version.pool.fetchval("SELECT closed_at FROM job_histories WHERE id = $1", run_id))
+
+    await until(is_closed, LIMIT_S, poll_s=0.3)
+    assert await version.pool.fetchval(_COMPLETIONS, run_id) == 1
