@@ -43,7 +43,8 @@ from tests.support.tuned_cli import ENTRY_POINT
 
 log = structlog.get_logger(__name__)
 
-RUN_LIMIT_S = 120.0
+RUN_LIMIT_S = 300.0
+"""On a busy machine, one check of the slowed lab alone can take 100 s."""
 IDLE_TIMEOUT_S = 120.0
 EXIT_TIMEOUT_S = 60.0
 SLOW_MS = 150
