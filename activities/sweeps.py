@@ -267,6 +267,9 @@ class SweepActivities:
             raise Unavailable(f"Temporal did not list or describe the workflows: {error.message}") from error
         problems = {run_id: problem for run_id, problem in checked.items() if problem}
         async with self._pool.acquire() as conn:
+            if problems:  # Under load, runs end while the others are being checked.
+                for run_id in await recovery.omit_open_runs(conn, set(problems)):
+                    del problems[run_id]
             await workflow_health.record_problems(conn, [*checked, *healthy], problems)
         lost = [run_id for run_id, problem in problems.items() if problem.needs_new_workflow]
         started, failed = await self._apply(loop, lost, recovery.restart_runs)

@@ -43,6 +43,9 @@ IDLE_POLL_INTERVAL: Final = timedelta(seconds=10)
 """Applies while no command waits for a retry. New commands are announced."""
 MAX_BACKOFF_S: Final = 60.0
 CALL_TIMEOUT_S: Final = 10.0
+"""It includes the wait for a turn, so it also limits a batch."""
+MAX_CONCURRENT_CALLS: Final = 10
+"""For each kind. More would take a busy Temporal's capacity from the workflows that have already started."""
 
 RELAYED_KINDS: Final = (
     CommandKind.START_RUN,
@@ -103,7 +106,8 @@ async def relay_once(
         plans = await schedules.lock_desired_schedules(
             conn, [item.schedule_id for item in due if item.schedule_id]
         )
-        context = _SendContext(client, limits, console_url, plans)
+        turns = {kind: asyncio.Semaphore(MAX_CONCURRENT_CALLS) for kind in RELAYED_KINDS}
+        context = _SendContext(client, limits, console_url, plans, turns)
         errors = await asyncio.gather(*(_send(context, command) for command in due))
         failed = {item.command_id: error for item, error in zip(due, errors, strict=True) if error}
         await commands.mark_done(conn, [item.command_id for item in due if item.command_id not in failed])
@@ -121,6 +125,7 @@ class _SendContext:
     limits: DispatchLimits
     console_url: str
     plans: Mapping[UUID, schedules.DesiredSchedule]
+    turns: Mapping[CommandKind, asyncio.Semaphore]
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +143,7 @@ async def _send(context: _SendContext, command: TemporalCommand) -> _SendError |
     if command.schedule_id is not None and command.schedule_id not in context.plans:
         return _SendError("Another relay is updating this schedule.")
     try:
-        async with asyncio.timeout(CALL_TIMEOUT_S):
+        async with asyncio.timeout(CALL_TIMEOUT_S), context.turns[command.kind]:
             await _call_temporal(context, command)
     except TimeoutError:
         return _SendError(f"Temporal did not respond within {CALL_TIMEOUT_S:g} seconds.")

@@ -51,6 +51,9 @@ log = structlog.get_logger(__name__)
 ConnectedT = TypeVar("ConnectedT")
 
 CORE_SLOTS = 32
+MAX_WORKFLOW_POLLS = 10
+"""Limits how fast a burst's workflow tasks start. With the SDK's 100, their writes wait in Temporal until
+they time out, and are repeated. Fewer slots would do the same, but failing runs could occupy them all."""
 RESULT_SLOTS = 8
 SWEEP_SLOTS = 8
 DELIVERY_SLOTS = 300 + MAX_WAITING
@@ -116,7 +119,7 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
         workflow_runner=RUNNER,
         max_concurrent_activities=CORE_SLOTS,
         interceptors=[ParkingInterceptor(pool)],
-        workflow_task_poller_behavior=PollerBehaviorAutoscaling(),
+        workflow_task_poller_behavior=PollerBehaviorAutoscaling(maximum=MAX_WORKFLOW_POLLS),
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
         build_id=BUILD_ID,
     )

@@ -1,13 +1,14 @@
 """The command relay's handling of outages, lost connections and failing commands."""
 
 import asyncio
+from collections import Counter
 from uuid import UUID, uuid4
 
 import pytest
 import structlog.testing
 from temporalio.client import Client
 
-from lanes.relays.commands import relay_once, run_command_relay
+from lanes.relays.commands import MAX_CONCURRENT_CALLS, relay_once, run_command_relay
 from lanes.runner import supervise
 from runlane.bridge.bus.checkpoints import get_bus_status
 from runlane.core.config import DispatchLimits
@@ -81,3 +82,27 @@ async def test_unexpected_error_parks_only_the_failing_command(
     assert await pool.fetchval("SELECT done_at IS NOT NULL FROM commands WHERE id = $1", good)
     async with pool.acquire() as conn:
         assert (await get_bus_status(conn)).commands_parked == 1
+
+
+async def test_slow_calls_take_turns_and_leave_room_for_other_kinds(
+    settings: Settings, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await pool.execute("""
+        INSERT INTO commands (kind, workflow_id) SELECT 'nudge', n FROM generate_series(1, 50) n;
+        INSERT INTO commands (kind, workflow_id) VALUES ('deliver', 'x')""")
+    begun: Counter[str] = Counter()
+    may_answer = asyncio.Event()
+
+    async def call_slowly(_: object, command: commands.TemporalCommand) -> None:
+        begun[command.kind] += 1
+        await may_answer.wait()
+
+    monkeypatch.setattr("lanes.relays.commands._call_temporal", call_slowly)
+    client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
+    relay = asyncio.create_task(relay_once(pool, client, DispatchLimits()))
+    await until(lambda: begun)
+    at_once = dict(begun)
+    may_answer.set()
+
+    assert (await relay).done == 51
+    assert at_once == {"nudge": MAX_CONCURRENT_CALLS, "deliver": 1}
