@@ -321,13 +321,13 @@ async def _check_work_queue(site: Installation) -> str:
             "The database was restored. Review `runlane admin restored --list`, "
             "and then run `runlane admin restored --release`."
         )
-    problems = [f"No queue worker takes the due items of {kind}." for kind in site.snapshot.unclaimed_kinds]
-    _fail_if_any(problems, "Start `runlane worker queue` with their handlers (--app), or cancel them.")
-    homeless = site.snapshot.tasks_without_workspace
-    _fail_if_any(
-        [f"The task {task} never starts, because no workspace is named {name}." for task, name in homeless],
-        "Correct its `workspace=`.",
-    )
+    problems = [
+        f"The task {task} never starts, because no workspace is named {name}. Correct its `workspace=`."
+        for task, name in site.snapshot.tasks_without_workspace
+    ]
+    unclaimed = [f"No queue worker takes the due items of {kind}." for kind in site.snapshot.unclaimed_kinds]
+    remedy = "Start `runlane worker queue` with their handlers (--app), or cancel them."
+    _fail_if_any([*problems, *unclaimed], remedy if unclaimed else "")
     return "Every due item has a worker."
 
 

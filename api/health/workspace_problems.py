@@ -2,8 +2,9 @@
 """The work that workspaces expect to happen by itself, and that does not get done.
 
 Each kind of work has one statement, which reads outcomes and knows no causes. The cause is whatever error the
-latest attempt has stored. Work that waits its turn or for a time, or that a person has paused, is never a
-problem. Work that is held up by something that gets nowhere is one, and that is named as the cause.
+latest attempt has stored. Work that waits its turn or for a time, or that a person has paused, is no
+problem until `_HELD_SINCE`. Work that is held up by something that gets nowhere is one, with that as
+its cause.
 """
 
 from collections.abc import Awaitable, Callable
@@ -33,6 +34,8 @@ MIN_FAILURES: Final = 3
 _A_MINUTE_AGO: Final = "statement_timestamp() - interval '1 minute'"
 _STALLED_SINCE: Final = "statement_timestamp() - interval '10 minutes'"
 _AN_HOUR_AGO: Final = "statement_timestamp() - interval '1 hour'"
+_HELD_SINCE: Final = "statement_timestamp() - interval '3 days'"
+"""A pause, blackout window, rate limit or back-off that outlasts a weekend may be forgotten or mistyped."""
 _FORGOTTEN_BEFORE: Final = "statement_timestamp() - interval '1 day'"
 """Work that runs on demand may never be tried again, so its failures must expire."""
 
@@ -181,7 +184,7 @@ WITH troubled AS (
     {lookup_sql("work_items", "workspace_id = l.workspace_id AND id = l.item_id")} w
   WHERE w.status = 'failed' AND w.epoch = l.epoch
   UNION ALL
-  SELECT w.workspace_id, w.id, w.kind, w.run_after, false FROM work_items w
+  SELECT w.workspace_id, w.id, w.kind, w.run_after, w.created_at < {_HELD_SINCE} FROM work_items w
   WHERE ({runnable_sql("w")} OR {running_sql("w")}) AND w.failures + w.losses > 0
 ), attempts AS (
   SELECT w.workspace_id, w.id, w.kind, w.is_conclusive, a.ended_at,
@@ -218,14 +221,20 @@ WITH oldest AS (
 SELECT t.workspace_id, 'work_item/' || t.item_id, t.kind, CASE
   WHEN live.workers <@ t.refused_by THEN concat('No running worker accepts its items. ', (
     SELECT last_error FROM work_item_details WHERE workspace_id = t.workspace_id AND item_id = t.item_id))
-  WHEN t.due_at > {_STALLED_SINCE} OR EXISTS (
+  WHEN t.due_at > {_STALLED_SINCE} THEN NULL
+  WHEN EXISTS (
     SELECT FROM work_starts WHERE workspace_id = t.workspace_id AND expires_at > statement_timestamp()
-      AND (limit_name = t.kind OR limit_name ^@ 'shared/')) THEN NULL
+      AND limit_name = ANY (t.kind || ARRAY(
+        SELECT 'shared/' || (shared ->> 'name')
+        FROM work_kinds k, jsonb_array_elements(k.spec -> 'limits') shared
+        WHERE k.name = t.kind)))
+    THEN CASE WHEN t.due_at < {_HELD_SINCE} THEN 'A rate limit has held them for days' END
   WHEN (SELECT id FROM work_items
         WHERE archived_at IS NULL AND ended_at > {_STALLED_SINCE} AND lane = t.lane
           AND (kind = t.kind OR running.kind IS DISTINCT FROM t.kind) ORDER BY id DESC LIMIT 1) IS NULL
     THEN coalesce('They wait behind item ' || running.id || ' of ' || running.kind || ', which does not end',
                   'The workers of the queue ' || t.lane || ' finish nothing')
+  WHEN t.due_at < {_HELD_SINCE} THEN 'Other items have gone first for days'
   END, {_LAST_DONE}
 FROM oldest t
 JOIN LATERAL (
@@ -259,6 +268,14 @@ FROM workspaces s,
   {lookup_sql("work_items", "workspace_id = s.id AND id = e.dep_id")} needed
 WHERE w.created_at < {_A_MINUTE_AGO} AND needed.status <> 'done' AND needed.ended_at < {_A_MINUTE_AGO}
 ORDER BY w.workspace_id, w.kind, w.id
+"""
+
+_HELD_RUNS: Final = f"""
+SELECT DISTINCT ON (h.workspace_id, h.name) h.workspace_id, 'run/' || h.id, h.name, h.blocked_reason, NULL
+FROM job_histories h
+WHERE h.closed_at IS NULL AND h.blocked_reason ~ '(^|; )((hosts )?paused|blackout until)'
+  AND (SELECT coalesce(max(completed_at), h.created_at) FROM jobs WHERE run_id = h.id) < {_HELD_SINCE}
+ORDER BY h.workspace_id, h.name, h.id
 """
 
 _DISABLED_TOOLS: Final = """
@@ -304,7 +321,7 @@ _WORK: Final = (
     ),
     _Work(
         "Due items of the task {} do not start",
-        "Check the queue workers, or cancel the items.",
+        "Check the queue workers and the task's limits, or cancel the items.",
         Permission.WORK_ITEMS_READ,
         _WAITING_TASKS,
     ),
@@ -320,6 +337,12 @@ _WORK: Final = (
         "Retry that item if it has failed, or cancel those that need it.",
         Permission.WORK_ITEMS_READ,
         _BLOCKED_TASKS,
+    ),
+    _Work(
+        "Runs of {} have been held for days",
+        "If that is not intended, end the pause or the blackout window.",
+        Permission.RUNS_READ,
+        _HELD_RUNS,
     ),
     _Work("Scans wait for the tool {}", "Enable it, or cancel them.", Permission.RUNS_READ, _DISABLED_TOOLS),
     _Work(

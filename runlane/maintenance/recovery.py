@@ -291,13 +291,17 @@ ORDER BY h.id LIMIT $2
 """
 
 # A wait, approval or receive step ends at its job's `due_at`. The end of a task causes a nudge.
+# A scan waits if all its jobs are postponed, as by a blackout window.
 _FIND_WAITING: Final = f"""
 SELECT h.id FROM job_histories h
-WHERE h.closed_at IS NULL AND h.owner IS NOT NULL AND h.nudged_at IS NULL AND (
+WHERE h.closed_at IS NULL AND h.owner IS NOT NULL AND h.nudged_at IS NULL AND ((
   SELECT bool_and(s.admitted_at IS NOT NULL AND coalesce((
     SELECT j.toolset = '{WORKFLOW_TOOLSET}' AND (s.task IS NOT NULL OR j.due_at > statement_timestamp())
     FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id AND j.{LIVE_JOB} LIMIT 1), false))
   FROM run_steps s WHERE s.run_id = h.id AND s.status = '{StepStatus.RUNNING}')
+  OR h.blocked_reason IS NOT NULL AND (
+    SELECT every(j.toolset <> '{WORKFLOW_TOOLSET}' AND j.due_at > statement_timestamp())
+    FROM jobs j WHERE j.run_id = h.id AND j.{LIVE_JOB}))
 """
 
 _RESTART_RUNS: Final = f"""

@@ -6,7 +6,8 @@ from uuid import UUID
 import pytest
 from temporalio.client import Client
 
-from runlane.maintenance import workflow_health
+from runlane.db.connection import Pool
+from runlane.maintenance import recovery, workflow_health
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet import routing
@@ -14,6 +15,7 @@ from runlane.registry.runs.advance import AdvanceRequest, advance_run
 from runlane.settings import Settings
 from tests.support.api_harness import Caller
 from tests.support.factories import insert_pending_run
+from tests.support.guards import supposing
 from tests.support.health import run_check
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.sweep_harness import SweepHarness
@@ -71,6 +73,17 @@ async def test_waiting_run_is_examined_only_while_its_workflow_is_missing(
     await until_listed(sweeps.temporal, lost, kept)
     assert await sweeps.sweep(SweepPart.LOST_WORKFLOWS) == SweepCounts()
     assert (await run_check(settings, "run workflows")).level == "ok"
+
+
+async def test_scan_waits_until_one_of_its_postponed_jobs_is_due(pool: Pool, workspace_id: UUID) -> None:
+    await insert_pending_run(pool, workspace_id, jobs=2)
+    postpone = """UPDATE jobs SET due_at = now() + interval '1 day';
+        UPDATE job_histories SET blocked_reason = 'blackout', owner = 'test', owner_started_at = now()"""
+    async with supposing(pool, postpone) as conn:
+        assert await recovery.find_waiting_runs(conn)
+
+        await conn.execute("UPDATE jobs SET due_at = now() WHERE id = (SELECT id FROM jobs LIMIT 1)")
+        assert not await recovery.find_waiting_runs(conn)
 
 
 async def test_workflow_that_is_not_listed_yet_is_kept(

@@ -279,6 +279,52 @@ async def test_scan_that_waits_for_a_disabled_tool_is_named(pool: Pool, workspac
     assert problem.summary == "Scans wait for the tool noop"
 
 
+@pytest.mark.parametrize(
+    "reason", ["paused", "hosts paused: audit", "blackout until 2099-01-01 00:00:00 UTC"]
+)
+async def test_held_run_is_named_after_three_days(pool: Pool, workspace_id: UUID, reason: str) -> None:
+    await insert_pending_run(pool, workspace_id, jobs=1)
+    hold = "UPDATE job_histories SET blocked_reason = $1, created_at = created_at - interval '2 days'"
+    await pool.execute(hold, reason)
+    assert not await describe(pool)
+
+    await pool.execute(hold, reason)
+    assert f"have been held for days: {reason}" in await describe(pool)
+
+
+@pytest.mark.parametrize(
+    ("limit", "days", "cause"),
+    [(KIND, 2, ""), ("shared/own", 2, ""), (KIND, 4, "A rate limit"), ("shared/other", 2, "finish nothing")],
+)
+async def test_only_its_own_rate_limit_excuses_a_task_and_only_for_days(
+    queue: QueueHarness, limit: str, days: int, cause: str
+) -> None:
+    pool = queue.pool
+    await queue.add(item())
+    await pool.execute(ADD_WORKER, KIND, "w1")
+    await pool.execute("UPDATE work_kinds SET spec = $1", {"limits": [{"name": "own"}]})
+    await pool.execute(
+        "INSERT INTO work_starts (workspace_id, token, limit_name, expires_at) "
+        "VALUES ($1, $1, $2, 'infinity')",
+        queue.workspace_id,
+        limit,
+    )
+    await pool.execute(AGE_ITEMS.replace("1 h", f"{days} days"))
+
+    problem = await describe(pool)
+
+    assert cause in problem if cause else not problem
+
+
+async def test_one_failure_is_enough_if_its_retry_takes_days(queue: QueueHarness) -> None:
+    await queue.add(item())
+    await queue.fail(await queue.claim_one(), transient=True)
+    assert not await describe(queue.pool)
+
+    await queue.pool.execute("UPDATE work_items SET created_at = now() - interval '4 days'")
+    assert "it broke" in await describe(queue.pool)
+
+
 async def test_dead_letters_are_one_problem(pool: Pool, workspace_id: UUID) -> None:
     await pool.execute(INSERT_DEAD_LETTERS, workspace_id, "audit", "job.failed", 3)
 
