@@ -13,6 +13,7 @@ from uuid import UUID, uuid4
 
 import httpx2
 from prometheus_client.parser import text_string_to_metric_families
+from temporalio.service import RPCError, RPCStatusCode
 
 from benchmarks.waiting import repeat
 from runlane.cli.platform import PROCESSES, SERVER_ONLY_VARIABLES
@@ -138,10 +139,19 @@ class _Scenario:
             run_id = await self._start_run()
             is_closed = "SELECT closed_at IS NOT NULL FROM job_histories WHERE id = $1"
             await until(lambda: self._pool.fetchval(is_closed, run_id), None, _POLL_S)
-            await self._installation.wait_workflow_ended(run_id)
+            await until(lambda: self._has_workflow_ended(run_id), None, _POLL_S)
         self._ended += 1
         if self._ended >= self._runs // 2:
             self._is_half_done.set()
+
+    async def _has_workflow_ended(self, run_id: UUID) -> bool:
+        try:
+            await self._installation.wait_workflow_ended(run_id)
+        except RPCError as error:
+            if error.status is not RPCStatusCode.DEADLINE_EXCEEDED:
+                raise
+            return False  # The cluster is busy.
+        return True
 
     async def _start_run(self) -> UUID:
         """Ask the replicas of the API in turn, until one answers."""
