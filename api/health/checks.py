@@ -325,8 +325,13 @@ async def _check_work_queue(site: Installation) -> str:
         f"The task {task} never starts, because no workspace is named {name}. Correct its `workspace=`."
         for task, name in site.snapshot.tasks_without_workspace
     ]
-    unclaimed = [f"No queue worker takes the due items of {kind}." for kind in site.snapshot.unclaimed_kinds]
-    remedy = "Start `runlane worker queue` with their handlers (--app), or cancel them."
+    unclaimed = [
+        f"No queue worker serves the queue {each.queue}, in which items of {each.kind} are due."
+        if each.is_loaded
+        else f"No queue worker takes the due items of {each.kind}, in the queue {each.queue}."
+        for each in site.snapshot.unclaimed_kinds
+    ]
+    remedy = "Start `runlane worker queue` with their handlers (--app) and queue (--queue), or cancel them."
     _fail_if_any([*problems, *unclaimed], remedy if unclaimed else "")
     return "Every due item has a worker."
 

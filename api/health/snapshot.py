@@ -23,7 +23,7 @@ from runlane.maintenance import migrate, workflow_health
 from runlane.maintenance.db_health import probe_disk
 from runlane.maintenance.recovery import omit_open_runs
 from runlane.registry.automation.schedules import ScheduleRow, list_all_schedules
-from runlane.work.queries import find_unclaimed_kinds
+from runlane.work.queries import UnclaimedKind, find_unclaimed_kinds
 from runlane.work.states import is_held_sql
 from runlane.work.triggers import select_workspaces
 from runlane.workspaces.api_keys import Permission
@@ -117,7 +117,7 @@ class Snapshot:
     workers: list[Record]
     bus: BusStatus
     parked: list[ParkedUnit]
-    unclaimed_kinds: list[str]
+    unclaimed_kinds: list[UnclaimedKind]
     stuck_runs: list[ParkedUnit]
     schedules: list[ScheduleRow]
     feeds: list[FeedRow]

@@ -22,6 +22,9 @@ from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.parking import MAX_ERROR_LENGTH
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, REFUSED
 from runlane.registry.lifecycle.pending_reason import format_time
+from runlane.registry.lifecycle.states import OUT_OF_SCOPE
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.outcomes import JobReason
 from runlane.work.kinds import SYNC_SOURCE
 from runlane.work.states import has_paused_run_sql, is_held_sql, runnable_sql, running_sql
 from runlane.work.triggers import find_overrunning
@@ -67,6 +70,23 @@ def _run_error_sql(run: str) -> str:
   ORDER BY j.completed_at DESC LIMIT 1)) END"""
 
 
+# Names are still resolved if their addresses may not be contacted.
+_NOTHING_SCANNED: Final = f"""CASE WHEN h.status = 'completed' AND NOT (
+  SELECT bool_or(
+    EXISTS (SELECT FROM jobs WHERE (run_id, step_id) = (h.id, s.step_id) AND status = 'completed'
+              AND reason IS DISTINCT FROM '{JobReason.UNRESOLVED}' {AS_LOOKUP})
+    OR EXISTS (SELECT FROM compacted_jobs WHERE (run_id, step_id) = (h.id, s.step_id) {AS_LOOKUP}))
+  FROM run_steps s JOIN tools t ON t.id = s.tool_id
+  WHERE s.run_id = h.id AND t.toolset <> '{WORKFLOW_TOOLSET}' AND t.category <> '{Category.SUBDOMAINS}')
+THEN (
+  SELECT 'Its latest run scanned nothing, because ' || coalesce(spec ->> 'host', 'its target') || CASE reason
+    WHEN '{OUT_OF_SCOPE}' THEN ' is excluded or outside the allowed networks' ELSE ' does not resolve' END
+  FROM jobs
+  WHERE run_id = h.id AND toolset <> '{WORKFLOW_TOOLSET}'
+    AND reason IN ('{OUT_OF_SCOPE}', '{JobReason.UNRESOLVED}') LIMIT 1) END"""
+"""The error of the run `h` if it has completed without contacting any host."""
+
+
 def _is_stalled_sql(run: str, since: str) -> str:
     """Build the condition that no job of an open run has ended since a time.
 
@@ -103,7 +123,7 @@ SELECT s.workspace_id, 'schedule/' || s.id, s.name, coalesce(
      AND h.closed_at IS NULL AND h.schedule_id = s.id AND h.blocked_reason IS DISTINCT FROM 'paused'
      AND {_is_stalled_sql("h", _OVERLAP_SINCE)}
    LIMIT 1),
-  (SELECT {_run_error_sql("h")} FROM (
+  (SELECT coalesce({_run_error_sql("h")}, {_NOTHING_SCANNED}) FROM (
      SELECT h.* {_SCHEDULED_RUNS} AND h.closed_at IS NOT NULL ORDER BY f.due_at DESC LIMIT 1) h)),
   (SELECT h.closed_at {_SCHEDULED_RUNS} AND h.status = 'completed' ORDER BY f.due_at DESC LIMIT 1)
 FROM schedules s,

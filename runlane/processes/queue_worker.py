@@ -16,7 +16,7 @@ from runlane.alerts.integrations.ticket_sync.sync import TicketSyncer
 from runlane.clients.egress_policy import EgressPolicy
 from runlane.core.backoff import pause
 from runlane.core.crypto import Keyring
-from runlane.core.errors import Invalid, Refused
+from runlane.core.errors import Invalid, Refused, Unavailable
 from runlane.core.tasks import run_supervised, unless_stopped
 from runlane.db import parking
 from runlane.db.connection import Connection, Pool, open_pool
@@ -47,6 +47,8 @@ log = structlog.get_logger(__name__)
 
 RELOAD_INTERVAL: Final = timedelta(seconds=1)
 SWEEP_PAGE_SIZE: Final = 1_000
+
+_HANDLER_PROCESSES: Final = parking.Loop("handler processes")
 
 
 def build_functions(settings: Settings) -> WorkerFunctions:
@@ -171,6 +173,10 @@ async def _register(pool: Pool, executor: WorkExecutor, program: Program, queues
         await applications.register_kinds(conn, program.kinds, executor.worker, program.modules, queues)
         executor.add_queues(await find_queues(conn))
         executor.adopt_limits(await load_kinds(conn, [kind.name for kind in program.kinds]))
+        if error := executor.start_error:  # The worker looks alive, but takes none of these items.
+            await parking.park(conn, _HANDLER_PROCESSES, executor.worker, Unavailable(error))
+        else:
+            await parking.unpark(conn, _HANDLER_PROCESSES, [executor.worker])
 
 
 def _build_registrar(program: Program, worker: str) -> Registrar:

@@ -434,7 +434,9 @@ def _min_uuid7(moment: datetime) -> UUID:
 
 # Workers register only an application's kinds, so for a built-in kind any running item counts as a worker.
 _UNCLAIMED_KINDS: Final = f"""
-SELECT DISTINCT due.kind FROM (
+SELECT due.kind, due.lane AS queue,
+  EXISTS (SELECT FROM work_kinds WHERE name = due.kind AND live_until > statement_timestamp()) AS is_loaded
+FROM (
   SELECT DISTINCT w.kind, w.lane FROM work_items w
   WHERE {runnable_sql("w")} AND greatest(w.run_after, w.created_at) < statement_timestamp() - $1::interval
     AND {has_paused_run_sql("w")} IS NOT TRUE
@@ -447,9 +449,18 @@ ORDER BY 1
 """
 
 
-async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[str]:
+@dataclass(frozen=True, slots=True)
+class UnclaimedKind:
+    kind: str
+    queue: str
+    is_loaded: bool
+    """Whether a live worker has the kind, but does not serve this queue."""
+
+
+async def find_unclaimed_kinds(conn: Connection, due_for: timedelta) -> list[UnclaimedKind]:
     """Return the kinds that no live worker handles, although an item has been due for over `due_for`."""
-    return await query.fetch_values(conn, _UNCLAIMED_KINDS, due_for, [kind.name for kind in BUILT_IN_KINDS])
+    built_in = [kind.name for kind in BUILT_IN_KINDS]
+    return await query.fetch_all(conn, _UNCLAIMED_KINDS, UnclaimedKind, due_for, built_in)
 
 
 def error_message(error: ColumnElement[str]) -> ColumnElement[str]:

@@ -16,6 +16,7 @@ from uuid import UUID
 
 import pytest
 
+from runlane.cli.client import as_object
 from runlane.cli.packages import PACKAGES
 from runlane.maintenance.migrate import head
 from tests.e2e.installation_client import LIMIT_S, build_release
@@ -161,7 +162,8 @@ class OpenWork:
 
 async def assert_version(version: Version, number: str, revision: str) -> None:
     assert await version.pool.fetchval("SELECT version_num FROM alembic_version") == revision
-    assert (await asyncio.to_thread(version.api.get, "/v1/openapi.json"))["info"]["version"] == number
+    document = await asyncio.to_thread(version.api.get, "/v1/openapi.json")
+    assert as_object(document["info"])["version"] == number
     await version.wait_for("SELECT bool_and(split_part(version, '+', 1) = $1) FROM workers", number)
 
 

@@ -211,6 +211,11 @@ class WorkExecutor:
         """
         return [name for name, processes in self._processes.items() if processes.is_available]
 
+    @property
+    def start_error(self) -> str | None:
+        """The reason why handler processes are unable to start, while they are."""
+        return next((each.start_error for each in self._processes.values() if not each.is_available), None)
+
     def add_queues(self, queues: Iterable[str]) -> None:
         """Also serve queues that other versions of the tasks use, unless the worker is limited to some."""
         if not self._config.queues and (new := set(queues).difference(self._queues)):

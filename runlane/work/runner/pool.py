@@ -23,14 +23,15 @@ _RESTART_DELAYS: Final = (timedelta(milliseconds=100), timedelta(seconds=5))
 class ProcessPool:
     """A pool of reusable processes that run work item handlers. The caller limits how many are in use.
 
-    `is_available` is False while processes fail to start. `on_available` is called when one starts
-    successfully again.
+    `is_available` is False while processes fail to start, and `start_error` then says why. `on_available` is
+    called when one starts successfully again.
     """
 
     def __init__(
         self, program: Program, limits: ProcessLimits, on_available: Callable[[], None], lock_fd: int | None
     ) -> None:
         self.is_available = True
+        self.start_error = ""
         self._program = program
         self._limits = limits
         self._on_available = on_available
@@ -79,6 +80,7 @@ class ProcessPool:
             child = await HandlerProcess.start(self._program, self._limits, self._lock_fd)
         except Unavailable as error:
             log.warning("work_child_not_started", reason=error.detail)
+            self.start_error = error.detail
             return None
         self._members.add(child)
         return child

@@ -1,5 +1,8 @@
 """Work that does not get done is named with its last error, to its own workspace. Waiting is no problem."""
 
+import asyncio
+from datetime import timedelta
+from pathlib import Path
 from uuid import UUID
 
 import pytest
@@ -11,6 +14,7 @@ from api.health.workspace_problems import find_workspace_problems
 from lanes.tasks.triggers import start_triggered
 from runlane.db.connection import Pool
 from runlane.inventory.sources.model import SourceKind
+from runlane.processes.queue_worker import run_queue_worker
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool
 from runlane.registry.runs.advance import AdvanceRequest, advance_run
 from runlane.settings import Settings
@@ -23,6 +27,7 @@ from tests.support.guards import supposing
 from tests.support.health import run_check
 from tests.support.registry.triggers import save
 from tests.support.scanner.scan_host import enroll
+from tests.support.waiting import until
 from tests.support.work.work_queue_harness import KIND, QueueHarness, item
 
 pytestmark = pytest.mark.integration
@@ -92,6 +97,26 @@ async def test_schedule_whose_run_failed_is_named_until_it_is_paused(
 
     await post(caller, f"{schedule}/pause")
     assert not await describe(pool)
+
+
+@pytest.mark.parametrize(
+    ("status", "reason", "cause"),
+    [("skipped", "out_of_scope", "is excluded"), ("completed", "unresolved", "does not resolve")],
+)
+async def test_schedule_that_scans_nothing_is_named_until_one_host_is_scanned(
+    pool: Pool, caller: Caller, schedule: str, status: str, reason: str, cause: str
+) -> None:
+    await post(caller, f"{schedule}/run")
+    run_id = await insert_pending_run(pool, caller.workspace_id, jobs=2)
+    async with supposing(pool, "UPDATE job_histories SET status = 'completed', closed_at = now()") as conn:
+        await conn.execute("UPDATE schedule_firings SET run_id = $1", run_id)
+        await conn.execute("UPDATE jobs SET status = $1, reason = $2, completed_at = now()", status, reason)
+        (problem,) = await find_workspace_problems(conn)
+        assert f"scanned nothing, because its target {cause}" in problem.detail
+
+        job_id = await conn.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
+        await conn.execute("UPDATE jobs SET status = 'completed', reason = NULL WHERE id = $1", job_id)
+        assert not await find_workspace_problems(conn)
 
 
 async def test_overlap_is_a_problem_only_behind_a_run_that_gets_nowhere(
@@ -209,6 +234,40 @@ async def test_backlog_is_a_problem_only_while_nothing_ends(queue: QueueHarness)
 
     await queue.complete(hanging)
     assert not await describe(queue.pool)
+
+
+async def test_queue_that_no_worker_serves_is_named(queue: QueueHarness, settings: Settings) -> None:
+    await queue.add(item(kind="mail", queue="emails"))
+    await queue.pool.execute(AGE_ITEMS)
+    assert "takes the due items of mail" in (await run_check(settings, "work queue")).detail
+
+    await queue.pool.execute(ADD_WORKER, "mail", "w1")
+    await queue.pool.execute("UPDATE work_kinds SET lanes = '{general}'")
+    assert "serves the queue emails" in (await run_check(settings, "work queue")).detail
+
+
+async def test_worker_that_can_no_longer_import_its_tasks_is_named(
+    queue: QueueHarness, settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.work.applications.HEARTBEAT_INTERVAL", timedelta(milliseconds=100))
+    (tmp_path / "shop.py").write_text("import vendor, runlane_sdk\n@runlane_sdk.task\ndef mail(n: int): ...")
+    (tmp_path / "vendor.py").touch()
+    loaded = settings.model_copy(
+        update={"work_apps": "shop", "work_app_dir": tmp_path, "state_dir": tmp_path}
+    )
+    stop = asyncio.Event()
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(run_queue_worker(loaded, stop))
+        await until(lambda: queue.pool.fetch("SELECT FROM work_kinds"))
+        (tmp_path / "vendor.py").unlink()
+        await queue.add(item(1, kind="shop.mail"))
+        await until(lambda: queue.pool.fetch("SELECT FROM parked_units"))
+        assert "No module named 'vendor'" in (await run_check(settings, "background work")).detail
+
+        (tmp_path / "vendor.py").touch()
+        await until(lambda: queue.pool.fetchval("SELECT count(*) = 0 FROM parked_units"))
+        stop.set()
 
 
 async def test_item_that_every_worker_refuses_is_named(queue: QueueHarness) -> None:

@@ -150,10 +150,10 @@ class RealEstate:
             await self.harness.relay()
             failures = "SELECT array_agg(job_id) FROM job_attempts WHERE merge_failures > 0"
             assert await self.harness.value(failures) is None
-            return await self.harness.value(count_open) < before
+            return await self.harness.pool.fetchval(count_open) < before
 
         await self.harness.pool.execute("UPDATE commands SET due_at = clock_timestamp()")
-        while before := await self.harness.value(count_open):
+        while before := await self.harness.pool.fetchval(count_open):
             await until(partial(are_fewer_open, before), limit_s=240, poll_s=0.2)
 
     def restart(self, key: object, servers: Sequence[Server], address: str) -> None:
