@@ -125,7 +125,8 @@ SELECT s.workspace_id, 'schedule/' || s.id, s.name, coalesce(
    LIMIT 1),
   (SELECT coalesce({_run_error_sql("h")}, {_NOTHING_SCANNED}) FROM (
      SELECT h.* {_SCHEDULED_RUNS} AND h.closed_at IS NOT NULL ORDER BY f.due_at DESC LIMIT 1) h)),
-  (SELECT h.closed_at {_SCHEDULED_RUNS} AND h.status = 'completed' ORDER BY f.due_at DESC LIMIT 1)
+  (SELECT h.closed_at {_SCHEDULED_RUNS} AND h.status = 'completed' AND {_NOTHING_SCANNED} IS NULL
+   ORDER BY f.due_at DESC LIMIT 1)
 FROM schedules s,
   LATERAL (SELECT * FROM schedule_firings WHERE schedule_id = s.id ORDER BY due_at DESC LIMIT 1) latest
 WHERE s.deleted_at IS NULL AND s.paused_at IS NULL

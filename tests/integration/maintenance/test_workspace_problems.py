@@ -113,6 +113,7 @@ async def test_schedule_that_scans_nothing_is_named_until_one_host_is_scanned(
         await conn.execute("UPDATE jobs SET status = $1, reason = $2, completed_at = now()", status, reason)
         (problem,) = await find_workspace_problems(conn)
         assert f"scanned nothing, because its target {cause}" in problem.detail
+        assert "Last success" not in problem.detail
 
         job_id = await conn.fetchval("SELECT id FROM jobs WHERE run_id = $1", run_id)
         await conn.execute("UPDATE jobs SET status = 'completed', reason = NULL WHERE id = $1", job_id)
