@@ -16,6 +16,7 @@ from api.health.model import WorkspaceProblem
 from runlane.core.json_values import clean_text
 from runlane.core.redaction.scrub import scrub_text
 from runlane.core.schedule_spec import FiringOutcome
+from runlane.db import query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
@@ -56,7 +57,7 @@ class _Work:
     permission: Permission
     statement: str
     find_ids: Callable[[Connection], Awaitable[list[UUID]]] | None = None
-    """Supplies the statement's `$1`, where SQL cannot select the work."""
+    """Supplies the statement's `$ids`, where SQL cannot select the work."""
 
 
 def _run_error_sql(run: str) -> str:
@@ -275,7 +276,7 @@ SELECT t.workspace_id, 'work_item/' || t.item_id, t.kind, 'Its item ' || t.item_
   WHEN t.run_after > statement_timestamp() THEN concat(' waits for its next attempt. ', d.last_error)
   END, {_LAST_DONE}
 FROM workspaces s,
-  {lookup_sql("work_items", "workspace_id = s.id AND id = ANY ($1::uuid[])", "*, id AS item_id")} t,
+  {lookup_sql("work_items", "workspace_id = s.id AND id = ANY ($ids::uuid[])", "*, id AS item_id")} t,
   {lookup_sql("work_item_details", "workspace_id = s.id AND item_id = t.id")} d
 WHERE t.created_at < {_STALLED_SINCE}
 """
@@ -379,13 +380,14 @@ async def find_workspace_problems(conn: Connection) -> list[WorkspaceProblem]:
     """Return the problems of all workspaces, except those of scan workers. Needs the system role."""
     problems = []
     for work in _WORK:
-        arguments = [await work.find_ids(conn)] if work.find_ids else []
-        rows = await conn.fetch(
+        params = {"ids": await work.find_ids(conn)} if work.find_ids else {}
+        rows = await query.fetch_records(
+            conn,
             f"""SELECT p.*, w.name AS workspace
             FROM ({work.statement} {AS_LOOKUP}) AS p (workspace_id, subject, name, error, succeeded_at)
             JOIN workspaces w ON w.id = p.workspace_id AND w.deleted_at IS NULL
             WHERE p.error IS NOT NULL ORDER BY w.name, p.name""",
-            *arguments,
+            **params,
         )
         for row in rows:
             error = clean_text(scrub_text(row["error"]).partition("\n")[0], MAX_ERROR_LENGTH).rstrip(". ")
