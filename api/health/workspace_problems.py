@@ -314,6 +314,11 @@ FROM dead_letters WHERE status = 'open' AND created_at > {_FORGOTTEN_BEFORE}
 ORDER BY workspace_id, lane, created_at DESC
 """
 
+_EXPIRED_KEYS: Final = f"""
+SELECT workspace_id, 'api_key/' || id, name, format('A caller still uses the expired key %s', id), NULL
+FROM api_keys WHERE revoked_at IS NULL AND last_used_at > expires_at AND last_used_at > {_FORGOTTEN_BEFORE}
+"""
+
 _WORK: Final = (
     _Work(
         "The schedule {} completes no runs",
@@ -372,6 +377,12 @@ _WORK: Final = (
         "Repair the cause, and redrive its dead letters.",
         Permission.EVENTS_READ,
         _DEAD_LETTERS,
+    ),
+    _Work(
+        "Requests with the API key {} are refused",
+        "Give the caller a new key.",
+        Permission.WORKSPACE_ADMIN,
+        _EXPIRED_KEYS,
     ),
 )
 

@@ -43,6 +43,7 @@ _PREFIX_LENGTH: Final = 12
 _ALPHABET: Final = "abcdefghijkmnpqrstuvwxyz23456789"
 _KEY_FORMAT: Final = re.compile(rf"rl_([{_ALPHABET}]{{{_PREFIX_LENGTH}}})_([A-Za-z0-9_-]{{43}})\Z")
 MIN_PEPPER_LENGTH: Final = 32
+_INVALID_KEY: Final = "The API key is invalid, expired or revoked."
 
 
 class Permission(StrEnum):
@@ -302,6 +303,8 @@ async def create_key(conn: Connection, key: NewKey, pepper: bytes, actor: Actor 
 async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Principal:
     """Authenticate a key, and update its `last_used_at` at most once a minute.
 
+    The use of an expired key is recorded too, so that a health check can tell its workspace.
+
     Raises:
         Unauthenticated: `key.invalid`, without revealing the reason.
     """
@@ -309,17 +312,17 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
     row = match and await conn.fetchrow(
         """
         SELECT k.id, k.workspace_id, k.network_id, k.name, k.permissions, k.digest, k.issuers,
+               k.expires_at <= clock_timestamp() AS is_expired,
                k.last_used_at IS NULL OR k.last_used_at < clock_timestamp() - interval '1 minute' AS is_stale
         FROM api_keys k LEFT JOIN workspaces w ON w.id = k.workspace_id
         WHERE k.prefix = $1 AND k.revoked_at IS NULL AND w.deleted_at IS NULL
-          AND (k.expires_at IS NULL OR k.expires_at > clock_timestamp())
         """,
         match[1],
     )
     # Compare even if no row was found, so that timing does not reveal which prefixes exist.
     stored: bytes = row["digest"] if row else bytes(32)
     if not hmac.compare_digest(hash_secret(presented, pepper), stored) or not row:
-        raise Unauthenticated("The API key is invalid, expired or revoked.", code="key.invalid")
+        raise Unauthenticated(_INVALID_KEY, code="key.invalid")
     if row["is_stale"]:
         # Authentication has no share of the connection pool yet, so it must never wait for a lock.
         unlocked = (
@@ -329,6 +332,8 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
             update(api_keys).where(api_keys.c.id.in_(unlocked)).values(last_used_at=query.clock_timestamp())
         )
         await query.execute(conn, record_use)
+    if row["is_expired"]:
+        raise Unauthenticated(_INVALID_KEY, code="key.invalid")
     return Principal(
         row["id"],
         row["workspace_id"],

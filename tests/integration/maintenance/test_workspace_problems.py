@@ -19,6 +19,7 @@ from runlane.registry.lifecycle.pending_reason import describe_disabled_tool
 from runlane.registry.runs.advance import AdvanceRequest, advance_run
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
+from runlane.workspaces import api_keys
 from runlane_sdk import Payload, WorkKind
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import signed_in, text_of
@@ -416,3 +417,30 @@ async def test_offline_worker_of_a_tenant_is_reported_only_to_that_tenant(
     assert "is offline" in notification["title"]
     assert not event["data"].get("description")
     assert not list_failures([*monitor.results, await run_check(settings, "scan workers")])
+
+
+async def test_expired_key_is_named_from_its_next_use_until_it_is_revoked(
+    pool: Pool, caller: Caller, settings: Settings
+) -> None:
+    new = api_keys.NewKey(workspace_id=caller.workspace_id, name="shop", permissions=["runs:read"])
+    async with pool.acquire() as conn, conn.transaction():
+        key = await api_keys.create_key(conn, new, settings.key_pepper.get_secret_value().encode())
+
+    async def call_with(secret: str) -> int:
+        return (await caller.http.get("/v1/runs", headers={"Authorization": f"Bearer {secret}"})).status_code
+
+    assert await call_with(key.plaintext) == 200
+    await pool.execute(
+        """UPDATE api_keys SET created_at = now() - interval '3 h', last_used_at = now() - interval '2 h',
+           expires_at = now() - interval '1 h' WHERE name = 'shop'"""
+    )
+    assert await call_with(key.plaintext[:-8] + "x" * 8) == 401
+    assert not await describe(pool), "neither expiry alone nor a guessed secret is a problem"
+
+    assert await call_with(key.plaintext) == 401
+    assert (await describe(pool)).startswith("Requests with the API key shop are refused")
+
+    async with pool.acquire() as conn, conn.transaction():
+        await api_keys.revoke_key(conn, key.key_id)
+    assert await call_with(key.plaintext) == 401
+    assert not await describe(pool)
