@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from temporalio.api.failure.v1 import Failure
-from temporalio.converter import DataConverter, DefaultFailureConverter, PayloadConverter
+from temporalio.converter import DefaultFailureConverter, PayloadConverter
 from temporalio.exceptions import ApplicationError
 
 from runlane.core.errors import RunlaneError, Unavailable
@@ -61,6 +61,3 @@ class SafeFailureConverter(DefaultFailureConverter):
             return super().from_failure(failure, payload_converter)
         except DECODE_ERRORS:
             return ApplicationError("The activity failure could not be decoded.", type="unreadable")
-
-
-DATA_CONVERTER = DataConverter(failure_converter_class=SafeFailureConverter)

@@ -204,7 +204,7 @@ class RunActivities:
         if call.started_at:
             async with self._transaction() as conn:
                 owner = run_service.RunOwner(request.owner, call.started_at)
-                batches = _to_batches_view((await run_service.adopt_run(conn, run_id, owner)).orphans)
+                batches = _to_batches_view(await run_service.adopt_run(conn, run_id, owner))
         is_nudged = call.is_nudged and not call.started_at
         async with self._transaction() as conn:
             run = await advance.advance_run(conn, request, is_nudged=is_nudged)

@@ -48,16 +48,12 @@ MAX_POLL_FACTOR: Final = 8
 """Polling finds the events that follow others without a notification. It slows down while none arrive."""
 
 LINGER_PER_EVENT: Final = timedelta(milliseconds=15)
-MAX_LINGER: Final = timedelta(milliseconds=150)
-"""Delay after a batch that is not full, per event and in total.
+MAX_INTERVAL: Final = timedelta(milliseconds=350)
+"""The delay after a batch that is not full, per event, and the most that it puts between two batches' starts.
 
 Each batch costs every lane a transaction, so a busy system should publish few large batches, while a quiet
 one publishes immediately.
 """
-
-BUSY_EVENTS: Final = 500
-BUSY_INTERVAL: Final = timedelta(milliseconds=350)
-"""The time between the starts of two batches, if the first has at least `BUSY_EVENTS` but is not full."""
 
 READY_EVENTS: Final = 2_000
 """The pause between two batches ends early when this many new events are waiting."""
@@ -392,9 +388,8 @@ class OutboxRelay:
         return has_more
 
     def _linger(self, published: int, publish_s: float) -> timedelta:
-        if published >= BUSY_EVENTS:
-            return max(BUSY_INTERVAL - timedelta(seconds=publish_s), timedelta(0))
-        return min(published * LINGER_PER_EVENT, MAX_LINGER)
+        time_left = max(MAX_INTERVAL - timedelta(seconds=publish_s), timedelta(0))
+        return min(published * LINGER_PER_EVENT, time_left)
 
     async def _wait_for_events(self, stop: asyncio.Event, linger: timedelta) -> None:
         await pause(linger, self._batch_ready, stop)

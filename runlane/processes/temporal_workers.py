@@ -19,8 +19,8 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 from temporalio.worker import PollerBehaviorAutoscaling, UnsandboxedWorkflowRunner, Worker
 
+from activities.conversion import DATA_CONVERTER
 from activities.deliveries import DeliveryActivities, SenderResources
-from activities.failures import DATA_CONVERTER
 from activities.results import ResultActivities
 from activities.retries import ParkingInterceptor
 from activities.runs import RunActivities

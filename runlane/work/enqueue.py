@@ -166,9 +166,10 @@ def _sort_topologically(items: Sequence[NewItem], first_index: Sequence[int]) ->
 
 # Ascending UUIDv7s that share one timestamp. The random range makes the top two bits 10, the UUID variant.
 # Calling uuidv7() per row is slower, because a server without OpenSSL opens the random device on each call.
+# The subquery hides the count, so that PostgreSQL keeps one plan.
 _GENERATE_IDS: Final = f"""
 SELECT ((SELECT left(uuidv7()::text, 19)) || to_hex(random({-(2**63)}, {-(2**62) - 1})))::uuid AS id
-FROM generate_series(1, $1) ORDER BY id
+FROM generate_series(1, (SELECT $1::int)) ORDER BY id
 """
 
 _FIND_BY_KEY: Final = """

@@ -5,7 +5,7 @@ import json
 import pytest
 from temporalio.api.common.v1 import Payload
 
-from activities.failures import DATA_CONVERTER
+from activities.conversion import DATA_CONVERTER
 from tests.replay.payload_types import BASELINE, build_sample, find_payload_types, required_fields
 
 PAYLOAD_TYPES = find_payload_types()

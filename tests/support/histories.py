@@ -6,6 +6,7 @@ from typing import Final
 from temporalio.client import WorkflowHistory
 from temporalio.worker import Interceptor, Replayer
 
+from activities.conversion import DATA_CONVERTER
 from tests.replay.record import FOLDER
 from tests.replay.sandbox import SANDBOX
 from workflows.registration import WORKFLOWS
@@ -33,6 +34,10 @@ async def replay(
     Debug mode disables the SDK's two-second deadlock detector, which a busy machine can trigger.
     """
     replayer = Replayer(
-        workflows=workflows, workflow_runner=SANDBOX, interceptors=interceptors, debug_mode=True
+        workflows=workflows,
+        workflow_runner=SANDBOX,
+        interceptors=interceptors,
+        data_converter=DATA_CONVERTER,
+        debug_mode=True,
     )
     await replayer.replay_workflow(parse_history(text))

@@ -2,7 +2,7 @@
 """Database operations for a scan run's Temporal workflow, such as loading the run's state and ending it."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import datetime
 from textwrap import shorten
 from typing import Final
@@ -41,7 +41,7 @@ from runlane.registry.lifecycle.states import (
 )
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import shards
-from runlane.registry.runs.lookups import is_step, load_steps
+from runlane.registry.runs.lookups import load_steps
 from runlane.registry.runs.optional_steps import remove_unavailable_steps
 from runlane_sdk.step_graph import Condition, Step, decide_step_end
 
@@ -50,16 +50,14 @@ MAX_FAILURE_CHARS: Final = 1_000
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """The database state of a scan run that its workflow needs: the status, steps and batches."""
+    """The database state of a scan run that its workflow needs after a nudge."""
 
     run_id: UUID
     workspace_id: UUID
-    status: RunStatus
     is_closed: bool
-    steps: list[Step] = field(default_factory=list)
-    orphans: list[UUID] = field(default_factory=list)
+    orphans: list[UUID]
     """Batches whose outcomes should be recorded now, without waiting for their activities."""
-    slow: list[UUID] = field(default_factory=list)
+    slow: list[UUID]
     """Running batches whose submitted results have waited long enough to be merged early."""
 
 
@@ -84,14 +82,35 @@ class _RunRow:
 
 
 _RUN_COLUMNS: Final = query.columns(job_histories, _RunRow)
-_SELECT_RUN: Final = select(*_RUN_COLUMNS).where(job_histories.c.id == bindparam("run_id"))
+_IS_RUN: Final = job_histories.c.id == bindparam("run_id")
+_SELECT_RUN: Final = select(*_RUN_COLUMNS).where(_IS_RUN)
+_START_RUN: Final = (
+    update(job_histories)
+    .where(_IS_RUN, status_allows(job_histories, RunVerb.START))
+    .values(status=RunStatus.RUNNING, started_at=query.clock_timestamp(), nudged_at=None)
+    .returning(*_RUN_COLUMNS)
+)
+_HAS_LIVE_JOBS: Final = select(jobs.c.id).filter_by(run_id=bindparam("run_id"), completed_at=None).exists()
+_CLOSE_RUN: Final = (
+    update(job_histories)
+    .where(_IS_RUN, status_allows(job_histories, RunVerb.COMPLETE), ~_HAS_LIVE_JOBS)
+    .values(status=bindparam("ending"), owed_undos=bindparam("undos"))
+    .values(closed_at=query.clock_timestamp(), blocked_reason=None)
+    .returning(*_RUN_COLUMNS, RUN_DURATION)
+)
+
+_CLOSE_STEP: Final = """
+UPDATE run_steps
+SET status = $status, closed_at = clock_timestamp(), jobs_total = $jobs_total, jobs_failed = $jobs_failed
+WHERE run_id = $run_id AND step_id = $step_id
+"""
 
 _ADOPT = """
 WITH held AS (SELECT id FROM job_histories WHERE id = $1 FOR NO KEY UPDATE)
 UPDATE job_histories SET owner = $2, owner_started_at = $3
 FROM held
 WHERE job_histories.id = held.id AND (owner_started_at IS NULL OR owner_started_at <= $3)
-RETURNING true
+RETURNING workspace_id, kind
 """
 
 _CLEAR_NUDGE = f"""
@@ -140,21 +159,24 @@ FOR SHARE OF h FOR NO KEY UPDATE OF s
 """
 
 
-async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState:
-    """Put a Temporal workflow execution in control of a scan run, and return the run's state.
+async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> list[UUID]:
+    """Put a Temporal workflow execution in control of a run.
 
     Afterwards, only `owner` can send the run's jobs to workers. A new run is also marked as running. This
     call is safe to repeat until `owner` sends its first job.
 
-    If the run had another owner, its unclaimed jobs are queued again. The result's `orphans` field lists the
-    previous owner's batches that are still running.
+    If the run had another owner, its unclaimed jobs are queued again.
+
+    Returns:
+        The previous owner's batches that are still running.
 
     Raises:
         NotFound: `run.not_found`.
         Conflict: `run.superseded` if a newer execution owns the run.
     """
     await locks.lock(conn, locks.run_dispatch(run_id))
-    if await conn.fetchval(_ADOPT, run_id, owner.workflow_run_id, owner.started_at) is None:
+    run = await conn.fetchrow(_ADOPT, run_id, owner.workflow_run_id, owner.started_at)
+    if run is None:
         await _get_run(conn, run_id)
         raise Conflict(
             f"Run '{run_id}' is now controlled by a newer Temporal workflow execution, so this execution "
@@ -162,11 +184,10 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
             code="run.superseded",
         )
     if await mark_running(conn, run_id):  # Imports and re-merges scan nothing and are already running.
-        run = await _get_run(conn, run_id)
-        await remove_unavailable_steps(conn, run.workspace_id, run_id)
-        if run.kind != names.TASKS_KIND:
-            await run_events.queue_scan_events(conn, run.workspace_id, run_id, is_start=True)
-        return await _read_state(conn, run_id, orphans=[], slow=[])
+        await remove_unavailable_steps(conn, run["workspace_id"], run_id)
+        if run["kind"] != names.TASKS_KIND:
+            await run_events.queue_scan_events(conn, run["workspace_id"], run_id, is_start=True)
+        return []
     await clear_nudge(conn, run_id, names.run_workflow_id(run_id))
     is_live = _is_live_job(run_id)
     unclaimed = (is_live, status_in(jobs, JobStatus.PENDING), jobs.c.dispatch_id.is_not(None))
@@ -176,7 +197,7 @@ async def adopt_run(conn: Connection, run_id: UUID, owner: RunOwner) -> RunState
     await shards.close_shards(conn, run_id)
     dispatched = (is_live, status_in(jobs, JobStatus.IN_PROGRESS), jobs.c.dispatch_id.is_not(None))
     orphans = select(jobs.c.dispatch_id).distinct().where(*dispatched)
-    return await _read_state(conn, run_id, await query.fetch_values(conn, orphans), slow=[])
+    return await query.fetch_values(conn, orphans)
 
 
 async def mark_running(conn: Connection, run_id: UUID) -> bool:
@@ -184,12 +205,7 @@ async def mark_running(conn: Connection, run_id: UUID) -> bool:
 
     Returns False, and changes nothing, if the run's status is not accepted.
     """
-    statement = (
-        update(job_histories)
-        .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.START))
-        .values(status=RunStatus.RUNNING, started_at=query.clock_timestamp(), nudged_at=None)
-    )
-    if run := await query.fetch_optional(conn, statement.returning(*_RUN_COLUMNS), _RunRow):
+    if run := await query.fetch_optional(conn, _START_RUN, _RunRow, run_id=run_id):
         await outbox.insert(conn, [_run_event(EVENT_CATALOG.workflow.run.started, run)], notify=False)
         await run_events.emit_project_run_event(conn, run_id, RunVerb.START)
     return run is not None
@@ -204,7 +220,9 @@ async def resync_run(conn: Connection, run_id: UUID, workflow_id: str) -> RunSta
     lost its worker or has no unfinished jobs left.
     """
     await clear_nudge(conn, run_id, workflow_id)
-    return await _read_state(conn, run_id, *await find_late_batches(conn, run_id, workflow_id))
+    orphans, slow = await find_late_batches(conn, run_id, workflow_id)
+    run = await _get_run(conn, run_id)
+    return RunState(run_id, run.workspace_id, run.status in RUNS.terminal, orphans, slow)
 
 
 async def clear_nudge(conn: Connection, run_id: UUID, workflow_id: str) -> None:
@@ -247,8 +265,7 @@ async def close_step(conn: Connection, run_id: UUID, step_id: str) -> StepStatus
         return step.status
     status = STEPS.advance(step.status, verb)
     totals = {"jobs_total": counts.total, "jobs_failed": counts.failed}
-    close = update(run_steps).values(status=status, closed_at=query.clock_timestamp(), **totals)
-    await query.execute(conn, close.where(is_step(run_id, step_id)))
+    await query.execute(conn, _CLOSE_STEP, run_id=run_id, step_id=step_id, status=status, **totals)
     leaves = EVENT_CATALOG.workflow.step
     endings = {
         StepStatus.COMPLETED: leaves.completed,
@@ -305,14 +322,8 @@ async def close_run(
     conn: Connection, run_id: UUID, verb: RunVerb, owed_undos: Sequence[str] = ()
 ) -> RunStatus:
     """End a run if it has no unfinished jobs, and return its current status. Idempotent."""
-    has_live_jobs = select(jobs.c.id).where(_is_live_job(run_id)).exists()
-    statement = (
-        update(job_histories)
-        .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.COMPLETE), ~has_live_jobs)
-        .values(status=RUNS.target_status(verb), closed_at=query.clock_timestamp(), blocked_reason=None)
-        .values(owed_undos=list(owed_undos))
-    )
-    rows = await query.fetch_records(conn, statement.returning(*_RUN_COLUMNS, RUN_DURATION))
+    ending = RUNS.target_status(verb)
+    rows = await query.fetch_records(conn, _CLOSE_RUN, run_id=run_id, ending=ending, undos=list(owed_undos))
     if not rows:
         return (await _get_run(conn, run_id)).status
     run = query.to_row(rows[0], _RunRow)
@@ -350,13 +361,6 @@ def _is_live_job(run_id: UUID) -> query.Condition:
 
 async def _get_run(conn: Connection, run_id: UUID) -> _RunRow:
     return require_found(await query.fetch_optional(conn, _SELECT_RUN, _RunRow, run_id=run_id), "run", run_id)
-
-
-async def _read_state(conn: Connection, run_id: UUID, orphans: list[UUID], slow: list[UUID]) -> RunState:
-    run = await _get_run(conn, run_id)
-    steps = await load_steps(conn, run_id)
-    is_closed = run.status in RUNS.terminal
-    return RunState(run_id, run.workspace_id, run.status, is_closed, steps, orphans, slow)
 
 
 def _run_event(leaf: Leaf[RunPayload], run: _RunRow) -> Envelope:

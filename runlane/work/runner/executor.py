@@ -93,6 +93,8 @@ MAX_CLAIM_RETRY_DELAY: Final = timedelta(seconds=5)
 MIN_CHECK_INTERVAL: Final = timedelta(milliseconds=50)  # Coalesces bursts of notifications.
 FIRST_CHECK_INTERVAL: Final = timedelta(milliseconds=5)
 """The interval after a claim, because an item often has a successor. Each empty check doubles it."""
+RESERVED_CHECK_INTERVAL: Final = timedelta(milliseconds=500)
+"""Replaces `MIN_CHECK_INTERVAL` for the reserved slots. Their items also start in any other free slot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,16 +271,18 @@ class WorkExecutor:
             )
 
     async def _run_claim_loop(self, claim_lane: str, name: str, wakeup: asyncio.Event) -> None:
-        has_backlog = False  # Saves the query for the due time while claims keep finding items.
-        intervals = Backoff(FIRST_CHECK_INTERVAL, MIN_CHECK_INTERVAL, jitter=(1, 1))
+        has_backlog = False  # Saves the query for the due time while claims keep filling the worker.
+        longest = RESERVED_CHECK_INTERVAL if claim_lane == ClaimLane.EXTRACTION else MIN_CHECK_INTERVAL
+        intervals = Backoff(FIRST_CHECK_INTERVAL, longest, jitter=(1, 1))
         while True:
             wakeup.clear()
-            if not self.capacity(claim_lane):
+            if not (capacity := self.capacity(claim_lane)):
                 await pause(CHECK_INTERVAL, wakeup)
             else:
                 delay = timedelta(0) if has_backlog else await self._time_until_due(claim_lane)
-                has_backlog = delay <= timedelta(0) and await self.claim(claim_lane) > 0
-                if has_backlog:
+                claimed = await self.claim(claim_lane) if delay <= timedelta(0) else 0
+                has_backlog = claimed >= capacity
+                if claimed:
                     intervals.reset()
                 else:
                     interval = intervals.next()

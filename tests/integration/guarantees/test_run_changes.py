@@ -127,7 +127,7 @@ async def test_new_owner_takes_over_running_batches(pool: Pool, batch: SingleBat
     successor = service.RunOwner("successor", OWNER.started_at + timedelta(seconds=1))
 
     async with pool.acquire() as conn, unchanged(conn, "jobs"):
-        assert (await service.adopt_run(conn, batch.run_id, successor)).orphans == [batch.dispatch_id]
+        assert await service.adopt_run(conn, batch.run_id, successor) == [batch.dispatch_id]
 
 
 async def test_batch_of_a_lost_worker_is_recovered(pool: Pool, batch: SingleBatch) -> None:

@@ -49,8 +49,9 @@ async def published(pool: Pool, redis: Redis, count: int) -> None:
 async def test_busy_relay_collects_events_until_enough_are_waiting(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay_module, "BUSY_INTERVAL", timedelta(hours=1))
-    monkeypatch.setattr(relay_module, "BUSY_EVENTS", 5)
+    usual_interval = relay_module.MAX_INTERVAL
+    for name in ("LINGER_PER_EVENT", "MAX_INTERVAL"):
+        monkeypatch.setattr(relay_module, name, timedelta(hours=1))
     monkeypatch.setattr(relay_module, "READY_EVENTS", 30)
     await produce(pool, [created(workspace_id) for _ in range(5)])
 
@@ -58,7 +59,7 @@ async def test_busy_relay_collects_events_until_enough_are_waiting(
         await published(pool, redis, 5)
         await pool.execute(f"NOTIFY {names.OUTBOX_CHANNEL}, 'not a number'")
         await produce(pool, [created(workspace_id) for _ in range(10)])
-        await asyncio.sleep(2 * relay_module.MAX_LINGER.total_seconds())
+        await asyncio.sleep(usual_interval.total_seconds())
         assert len(await sequences(redis)) == 5
 
         await produce(pool, [created(workspace_id) for _ in range(20)])
@@ -68,7 +69,7 @@ async def test_busy_relay_collects_events_until_enough_are_waiting(
 async def test_backlog_of_large_events_is_published_without_pauses(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("LINGER_PER_EVENT", "MAX_LINGER"):
+    for name in ("LINGER_PER_EVENT", "MAX_INTERVAL"):
         monkeypatch.setattr(relay_module, name, timedelta(hours=1))
     data: dict[str, object] = {"text": "x" * 200_000}
     count = outbox.MAX_READ_LENGTH // 200_000 + 5

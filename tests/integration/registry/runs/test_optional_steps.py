@@ -6,11 +6,13 @@ from uuid import UUID
 import pytest
 
 from runlane.clients.storage import Storage
+from runlane.core.names import run_workflow_id
 from runlane.db.connection import Pool
 from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.finalization import BatchEnding
-from runlane.registry.runs.service import RunState, adopt_run, close_step
+from runlane.registry.runs.lookups import load_steps
+from runlane.registry.runs.service import RunState, adopt_run, close_step, resync_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.reports.model import Report, build_report
 from runlane.scanning.tools import Category
@@ -40,7 +42,8 @@ async def start(pool: Pool, workspace_id: UUID, steps: object) -> RunState:
     async with pool.acquire() as conn, conn.transaction():
         target_id = await insert_target(conn, workspace_id, "domain", "a.test")
         started = await start_run(conn, StartRun(workspace_id, definition, [target_id], "test"))
-        return await adopt_run(conn, started.run_id, OWNER)
+        await adopt_run(conn, started.run_id, OWNER)
+        return await resync_run(conn, started.run_id, run_workflow_id(started.run_id))
 
 
 async def read_report(pool: Pool, run: RunState) -> Report:
@@ -70,7 +73,9 @@ async def test_steps_without_a_worker_are_left_out_and_reported(
     run = await start(pool, workspace_id, CHAIN)
 
     summary = (await read_report(pool, run)).summary
-    assert {step.step_id: " ".join(step.needs) for step in run.steps} == {"names": "", **needs}
+    async with pool.acquire() as conn:
+        steps = await load_steps(conn, run.run_id)
+    assert {step.step_id: " ".join(step.needs) for step in steps} == {"names": "", **needs}
     assert summary is not None
     assert [each.name for each in summary.programs if each.status == "missing" and each.remedy] == missing
 

@@ -31,7 +31,7 @@ SECOND = RunOwner("second", NOW + timedelta(seconds=1))
 async def adopt(idle_harness: RunHarness, run_id: UUID, owner: RunOwner) -> list[UUID]:
     """Adopt a run and return its orphaned dispatches."""
     async with idle_harness.pool.acquire() as conn, conn.transaction():
-        return (await adopt_run(conn, run_id, owner)).orphans
+        return await adopt_run(conn, run_id, owner)
 
 
 def make_request(
