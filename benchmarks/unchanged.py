@@ -147,14 +147,20 @@ class Estate:
             await job()
         return (time.process_time() - started_s + max(0.0, cpu.spent_by(pids) - database_s)) / rounds
 
-    async def measure_database_ms(self, job: Callable[[], Awaitable[object]]) -> float:
-        """Return the mean CPU time that `job` takes in PostgreSQL, once its connection is open."""
-        await job()
-        pids = await self.pool.fetchval(_BACKENDS)
-        spent_s = cpu.spent_by(pids)
-        for _ in range(ROUNDS):
+    async def measure_database_ms(self, *jobs: Callable[[], Awaitable[object]]) -> list[float]:
+        """Return the mean CPU time that each job takes in PostgreSQL, once its connection is open.
+
+        The jobs take turns, because a shared machine's speed changes within seconds.
+        """
+        for job in jobs:
             await job()
-        return 1000 * (cpu.spent_by(pids) - spent_s) / ROUNDS
+        pids = await self.pool.fetchval(_BACKENDS)
+        totals_s = dict.fromkeys(jobs, 0.0)
+        for job in jobs * ROUNDS:
+            before_s = cpu.spent_by(pids)
+            await job()
+            totals_s[job] += cpu.spent_by(pids) - before_s
+        return [1000 * total_s / ROUNDS for total_s in totals_s.values()]
 
 
 async def measure(platform: Platform, pool: Pool) -> list[Bound]:
@@ -213,11 +219,11 @@ async def compare_closing(small: Estate, large: Estate) -> Bound:
 
 async def compare_pages(estate: Estate) -> list[Bound]:
     """Compare the database CPU of each page with that of counting all findings."""
-    count_ms = await estate.measure_database_ms(partial(estate.pool.fetch, _COUNT_FINDINGS))
+    count = partial(estate.pool.fetch, _COUNT_FINDINGS)
     bounds = []
     for name, client in (("operator", estate.operator), ("limited member", estate.member)):
         for path in PAGES:
-            page_ms = await estate.measure_database_ms(partial(client.open, path))
+            page_ms, count_ms = await estate.measure_database_ms(partial(client.open, path), count)
             text = f"{name}, {path}: {page_ms:.0f} ms ÷ {count_ms:.0f} ms"
             bounds.append(Bound(text, page_ms / count_ms, MAX_PAGE_RATIO, False, "×", is_timed=True))
     return bounds
