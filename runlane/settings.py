@@ -161,7 +161,12 @@ class Settings(BaseSettings):
     listen_host: str = Field("127.0.0.1", description="Address that the API and the gateway listen on.")
     gateway_port: int = Field(7243, ge=1, le=65535, description="Port that the gateway listens on.")
     api_url: HttpUrl = Field("", description="API URL that workers and the CLI connect to.")
-    api_port: int = Field(8300, ge=1, le=65535, description="Port that the API listens on.")
+    api_port: int = Field(
+        8300,
+        ge=1,
+        le=65535,
+        description="Port that the API listens on. If it is unset, `runlane up` picks one.",
+    )
     max_inline_result_bytes: int = Field(
         65_536,
         ge=0,

@@ -380,7 +380,7 @@ _WORK: Final = (
     ),
     _Work(
         "Requests with the API key {} are refused",
-        "Give the caller a new key.",
+        "Give the caller a new key. This notice ends a day later, or when the old key is revoked.",
         Permission.WORKSPACE_ADMIN,
         _EXPIRED_KEYS,
     ),

@@ -289,10 +289,13 @@ async def _open_installation(request: ScanRequest, state_dir: Path) -> AsyncIter
         note(f"Starting Runlane in {state_dir}…")
         # Imported here because it takes over a second, and a running installation does not need it.
         from runlane.cli.platform import PlatformOptions, open_platform
+        from runlane.local.embedded.selection import WHEELS_NOTICE, uses_wheels
 
         async with open_platform(
             PlatformOptions(state_dir, request.allow, guarded=True), os.environ
         ) as platform:
+            if uses_wheels(state_dir):
+                note(WHEELS_NOTICE)
             try:
                 yield platform.profile
             finally:

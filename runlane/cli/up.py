@@ -25,6 +25,7 @@ from runlane.db.connection import open_transaction
 from runlane.knowledge.feeds import service as feed_service
 from runlane.knowledge.feeds.model import FEEDS
 from runlane.local.embedded.processes import rotate_log
+from runlane.local.embedded.selection import WHEELS_NOTICE, uses_wheels
 from runlane.telemetry.logs import configure
 from runlane.workspaces.members import OPERATORS
 
@@ -93,6 +94,8 @@ async def run_up(options: PlatformOptions, *, parent: int | None, load_feeds: bo
 async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool | None) -> None:
     note(f"Starting servers and processes in {options.state_dir}…")
     async with open_platform(options, os.environ) as platform:
+        if uses_wheels(platform.stack.folder):
+            note(WHEELS_NOTICE)
         await _print_endpoints(platform)
         note(f"CVE data      {await _prepare_feeds(platform, load_feeds)}")
         command = "runlane work kinds" if platform.settings.work_apps else "runlane scan YOUR_DOMAIN"

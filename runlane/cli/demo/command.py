@@ -5,8 +5,9 @@ import os
 import shlex
 import shutil
 import sys
+from collections.abc import MutableMapping
 from contextlib import AsyncExitStack, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,7 @@ from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.cli.up import print_console_link
 from runlane.core.errors import Unavailable
 from runlane.db.connection import open_connection
+from runlane.local.embedded.binaries import PATH_VARIABLES
 from runlane.local.embedded.shutdown import down
 from runlane.local.embedded.state import StackState, prepare_folder
 from runlane.local.lab.network import DEFAULT_BASE, parse_base
@@ -31,6 +33,9 @@ from runlane.telemetry.logs import configure
 
 DEFAULT_SETTINGS: Final = {"RUNLANE_DISPATCH_MIN_BATCH_SIZE": "5"}
 """The lab has so few hosts that each job would otherwise be a batch of its own."""
+
+_MARKER_FILE: Final = "made-by-demo"
+_SERVER_PREFIXES: Final = ("RUNLANE_DATABASE_", "RUNLANE_REDIS_", "RUNLANE_S3_", "RUNLANE_TEMPORAL_")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,18 +57,25 @@ async def run_demo(options: DemoOptions) -> bool:
         CommandError: The demo was interrupted, or its state directory contains unrelated files.
     """
     configure("console", "error")  # The supervisor would warn of the worker that the demo kills.
+    ignore_own_servers(os.environ)
     succeeded = await until_interrupted(_run(options))
     if succeeded is None:
         raise CommandError("The demo was interrupted.", ExitCode.INTERRUPTED)
     return succeeded
 
 
+def ignore_own_servers(env: MutableMapping[str, str]) -> None:
+    """Remove the settings of the user's servers, so that the demo starts its own and writes only there."""
+    for name in list(env):
+        if name.startswith(_SERVER_PREFIXES) and name not in PATH_VARIABLES.values():
+            del env[name]
+
+
 async def _run(options: DemoOptions) -> bool:
     networks = parse_base(options.base).networks
     example = options.state_dir.absolute() / APPLICATION
     if not options.is_reopened:
-        await _reset_state_dir(options.state_dir)
-        StackState.load(prepare_folder(options.state_dir)).save()
+        await reset_state_dir(options.state_dir)
         install_example(example)
     elif not example.is_dir():
         raise CommandError(f"{options.state_dir} has no demo to open.", ExitCode.USAGE, hint="runlane demo")
@@ -91,7 +103,7 @@ async def _demonstrate(stack: AsyncExitStack, platform: Platform, options: DemoO
     shop = Shop(client, options.state_dir / APPLICATION)
     orders = [await shop.survive_crash(partial(platform.stack.kill, "work")), await shop.fail_and_undo()]
     jobs = sum(order.jobs for order in orders)
-    problems = [problem for order in orders for problem in order.problems]
+    problems = []
 
     _begin_section("2. A scan of the lab, which is a test network on loopback.")
     scan = None
@@ -106,6 +118,9 @@ async def _demonstrate(stack: AsyncExitStack, platform: Platform, options: DemoO
         stream.open_client(platform.settings.redis_url) as redis,
     ):
         records = await check_records(conn, redis, platform.workspace_id, jobs)
+    # A task that was repeated after its run had ended would show only now.
+    orders = [replace(order, entries=shop.read_books(order.order_id)) for order in orders]
+    problems += [problem for order in orders for problem in order.problems]
     problems += records.problems
     for problem in problems:
         note(f"  ✗ {problem}")
@@ -153,11 +168,13 @@ def _build_open_command(options: DemoOptions) -> str:
 
 
 def _get_program() -> str:
-    return "runlane" if shutil.which("runlane") else shlex.quote(os.path.relpath(sys.argv[0]))
+    on_path = shutil.which("runlane")
+    is_same = on_path and Path(on_path).resolve() == Path(sys.argv[0]).resolve()
+    return "runlane" if is_same else shlex.quote(os.path.relpath(sys.argv[0]))
 
 
-async def _reset_state_dir(folder: Path) -> None:
-    """Stop processes left by an earlier demo and delete its directory.
+async def reset_state_dir(folder: Path) -> None:
+    """Stop processes left by an earlier demo, and replace its directory with a new one.
 
     Raises:
         CommandError: The directory was not created by a demo.
@@ -165,12 +182,15 @@ async def _reset_state_dir(folder: Path) -> None:
     if await asyncio.to_thread(_is_used, folder):
         await down(folder)
         await asyncio.to_thread(shutil.rmtree, folder)
+    (prepare_folder(folder) / _MARKER_FILE).touch()
+    StackState.load(folder).save()
 
 
 def _is_used(folder: Path) -> bool:
     if not folder.exists() or not any(folder.iterdir()):
         return False
-    if not (folder / "state.json").exists():
+    is_from_first_release = folder.parts[-2:] == (".runlane", "demo") and (folder / "state.json").exists()
+    if not (folder / _MARKER_FILE).exists() and not is_from_first_release:
         raise CommandError(
             f"{folder} is not empty and is not from an earlier demo. Choose an empty --state-dir.",
             ExitCode.USAGE,

@@ -8,6 +8,7 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -41,9 +42,14 @@ class OrderResult:
     @property
     def problems(self) -> list[str]:
         status, entries = _EXPECTED[self.order_id]
-        if (self.status, sorted(self.entries)) == (status, sorted(entries)):
+        if (self.status, _group_by_step(self.entries)) == (status, _group_by_step(entries)):
             return []
         return [f"Order {self.order_id} should have {status} with: {', '.join(entries)}."]
+
+
+def _group_by_step(entries: list[str]) -> list[list[str]]:
+    """Steps have a fixed order, but the elements of one step do not."""
+    return [sorted(group) for _, group in groupby(entries, lambda entry: entry.rpartition(" ")[0])]
 
 
 def install_example(folder: Path) -> None:
@@ -75,7 +81,7 @@ class Shop:
             note(f"  Order 1001 fans out to reserve its {len(self._list_tasks(run_id))} lines.")
             note(f"    Its worker is killed in the middle of that: kill -9 {kill_worker()}")
 
-        await wait_for("the approval", lambda: self._get_step(run_id, "review")["status"] == "running")
+        await wait_for("the approval", lambda: self._get_step(run_id, "review")["status"] != "waiting")
         attempts = [get_field(each, "attempt", int) for each in self._list_tasks(run_id)]
         if max(attempts) == 1:
             raise CommandError("The kill interrupted no task, so it proves nothing.", ExitCode.RUN_FAILED)
@@ -88,6 +94,11 @@ class Shop:
         """Place an order that cannot be shipped."""
         note("  Order 1002 has a wrong postcode.")
         return await self._finish("1002", self._place("1002", {"tea": 40}, "none"))
+
+    def read_books(self, order_id: str) -> list[str]:
+        with closing(sqlite3.connect(self._books)) as books:
+            rows = books.execute("SELECT entry FROM entries WHERE order_id = ? ORDER BY rowid", [order_id])
+            return [entry for (entry,) in rows]
 
     def _has_workflow(self) -> bool:
         return any(each["name"] == WORKFLOW for each in self._client.items("/v1/definitions"))
@@ -103,9 +114,7 @@ class Shop:
         self._client.post(f"{path}/steps/payment/send", {"value": {"charge_id": f"ch_{order_id}"}})
         await wait_for(f"order {order_id}", lambda: self._client.get(path)["closed_at"])
         run = self._client.get(path)
-        with closing(sqlite3.connect(self._books)) as books:
-            rows = books.execute("SELECT entry FROM entries WHERE order_id = ? ORDER BY rowid", [order_id])
-            entries = [entry for (entry,) in rows]
+        entries = self.read_books(order_id)
         for cause in list_causes(run):
             note(f"    {cause}")
         note(f"    The run {run['status']}. The books say: {', '.join(entries)}.")

@@ -15,6 +15,7 @@ from api.health.model import (
     evaluate,
 )
 from runlane.core.errors import Invalid, Refused, Unavailable
+from runlane.local.embedded.binaries import Distributor
 from runlane.local.embedded.errors import ServerNotFound, StackError
 from runlane.local.embedded.selection import predict_binary
 from runlane.local.embedded.urls import EXTERNAL_VARIABLES
@@ -112,4 +113,7 @@ def _check_embedded_server(server: str, settings: Settings) -> CheckResult:
         return CheckResult(title, CheckLevel.FAIL, error.detail)
     if binary is None:
         return CheckResult(title, CheckLevel.OK, "`runlane up` will install it from conda-forge.")
-    return CheckResult(title, CheckLevel.OK, f"{binary} ({binary.distributor}: {binary.path})")
+    detail = f"{binary} ({binary.distributor}: {binary.path})"
+    if binary.distributor is Distributor.WHEELS:
+        detail += ", only for trying Runlane"
+    return CheckResult(title, CheckLevel.OK, detail)

@@ -107,7 +107,13 @@ def from_conda(server: str, env: Mapping[str, str]) -> Binary:
 
 def has_wheels() -> bool:
     """Return whether the `embedded` extra is installed."""
-    return _package_folder(NANIO) is not None
+    return has_wheel_of("s3")
+
+
+def has_wheel_of(server: str) -> bool:
+    if server == "s3":
+        return _package_folder(NANIO) is not None
+    return any(path.is_file() for path in _wheel_paths(server))
 
 
 def from_wheel_or_system(server: str, env: Mapping[str, str]) -> Binary:

@@ -152,6 +152,9 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     current = min(notable, key=lambda step: (order.index(lines[step.step_id].status), step.job is None))
     step_id = current.step_id
     parts = [run.failure, f"Step {step_id}: {lines[step_id].text}"]
+    if failed := [s.step_id for s in notable if s.status is StepStatus.FAILED and s is not current]:
+        label = "Also failed" if current.status is StepStatus.FAILED else "Failed earlier"
+        parts.append(f"{label}: {_join(failed)}.")
     if others := [s.step_id for s in notable if s.status is StepStatus.RUNNING and s is not current]:
         parts.append(f"Also in progress: {_join(others)}.")
     undos = {
@@ -203,13 +206,18 @@ def _add_undo(line: StatusLine, undo: StepState, run: RunState) -> StatusLine:
         if skipped := undo.counts.get(JobStatus.SKIPPED):
             line = line.add(f"Nothing to undo for {skipped:,} of {undo.total:,}.")
     elif undo.status is StepStatus.RUNNING:
-        return line.add(f"Not undone yet: {undo.step_id} is in progress.")
+        return line.add(f"{_describe_extent(undo)} yet: {undo.step_id} is in progress.")
     elif undo.status in UNSUCCESSFUL:
         where = " in this run, which has a rerun" if run.has_successor else ""
-        return line.add(f"Not undone{where}: {undo.step_id} did not complete.")
+        return line.add(f"{_describe_extent(undo)}{where}: {undo.step_id} did not complete.")
     else:
         return line
     return line if line.status is DisplayStatus.FAILED else replace(line, status=DisplayStatus.UNDONE)
+
+
+def _describe_extent(undo: StepState) -> str:
+    undone = undo.counts.get(JobStatus.COMPLETED)
+    return f"Only {undone:,} of {undo.total:,} undone" if undone else "Not undone"
 
 
 def _describe_start(step: StepState, run: RunState) -> str:

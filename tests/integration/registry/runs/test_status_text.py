@@ -120,6 +120,23 @@ async def test_step_is_undone_only_once_its_undo_has_completed(flow: Flow, is_re
         assert (await read(flow)).current_step == "refund"
 
 
+async def test_partial_undo_is_counted_and_the_run_names_the_first_failure(flow: Flow) -> None:
+    book = echo() | {"for_each": "seats"}
+    unbook = echo() | {"undoes": "book", "for_each": "book"}
+    await flow.start(seats=echo(), book=book, pay=echo("book"), unbook=unbook)
+    await flow.complete(["A", "B"])
+    await flow.complete("booked")
+    await flow.crash()
+    first, second = await flow.claim()
+
+    await flow.queue.complete(first.ref)
+    assert (await line(flow, "book")).endswith("Only 1 of 2 undone yet: unbook is in progress.")
+
+    await flow.queue.fail(second.ref)
+    assert (await line(flow, "book")).endswith("Only 1 of 2 undone: unbook did not complete.")
+    assert (await read(flow)).status_text.endswith("Run or settle this undo of book. Also failed: pay.")
+
+
 async def test_missing_worker_and_pause_are_named(flow: Flow) -> None:
     await flow.start(reserve=RESERVE)
     await flow.runs.api.pool.execute("UPDATE work_kinds SET live_until = now() - interval '1 hour'")

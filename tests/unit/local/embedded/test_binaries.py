@@ -16,7 +16,12 @@ import pytest
 from runlane.local.embedded import binaries, conda
 from runlane.local.embedded.binaries import PATH_VARIABLES, Binary, Distributor
 from runlane.local.embedded.errors import ServerNotFound, StackError
-from runlane.local.embedded.selection import DISTRIBUTOR_VARIABLE, predict_binary, select_binaries
+from runlane.local.embedded.selection import (
+    DISTRIBUTOR_VARIABLE,
+    predict_binary,
+    select_binaries,
+    uses_wheels,
+)
 from runlane.local.embedded.urls import is_external
 from tests.support.waiting import WAIT_S, is_process_alive, until
 
@@ -257,6 +262,22 @@ async def test_state_from_wheels_keeps_them_when_an_installer_appears(machine: M
 
     assert (await machine.start("s3")).distributor is Distributor.WHEELS
     assert machine.installations == []
+
+
+async def test_state_from_wheels_asks_for_them_instead_of_switching(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await machine.start("postgres")
+    machine.add_installer()
+    _programs(machine.root / "bin", VERSIONS)
+    monkeypatch.setattr(binaries, "_wheel_paths", lambda _: [])
+
+    with pytest.raises(StackError, match="Install the `embedded` extra again"):
+        await machine.start("postgres")
+
+    await machine.start("postgres", "new")
+    assert uses_wheels(machine.root / "state")
+    assert not uses_wheels(machine.root / "new")
 
 
 async def test_data_of_an_unrecorded_server_is_refused(machine: Machine) -> None:
