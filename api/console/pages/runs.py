@@ -1,5 +1,7 @@
 """Console pages for runs, with a graph of their steps and actions such as cancelling."""
 
+from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from uuid import UUID
@@ -45,6 +47,8 @@ from api.schemas import ReasonRequest
 from runlane.core import names
 from runlane.inventory import history
 from runlane.inventory.lists import counts
+from runlane.inventory.lists.finding_groups import count_findings
+from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
 from runlane.registry.lifecycle.step_graph import plan_rerun
@@ -67,8 +71,17 @@ def _count_unfinished(run: RunDetail) -> int:
     return sum(count for status, count in run.jobs.items() if status not in JOBS.terminal)
 
 
-def _link_findings(run_id: UUID, seen: counts.Counts) -> SeverityCounts:
-    return SeverityCounts(seen[run_id], f"/findings?run={run_id}&status=any")
+async def _count_exposures(context: Context, run: RunDetail) -> Counter[str]:
+    """Count the exposures of the services that an ended scan saw, by severity."""
+    if not (run.is_scan and run.closed_at and context.can(Permission.INVENTORY_READ)):
+        return Counter()
+    filters = InventoryFilter(run_id=run.id, kind="exposure")
+    return Counter((await count_findings(context.access.conn, context.access.workspace_id, filters)).severity)
+
+
+def _count_with_worst(by_severity: Mapping[str, int], noun: str) -> str:
+    worst = "".join(f", {by_severity[name]:,} {name}" for name in SEVERITIES[:2] if name in by_severity)
+    return plural(sum(by_severity.values()), noun) + worst
 
 
 @page("/runs/{run_id:uuid}", Permission.RUNS_READ)
@@ -83,6 +96,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     is_open = run.status not in RUNS.terminal
     is_paused = is_open and any(pause.run_id == run_id for pause in (await list_pauses(access)).items)
     outcome = None if is_open else await get_run_outcome(access.conn, access.workspace_id, run_id, 5)
+    exposures = await _count_exposures(context, run)
     step = select_step(run, step_id)
     details: list[Block | None] = [
         _describe_run(context, run),
@@ -93,7 +107,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     # Blocks whose height changes come last, so that live updates do not move the others.
     blocks: list[Block | None] = [
         problem,
-        *await _summarize(context, run, outcome),
+        *await _summarize(context, run, outcome, exposures),
         replace(lay_out(run.steps, run_id), selected=step.step_id if step else None),
         *([Split(await load_step(context, run, step), details)] if step else details),
         list_steps(run),
@@ -119,13 +133,16 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     ]
     if run.is_scan and context.can(Permission.INVENTORY_READ):
         seen = await counts.count_seen(access.conn, access.workspace_id, [run_id])
-        badges.append(any(seen[run_id].values()) and _link_findings(run_id, seen))
+        if found := Counter(seen[run_id]) + exposures:
+            badges.append(SeverityCounts(found, f"/findings?run={run_id}&status=any"))
     return View(run.name, blocks, badges=badges, actions=actions, tabs=run_tabs(run_id, is_scan=run.is_scan))
 
 
-async def _summarize(context: Context, run: RunDetail, outcome: RunOutcome | None) -> list[Notice]:
+async def _summarize(
+    context: Context, run: RunDetail, outcome: RunOutcome | None, exposures: Counter[str]
+) -> list[Notice]:
     if run.is_scan:
-        return [*_explain_causes(run, outcome), await _describe_progress(context, run, outcome)]
+        return [*_explain_causes(run, outcome), await _describe_progress(context, run, outcome, exposures)]
     is_plain = run.status is RunStatus.COMPLETED and not run.current_step
     return [Notice(None if is_plain else run.status_text, Status(run.current_step_status or run.status).tone)]
 
@@ -142,18 +159,22 @@ def _explain_causes(run: RunDetail, outcome: RunOutcome | None) -> list[Notice]:
     ] or [Notice(None)]
 
 
-async def _describe_progress(context: Context, run: RunDetail, outcome: RunOutcome | None) -> Notice:
+async def _describe_progress(
+    context: Context, run: RunDetail, outcome: RunOutcome | None, exposures: Counter[str]
+) -> Notice:
     if outcome and outcome.warning:
         return Notice(outcome.warning, "warn")
     total = sum(run.jobs.values())
     parts: list[object] = [f"{total - _count_unfinished(run):,} of {plural(total, 'job')} finished"]
     if outcome and context.can(Permission.INVENTORY_READ):
         new = await counts.count_new(context.access.conn, context.access.workspace_id, run.id)
-        worst = "".join(f", {new[name]:,} {name}" for name in SEVERITIES[:2] if name in new)
-        text = plural(sum(new.values()), "new finding") + worst
+        text = _count_with_worst(new, "new finding")
         if reopened := await history.count_reopened(context.access.conn, context.access.workspace_id, run.id):
             text += f"; {reopened:,} reopened"
         parts.insert(0, Link(text, f"/runs/{run.id}/changes?kind=finding"))
+    if exposures:
+        path = f"/findings?run={run.id}&kind=exposure&status=any"
+        parts.insert(1, Link(_count_with_worst(exposures, "exposure"), path))
     parts += [
         Link(f"{count:,} {humanize(status).lower()}", f"/jobs?run={run.id}&status={status}")
         for status, count in run.jobs.items()

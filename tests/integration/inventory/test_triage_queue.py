@@ -20,7 +20,7 @@ from runlane.workspaces.members import save_member
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.console.client import MEMBER, links_of, signed_in, text_of
-from tests.support.factories import LOCATE_FINDINGS
+from tests.support.factories import LOCATE_FINDINGS, insert_pending_run
 from tests.support.registry.merge_harness import MergeHarness
 from tests.support.scanner.scan_records import COVERAGE, finding
 
@@ -313,7 +313,7 @@ async def test_report_opens_with_a_summary(queue: Queue) -> None:
 
 
 async def test_run_includes_the_exposures_of_the_services_that_it_saw(
-    queue: Queue, merge_harness: MergeHarness
+    queue: Queue, merge_harness: MergeHarness, api: ApiHarness
 ) -> None:
     port = {"port": 80, "protocol": "tcp", "address": "127.7.0.3"}
     await merge_harness.merge(Category.PORTS_SCANNER, merge_harness.job(Category.PORTS_SCANNER, port))
@@ -327,6 +327,17 @@ async def test_run_includes_the_exposures_of_the_services_that_it_saw(
 
     assert [each["check_id"] for each in report["findings"]] == ["likely"]
     assert "app.lab.test" not in str(await queue.get(f"report?run={merge_harness.run_id}&project=sales"))
+
+    run_id = await insert_pending_run(queue.pool, queue.caller.workspace_id, jobs=1)
+    await queue.pool.execute("UPDATE run_observations SET run_id = $1", run_id)
+    await queue.pool.execute("UPDATE jobs SET status = 'completed', completed_at = now()")
+    end = "UPDATE job_histories SET status = 'completed', closed_at = now() WHERE id = $1"
+    await queue.pool.execute(end, run_id)
+    async with signed_in(api, queue.caller.workspace_id) as console:
+        page = await console.open(f"/runs/{run_id}")
+    await queue.pool.execute("DELETE FROM job_histories WHERE id = $1", run_id)  # It has no events.
+    assert "1 high" in text_of(page, ".heading")
+    assert "1 exposure, 1 high" in text_of(page, ".notice")
 
 
 async def test_cli_works_the_queue(queue: Queue, api: ApiHarness, tmp_path: Path) -> None:
