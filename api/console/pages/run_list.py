@@ -70,6 +70,11 @@ _BULK_PATHS: Final = {
 }
 
 
+def format_run_duration(run: Run) -> str | None:
+    """Count from the run's creation, because its first steps begin before its workflow does."""
+    return elapsed(run.created_at, run.closed_at) if run.started_at else None
+
+
 def get_run_status(run: DescribedRun) -> Status:
     if run.owed_undos:
         return Status("undo_owed")
@@ -139,7 +144,7 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
         Column("Status", get_run_status, "s"),
         *middle,
         Column("Created", "created_at", "xs", sort="created_at"),
-        Column("Duration", lambda run: elapsed(run.started_at, run.closed_at), "xs"),
+        Column("Duration", format_run_duration, "xs"),
     ]
 
 

@@ -26,10 +26,10 @@ from api.console.components import (
     id_link,
     run_tabs,
 )
-from api.console.formatting import duration, elapsed, humanize, plural, sentence
+from api.console.formatting import duration, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, validate
 from api.console.pages.jobs import rerun_responder
-from api.console.pages.run_list import get_run_status
+from api.console.pages.run_list import format_run_duration, get_run_status
 from api.console.pages.steps import (
     describe_suppliers,
     list_steps,
@@ -80,8 +80,9 @@ async def _count_exposures(context: Context, run: RunDetail) -> Counter[str]:
 
 
 def _count_with_worst(by_severity: Mapping[str, int], noun: str) -> str:
-    worst = "".join(f", {by_severity[name]:,} {name}" for name in SEVERITIES[:2] if name in by_severity)
-    return plural(sum(by_severity.values()), noun) + worst
+    worst = ", ".join(f"{by_severity[name]:,} {name}" for name in SEVERITIES[:2] if name in by_severity)
+    total = plural(sum(by_severity.values()), noun)
+    return f"{total} ({worst})" if worst else total
 
 
 @page("/runs/{run_id:uuid}", Permission.RUNS_READ)
@@ -232,7 +233,7 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
         else run.created_by or run.trigger,
         "Supplied by": describe_suppliers(run),
         "Created": run.created_at,
-        "Duration": elapsed(run.started_at, run.closed_at) or "Not started",
+        "Duration": format_run_duration(run) or "Not started",
         "Priority": humanize(list(Priority)[run.priority]),
         "Timeout": run.timeout_s and duration(run.timeout_s),
         "Scheduled for": run.scheduled_at,

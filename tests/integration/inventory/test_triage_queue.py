@@ -337,7 +337,7 @@ async def test_run_includes_the_exposures_of_the_services_that_it_saw(
         page = await console.open(f"/runs/{run_id}")
     await queue.pool.execute("DELETE FROM job_histories WHERE id = $1", run_id)  # It has no events.
     assert "1 high" in text_of(page, ".heading")
-    assert "1 exposure, 1 high" in text_of(page, ".notice")
+    assert "1 exposure (1 high)" in text_of(page, ".notice")
 
 
 async def test_cli_works_the_queue(queue: Queue, api: ApiHarness, tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ async def test_pages_name_the_findings_that_matter(
     worst = [row.css("a")[0].text() for row in select(await console.open("/"), ".row tbody")[0].css("tr")]
     assert [name.split()[0] for name in worst] == ["Environment", "Git", "Directory", "HSTS", "Server"]
     assert text_of(await console.open(f"/runs/{ids['run_id']}"), ".notice").startswith(
-        "8 new findings, 1 critical"
+        "8 new findings (1 critical"
     )
     runs = text_of(await console.open("/runs"), "[data-label=Run] .note, [data-label=Findings]")
     assert "acme.test · by test 1 critical 1 high 1 medium 4 low 1 info" in runs

@@ -137,6 +137,15 @@ async def test_partial_undo_is_counted_and_the_run_names_the_first_failure(flow:
     assert (await read(flow)).status_text.endswith("Run or settle this undo of book. Also failed: pay.")
 
 
+async def test_duration_includes_the_time_before_the_workflow_started(flow: Flow) -> None:
+    await flow.start(reserve=RESERVE)
+    await flow.advance()
+    await flow.runs.api.pool.execute("UPDATE job_histories SET created_at = now() - interval '5 hours'")
+
+    async with signed_in(flow.runs.api, flow.runs.caller.workspace_id) as console:
+        assert "Duration 5 h" in text_of(await console.open(f"/runs/{flow.id}"))
+
+
 async def test_missing_worker_and_pause_are_named(flow: Flow) -> None:
     await flow.start(reserve=RESERVE)
     await flow.runs.api.pool.execute("UPDATE work_kinds SET live_until = now() - interval '1 hour'")
