@@ -7,8 +7,10 @@ from datetime import UTC, datetime
 from typing import Any
 from uuid import UUID
 
+from runlane.db.connection import Connection
+from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.runs import service, task_functions
-from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult, advance_run
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.model import ClaimedItem
@@ -19,15 +21,22 @@ from tests.support.registry.task_steps import CLAIM, Runs, advance_changed_steps
 from tests.support.work.work_queue_harness import QueueHarness
 
 _IS_NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
+_DUE_STEPS = "SELECT step_id FROM jobs WHERE run_id = $1 AND due_at <= now() AND completed_at IS NULL"
 
 
 class Flow:
-    """Acts as the workflow, the lanes and the queue worker of a run, and then of its latest rerun."""
+    """Acts as the workflow, the lanes and the queue worker of a run, and then of its latest rerun.
+
+    Like `workflows/run.py`, it leaves a run alone until something wakes it, so a missing nudge fails a test.
+    To reach the deadline of a wait, an approval or a receive step, set its job's `due_at` to `now()`.
+    """
 
     def __init__(self, runs: Runs) -> None:
         self.runs = runs
         self.queue = QueueHarness(runs.api.pool, runs.caller.workspace_id)
         self.id = ""
+        self._views: dict[UUID, AdvanceResult] = {}
+        """What the workflow of each run saw when it was last awake."""
 
     async def start(self, elements: list[int] | None = None, **steps: Any) -> None:
         """With `elements`, the run also has the step `list`, which has returned them."""
@@ -43,16 +52,34 @@ class Flow:
         self.id = (await self.runs.post(f"runs/{self.id}/rerun", **body))["run_id"]
 
     async def advance(self) -> None:
+        """Let the lanes and the run's workflow work until both would wait."""
         run_id = UUID(self.id)
+        request = AdvanceRequest(run_id, "test")
         async with self.runs.api.pool.acquire() as conn, conn.transaction():
             # Cancelled tasks have had their time to stop.
             await conn.execute(
                 "UPDATE jobs SET completed_at = now() - interval '1 min' WHERE status = 'cancelled'"
             )
-            await service.adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
-            await advance_run(conn, AdvanceRequest(run_id, "test"))
-            while await advance_changed_steps(conn) or await conn.fetchval(_IS_NUDGED, run_id):
-                await advance_run(conn, AdvanceRequest(run_id, "test"), is_nudged=True)
+            if run_id not in self._views:
+                await service.adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
+                self._views[run_id] = await advance_run(conn, request)
+            while True:
+                if await self._is_woken(conn, run_id):
+                    self._views[run_id] = await advance_run(conn, request, is_nudged=True)
+                elif not await advance_changed_steps(conn) and not await conn.fetchval(_IS_NUDGED, run_id):
+                    return
+
+    async def _is_woken(self, conn: Connection, run_id: UUID) -> bool:
+        """Return whether the workflow has a nudge, a timer that has fired, or more jobs to create."""
+        view = self._views[run_id]
+        if any(s.task and s.status is StepStatus.RUNNING and not s.is_admitted for s in view.steps):
+            return True
+        if await conn.fetchval(_IS_NUDGED, run_id):
+            return True
+        if not view.deadlines:
+            return False
+        due = tuple(f" of step {row['step_id']}" for row in await conn.fetch(_DUE_STEPS, run_id))
+        return any(deadline.label.endswith(due) for deadline in view.deadlines)
 
     async def claim(self, slots: int = 100) -> list[ClaimedItem]:
         await self.advance()
