@@ -30,6 +30,7 @@ from runlane.inventory.lists.queries import Finding, Host, Service
 from runlane.knowledge.documents import queries as knowledge
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs import start
+from runlane.registry.runs.reuse import AlreadyStarted
 from runlane.work import admin, queries
 from runlane.work.queries import WorkItem, WorkItemDetail
 from runlane.work.states import WorkStatus
@@ -223,7 +224,10 @@ async def start_run(access: Access, arguments: StartRunArguments) -> RunRef:
     set, then list_findings with `run`.
     """
     run = await start.resolve_request(access.conn, run_routes.build_request(access, arguments))
-    return RunRef(run_id=(await start.start_run(access.conn, run)).run_id, status=RunStatus.ACCEPTED)
+    try:
+        return RunRef(run_id=(await start.start_run(access.conn, run)).run_id, status=RunStatus.ACCEPTED)
+    except AlreadyStarted as existing:
+        return RunRef(run_id=existing.run_id, status=existing.run_status)
 
 
 async def get_run(access: AgentAccess, arguments: GetEntryArguments) -> GetRunResult:

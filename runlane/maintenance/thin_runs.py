@@ -16,6 +16,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.lifecycle.states import RunStatus, StepStatus
+from runlane_sdk.run_keys import digest_input
 
 # A rerun reads the steps of its originals.
 _CAN_THIN: Final = f"""h.jobs_pruned_at IS NOT NULL AND h.thinned_at IS NULL AND h.owed_undos = '{{}}'
@@ -50,10 +51,12 @@ RETURNING kind
 
 _DELETE_STEPS: Final = "DELETE FROM run_steps WHERE run_id = $1 RETURNING step_id, status"
 
-# A start with the same key compares the definition's name.
+_KEYED_INPUT: Final = "SELECT definition, input FROM job_histories WHERE id = $1 AND key IS NOT NULL"
+
+# A start with the same key compares the definition's name and the input's digest.
 _DROP_DETAILS: Final = f"""
 UPDATE job_histories SET definition = jsonb_build_object('name', definition -> 'name'), input = '{{}}',
-  redacted_input = NULL, overrides = '{{}}',
+  input_digest = $3, redacted_input = NULL, overrides = '{{}}',
   failure = coalesce(failure, CASE WHEN status = '{RunStatus.FAILED}' THEN $2 END)
 WHERE id = $1
 """
@@ -80,4 +83,7 @@ async def thin_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
 async def _drop_details(conn: Connection, run_id: UUID) -> None:
     steps = await conn.fetch(_DELETE_STEPS, run_id)
     failed = sorted(step_id for step_id, status in steps if status == StepStatus.FAILED)
-    await conn.execute(_DROP_DETAILS, run_id, f"Failed steps: {', '.join(failed)}." if failed else None)
+    failure = f"Failed steps: {', '.join(failed)}." if failed else None
+    keyed = await conn.fetchrow(_KEYED_INPUT, run_id)
+    digest = digest_input(keyed["definition"], keyed["input"]) if keyed else None
+    await conn.execute(_DROP_DETAILS, run_id, failure, digest)

@@ -401,7 +401,7 @@ class Client(RestClient):
         input: Mapping[str, object] | BaseModel | None = None,  # noqa: A002
         scope: Scope | None = None,
         key: str | None = None,
-        reuse: bool = False,
+        reuse: bool | None = None,
         timeout_s: int | None = None,
         config: Mapping[str, Mapping[str, object]] | None = None,
         name: str | None = None,
@@ -425,6 +425,7 @@ class Client(RestClient):
             scope: The existing targets or hosts that it scans.
             key: No two open runs have the same key. Only for a definition that has none.
             reuse: Whether to return the definition's latest run with that key instead, even if it has ended.
+                Defaults to the definition's `reuse`, and without that to False.
             timeout_s: Replaces the definition's timeout.
             config: By step, options that replace the definition's.
             name: The run's name in lists.
@@ -436,7 +437,7 @@ class Client(RestClient):
 
         Raises:
             InvalidInput: The input cannot be converted (`work.input`), or `definition` has another type.
-            ApiError: Such as `definition.unknown`, `run.input` or `run.key_taken`.
+            ApiError: Such as `definition.unknown`, `run.input`, `run.key_taken` or `run.input_differs`.
         """
         if not isinstance(cast("object", definition), str | Mapping):
             detail = f"A {type(definition).__name__} is no definition. Pass its name, and a scope as scope=."
@@ -459,7 +460,8 @@ class Client(RestClient):
             "max_age_days": max_age_days,
         }
         body = {field: value for field, value in fields.items() if value is not None}
-        started = self.post("/v1/runs?reuse=true" if reuse else "/v1/runs", body, idempotent=True)
+        path = "/v1/runs" if reuse is None else f"/v1/runs?reuse={json.dumps(reuse)}"
+        started = self.post(path, body, idempotent=True)
         return self.get_run(str(started["run_id"]))
 
     def get_run(self, run_id: UUID | str) -> Run:

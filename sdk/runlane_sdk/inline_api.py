@@ -11,7 +11,7 @@ from pydantic import ValidationError
 
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.inline_runs import InlineRun
-from runlane_sdk.run_keys import format_run_key
+from runlane_sdk.run_keys import INPUT_DIFFERS, describe_other_input, digest_input, format_run_key
 from runlane_sdk.workflows import DECLARED
 
 if TYPE_CHECKING:
@@ -51,8 +51,10 @@ class InlineApi:
     def answer(self, method: str, path: str, body: Mapping[str, Any], query: Mapping[str, Any]) -> Any:
         """Return the response's JSON, or None for a request that needs a server."""
         match method, *path.split("/")[2:]:
-            case "POST", "runs" | "runs?reuse=true" as route:
-                run = self._start(body, reuse=route != "runs")
+            case "POST", "runs":
+                run = self._start(body, reuse=None)
+            case "POST", "runs?reuse=true" | "runs?reuse=false" as route:
+                run = self._start(body, reuse=route.endswith("true"))
             case "POST", "runs", run_id, "cancel":
                 run = self.get_run(run_id)
                 run.cancel(body.get("reason"))
@@ -80,7 +82,7 @@ class InlineApi:
     def _list(self, key: str | None) -> list[InlineRun]:
         return [run for run in reversed(self._runs.values()) if key in (None, run.key)]
 
-    def _start(self, body: Mapping[str, Any], *, reuse: bool) -> InlineRun:
+    def _start(self, body: Mapping[str, Any], *, reuse: bool | None) -> InlineRun:
         definition = self._find_definition(body["definition"], body.get("input", {}))
         for step_id, overrides in body.get("config", {}).items():
             definition["jobs"][step_id].setdefault("config", {}).update(overrides)
@@ -91,9 +93,11 @@ class InlineApi:
         if isinstance(key, dict):
             field = key["input"]
             key = format_run_key(definition["name"], definition.get("input_schema"), field, values[field])
+        if reuse is None:
+            reuse = definition.get("reuse")
+        if key and reuse and (same := self._find_reused(definition, values, key)):
+            return same
         for earlier in self._list(key) if key else ():
-            if reuse:
-                return earlier
             if earlier.status == "running":
                 raise ApiError(
                     f"The open run '{earlier.id}' has the key {key!r}.", status=409, code="run.key_taken"
@@ -101,6 +105,14 @@ class InlineApi:
         run = InlineRun(self._queue, definition, values, key)
         self._runs[str(run.id)] = run
         return run
+
+    def _find_reused(
+        self, definition: Mapping[str, Any], values: Mapping[str, Any], key: str
+    ) -> InlineRun | None:
+        latest = next((run for run in self._list(key) if run.name == definition["name"]), None)
+        if latest and digest_input(definition, latest.input) != digest_input(definition, values):
+            raise ApiError(describe_other_input(latest.id, key), status=409, code=INPUT_DIFFERS)
+        return latest
 
     def _find_definition(self, source: str | Mapping[str, Any], values: object) -> dict[str, Any]:
         if not isinstance(source, str):

@@ -118,7 +118,7 @@ class InlineRun:
         self.key = key
         self._queue = queue
         self._definition = definition
-        self._input = values
+        self.input = values
         self._created_at = datetime.now(UTC)
         self._steps = {step_id: _build_step(step_id, each) for step_id, each in definition["jobs"].items()}
         self._handlers = {step.task: get_handler(step.task) for step in self._graph if step.task}
@@ -156,7 +156,7 @@ class InlineRun:
             "name": self.name,
             "status": self.status,
             "key": self.key,
-            "input": self._input,
+            "input": self.input,
             "owed_undos": step_graph.owed_undos(self._graph) if has_ended else [],
             "created_at": self._created_at,
             "closed_at": datetime.now(UTC) if has_ended else None,
@@ -378,7 +378,7 @@ class InlineRun:
         ):
             is_input = until.startswith(INPUT)
             time = (
-                self._input.get(until.partition(".")[2]) if is_input else self._get_value(self._steps[until])
+                self.input.get(until.partition(".")[2]) if is_input else self._get_value(self._steps[until])
             )
             parse_end_time(as_plain_json(time), datetime.now(UTC))
         return self._received.get(step.step_id)
@@ -391,7 +391,7 @@ class InlineRun:
             run_id=self.id,
             step_id=step.step_id,
             idempotency_key=job.key,
-            input=self._input,
+            input=self.input,
             upstream={each.step_id: each.status.value for each in upstream},
             tasks={s.step_id: StepTask(name=s.task, is_fan_out=bool(s.for_each)) for s in upstream if s.task},
         )

@@ -161,7 +161,12 @@ def build_start_form(
         started = await start_run(
             context.access, run, StartQuery(), Response(), context.background, context.resources
         )
-        return started if isinstance(started, Response) else Done("Run started.", f"/runs/{started.run_id}")
+        if isinstance(started, Response):
+            return started
+        message = (
+            "This run already has the key, so none was started." if started.is_reused else "Run started."
+        )
+        return Done(message, f"/runs/{started.run_id}")
 
     model = pydantic.create_model("StartForm", __base__=ScanForm, **declared) if declared else ScanForm
     return Form(text, submit, model=model, fields=[*(each.describe() for each in inputs), *fields])

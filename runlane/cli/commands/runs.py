@@ -109,6 +109,12 @@ def start(
     options: Options = None,
     inputs: Inputs = None,
     key: RunKey = None,
+    reuse: Annotated[
+        bool | None,
+        typer.Option(
+            "--reuse/--no-reuse", help="Return the key's latest run. Defaults to the workflow's `reuse`."
+        ),
+    ] = None,
     timeout: RunTimeout = None,
     changed: Changed = None,
     max_age: MaxAge = None,
@@ -126,9 +132,13 @@ def start(
         body |= by_change(changed, max_age) | {"key": key, "timeout_s": timeout}
         if name:
             body["name"] = name
-        started = client.post(PATH, body, idempotent=True)
+        path = PATH if reuse is None else f"{PATH}?reuse={str(reuse).lower()}"
+        started = client.post(path, body, idempotent=True)
     run_id = str(started["run_id"])
+    is_reused = started.get("is_reused")
     if not as_json:
+        if is_reused:
+            note("This run already has the key, so none was started. To run again, pass --no-reuse.")
         note(f"Console: {console_url(f'/runs/{run_id}')}")
         if url := _temporal_url(run_id):
             note(f"Temporal UI: {url}")
@@ -138,7 +148,7 @@ def start(
         print_json(started)
     else:
         print(run_id)
-        note("Next: runlane run watch @last")
+        note(f"Next: runlane run watch {run_id if is_reused else '@last'}")
 
 
 def _is_definition(argument: str) -> bool:

@@ -7,6 +7,7 @@ lost nor doubled. A definition has one open command, whose lock makes its events
 | The run | The event |
 |-|-|
 | can start | becomes its input |
+| exists with the same input, and the definition has `reuse` | is linked to that run |
 | would exceed a limit on open runs, or its key is taken | waits |
 | would start during the pause after a restore | waits, so that the review shows how old it is |
 | can never start as it is | becomes the input of a failed run, which says why |
@@ -25,17 +26,18 @@ from uuid import UUID
 from sqlalchemy import update
 
 from runlane.core import names
-from runlane.core.errors import Conflict, Refused
+from runlane.core.errors import Refused
 from runlane.db import parking, query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.tables import pending_triggers
 from runlane.inventory.targets.selection import selection_from_scope
-from runlane.registry.automation.triggers import build_request, discard_triggers
+from runlane.registry.automation.triggers import build_request, discard_triggers, must_wait
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefinition, read_definition
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import service
 from runlane.registry.runs.cancel import cancel_open_steps
+from runlane.registry.runs.reuse import AlreadyStarted
 from runlane.registry.runs.start import KEY_TAKEN, StartRun, insert_run, start_run, write_targets
 from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS
 from runlane.work.states import is_held_sql
@@ -60,10 +62,13 @@ class _Event:
     supplied_by: list[str]
 
 
+# An event does not wait for the end of a run that it would reuse.
 # Indexes: pending_triggers_events, job_histories_key.
 _IS_DUE: Final = f"""g.target_id IS NULL AND NOT EXISTS (
   SELECT FROM job_histories h
-  WHERE h.workspace_id = g.workspace_id AND h.key = g.key AND h.closed_at IS NULL)
+  WHERE h.workspace_id = g.workspace_id AND h.key = g.key AND h.closed_at IS NULL AND NOT EXISTS (
+    SELECT FROM workflow_definitions d
+    WHERE d.id = g.definition_id AND d.body -> 'reuse' = 'true' AND d.name = h.definition ->> 'name'))
   AND NOT {is_held_sql("g.workspace_id")}
   AND {parking.is_due_sql(_LOOP, "g.id")}
   AND (g.key IS NULL OR (g.workspace_id, g.key) NOT IN (
@@ -90,6 +95,7 @@ _ASSIGN_TO_RUN: Final = """
 WITH dequeued AS (DELETE FROM pending_triggers WHERE workspace_id = $1 AND id = $2 RETURNING *)
 INSERT INTO run_triggers (workspace_id, run_id, event_id, queued_at)
 SELECT workspace_id, $3, event_id, queued_at FROM dequeued WHERE event_id IS NOT NULL
+ON CONFLICT DO NOTHING
 """
 
 
@@ -147,7 +153,7 @@ def _for_event(request: StartRun, event: _Event, scopes: Sequence[Scope]) -> Sta
     )
 
 
-async def _start_run(conn: Connection, request: StartRun, event: _Event) -> Conflict | None:
+async def _start_run(conn: Connection, request: StartRun, event: _Event) -> Refused | None:
     """Replace an event with its run, or return the conflict because of which it has to wait."""
     is_event = (pending_triggers.c.workspace_id == request.workspace_id, pending_triggers.c.id == event.id)
     try:
@@ -157,9 +163,11 @@ async def _start_run(conn: Connection, request: StartRun, event: _Event) -> Conf
             return None
         async with conn.transaction():
             run_id = (await start_run(conn, request)).run_id
-    except Conflict as conflict:
-        return conflict
+    except AlreadyStarted as existing:
+        run_id = existing.run_id
     except Refused as error:
+        if must_wait(error):
+            return error
         run_id = await _record_refusal(conn, request, error.describe())
     except Exception as error:
         if not parking.is_permanent(error):

@@ -27,8 +27,10 @@ from runlane.inventory.targets.selection import TargetSelection
 from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, event_types_sql
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefinition, read_definition
+from runlane.registry.runs.reuse import ALREADY_STARTED
 from runlane.registry.runs.start import NO_TARGET, StartRun, start_run
 from runlane.work.chains import HOP_LIMIT, report_stop
+from runlane_sdk.run_keys import INPUT_DIFFERS
 
 DEBOUNCE_S: Final = 30
 """The delay from the first event to the run. Events that arrive meanwhile join the same run."""
@@ -158,10 +160,15 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> N
             run_id = (await start_run(conn, request)).run_id
             if matching:
                 await conn.execute(_RECORD_EVENTS, saved.workspace_id, run_id, *zip(*matching, strict=True))
-    except Conflict:
-        raise
     except Refused as error:
+        if must_wait(error):
+            raise
         await discard_triggers(conn, saved.id, None if error.code == NO_TARGET else error.code, in_group)
+
+
+def must_wait(error: Refused) -> bool:
+    """Return whether the run that was refused with this error can start once another run has ended."""
+    return isinstance(error, Conflict) and error.code not in (ALREADY_STARTED, INPUT_DIFFERS)
 
 
 def build_request(saved: SavedDefinition, definition: Definition) -> StartRun:

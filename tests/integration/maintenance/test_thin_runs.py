@@ -74,6 +74,8 @@ async def test_thin_run_answers_for_its_key_and_outcome(
     assert not await pool.fetchval("SELECT h::text ~ 'Ada|steps.echo' FROM job_histories h")
     again = await flow.runs.post("runs?reuse=true", **ORDER)
     assert (again["run_id"], again["status"]) == (flow.id, status)
+    other = await http.post("/v1/runs?reuse=true", json=ORDER | {"input": {}})
+    assert other.json()["code"] == "run.input_differs"
     assert [each["id"] for each in (await http.get("/v1/runs?key=order-7")).json()["items"]] == [flow.id]
     assert (await http.get(f"/v1/runs/{flow.id}/progress")).json()["status"] == status
     assert (await http.get(f"/v1/runs/{flow.id}/steps/pay/results")).json()["code"] == "step.pruned"

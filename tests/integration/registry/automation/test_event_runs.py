@@ -115,6 +115,49 @@ async def test_events_of_one_key_take_turns_in_order_and_let_other_keys_pass(sho
         assert await shop.start_runs() == [expected]
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_reused_key_runs_once_and_keeps_an_event_with_other_data(shop: Shop, has_ended: bool) -> None:
+    definition_id = await shop.save(key={"input": "n"}, reuse=True)
+    await shop.emit({"n": 7}, {"n": 7})
+    await shop.start_runs()
+    (first,) = (await shop.get("runs"))["items"]
+    if has_ended:
+        await end_runs(shop.api)
+
+    await shop.emit({"n": 7, "gift": True}, {"n": 7}, {"n": 8})
+    await shop.start_runs()
+
+    other, refused, _ = [await shop.get(f"runs/{each['id']}") for each in (await shop.get("runs"))["items"]]
+    assert (await shop.get(f"definitions/{definition_id}"))["waiting_events"] == 0
+    assert other["input"] == {"n": 8}
+    assert (refused["status"], refused["input"], refused["key"]) == ("failed", {"n": 7, "gift": True}, None)
+    assert first["id"] in refused["status_text"]
+    rerun = await shop.caller.http.post(f"/v1/runs/{refused['id']}/rerun")
+    assert rerun.json()["code"] == "run.input_differs"
+
+
+@pytest.mark.parametrize(
+    ("option", "query", "is_reused"),
+    [(None, "", False), (True, "", True), (True, "?reuse=false", False), (False, "?reuse=true", True)],
+)
+async def test_request_obeys_or_overrides_reuse(
+    shop: Shop, option: bool | None, query: str, is_reused: bool
+) -> None:
+    async def request(**values: object) -> Any:
+        await end_runs(shop.api)
+        body = {"definition": "orders", "input": values}
+        return (await shop.caller.http.post(f"/v1/runs{query}", json=body)).json()
+
+    await shop.save(key={"input": "n"}, reuse=option)
+    first = await request(n=7)
+
+    same = await request(n=7)
+    other = await request(n=7, gift=True)
+
+    assert (same["run_id"] == first["run_id"], same["is_reused"]) == (is_reused, is_reused)
+    assert other.get("code") == ("run.input_differs" if is_reused else None)
+
+
 async def test_events_wait_at_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(start, "MAX_OPEN_RUNS", 2)
     await shop.save()
