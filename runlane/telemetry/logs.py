@@ -100,7 +100,7 @@ def scrub_event(_logger: WrappedLogger, _method: str, event: EventDict) -> Event
     scrubbed = {
         name: scrub_text(value) if isinstance(value, str) else value for name, value in fields.items()
     }
-    masked = result.masked + sum(text != fields[name] for name, text in scrubbed.items())
+    masked = len(result.masked) + sum(text != fields[name] for name, text in scrubbed.items())
     count_redactions(RedactionStage.LOG, dropped=len(result.dropped), masked=masked)
     return dict(scrubbed)
 

@@ -36,7 +36,7 @@ class JobResult(BaseModel, frozen=True):
     value: Any = None
     """The task's return value, or the decision on an approval."""
     error: str | None = None
-    """The error of a failed job, or the reason for a skipped one."""
+    """The error of a failed job, or the reason for a skipped one. Like a log, it has credentials masked."""
 
 
 class StepTask(BaseModel, frozen=True):

@@ -11,7 +11,8 @@ import orjson
 
 from runlane.bridge.events.envelope import Envelope
 from runlane.bridge.events.wire import BusEvent, format_time
-from runlane.core.redaction.scrub import Scrubbed, scrub
+from runlane.core.redaction.event_data import scrub_data
+from runlane.core.redaction.scrub import Scrubbed
 
 MAX_OUTBOUND_BYTES: Final = 64 * 1024
 """Maximum size of the JSON body.
@@ -34,7 +35,7 @@ def outbound_body(event: BusEvent) -> dict[str, Scrubbed]:
     The same event always produces the same body.
     """
     envelope = event.envelope
-    data = scrub(envelope.data)
+    data = scrub_data(envelope.data)
     kind, _, resource_id = envelope.subject.partition("/")
     changes, metadata = _pop_object(data, "changes"), _pop_object(data, "metadata")
     body: dict[str, Scrubbed] = {

@@ -1,6 +1,6 @@
 """Removal of credentials from event payloads, and the metric that counts these removals.
 
-The names of removed fields are listed in the payload's `metadata.redactedFields`. An audit log entry can
+Dropped and masked fields are listed in the payload's `metadata.redactedFields`. An audit log entry can
 therefore show that a password changed without showing the password.
 """
 
@@ -10,15 +10,17 @@ from enum import StrEnum
 from itertools import product
 from typing import Final, cast
 
+import orjson
 from prometheus_client import Counter
 
-from runlane.core.redaction.scrub import Scrubbed, scrub_with_paths
+from runlane.core.redaction.scrub import MAX_DEPTH, Scrubbed, scrub, scrub_with_paths
+from runlane.core.redaction.tokens import MASK
 
 METADATA: Final = "metadata"
 # Stored in the payload, because the audit log and integrations discard CloudEvents extension attributes.
 REDACTED_FIELDS: Final = "redactedFields"
-MAX_LISTED_FIELDS: Final = 50
-MAX_PATH_LENGTH: Final = 128
+MAX_LIST_BYTES: Final = 16_000
+"""The size of that list as JSON, for which every event leaves room."""
 _UNPRINTABLE: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
@@ -47,20 +49,39 @@ def count_redactions(stage: RedactionStage, *, dropped: int, masked: int) -> Non
 def scrub_data(data: Mapping[str, object], stage: RedactionStage | None = None) -> dict[str, Scrubbed]:
     """Return a copy of an event's payload without credentials. Idempotent.
 
-    The names of removed fields are added to `metadata.redactedFields`. If `stage` is given, the redaction
-    metric is incremented with that label.
+    The paths of dropped fields and masked values are added to `metadata.redactedFields`. If `stage` is given,
+    the redaction metric is incremented with that label.
     """
+    paths: set[str] = set()
+    earlier = data.get(METADATA)
+    if isinstance(earlier, dict) and isinstance(earlier.get(REDACTED_FIELDS), list):
+        # Scrubbed as a whole, a list such as ["password", "SKU"] would look like a name and its secret.
+        paths.update(str(scrub(path)) for path in earlier[REDACTED_FIELDS])
+        data = {**data, METADATA: {**earlier, REDACTED_FIELDS: []}}
     scrubbed = scrub_with_paths(data)
     if stage is not None:
-        count_redactions(stage, dropped=len(scrubbed.dropped), masked=scrubbed.masked)
+        count_redactions(stage, dropped=len(scrubbed.dropped), masked=len(scrubbed.masked))
     result = cast("dict[str, Scrubbed]", scrubbed.value)
-    if not scrubbed.dropped:
-        return result
-    metadata = result.setdefault(METADATA, {})
-    if isinstance(metadata, dict):
-        listed = metadata.get(REDACTED_FIELDS)
-        earlier = [str(path) for path in listed] if isinstance(listed, list) else []
-        dropped = {_UNPRINTABLE.sub("\ufffd", path)[:MAX_PATH_LENGTH] for path in scrubbed.dropped}
-        paths: list[Scrubbed] = [*sorted({*earlier, *dropped})]
-        metadata[REDACTED_FIELDS] = paths[:MAX_LISTED_FIELDS]
+    paths.update(scrubbed.dropped, scrubbed.masked)
+    # A reason, an error or a comment is masked when it is stored, which is before its event is built.
+    paths.update(name for name, value in result.items() if isinstance(value, str) and MASK in value)
+    if paths and isinstance(metadata := result.setdefault(METADATA, {}), dict):
+        metadata[REDACTED_FIELDS] = [*_list_paths(paths)]
     return result
+
+
+def _list_paths(paths: set[str]) -> list[str]:
+    """Sort the paths. While they exceed `MAX_LIST_BYTES`, replace the deepest with `parent.*`."""
+    if "*" in paths:
+        return ["*"]
+    listed = sorted({str(scrub(_UNPRINTABLE.sub("\ufffd", path))) for path in paths})
+    depth = min(MAX_DEPTH, max(path.count(".") for path in listed))
+    while len(orjson.dumps(listed)) > MAX_LIST_BYTES:
+        listed = sorted({_shorten(path, depth) for path in listed})
+        depth -= 1
+    return listed
+
+
+def _shorten(path: str, depth: int) -> str:
+    names = path.split(".")
+    return ".".join([*names[:depth], "*"]) if len(names) > depth else path

@@ -86,12 +86,13 @@ class Redaction(StrEnum):
 class ScrubResult:
     """The result of removing credentials from a value.
 
-    It holds the cleaned value, the dotted paths of the dropped fields and the number of masked strings.
+    It holds the cleaned value, and the dotted paths of the dropped fields and of the masked or cut values.
+    The elements of a list have the path of that list.
     """
 
     value: Scrubbed
     dropped: tuple[str, ...]
-    masked: int = 0
+    masked: tuple[str, ...]
 
 
 @dataclass(slots=True)
@@ -142,10 +143,10 @@ def scrub(value: object) -> Scrubbed:
 
 
 def scrub_with_paths(value: object) -> ScrubResult:
-    """Remove credentials from a value, and report the dropped fields and the number of masked strings."""
+    """Remove credentials from a value, and report the paths that were dropped or masked."""
     scrubber = _Scrubber()
     scrubbed = scrubber.visit(value, 0)
-    return ScrubResult(scrubbed, tuple(scrubber.dropped), scrubber.masked)
+    return ScrubResult(scrubbed, tuple(scrubber.dropped), tuple(scrubber.masked))
 
 
 def is_plain_record(values: Mapping[str, object]) -> bool:
@@ -224,7 +225,7 @@ class _Scrubber:
 
     def __init__(self) -> None:
         self.dropped: list[str] = []
-        self.masked = 0
+        self.masked: list[str] = []
         # The ids of the enclosing containers, outermost first, and the name of the field that holds each.
         self._parents: dict[int, str | None] = {}
 
@@ -236,15 +237,16 @@ class _Scrubber:
         """
         if not isinstance(value, _BUILT_IN_CONTAINERS):
             if isinstance(value, str):
-                return self._text(value if type(value) is str else str(value), hash_depth > 0)
+                return self._text(value if type(value) is str else str(value), hash_depth > 0, field)
             if value is None or isinstance(value, _INTEGERS):
                 return value
             if not isinstance(value, Mapping):
-                return self._convert(value, hash_depth > 0)
+                return self._convert(value, hash_depth > 0, field)
         parents, identity = self._parents, id(value)
         if identity in parents:
             return "[cycle]"
         if len(parents) >= MAX_DEPTH:
+            self.masked.append(self._path(field))
             return "[max depth]"
         parents[identity] = field
         if type(value) is dict:
@@ -258,20 +260,23 @@ class _Scrubber:
         del parents[identity]
         return result
 
-    def _convert(self, value: object, is_hash: bool) -> Scrubbed:
+    def _path(self, field: str | None = None) -> str:
+        return ".".join(name for name in (*self._parents.values(), field) if name is not None)
+
+    def _convert(self, value: object, is_hash: bool, field: str | None) -> Scrubbed:
         """Convert a value such as a float, bytes or a UUID to one that JSON can represent."""
         if isinstance(value, float):
             return value if isfinite(value) else None
         if isinstance(value, bytes | bytearray | memoryview):
             return f"[{len(value)} bytes]"
         if isinstance(value, UUID | datetime | date | Decimal | Enum):
-            return self._text(str(value), is_hash)
+            return self._text(str(value), is_hash, field)
         return type(value).__name__
 
-    def _text(self, text: str, is_hash: bool) -> str:
+    def _text(self, text: str, is_hash: bool, field: str | None = None) -> str:
         scrubbed = _scrub_string(text, is_hash)
         if scrubbed != text:
-            self.masked += 1
+            self.masked.append(self._path(field))
         return scrubbed
 
     def _items(self, items: list[object] | tuple[object, ...], hash_depth: int) -> Scrubbed:
@@ -282,7 +287,7 @@ class _Scrubber:
             else:
                 result.append(self.visit(item, hash_depth))
         if len(result) == 2 and type(result[0]) is str and _names_secret(result[0], result[1]):
-            self.masked += 1
+            self.masked.append(self._path())
             return [result[0], MASK]
         for scrubbed in result:
             if type(scrubbed) is not str:
@@ -294,7 +299,7 @@ class _Scrubber:
     def _arguments(self, items: list[Scrubbed]) -> Scrubbed:
         texts = [item if isinstance(item, str) else "" for item in items]
         changes = list(zip(texts, mask_arguments(texts), strict=True))
-        self.masked += sum(text != new for text, new in changes)
+        self.masked += [self._path() for text, new in changes if text != new]
         return [item if text == new else new for item, (text, new) in zip(items, changes, strict=True)]
 
     def _mapping(self, values: Mapping[object, object], hash_depth: int) -> Scrubbed:
@@ -309,7 +314,7 @@ class _Scrubber:
                 if is_harmless or _is_plain(value):
                     result[key.name] = value
                 else:
-                    result[key.name] = self._text(value, key.is_hash or hash_depth > 0)
+                    result[key.name] = self._text(value, key.is_hash or hash_depth > 0, key.name)
             elif type(value) is int:
                 result[key.name] = value
             else:
@@ -322,12 +327,13 @@ class _Scrubber:
         """Add a field to `result` with any secrets masked, or drop it if its name denotes a credential."""
         key = _lookup_key(name if isinstance(name, str) else str(self.visit(name, 0)))
         if key.is_dropped and not (key.is_count and isinstance(value, int | float)):
-            path = [field for field in self._parents.values() if field is not None]
-            self.dropped.append(".".join([*path, key.name]))
+            self.dropped.append(self._path(key.name))
         elif type(value) is str and key.is_secret and key.is_secret(value[:MAX_INSPECTED_LENGTH]):
-            self.masked += 1
+            self.masked.append(self._path(key.name))
             result[key.name] = MASK
         else:
+            if isinstance(name, str) and name != key.name:
+                self.masked.append(self._path(key.name))
             result[key.name] = self.visit(value, _HASH_DEPTH if key.is_hash else hash_depth, key.name)
 
     def _mask_named_value(self, pair: dict[str, Scrubbed]) -> None:
@@ -335,7 +341,7 @@ class _Scrubber:
         name = next((pair[field] for field in _NAME_FIELDS if field in pair), None)
         for field in _VALUE_FIELDS:
             if isinstance(name, str) and _names_secret(name, pair.get(field)):
-                self.masked += 1
+                self.masked.append(self._path(field))
                 pair[field] = MASK
 
 

@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID
 
+from runlane.core.redaction.scrub import scrub_text
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 from runlane_sdk.step_graph import UNSUCCESSFUL, WORKFLOW_TOOLS, Condition, WorkflowTool, find_upstream
@@ -392,7 +393,8 @@ def _describe_ended_job(job: JobState) -> StatusLine:
     status = DisplayStatus(job.status.value)
     if job.decision:
         verb = "Approved" if job.decision["approved"] else "Refused"
-        return StatusLine(status, _explain(f"{verb} by {job.decision['by']}", job.decision["reason"]))
+        reason = scrub_text(job.decision["reason"] or "")  # Notifications quote this line.
+        return StatusLine(status, _explain(f"{verb} by {job.decision['by']}", reason))
     text = status.capitalize()
     if job.attempt > 1 and status in (DisplayStatus.COMPLETED, DisplayStatus.FAILED):
         text += f" in attempt {job.attempt}"

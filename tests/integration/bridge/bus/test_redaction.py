@@ -63,7 +63,7 @@ async def test_external_entry_is_redacted_before_it_is_audited(
     assert await pool.fetchval("SELECT data FROM audit_events") == {
         "note": "***",
         "n": 1,
-        "metadata": {"redactedFields": ["password"]},
+        "metadata": {"redactedFields": ["note", "password"]},
     }
 
 
@@ -90,7 +90,7 @@ async def test_password_change_is_recorded_without_its_value(
             "changes": {"proxy": f"https://me:***@{HEX}.test"},
             "certificate": {"sha256": HEX},
             "note": "sent ***",
-            "metadata": {"redactedFields": ["changes.password"]},
+            "metadata": {"redactedFields": ["changes.password", "changes.proxy", "note"]},
         }
 
 

@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from runlane.registry.runs import task_functions
+from runlane.work.functions import CallContext
 from tests.support.api_harness import assert_problem
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
@@ -114,6 +116,37 @@ async def test_wrong_source_or_schema_is_refused(flow: Flow, steps: dict[str, An
     )
 
     assert remedy in response.text
+
+
+@pytest.mark.parametrize("verb", ["approve", "refuse"])
+async def test_redaction_changes_nothing_that_a_step_receives(flow: Flow, verb: str) -> None:
+    reason = "Bank authorization: 884213, transfer it"
+    value = {"authorization_amount": 1250, "sku": "sk-1042-blue", "note": reason}
+    steps: dict[str, Any] = {
+        "list": echo(),
+        "paid": {"run": "receive"},
+        "review": {"run": "approval", "needs": ["list", "paid"]},
+    }
+    for number, source in enumerate(("$input", "list", "paid")):
+        steps[f"use_{number}"] = echo("list", "paid") | {"arguments": {"value": source}}
+    steps["each"] = echo() | {"for_each": "list"}
+    flow.id = await flow.runs.start(steps | {"last": echo("review", when="always")}, input=value)
+    await flow.post("steps/paid/send", value=value)
+    await flow.complete([value])
+
+    received = [(await flow.arguments(item))["value"] for item in await flow.complete()]
+    await flow.post(f"steps/review/{verb}", reason=reason)
+
+    assert sorted(received, key=str) == [[value], value, value, value]
+    (last,) = await flow.claim()
+    context = CallContext(flow.runs.api.pool, last.workspace_id, last.id)
+    (decision,) = await task_functions._get_results(context, ("review", None))
+    assert decision.value["reason"] == reason
+    assert not any(reason in step["status_text"] for step in (await flow.runs.get(flow.id))["steps"])
+    event = await context.pool.fetchval(
+        "SELECT data FROM outbox WHERE data ->> 'action' = $1", f"step.{verb}"
+    )
+    assert (event["reason"], event["metadata"]) == ("Bank authorization: ***", {"redactedFields": ["reason"]})
 
 
 async def test_starting_again_can_return_the_run_with_the_same_key(flow: Flow) -> None:
