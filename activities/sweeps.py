@@ -338,11 +338,16 @@ class SweepActivities:
         """Delete the old objects that no database row refers to. The rows of recent ones may be yet to come.
 
         An object is kept if its age is unknown, or if `is_own` says that another application stored it.
+        An interrupted health check can leave its object in any bucket.
         """
         objects = await bucket.list_page(cursor, PAGE_SIZE)
         async with self._pool.acquire() as conn, conn.transaction():
             cutoff = await conn.fetchval("SELECT clock_timestamp()") - timedelta(self._periods.results_days)
-            old = list(filter(is_own, keys_older_than(objects, cutoff)))
+            old = [
+                key
+                for key in keys_older_than(objects, cutoff)
+                if is_own(key) or names.is_storage_probe_key(key)
+            ]
             orphans = await staging.find_unreferenced_keys(conn, old)
             owners = {key: owner for key in orphans if (owner := parse_workspace_id(key))}
             await retention.emit_objects_cleaned(conn, owners if bucket is self._storage else {})

@@ -6,7 +6,6 @@ and starts no workflow. What a workspace must repair is a warning of the check `
 
 import asyncio
 import hashlib
-import secrets
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
@@ -66,6 +65,7 @@ MAX_GAP_S: Final = 90.0
 """How long events may wait, and the longest time between the polls of an idle queue, which take a minute."""
 MAX_LANE_LAG_S: Final = 900.0
 """A lane without errors may fall this far behind during a large scan."""
+MAX_CLOCK_OFFSET_S: Final = 60.0
 MAX_LISTED: Final = 3
 MAX_SCHEDULE_READ_S: Final = 15.0
 MAX_SWEEP_GAP: Final = timedelta(minutes=10)
@@ -135,6 +135,17 @@ async def _check_postgres(site: Installation) -> str:
     return f"accepts new data, schema at {site.snapshot.revision}"
 
 
+async def _check_clock(site: Installation) -> str:
+    offset_s = site.snapshot.clock_offset_s
+    if abs(offset_s) > MAX_CLOCK_OFFSET_S:
+        direction = "ahead of" if offset_s > 0 else "behind"
+        raise Unhealthy(
+            f"PostgreSQL's clock is {abs(offset_s):.0f} s {direction} this machine's, so waits, schedules "
+            "and timeouts may be early or late. Set both clocks by NTP."
+        )
+    return f"within {MAX_CLOCK_OFFSET_S:.0f} s of this machine's"
+
+
 async def _check_locks(site: Installation) -> str:
     _fail_if_any(
         [
@@ -164,7 +175,7 @@ async def _check_redis(site: Installation) -> str:
 
 
 async def _check_s3(site: Installation) -> str:
-    endpoint, key, body = site.require("s3_endpoint"), f"doctor/{secrets.token_hex(8)}", b"runlane doctor"
+    endpoint, key, body = site.require("s3_endpoint"), names.storage_probe_key(), b"runlane doctor"
     try:
         for bucket in (names.RESULTS_BUCKET, names.SCREENSHOTS_BUCKET):
             storage = Storage(site.settings.storage, bucket, timeout_s=MAX_CHECK_S)
@@ -421,6 +432,7 @@ QUEUE_CHECKS: Final[tuple[HealthCheck[Installation], ...]] = (
     HealthCheck("work queue", _check_work_queue, ("postgres",)),
     HealthCheck("background work", _check_background_work, ("postgres",)),
     HealthCheck("database locks", _check_locks, ("postgres",)),
+    HealthCheck("database clock", _check_clock, ("postgres",)),
     HealthCheck(WORKSPACES, _check_workspaces, ("postgres",)),
 )
 HEALTH_CHECKS: Final = (

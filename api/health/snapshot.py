@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Final
 from uuid import UUID
 
@@ -99,6 +99,8 @@ WHERE w.deleted_at IS NULL AND s.deleted_at IS NULL AND w.drained_at IS NULL ORD
 class Snapshot:
     revision: str | None
     now: datetime
+    clock_offset_s: float
+    """How far the database's clock is at least ahead of this process's. Negative if it is behind."""
     has_api: bool
     has_gateway: bool
     has_relay: bool
@@ -146,13 +148,17 @@ async def load_snapshot(conn: Connection) -> Snapshot:
     except asyncpg.DiskFullError as error:
         raise Unhealthy(f"PostgreSQL's disk is full. Add space. It reports: {error.args[0]}") from error
     await register_codecs(conn)
+    asked_at = datetime.now(UTC)
     (progress,) = await query.fetch_records(conn, _PROGRESS, MAX_SILENCE)
+    # Any time between the question and the answer is right, so that a slow query is no wrong clock.
+    expected = min(max(progress["now"], asked_at), datetime.now(UTC))
     operated = await query.fetch_values(conn, OPERATED_WORKSPACES)
     first = await query.fetch_values(conn, select_workspaces(None))
     parked = await list_parked(conn)
     return Snapshot(
         await migrate.get_revision(conn),
         **progress,
+        clock_offset_s=(progress["now"] - expected).total_seconds(),
         operated_workspaces={None, *first, *operated},
         runs_without_worker=await conn.fetch(_RUNS_WITHOUT_WORKER),
         tasks_without_workspace=await conn.fetch(_TASKS_WITHOUT_WORKSPACE),

@@ -4,6 +4,7 @@ Each is defined only here, so that its producers and consumers are easy to find.
 """
 
 import re
+import secrets
 from collections.abc import Callable
 from hashlib import sha1
 from typing import Final, Literal
@@ -279,6 +280,16 @@ def parse_integration_id(workflow_id: str) -> UUID:
 def screenshot_key(workspace_id: UUID, run_id: UUID, job_id: UUID, attempt: int) -> str:
     """Return the object key of the screenshot taken by a job attempt."""
     return f"{workspace_id}/{run_id}/{job_id}-{attempt}.png"
+
+
+def storage_probe_key() -> str:
+    """Return a new key for the object that a health check stores and deletes."""
+    return f"doctor/{secrets.token_hex(8)}"
+
+
+def is_storage_probe_key(key: str) -> bool:
+    """Return whether `storage_probe_key` could have generated this key."""
+    return re.fullmatch(r"doctor/[0-9a-f]{16}", key) is not None
 
 
 def is_screenshot_key(key: str) -> bool:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial
+from unittest.mock import AsyncMock, Mock
 from uuid import UUID
 
 import pytest
@@ -13,12 +14,14 @@ import pytest
 from api.health import checks, snapshot
 from api.health.model import CheckLevel
 from runlane.cli.errors import ExitCode
+from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.core.tasks import StoppedDuringStartup
 from runlane.db.connection import Connection, Pool, open_connection
 from runlane.processes.queue_worker import run_queue_worker
 from runlane.processes.temporal_workers import run_core, run_results
 from runlane.settings import Settings
+from tests.e2e.leftovers import sweep_orphans
 from tests.support.api_harness import open_api
 from tests.support.bus.event_bus import running
 from tests.support.factories import insert_pending_run
@@ -245,3 +248,41 @@ def test_shutdown_has_a_deadline() -> None:
 
     assert result.returncode == ExitCode.UNEXPECTED
     assert "shutdown_timed_out" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("offset", "level", "words"),
+    [
+        ("1 hour", CheckLevel.FAIL, "ahead"),
+        ("-1 hour", CheckLevel.FAIL, "behind"),
+        ("5 s", CheckLevel.OK, "within"),
+    ],
+)
+async def test_wrong_database_clock_is_named(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch, offset: str, level: CheckLevel, words: str
+) -> None:
+    monkeypatch.setattr(snapshot, "_PROGRESS", snapshot._PROGRESS.replace("AS now,", f"+ '{offset}' AS now,"))
+
+    check = await run_check(settings, "database clock")
+
+    assert check.level is level
+    assert words in check.detail
+
+
+async def test_objects_of_an_interrupted_storage_check_are_swept(
+    settings: Settings, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = Storage(settings.storage)
+    buckets = (storage, storage.screenshot_bucket())
+    with monkeypatch.context() as patch:
+        patch.setattr(Storage, "discard", AsyncMock())
+        await run_check(settings, "s3")
+    assert all([await bucket.keys("doctor/") for bucket in buckets])
+    await storage.put("doctor/notes.txt", b"of another application")
+
+    async def is_swept() -> bool:
+        await sweep_orphans(pool, Mock(), storage)
+        return [list(await bucket.keys("doctor/")) for bucket in buckets] == [["doctor/notes.txt"], []]
+
+    await until(is_swept)
+    await storage.discard(["doctor/notes.txt"])

@@ -83,3 +83,19 @@ async def test_invalid_workflow_keeps_its_worker_from_starting(
 ) -> None:
     with pytest.raises(Invalid, match="Workflow report cannot be registered"):
         await apply(api, load("a", "a", **options).check)
+
+
+async def test_deleted_schedule_is_restored_and_then_left_alone(api: ApiHarness, caller: Caller) -> None:
+    worker = load("a", "a", cron="0 6 * * *")
+    await apply(api, worker.renew)
+    (deleted,) = await list_schedules(caller)
+    (await caller.http.delete(f"/v1/schedules/{deleted['id']}")).raise_for_status()
+
+    await apply(api, worker.renew)
+
+    (restored,) = await list_schedules(caller)
+    assert restored["spec"] == deleted["spec"]
+    await caller.http.post(f"/v1/schedules/{restored['id']}/pause")
+    paused = await list_schedules(caller)
+    await apply(api, worker.renew)
+    assert await list_schedules(caller) == paused
