@@ -24,9 +24,9 @@ from api.middleware import API_HEADERS, get_request_id
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, RateLimited, Refused, RunlaneError, Unavailable
 from runlane.core.redaction.scrub import scrub_excerpt
-from runlane.core.validation import describe_problem
 from runlane.db.errors import DRIVER_ERRORS, is_missing_reference, is_unavailable
 from runlane.db.idempotency import RequestInFlight
+from runlane_sdk.validation import describe_problem
 
 MEDIA_TYPE: Final = "application/problem+json"
 RETRY_AFTER_S: Final = 1

@@ -4,7 +4,6 @@ from dataclasses import asdict
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Generic, Self, TypeVar
 
-import orjson
 from fastapi import Query
 from pydantic import (
     AfterValidator,
@@ -16,9 +15,10 @@ from pydantic import (
     model_validator,
 )
 
-from runlane.core.json_values import check_complexity, find_unstorable
 from runlane.inventory.scopes import name_scope
+from runlane_sdk.definitions.inputs import check_input_size
 from runlane_sdk.event_filter import MAX_TYPES, EventFilter, MinSeverity, TypePattern
+from runlane_sdk.json_limits import check_complexity, find_unstorable
 from runlane_sdk.scope import Entries, Scope
 
 if TYPE_CHECKING:
@@ -147,19 +147,10 @@ DefinitionRef = Annotated[
         examples=["domain_discovery"],
     ),
 ]
-MAX_INPUT_BYTES: Final = 64 * 1024
-
-
-def _validate_input(value: dict[str, object]) -> dict[str, object]:
-    if (size := len(orjson.dumps(value))) > MAX_INPUT_BYTES:
-        raise ValueError(f"The input has {size} bytes, and the limit is {MAX_INPUT_BYTES}. Pass ids instead.")
-    return value
-
-
 RunInput = Annotated[
     dict[str, object],
     AfterValidator(_validate_storable),
-    AfterValidator(_validate_input),
+    AfterValidator(check_input_size),
     Field(description="Values for the run's tasks, which they read from `current_step().input`."),
 ]
 TagName = Annotated[Printable, StringConstraints(max_length=64)]

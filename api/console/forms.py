@@ -16,9 +16,9 @@ from api.console.formatting import humanize, plural
 from api.etags import etag
 from api.schemas import ReasonRequest, RequestModel
 from runlane.core.errors import Invalid
-from runlane.core.validation import describe_problem
 from runlane.db.pagination import MAX_LIMIT
 from runlane_sdk.scope import Scope
+from runlane_sdk.validation import describe_problem
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 Values: TypeAlias = Mapping[str, Sequence[str]]

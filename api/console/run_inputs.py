@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from api.console.formatting import humanize
 from api.console.forms import Field, invalid_fields
-from runlane.core.json_values import find_unstorable
-from runlane.registry.definitions.inputs import MAX_INPUTS
 from runlane.registry.definitions.model import Definition
+from runlane_sdk.definitions.inputs import MAX_INPUTS
+from runlane_sdk.json_limits import find_unstorable
 
 Schema = Mapping[str, Any]
 

@@ -26,7 +26,8 @@ from runlane.bridge.bus.queries import Event, EventPage, EventSearch
 from runlane.bridge.bus.reactions import Reaction, ReactionKind
 from runlane.core.read_models import described, read_model
 from runlane.db.connection import encode_json
-from runlane_sdk.effects import EVENT_NAME, MAX_EVENT_BYTES
+from runlane_sdk.effects import MAX_EVENT_BYTES
+from runlane_sdk.event_filter import EVENT_NAME
 
 LaneName = Annotated[str, Field(max_length=40, pattern=r"^[a-z_]+$")]
 EventType = Annotated[str, Field(max_length=100, pattern=r"^[a-z_.]+$")]

@@ -11,9 +11,9 @@ from api.schemas import Items, ReasonQuery
 from api.secrets.schemas import SecretsRotated, SecretValue
 from runlane.alerts.integrations import secrets as integration_secrets
 from runlane.core.errors import Conflict, NotFound
-from runlane.core.secret_refs import MAX_SECRET_NAME
 from runlane.workspaces import second_factors, secrets
 from runlane.workspaces.secrets import Secret
+from runlane_sdk.secret_refs import MAX_SECRET_NAME
 
 router = create_router("secrets")
 

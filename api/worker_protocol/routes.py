@@ -38,7 +38,6 @@ from api.worker_protocol.schemas import (
 from runlane.clients.storage import UPLOAD_EXPIRY, is_object_key, object_key
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, RateLimited, RunlaneError, TooLarge, Unavailable
-from runlane.core.validation import MAX_LISTABLE_ERRORS
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
 from runlane.db.errors import is_unavailable
@@ -49,6 +48,7 @@ from runlane.registry.fleet.service import DispatchContext, Refusal, Worker, Wor
 from runlane.registry.jobs import claims, logs, staging
 from runlane.registry.jobs.claims import attach_secrets
 from runlane.workspaces.api_keys import Permission, Principal, expire_if_single_use, lock_caller
+from runlane_sdk.validation import MAX_LISTABLE_ERRORS
 
 HEARTBEAT_S: Final = 5.0
 """Interval between worker heartbeats, which bounds the delay caused by a lost cancellation message."""

@@ -1,6 +1,6 @@
-"""Pure rules for schedules: cron parsing, scheduled times and the handling of overlapping runs.
+"""Pure rules for schedules: scheduled times and the handling of overlapping runs.
 
-Cron expressions are parsed here and passed to Temporal field by field, so that both compute the same times.
+Cron expressions are passed to Temporal field by field, so that it computes the same times.
 Day of month and day of week cannot be combined, because cron implementations disagree on the meaning.
 
 Daylight saving changes are handled as in RFC 5545 §3.3.5. If the clocks skip 02:30, a schedule for 02:30
@@ -9,15 +9,15 @@ every elapsed hour. Temporal does not follow these rules, so the `firings` modul
 triggers and adds the missing ones.
 """
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
-from itertools import islice
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
+
+from runlane_sdk.cron import Calendar, find_next_time, parse_cron, parse_time_zone
 
 MIN_EVERY_S: Final = 60
 MAX_EVERY_S: Final = 366 * 86_400
@@ -31,22 +31,6 @@ DEFAULT_CATCH_UP_S: Final = 3_600
 
 MISSED_GRACE_S: Final = 120
 """Time after the catch-up window and jitter until an unrecorded firing counts as missed."""
-
-_SEARCH_DAYS: Final = 8 * 366
-"""The search horizon for the next firing. February 29 can be eight years away."""
-
-_MAX_CLOCK_SHIFT_H: Final = 2
-
-_FIELD: Final = re.compile(r"(\*|[0-9a-z]{1,3})(?:-([0-9a-z]{1,3}))?(?:/([0-9]{1,2}))?\Z")
-_MONTHS: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-_WEEKDAYS: Final = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
-_SHORTHANDS: Final = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-}
 
 
 class Overlap(StrEnum):
@@ -65,21 +49,6 @@ class FiringOutcome(StrEnum):
     SKIPPED = "skipped"
     BUFFERED = "buffered"
     MISSED = "missed"
-
-
-@dataclass(frozen=True, slots=True)
-class Calendar:
-    """The allowed values of each cron field. Weekday 0 is Sunday."""
-
-    minutes: tuple[int, ...]
-    hours: tuple[int, ...]
-    days: tuple[int, ...]
-    months: tuple[int, ...]
-    weekdays: tuple[int, ...]
-
-    @property
-    def is_hourly(self) -> bool:
-        return len(self.hours) == 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +73,7 @@ class ScheduleTiming:
             number = (int(after.timestamp()) - self.phase_s) // self.every_s + 1
             found: datetime | None = datetime.fromtimestamp(number * self.every_s + self.phase_s, UTC)
         else:
-            found = _next_match(self.calendar, ZoneInfo(self.time_zone), after)
+            found = find_next_time(self.calendar, ZoneInfo(self.time_zone), after)
         return None if found is None or (self.ends_at is not None and found > self.ends_at) else found
 
     def normalize(self, due_at: datetime) -> datetime:
@@ -156,116 +125,15 @@ def validate_spec(spec: Mapping[str, object], now: datetime) -> dict[str, str]:
             parse_cron(str(cron))
         except ValueError as error:
             errors["cron"] = str(error)
-    zone = str(spec["time_zone"])
     try:
-        ZoneInfo(zone)
-    except (KeyError, ValueError, OSError):  # unknown, malformed, or a directory of the zone database
-        errors["time_zone"] = f"Unknown time zone {zone[:64]!r}. Use an IANA name such as 'Europe/Berlin'."
+        parse_time_zone(str(spec["time_zone"]))
+    except ValueError as error:
+        errors["time_zone"] = str(error)
     if not errors and parse_timing(spec, UUID(int=0)).next_firing(now) is None:
         errors["ends_at" if spec.get("ends_at") else "cron"] = (
             "The schedule would never fire. Check its dates."
         )
     return errors
-
-
-def parse_cron(expression: str) -> Calendar:
-    """Parse a five-field cron expression or a shorthand such as `@daily`, or raise `ValueError`."""
-    text = expression.strip().lower()
-    fields = _SHORTHANDS.get(text, text).split()
-    if len(fields) != 5:
-        raise ValueError(
-            f"A cron expression needs five fields (minute, hour, day, month, weekday), but got {len(fields)}."
-        )
-    minute, hour, day, month, weekday = fields
-    if day != "*" and weekday != "*":
-        raise ValueError(
-            f"The cron expression restricts both the day of month ({day[:20]!r}) and the day of week "
-            f"({weekday[:20]!r}). Set one of them to *."
-        )
-    return Calendar(
-        minutes=_parse_field("minute", minute, 0, 59),
-        hours=_parse_field("hour", hour, 0, 23),
-        days=_parse_field("day of month", day, 1, 31),
-        months=_parse_field("month", month, 1, 12, _MONTHS),
-        weekdays=tuple(
-            sorted({value % 7 for value in _parse_field("day of week", weekday, 0, 7, _WEEKDAYS)})
-        ),
-    )
-
-
-def _parse_field(
-    name: str, field: str, minimum: int, maximum: int, words: tuple[str, ...] = ()
-) -> tuple[int, ...]:
-    """Expand one field of a cron expression into the values that it matches.
-
-    For example, `1,10-20/5` becomes `(1, 10, 15, 20)`.
-    """
-    found: set[int] = set()
-    for part in field.split(","):
-        match = _FIELD.match(part)
-        if match is None:
-            raise ValueError(
-                f"Invalid {name} {part[:20]!r} in the cron expression. "
-                "Use *, a number, a range such as 1-5, or a step such as */2."
-            )
-        first, last, step = match.groups()
-        if first == "*":
-            low, high = minimum, maximum
-        else:
-            low = _parse_value(name, first, minimum, words)
-            high = _parse_value(name, last, minimum, words) if last else (maximum if step else low)
-        if not minimum <= low <= high <= maximum or (step is not None and int(step) == 0):
-            raise ValueError(
-                f"Invalid {name} {part[:20]!r} in the cron expression. Use values from {minimum} to "
-                f"{maximum}. A range must go from low to high, and the step after a / must be at least 1."
-            )
-        found.update(range(low, high + 1, int(step or 1)))
-    return tuple(sorted(found))
-
-
-def _parse_value(name: str, text: str, minimum: int, words: tuple[str, ...]) -> int:
-    if text.isdigit():
-        return int(text)
-    if text in words:
-        return words.index(text) + minimum
-    raise ValueError(f"Invalid {name} {text[:20]!r} in the cron expression. Use a number.")
-
-
-def _next_match(calendar: Calendar, zone: ZoneInfo, after: datetime) -> datetime | None:
-    # A clock change can move an earlier hour's firing past `after`, or past that of a later hour.
-    start = after.astimezone(zone) - timedelta(hours=_MAX_CLOCK_SHIFT_H)
-    for number in range(_SEARCH_DAYS):
-        day = start.date() + timedelta(days=number)
-        if _has_day(calendar, day):
-            hours = (hour for hour in calendar.hours if number > 0 or hour >= start.hour)
-            firsts = filter(None, (_first_in_hour(calendar, zone, day, hour, after) for hour in hours))
-            if found := min(islice(firsts, _MAX_CLOCK_SHIFT_H), default=None):
-                return found
-    return None
-
-
-def _has_day(calendar: Calendar, day: date) -> bool:
-    return (
-        day.month in calendar.months
-        and day.day in calendar.days
-        and day.isoweekday() % 7 in calendar.weekdays
-    )
-
-
-def _first_in_hour(
-    calendar: Calendar, zone: ZoneInfo, day: date, hour: int, after: datetime
-) -> datetime | None:
-    """Return the first scheduled time that is later than `after` and falls in `hour` of `day`, or None.
-
-    `day` and `hour` are local to `zone`. The result is in UTC.
-    """
-    folds = (0, 1) if calendar.is_hourly else (0,)
-    times = (time(hour, minute, fold=fold) for fold in folds for minute in calendar.minutes)
-    moments = {datetime.combine(day, value, tzinfo=zone).astimezone(UTC) for value in times}
-    for moment in sorted(moments):
-        if moment > after and (not calendar.is_hourly or moment.astimezone(zone).hour == hour):
-            return moment
-    return None
 
 
 @dataclass(frozen=True, slots=True)

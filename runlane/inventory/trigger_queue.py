@@ -12,12 +12,12 @@ from uuid import UUID
 
 from runlane.bridge.events import EVENT_CATALOG, Envelope
 from runlane.bridge.events.digests import minimums_met_sql
-from runlane.bridge.events.policy import TRIGGER_EVENTS
 from runlane.core.names import IMPORT_KIND, event_id, run_subject, target_subject
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.containment import containing_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
+from runlane_sdk.definitions.triggers import TRIGGER_EVENTS
 
 MAX_HOPS: Final = 3
 """The maximum length of a chain of runs that trigger each other through events about targets."""

@@ -15,9 +15,8 @@ from pydantic import AfterValidator, Field, ValidationError, ValidationInfo, mod
 
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
-from runlane.core.json_values import find_unstorable
 from runlane.core.offload import LimitExceeded, run_in_child
-from runlane.core.validation import StrictModel, raise_nested, to_invalid
+from runlane.core.validation import to_invalid
 from runlane.knowledge.model import MAX_NAME_LENGTH, DocumentFormat, IngestMode, digest, one_line
 from runlane.knowledge.versions import (
     AND_EARLIER,
@@ -31,6 +30,8 @@ from runlane.knowledge.versions import (
     VersionRange,
     parse_version,
 )
+from runlane_sdk.json_limits import find_unstorable
+from runlane_sdk.validation import StrictModel, raise_nested
 
 MAX_PACK_BYTES: Final = 128 * 1024
 MAX_TEXT_VALUE: Final = 500

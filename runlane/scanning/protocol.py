@@ -15,8 +15,8 @@ from pydantic import (
 )
 
 from runlane.core.errors import Defect
-from runlane.core.validation import field_errors
 from runlane.scanning.tools.outcomes import JobReason, Outcome
+from runlane_sdk.validation import field_errors
 
 MAX_BULK_REQUESTS: Final = 16
 """The most claims or result submissions in one bulk request."""

@@ -14,7 +14,7 @@ from runlane.db.connection import Connection, encode_json
 from runlane.work import triggers
 from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS, NEW_CHAIN, Chain, list_suppliers, report_stop
 from runlane.work.model import keep_floats
-from runlane_sdk.kinds import EMITTED_PREFIX
+from runlane_sdk.event_filter import EMITTED_PREFIX
 
 # `runlane.registry.automation.event_runs` starts the runs, in the order of these rows.
 _QUEUE_RUNS: Final = """

@@ -19,14 +19,15 @@ from sqlalchemy import Text, any_, bindparam, func, select
 from sqlalchemy.dialects.postgresql import ARRAY
 
 from runlane.core.errors import Invalid
-from runlane.core.json_values import find_unstorable
-from runlane.core.validation import MAX_ERRORS, MAX_LISTABLE_ERRORS, MAX_PATH_LENGTH, field_errors
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
 from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
 from runlane_sdk.effects import MAX_VALUE_BYTES
+from runlane_sdk.json_limits import find_unstorable
+from runlane_sdk.json_schemas import compile_schema
 from runlane_sdk.kinds import DEFAULTS_KEY, KindSpec, Limit, split_defaults
+from runlane_sdk.validation import MAX_ERRORS, MAX_LISTABLE_ERRORS, MAX_PATH_LENGTH, field_errors
 
 BUILT_IN_MODULES: Final[tuple[str, ...]] = (
     "runlane.knowledge.handlers",
@@ -195,8 +196,6 @@ def validate_payload(kind: AnyKind, payload: object) -> str:
 def build_payload_validator(kind: AnyKind) -> Callable[[object], str]:
     """Return the equivalent of `validate_payload` for one kind, which is faster for many payloads."""
     if isinstance(kind, KindSpec):
-        from runlane.work.payload_schemas import compile_schema  # jsonschema is slow to import.
-
         others = kind.versions[1:] if isinstance(kind, RegisteredKind) else ()
         find_errors, *alternatives = (compile_schema(each.payload_schema) for each in (kind, *others))
     else:

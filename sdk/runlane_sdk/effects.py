@@ -14,6 +14,7 @@ from pydantic import ConfigDict, TypeAdapter
 from pydantic_core import to_jsonable_python
 
 from runlane_sdk.errors import InvalidInput
+from runlane_sdk.event_filter import EVENT_NAME
 from runlane_sdk.kinds import PRIORITIES, QUEUE_NAME, Payload, WorkKind
 from runlane_sdk.round_trip import as_stored, require_unchanged, require_unmasked
 from runlane_sdk.tracing import current_traceparent
@@ -34,7 +35,7 @@ MAX_VALUE_BYTES: Final = 256 * 1024  # Of a payload or result, as JSON.
 MAX_WRITES: Final = 10_000
 MAX_EVENTS: Final = 100
 MAX_EVENT_BYTES: Final = 16 * 1024
-EVENT_NAME: Final = r"^[a-z][a-z0-9_.]{0,63}$"
+
 
 REPEATED_DEPENDENCY: Final = (
     "A dependency is listed twice, but would give only one result. Items with the same key are one item. "

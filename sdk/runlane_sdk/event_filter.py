@@ -1,5 +1,6 @@
 """The selection of events, which is the same for every feature that receives them."""
 
+import re
 from typing import Annotated, Any, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints
@@ -7,9 +8,16 @@ from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 from runlane_sdk.scope import Scope
 
 MAX_TYPES: Final = 100
+EVENT_NAME: Final = r"^[a-z][a-z0-9_.]{0,63}$"
+EMITTED_PREFIX: Final = "emitted:"  # In an event filter, selects the events that tasks emit under one name.
 
 TypePattern = Annotated[str, StringConstraints(min_length=1, max_length=200)]
 MinSeverity = Literal["info", "low", "medium", "high", "critical"]
+
+
+def is_emitted(entry: str) -> bool:
+    """Return whether an entry of `types` has the form `emitted:NAME`."""
+    return entry.startswith(EMITTED_PREFIX) and bool(re.fullmatch(EVENT_NAME, entry[len(EMITTED_PREFIX) :]))
 
 
 class EventFilter(BaseModel):

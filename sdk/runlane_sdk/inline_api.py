@@ -2,40 +2,49 @@
 
 import json
 from collections.abc import Mapping
-from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from pydantic import ValidationError
-
+from runlane_sdk.definitions.environment import Environment
+from runlane_sdk.definitions.model import Definition, check_options_size
+from runlane_sdk.definitions.parser import parse_definition
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.inline_runs import InlineRun
-from runlane_sdk.run_keys import INPUT_DIFFERS, describe_other_input, digest_input, format_run_key
+from runlane_sdk.run_keys import INPUT_DIFFERS, describe_other_input, digest_input
 from runlane_sdk.workflows import DECLARED
 
 if TYPE_CHECKING:
     from runlane_sdk.testing import InlineQueue
 
 
-def read_definition(source: Path | str | Mapping[str, Any]) -> dict[str, Any]:
-    """Return a definition, or the one in a YAML file, with its steps under `jobs`."""
+def read_definition(source: Path | str | Mapping[str, Any]) -> Definition:
+    """Validate a definition, or the one in a YAML file. Raises `InvalidInput` (`definition.invalid`)."""
     if isinstance(source, Mapping):
-        document = dict(source)
+        document: object = dict(source)
     else:
-        import yaml
+        from runlane_sdk.strict_yaml import load_yaml
 
-        document = yaml.safe_load(Path(source).read_text())
-    if "steps" in document:
-        document["jobs"] = document.pop("steps")
-    return document
+        document = load_yaml(Path(source).read_text())
+    return parse_definition(json.loads(json.dumps(document)), Environment())
+
+
+def _override_options(definition: Definition, config: Mapping[str, Mapping[str, object]]) -> Definition:
+    """Apply a request's `config`. Its `*` concerns only scan tools, which do not run in a test."""
+    document = definition.as_json()
+    for step_id in config.keys() - {"*"}:
+        if step_id not in document["jobs"]:
+            detail = f"`config` has the unknown step {step_id!r}. Use one of: {', '.join(document['jobs'])}."
+            raise InvalidInput(detail, code="definition.invalid")
+        document["jobs"][step_id].setdefault("config", {}).update(config[step_id])
+    return read_definition(document) if config else definition
 
 
 class InlineApi:
     """The definitions and runs of one test."""
 
     def __init__(self, queue: "InlineQueue") -> None:
-        self.definitions: dict[str, dict[str, Any]] = {}
+        self.definitions: dict[str, Definition] = {}
         self._queue = queue
         self._runs: dict[str, InlineRun] = {}
 
@@ -83,19 +92,15 @@ class InlineApi:
         return [run for run in reversed(self._runs.values()) if key in (None, run.key)]
 
     def _start(self, body: Mapping[str, Any], *, reuse: bool | None) -> InlineRun:
-        definition = self._find_definition(body["definition"], body.get("input", {}))
-        for step_id, overrides in body.get("config", {}).items():
-            definition["jobs"][step_id].setdefault("config", {}).update(overrides)
-        declared = definition.get("inputs") or definition.get("input_schema", {}).get("properties", {})
-        values = {name: each["default"] for name, each in declared.items() if "default" in each}
-        values |= body.get("input", {})
-        key = body.get("key") or definition.get("key")
-        if isinstance(key, dict):
-            field = key["input"]
-            key = format_run_key(definition["name"], definition.get("input_schema"), field, values[field])
+        try:
+            definition = _override_options(self._find_definition(body["definition"]), body.get("config", {}))
+            check_options_size(definition.steps)
+            values, key = definition.prepare_start(body.get("input", {}), body.get("key"))
+        except InvalidInput as error:
+            raise ApiError(error.detail, status=422, code=error.code, fields=error.fields) from None
         if reuse is None:
-            reuse = definition.get("reuse")
-        if key and reuse and (same := self._find_reused(definition, values, key)):
+            reuse = definition.reuse
+        if key and reuse and (same := self._find_reused(definition.as_json(), values, key)):
             return same
         for earlier in self._list(key) if key else ():
             if earlier.status == "running":
@@ -114,19 +119,14 @@ class InlineApi:
             raise ApiError(describe_other_input(latest.id, key), status=409, code=INPUT_DIFFERS)
         return latest
 
-    def _find_definition(self, source: str | Mapping[str, Any], values: object) -> dict[str, Any]:
+    def _find_definition(self, source: str | Mapping[str, Any]) -> Definition:
         if not isinstance(source, str):
-            return deepcopy(read_definition(source))
+            return read_definition(source)
         if source in self.definitions:
-            return deepcopy(self.definitions[source])
+            return self.definitions[source]
         if source not in DECLARED:
             detail = (
                 f"Unknown definition {source!r}. Import its workflow, or use runlane_queue.save_definition()."
             )
             raise ApiError(detail, status=422, code="definition.unknown")
-        try:
-            DECLARED[source].input_type.model_validate_json(json.dumps(values))
-        except ValidationError as error:
-            invalid = InvalidInput.from_validation(error, "The input does not fit the workflow.", "run.input")
-            raise ApiError(invalid.detail, status=422, code=invalid.code, fields=invalid.fields) from None
-        return deepcopy(DECLARED[source].definition)
+        return parse_definition(DECLARED[source].definition, Environment(trusts_schemas=True))

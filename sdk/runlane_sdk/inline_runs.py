@@ -7,7 +7,7 @@ order of the definition, until only approvals and `receive` steps are left.
 import json
 import logging
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -15,13 +15,15 @@ from uuid import UUID, uuid4
 
 from runlane_sdk import step_graph
 from runlane_sdk.arguments import INPUT, RunArguments, split_results
+from runlane_sdk.definitions.model import Definition, StepDefinition
+from runlane_sdk.definitions.task_fit import STEPS_DO_NOT_MATCH, list_argument_errors
 from runlane_sdk.durations import parse_end_time
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError
 from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.json_schemas import list_schema_errors
 from runlane_sdk.protocol import build_failure
 from runlane_sdk.step_graph import (
     INVENTORY_SUBJECTS,
-    Condition,
     RunVerb,
     StepCounts,
     StepStatus,
@@ -87,23 +89,17 @@ def get_handler(name: str) -> WorkHandler[Any]:
     return WorkHandler.by_name[name]
 
 
-def _build_step(step_id: str, document: Mapping[str, Any]) -> step_graph.Step:
-    tool_id, _, task = document["run"].partition(":")
-    needs = document.get("undoes") or document.get("needs", [])
-    needs = [needs] if isinstance(needs, str) else list(needs)
-    if (source := document.get("for_each")) not in (None, *INVENTORY_SUBJECTS, *needs):
-        needs.append(source)
-    tolerance = "100%" if document.get("optional") else document.get("tolerance")
+def _build_step(step: StepDefinition) -> step_graph.Step:
     return step_graph.Step(
-        step_id,
-        tool_id,
+        step.step_id,
+        step.tool_id,
         StepStatus.WAITING,
-        tuple(needs),
-        tolerance=None if tolerance is None else str(tolerance),
-        condition=Condition.UNDO if document.get("undoes") else Condition(document.get("if", "success")),
-        task=task or None,
-        for_each=source,
-        handles_unknown=document.get("handles_unknown", False),
+        step.needs,
+        tolerance="100%" if step.is_optional else step.tolerance,
+        condition=step.condition,
+        task=step.task,
+        for_each=step.for_each,
+        handles_unknown=step.handles_unknown,
     )
 
 
@@ -111,24 +107,30 @@ class InlineRun:
     """One run. After each change from outside, `advance` executes it as far as it can go."""
 
     def __init__(
-        self, queue: "InlineQueue", definition: Mapping[str, Any], values: dict[str, Any], key: str | None
+        self, queue: "InlineQueue", definition: Definition, values: dict[str, Any], key: str | None
     ) -> None:
         self.id = uuid4()
-        self.name: str = definition["name"]
+        self.name = definition.name
         self.key = key
         self._queue = queue
-        self._definition = definition
+        self._definition = definition.as_json()
         self.input = values
         self._created_at = datetime.now(UTC)
-        self._steps = {step_id: _build_step(step_id, each) for step_id, each in definition["jobs"].items()}
+        self._steps = {step.step_id: _build_step(step) for step in definition.steps}
         self._handlers = {step.task: get_handler(step.task) for step in self._graph if step.task}
-        self._arguments = RunArguments(definition, values, lambda name: self._handlers[name].kind.spec)
+        self._arguments = RunArguments(self._definition, values, lambda name: self._handlers[name].kind.spec)
         self._jobs: dict[str, list[_Job]] = {step_id: [] for step_id in self._steps}
         self._received: dict[str, object] = {}
         self._causes: list[str] = []
-        for step in self._graph:
-            for need in step.needs:
-                self._get_step(need)
+        self._check_arguments(definition)
+
+    def _check_arguments(self, definition: Definition) -> None:
+        errors: dict[str, str] = {}
+        for step in definition.steps:
+            if step.task and not step.signature:
+                errors |= list_argument_errors(step, [self._handlers[step.task].kind.spec], self._arguments)
+        if errors:
+            raise ApiError(STEPS_DO_NOT_MATCH, status=422, code="definition.invalid", fields=errors)
 
     @property
     def _graph(self) -> list[step_graph.Step]:
@@ -208,6 +210,10 @@ class InlineRun:
         step = self._get_step(step_id)
         if step.tool_id != WorkflowTool.RECEIVE:
             raise _conflict(f"Step '{step_id}' receives no value.", "step.not_receive")
+        schema = self._definition["jobs"][step_id].get("config", {}).get("schema", {})
+        if errors := list_schema_errors(schema, value, "value"):
+            detail = f"The value does not fit step '{step_id}'. Correct the listed fields."
+            raise ApiError(detail, status=422, code="step.value", fields=errors)
         if step_id not in self._received and not step.is_open:
             raise _conflict(f"Step '{step_id}' has already ended ({step.status}).", "step.closed")
         if self._received.setdefault(step_id, value) != value:

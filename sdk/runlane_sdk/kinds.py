@@ -20,7 +20,7 @@ from runlane_sdk.round_trip import as_stored, require_unchanged
 DEFAULT_PRIORITY: Final = 5  # The middle of the specification's priorities.
 DEFAULT_LEASE: Final = timedelta(seconds=300)  # Source: work queue specification, "Lease-Based Claiming".
 TASK_LEASE: Final = timedelta(seconds=30)  # Short, because a live worker renews it anyway.
-EMITTED_PREFIX: Final = "emitted:"  # In an event filter, selects the events that tasks emit under one name.
+
 
 DEFAULTS_KEY: Final = "__runlane_defaults__"
 """In a payload that is being enqueued, lists the fields that hold the caller's defaults. It is not stored."""

@@ -153,10 +153,10 @@ class InlineQueue:
     def save_definition(self, source: Path | str | Mapping[str, Any]) -> None:
         """Let `Client().start_run(NAME)` start a definition, or the one in a YAML file, which needs PyYAML.
 
-        Import its tasks first. Its format and its JSON Schemas are checked only by a server.
+        Import its tasks first. A definition that a server would refuse raises `InvalidInput`.
         """
         definition = read_definition(source)
-        self.api.definitions[definition["name"]] = definition
+        self.api.definitions[definition.name] = definition
 
     def fail(
         self,

@@ -1,4 +1,7 @@
-"""Compiles the steps of a `Workflow` to the entries of a definition, and checks them against each other."""
+"""Compiles the steps of a `Workflow` to the entries of a definition, and checks their annotations.
+
+The rules of a definition itself are those of `runlane_sdk.definitions`, which validates each added step.
+"""
 
 import json
 import re
@@ -13,6 +16,9 @@ from pydantic import BaseModel, PydanticUserError, ValidationError
 
 from runlane_sdk.annotations import find_element_type, list_alternatives, may_fit
 from runlane_sdk.arguments import ELEMENT, INPUT, RESULT, RESULT_PARAMETER
+from runlane_sdk.definitions.environment import Environment
+from runlane_sdk.definitions.model import check_options_size
+from runlane_sdk.definitions.parser import STEP_ID, parse_definition
 from runlane_sdk.effects import Codec
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.kinds import is_same_default
@@ -23,7 +29,6 @@ from runlane_sdk.tasks import Task
 
 RefT = TypeVar("RefT", bound=StepRef[Any])
 
-_STEP_ID: Final = re.compile(r"[a-z0-9_-]{1,64}")
 _INVENTORY: Final[Mapping[object, str]] = {Host: "host", Service: "service", Finding: "finding"}
 
 
@@ -39,21 +44,21 @@ class Links(TypedDict, total=False):
 
 
 class StepBuilder:
-    """Builds one step, given the earlier `steps` of its workflow."""
+    """Builds one step, given the `definition` and the `steps` that its workflow has so far."""
 
     def __init__(
         self,
-        workflow: str,
+        definition: Mapping[str, Any],
         steps: dict[str, StepRef[Any]],
         input_type: type[BaseModel],
         step_id: str,
         links: Mapping[str, Any],
     ) -> None:
-        self._workflow = workflow
+        self._definition = definition
         self._steps = steps
         self._input_type = input_type
         self._step_id = step_id
-        if not _STEP_ID.fullmatch(step_id) or step_id in INVENTORY_SUBJECTS:
+        if not re.fullmatch(STEP_ID, step_id) or step_id in INVENTORY_SUBJECTS:
             self.refuse("needs another name. Use a to z, digits, _ and -, but not host, service or finding.")
         if step_id in steps:
             self.refuse("is defined twice. Rename one, or pass step_id=.")
@@ -82,16 +87,27 @@ class StepBuilder:
     ) -> RefT:
         """Add the step to its workflow."""
         document |= self._document
-        if self._condition is not Condition.SUCCESS and not self._needs:
-            self.refuse("follows no step. List the steps above it in needs= or any_of=.")
         if self._needs and self._condition is not Condition.UNDO:
             document["needs"] = list(dict.fromkeys(self._needs))
         if self._condition not in (Condition.SUCCESS, Condition.UNDO):
             document["if"] = self._condition.value
         document = {key: each for key, each in document.items() if each}
-        step = ref_type(self._workflow, self._step_id, result_type, document, task, tuple(self._defaulted))
+        self._validate(document)
+        step = ref_type(
+            self._definition["name"], self._step_id, result_type, document, task, tuple(self._defaulted)
+        )
         self._steps[self._step_id] = step
         return step
+
+    def _validate(self, document: Mapping[str, object]) -> None:
+        """Refuse the step if a server would refuse the workflow with it."""
+        jobs = {**self._definition["jobs"], self._step_id: document}
+        try:
+            parsed = parse_definition({**self._definition, "jobs": jobs}, Environment(trusts_schemas=True))
+            check_options_size(parsed.steps)
+        except InvalidInput as error:
+            detail = f"Workflow {self._definition['name']!r} is not valid with the step {self._step_id!r}."
+            raise InvalidInput(detail, code="workflow.invalid", fields=error.fields) from None
 
     def finish_task(
         self, task: Task[..., Any], offered: Mapping[str, tuple[str, Any]], **document: Any
@@ -202,8 +218,6 @@ class StepBuilder:
     def _require_own(self, step: object) -> StepRef[Any]:
         if not isinstance(step, StepRef) or self._steps.get(step.step_id) is not step:
             self.refuse(f"refers to {step!r:.80}. Pass an earlier step of the same workflow.")
-        if "undoes" in step.document:
-            self.refuse(f"refers to the undo {step.step_id!r}, which runs last. Remove that.")
         return step
 
     def _list_upstream(self) -> set[str]:

@@ -37,13 +37,13 @@ from api.events.schemas import EventDetail, EventsQuery, Subject, TracedEvent
 from api.schemas import Name, RequestModel, Timestamp
 from runlane.alerts.messages.model import get_subject_path
 from runlane.bridge.bus.reactions import Reaction, ReactionKind
-from runlane.bridge.events.filters import is_emitted
 from runlane.core import names
 from runlane.core.event_text import name_event, summarize_event
 from runlane.registry.runs.queries import get_run_keys, get_run_summary
 from runlane.workspaces import audit_trail
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.audit_trail import AuditFilter, ExportFormat
+from runlane_sdk.event_filter import is_emitted
 
 _REACTION_PAGES: Final = {
     ReactionKind.RUN: "/runs",

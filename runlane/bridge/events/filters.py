@@ -15,9 +15,7 @@ from uuid import UUID
 from runlane.bridge.events import EVENT_CATALOG, LEAVES, Envelope, Severity
 from runlane.bridge.events.digests import get_severity, severities_from
 from runlane.core.errors import Invalid
-from runlane_sdk.effects import EVENT_NAME
-from runlane_sdk.event_filter import EventFilter
-from runlane_sdk.kinds import EMITTED_PREFIX
+from runlane_sdk.event_filter import EMITTED_PREFIX, EventFilter, is_emitted
 from runlane_sdk.scope import Scope
 
 HOST_REFERENCES: Final = (
@@ -159,11 +157,6 @@ def describe_type(entry: str) -> str:
         text = re.sub(rf"^{re.escape(domain)}\.", f"{noun}.", text)
     text = re.sub(r"^workflow\.(?!\*)", "definition.", text)
     return text.replace("workflow.*", "run.*").replace("scan.*", "schedule.*").replace(".", " ")
-
-
-def is_emitted(entry: str) -> bool:
-    """Return whether an entry of `types` has the form `emitted:NAME`."""
-    return entry.startswith(EMITTED_PREFIX) and bool(re.fullmatch(EVENT_NAME, entry[len(EMITTED_PREFIX) :]))
 
 
 def _get_max_severity(event_type: str) -> Severity:

@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from types import MappingProxyType
 from typing import Final
 
 
@@ -137,20 +136,3 @@ AUDIT_ACTIONS: Final = frozenset(
 
 CAUSE_BULK: Final = "bulk"
 """The `cause` attribute of events from a bulk update."""
-
-
-TRIGGER_EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
-    {
-        "target.created": (),
-        "asset.discovered": ("tools",),
-        "asset.service.discovered": ("tools",),
-        "asset.port.opened": ("tools",),
-        "asset.url.discovered": ("tools",),
-        "asset.technology.detected": ("tools",),
-        "vulnerability.detected": ("tools",),
-        "project.assets.added": (),
-        "workflow.run.completed": ("definitions",),
-        "workflow.run.failed": ("definitions",),
-    }
-)
-"""The filters of each event that can start a run, besides those of an event filter."""

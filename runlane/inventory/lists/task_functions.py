@@ -7,7 +7,6 @@ from uuid import UUID
 from pydantic import BeforeValidator, Field, ValidationError
 
 from runlane.core.errors import Invalid
-from runlane.core.validation import StrictModel, field_errors
 from runlane.db.pagination import PageRequest
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES, FindingStatus
 from runlane.inventory.lists import queries
@@ -18,6 +17,7 @@ from runlane.work.functions import CallContext, WorkerFunctions
 from runlane_sdk.client import READ_INVENTORY
 from runlane_sdk.effects import to_json
 from runlane_sdk.scope import Entries, Entry
+from runlane_sdk.validation import StrictModel, field_errors
 
 _PAGE_SIZE: Final = 100
 _ONE_OR_MORE: Final = BeforeValidator(lambda value: value if isinstance(value, list) else [value])

@@ -11,8 +11,9 @@ from uuid import UUID
 
 from runlane.core.errors import Forbidden
 from runlane.db.connection import Connection
-from runlane.registry.definitions.model import Definition, list_task_steps
+from runlane.registry.definitions.model import Definition
 from runlane.workspaces.api_keys import Permission
+from runlane_sdk.definitions.parser import list_task_steps
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,13 +11,14 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, Final, TypeAlias, cast
 
-from runlane.core.json_values import JsonValue, clean_text, is_unstorable
+from runlane.core.json_values import JsonValue, clean_text
 from runlane.scanning.tools.adapters.options import COMMON, BadOption, CommonOptions, read_options
 from runlane.scanning.tools.checks import Check, select_checks
 from runlane.scanning.tools.exclusions import read_denied
 from runlane.scanning.tools.headers import read_headers
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.paths import PathExclusions, read_excluded_paths
+from runlane_sdk.json_limits import is_unstorable
 
 MAX_ERROR_LENGTH: Final = 2_000
 

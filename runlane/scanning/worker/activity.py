@@ -16,7 +16,6 @@ from temporalio import activity
 
 from runlane.core import names
 from runlane.core.errors import Refused, Unavailable
-from runlane.core.secret_refs import resolve_references
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, BatchInput, BatchResult, ClaimedBatch
 from runlane.scanning.tools import Tool
@@ -34,6 +33,7 @@ from runlane.scanning.worker.slots import MIN_SLOT_SHARE
 from runlane.scanning.worker.spool import BatchIdentity, pack_results
 from runlane.scanning.worker.tails import TailBuffers
 from runlane.scanning.worker.tool_runners import UnavailableTool, resolve_tool
+from runlane_sdk.secret_refs import resolve_references
 
 log = structlog.get_logger(__name__)
 

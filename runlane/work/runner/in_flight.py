@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from runlane.core import names
 from runlane.core.errors import Invalid, RunlaneError
-from runlane.core.json_values import find_unstorable
 from runlane.core.redaction.scrub import scrub_excerpt
 from runlane.work.chains import Chain
 from runlane.work.kinds import AnyKind, AttemptLimits
@@ -30,6 +29,7 @@ from runlane.work.retry_backoff import retry_delay
 from runlane.work.runner.process import HandlerProcess
 from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR, SKIPPED
 from runlane_sdk.errors import TransientError
+from runlane_sdk.json_limits import find_unstorable
 from runlane_sdk.protocol import FailureMessage, FollowUpSpec, ReadyMessage, SuccessMessage
 
 _MAX_MESSAGE: Final = 2_000

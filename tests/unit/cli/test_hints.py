@@ -9,7 +9,7 @@ from runlane.cli.client import ClientProfile, write_profile
 from runlane.core.errors import Invalid
 from runlane.local.embedded.state import StackState, prepare_folder
 from runlane.registry.definitions.model import parse_definition
-from runlane.work.payload_schemas import list_schema_errors
+from runlane_sdk.json_schemas import list_schema_errors
 from runlane_sdk.rest import PROFILE_FILE, state_dir
 from tests.support.cli import run_cli
 

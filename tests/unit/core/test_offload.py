@@ -11,7 +11,6 @@ import pytest
 
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Defect
-from runlane.core.json_values import find_unstorable
 from runlane.core.offload import (
     CHILD_MEMORY_BYTES,
     MAX_CHILD_RESULT_BYTES,
@@ -19,6 +18,7 @@ from runlane.core.offload import (
     run_in_child,
     run_in_thread,
 )
+from runlane_sdk.json_limits import find_unstorable
 from tests.support.waiting import until
 
 

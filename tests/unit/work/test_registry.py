@@ -7,13 +7,13 @@ import pytest
 from pydantic import Field
 
 from runlane.core.errors import Invalid
-from runlane.core.validation import MAX_ERRORS
 from runlane.work.kinds import AnyKind
 from runlane.work.payloads import Refs
 from runlane.work.registry import require_kind, validate_payload
 from runlane_sdk import InvalidInput, Payload, WorkKind
 from runlane_sdk.effects import MAX_VALUE_BYTES
 from runlane_sdk.kinds import split_defaults
+from runlane_sdk.validation import MAX_ERRORS
 
 
 class Letter(Payload):

@@ -14,14 +14,14 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError
 
 from runlane.core.addresses import is_allowed, parse_address, parse_networks
-from runlane.core.secret_refs import is_reference
-from runlane.core.validation import field_errors
 from runlane.scanning.tools.exclusions import DenyList, parse_denied, read_denied
 from runlane.scanning.tools.headers import read_headers, validate_headers
 from runlane.scanning.tools.login_sites import MAX_LOGIN_SITES, parse_login_site
 from runlane.scanning.tools.paths import MAX_START_URLS, read_excluded_paths
 from runlane.scanning.tools.portlists import parse_ports
 from runlane.scanning.tools.urls import parse_url
+from runlane_sdk.secret_refs import is_reference
+from runlane_sdk.validation import field_errors
 
 MAX_PROVIDERS: Final = 100
 MAX_KEYS: Final = 10

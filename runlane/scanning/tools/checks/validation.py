@@ -11,7 +11,6 @@ from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
-from runlane.core.validation import field_errors
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import (
     CRAWLED,
@@ -23,6 +22,7 @@ from runlane.scanning.tools.checks.model import (
     render,
 )
 from runlane.scanning.tools.portlists import MAX_PORT
+from runlane_sdk.validation import field_errors
 
 MAX_CUSTOM_CHECKS: Final = 100
 MAX_FILE_BYTES: Final = 16_384

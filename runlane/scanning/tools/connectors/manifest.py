@@ -14,7 +14,7 @@ from pydantic import AfterValidator, Field, TypeAdapter, ValidationError, Valida
 from runlane.core import names
 from runlane.core.documents import DocumentError, load_document
 from runlane.core.errors import Invalid
-from runlane.core.validation import StrictModel, to_invalid
+from runlane.core.validation import to_invalid
 from runlane.scanning.tools import Category, FanOut, Tool, Toolset
 from runlane.scanning.tools.adapters.adapter import (
     Adapter,
@@ -37,6 +37,7 @@ from runlane.scanning.tools.connectors.options import (
 )
 from runlane.scanning.tools.connectors.records import RecordReader, job_line
 from runlane.scanning.tools.products import normalize_service
+from runlane_sdk.validation import StrictModel
 
 MAX_SOURCE_BYTES: Final = 64 * 1024
 MAX_BATCH_S: Final = 86_400

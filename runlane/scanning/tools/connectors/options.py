@@ -10,7 +10,6 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
-from runlane.core.validation import StrictModel, raise_nested
 from runlane.scanning.tools import FanOut
 from runlane.scanning.tools.adapters.adapter import BadTarget, ToolJob
 from runlane.scanning.tools.adapters.options import (
@@ -23,6 +22,7 @@ from runlane.scanning.tools.adapters.options import (
     integer,
 )
 from runlane.scanning.tools.portlists import format_ports
+from runlane_sdk.validation import StrictModel, raise_nested
 
 _MAX_INTEGER: Final = 2**31 - 1
 _Integer = Annotated[int, Field(ge=0, le=_MAX_INTEGER)]

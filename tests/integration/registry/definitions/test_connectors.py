@@ -264,7 +264,7 @@ async def test_manifest_validates_step_and_run_options(pool: Pool, workspace_id:
     assert set(of_run.value.fields) == {"config.a.times"}
     shared = graph.with_config({"*": {"times": 4}}).steps
     assert [step.config for step in shared] == [{"times": 4}, {}]  # noop has no such option.
-    assert graph.as_json()["jobs"]["a"]["run"] == "echo"  # type: ignore[index]  # an object
+    assert graph.as_json()["jobs"]["a"]["run"] == "echo"
 
 
 async def test_api_and_cli_manage_connectors(api: ApiHarness, pool: Pool, tmp_path: Path) -> None:

@@ -11,10 +11,10 @@ from runlane.core.schedule_spec import (
     Overlap,
     ScheduleTiming,
     decide_firing,
-    parse_cron,
     parse_timing,
     validate_spec,
 )
+from runlane_sdk.cron import parse_cron
 
 NOW = datetime(2026, 11, 30, 12, 0, tzinfo=UTC)
 

@@ -7,9 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from runlane.core.json_values import MAX_DEPTH, sanitize_json
+from runlane.core.json_values import sanitize_json
 from runlane.scanning.tools import RECORD_PARSERS, Category, MalformedRecord, parse_records
 from runlane.scanning.tools.urls import MalformedUrl, parse_url
+from runlane_sdk.json_limits import MAX_DEPTH
 
 pytestmark = pytest.mark.slow
 

@@ -5,14 +5,8 @@ from typing import Any
 
 import pytest
 
-from runlane.core.json_values import (
-    MAX_DEPTH,
-    MAX_ITEMS,
-    MAX_STRING_BYTES,
-    MAX_TOTAL_BYTES,
-    clean_text,
-    sanitize_json,
-)
+from runlane.core.json_values import MAX_ITEMS, MAX_STRING_BYTES, MAX_TOTAL_BYTES, clean_text, sanitize_json
+from runlane_sdk.json_limits import MAX_DEPTH
 
 
 def test_nul_and_lone_surrogates_become_replacement_characters() -> None:

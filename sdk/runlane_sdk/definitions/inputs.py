@@ -1,17 +1,19 @@
 """The inputs that a definition declares, and the validation of a run's input against them."""
 
+import json
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal, Self
 
-import orjson
 from pydantic import Field, JsonValue, model_validator
+from pydantic_core import to_json
 
-from runlane.core.errors import Invalid
-from runlane.core.json_values import find_unstorable
-from runlane.core.validation import MAX_ERRORS, StrictModel
-from runlane.work.payload_schemas import compile_pattern, compile_schema, list_schema_errors
+from runlane_sdk.errors import InvalidInput
+from runlane_sdk.json_limits import find_unstorable
+from runlane_sdk.json_schemas import compile_pattern, compile_schema, list_schema_errors
+from runlane_sdk.validation import MAX_ERRORS, StrictModel
 
 MAX_INPUTS: Final = 50
+MAX_INPUT_BYTES: Final = 64 * 1024
 INVALID_INPUT: Final = "run.input"
 
 InputName = Annotated[str, Field(pattern=r"^[A-Za-z][A-Za-z0-9_-]{0,63}$")]
@@ -48,7 +50,7 @@ class InputSpec(StrictModel):
         if self.pattern is not None and compile_pattern(self.pattern) is None:
             raise ValueError("The pattern is not valid. Write it without look-arounds or back-references")
         for value in (*(self.enum or ()), *(() if self.default is None else [self.default])):
-            for _, message in compile_schema(self.rules)(orjson.dumps(value).decode()):
+            for _, message in compile_schema(self.rules)(json.dumps(value)):
                 raise ValueError(f"The default or choice {value!r:.64} is not valid. {message}")
         return self
 
@@ -62,25 +64,45 @@ class InputSpec(StrictModel):
         return self.required and self.default is None
 
 
-def validate_input(inputs: Mapping[str, InputSpec], values: Mapping[str, object]) -> dict[str, object]:
-    """Return a run's input, with the defaults of the declared `inputs` that it lacks.
+def check_input_size(values: dict[str, object]) -> dict[str, object]:
+    """Return the JSON values of a run's input, or raise `ValueError` if they are too large."""
+    if (size := len(to_json(values))) > MAX_INPUT_BYTES:
+        raise ValueError(f"The input has {size} bytes, and the limit is {MAX_INPUT_BYTES}. Pass ids instead.")
+    return values
 
-    Raises:
-        Invalid: `run.input`, with a field `input.NAME` for each missing, unknown or invalid value.
-    """
-    schema = {
+
+def build_input_schema(inputs: Mapping[str, InputSpec]) -> dict[str, Any]:
+    """Return the JSON Schema that the declared `inputs` stand for."""
+    return {
         "properties": {name: spec.rules for name, spec in inputs.items()},
         "required": [name for name, spec in inputs.items() if spec.needs_value],
         "additionalProperties": False,
     }
-    problems = list(compile_schema(schema)(orjson.dumps(values).decode()))[:MAX_ERRORS]
+
+
+def get_defaults(schema: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults of an object's fields, by name."""
+    fields = schema.get("properties", {})
+    return {
+        name: each["default"] for name, each in fields.items() if isinstance(each, dict) and "default" in each
+    }
+
+
+def validate_input(inputs: Mapping[str, InputSpec], values: Mapping[str, object]) -> dict[str, object]:
+    """Return a run's input, with the defaults of the declared `inputs` that it lacks.
+
+    Raises:
+        InvalidInput: `run.input`, with a field `input.NAME` for each missing, unknown or invalid value.
+    """
+    schema = build_input_schema(inputs)
+    problems = list(compile_schema(schema)(json.dumps(values)))[:MAX_ERRORS]
     if problems:
         declared = ", ".join(f"{name} ({spec.type})" for name, spec in inputs.items()) or "nothing"
         detail = f"The input does not fit the definition, which takes {declared}."
-        raise Invalid(
+        raise InvalidInput(
             detail, code=INVALID_INPUT, fields={f"input.{name[:64]}": text for name, text in problems}
         )
-    return {name: spec.default for name, spec in inputs.items() if spec.default is not None} | dict(values)
+    return get_defaults(schema) | dict(values)
 
 
 def validate_against_schema(schema: Mapping[str, Any], values: Mapping[str, object]) -> dict[str, object]:
@@ -88,6 +110,5 @@ def validate_against_schema(schema: Mapping[str, Any], values: Mapping[str, obje
     fields = schema.get("properties", {})
     if errors := list_schema_errors(schema, values, "input"):
         detail = f"The input does not fit the definition, which takes {', '.join(fields) or 'nothing'}."
-        raise Invalid(detail, code=INVALID_INPUT, fields=errors)
-    rules = {name: each for name, each in fields.items() if isinstance(each, dict)}
-    return {name: each["default"] for name, each in rules.items() if "default" in each} | dict(values)
+        raise InvalidInput(detail, code=INVALID_INPUT, fields=errors)
+    return get_defaults(schema) | dict(values)

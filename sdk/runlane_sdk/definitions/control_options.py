@@ -5,13 +5,20 @@ from typing import Annotated, Any, Final
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
-from runlane.core.validation import StrictModel
-from runlane.work.payload_schemas import check_schema
 from runlane_sdk.durations import parse_duration
+from runlane_sdk.json_schemas import check_schema
 from runlane_sdk.step_graph import WorkflowTool
+from runlane_sdk.validation import StrictModel
 
 _Duration = Annotated[timedelta, BeforeValidator(parse_duration)]
-JsonSchema = Annotated[dict[str, Any], AfterValidator(check_schema)]
+
+
+def _check_schema(schema: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+    """The context of the validation is the parser's `Environment`, if there is one."""
+    return schema if info.context and info.context.trusts_schemas else check_schema(schema)
+
+
+JsonSchema = Annotated[dict[str, Any], AfterValidator(_check_schema)]
 
 
 class WaitOptions(StrictModel):

@@ -1,0 +1,184 @@
+"""A validated definition, and the input and key that it gives a run."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any, Final
+
+from pydantic_core import to_json
+
+from runlane_sdk.definitions.inputs import (
+    INVALID_INPUT,
+    InputName,
+    InputSpec,
+    build_input_schema,
+    validate_against_schema,
+    validate_input,
+)
+from runlane_sdk.definitions.triggers import Trigger
+from runlane_sdk.durations import parse_duration
+from runlane_sdk.errors import InvalidInput
+from runlane_sdk.run_keys import format_run_key
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS, Condition, find_upstream
+from runlane_sdk.validation import StrictModel
+
+MAX_OPTIONS_BYTES: Final = 256 * 1024
+"""The maximum JSON size of all options of a run, which are stored with it and sent with each claim."""
+
+MAX_KEY_CHARS: Final = 200
+
+
+class InputKey(StrictModel):
+    """A run key that consists of the definition's name and the value of one input."""
+
+    input: InputName
+
+
+@dataclass(frozen=True)
+class StepDefinition:
+    """One step of a definition: a task, a wait, a receive step, an approval or a scan tool."""
+
+    step_id: str
+    name: str
+    tool_id: str
+    needs: tuple[str, ...] = ()
+    config: Mapping[str, object] = field(default_factory=dict)
+    tolerance: str | None = None
+    is_optional: bool = False
+    """Whether the run continues without the step if its tool is missing or fails."""
+    condition: Condition = Condition.SUCCESS
+    task: str | None = None
+    for_each: str | None = None
+    """`host`, `service` or `finding`, which also names the task's parameter, or a step in `needs`, whose
+    elements are the task's first argument. None runs the task once."""
+    fail_fast: bool = False
+    """Whether a fan-out starts no more jobs once its tolerance is exceeded."""
+    handles_unknown: bool = False
+    """Whether an undo also runs for a job that may or may not have had its effect."""
+    arguments: Mapping[str, str] = field(default_factory=dict)
+    """By parameter, the step whose result it gets, or another source in `runlane_sdk.arguments`."""
+    signature: str | None = None
+    """If set, only a worker whose task has this `Task.signature` runs it."""
+
+    @property
+    def is_scan(self) -> bool:
+        return self.tool_id not in WORKFLOW_TOOLS
+
+    @property
+    def tool_name(self) -> str:
+        """What the step runs, as it is written: a tool's name, a connector's slug or `task:NAME`."""
+        return f"{TASK_PREFIX}{self.task}" if self.task else self.tool_id
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the step's entry in `jobs`, without the options that are not set."""
+        document = {each.name: getattr(self, each.name) for each in fields(StepDefinition)}
+        for derived in ("step_id", "tool_id", "task", "needs", "condition", "is_optional"):
+            del document[derived]
+        document |= {
+            "config": dict(self.config),
+            "arguments": dict(self.arguments),
+            "optional": self.is_optional,
+        }
+        links: dict[str, object] = {"name": self.name, "run": self.tool_name}
+        if self.condition is Condition.UNDO:
+            links["undoes"] = self.needs[0]
+        else:
+            links["needs"] = list(self.needs)
+        if self.condition not in (Condition.SUCCESS, Condition.UNDO):
+            links["if"] = self.condition.value
+        return {name: value for name, value in (links | document).items() if value}
+
+
+@dataclass(frozen=True)
+class Definition:
+    """A validated definition: its steps, in their written order and without dependency cycles."""
+
+    name: str
+    steps: tuple[StepDefinition, ...]
+    on: tuple[Trigger, ...] = ()
+    """Events that start a run once the definition is saved."""
+    inputs: Mapping[str, InputSpec] | None = None
+    """None accepts any input."""
+    key: str | InputKey | None = None
+    timeout: str | None = None
+    """A duration such as `10m`."""
+    input_schema: Mapping[str, Any] | None = None
+    """A JSON Schema, for an input that `inputs` cannot describe."""
+    reuse: bool | None = None
+    """Whether a start gets the latest run with its key, even an ended one, instead of a new run."""
+
+    @property
+    def timeout_s(self) -> int | None:
+        return int(parse_duration(self.timeout).total_seconds()) if self.timeout else None
+
+    @property
+    def declared_input(self) -> Mapping[str, Any] | None:
+        """The JSON Schema of the input, whether `inputs` or `input_schema` declares it."""
+        return self.input_schema if self.inputs is None else build_input_schema(self.inputs)
+
+    @property
+    def needs_targets(self) -> bool:
+        return any(step.is_scan or step.for_each in INVENTORY_SUBJECTS for step in self.steps)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the definition as the JSON object that is stored in the database and copied to each run."""
+        inputs = {name: spec.model_dump(exclude_defaults=True) for name, spec in (self.inputs or {}).items()}
+        document = {
+            "name": self.name,
+            "on": [trigger.as_json() for trigger in self.on] or None,
+            "inputs": None if self.inputs is None else inputs,
+            "input_schema": self.input_schema,
+            "key": self.key.model_dump() if isinstance(self.key, InputKey) else self.key,
+            "reuse": self.reuse,
+            "timeout": self.timeout,
+            "jobs": {step.step_id: step.as_json() for step in self.steps},
+        }
+        return {name: value for name, value in document.items() if value is not None}
+
+    def prepare_start(
+        self, values: Mapping[str, object], key: str | None = None
+    ) -> tuple[dict[str, object], str | None]:
+        """Return the input, with its defaults, and the key of a run that is requested with these.
+
+        Raises:
+            InvalidInput: `run.input` if the input does not fit `inputs` or lacks the value for the key;
+                `run.key` if the definition has a key, since another one would let its runs overlap.
+        """
+        values = dict(values) if self.inputs is None else validate_input(self.inputs, values)
+        if self.input_schema is not None:
+            values = validate_against_schema(self.input_schema, values)
+        if key is not None and self.key is not None:
+            detail = f"The definition '{self.name}' has its own key. Leave out {key!r}."
+            raise InvalidInput(detail, code="run.key", fields={"key": detail})
+        return values, key or self.build_key(values)
+
+    def build_key(self, values: Mapping[str, object]) -> str | None:
+        """Return the key that the definition gives a run with this input, or raise `run.input`."""
+        if not isinstance(self.key, InputKey):
+            return self.key
+        value = values.get(self.key.input)
+        if type(value) not in (str, int) or not 0 < len(str(value)) <= MAX_KEY_CHARS:
+            detail = (
+                f"The run's key is made from the input {self.key.input!r}. Give it an integer, or a text of "
+                f"1 to {MAX_KEY_CHARS} characters."
+            )
+            raise InvalidInput(detail, code=INVALID_INPUT, fields={f"input.{self.key.input}": detail})
+        return format_run_key(self.name, self.input_schema, self.key.input, value)
+
+    def upstream(self, step_id: str) -> set[str]:
+        """Return the steps that the given step needs, directly or transitively."""
+        return find_upstream({step.step_id: step.needs for step in self.steps}, step_id)
+
+
+def check_options_size(steps: Iterable[StepDefinition]) -> None:
+    """Raise `InvalidInput` (`definition.too_large`) if no run could start with the options of these steps."""
+    size = 0
+    for step in steps:
+        try:
+            size += len(to_json(step.config))
+        except ValueError as error:
+            detail = "Options must be plain JSON, nested fewer than 255 levels deep."
+            fields = {f"config.{step.step_id}": detail}
+            raise InvalidInput(detail, code="definition.invalid", fields=fields) from error
+        if size > MAX_OPTIONS_BYTES:
+            detail = f"The options of all steps exceed {MAX_OPTIONS_BYTES} bytes in total. Shorten them."
+            raise InvalidInput(detail, code="definition.too_large", fields={"config": detail})

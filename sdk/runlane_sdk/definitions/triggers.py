@@ -1,0 +1,96 @@
+"""The entries of a definition's `on`, which start runs.
+
+Each entry is an event's name, or an object with `types` and filters such as `tools`. A filter is a list of
+values, and an event must match one value of every filter.
+"""
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Annotated, Final
+
+from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator, model_validator
+
+from runlane_sdk.event_filter import MAX_TYPES, EventFilter, MinSeverity, TypePattern, is_emitted
+from runlane_sdk.scope import Scope
+from runlane_sdk.validation import StrictModel, as_list
+
+REQUEST: Final = "request"
+"""The trigger name for a manual start. Every definition allows that, so it is accepted but not stored."""
+
+MAX_TRIGGERS: Final = 20
+"""The maximum number of entries per definition, and of values per filter."""
+
+
+TRIGGER_EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
+    {
+        "target.created": (),
+        "asset.discovered": ("tools",),
+        "asset.service.discovered": ("tools",),
+        "asset.port.opened": ("tools",),
+        "asset.url.discovered": ("tools",),
+        "asset.technology.detected": ("tools",),
+        "vulnerability.detected": ("tools",),
+        "project.assets.added": (),
+        "workflow.run.completed": ("definitions",),
+        "workflow.run.failed": ("definitions",),
+    }
+)
+"""The filters of each event that can start a run, besides those of an event filter."""
+
+
+def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
+    for event in info.data.get("types", ()):
+        if info.field_name not in TRIGGER_EVENTS.get(event, ()):
+            raise ValueError(
+                f"Event {event!r} cannot be filtered by {info.field_name!r}. Remove one of the two."
+            )
+    return values
+
+
+_Filter = Annotated[
+    list[Annotated[str, Field(min_length=1, max_length=100)]],
+    Field(min_length=1, max_length=MAX_TRIGGERS),
+    BeforeValidator(as_list),
+    AfterValidator(_check_filter),
+]
+
+
+class Trigger(StrictModel):
+    """An event filter that starts a run. Validation replaces the patterns in `types` with their types."""
+
+    min_severity: MinSeverity | None = None
+    types: Annotated[list[TypePattern], Field(min_length=1, max_length=MAX_TYPES), BeforeValidator(as_list)]
+    scope: Scope = Field(default_factory=Scope)
+    tools: _Filter = Field([])
+    definitions: _Filter = Field([])
+
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_name(cls, raw: object) -> object:
+        return {"types": [raw]} if isinstance(raw, str) else raw
+
+    @field_validator("types")
+    @classmethod
+    def _expand_types(cls, types: list[str], info: ValidationInfo) -> list[str]:
+        if types == [REQUEST]:
+            return types
+        event_filter = EventFilter(types=tuple(types), min_severity=info.data.get("min_severity"))
+        return [*info.context.list_trigger_types(event_filter), *filter(is_emitted, types)]  # type: ignore[union-attr]
+
+    def as_json(self) -> object:
+        """Return this trigger as stored JSON: an object, or a string if it has nothing but one type."""
+        stored = {
+            name: value
+            for name, value in (self.model_dump() | {"scope": self.scope.as_json()}).items()
+            if value
+        }
+        return self.types[0] if stored == {"types": self.types[:1]} else stored
+
+
+def _distinct_events(triggers: list[Trigger]) -> list[Trigger]:
+    return list({repr(trigger): trigger for trigger in triggers if trigger.types != [REQUEST]}.values())
+
+
+Triggers = Annotated[
+    list[Trigger], Field(max_length=MAX_TRIGGERS), BeforeValidator(as_list), AfterValidator(_distinct_events)
+]
