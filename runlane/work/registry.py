@@ -23,7 +23,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.tables import work_kinds
 from runlane.work.kinds import BUILT_IN_KINDS, AnyKind, runs_at_most_once
-from runlane_sdk.effects import MAX_VALUE_BYTES
+from runlane_sdk.codec import MAX_VALUE_BYTES
 from runlane_sdk.json_limits import find_unstorable
 from runlane_sdk.json_schemas import compile_schema
 from runlane_sdk.kinds import DEFAULTS_KEY, KindSpec, Limit, split_defaults

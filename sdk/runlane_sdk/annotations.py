@@ -2,14 +2,15 @@
 
 import hashlib
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin
 
 from pydantic import AwareDatetime, FutureDatetime, NaiveDatetime, PastDatetime, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
+from typing_extensions import is_typeddict
 
 _LISTS: Final = (list, tuple, set, frozenset, Sequence, Collection, Iterable)
 _DATETIMES: Final = (AwareDatetime, NaiveDatetime, PastDatetime, FutureDatetime)
@@ -83,6 +84,63 @@ def find_element_type(annotation: Any) -> Any | None:
         return None
     members = [each for _, members in alternatives for each in members or [Any]]
     return members[0] if len(members) == 1 else Any
+
+
+def keeps_places(annotation: Any) -> bool:
+    """Return whether a fan-out's reader, such as `list[T | None]`, gets None for a job without a result."""
+    lists = [each for each in list_alternatives(annotation) if each is not NoneType]
+    elements = [find_element_type(each) or Any for each in lists]
+    return any(NoneType in list_alternatives(each) for each in elements)
+
+
+def remove_shared_rules(wanted: Any, given: Any) -> Any:
+    """Return `wanted` without the validators and constraints that a value of the type `given` has passed."""
+    passed = list(_list_parts(given))
+
+    def remove(annotation: Any) -> Any:
+        origin = get_origin(annotation)
+        members = get_args(annotation)
+        if origin is Annotated:
+            rules = [each for each in members[1:] if each not in passed]
+            return Annotated[remove(members[0]), *rules] if rules else remove(members[0])
+        if origin in (Union, UnionType):
+            return Union[tuple(map(remove, members))]  # noqa: UP007
+        if origin in (*_LISTS, dict, Mapping) and members:
+            return origin[tuple(map(remove, members))]
+        # These can hide validators, and no value shows that it has such a type.
+        is_opaque = is_typeddict(annotation) or hasattr(annotation, "__value__")
+        return Any if is_opaque and annotation in passed else annotation
+
+    return remove(wanted)
+
+
+def is_open(annotation: Any) -> bool:
+    """Return whether an annotation leaves a type open, as `Any`, `dict` and `list[Any]` do."""
+    return any(each in (Any, object, dict, Mapping, *_LISTS) for each in _list_parts(annotation))
+
+
+def _list_parts(annotation: Any) -> Iterator[Any]:
+    yield annotation
+    for member in get_args(annotation):
+        yield from _list_parts(member)
+
+
+def is_instance(value: Any, annotation: Any) -> bool:
+    """Return whether a value certainly has a type, so that it needs neither conversion nor validation."""
+    origin = get_origin(annotation) or annotation
+    members = get_args(annotation)
+    if annotation in (Any, object) or isinstance(annotation, TypeVar):
+        return True
+    if origin in (Union, UnionType):
+        return any(is_instance(value, each) for each in members)
+    if origin in (dict, Mapping) and isinstance(value, dict):
+        keys, items = members or (Any, Any)
+        return all(is_instance(key, keys) and is_instance(each, items) for key, each in value.items())
+    if origin in _LISTS and isinstance(value, origin):
+        if origin is tuple and members and members[-1] is not ...:
+            return len(value) == len(members) and all(map(is_instance, value, members))
+        return not members or all(is_instance(each, members[0]) for each in value)
+    return type(value) is annotation
 
 
 class _ClosedSchema(GenerateJsonSchema):

@@ -24,6 +24,18 @@ RESULT: Final = "$result"
 RESULT_PARAMETER: Final = "result"
 
 
+def get_input_key(source: object) -> str | None:
+    """Return the `NAME` of a source `$input.NAME`, or None for any other source."""
+    head, _, key = str(source).partition(".")
+    return key if head == INPUT and key else None
+
+
+def takes_element_first(step: Mapping[str, Any]) -> bool:
+    """Return whether a step is a fan-out whose `arguments` do not say which parameter gets the element."""
+    is_explicit = "signature" in step or {ELEMENT, RESULT} & set(step.get("arguments", {}).values())
+    return bool(step.get("for_each")) and not is_explicit
+
+
 class ResultRef(BaseModel, frozen=True):
     """Stands for a step's result: a list if it `is_fan_out`, or else None unless its job has completed."""
 
@@ -66,8 +78,7 @@ class RunArguments:
     def find_element_parameter(self, step_id: str) -> str | None:
         """Return the parameter that `for_each` fills unasked, which is empty if the task has none."""
         step = self.definition["jobs"][step_id]
-        is_explicit = "signature" in step or {ELEMENT, RESULT} & set(step.get("arguments", {}).values())
-        if is_explicit or not step.get("for_each"):
+        if not takes_element_first(step):
             return None
         if step["for_each"] in INVENTORY_SUBJECTS:
             return str(step["for_each"])

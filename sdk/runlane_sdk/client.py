@@ -14,19 +14,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, cast
 from uuid import UUID
 
-from pydantic import BaseModel, ValidationError
+from pydantic import ValidationError
 
-from runlane_sdk.effects import (
-    MAX_VALUE_BYTES,
-    ArgsT,
-    Codec,
-    FollowUp,
-    Function,
-    ReleaseKey,
-    ResultT,
-    encode_event,
-    to_json,
-)
+from runlane_sdk.codec import Codec, to_json
+from runlane_sdk.effects import ArgsT, FollowUp, Function, ReleaseKey, ResultT, encode_event
 from runlane_sdk.errors import (
     ApiError,
     Error,
@@ -53,11 +44,10 @@ from runlane_sdk.rest import (
 from runlane_sdk.round_trip import require_unmasked
 from runlane_sdk.scope import Scope
 from runlane_sdk.tracing import current_traceparent
+from runlane_sdk.values import Fields, dump_fields
 
 if TYPE_CHECKING:
     import httpx2
-
-    from runlane_sdk.testing import InlineQueue
 
 T = TypeVar("T")
 
@@ -77,9 +67,6 @@ FIND_KEY: Final = Function("work.find_key", str, list[UUID])
 READ_INVENTORY: Final = Function("inventory.read", tuple[str, dict[str, Any]], tuple[list[Any], str | None])
 """Takes `hosts`, `services` or `findings` and a query. Returns a page and the cursor of the next."""
 
-
-QUEUE_OVERRIDES: Final[list["InlineQueue"]] = []
-"""The test helper adds a queue here, which then stands in for the API and the queue worker."""
 
 _NO_API_IN_TESTS: Final = (
     "Under the runlane_queue fixture, Client() only uses work items and runs, and sends no requests. "
@@ -122,6 +109,24 @@ class Queue(Protocol):
     async def aresult(self, item_id: UUID, timeout: float | None = None) -> Any: ...  # noqa: ASYNC109
 
     def result(self, item_id: UUID, timeout: float | None = None) -> Any: ...
+
+
+class ServerStandIn(Queue, Protocol):
+    """What `Client` needs from the test runner."""
+
+    def enqueue_items(
+        self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
+    ) -> "list[ItemHandle[Any]]": ...
+
+    def call(self, name: str, args: str) -> str: ...
+
+    def answer(self, method: str, path: str, body: Mapping[str, Any], query: Mapping[str, Any]) -> Any: ...
+
+    def find_cause(self, run_id: UUID) -> Exception | None: ...
+
+
+QUEUE_OVERRIDES: Final[list[ServerStandIn]] = []
+"""The test helper adds a queue here, which then stands in for the API and the queue worker."""
 
 
 @dataclass(frozen=True)
@@ -242,7 +247,7 @@ class Client(RestClient):
             with suppress(RuntimeError):  # A test's task has no more rights than a worker's.
                 current_context()
                 raise NotConfigured(NO_TASK_CREDENTIALS)
-            api = QUEUE_OVERRIDES[-1].api
+            api = QUEUE_OVERRIDES[-1]
             if answer := api.answer(method, path, options.get("json") or {}, options.get("params") or {}):
                 return dict(answer)
         return super().request(method, path, idempotent=idempotent, **options)
@@ -398,7 +403,7 @@ class Client(RestClient):
         self,
         definition: str | Mapping[str, object] = "domain_discovery",
         *,
-        input: Mapping[str, object] | BaseModel | None = None,  # noqa: A002
+        input: Fields | None = None,  # noqa: A002
         scope: Scope | None = None,
         key: str | None = None,
         reuse: bool | None = None,
@@ -421,7 +426,7 @@ class Client(RestClient):
 
         Args:
             definition: The name of a saved or built-in definition, or a document.
-            input: Values for its tasks, which are converted to JSON.
+            input: A model, a dataclass or a mapping, of at most 64 KiB as JSON.
             scope: The existing targets or hosts that it scans.
             key: No two open runs have the same key. Only for a definition that has none.
             reuse: Whether to return the definition's latest run with that key instead, even if it has ended.
@@ -442,11 +447,9 @@ class Client(RestClient):
         if not isinstance(cast("object", definition), str | Mapping):
             detail = f"A {type(definition).__name__} is no definition. Pass its name, and a scope as scope=."
             raise InvalidInput(detail, code="definition.invalid")
-        text = to_json(input or {}, "input", MAX_VALUE_BYTES)
-        require_unmasked(input or {}, text, "input")
         fields = {
             "definition": definition,
-            "input": json.loads(text),
+            "input": {} if input is None else dump_fields(input, "input"),
             "scope": scope.as_json() if scope else {},
             "key": key,
             "timeout_s": timeout_s,
@@ -459,7 +462,7 @@ class Client(RestClient):
             "changed": changed,
             "max_age_days": max_age_days,
         }
-        body = {field: value for field, value in fields.items() if value is not None}
+        body: Json = {field: value for field, value in fields.items() if value is not None}
         path = "/v1/runs" if reuse is None else f"/v1/runs?reuse={json.dumps(reuse)}"
         started = self.post(path, body, idempotent=True)
         return self.get_run(str(started["run_id"]))
@@ -473,36 +476,49 @@ class Client(RestClient):
         self.post(f"/v1/runs/{run_id}/cancel")
 
     def wait_for_run(
-        self, run_id: UUID | str, timeout: float | None = None, *, step_id: str | None = None
+        self,
+        run_id: UUID | str,
+        timeout: float | None = None,
+        *,
+        step_id: str | None = None,
+        until: Literal["started", "ended"] = "started",
     ) -> Run:
         """Wait until the run `run_id` has ended, successfully or not, and return it.
 
-        With `step_id`, wait only until that step no longer waits.
+        With `step_id`, wait only `until` that step has started or ended, or can no longer start.
 
         Raises:
             TimeoutError: `timeout` seconds have passed. Under `runlane_queue`, where nothing would happen in
                 that time, it is raised at once.
         """
-        return next(_sleep_through(self._watch_run(run_id, timeout, step_id)))
+        return next(_sleep_through(self._watch_run(run_id, timeout, step_id, until)))
 
-    async def await_run(self, run_id: UUID | str, timeout: float | None = None) -> Run:  # noqa: ASYNC109
+    async def await_run(
+        self,
+        run_id: UUID | str,
+        timeout: float | None = None,  # noqa: ASYNC109
+        *,
+        step_id: str | None = None,
+        until: Literal["started", "ended"] = "started",
+    ) -> Run:
         """The async form of `wait_for_run`. It uses a thread for each request, and none in between."""
-        steps = self._watch_run(run_id, timeout, None)
+        steps = self._watch_run(run_id, timeout, step_id, until)
         while isinstance(step := await asyncio.to_thread(steps.__next__), timedelta):  # noqa: ASYNC110
             await asyncio.sleep(step.total_seconds())
         return step
 
     def _watch_run(
-        self, run_id: UUID | str, timeout: float | None, step_id: str | None
+        self, run_id: UUID | str, timeout: float | None, step_id: str | None, until: str
     ) -> Iterator[Run | timedelta]:
         """Yield times to sleep, and then the run."""
         timeout = 0 if self._uses_worker else timeout
         running = []
+        too_early = ("waiting",) if until == "started" else ("waiting", "running")
         for run in _poll(lambda: self.get_run(run_id), timeout):
             if (
                 isinstance(run, timedelta)
                 or run.closed_at
-                or (step_id and run.get_step(step_id).status != "waiting")
+                or (step_id and run.get_step(step_id).status not in too_early)
             ):
                 yield run
             else:
@@ -538,7 +554,7 @@ class Client(RestClient):
             return islice(read_inventory(name, filters), limit)
         return self.items(f"/v1/{name}", _query(filters), limit)
 
-    def emit(self, name: str, data: Mapping[str, object] | None = None, *, key: str | None = None) -> UUID:
+    def emit(self, name: str, data: Fields | None = None, *, key: str | None = None) -> UUID:
         """Publish an event that starts the tasks and definitions with `on="emitted:NAME"`, and return its id.
 
         A call that repeats a `key` within 24 hours publishes nothing. In a task, use the context's `emit`.
@@ -546,7 +562,7 @@ class Client(RestClient):
         Raises:
             InvalidInput: `work.event` if `name` is invalid, or `data` exceeds 16 KiB or would change.
         """
-        body = {"name": name, "data": json.loads(encode_event(name, data or {}))}
+        body = {"name": name, "data": json.loads(encode_event(name, {} if data is None else data))}
         with suppress(RuntimeError):  # Outside a task.
             body["caused_by"] = str(current_context().item.id)
         headers = {} if key is None else {"Idempotency-Key": key}

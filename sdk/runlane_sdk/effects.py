@@ -1,23 +1,20 @@
 """Side effects that a handler asks the queue worker to perform, and a buffer that collects them."""
 
-import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import cached_property
-from types import GenericAlias, MappingProxyType
+from types import MappingProxyType
 from typing import Any, ClassVar, Final, Generic, Literal, TypeAlias, TypeVar
 from uuid import UUID
 
-from pydantic import ConfigDict, TypeAdapter
-from pydantic_core import to_jsonable_python
-
+from runlane_sdk.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES, Codec, to_json
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EVENT_NAME
 from runlane_sdk.kinds import PRIORITIES, QUEUE_NAME, Payload, WorkKind
-from runlane_sdk.round_trip import as_stored, require_unchanged, require_unmasked
+from runlane_sdk.round_trip import require_unmasked
 from runlane_sdk.tracing import current_traceparent
+from runlane_sdk.values import Fields, ValueType, dump_fields
 
 ArgsT = TypeVar("ArgsT")
 ResultT = TypeVar("ResultT")
@@ -31,7 +28,6 @@ MAX_START_DELAY: Final = timedelta(days=366)
 MAX_AMOUNT: Final = 1e15  # A float represents every integer up to this exactly.
 MAX_USAGE_COUNTERS: Final = 50
 _COUNTER_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,63}")
-MAX_VALUE_BYTES: Final = 256 * 1024  # Of a payload or result, as JSON.
 MAX_WRITES: Final = 10_000
 MAX_EVENTS: Final = 100
 MAX_EVENT_BYTES: Final = 16 * 1024
@@ -41,62 +37,6 @@ REPEATED_DEPENDENCY: Final = (
     "A dependency is listed twice, but would give only one result. Items with the same key are one item. "
     "List each once."
 )
-
-MAX_TRANSFER_BYTES: Final = 100 * 1024 * 1024
-"""Maximum JSON size of one call's arguments, its result, or an attempt's writes: 16 MiB, fully escaped."""
-
-_CONFIG: Final = ConfigDict(
-    ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants", hide_input_in_errors=True
-)
-
-
-def to_json(value: object, subject: str, max_bytes: int = MAX_TRANSFER_BYTES) -> str:
-    """Convert any value that pydantic can serialize to JSON text.
-
-    Raises `InvalidInput` if that fails or the text exceeds `max_bytes`. `subject` names the value in the
-    error: for example, `payload` gives the error code `work.payload`.
-    """
-    try:
-        plain = to_jsonable_python(value, bytes_mode="base64", by_alias=True, round_trip=True)
-        text = json.dumps(plain, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
-        size = len(text.encode())
-    except ValueError as error:
-        raise InvalidInput(
-            f"The {subject} cannot be converted to JSON: {error}", code=f"work.{subject}"
-        ) from None
-    if size > max_bytes:
-        detail = f"The {subject} has {size} bytes; the limit is {max_bytes}. Pass a reference to the data."
-        raise InvalidInput(detail, code=f"work.{subject}")
-    return text
-
-
-class Codec(Generic[ArgsT]):
-    """Converts values of one type to and from JSON text. An invalid value raises `ValueError`."""
-
-    def __init__(self, annotation: Any) -> None:
-        self._annotation = annotation
-
-    @cached_property
-    def _adapter(self) -> TypeAdapter[tuple[ArgsT]]:
-        # pydantic accepts a configuration for a dataclass only if it is nested in another type.
-        annotation: Any = GenericAlias(tuple, (self._annotation,))
-        return TypeAdapter(annotation, config=_CONFIG)
-
-    def encode(self, value: ArgsT) -> str:
-        data = self._adapter.dump_json((value,), warnings="error", by_alias=True)[1:-1]
-        if len(data) > MAX_TRANSFER_BYTES:
-            raise ValueError(
-                f"A value is too large to pass between the task and the queue worker. It has {len(data)} "
-                f"bytes as JSON; the limit is {MAX_TRANSFER_BYTES}."
-            )
-        return data.decode()
-
-    def decode(self, text: str) -> ArgsT:
-        return self._adapter.validate_json(f"[{text}]")[0]
-
-    def convert(self, value: object) -> ArgsT:
-        """Return a Python value as this type, such as a `dict` as a model."""
-        return self._adapter.validate_python((value,))[0]
 
 
 class Function(Generic[ArgsT, ResultT]):
@@ -183,7 +123,7 @@ class FollowUp:
     traceparent: str | None = field(default_factory=current_traceparent)
 
 
-def encode_event(name: str, data: Mapping[str, object]) -> str:
+def encode_event(name: str, data: Fields) -> str:
     """Return an event's data as JSON. Raise `InvalidInput` (`work.event`) if the event is not valid."""
     if not re.fullmatch(EVENT_NAME, name):
         raise InvalidInput(
@@ -191,9 +131,11 @@ def encode_event(name: str, data: Mapping[str, object]) -> str:
             "characters. Use only lower-case letters, digits, underscores and dots.",
             code="work.event",
         )
-    text = to_json(dict(data), "event", MAX_EVENT_BYTES)
-    require_unchanged(data, json.loads(as_stored(text)), "event")
-    return text
+    # A mapping has no annotation that could tell a subscriber the types of its values.
+    values = (
+        ValueType(Any).dump(dict(data), "event") if isinstance(data, Mapping) else dump_fields(data, "event")
+    )
+    return to_json(values, "event", MAX_EVENT_BYTES)
 
 
 @dataclass(slots=True)
@@ -283,7 +225,7 @@ class AttemptEffects:
         self._write_bytes = size
         self.writes.append((writer.name, text))
 
-    def emit(self, name: str, data: Mapping[str, object]) -> None:
+    def emit(self, name: str, data: Fields) -> None:
         """Buffer an event, which is published only if the handler succeeds.
 
         Raises `InvalidInput` (`work.event`) if the event is invalid, exceeds a limit or would arrive changed.

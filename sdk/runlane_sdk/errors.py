@@ -2,12 +2,19 @@
 
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self
 
 if TYPE_CHECKING:
     from pydantic import ValidationError
 
-    from runlane_sdk.models import Run, WorkItem
+
+class _Resource(Protocol):
+    """A `Run` or `WorkItem` of `runlane_sdk.models`, which imports this module."""
+
+    @property
+    def status(self) -> str: ...
+
+    def __getattribute__(self, name: str, /) -> Any: ...
 
 
 class Error(Exception):
@@ -90,7 +97,8 @@ class InvalidInput(PermanentError):
 
         The input is not quoted, because it may be secret.
         """
-        fields = {".".join(map(str, each["loc"]))[:200]: each["msg"] for each in error.errors()[:50]}
+        start = 1 if error.title.startswith("tuple[") else 0  # `Codec` puts each value in a tuple.
+        fields = {".".join(map(str, each["loc"][start:]))[:200]: each["msg"] for each in error.errors()[:50]}
         return cls(message, code=code, fields=fields)
 
 
@@ -130,12 +138,12 @@ class WorkFailed(Error):
 
     default_code = "work.failed"
 
-    def __init__(self, detail: str, item: "WorkItem") -> None:
+    def __init__(self, detail: str, item: _Resource) -> None:
         super().__init__(detail)
         self.item = item
 
     @classmethod
-    def from_item(cls, item: "WorkItem") -> Self:
+    def from_item(cls, item: _Resource) -> Self:
         """Describe an `item` that failed, was cancelled or was skipped."""
         outcome = f"failed: {item.last_error}" if item.status == "failed" else "was cancelled."
         if item.reason == Skip.default_code:
@@ -144,12 +152,22 @@ class WorkFailed(Error):
 
 
 class RunFailed(Error):
-    """The awaited run failed or was cancelled. The message has the causes, and `run` the steps."""
+    """The awaited run failed or was cancelled. The message has the causes, and `run` the steps.
+
+    In a test without a server, its `__cause__` is the exception with which the first step failed.
+    """
 
     default_code = "run.failed"
 
-    def __init__(self, run: "Run") -> None:
+    def __init__(self, run: _Resource) -> None:
         outcome = "was cancelled" if run.status == "cancelled" else "failed"
+        if not run.closed_at:
+            ended = [
+                f"step {step.step_id} is {step.status}"
+                for step in run.steps
+                if step.status in ("failed", "cancelled")
+            ]
+            outcome = f"cannot complete: {', '.join(ended)}"
         owed = [f"Owed undos: {', '.join(run.owed_undos)}."] if run.owed_undos else []
         super().__init__(" ".join([f"Run {run.id} ({run.name}) {outcome}.", *run.causes, *owed]))
         self.run = run

@@ -2,20 +2,21 @@
 
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from runlane_sdk.definitions.environment import Environment
-from runlane_sdk.definitions.model import Definition, check_options_size
+from runlane_sdk.definitions.inputs import check_input_size
+from runlane_sdk.definitions.model import Definition, check_key, check_options_size
 from runlane_sdk.definitions.parser import parse_definition
 from runlane_sdk.errors import ApiError, InvalidInput
-from runlane_sdk.inline_runs import InlineRun
+from runlane_sdk.inline_runs import InlineRun, RunHost
+from runlane_sdk.json_limits import check_complexity
+from runlane_sdk.round_trip import store
 from runlane_sdk.run_keys import INPUT_DIFFERS, describe_other_input, digest_input
 from runlane_sdk.workflows import DECLARED
-
-if TYPE_CHECKING:
-    from runlane_sdk.testing import InlineQueue
 
 
 def read_definition(source: Path | str | Mapping[str, Any]) -> Definition:
@@ -35,30 +36,42 @@ def _override_options(definition: Definition, config: Mapping[str, Mapping[str, 
     for step_id in config.keys() - {"*"}:
         if step_id not in document["jobs"]:
             detail = f"`config` has the unknown step {step_id!r}. Use one of: {', '.join(document['jobs'])}."
-            raise InvalidInput(detail, code="definition.invalid")
+            raise InvalidInput(detail, code="definition.invalid", fields={f"config.{step_id}": detail})
         document["jobs"][step_id].setdefault("config", {}).update(config[step_id])
     return read_definition(document) if config else definition
+
+
+def _check_request(body: Mapping[str, Any]) -> None:
+    """Apply the limits of the API's request bodies."""
+    try:
+        check_complexity(dict(body))
+        check_input_size(body.get("input", {}))
+        if (key := body.get("key")) is not None:
+            check_key(key)
+    except ValueError as error:
+        raise ApiError(str(error), status=422, code="request.invalid") from None
 
 
 class InlineApi:
     """The definitions and runs of one test."""
 
-    def __init__(self, queue: "InlineQueue") -> None:
+    def __init__(self, queue: RunHost) -> None:
         self.definitions: dict[str, Definition] = {}
         self._queue = queue
-        self._runs: dict[str, InlineRun] = {}
+        self.runs: dict[str, InlineRun] = {}
 
     def get_run(self, run_id: UUID | str) -> InlineRun:
-        if str(run_id) not in self._runs:
+        if str(run_id) not in self.runs:
             raise ApiError(f"This test has not started run {run_id}.", status=404, code="run.not_found")
-        return self._runs[str(run_id)]
+        return self.runs[str(run_id)]
 
     def has_step(self, workflow: str | None, step_id: str) -> bool:
         """Return whether a run of this workflow, or of any, has a step."""
-        return any(workflow in (None, run.name) and run.has_step(step_id) for run in self._runs.values())
+        return any(workflow in (None, run.name) and run.has_step(step_id) for run in self.runs.values())
 
     def answer(self, method: str, path: str, body: Mapping[str, Any], query: Mapping[str, Any]) -> Any:
         """Return the response's JSON, or None for a request that needs a server."""
+        _check_request(body)
         match method, *path.split("/")[2:]:
             case "POST", "runs":
                 run = self._start(body, reuse=None)
@@ -89,7 +102,7 @@ class InlineApi:
         return {"run_id": run.id}
 
     def _list(self, key: str | None) -> list[InlineRun]:
-        return [run for run in reversed(self._runs.values()) if key in (None, run.key)]
+        return [run for run in reversed(self.runs.values()) if key in (None, run.key)]
 
     def _start(self, body: Mapping[str, Any], *, reuse: bool | None) -> InlineRun:
         try:
@@ -98,6 +111,8 @@ class InlineApi:
             values, key = definition.prepare_start(body.get("input", {}), body.get("key"))
         except InvalidInput as error:
             raise ApiError(error.detail, status=422, code=error.code, fields=error.fields) from None
+        if "timeout_s" in body:
+            definition = replace(definition, timeout=f"{body['timeout_s']}s")
         if reuse is None:
             reuse = definition.reuse
         if key and reuse and (same := self._find_reused(definition.as_json(), values, key)):
@@ -107,8 +122,8 @@ class InlineApi:
                 raise ApiError(
                     f"The open run '{earlier.id}' has the key {key!r}.", status=409, code="run.key_taken"
                 )
-        run = InlineRun(self._queue, definition, values, key)
-        self._runs[str(run.id)] = run
+        run = InlineRun(self._queue, definition, store(values), key)
+        self.runs[str(run.id)] = run
         return run
 
     def _find_reused(

@@ -1,27 +1,31 @@
 """Executes runs in a test's process. `step_graph` makes the same decisions for them as for the server's.
 
 All jobs of a step count as started as soon as the step is. Their tasks are then called one by one, in the
-order of the definition, until only approvals and `receive` steps are left.
+order of the definition, until only approvals, `receive` steps and, if time is frozen, waits are left.
 """
 
 import json
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from datetime import datetime, timedelta
+from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
 
 from runlane_sdk import step_graph
-from runlane_sdk.arguments import INPUT, RunArguments, split_results
+from runlane_sdk.arguments import INPUT, RunArguments, get_input_key, split_results
+from runlane_sdk.definitions.control_options import CONTROL_OPTIONS, DEFAULT_TIMEOUT
 from runlane_sdk.definitions.model import Definition, StepDefinition
 from runlane_sdk.definitions.task_fit import STEPS_DO_NOT_MATCH, list_argument_errors
-from runlane_sdk.durations import parse_end_time
+from runlane_sdk.durations import parse_duration, parse_end_time
+from runlane_sdk.effects import ArgsT, Function, ResultT
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError
 from runlane_sdk.handlers import WorkHandler
 from runlane_sdk.json_schemas import list_schema_errors
-from runlane_sdk.protocol import build_failure
+from runlane_sdk.protocol import WRONG_ARGUMENTS, AttemptRequest, build_failure
+from runlane_sdk.round_trip import store
 from runlane_sdk.step_graph import (
     INVENTORY_SUBJECTS,
     RunVerb,
@@ -33,16 +37,16 @@ from runlane_sdk.step_graph import (
 from runlane_sdk.steps import (
     GET_JOB_RESULT,
     GET_JOB_RESULTS,
+    GET_JOB_SOURCES,
     GET_STEP,
     JobResult,
+    JobSources,
     Step,
     StepTask,
-    add_results,
 )
-from runlane_sdk.untyped import as_plain_json, list_members
-
-if TYPE_CHECKING:
-    from runlane_sdk.testing import InlineQueue
+from runlane_sdk.untyped import add_tags, as_plain_json, list_members
+from runlane_sdk.values import dump_plain
+from runlane_sdk.workflows import DECLARED, Workflow
 
 DEFAULT_MAX_ATTEMPTS: Final = 3
 _RUNNING: Final = "in_progress"
@@ -65,6 +69,30 @@ class Fault:
     times: int | None
 
 
+StepKey = tuple[str | None, str]
+"""A step's workflow, or None for any, and its name."""
+
+
+class RunHost(Protocol):
+    """What a run needs from the test's queue."""
+
+    faults: dict[StepKey, Fault]
+    stubbed_results: dict[StepKey, object]
+    is_time_frozen: bool
+    workspace_id: UUID
+
+    @property
+    def now(self) -> datetime: ...
+
+    def stub(self, function: Function[ArgsT, ResultT], run: Callable[[ArgsT], ResultT]) -> None: ...
+
+    def list_inventory(self, name: str) -> list[dict[str, Any]]: ...
+
+    def run_attempt(
+        self, handler: WorkHandler[Any], request: AttemptRequest, workflow: Workflow[Any] | None
+    ) -> Any: ...
+
+
 @dataclass
 class _Job:
     spec: dict[str, Any] = field(default_factory=dict)
@@ -74,13 +102,21 @@ class _Job:
     value: Any = None
     error: str | None = None
     may_have_effect: bool = False
+    is_placeholder: bool = False
+    exception: Exception | None = None
 
     def end(self, status: str, error: str | None = None) -> None:
         self.status = status
         self.error = error
 
     def as_result(self) -> JobResult:
-        return JobResult(subject_id=self.subject_id, status=self.status, value=self.value, error=self.error)
+        return JobResult(
+            subject_id=self.subject_id,
+            status=self.status,
+            value=self.value,
+            error=self.error,
+            is_placeholder=self.is_placeholder,
+        )
 
 
 def get_handler(name: str) -> WorkHandler[Any]:
@@ -107,21 +143,34 @@ class InlineRun:
     """One run. After each change from outside, `advance` executes it as far as it can go."""
 
     def __init__(
-        self, queue: "InlineQueue", definition: Definition, values: dict[str, Any], key: str | None
+        self, queue: RunHost, definition: Definition, values: dict[str, Any], key: str | None
     ) -> None:
         self.id = uuid4()
         self.name = definition.name
         self.key = key
         self._queue = queue
-        self._definition = definition.as_json()
+        self._definition = store(definition.as_json())
+        self._workflow = DECLARED.get(self.name) if any(step.signature for step in definition.steps) else None
         self.input = values
-        self._created_at = datetime.now(UTC)
+        self._created_at = self._queue.now
         self._steps = {step.step_id: _build_step(step) for step in definition.steps}
+        missing = {
+            f"jobs.{step.step_id}.run": f"Unknown task {step.task!r}. Import its module in the test."
+            for step in self._graph
+            if step.task and step.task not in WorkHandler.by_name
+        }
+        if missing:
+            raise ApiError(STEPS_DO_NOT_MATCH, status=422, code="definition.invalid", fields=missing)
         self._handlers = {step.task: get_handler(step.task) for step in self._graph if step.task}
         self._arguments = RunArguments(self._definition, values, lambda name: self._handlers[name].kind.spec)
         self._jobs: dict[str, list[_Job]] = {step_id: [] for step_id in self._steps}
         self._received: dict[str, object] = {}
         self._causes: list[str] = []
+        self.exception: Exception | None = None
+        """What the first step that failed has raised."""
+        self._deadlines: dict[str | None, datetime] = {}  # By step, and under None the run's own.
+        if definition.timeout_s:
+            self._deadlines[None] = queue.now + timedelta(seconds=definition.timeout_s)
         self._check_arguments(definition)
 
     def _check_arguments(self, definition: Definition) -> None:
@@ -161,7 +210,7 @@ class InlineRun:
             "input": self.input,
             "owed_undos": step_graph.owed_undos(self._graph) if has_ended else [],
             "created_at": self._created_at,
-            "closed_at": datetime.now(UTC) if has_ended else None,
+            "closed_at": self._queue.now if has_ended else None,
             "steps": steps,
             "summary": {"causes": [{"text": text} for text in self._causes]} if has_ended else None,
         }
@@ -184,10 +233,11 @@ class InlineRun:
             self._causes.append(reason)
 
     def time_out(self, step_id: str | None) -> None:
-        """Let an approval or a `receive` step expire, or else the run."""
+        """Let a wait, an approval or a `receive` step expire, or else the run."""
         if step_id:
             job = self._get_waiting_job(step_id)
-            if self._definition["jobs"][step_id].get("config", {}).get("optional"):
+            is_wait = self._steps[step_id].tool_id == WorkflowTool.WAIT
+            if is_wait or self._definition["jobs"][step_id].get("config", {}).get("optional"):
                 self._end(step_id, job, "completed")
             else:
                 self._end(step_id, job, "failed", "It timed out.")
@@ -195,6 +245,41 @@ class InlineRun:
         self.cancel("The run timed out.")
         for step in self._graph:
             self._set(step.step_id, is_overdue=True)
+
+    def find_deadline(self) -> tuple[datetime, str | None] | None:
+        """Return the next time at which a step or the run expires, and that step."""
+        pending = [
+            (time, step_id)
+            for step_id, time in self._deadlines.items()
+            if (self._steps[step_id].is_open if step_id else self.status == "running")
+        ]
+        return min(pending, key=lambda each: each[0], default=None)
+
+    def expire(self, step_id: str | None) -> None:
+        """Let the deadline that `find_deadline` has returned pass."""
+        del self._deadlines[step_id]
+        with suppress(ApiError):  # It is too late to stop a run that is only cleaning up.
+            self.time_out(step_id)
+
+    def _start_timer(self, step: step_graph.Step) -> None:
+        if step.tool_id not in CONTROL_OPTIONS:
+            return
+        config = self._definition["jobs"][step.step_id].get("config", {})
+        if step.tool_id != WorkflowTool.WAIT:
+            duration = parse_duration(config["timeout"]) if "timeout" in config else DEFAULT_TIMEOUT
+            self._deadlines[step.step_id] = self._queue.now + duration
+        elif self._queue.is_time_frozen:
+            with suppress(ValueError):  # The job then fails with it.
+                if duration := self._measure_wait(step):
+                    self._deadlines[step.step_id] = self._queue.now + duration
+
+    def _measure_wait(self, step: step_graph.Step) -> timedelta:
+        config = self._definition["jobs"][step.step_id]["config"]
+        if not (until := config.get("until")):
+            return parse_duration(config["duration"])
+        is_input = until.startswith(INPUT)
+        time = self.input.get(until.partition(".")[2]) if is_input else self._get_value(self._steps[until])
+        return parse_end_time(as_plain_json(time), self._queue.now)
 
     def decide(self, step_id: str, reason: str | None, *, is_approved: bool) -> None:
         if not self._get_step(step_id).is_approval:
@@ -214,6 +299,7 @@ class InlineRun:
         if errors := list_schema_errors(schema, value, "value"):
             detail = f"The value does not fit step '{step_id}'. Correct the listed fields."
             raise ApiError(detail, status=422, code="step.value", fields=errors)
+        value = store(add_tags(value))
         if step_id not in self._received and not step.is_open:
             raise _conflict(f"Step '{step_id}' has already ended ({step.status}).", "step.closed")
         if self._received.setdefault(step_id, value) != value:
@@ -257,6 +343,7 @@ class InlineRun:
         for step in step_graph.ready_steps(self._graph):
             self._jobs[step.step_id] = self._list_undo_jobs(step) if step.undoes else self._list_jobs(step)
             self._set(step.step_id, status=StepStatus.RUNNING, is_admitted=True)
+            self._start_timer(step)
             self._count(step.step_id)
         return self._graph != before
 
@@ -270,18 +357,22 @@ class InlineRun:
             return [_Job()]
         if step.for_each in INVENTORY_SUBJECTS:
             return [_Job({"subject": each}) for each in self._queue.list_inventory(step.for_each)]
+        if key := get_input_key(step.for_each):
+            return _list_element_jobs(add_tags(self.input.get(key)))
         source = self._steps[step.for_each]
         earlier = self._jobs[source.step_id]
         if source.for_each and (earlier or source.status is StepStatus.COMPLETED):
             return [
-                _Job({"element": job.value}, status=_RUNNING if job.status == "completed" else "skipped")
+                _Job(
+                    {"element": job.value},
+                    status=_RUNNING if job.status == "completed" else "skipped",
+                    is_placeholder=job.is_placeholder,
+                )
                 for job in earlier
             ]
         if not earlier or earlier[0].status != "completed":
-            return [_Job(status="skipped")]
-        if (elements := list_members(earlier[0].value)) is None:
-            return [_Job(status="failed", error=_NO_LIST)]
-        return [_Job({"element": each}) for each in elements]
+            return [_Job(status="skipped", is_placeholder=True)]
+        return _list_element_jobs(earlier[0].value)
 
     def _list_undo_jobs(self, undo: step_graph.Step) -> list[_Job]:
         step = self._steps[undo.needs[0]]
@@ -323,26 +414,29 @@ class InlineRun:
             has_tolerated_failures=verb is StepVerb.COMPLETE and counts.failed > 0,
         )
         if verb is StepVerb.FAIL:
-            error = next(job.error for job in jobs if job.status == "failed")
-            self._causes.append(f"Step {step_id} failed: {error}")
+            failed = next(job for job in jobs if job.status == "failed")
+            self._causes.append(f"Step {step_id} failed: {failed.error}")
+            self.exception = self.exception or failed.exception
 
     def _run_next_job(self) -> bool:
         for step in self._graph:
             lacks_value = step.tool_id == WorkflowTool.RECEIVE and step.step_id not in self._received
-            if step.status is StepStatus.RUNNING and not (step.is_approval or lacks_value):
+            is_waiting = step.tool_id == WorkflowTool.WAIT and step.step_id in self._deadlines
+            if step.status is StepStatus.RUNNING and not (step.is_approval or lacks_value or is_waiting):
                 job = self._list_running(step.step_id)[0]
                 self._end(step.step_id, job, *self._run_job(step, job))
                 return True
         return False
 
     def _run_job(self, step: step_graph.Step, job: _Job) -> tuple[str, str | None]:
-        """Return a job's status and error. Retries, waits and scans take no time."""
+        """Return a job's status and error. Retries and scans take no time."""
         handler = self._handlers.get(step.task or "")
         max_attempts = (handler and handler.kind.max_attempts) or DEFAULT_MAX_ATTEMPTS
         for attempt in range(1, max_attempts + 1):
             try:
                 job.value = self._attempt(step, job, attempt)
             except Exception as error:
+                job.exception = error
                 failure = build_failure(error, retry_on=handler.retry_on if handler else ())
                 has_undo = any(each.undoes == step.step_id for each in self._graph)
                 if failure.is_skip and has_undo and job.may_have_effect:
@@ -375,19 +469,33 @@ class InlineRun:
 
     def _execute(self, step: step_graph.Step, job: _Job, attempt: int) -> Any:
         if step.task:
-            self._stub_step(step, job)
-            payload, results = split_results(self._arguments.bind_job(step.step_id, job.spec, job.subject_id))
-            text = add_results(json.dumps(payload), results, self._queue.call)
-            return self._queue.run_attempt(self._handlers[step.task], text, attempt)
-        if step.tool_id == WorkflowTool.WAIT and (
-            until := self._definition["jobs"][step.step_id]["config"].get("until")
-        ):
-            is_input = until.startswith(INPUT)
-            time = (
-                self.input.get(until.partition(".")[2]) if is_input else self._get_value(self._steps[until])
-            )
-            parse_end_time(as_plain_json(time), datetime.now(UTC))
+            return self._call_task(step, job, attempt)
+        if step.tool_id == WorkflowTool.WAIT:
+            self._measure_wait(step)
         return self._received.get(step.step_id)
+
+    def _call_task(self, step: step_graph.Step, job: _Job, attempt: int) -> Any:
+        handler = self._handlers[step.task or ""]
+        for key in ((None, step.step_id), (self.name, step.step_id)):
+            if key in self._queue.stubbed_results:
+                handler = _with_result(handler, self._queue.stubbed_results[key])
+        self._stub_step(step, job)
+        payload, results = split_results(self._arguments.bind_job(step.step_id, job.spec, job.subject_id))
+        try:
+            payload = store(dump_plain(payload, "payload"))
+        except InvalidInput as error:
+            error.code = WRONG_ARGUMENTS
+            raise
+        request = AttemptRequest(
+            id=uuid4(),
+            workspace_id=self._queue.workspace_id,
+            kind=handler.kind.name,
+            payload=json.dumps(payload),
+            attempt=attempt,
+            signature=self._definition["jobs"][step.step_id].get("signature"),
+            results=results,
+        )
+        return self._queue.run_attempt(handler, request, self._workflow)
 
     def _stub_step(self, step: step_graph.Step, job: _Job) -> None:
         """Answer the calls of `current_step()`."""
@@ -412,9 +520,30 @@ class InlineRun:
         def get_result(request: tuple[str, UUID]) -> list[JobResult]:
             return [each.as_result() for each in self._jobs[request[0]] if each.subject_id == request[1]]
 
+        sources = JobSources(
+            definition=self._definition,
+            input=self.input,
+            step_id=step.step_id,
+            subject_id=job.subject_id,
+            spec=job.spec,
+        )
+        self._queue.stub(GET_JOB_SOURCES, lambda _: sources)
         self._queue.stub(GET_STEP, lambda _: current)
         self._queue.stub(GET_JOB_RESULTS, get_results)
         self._queue.stub(GET_JOB_RESULT, get_result)
+
+
+def _with_result(handler: WorkHandler[Any], result: object) -> WorkHandler[Any]:
+    """Return a copy of a handler that reads its arguments as usual, but calls no function."""
+    stub = object.__new__(type(handler))  # `copy` would follow a task's `__reduce__`.
+    vars(stub).update(vars(handler), run=lambda _: result)
+    return stub
+
+
+def _list_element_jobs(stored: object) -> list[_Job]:
+    if (elements := list_members(stored)) is None:
+        return [_Job(status="failed", error=_NO_LIST, is_placeholder=True)]
+    return [_Job({"element": each}, UUID(int=position)) for position, each in enumerate(elements, 1)]
 
 
 def _count_jobs(jobs: Sequence[_Job]) -> StepCounts:

@@ -11,7 +11,15 @@ from enum import StrEnum
 from functools import cache
 from typing import Annotated, Any, Final, Generic, Self, TypeVar
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    Field,
+    ValidationError,
+    create_model,
+    model_validator,
+)
 
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EventFilter
@@ -242,21 +250,32 @@ class WorkKind(Generic[PayloadT_co]):
         first = next((each.alias or name for name, each in self.payload.model_fields.items()), "")
         return KindSpec(**settings, payload_schema=self.payload_schema, first_parameter=first)
 
-    def parse(self, text: str) -> PayloadT_co:
+    def parse(self, text: str, restored: Mapping[str, object] | None = None) -> PayloadT_co:
         """Parse a payload's JSON `text`, or raise `InvalidInput` with the code `work.payload`.
 
         Nested models also reject unknown fields, which an older version of a task would otherwise drop.
         The exceptions are models that set `extra` themselves, and events, to which the server may add fields.
+
+        `restored` has, by their names in JSON, the fields that are already Python values. They are not
+        validated again.
         """
+        restored = restored or {}
+        names = (
+            {name: each.alias or name for name, each in self.payload.model_fields.items()} if restored else {}
+        )
+        fixed = {name: restored[key] for name, key in names.items() if key in restored}
+        model = _without_validation(self.payload, frozenset(fixed)) if fixed else self.payload
         is_open = bool(self.on) or _accepts_extra(self.payload)
         try:
             if is_open:  # pydantic cannot override `extra` for only some models.
-                self._reject_dropped_fields(self.payload.model_validate_json(text, extra="allow"))
-            return self.payload.model_validate_json(text, extra=None if is_open else "forbid")
+                self._reject_dropped_fields(model.model_validate_json(text, extra="allow"))
+            payload = model.model_validate_json(text, extra=None if is_open else "forbid")
         except ValidationError as error:
             raise InvalidInput.from_validation(
                 error, f"Invalid payload for {self.name}.", "work.payload"
             ) from None
+        extra = {key: each for key, each in restored.items() if key not in names.values()}
+        return payload.model_copy(update=fixed | extra) if restored else payload
 
     def _reject_dropped_fields(self, payload: Payload) -> None:
         events = [name for name, each in self.payload.model_fields.items() if self.on and each.is_required()]
@@ -343,6 +362,13 @@ def split_defaults(payload: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str
         return given, {}
     del given[DEFAULTS_KEY]
     return given, {name: given.pop(name) for name in map(str, names) if name in given}
+
+
+@cache
+def _without_validation(payload: type[Payload], names: frozenset[str]) -> Any:
+    """Return a subclass of a payload class whose fields with these names take any value, or none."""
+    fields: Any = {name: (Any, Field(None, alias=payload.model_fields[name].alias)) for name in names}
+    return create_model(payload.__name__, __base__=payload, **fields)
 
 
 @cache

@@ -23,9 +23,16 @@ _MASKED: Final = "A secret would arrive masked. Pass a name by which the reader 
 def as_stored(text: str) -> str:
     """Return JSON text as PostgreSQL's `jsonb` gives it back, with its keys reordered."""
     value = json.loads(
-        text, object_hook=lambda each: {key: each[key] for key in sorted(each, key=_key_order)}
+        text,
+        object_hook=lambda each: {key: each[key] for key in sorted(each, key=_key_order)},
+        parse_float=lambda each: float(each) + 0.0,  # It has no negative zero.
     )
     return json.dumps(value)
+
+
+def store(values: object) -> Any:
+    """Like `as_stored`, for JSON values."""
+    return json.loads(as_stored(json.dumps(values)))
 
 
 def _key_order(key: str) -> tuple[int, str]:
@@ -76,6 +83,8 @@ def require_unmasked(value: object, text: str, subject: str) -> None:
 
 def sort_sets(value: object, plain: Any) -> Any:
     """Return the JSON values `plain` of a `value` with its sets sorted, as their order differs by process."""
+    if not isinstance(plain, dict | list):
+        return plain
     if isinstance(value, RootModel):
         return sort_sets(value.root, plain)
     if isinstance(value, set | frozenset) and isinstance(plain, list):
@@ -83,9 +92,31 @@ def sort_sets(value: object, plain: Any) -> Any:
     members = {str(key): member for key, member in (_members(value) or {}).items()}
     if isinstance(plain, dict):
         return {key: sort_sets(members.get(key), each) for key, each in plain.items()}
+    return [sort_sets(members.get(str(index)), each) for index, each in enumerate(plain)]
+
+
+def drop_derived(value: object, plain: Any) -> Any:
+    """Return the JSON values `plain` of a `value` without its dataclasses' fields that have `init=False`."""
+    members = {str(key): member for key, member in (_members(value) or {}).items()}
+    if isinstance(plain, dict):
+        derived = [each.name for each in fields(value) if not each.init] if is_dataclass(value) else []
+        return {
+            key: drop_derived(members.get(key), each) for key, each in plain.items() if key not in derived
+        }
     if isinstance(plain, list):
-        return [sort_sets(members.get(str(index)), each) for index, each in enumerate(plain)]
+        return [drop_derived(members.get(str(index)), each) for index, each in enumerate(plain)]
     return plain
+
+
+def list_parts(value: object) -> Iterator[object]:
+    """Yield a value and everything in it, at any depth."""
+    pending = [value]
+    seen = set()
+    while pending:
+        if id(each := pending.pop()) not in seen:
+            seen.add(id(each))
+            yield each
+            pending += each if isinstance(each, set | frozenset) else (_members(each) or {}).values()
 
 
 def _members(value: Any) -> Mapping[Any, object] | None:
@@ -125,7 +156,10 @@ def _describe(before: object, after: object) -> str:
     if isinstance(before, _SECRETS):
         return _MASKED
     if type(before) is type(after):
-        return "Its value would change. Check its aliases, serializers, validators and `exclude`."
+        return (
+            "Its value would change. Check its aliases, serializers, validators and `exclude`. A validator "
+            "must leave its own output as it is, so convert units in a step."
+        )
     return (
         f"Its type would change from {type(before).__name__} to {type(after).__name__}. "
         "Annotate its exact type, or convert it first."

@@ -12,7 +12,7 @@ from decimal import Context, Decimal
 from typing import Any, Final
 from uuid import UUID
 
-from runlane_sdk.effects import Codec
+from runlane_sdk.codec import Codec
 
 INPUT_DIFFERS: Final = "run.input_differs"
 

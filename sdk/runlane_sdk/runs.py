@@ -1,23 +1,24 @@
 """The handle of a run, and the typed references to its steps."""
 
 import asyncio
-import json
 from collections.abc import Mapping
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
-from inspect import formatannotation
+from functools import cached_property
 from typing import Any, Generic, TypeVar, cast
 from uuid import UUID
 
 from pydantic import BaseModel, ValidationError
 
-from runlane_sdk.client import Client
-from runlane_sdk.effects import MAX_VALUE_BYTES, Codec, to_json
+from runlane_sdk.client import QUEUE_OVERRIDES, Client
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, RunFailed
 from runlane_sdk.models import Run
-from runlane_sdk.round_trip import require_unchanged, require_unmasked, sort_sets
+from runlane_sdk.round_trip import require_unchanged
+from runlane_sdk.step_graph import UNSUCCESSFUL
 from runlane_sdk.tasks import Task
 from runlane_sdk.untyped import as_plain_json
+from runlane_sdk.values import ValueType, dump_plain, dump_undeclared, has_models
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -36,6 +37,7 @@ class StepRef(Generic[T_co]):
     """A step of a `Workflow`, whose result has the given type. Pass it to `needs` or `RunHandle.result`.
 
     The workflow's methods create it. `workflow` and `step_id` are the names of both.
+    Calling it calls the step's function by itself, in this process.
     """
 
     workflow: str
@@ -45,9 +47,37 @@ class StepRef(Generic[T_co]):
     document: Mapping[str, Any] = field(repr=False)
     """Its entry in the definition."""
     task: Task[..., Any] | None = field(default=None, repr=False)
-    """Call it to run the step's function by itself."""
+    """The task that runs the step's function."""
     defaulted: tuple[str, ...] = field(default=(), repr=False)
     """The parameters that get their defaults."""
+    fixed: Mapping[str, object] = field(default_factory=dict, repr=False)
+    """The Python values of its `config`."""
+
+    def __post_init__(self) -> None:
+        if self.task:  # For `help`, `inspect.signature` and decorators.
+            names = ("__module__", "__name__", "__qualname__", "__doc__", "__wrapped__")
+            vars(self).update({name: getattr(self.task, name, None) for name in names})
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if not self.task:
+            raise TypeError(f"Step {self.step_id!r} has no function to call. Start a run of its workflow.")
+        return self.task(*args, **kwargs)
+
+    def __reduce__(self) -> str:
+        """Pickle by name, like a function, so that a process pool can call the step."""
+        return str(vars(self).get("__qualname__", self.step_id))
+
+    @cached_property
+    def job_type(self) -> ValueType:
+        """The type with which each of its jobs writes its result."""
+        return self.task.result_type if self.task else _ReceivedType(self.result_type)
+
+
+class _ReceivedType(ValueType):
+    """The type of a value that comes through the API. The server escapes what looks like a tag in it."""
+
+    def restore(self, stored: object) -> Any:
+        return super().restore(as_plain_json(stored))
 
 
 class ReceiveRef(StepRef[T]):
@@ -62,21 +92,6 @@ def get_step_id(step: StepRef[object] | str, workflow: str | None) -> str:
         detail = f"Step {step.step_id!r} belongs to the workflow {step.workflow!r}. Pass one of {workflow!r}."
         raise InvalidInput(detail, code="step.not_found")
     return step.step_id
-
-
-def as_json_values(value: object, subject: str) -> Any:
-    """Convert a value to the same JSON values in every process, or raise `InvalidInput`."""
-    text = to_json(value, subject, MAX_VALUE_BYTES)
-    require_unmasked(value, text, subject)
-    return sort_sets(value, json.loads(text))
-
-
-def require_restored(value: object, annotation: Any, subject: str, code: str) -> None:
-    """Raise `InvalidInput` unless a parameter with this annotation would get an equal value."""
-    restored = _decode(annotation, as_json_values(value, subject), subject, code)
-    with suppress(ValidationError):  # A `dict` can stand for a model.
-        value = Codec[Any](annotation).convert(value)
-    require_unchanged(value, restored, subject)
 
 
 @dataclass(frozen=True)
@@ -123,9 +138,8 @@ class RunHandle:
                 would arrive changed (`work.value`).
             ApiError: The step has another value (`step.received`), or can no longer get one (`step.closed`).
         """
-        if not isinstance(step, str):
-            require_restored(value, step.result_type, "value", "step.value")
-        self.client.post(self._path(step, "send"), {"value": as_json_values(value, "value")}, idempotent=True)
+        plain = dump_undeclared(value, "value") if isinstance(step, str) else _dump_sent(step, value)
+        self.client.post(self._path(step, "send"), {"value": plain}, idempotent=True)
 
     def approve(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
         """Approve a `step` that has started. The `reason` becomes part of its `Decision`.
@@ -161,6 +175,15 @@ class RunHandle:
         """
         return self._read_result(self.wait(timeout), step)
 
+    def step_result(self, step: StepRef[T] | str, timeout: float | None = None) -> T:
+        """Wait only until `step` has completed, and return its result, such as a link to a payment page.
+
+        The run goes on, so it can still fail and undo the step. `timeout` and the errors are as for `result`.
+        """
+        step_id = get_step_id(step, self.workflow)
+        run = self.client.wait_for_run(self.id, timeout, step_id=step_id, until="ended")
+        return self._read_result(run, step)
+
     async def astatus(self) -> str:
         """The async form of `status`."""
         return await asyncio.to_thread(self.status)
@@ -185,27 +208,41 @@ class RunHandle:
         """The async form of `result`."""
         return await asyncio.to_thread(self._read_result, await self.client.await_run(self.id, timeout), step)
 
+    async def astep_result(self, step: StepRef[T] | str, timeout: float | None = None) -> T:  # noqa: ASYNC109
+        """The async form of `step_result`."""
+        step_id = get_step_id(step, self.workflow)
+        run = await self.client.await_run(self.id, timeout, step_id=step_id, until="ended")
+        return await asyncio.to_thread(self._read_result, run, step)
+
     def _path(self, step: StepRef[object] | str, verb: str) -> str:
         return f"/v1/runs/{self.id}/steps/{get_step_id(step, self.workflow)}/{verb}"
 
     def _read_result(self, run: Run, step: StepRef[T] | str) -> T:
-        if run.status != "completed":
-            raise RunFailed(run)
+        # An open run with a failed or cancelled step is only cleaning up.
+        if not UNSUCCESSFUL.isdisjoint([run.status] if run.closed_at else run.statuses.values()):
+            raise RunFailed(run) from QUEUE_OVERRIDES[-1].find_cause(run.id) if QUEUE_OVERRIDES else None
         found = run.get_step(get_step_id(step, self.workflow))
         jobs = self.client.items(self._path(step, "results"), {"sort": "position"})
-        values = [as_plain_json(job["value"]) for job in jobs if job["status"] == "completed"]
+        values = [job["value"] for job in jobs if job["status"] == "completed"]
         if not (values or found.for_each):
             detail = f"Step {found.step_id!r} of run {run.id} is {found.status} and has no result."
             raise PermanentError(f"{detail} Read a step that every branch reaches.", code="step.no_result")
-        value: Any = values if found.for_each else values[0]
-        if not isinstance(step, str):
-            value = _decode(step.result_type, value, f"result of step {step.step_id!r}", "step.result_type")
-        return cast("T", value)
+        try:
+            values = list(map(as_plain_json if isinstance(step, str) else step.job_type.restore, values))
+        except ValidationError as error:
+            detail = (
+                f"The result of step {found.step_id!r} does not match its annotation. Read it by its name."
+            )
+            raise InvalidInput.from_validation(error, detail, "step.result_type") from None
+        return cast("T", values if found.for_each else values[0])
 
 
-def _decode(annotation: Any, plain: object, subject: str, code: str) -> Any:
-    try:
-        return Codec[Any](annotation).decode(json.dumps(plain))
-    except ValidationError as error:
-        detail = f"The {subject} is no {formatannotation(annotation)}."
-        raise InvalidInput.from_validation(error, detail, code) from None
+def _dump_sent(step: StepRef[object], value: object) -> Any:
+    value_type = ValueType(step.result_type)
+    if not has_models(value):  # A `dict` can stand for a model, whose validators then run in the worker.
+        with suppress(ValueError, InvalidInput):
+            plain = dump_plain(value, "value")
+            value = value_type.codec.convert(deepcopy(value))
+            require_unchanged(value, value_type.restore(plain), "value")
+            return plain
+    return value_type.dump(value, "value", "step.value")

@@ -1,24 +1,23 @@
 """What a task can read about the run whose step it is."""
 
 import json
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Coroutine, Iterator
 from datetime import datetime
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import Any, Final, TypeVar, overload
 from uuid import UUID
 
 from pydantic import BaseModel, Field, PydanticUserError, ValidationError
 
-from runlane_sdk.arguments import ResultRef
 from runlane_sdk.client import read_inventory
-from runlane_sdk.effects import Codec, Function
+from runlane_sdk.codec import Codec
+from runlane_sdk.effects import Function
 from runlane_sdk.errors import InvalidInput, PermanentError
 from runlane_sdk.handlers import WorkHandler, call_worker, current_context
 from runlane_sdk.models import Finding, Host, Service
+from runlane_sdk.runs import StepRef
+from runlane_sdk.tasks import Task
 from runlane_sdk.untyped import Untyped, as_plain_json
-
-if TYPE_CHECKING:
-    from runlane_sdk.tasks import Task
 
 T = TypeVar("T")
 _get_codec: Final = lru_cache(Codec[Any])
@@ -37,6 +36,8 @@ class JobResult(BaseModel, frozen=True):
     """The task's return value, or the decision on an approval."""
     error: str | None = None
     """The error of a failed job, or the reason for a skipped one. Like a log, it has credentials masked."""
+    is_placeholder: bool = Field(default=False, repr=False)
+    """Whether it stands for no element, because the step that should have returned the list did not."""
 
 
 class StepTask(BaseModel, frozen=True):
@@ -97,10 +98,10 @@ class Step(BaseModel, frozen=True):
     tasks: dict[str, StepTask] = Field({}, repr=False)
     """By step id, the tasks of the `upstream` steps."""
 
-    def results(self, step: "str | WorkHandler[Any]", as_type: Any = None) -> list[JobResult]:
+    def results(self, step: str | StepRef[object] | WorkHandler[Any], as_type: Any = None) -> list[JobResult]:
         """Return the outcome of every job of an `upstream` step, including the failed and skipped ones.
 
-        `step` is the step's id or its task. With `for_each: STEP`, the order is that of the elements. Values
+        `step` is the step, its id or its task. In a fan-out, the order is that of the elements. Values
         have the types that the task returned, or else `as_type`.
 
         Raises:
@@ -119,12 +120,12 @@ class Step(BaseModel, frozen=True):
         ]
 
     @overload
-    def result(self, step: "Task[..., Coroutine[Any, Any, T]]") -> T: ...
+    def result(self, step: Task[..., Coroutine[Any, Any, T]]) -> T: ...
     @overload
-    def result(self, step: "Task[..., T]") -> T: ...
+    def result(self, step: Task[..., T]) -> T: ...
     @overload
-    def result(self, step: "str | WorkHandler[Any]", as_type: Any = None) -> Any: ...
-    def result(self, step: "str | WorkHandler[Any]", as_type: Any = None) -> Any:
+    def result(self, step: str | StepRef[object] | WorkHandler[Any], as_type: Any = None) -> Any: ...
+    def result(self, step: str | StepRef[object] | WorkHandler[Any], as_type: Any = None) -> Any:
         """Return the value of an `upstream` step that ran once.
 
         `step` and `as_type` are as for `results`.
@@ -142,9 +143,11 @@ class Step(BaseModel, frozen=True):
             code="step.no_result",
         )
 
-    def _find(self, step: "str | WorkHandler[Any]") -> str:
+    def _find(self, step: str | StepRef[object] | WorkHandler[Any]) -> str:
         if isinstance(step, str):
             return step
+        if isinstance(step, StepRef):
+            return step.step_id
         step_ids = [step_id for step_id, task in self.tasks.items() if task.name == step.kind.name]
         if len(step_ids) != 1:
             raise PermanentError(
@@ -170,47 +173,25 @@ class Step(BaseModel, frozen=True):
         return map(Finding.model_validate, read_inventory("findings", filters | {"selected_by": self.run_id}))
 
 
+class JobSources(BaseModel, frozen=True):
+    """Where the arguments of a running job come from, as they are stored."""
+
+    definition: dict[str, Any]
+    input: dict[str, Any]
+    step_id: str
+    subject_id: UUID
+    spec: dict[str, Any]
+    """The job's `element` with its tags, and under `undone` that of the job that it undoes."""
+
+
 GET_STEP: Final = Function("runs.get_step", UUID, Step)
 """Takes the running item's id."""
 GET_JOB_RESULTS: Final = Function("runs.get_job_results", tuple[str, UUID | None], list[JobResult])
 """Returns a page of a step's results, after those of a subject."""
 GET_JOB_RESULT: Final = Function("runs.get_job_result", tuple[str, UUID], list[JobResult])
 """Returns a step's result for one subject, if there is one."""
-GET_ELEMENT: Final = Function("runs.get_element", UUID, tuple[StepTask, Any])
-"""Takes the running item's id. Returns the task that made its job's element, and the element as stored."""
-
-
-def add_results(payload: str, results: Mapping[str, ResultRef], call: Callable[[str, str], str]) -> str:
-    """Add the results of other steps to a payload's JSON text.
-
-    `call` calls the queue worker, with a function's name and its arguments as JSON text.
-    """
-
-    def ask(function: Function[Any, list[JobResult]], *args: object) -> list[JobResult]:
-        return function.result.decode(call(function.name, function.args.encode(args)))
-
-    values = json.loads(payload)
-    for name, ref in results.items():
-        jobs = ask(GET_JOB_RESULT if ref.subject_id else GET_JOB_RESULTS, ref.step_id, ref.subject_id)
-        while ref.is_fan_out and jobs and (page := ask(GET_JOB_RESULTS, ref.step_id, jobs[-1].subject_id)):
-            jobs += page
-        found = [as_plain_json(job.value) for job in jobs if job.status == "completed"]
-        values[name] = found if ref.is_fan_out else next(iter(found), None)
-    return json.dumps(values)
-
-
-def read_element() -> Any:
-    """Return the running job's element with the types that the earlier task gave it."""
-    source, stored = call_worker(GET_ELEMENT, current_context().item.id)
-    if source.is_fan_out:
-        return source.decode(stored)
-    match source.decode([stored]):
-        case [element]:
-            return element
-        case set() | frozenset() as elements:
-            return next(iter(elements))
-    detail = f"Task {source.name} returns {source.result_type}. For `for_each`, annotate it as a list."
-    raise InvalidInput(detail, code="step.result_type")
+GET_JOB_SOURCES: Final = Function("runs.get_job_sources", UUID, JobSources)
+"""Takes the running item's id."""
 
 
 def current_step() -> Step:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import asdict, dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Unpack
 from uuid import UUID, uuid4
@@ -16,34 +16,32 @@ from uuid import UUID, uuid4
 import pytest
 
 from runlane_sdk.client import CANCEL, FIND_KEY, GET_ITEM, QUEUE_OVERRIDES, EnqueueOptions, ItemHandle
-from runlane_sdk.effects import (
-    REPEATED_DEPENDENCY,
-    ArgsT,
-    AttemptEffects,
-    FollowUp,
-    Function,
-    ResultT,
-    to_json,
-)
+from runlane_sdk.codec import to_json
+from runlane_sdk.durations import parse_duration
+from runlane_sdk.effects import REPEATED_DEPENDENCY, ArgsT, AttemptEffects, FollowUp, Function, ResultT
 from runlane_sdk.errors import InvalidInput, PermanentError, Skip, WorkFailed, is_skip
 from runlane_sdk.handlers import GET_RESULTS, CurrentItem, HandlerContext, WorkHandler, use_context
 from runlane_sdk.hooks import attempt_hooks, run_hooks
 from runlane_sdk.inline_api import InlineApi, read_definition
-from runlane_sdk.inline_runs import Fault, get_handler
+from runlane_sdk.inline_runs import Fault, StepKey, get_handler
 from runlane_sdk.kinds import Payload, WorkKind, split_defaults
 from runlane_sdk.models import Finding, Host, Run, Service, WorkItem
 from runlane_sdk.protocol import (
     WRONG_ARGUMENTS,
+    AttemptRequest,
     CallMessage,
     ExtendMessage,
     ProgressMessage,
     UsageMessage,
     build_success,
 )
-from runlane_sdk.round_trip import as_stored
+from runlane_sdk.round_trip import as_stored, store
 from runlane_sdk.runs import RunHandle, StepRef, get_step_id
+from runlane_sdk.step_payloads import read_step_payload
 from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
 from runlane_sdk.untyped import add_tags
+from runlane_sdk.values import dump_plain
+from runlane_sdk.workflows import Workflow
 
 
 @dataclass
@@ -117,20 +115,24 @@ class InlineQueue:
         assert run.wait().statuses["refund"] == "completed"
     ```
 
-    Its tasks are retried as in production. Delays, waits and scan steps take no time, and nothing times out
-    unless the test says so. Put the `Host`, `Service` and `Finding` objects for its fan-outs in `inventory`.
+    Its tasks are retried as in production. Delays, waits and scan steps take no time, and nothing times out,
+    unless the test calls `freeze_time`, `advance_time` or `time_out`.
+    Put the `Host`, `Service` and `Finding` objects for its fan-outs in `inventory`.
     """
 
     def __init__(self, wait: Callable[[Awaitable[Any]], Any]) -> None:
         self.attempts: list[RecordedAttempt] = []
         self.inventory: list[Host | Service | Finding] = []
-        self.faults: dict[tuple[str | None, str], Fault] = {}  # By workflow, if it is known, and step.
+        self.faults: dict[StepKey, Fault] = {}
+        self.stubbed_results: dict[StepKey, object] = {}
+        self.is_time_frozen = False
+        self._frozen_at = datetime.now(UTC)
         self.api = InlineApi(self)
         self._items: dict[UUID, WorkItem] = {}
         self._keys: dict[str, UUID] = {}
         self._follow_ups: deque[Sequence[FollowUp]] = deque()  # One entry per attempt.
         self._wait = wait
-        self._workspace_id = uuid4()
+        self.workspace_id = uuid4()
         self._functions: dict[str, Callable[[str], str]] = {}
         self.stub(GET_ITEM, self._get_item)
         self.stub(FIND_KEY, lambda key: [self._keys[key]] if key in self._keys else [])
@@ -172,11 +174,52 @@ class InlineQueue:
             after_effect: Whether its function is called first, as if its worker died before reporting.
             times: How many attempts fail, over all its jobs. By default, all do.
         """
-        key = (None, step) if isinstance(step, str) else (step.workflow, step.step_id)
-        self.faults[key] = Fault(error, after_effect, times)
+        self.faults[_get_key(step)] = Fault(error, after_effect, times)
+
+    def stub_result(self, step: StepRef[object] | str, result: object) -> None:
+        """Let a function's `step` return `result` without calling it. In a fan-out, each job returns it.
+
+        The result must fit the step's annotation. The test fails at its end if no run had that step.
+        """
+        if isinstance(step, StepRef) and not step.task:
+            detail = f"Step {step.step_id!r} has no function. Use the run's send() or approve() instead."
+            raise InvalidInput(detail, code="step.not_task")
+        self.stubbed_results[_get_key(step)] = result
+
+    @property
+    def now(self) -> datetime:
+        """The time by which runs wait and expire. It does not affect `datetime.now()` in your code."""
+        return self._frozen_at if self.is_time_frozen else datetime.now(UTC)
+
+    def freeze_time(self, at: datetime | None = None) -> None:
+        """Stop the clock, `at` a time or now. A wait then lasts until `advance_time` has passed it."""
+        if at and not at.tzinfo:
+            raise InvalidInput(f"The time {at} has no time zone. Add one, such as tzinfo=UTC.")
+        self._frozen_at = at.astimezone(UTC) if at else self.now
+        self.is_time_frozen = True
+
+    def advance_time(self, duration: timedelta | str) -> None:
+        """Freeze the clock, and move it forward by a `duration` such as `3d`.
+
+        On the way, waits end, and approvals, `receive` steps and runs time out, each at its own time.
+        """
+        self.freeze_time()
+        end = self.now + (parse_duration(duration) if isinstance(duration, str) else duration)
+        if end < self.now:
+            raise InvalidInput(f"The clock cannot go back by {duration}. Pass a positive duration.")
+        while deadlines := [
+            (*found, run) for run in self.api.runs.values() if (found := run.find_deadline())
+        ]:
+            time, step_id, run = min(deadlines, key=lambda each: each[0])
+            if time > end:
+                break
+            self._frozen_at = max(time, self.now)
+            run.expire(step_id)
+            run.advance()
+        self._frozen_at = end
 
     def time_out(self, run: RunHandle | Run, step: StepRef[object] | str | None = None) -> None:
-        """Let a waiting approval or `receive` step exceed its timeout, or else the whole run."""
+        """Let a wait, an approval or a `receive` step reach its deadline, or else the whole run."""
         found = self.api.get_run(run.id)
         found.time_out(get_step_id(step, found.name) if step else None)
         found.advance()
@@ -187,13 +230,25 @@ class InlineQueue:
             each.model_dump(mode="json") for each in self.inventory if type(each).__name__.lower() == name
         ]
 
-    def run_attempt(self, handler: WorkHandler[Any], payload: str, attempt: int) -> Any:
-        """Run one attempt of a step's task on JSON text. Return its stored result, or raise its error."""
+    def answer(self, method: str, path: str, body: Mapping[str, Any], query: Mapping[str, Any]) -> Any:
+        """Return the JSON response to a request of `Client`, or None if that needs a server."""
+        return self.api.answer(method, path, body, query)
+
+    def find_cause(self, run_id: UUID) -> Exception | None:
+        """Return the exception with which the first step of a run failed."""
+        run = self.api.runs.get(str(run_id))
+        return run.exception if run else None
+
+    def run_attempt(
+        self, handler: WorkHandler[Any], request: AttemptRequest, workflow: Workflow[Any] | None
+    ) -> Any:
+        """Run one attempt of a step's task. Return its stored result, or raise its error."""
         try:
-            item = self._add_item(handler, payload, attempt)
+            parsed, payload = read_step_payload(handler, request, self.call, workflow)
         except InvalidInput as error:
             error.code = WRONG_ARGUMENTS
             raise
+        item = self._add_item(handler, parsed, payload, request.attempt)
         return self._record(handler, item, _Link(self.call, []), {})
 
     def stub_step(
@@ -270,7 +325,8 @@ class InlineQueue:
         after = [self._get_item(getattr(each, "id", each)) for each in dependencies]
         if len({each.id for each in after}) < len(after):
             raise InvalidInput(REPEATED_DEPENDENCY, code="work.dependency")
-        item = self._add_item(kind, text, 1)
+        payload = store(dump_plain(_parse_payload(text), "payload"))
+        item = self._add_item(kind, kind.kind.parse(json.dumps(payload)), payload, 1)
         ending: dict[str, object] = {"status": "cancelled", "reason": Skip.default_code}
         try:
             if not any(each.reason == Skip.default_code for each in after):
@@ -284,10 +340,10 @@ class InlineQueue:
         self._keys |= {key: item.id} if key else {}
         return ItemHandle(item.id, self, is_new=True)
 
-    def _add_item(self, kind: WorkHandler[Any], text: str, attempt: int) -> CurrentItem[Any]:
-        payload = _parse_payload(text)
-        parsed = kind.kind.parse(json.dumps(payload))
-        item = CurrentItem(uuid4(), self._workspace_id, kind.kind.name, parsed, attempt)
+    def _add_item(
+        self, kind: WorkHandler[Any], parsed: Payload, payload: dict[str, Any], attempt: int
+    ) -> CurrentItem[Any]:
+        item = CurrentItem(uuid4(), self.workspace_id, kind.kind.name, parsed, attempt)
         self._items[item.id] = WorkItem.model_validate(
             dict.fromkeys(WorkItem.model_fields)
             | {"id": item.id, "kind": item.kind, "payload": payload, "status": "running"}
@@ -308,11 +364,11 @@ class InlineQueue:
                 item.kind,
                 self._items[item.id].payload,
                 options,
-                result=json.loads(success.result),
+                result=json.loads(as_stored(success.result)),
                 usage=dict(effects.usage),
                 progress=link.progress,
                 follow_ups=[(each.kind, _parse_payload(each.payload)) for each in success.follow_ups],
-                events=[(each.name, json.loads(each.data)) for each in success.events],
+                events=[(each.name, json.loads(as_stored(each.data))) for each in success.events],
                 writes=[(each.name, json.loads(each.args)) for each in success.writes],
             )
         )
@@ -342,6 +398,10 @@ class InlineQueue:
 
     def cancel_item(self, item_id: UUID) -> bool:
         return False
+
+
+def _get_key(step: StepRef[object] | str) -> StepKey:
+    return (None, step) if isinstance(step, str) else (step.workflow, step.step_id)
 
 
 def _parse_payload(text: str) -> dict[str, Any]:
@@ -379,6 +439,8 @@ def runlane_queue(runlane_event_loop: asyncio.AbstractEventLoop) -> Iterator[Inl
     yield queue
     QUEUE_OVERRIDES.remove(queue)
     run_hooks("stop", wait)
-    for workflow, step_id in queue.faults:
+    for workflow, step_id in (*queue.faults, *queue.stubbed_results):
         if not queue.api.has_step(workflow, step_id):
-            pytest.fail(f"No run of this test has the step {step_id!r}. Correct it in runlane_queue.fail().")
+            pytest.fail(
+                f"No run of this test has the step {step_id!r}. Correct it in fail() or stub_result()."
+            )

@@ -4,6 +4,7 @@ Nothing tells the reader that a string was a `datetime`, so such a value is stor
 `{"__runlane_type__": "date", "value": "2026-01-31"}`. JSON values are stored as they are.
 """
 
+from collections.abc import Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType, UnionType
@@ -13,7 +14,7 @@ from uuid import UUID
 from pydantic import AfterValidator, PlainSerializer, ValidationInfo
 from pydantic_core import to_json, to_jsonable_python
 
-from runlane_sdk.effects import Codec
+from runlane_sdk.codec import Codec
 
 _TAG: Final = "__runlane_type__"
 _SCALARS: Final = {
@@ -24,7 +25,7 @@ _COLLECTIONS: Final = {each.__name__: each for each in (dict, frozenset, set)}
 
 def add_tags(value: Any) -> Any:
     """Tag the parts of a value whose types JSON lacks. Other classes are left to the round-trip check."""
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | Iterator):
         return [add_tags(each) for each in value]
     if isinstance(value, dict):
         if _TAG in value or not all(isinstance(key, str) for key in value):
@@ -51,6 +52,11 @@ def remove_tags(value: Any) -> Any:
         return _COLLECTIONS[value[_TAG]](remove_tags(value["value"]))
     except (KeyError, TypeError):  # For example, a tuple in a set has become a list.
         raise ValueError(f"Cannot restore this {value[_TAG]!s:.80}. Annotate its exact type.") from None
+
+
+def has_tags(text: str) -> bool:
+    """Return whether JSON text has a part that `add_tags` has tagged."""
+    return f'"{_TAG}":' in text
 
 
 def list_members(stored: Any) -> list[Any] | None:

@@ -5,31 +5,38 @@ The rules of a definition itself are those of `runlane_sdk.definitions`, which v
 
 import json
 import re
+import traceback
+import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from difflib import get_close_matches
-from inspect import formatannotation, signature
+from functools import cache
+from inspect import currentframe, formatannotation, signature
+from itertools import takewhile
 from types import GenericAlias, NoneType
 from typing import Any, Final, Literal, NoReturn, TypedDict, TypeVar
 
 from pydantic import BaseModel, PydanticUserError, ValidationError
 
-from runlane_sdk.annotations import find_element_type, list_alternatives, may_fit
+from runlane_sdk.annotations import find_element_type, keeps_places, list_alternatives, may_fit
 from runlane_sdk.arguments import ELEMENT, INPUT, RESULT, RESULT_PARAMETER
+from runlane_sdk.definitions.credentials import find_credentials, may_be_credential
 from runlane_sdk.definitions.environment import Environment
 from runlane_sdk.definitions.model import check_options_size
 from runlane_sdk.definitions.parser import STEP_ID, parse_definition
-from runlane_sdk.effects import Codec
 from runlane_sdk.errors import InvalidInput
+from runlane_sdk.input_types import InputType
 from runlane_sdk.kinds import is_same_default
 from runlane_sdk.models import Finding, Host, Service
-from runlane_sdk.runs import StepRef, as_json_values
+from runlane_sdk.runs import StepRef
 from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, Condition, find_upstream
 from runlane_sdk.tasks import Task
+from runlane_sdk.values import ValueType, dump_plain, dump_undeclared
 
 RefT = TypeVar("RefT", bound=StepRef[Any])
 
-_INVENTORY: Final[Mapping[object, str]] = {Host: "host", Service: "service", Finding: "finding"}
+INVENTORY_TYPES: Final[Mapping[str, type[BaseModel]]] = {"host": Host, "service": Service, "finding": Finding}
 
 
 class Links(TypedDict, total=False):
@@ -50,13 +57,13 @@ class StepBuilder:
         self,
         definition: Mapping[str, Any],
         steps: dict[str, StepRef[Any]],
-        input_type: type[BaseModel],
+        input_type: InputType,
         step_id: str,
         links: Mapping[str, Any],
     ) -> None:
         self._definition = definition
         self._steps = steps
-        self._input_type = input_type
+        self._input = input_type
         self._step_id = step_id
         if not re.fullmatch(STEP_ID, step_id) or step_id in INVENTORY_SUBJECTS:
             self.refuse("needs another name. Use a to z, digits, _ and -, but not host, service or finding.")
@@ -78,6 +85,7 @@ class StepBuilder:
         self._needs = [self._require_own(each).step_id for each in needs]
         self._document: dict[str, Any] = {}
         self._defaulted: list[str] = []
+        self._fixed: dict[str, object] = {}
 
     def refuse(self, problem: str) -> NoReturn:
         raise InvalidInput(f"Step {self._step_id!r} {problem}", code="workflow.invalid")
@@ -94,7 +102,13 @@ class StepBuilder:
         document = {key: each for key, each in document.items() if each}
         self._validate(document)
         step = ref_type(
-            self._definition["name"], self._step_id, result_type, document, task, tuple(self._defaulted)
+            self._definition["name"],
+            self._step_id,
+            result_type,
+            document,
+            task,
+            tuple(self._defaulted),
+            deepcopy(self._fixed),
         )
         self._steps[self._step_id] = step
         return step
@@ -113,7 +127,8 @@ class StepBuilder:
         self, task: Task[..., Any], offered: Mapping[str, tuple[str, Any]], **document: Any
     ) -> StepRef[Any]:
         """Find a source for each parameter, and add the step. `offered` has sources and types by name."""
-        config = document["config"]
+        self._fixed = dict(document["config"])
+        config = {name: dump_option(each) for name, each in self._fixed.items()}
         if not task.takes_any_keyword and (unknown := config.keys() - task.parameters.keys()):
             self.refuse(f"has no parameter {min(unknown)!r}. Remove it from config=.")
         for name, problem in _find_wrong_arguments(task, config).items():
@@ -127,13 +142,20 @@ class StepBuilder:
                 self.require_fit(f"takes {name!r} as", given, annotation)
             else:
                 self._defaulted.append(name)
-                config |= _dump_default(task, name)
+                self._keep_default(task, name)
+        document["config"] = {name: dump_option(each) for name, each in self._fixed.items()}
         is_fan_out = "for_each" in self._document
         result_type = GenericAlias(list, task.return_type) if is_fan_out else task.return_type
         run = f"{TASK_PREFIX}{task.kind.name}"
         return self.finish(
             StepRef, result_type, task, run=run, signature=task.signature, arguments=arguments, **document
         )
+
+    def _keep_default(self, task: Task[..., Any], name: str) -> None:
+        """Put a default in the definition, so that open runs keep it. A credential stays in the worker."""
+        default = find_default(task, name)
+        if not any(find_credentials(dump_option(default), name, may_be_credential)):
+            self._fixed |= default
 
     def require_fit(self, use: str, given: Any, wanted: Any) -> None:
         if not may_fit(given, wanted):
@@ -146,9 +168,14 @@ class StepBuilder:
         """Make it a fan-out, and return what that offers to its task."""
         if not task.parameters:
             self.refuse("is a fan-out. Give it a first parameter, which gets the element.")
-        if isinstance(source, type) and source in _INVENTORY:
-            self._document["for_each"] = _INVENTORY[source]
+        if isinstance(source, type) and source in INVENTORY_TYPES.values():
+            self._document["for_each"] = source.__name__.lower()
             return {next(iter(task.parameters)): (ELEMENT, source)}
+        if isinstance(source, str):
+            self._document["for_each"], field_type = self.read_input(source)
+            if (element_type := find_element_type(field_type)) is None:
+                self.refuse(f"runs for each element of the input {source!r}. Annotate that field as a list.")
+            return {next(iter(task.parameters)): (ELEMENT, element_type)}
         step = self._require_own(source)
         element_type = find_element_type(step.result_type)
         if element_type is None or not step.task:
@@ -186,28 +213,30 @@ class StepBuilder:
             if self._condition in (Condition.ANY, Condition.UNDO):
                 self.refuse(f"takes the result of {step.step_id!r}, which is not above it. Remove that.")
             self._needs.append(step.step_id)
-        is_certain = step.step_id in self._list_completed(self._condition, self._needs)
+        is_certain = step.step_id in self._list_completed()
         may_lack_result = not is_certain or "tolerance" in step.document
         if may_lack_result and "for_each" not in step.document and not may_fit(None, wanted):
             self.refuse(f"can run although {step.step_id!r} has no result. Add `| None` to that parameter.")
+        if not keeps_places(wanted):
+            self._warn_of_shift(step)
         return step.step_id, step.result_type
 
     def read_input(self, name: str) -> tuple[str, Any]:
         """Return the source and the type of one of the input's fields."""
-        if not (found := self._input_type.model_fields.get(name)):
-            self.refuse(f"reads the input {name!r}. Use one of: {', '.join(self._input_type.model_fields)}.")
+        if not (found := self._input.fields.get(name)):
+            self.refuse(f"reads the input {name!r}. Use one of: {', '.join(self._input.fields)}.")
         return f"{INPUT}.{found.alias or name}", found.annotation
 
     def _find_source(self, task: Task[..., Any], name: str) -> tuple[str, Any] | None:
         if name in self._steps:
             return self.read_step(self._steps[name], task.parameters[name])
-        if self._input_type in list_alternatives(task.parameters[name]):
-            return INPUT, self._input_type
-        if name in self._input_type.model_fields:
+        if self._input.annotation in list_alternatives(task.parameters[name]):
+            return INPUT, self._input.annotation
+        if name in self._input.fields:
             return self.read_input(name)
         if name not in task.kind.payload_schema.get("required", ()):
             return None
-        known = [*self._steps, *self._input_type.model_fields]
+        known = [*self._steps, *self._input.fields]
         guess = "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, known, 1))
         return self.refuse(
             f"has the parameter {name!r}, which nothing fills.{guess} Name it after an earlier step or a "
@@ -224,15 +253,42 @@ class StepBuilder:
         needs = {step_id: step.document.get("needs", ()) for step_id, step in self._steps.items()}
         return find_upstream(needs | {self._step_id: self._needs}, self._step_id)
 
-    def _list_completed(self, condition: Condition, needs: Sequence[str]) -> set[str]:
-        """Return the steps that have certainly completed when a step with these links starts."""
-        before: dict[str, set[str]] = {}
-        for step_id, step in self._steps.items():
-            own = Condition(step.document.get("if", "success"))
-            before[step_id] = _combine(own, step.document.get("needs", ()), before)
-        if condition is Condition.UNDO and self._document.get("handles_unknown"):
-            return before[needs[0]]
-        return _combine(condition, needs, before)
+    def _list_completed(self) -> set[str]:
+        links = {"if": self._condition.value, "needs": self._needs}
+        return list_completed(self._definition["jobs"], links | self._document)
+
+    def _warn_of_shift(self, step: StepRef[object]) -> None:
+        """Warn if a tolerated failure would move the later results of a fan-out to other places."""
+        source: StepRef[object] | None = step
+        while source and "for_each" in source.document:
+            if "tolerance" in source.document:
+                frames = [frame for frame, _ in traceback.walk_stack(currentframe())]
+                own = takewhile(lambda frame: frame.f_globals.get("__package__") == __package__, frames)
+                warnings.warn(
+                    f"Step {self._step_id!r} gets no entry in {step.step_id!r} for a job that failed, so the "
+                    "list may not line up with its elements. Annotate it as list[T | None] to keep places.",
+                    stacklevel=len(list(own)) + 1,
+                )
+                return
+            source = self._steps.get(source.document["for_each"])
+
+
+def list_completed(jobs: Mapping[str, Mapping[str, Any]], step: Mapping[str, Any]) -> set[str]:
+    """Return the steps among a definition's `jobs` that have certainly completed when `step` starts."""
+
+    @cache
+    def list_through(step_id: str) -> frozenset[str]:
+        return frozenset({step_id, *list_before(jobs[step_id])})
+
+    def list_before(document: Mapping[str, Any]) -> set[str]:
+        if undone := document.get("undoes"):
+            return list_before(jobs[undone]) if document.get("handles_unknown") else set(list_through(undone))
+        branches = [set(list_through(need)) for need in document.get("needs", ())]
+        if document.get("if") in (Condition.FAILURE, Condition.ALWAYS) or not branches:
+            return set()
+        return set.intersection(*branches) if document.get("if") == Condition.ANY else set.union(*branches)
+
+    return list_before(step)
 
 
 def _find_wrong_arguments(task: Task[..., Any], values: Mapping[str, object]) -> dict[str, str]:
@@ -244,19 +300,20 @@ def _find_wrong_arguments(task: Task[..., Any], values: Mapping[str, object]) ->
     return {}
 
 
-def _dump_default(task: Task[..., Any], name: str) -> dict[str, Any]:
-    """A default is part of the definition, so that open runs keep it. The worker supplies a sentinel."""
+def dump_option(value: object) -> Any:
+    """Return the JSON of a fixed argument. They may lose something, since a worker has the original."""
+    try:
+        return dump_undeclared(value, "config")
+    except InvalidInput:
+        return dump_plain(value, "config")
+
+
+def find_default(task: Task[..., Any], name: str) -> dict[str, Any]:
+    """Return a parameter's default under its name, or nothing if JSON cannot carry it, as for a sentinel."""
     default = signature(task).parameters[name].default
     with suppress(InvalidInput, ValueError, PydanticUserError):
-        values = {name: as_json_values(default, "default")}
-        restored = Codec[Any](task.parameters[name]).decode(json.dumps(values[name]))
-        if is_same_default(default, restored) and not _find_wrong_arguments(task, values):
-            return values
+        plain = dump_option(default)
+        restored = ValueType(task.parameters[name]).restore(plain)
+        if is_same_default(default, restored) and not _find_wrong_arguments(task, {name: plain}):
+            return {name: default}
     return {}
-
-
-def _combine(condition: Condition, needs: Sequence[str], before: Mapping[str, set[str]]) -> set[str]:
-    branches = [{need, *before[need]} for need in needs]
-    if condition in (Condition.FAILURE, Condition.ALWAYS) or not branches:
-        return set()
-    return set.intersection(*branches) if condition is Condition.ANY else set.union(*branches)

@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Iterator
+from difflib import get_close_matches
 from typing import Annotated
 from uuid import UUID
 
@@ -122,11 +123,11 @@ def start(
     as_json: JsonFlag = False,
 ) -> None:
     """Start a run of the selected targets, hosts, tags and projects. One that only runs tasks needs none."""
-    if values and definition == DEFAULT_DEFINITION and _is_definition(values[0]):
-        definition, *values = values
-    if values:
-        scope["targets"] = [*map(expand_target, values), *scope_query(scope).get("target", ())]
     with open_client() as client:
+        if values and definition == DEFAULT_DEFINITION and _is_definition(client, values[0]):
+            definition, *values = values
+        if values:
+            scope["targets"] = [*map(expand_target, values), *scope_query(scope).get("target", ())]
         body = new_run(definition, options) | {"input": parse_inputs(inputs or []), "priority": priority}
         body |= require_scope(scope) if definition == DEFAULT_DEFINITION else {"scope": scope}
         body |= by_change(changed, max_age) | {"key": key, "timeout_s": timeout}
@@ -151,11 +152,46 @@ def start(
         note(f"Next: runlane run watch {run_id if is_reused else '@last'}")
 
 
-def _is_definition(argument: str) -> bool:
-    """Tell a definition's file or name from a target, which has a dot or a colon unless it is an ID."""
-    if re.fullmatch(r"@last|…?[0-9a-f-]{6,36}", argument):
+def _is_definition(client: ApiClient, argument: str) -> bool:
+    """Tell a workflow's file or name from a target.
+
+    Raises:
+        CommandError: The argument names both, or it names neither but resembles a workflow.
+    """
+    is_id = re.fullmatch(r"@last|…?[0-9a-f-]{6,36}", argument)
+    if not is_id and (is_file_argument(argument) or not re.search("[.:]", argument)):
+        return True  # No target looks like this. If no workflow does either, the API suggests one.
+    names = _list_workflow_names(client)
+    nearest = get_close_matches(argument, names, 1)
+    if not nearest:
         return False
-    return is_file_argument(argument) or not re.search("[.:]", argument)
+    is_target = _may_be_target(client, argument)
+    if argument in names and is_target:
+        message = f"{argument!r} is both a workflow and a target. Pass it as --definition or as --target."
+        raise CommandError(message, ExitCode.USAGE)
+    if argument not in names and is_target is False:
+        message = f"There is no workflow or target {argument!r}. Did you mean the workflow {nearest[0]!r}?"
+        raise CommandError(message, ExitCode.NOT_FOUND, hint="runlane workflow list")
+    return argument in names
+
+
+def _list_workflow_names(client: ApiClient) -> list[str]:
+    """Return the names of the saved workflows, or none if the key may not read them."""
+    try:
+        return [str(row["name"]) for row in client.items("/v1/definitions")]
+    except CommandError as error:
+        if error.exit_code is not ExitCode.REFUSED:
+            raise
+        return []
+
+
+def _may_be_target(client: ApiClient, argument: str) -> bool | None:
+    """Return whether a target has this value or ID, or None if the API does not say."""
+    try:
+        client.resolve_target(argument)
+    except CommandError as error:
+        return {ExitCode.NOT_FOUND: False, ExitCode.USAGE: True}.get(error.exit_code)  # Or it has several.
+    return True
 
 
 @app.command("watch")

@@ -15,7 +15,7 @@ from runlane.inventory.scopes import ListScope
 from runlane.scanning.tools.records import RecordSeverity
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane_sdk.client import READ_INVENTORY
-from runlane_sdk.effects import to_json
+from runlane_sdk.codec import to_json
 from runlane_sdk.scope import Entries, Entry
 from runlane_sdk.validation import StrictModel, field_errors
 

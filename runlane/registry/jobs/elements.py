@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The subjects of a step with `for_each: STEP`, which are the elements of that step's result.
+"""The subjects of a fan-out over the elements of a field of the input, or of a step's result.
 
 If that step is a fan-out too, each of its jobs gives one element: its return value. A job without a result
 gives a job that is skipped, so that the results of both steps line up.
@@ -22,7 +22,8 @@ from runlane.registry.jobs.port_jobs import Subject
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import NO_ELEMENT, NO_LIST, JobStatus, StepStatus
 from runlane.work.model import keep_floats
-from runlane_sdk.untyped import as_plain_json, list_members
+from runlane_sdk.arguments import get_input_key
+from runlane_sdk.untyped import add_tags, as_plain_json, list_members
 
 MAX_SOURCE_JOBS: Final = 200
 """The jobs of an earlier fan-out that one chunk reads. Each can have a result of 256 KiB."""
@@ -33,6 +34,8 @@ SELECT h.id AS run_id, s.status, s.for_each IS NOT NULL AS is_fan_out,
 FROM run_steps s JOIN job_histories h ON h.id = coalesce(s.copied_from, s.run_id)
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.step_id = $3
 """
+
+_INPUT_FIELD: Final = "SELECT input -> $3::text FROM job_histories WHERE workspace_id = $1 AND id = $2"
 
 _JOBS: Final = f"""
 SELECT subject_id, status, result, spec -> 'position' AS position,
@@ -55,6 +58,12 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
     A subject's `spec` has an `element`, or else the `reason` and `error` with which its job must end.
     """
     name, after = step["for_each"], step["admit_cursor"] or UUID(int=0)
+    if key := get_input_key(name):
+        given = await conn.fetchval(_INPUT_FIELD, step["workspace_id"], step["run_id"], key)
+        if isinstance(given, list):
+            return _build_chunk(add_tags(given), after, limit)
+        error = f"`for_each` needs a list, but the input {key!r} is none. Start a run with a list."
+        return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
     (source,) = await conn.fetch(_SOURCE, step["workspace_id"], step["run_id"], name)
     if source["is_pruned"]:
         error = f"The results of step {name!r} are past their retention period. Rerun the whole run."
@@ -81,6 +90,10 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
             f"task, and use `runlane run rerun --from {name}`."
         )
         return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
+    return _build_chunk(elements, after, limit)
+
+
+def _build_chunk(elements: list[Any], after: UUID, limit: int) -> tuple[list[Subject], bool]:
     end = min(after.int + limit, len(elements))
     identities = _identify(elements[:end])
     subjects = [

@@ -30,7 +30,7 @@ from runlane.work.runner.process import HandlerProcess
 from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR, SKIPPED
 from runlane_sdk.errors import TransientError
 from runlane_sdk.json_limits import find_unstorable
-from runlane_sdk.protocol import FailureMessage, FollowUpSpec, ReadyMessage, SuccessMessage
+from runlane_sdk.protocol import AttemptRequest, FailureMessage, FollowUpSpec, ReadyMessage, SuccessMessage
 
 _MAX_MESSAGE: Final = 2_000
 """Leaves space for the traceback within the stored error's size limit."""
@@ -126,6 +126,23 @@ def success_result(
     chain = Chain.of(item.claimed.provenance)
     follow_ups = tuple(chain.pass_to(each) for each in follow_up_items(message.follow_ups, kinds))
     return AttemptSuccess(item.claimed.ref, item.usage, follow_ups, parse_storable(message.result, "result"))
+
+
+def build_request(claimed: ClaimedItem, payload: object) -> AttemptRequest:
+    """Build the message that asks a handler process to run an item with a payload of JSON values."""
+    provenance: Mapping[str, Any] = claimed.provenance
+    return AttemptRequest(
+        id=claimed.id,
+        workspace_id=claimed.workspace_id,
+        kind=claimed.kind,
+        payload=json.dumps(payload),
+        attempt=claimed.attempt,
+        scheduled_at=provenance.get("scheduled_at"),
+        traceparent=provenance.get("traceparent"),
+        has_typed_element=provenance.get("has_typed_element", False),
+        signature=provenance.get("signature"),
+        results=provenance.get("results", {}),
+    )
 
 
 def parse_storable(text: str, subject: str) -> Any:

@@ -10,6 +10,8 @@ from runlane_sdk.json_schemas import check_schema
 from runlane_sdk.step_graph import WorkflowTool
 from runlane_sdk.validation import StrictModel
 
+DEFAULT_TIMEOUT: Final = timedelta(days=7)
+
 _Duration = Annotated[timedelta, BeforeValidator(parse_duration)]
 
 
@@ -35,14 +37,14 @@ class WaitOptions(StrictModel):
 
 
 class ReceiveOptions(StrictModel):
-    timeout: _Duration = timedelta(days=7)
+    timeout: _Duration = DEFAULT_TIMEOUT
     value_schema: JsonSchema = Field({}, alias="schema")
     optional: bool = False
     """Whether the step completes with None, instead of failing, if no value comes in time."""
 
 
 class ApprovalOptions(StrictModel):
-    timeout: _Duration = timedelta(days=7)
+    timeout: _Duration = DEFAULT_TIMEOUT
     message: str = Field("", max_length=1_000)
     """The question for the approver."""
     prevent_self_approval: bool = False

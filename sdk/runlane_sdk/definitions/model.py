@@ -27,6 +27,12 @@ MAX_OPTIONS_BYTES: Final = 256 * 1024
 MAX_KEY_CHARS: Final = 200
 
 
+def check_key(key: object) -> None:
+    """Raise `ValueError` unless a request may give a run this key."""
+    if not (isinstance(key, str) and key.isprintable() and 0 < len(key) <= MAX_KEY_CHARS):
+        raise ValueError(f"The key {key!r:.64} is not valid. Use 1 to {MAX_KEY_CHARS} printable characters.")
+
+
 class InputKey(StrictModel):
     """A run key that consists of the definition's name and the value of one input."""
 
@@ -48,8 +54,8 @@ class StepDefinition:
     condition: Condition = Condition.SUCCESS
     task: str | None = None
     for_each: str | None = None
-    """`host`, `service` or `finding`, which also names the task's parameter, or a step in `needs`, whose
-    elements are the task's first argument. None runs the task once."""
+    """`host`, `service` or `finding`, which also names the task's parameter, or a step in `needs` or
+    `$input.NAME`, whose elements are the task's first argument. None runs the task once."""
     fail_fast: bool = False
     """Whether a fan-out starts no more jobs once its tolerance is exceeded."""
     handles_unknown: bool = False

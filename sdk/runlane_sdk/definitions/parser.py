@@ -24,7 +24,7 @@ from pydantic import (
     model_validator,
 )
 
-from runlane_sdk.arguments import ELEMENT, INPUT, RESULT
+from runlane_sdk.arguments import ELEMENT, INPUT, RESULT, get_input_key
 from runlane_sdk.definitions.control_options import CONTROL_OPTIONS, JsonSchema
 from runlane_sdk.definitions.credentials import (
     INLINE_CREDENTIAL_ERROR,
@@ -51,6 +51,10 @@ STEP_ID: Final = r"^[a-z0-9_-]{1,64}$"
 _TOLERANCE: Final = re.compile(r"(\d{1,9}|(100|\d{1,2})(\.\d{1,4})?%)\Z")
 _TASK: Final = re.compile(rf"{TASK_PREFIX}[!-~]{{1,200}}\Z")
 _Name = Annotated[str, Field(pattern=r"^[^\x00-\x1f]{1,100}$")]
+
+
+def _names_step(for_each: object) -> bool:
+    return for_each not in INVENTORY_SUBJECTS and not get_input_key(for_each)
 
 
 class _StepDocument(StrictModel):
@@ -85,7 +89,7 @@ class _StepDocument(StrictModel):
             raise ValueError(
                 f"An undo runs once or for each job that it undoes. Use {self.undoes[:64]!r} in `for_each`"
             )
-        if self.for_each and self.for_each not in (*INVENTORY_SUBJECTS, *self.needs):
+        if self.for_each and _names_step(self.for_each) and self.for_each not in self.needs:
             self.needs.append(self.for_each)
         if self.condition != "success" and not self.needs:
             raise ValueError(f"`if: {self.condition}` needs `needs`. List the steps that this one follows")
@@ -204,11 +208,19 @@ def _schema_errors(definition: Definition) -> Iterator[tuple[str, str]]:
 
 
 def _source_errors(definition: Definition) -> Iterator[tuple[str, str]]:
-    """Yield the path and the problem of each argument and each `until` that nothing can fill."""
+    """Yield the path and the problem of each argument, `until` and `for_each` that nothing can fill."""
     for step in definition.steps:
         sources = {f"arguments.{name}": source for name, source in step.arguments.items()}
         if step.tool_id == WorkflowTool.WAIT and step.config.get("until"):
             sources["config.until"] = str(step.config["until"])
+        if key := get_input_key(step.for_each):
+            sources["for_each"] = str(step.for_each)
+            rules = (definition.declared_input or {}).get("properties", {}).get(key)
+            if isinstance(rules, dict) and "array" not in as_list(rules.get("type", "array")):
+                yield (
+                    f"jobs.{step.step_id}.for_each",
+                    f"The input {key!r} is no list. Declare it as an array.",
+                )
         known = _list_sources(definition, step) if sources else []
         takes_any_input = definition.declared_input is None
         for path, source in sources.items():
@@ -320,7 +332,7 @@ def _dependency_errors(steps: Mapping[str, Mapping[str, object]]) -> dict[str, s
             errors[f"jobs.{step_id}.needs"] = f"Unknown step {min(unknown)[:64]!r}; use a key of 'jobs'"
         if problem := _find_for_each_error(steps, step_id):
             errors[f"jobs.{step_id}.for_each"] = problem
-        elif (source := step.get("for_each")) and source not in INVENTORY_SUBJECTS:
+        elif (source := step.get("for_each")) and _names_step(source):
             needs.add(str(source))
         blocked[step_id] = needs - unknown
     while ready := {step_id for step_id, needs in blocked.items() if not needs}:
@@ -330,7 +342,7 @@ def _dependency_errors(steps: Mapping[str, Mapping[str, object]]) -> dict[str, s
 
 
 def _find_for_each_error(steps: Mapping[str, Mapping[str, object]], step_id: str) -> str | None:
-    if (source := steps[step_id].get("for_each")) is None:
+    if (source := steps[step_id].get("for_each")) is None or get_input_key(source):
         return None
     other = None if source == step_id else steps.get(str(source))
     if source in INVENTORY_SUBJECTS:
@@ -340,7 +352,7 @@ def _find_for_each_error(steps: Mapping[str, Mapping[str, object]], step_id: str
             else f"{source!r} is both a step and a part of the inventory; rename the step"
         )
     if other is None:
-        return f"Unknown step {source!r:.64}; use another key of 'jobs', or host, service or finding"
+        return f"Unknown step {source!r:.64}; use another step, $input.NAME, host, service or finding"
     is_task = str(other.get("run")).startswith(TASK_PREFIX)
     return None if is_task else f"Step {source!r} runs no task, so it returns no list; use a task's step"
 

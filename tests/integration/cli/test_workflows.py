@@ -48,3 +48,24 @@ async def test_saving_warns_of_an_unknown_task(terminal: Terminal, tmp_path: Pat
 
     assert saved.code == 0
     assert "warning: No worker has loaded the task 'shop.shpi'" in saved.err
+
+
+async def test_start_looks_a_name_up_before_it_takes_it_for_a_target(
+    terminal: Terminal, caller: Caller
+) -> None:
+    for name in ("billing.monthly", "facade", "release", "shop.test"):
+        await save(caller, name, jobs=STEPS)
+    for target in ("shop.test", "shops.test"):
+        await terminal.run("target", "create", target)
+
+    for name in ("billing.monthly", "facade", "shops.test"):
+        await terminal.run("run", "start", name)
+    errors = [
+        (await terminal.run("run", "start", name)).err for name in ("billing.montly", "relaese", "shop.test")
+    ]
+
+    runs = (await caller.http.get("/v1/runs")).json()["items"]
+    assert [run["name"] for run in runs] == ["Scan of shops.test", "facade", "billing.monthly"]
+    assert "Did you mean the workflow 'billing.monthly'?" in errors[0]
+    assert "Did you mean 'release'?" in errors[1]
+    assert "both a workflow and a target" in errors[2]

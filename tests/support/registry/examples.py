@@ -27,6 +27,7 @@ from runlane.work.functions import WorkerFunctions
 from runlane.work.kinds import ProcessLimits
 from runlane.work.runner import client_functions
 from runlane.work.runner.executor import ExecutorConfig, WorkerSlots, WorkExecutor
+from runlane.work.runner.process import Program
 from runlane.work.runner.programs import load_application
 from runlane_sdk import Workflow
 from tests.support.paths import ROOT
@@ -169,11 +170,18 @@ async def running_examples(harness: RunHarness) -> AsyncIterator[None]:
     program = await load_application(modules, FOLDER, sys.executable, ProcessLimits())
     async with harness.pool.acquire() as conn, conn.transaction():
         await register_kinds(conn, program.kinds, "examples")
+    async with serving(harness, program), harness.workers(), lanes(harness):
+        yield
+
+
+@asynccontextmanager
+async def serving(harness: RunHarness, program: Program) -> AsyncIterator[None]:
+    """Run a queue worker with one handler process for an application."""
     functions = WorkerFunctions()
     client_functions.register(functions)
     task_functions.register(functions)
     config = ExecutorConfig("examples", [program], WorkerSlots(1, 0), functions=functions)
-    async with WorkExecutor.open(harness.pool, config) as executor, harness.workers(), lanes(harness):
+    async with WorkExecutor.open(harness.pool, config) as executor:
         claims = asyncio.create_task(executor.claim_forever("general"))
         try:
             yield

@@ -1,7 +1,6 @@
 """Runs that a test advances one transaction at a time, without Temporal."""
 
 import asyncio
-import json
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -14,14 +13,19 @@ from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult, advance
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.model import ClaimedItem
-from runlane_sdk.arguments import ResultRef
-from runlane_sdk.steps import add_results
+from runlane.work.runner.in_flight import build_request
+from runlane_sdk import task
+from runlane_sdk.step_payloads import read_step_payload
 from tests.support.api_harness import Caller
 from tests.support.registry.task_steps import CLAIM, Runs, advance_changed_steps, echo, read_key
 from tests.support.work.work_queue_harness import QueueHarness
 
 _IS_NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
 _DUE_STEPS = "SELECT step_id FROM jobs WHERE run_id = $1 AND due_at <= now() AND completed_at IS NULL"
+
+
+@task
+def _take_anything(**arguments: Any) -> None: ...
 
 
 class Flow:
@@ -106,9 +110,8 @@ class Flow:
         def call(name: str, args: str) -> str:
             return asyncio.run_coroutine_threadsafe(functions.call(context, name, args), loop).result()
 
-        stored: Any = item.provenance.get("results", {})
-        results = {name: ResultRef(**each) for name, each in stored.items()}
-        return json.loads(await asyncio.to_thread(add_results, json.dumps(item.payload), results, call))
+        request = build_request(item, item.payload)
+        return (await asyncio.to_thread(read_step_payload, _take_anything, request, call))[1]
 
     async def key(self, item: ClaimedItem) -> str:
         return await read_key(self.runs, item.id)

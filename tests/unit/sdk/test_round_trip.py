@@ -124,7 +124,14 @@ def test_argument_that_would_change_is_refused(annotation: Any, value: object) -
         assert "hunter2" not in str(refused.value)
 
 
-@pytest.mark.parametrize(("annotation", "value"), CHANGED)
+def test_result_with_an_alias_for_its_output_arrives_unchanged() -> None:
+    def produce() -> Renamed:
+        return Renamed(user_id=7)
+
+    assert task(name="produce")(produce).enqueue().result() == Renamed(user_id=7)
+
+
+@pytest.mark.parametrize(("annotation", "value"), [each for each in CHANGED if each[0] is not Renamed])
 def test_result_that_would_change_is_refused(annotation: Any, value: object) -> None:
     def produce() -> Any:
         return value

@@ -32,7 +32,7 @@ from runlane_sdk import (
     task,
     testing,
 )
-from runlane_sdk.handlers import find_handlers
+from runlane_sdk.discovery import find_handlers
 from runlane_sdk.models import Run, RunStep
 from runlane_sdk.protocol import build_failure
 from runlane_sdk.rest import parse_sse

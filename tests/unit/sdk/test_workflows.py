@@ -30,7 +30,7 @@ from runlane_sdk import (
     task,
 )
 from runlane_sdk.annotations import may_fit
-from runlane_sdk.handlers import find_handlers, find_workflows
+from runlane_sdk.discovery import find_handlers, find_workflows
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 from tests.support.paths import ROOT
 
@@ -134,6 +134,16 @@ def test_every_kind_of_step_compiles_to_a_valid_definition() -> None:
         (lambda flow: flow.for_each(Host)(charge), "takes 'price' as decimal.Decimal"),
         (lambda flow: flow.wait("pause", "1 week"), "Write it like 30s"),
         (lambda flow: flow.wait("pause", until="number"), "but gets int"),
+        (lambda flow: flow.step(report, tolerance="10 %"), "a percentage such as '10%'"),
+        (lambda flow: [flow.approval(f"gate{number}") for number in range(99)], "at most 100"),
+        (lambda flow: flow.step(greet, config={"greeting": "ftp://a:b@c"}), "looks like a credential"),
+        (lambda flow: flow.step(pay, when="always"), "List the steps that this one follows"),
+        (lambda flow: flow.approval("late", needs=[flow.undo(flow.steps["total"])(report)]), "runs last"),
+        (lambda flow: flow.for_each("number")(charge), "Annotate that field as a list"),
+        (lambda _: Workflow("paid", on="order.paid").step(pay), "write emitted:NAME"),
+        (lambda _: Workflow("daily", cron="0 6 * *"), "needs five fields"),
+        (lambda _: Workflow("daily", cron="0 6 30 2 *"), "would never fire"),
+        (lambda _: Workflow("daily", cron="@daily", time_zone="Berlin"), "Use an IANA name"),
         (lambda _: Workflow("order", Order, key="id"), "Name a required str"),
         (lambda _: Workflow("order", Order, cron="@daily"), "Give ['number'] a default"),
     ],

@@ -1,0 +1,351 @@
+"""Gives a step's function its arguments, with their Python types. Workers and the test runner both use this.
+
+`runlane_sdk.arguments` says where each argument comes from. Here it is restored with the type that wrote it,
+and then converted if its parameter is annotated with another type. So no validator runs on its own output.
+
+Source: `docs/guides/workflows/values.md`.
+"""
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from functools import cached_property
+from typing import Any, Final, NoReturn
+
+from pydantic import ValidationError
+
+from runlane_sdk.annotations import is_instance, is_open, keeps_places, remove_shared_rules
+from runlane_sdk.arguments import ELEMENT, INPUT, ResultRef, get_input_key, takes_element_first
+from runlane_sdk.codec import Codec
+from runlane_sdk.effects import ArgsT, Function, ResultT
+from runlane_sdk.errors import InvalidInput
+from runlane_sdk.failures import classify
+from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.input_types import InputType
+from runlane_sdk.kinds import Payload
+from runlane_sdk.protocol import UNREADABLE, WRONG_ARGUMENTS, AttemptRequest
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WorkflowTool
+from runlane_sdk.steps import GET_JOB_RESULT, GET_JOB_RESULTS, GET_JOB_SOURCES, GET_STEP, JobResult
+from runlane_sdk.tasks import Task
+from runlane_sdk.untyped import Untyped, as_plain_json
+from runlane_sdk.values import ValueType, dump_plain, has_models
+from runlane_sdk.workflow_steps import INVENTORY_TYPES, dump_option, list_completed
+from runlane_sdk.workflows import DECLARED, Workflow
+
+WorkerCall = Callable[[str, str], str]
+"""Calls the queue worker with a function's name and its arguments, and returns its result, as JSON text."""
+
+_UNTYPED: Final = ValueType(Untyped)
+_RAISED_BY_VALIDATORS: Final = ("value_error", "assertion_error")
+_MORE_THAN_JSON: Final = re.compile(r'"(format|\$ref|pattern|uniqueItems|prefixItems)":')
+"""Matches the JSON Schema of a type such as a date, a model, a `Decimal`, a set or a tuple."""
+
+
+def read_step_payload(
+    handler: WorkHandler[Any],
+    request: AttemptRequest,
+    call: WorkerCall,
+    workflow: Workflow[Any] | None = None,
+) -> tuple[Payload, dict[str, Any]]:
+    """Return the payload of a step's attempt, with the results that it takes, and the same as JSON values.
+
+    `workflow` defaults to the one that this process has imported under the name of the run's definition.
+
+    Raises:
+        InvalidInput: An argument does not fit its parameter (`work.payload`), the run's input is not valid
+            (`step.arguments`), or only another version of the code can restore a value (`work.unreadable`).
+    """
+    arguments = _Arguments(handler, request, call, workflow)
+    return arguments.read(), arguments.plain
+
+
+def fetch_jobs(ref: ResultRef, call: WorkerCall) -> list[JobResult]:
+    """Return the jobs whose results an argument takes, in the order of their elements."""
+    if ref.subject_id:
+        return _ask(call, GET_JOB_RESULT, (ref.step_id, ref.subject_id))
+    jobs = _ask(call, GET_JOB_RESULTS, (ref.step_id, None))
+    while (
+        ref.is_fan_out and jobs and (page := _ask(call, GET_JOB_RESULTS, (ref.step_id, jobs[-1].subject_id)))
+    ):
+        jobs += page
+    return [job for job in jobs if not job.is_placeholder]
+
+
+def _ask(call: WorkerCall, function: Function[ArgsT, ResultT], args: ArgsT) -> ResultT:
+    return function.result.decode(call(function.name, function.args.encode(args)))
+
+
+class _Arguments:
+    """The arguments of one attempt. Those that stay `plain` JSON are parsed by their annotations alone."""
+
+    def __init__(
+        self,
+        handler: WorkHandler[Any],
+        request: AttemptRequest,
+        call: WorkerCall,
+        workflow: Workflow[Any] | None,
+    ) -> None:
+        self.plain: dict[str, Any] = json.loads(request.payload)
+        self._restored: dict[str, object] = {}
+        self._handler = handler
+        self._request = request
+        self._call = call
+        self._job = _ask(call, GET_JOB_SOURCES, request.id)
+        self._steps = self._job.definition["jobs"]
+        self._step = self._steps[self._job.step_id]
+        self._parameters = handler.parameters if isinstance(handler, Task) else {}
+        self._workflow = workflow or (
+            DECLARED.get(self._job.definition["name"]) if request.signature else None
+        )
+        self._input = self._workflow and _Input(self._workflow.input, self._job.definition, self._job.input)
+
+    def read(self) -> Payload:
+        if self._input:
+            self._input.check_before(self._step)
+        for name, ref in self._request.results.items():
+            self._read_result(name, ref)
+        if isinstance(self._handler, Task):
+            self._read_config()
+            self._read_elements()
+            for name, source in self._step.get("arguments", {}).items():
+                if source.startswith(INPUT) and name not in self._step.get("config", {}):
+                    self._read_input(name, get_input_key(source))
+        payload: Payload = self._handler.kind.parse(json.dumps(self.plain), self._restored)
+        return payload
+
+    def _get_annotation(self, name: str) -> Any:
+        return self._parameters.get(name, Any)
+
+    def _offer(self, name: str, value: object, written_as: Any) -> None:
+        """Give a parameter the value that its writer had, unless its annotation has to parse the JSON."""
+        if not isinstance(self._handler, Task):
+            return
+        wanted = remove_shared_rules(self._get_annotation(name), written_as)
+        if has_models(value):
+            # Another version of a model may have dropped fields, which parsing the payload reports.
+            is_same_version = self._request.signature and self._request.signature == self._handler.signature
+            if is_instance(value, wanted) and (is_same_version or is_open(wanted)):
+                self._restored[name] = value
+        elif is_instance(value, wanted):
+            self._restored[name] = value
+        elif value != self.plain[name]:  # As JSON, it would lose the types that `wanted` leaves open.
+            with suppress(ValidationError):
+                self._restored[name] = Codec[Any](wanted).convert(value)
+
+    def _require_annotation(self, name: str, source: str) -> None:
+        """Refuse to pass JSON in place of a value whose type this worker does not know."""
+        if name in self._parameters and is_open(self._parameters[name]):
+            detail = (
+                f"The parameter {name!r} gets its type from {source}, which this worker has not imported, or "
+                "has in another version. Annotate its exact type, or start a worker with the run's code."
+            )
+            raise InvalidInput(detail, code=UNREADABLE if self._request.signature else "step.result_type")
+
+    def _find_writer(self, step_id: str) -> ValueType:
+        """Return the type of the result of one of a step's jobs, or raise `ValueError` if it is not known."""
+        if self._workflow and (step := self._workflow.steps.get(step_id)):
+            return step.job_type
+        run = self._steps[step_id]["run"]
+        if isinstance(task := WorkHandler.by_name.get(run.removeprefix(TASK_PREFIX)), Task):
+            return task.result_type
+        if run.startswith(TASK_PREFIX):
+            is_typed = bool(_ask(self._call, GET_STEP, self._request.id).tasks[step_id].result_type)
+        else:
+            is_typed = self._is_typed(self._steps[step_id].get("config", {}).get("schema"))
+        if is_typed:
+            raise ValueError(step_id)
+        return _UNTYPED
+
+    def _is_typed(self, schema: object) -> bool:
+        """Return whether a schema was generated from a Python type that JSON does not have."""
+        return bool(self._request.signature and _MORE_THAN_JSON.search(json.dumps(schema)))
+
+    def _read_result(self, name: str, ref: ResultRef) -> None:
+        jobs = fetch_jobs(ref, self._call)
+        if not keeps_places(self._get_annotation(name)):
+            jobs = [job for job in jobs if job.status == "completed"]
+
+        def collect(restore: Callable[[Any], Any]) -> object:
+            values = [restore(job.value) if job.status == "completed" else None for job in jobs]
+            return values if ref.is_fan_out else next(iter(values), None)
+
+        self.plain[name] = collect(as_plain_json)
+        try:
+            writer = self._find_writer(ref.step_id)
+            value = collect(writer.restore)
+        except ValueError as error:
+            if self._steps[ref.step_id]["run"] == WorkflowTool.RECEIVE and isinstance(error, ValidationError):
+                detail = (
+                    f"The value that step {ref.step_id!r} has received is not valid. Rerun from that step."
+                )
+                raise InvalidInput.from_validation(error, detail, "work.payload") from None
+            self._require_annotation(name, f"step {ref.step_id!r}")
+        else:
+            self._offer(name, value, writer.annotation)
+
+    def _read_config(self) -> None:
+        """Pass the objects that the workflow's code has given, unless the run has other values."""
+        step = self._workflow.steps.get(self._job.step_id) if self._workflow else None
+        for name, value in step.fixed.items() if step else ():
+            if name not in self.plain:
+                continue
+            if self.plain[name] == dump_option(value):
+                self._offer(name, deepcopy(value), Any)
+            elif value != dump_option(value):
+                try:
+                    self._offer(name, ValueType(type(value)).restore(self.plain[name]), Any)
+                except ValueError:
+                    self._require_annotation(name, "the step's config")
+
+    def _read_elements(self) -> None:
+        """Restore the job's own element, and that of the job that it undoes."""
+        spec = self._job.spec
+        fan_out = self._steps[self._step["undoes"]] if "undone" in spec else self._step
+        for name, source in self._step.get("arguments", {}).items():
+            if source == ELEMENT and name not in self._step.get("config", {}):
+                self._read_element(name, fan_out["for_each"], spec.get("undone", spec))
+        if "signature" in self._step:
+            return
+        # In YAML, a task gets its element without naming it, and an undo gets it under the same name.
+        if "element" in spec and takes_element_first(self._step) and self._parameters:
+            self._read_element(next(iter(self._parameters)), self._step["for_each"], spec)
+        undone = WorkHandler.by_name.get(fan_out["run"].removeprefix(TASK_PREFIX))
+        if self._step.get("handles_unknown") and takes_element_first(fan_out) and isinstance(undone, Task):
+            name = next(iter(undone.parameters), "")
+            is_set = name in self._step.get("config", {}) or name in self._step.get("arguments", {})
+            if name in self.plain and not is_set and name not in self._request.results:
+                self._read_element(name, fan_out["for_each"], spec["undone"])
+
+    def _read_element(self, name: str, source: str, spec: Mapping[str, Any]) -> None:
+        if source in INVENTORY_SUBJECTS:
+            if self._request.signature:
+                self._offer(name, INVENTORY_TYPES[source].model_validate(self.plain[name]), Any)
+        elif key := get_input_key(source):
+            self._read_input(name, key, self._job.subject_id.int - 1)
+        else:
+            try:
+                writer = self._find_writer(source)
+                self._offer(name, self._restore_element(writer, source, spec["element"]), writer.annotation)
+            except ValueError:
+                self._require_annotation(name, f"step {source!r}")
+
+    def _restore_element(self, writer: ValueType, source: str, stored: object) -> Any:
+        if self._steps[source].get("for_each") or writer.annotation is Untyped:
+            return writer.restore(stored)
+        with suppress(ValueError):
+            (element,) = writer.restore([stored])
+            return element
+        # A type such as `tuple[date, Decimal]` restores only the whole result.
+        (job,) = fetch_jobs(ResultRef(step_id=source), self._call)
+        return _list_in_stored_order(writer.restore(job.value))[self._job.subject_id.int - 1]
+
+    def _read_input(self, name: str, key: str | None, index: int | None = None) -> None:
+        """Restore the input, its field `key`, or the element of that field at `index`."""
+        if self._input and key is None:
+            self._offer(name, self._input.get_whole(), Any)
+        elif self._input and key and (field := self._input.type.find_name(key)):
+            value = self._input.get_field(field) if index is None else self._input.get_element(field, index)
+            wanted = remove_shared_rules(self._get_annotation(name), self._input.type.get_annotation(field))
+            self._restored[name] = _convert(name, value, wanted)
+        elif self._is_typed(self._job.definition.get("input_schema", {}).get("properties", {}).get(key)):
+            self._require_annotation(name, "the workflow's input")
+
+
+def _convert(name: str, value: object, wanted: Any) -> object:
+    """Convert a field of the input. Its stored JSON cannot be used, as validators may have changed it."""
+    if is_instance(value, wanted):
+        return value
+    reader = ValueType(wanted)
+    if has_models(value):
+        return reader.restore(reader.dump(value, "payload"))
+    try:
+        return reader.codec.convert(value)
+    except ValidationError as error:
+        detail = f"The input does not fit the parameter {name!r}. Correct its annotation."
+        raise InvalidInput.from_validation(error, detail, "work.payload") from None
+
+
+def _list_in_stored_order(elements: Any) -> list[Any]:
+    if isinstance(elements, set | frozenset):
+        return sorted(elements, key=lambda each: json.dumps(dump_plain(each, "payload")))
+    return list(elements)
+
+
+class _Input:
+    """A run's input, of which the server has checked only the JSON Schema."""
+
+    def __init__(
+        self, input_type: InputType, definition: Mapping[str, Any], stored: Mapping[str, Any]
+    ) -> None:
+        self.type = input_type
+        self._steps = definition["jobs"]
+        self._stored = stored
+        self._is_same_version = definition.get("input_schema", {}) == input_type.schema
+
+    @cached_property
+    def _outcome(self) -> Any:
+        """The validated input, or the exception with which a validator has refused it."""
+        try:
+            return self.type.restore(self._stored)
+        except Exception as error:
+            if classify(error).is_transient:  # A validator can call a service.
+                raise
+            return error
+
+    def check_before(self, step: Mapping[str, Any]) -> None:
+        """Refuse an invalid input, unless a task that has completed before this step has accepted it.
+
+        Asking again could refuse what the run itself has caused, such as a name that is now taken.
+        """
+        earlier = [self._steps[each] for each in list_completed(self._steps, step)]
+        if "undoes" in step or any(map(_proves_input_valid, earlier)):
+            return
+        if not isinstance(error := self._outcome, Exception):
+            return
+        awaited = [each["config"].get("until", "") for each in earlier if each["run"] == WorkflowTool.WAIT]
+        if not isinstance(error, ValidationError):
+            self._refuse(error)
+        for problem in error.errors():
+            # A time that had to be in the future has come, now that the run has waited for it.
+            has_come = any(f"{INPUT}.{key}" in awaited for key in problem["loc"][1:2])
+            if not has_come and (self._is_same_version or problem["type"] in _RAISED_BY_VALIDATORS):
+                self._refuse(error)
+
+    def get_whole(self) -> object:
+        if isinstance(self._outcome, Exception):
+            self._refuse(self._outcome)
+        return self._outcome
+
+    def get_field(self, name: str) -> Any:
+        if isinstance(self._outcome, Exception):
+            with suppress(Exception):  # The other fields may be outdated, or those of another version.
+                return self.type.restore_field(name, self._stored[self.type.get_key(name)])
+        return getattr(self.get_whole(), name)
+
+    def get_element(self, name: str, index: int) -> object:
+        elements = _list_in_stored_order(self.get_field(name))
+        if len(elements) != len(self._stored[self.type.get_key(name)]):
+            detail = (
+                f"Validation changes the number of elements in the input {name!r}, so they do not match the "
+                "jobs of this fan-out. Return that field from a step, and pass the step to for_each."
+            )
+            raise InvalidInput(detail, code=WRONG_ARGUMENTS)
+        return elements[index]
+
+    def _refuse(self, error: Exception) -> NoReturn:
+        detail = f"The run's input is no valid {self.type.annotation.__name__}."
+        if not isinstance(error, ValidationError):
+            raise InvalidInput(f"{detail} {type(error).__name__}: {error}", code=WRONG_ARGUMENTS) from error
+        is_refused = any(each["type"] in _RAISED_BY_VALIDATORS for each in error.errors())
+        if self._is_same_version or is_refused:
+            detail = f"{detail} Start a run with a corrected input."
+            raise InvalidInput.from_validation(error, detail, WRONG_ARGUMENTS) from None
+        detail = f"{detail} Start a worker with the code that the run began with, or cancel the run."
+        raise InvalidInput.from_validation(error, detail, UNREADABLE) from None
+
+
+def _proves_input_valid(step: Mapping[str, Any]) -> bool:
+    """Return whether a step can complete only by calling its function."""
+    return "signature" in step and not (step.get("tolerance") or step.get("for_each"))

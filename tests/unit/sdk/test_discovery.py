@@ -1,0 +1,75 @@
+"""The workflows that a worker serves, given the source of its `--app` module."""
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from runlane_sdk import InvalidInput
+from runlane_sdk.discovery import find_handlers, find_workflows
+
+FACTORY = """
+from runlane_sdk import Workflow
+def make(name, step_id="act"):
+    flow = Workflow(name)
+    flow.step(lambda: None, step_id=step_id)
+    return flow
+"""
+FLOW = "from factory import make\nflow = make(__name__)\n"
+FILES = {
+    "other/factory.py": FACTORY,
+    "other/vendor.py": FLOW,
+    "own/billing.py": FLOW,
+    "own/store/flows.py": FLOW,
+    "own/twin.py": "from factory import make\nmake('billing', 'other')",
+    "own/mailing.py": FLOW + "from runlane_sdk import task\n@task\ndef send(): ...",
+}
+
+
+@pytest.fixture
+def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    for name, source in FILES.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(source)
+    for folder in ("own", "other"):
+        monkeypatch.syspath_prepend(tmp_path / folder)
+    yield tmp_path / "own/store/app.py"
+    for name in ("factory", "vendor", "billing", "twin", "mailing", "store", "store.app", "store.flows"):
+        sys.modules.pop(name, None)
+
+
+@pytest.mark.parametrize(
+    ("source", "served"),
+    [
+        ("import billing", ["billing"]),
+        ("__import__('billing')", ["billing"]),
+        ("from factory import make\nflows = {n: make(n) for n in 'ab'}\nmake('c')", ["a", "b", "c"]),
+        ("from store import flows\ndef buy(): flows.flow.start()", ["store.flows"]),
+        ("from billing import flow\ndef buy(): flow.start()", ["billing"]),
+        ("from vendor import flow", ["vendor"]),
+        ("import billing\ndef buy(): billing.flow.start()", []),
+        ("import vendor", []),
+        ("from vendor import flow as theirs\nasync def buy(): await theirs.astart()", []),
+    ],
+)
+def test_worker_serves_its_own_workflows_but_not_those_that_it_only_starts(
+    app: Path, source: str, served: list[str]
+) -> None:
+    app.write_text(source)
+
+    assert [each.definition["name"] for each in find_workflows(["store.app"])] == served
+    assert list(find_handlers(["store.app"], may_be_empty=True)) == [f"{name}.act" for name in served]
+
+
+def test_tasks_beside_an_imported_workflow_are_served(app: Path) -> None:
+    app.write_text("import mailing")
+
+    assert list(find_handlers(["store.app"])) == ["mailing.act", "mailing.send"]
+
+
+def test_two_imported_workflows_cannot_share_a_name(app: Path) -> None:
+    app.write_text("import billing, twin")
+
+    with pytest.raises(InvalidInput, match="in billing and twin"):
+        find_workflows(["store.app"])

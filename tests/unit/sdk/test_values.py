@@ -1,0 +1,403 @@
+# mypy: disable-error-code="no-untyped-def"
+# ruff: noqa: PLW0108  # A step needs a function with named parameters.
+"""The values that steps receive: their types, the input's validators, and the results of fan-outs."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from pathlib import Path
+from typing import Annotated, Any, Literal, NamedTuple, Self
+
+import pytest
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    Field,
+    HttpUrl,
+    RootModel,
+    SecretStr,
+    computed_field,
+    create_model,
+    field_validator,
+    model_validator,
+)
+from pydantic.alias_generators import to_camel
+from typing_extensions import TypedDict
+
+from runlane.registry.definitions.model import parse_definition
+from runlane_sdk import (
+    ApiError,
+    Client,
+    InvalidInput,
+    PermanentError,
+    RunFailed,
+    RunHandle,
+    Skip,
+    Workflow,
+    current_context,
+)
+from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
+
+PRICE = Decimal("12.50")
+DAY = date(2030, 1, 31)
+
+
+@pytest.fixture(autouse=True)
+def queue(request: pytest.FixtureRequest) -> Any:
+    return request.getfixturevalue("runlane_queue")
+
+
+def start_by_name(flow: Workflow[Any], **values: object) -> RunHandle:
+    return RunHandle(Client().start_run(flow.name, input=values).id)
+
+
+class Size(Enum):
+    SMALL = 1
+
+
+class Pair(NamedTuple):
+    day: date
+    price: Decimal
+
+
+class Row(TypedDict):
+    price: Decimal
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    price: Decimal
+    data: bytes = b"abcd"
+    tags: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Derived:
+    price: Decimal
+    double: Decimal = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.double = self.price * 2
+
+
+class Contact(BaseModel):
+    model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True)
+
+    full_name: str
+    phone: str | None = None
+
+    @field_validator("phone")
+    @classmethod
+    def _strip(cls, phone: str) -> str:  # It never gets the default.
+        return phone.strip()
+
+    @computed_field
+    def initial(self) -> str:
+        return self.full_name[0]
+
+
+class Node(BaseModel):
+    pay: Decimal
+    kids: list["Node"] = []
+
+
+VALUES = [
+    (Decimal, PRICE),
+    (bytes, b"abcd"),
+    (Size, Size.SMALL),
+    (Pair, Pair(DAY, PRICE)),
+    (Row, {"price": PRICE}),
+    (Line, Line(PRICE)),
+    (Derived, Derived(PRICE)),
+    (Contact, Contact(full_name="Ada")),
+    (Node, Node(pay=PRICE, kids=[Node(pay=PRICE)])),
+    (Line | Node, Node(pay=PRICE)),
+    (RootModel[list[date]], RootModel[list[date]]([DAY])),
+    (Path, Path("a/b")),
+    (HttpUrl, HttpUrl("https://example.com/a")),
+    (Literal["a"], "a"),
+    (tuple[date, Decimal], (DAY, PRICE)),
+    (frozenset[date], frozenset({DAY})),
+    (Sequence[Line], [Line(PRICE)]),
+    (dict[date, list[Decimal]], {DAY: [PRICE]}),
+    (Annotated[Decimal, Field(gt=0)], PRICE),
+]
+
+
+@pytest.mark.parametrize("is_annotated", [False, True])
+@pytest.mark.parametrize(("annotation", "value"), VALUES, ids=[type(each).__name__ for _, each in VALUES])
+def test_value_arrives_unchanged_on_every_route(annotation: Any, value: Any, is_annotated: bool) -> None:
+    flow = Workflow("routes", create_model("Input", given=annotation, many=list[annotation]))
+    got = []
+
+    def written():
+        return value
+
+    def listed():
+        return [value]
+
+    def read(element, given, written, sent, fixed) -> None:
+        got.extend([element, given, written, sent, fixed])
+
+    written.__annotations__["return"] = annotation
+    listed.__annotations__["return"] = list[annotation]
+    if is_annotated:
+        read.__annotations__ |= dict.fromkeys(("element", "given", "written", "sent", "fixed"), annotation)
+    result = flow.step(written)
+    sent = flow.receive("sent", annotation)
+    flow.for_each(flow.step(listed), config={"fixed": value})(read)
+    flow.for_each("many", config={"fixed": value}, step_id="again")(read)
+
+    run = flow.start(flow.input_type(given=value, many=[value]))
+    run.send(sent, value)
+
+    assert [repr(each) for each in (run.result(result), *got)] == [repr(value)] * 11
+
+
+@pytest.mark.parametrize(
+    ("written_as", "write", "read_as", "expected"),
+    [
+        (dict, lambda: {"total": PRICE}, dict, {"total": PRICE}),
+        (dict[str, Any], lambda: {"day": DAY}, None, {"day": DAY}),
+        (None, lambda: [(DAY, PRICE)], list[tuple], [(DAY, PRICE)]),  # type: ignore[type-arg]
+        (None, lambda: (each for each in [PRICE]), None, [PRICE]),
+        (None, lambda: {"a": PRICE}.values(), list, [PRICE]),
+        (None, lambda: {"pay": PRICE}, Node, Node(pay=PRICE)),
+        (None, lambda: "2030-01-31", date, DAY),
+        (int, lambda: 1, float, 1.0),
+        (Decimal, lambda: sum([]), None, Decimal(0)),
+        (Decimal, lambda: PRICE, str | Decimal, PRICE),
+    ],
+)
+def test_reader_decides_only_what_its_annotation_says(
+    written_as: Any, write: Any, read_as: Any, expected: object
+) -> None:
+    flow = Workflow("loose")
+
+    def read(value):
+        return repr(value)
+
+    write.__annotations__ = {"return": written_as} if written_as else {}
+    read.__annotations__ = {"value": read_as} if read_as else {}
+    flow.step(write, step_id="value")
+    flow.step(read)
+
+    assert flow.start().result("read") == repr(expected)
+
+
+@pytest.mark.parametrize("value", [2**64, "a\0", float("inf"), SecretStr("a"), Line(PRICE), object()])
+def test_result_that_cannot_arrive_fails_the_step_that_wrote_it(value: object) -> None:
+    flow = Workflow("lossy")
+    flow.step(lambda: value, step_id="write")
+
+    assert flow.start().wait().statuses == {"write": "failed"}
+
+
+@pytest.mark.parametrize(
+    "value", [Line(PRICE), Line(PRICE, b"\xff"), Derived(PRICE), Node(pay=PRICE), Contact(full_name="Ada")]
+)
+def test_model_or_dataclass_is_an_input_and_an_event(queue: InlineQueue, value: Any) -> None:
+    flow = Workflow("whole", type(value))
+
+    def announce(given):
+        current_context().emit("placed", given)
+        return given == value
+
+    announce.__annotations__["given"] = type(value)
+    step = flow.step(announce)
+
+    assert flow.start(value).result(step)
+    assert start_by_name(flow, **queue.attempts[0].events[0][1]).result(step)
+
+
+def test_field_of_an_input_that_contains_itself_can_be_read() -> None:
+    flow = Workflow("tree", Node)
+    double = flow.step(lambda pay: pay * 2, step_id="double")
+
+    assert flow.start(Node(pay=PRICE)).result(double) == Decimal(25)
+    assert parse_definition(flow.definition).prepare_start({"pay": 1})[0] == {"pay": 1, "kids": []}
+
+
+Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
+
+
+class Bill(BaseModel):
+    price: Cents
+    tip: Cents = 5
+    fee: int = 0
+
+    @model_validator(mode="after")
+    def _add_fee(self) -> Self:
+        if self.price < 0:
+            raise ValueError("A price is not negative")
+        self.fee += 1
+        return self
+
+
+def test_validators_transform_an_input_once() -> None:
+    flow = Workflow("bill", Bill)
+
+    @flow.step
+    def first(price: Cents, tip, fee: int) -> list[int]:
+        return [price, tip, fee]
+
+    @flow.step
+    def second(first, bill: Bill, price: Annotated[Cents, Field(gt=0)] | None):
+        return [*first, bill.price, bill.fee, price]
+
+    assert start_by_name(flow, price=2).result(second) == [200, 5, 1, 200, 1, 200]
+
+
+def test_model_that_would_be_transformed_again_is_refused_where_it_is_written() -> None:
+    flow = Workflow("bill", Bill)
+    note = flow.receive("note", Bill)
+    run = start_by_name(flow, price=2)
+    writers: list[Any] = [
+        flow.start,
+        lambda bill: Client().start_run("bill", input=bill),
+        lambda bill: Client().emit("billed", bill),
+        lambda bill: run.send(note, bill),
+        lambda bill: run.send("note", bill),
+    ]
+
+    for write in writers:
+        with pytest.raises(InvalidInput, match="must leave its own output"):
+            write(Bill(price=0))
+
+
+def test_no_function_runs_on_an_invalid_input(queue: InlineQueue) -> None:
+    flow = Workflow("bill", Bill)
+    tolerated = flow.step(lambda: None, step_id="tolerated", tolerance=1)
+    charge = flow.step(lambda: None, step_id="charge", needs=[tolerated])
+    flow.step(lambda: None, step_id="tidy", needs=[charge], when="always")
+    flow.undo(charge, step_id="refund")(lambda: None)
+
+    with pytest.raises(RunFailed, match="A price is not negative") as raised:
+        start_by_name(flow, price=-1).result(charge)
+
+    assert (queue.attempts, raised.value.run.owed_undos) == ([], [])
+
+
+def test_validator_that_the_run_has_outdated_does_not_stop_it(queue: InlineQueue) -> None:
+    users = set[str]()
+
+    class Signup(BaseModel):
+        name: str
+        email: Annotated[str, AfterValidator(lambda text: text.lower())]
+        due: datetime
+
+        @field_validator("name", "due")
+        @classmethod
+        def _is_new(cls, value: Any) -> Any:
+            assert value not in users if isinstance(value, str) else value > queue.now
+            return value
+
+    flow = Workflow("signup", Signup)
+    create = flow.step(
+        lambda name: users.add(name), step_id="create", needs=[flow.wait("pause", until="due")]
+    )
+    greet = flow.step(lambda email: email, step_id="greet", needs=[create])
+    queue.freeze_time()
+    run = start_by_name(flow, name="ada", email="ADA@example.com", due=queue.now + timedelta(days=1))
+
+    queue.advance_time("2d")
+
+    assert run.result(greet) == "ada@example.com"
+
+
+def test_open_run_finishes_after_its_input_has_gained_a_field(queue: InlineQueue) -> None:
+    for fields in ({}, dict[str, Any](customer=str)):
+        flow = Workflow("grown", create_model("Input", price=Decimal, **fields))
+        double = flow.step(lambda price: price * 2, step_id="double")
+        if not fields:
+            queue.save_definition(flow.definition)
+
+    assert start_by_name(flow, price=PRICE).result(double) == Decimal(25)
+
+
+class Mailing(BaseModel):
+    users: Annotated[list[str], AfterValidator(lambda names: sorted({name.lower() for name in names}))]
+
+
+def bill(user: str) -> str:
+    if user in ("a", "c"):
+        raise PermanentError("Declined") if user == "a" else Skip()
+    return f"bill of {user}"
+
+
+def test_results_of_a_fan_out_line_up_if_the_reader_accepts_none() -> None:
+    flow = Workflow("mailing", Mailing)
+    flow.for_each(flow.for_each("users", tolerance=1)(bill), step_id="sent")(lambda text: text.upper())
+
+    @flow.step
+    def report(users: list[str], sent: list[str | None]) -> dict[str, str | None]:
+        return dict(zip(users, sent, strict=True))
+
+    with pytest.warns(UserWarning, match=r"list\[T \| None\]") as warned:
+        short = flow.step(lambda sent: sent, step_id="short")
+    run = start_by_name(flow, users=["D", "c", "B", "a"])
+
+    assert run.result(report) == {"a": None, "b": "BILL OF B", "c": None, "d": "BILL OF D"}
+    assert run.result(short) == ["BILL OF B", "BILL OF D"]
+    assert warned[0].filename == __file__
+
+
+def test_fan_out_without_a_list_has_no_places() -> None:
+    flow = Workflow("mailing")
+    flow.for_each(flow.step(lambda: bill("c"), step_id="users"))(bill)
+
+    @flow.step(when="always")
+    def report(bill: list[str | None]) -> int:
+        return len(bill)
+
+    assert flow.start().result(report) == 0
+
+
+def test_fan_out_refuses_an_input_that_its_validator_shortens(queue: InlineQueue) -> None:
+    flow = Workflow("mailing", Mailing)
+    bills = flow.for_each("users")(bill)
+
+    with pytest.raises(RunFailed, match="changes the number of elements"):
+        start_by_name(flow, users=["b", "B"]).result(bills)
+    assert not queue.attempts
+
+
+def test_values_are_stored_as_on_a_server() -> None:
+    flow = Workflow("stored", create_model("Input", text=str))
+    flow.step(lambda: {"zebra": 9, "ox": 1}, step_id="animals")
+    first = flow.step(lambda animals: next(iter(animals)), step_id="first")
+    flow.receive("paid", int)
+    run = start_by_name(flow, text="")
+
+    assert run.step_result(first) == "ox"
+    with pytest.raises(ApiError, match="type: integer"):
+        run.send("paid", "five")
+    with pytest.raises(ApiError, match="the limit is 65536"):
+        start_by_name(flow, text="x" * 100_000)
+    with pytest.raises(ApiError, match="printable"):
+        Client().start_run("stored", input={"text": ""}, key="")
+
+
+def test_schema_that_cannot_be_checked_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("runlane_sdk.json_schemas._HAS_JSONSCHEMA", False)
+    flow = Workflow("tree", Node)
+    flow.step(lambda: None, step_id="act")
+
+    with pytest.warns(UserWarning, match="Install jsonschema"):
+        assert start_by_name(flow, pay=[]).status() == "failed"
+
+
+def test_credential_in_a_default_stays_in_the_worker() -> None:
+    flow = Workflow("load")
+
+    @flow.step
+    def load(
+        dsn: str = "postgresql://app:app@localhost/app", api_key: str = "Zq7madeUp42x", max_tokens: int = 5
+    ) -> int:
+        return len(dsn + api_key)
+
+    assert parse_definition(flow.definition).steps[0].config == {"max_tokens": 5}
+    assert flow.start().result(load) == load()
