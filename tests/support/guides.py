@@ -11,4 +11,9 @@ def read_examples(*pages: str) -> str:
     A page's closing section "In YAML" is left out, because it has only fragments of another application.
     """
     texts = [(ROOT / f"docs/guides/{page}.md").read_text().partition("## In YAML")[0] for page in pages]
-    return "\n".join(re.findall(r"^```python\n(.*?)^```$", "".join(texts), re.DOTALL | re.MULTILINE))
+    return "\n".join(list_blocks("".join(texts)))
+
+
+def list_blocks(text: str) -> list[str]:
+    """Return the source of each Python block in a Markdown text."""
+    return re.findall(r"^```python[^\n]*\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)

@@ -5,8 +5,10 @@ import os
 import subprocess
 import sys
 from asyncio import to_thread
+from contextlib import nullcontext
 from dataclasses import dataclass, fields
 from datetime import date, timedelta
+from typing import Any
 
 import pytest
 
@@ -16,6 +18,8 @@ from runlane.work.applications import register_kinds
 from runlane_sdk import ApiError, Client, Scope, WorkFailed, task
 from runlane_sdk.models import Finding
 from tests.support.api_harness import ApiHarness, Caller, served
+from tests.support.guides import list_blocks
+from tests.support.paths import ROOT
 from tests.support.work.work_queue_harness import QueueHarness
 
 pytestmark = pytest.mark.integration
@@ -125,3 +129,18 @@ async def test_forked_processes_get_the_handles_of_their_own_calls(
     rows = await pool.fetch("SELECT payload ->> 'doc_id' AS doc, item_id::text FROM work_item_details")
     assert len(rows) == 62
     assert json.loads(output) == {row["doc"]: row["item_id"] for row in rows}
+
+
+async def test_readme_example_runs(
+    client: Client, api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await api.add_target(caller, "shop.example.test")
+    monkeypatch.setattr("runlane_sdk.Client", lambda: nullcontext(client))
+    # No worker would end the scan, and a stream has no end.
+    monkeypatch.setattr(client, "wait_for_run", client.get_run)
+    monkeypatch.setattr(client, "stream_events", client.events)
+    variables: dict[str, Any] = {}
+
+    await to_thread(exec, list_blocks((ROOT / "sdk/README.md").read_text())[-1], variables)
+
+    assert variables["run"].name == "Scan of shop.example.test"

@@ -6,6 +6,7 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from importlib.metadata import distributions
 from pathlib import Path
 
@@ -39,8 +40,8 @@ def map_installed_modules() -> dict[str, str]:
     return modules
 
 
-def find_imports(folder: Path) -> Iterator[str]:
-    for path in folder.rglob("*.py"):
+def find_imports(folder: Path, pattern: str = "**/*.py") -> Iterator[str]:
+    for path in folder.glob(pattern):
         for node in ast.walk(ast.parse(path.read_bytes())):
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
@@ -82,3 +83,18 @@ def test_locked_versions_are_in_the_declared_ranges() -> None:
     locked = {pin.name: str(pin.specifier).removeprefix("==") for pin in read_lock("requirements.lock")}
 
     assert [each for each in read_requirements(ROOT) if locked[each.name] not in each.specifier] == []
+
+
+def test_sdk_modules_do_not_import_each_other_in_a_circle() -> None:
+    """Imports in functions and under `TYPE_CHECKING` count too."""
+    folder = ROOT / "sdk"
+    paths = [path for path in folder.glob("runlane_sdk/**/*.py") if path.stem != "__init__"]
+    graph = {}
+    for path in paths:
+        names = set(find_imports(path.parent, path.name))
+        module = ".".join(path.relative_to(folder).with_suffix("").parts)
+        graph[module] = names | {name.rpartition(".")[0] for name in names}
+
+    order = list(TopologicalSorter(graph).static_order())  # Raises `CycleError`.
+
+    assert order.index("runlane_sdk.client") < order.index("runlane_sdk.testing")

@@ -77,12 +77,16 @@ async def test_schedule_follows_its_workflow_and_stays_paused(
     assert (schedule["spec"]["cron"], bool(schedule["paused_at"])) == ("0 7 * * *", is_paused)
 
 
-@pytest.mark.parametrize("options", [{"cron": "often"}, {"on": "order.placed"}])
+@pytest.mark.parametrize(
+    "options", [{"cron": "often"}, {"definition": {"name": "report", "jobs": {"a": {"run": "portprob"}}}}]
+)
 async def test_invalid_workflow_keeps_its_worker_from_starting(
     api: ApiHarness, caller: Caller, options: dict[str, Any]
 ) -> None:
+    spec = load("a", "a").workflows[0].model_copy(update=options)
+
     with pytest.raises(Invalid, match="Workflow report cannot be registered"):
-        await apply(api, load("a", "a", **options).check)
+        await apply(api, Registrar("a", "shop", ["reports"], [spec]).check)
 
 
 async def test_deleted_schedule_is_restored_and_then_left_alone(api: ApiHarness, caller: Caller) -> None:
