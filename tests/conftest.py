@@ -105,7 +105,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return 2 if group.startswith("e2e-") else 1
 
     paths = sorted({item.path for item in items})
-    if config.getoption("tier") or config.getoption("markexpr") == "not slow":
+    if config.getoption("tier") != "all" or config.getoption("markexpr") == "not slow":
         paths.sort(key=lambda path: crc32(path.name.encode()))
     if (seed := config.getoption("shuffle")) is not None:
         random.Random(seed).shuffle(paths)

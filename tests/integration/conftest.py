@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from uuid import UUID
 
@@ -14,13 +15,16 @@ from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
 from runlane.processes.temporal_workers import run_core, run_results
 from runlane.settings import Settings
+from runlane.work.applications import register_kinds
 from tests.support.api_harness import ApiHarness, Caller, open_api, served
 from tests.support.bus.delivery_harness import DeliveryHarness, open_delivery_harness
 from tests.support.cli import Terminal
+from tests.support.registry.manual_runs import Flow
 from tests.support.registry.merge_harness import MergeHarness as MergeWorld
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.schedule_harness import ScheduleHarness, open_schedule_harness
 from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
+from tests.support.registry.task_steps import KINDS, Runs
 from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harness, run_core_services
 from tests.support.work import sample_handlers
 from tests.support.work.work_runner_harness import RunnerHarness, program_of
@@ -127,3 +131,11 @@ async def schedule_harness(settings: Settings, pool: Pool) -> AsyncIterator[Sche
     """An API caller with a target to schedule, backed by Temporal."""
     async with open_schedule_harness(settings, pool) as opened:
         yield opened
+
+
+@pytest_asyncio.fixture
+async def flow(api: ApiHarness, caller: Caller, idle_harness: RunHarness) -> Flow:
+    """A run that the test advances itself, without any worker."""
+    async with api.pool.acquire() as conn:
+        await register_kinds(conn, KINDS, "fake")
+    return Flow(Runs(api, caller, replace(idle_harness, workspace_id=caller.workspace_id)))

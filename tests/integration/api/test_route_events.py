@@ -195,6 +195,7 @@ def to_openapi_route(route: str) -> str:
     return f"{method} {'/'.join(named)}"
 
 
+@pytest.mark.core
 async def test_every_mutating_request_publishes_an_event(api: ApiHarness, caller: Caller, pool: Pool) -> None:
     ids = await create_fixtures(api, caller, pool)
     silent, refused = [], {}

@@ -119,9 +119,12 @@ async def idling(url: str, key: str) -> AsyncIterator[asyncio.StreamReader]:
         writer.transport.abort()
 
 
+@pytest.mark.core
 async def test_reconnect_to_another_replica_has_no_gaps_or_duplicates(
-    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID
+    api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("api.streaming.feed_stream.CHUNK_SIZE", 100)
+    monkeypatch.setattr("api.streaming.feed_hub.CHUNK_SIZE", 100)
     key = await add_key(pool, settings, workspace_id, "ann")
     offline = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
     sent = [failed(workspace_id) for _ in range(1_000)]
@@ -233,6 +236,7 @@ async def test_only_clients_that_missed_pruned_items_resync(
     assert late.names() == ["notification"]
 
 
+@pytest.mark.core
 async def test_notifications_reach_their_recipient_and_nobody_else(
     api: ApiHarness, settings: Settings, pool: Pool, workspace_id: UUID
 ) -> None:

@@ -28,6 +28,7 @@ async def test_fields_are_the_body_of_a_write(terminal: Terminal) -> None:
     assert renamed.json["cidrs"] == ["10.1.0.0/16"]
 
 
+@pytest.mark.core
 async def test_fields_join_the_query_of_a_read_and_pages_are_followed(
     terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:

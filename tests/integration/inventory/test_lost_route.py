@@ -70,6 +70,7 @@ async def resolve_all(estate: RealEstate) -> None:
         await update_findings(conn, workspace_id, ids, {"status": FindingStatus.RESOLVED}, AuditContext())
 
 
+@pytest.mark.ci
 async def test_three_weeks_without_a_route_end_nothing_until_a_person_does(estate: RealEstate) -> None:
     await estate.change(NO_ROUTE)
     for tools in (TOOLS, TOOLS, TOOLS, ("webcheck",)):

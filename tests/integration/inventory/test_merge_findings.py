@@ -20,6 +20,7 @@ FINDINGS = Category.VULNERABILITIES
 ROW = "SELECT * FROM vulnerabilities WHERE workspace_id = $1"
 
 
+@pytest.mark.core
 async def test_new_finding_is_stored_with_one_event(merge_harness: MergeHarness) -> None:
     web = {"url": ORIGIN, "status": 200}
     await merge_harness.merge(Category.HTTP_PROBE, merge_harness.job(Category.HTTP_PROBE, web))
@@ -90,6 +91,7 @@ async def test_older_result_does_not_overwrite_a_finding(merge_harness: MergeHar
     )
 
 
+@pytest.mark.core
 async def test_finding_missed_twice_is_resolved_and_reopens_when_seen(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(FINDINGS, merge_harness.job(FINDINGS, finding(), minute=0))
     events: list[list[str]] = []

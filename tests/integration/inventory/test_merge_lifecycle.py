@@ -178,6 +178,7 @@ async def test_open_port_revives_a_gone_primary_asset(site: MergeHarness) -> Non
     assert await open_entries(site) == {"asset", "port", "service"} | ALL_FINDINGS
 
 
+@pytest.mark.core
 async def test_cascade_covers_late_results_but_not_newer_ones(site: MergeHarness) -> None:
     for minute in (2, 3):
         await scan(site, PORTS, minute=minute, coverage=ALL_PORTS)

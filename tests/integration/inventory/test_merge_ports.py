@@ -39,6 +39,7 @@ async def test_open_port_creates_rows_and_events(merge_harness: MergeHarness) ->
     assert discovered.data["value"] == "app.lab.test"
 
 
+@pytest.mark.core
 async def test_ports_of_one_asset_and_run_have_different_event_ids(merge_harness: MergeHarness) -> None:
     merged = await merge_harness.merge(
         PORTS, merge_harness.job(PORTS, *(port(number) for number in range(1, 50)))
@@ -155,6 +156,7 @@ async def test_older_scan_does_not_overwrite_a_service(merge_harness: MergeHarne
     assert (service["first_seen"], service["last_seen"]) == (at(0), at(30))
 
 
+@pytest.mark.core
 async def test_port_missed_twice_is_closed_with_its_service(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(PORTS, merge_harness.job(PORTS, port(443), port(22), minute=0))
 

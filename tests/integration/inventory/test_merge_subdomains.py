@@ -73,6 +73,7 @@ async def test_name_reported_by_two_jobs_counts_for_the_earlier(merge_harness: M
     assert (row["first_seen"], row["last_seen"]) == (at(1), at(2))
 
 
+@pytest.mark.core
 async def test_name_outside_the_domain_is_skipped(merge_harness: MergeHarness) -> None:
     job = merge_harness.job(NAMES, name("evil.example"), name("notlab.test"), name("in.lab.test"))
 
@@ -154,6 +155,7 @@ async def test_older_scan_does_not_overwrite_an_asset(merge_harness: MergeHarnes
     assert (row["first_seen"], row["last_seen"], row["run_id"]) == (at(3), at(9), first_run)
 
 
+@pytest.mark.core
 async def test_name_missing_from_two_zone_transfers_is_marked_gone(merge_harness: MergeHarness) -> None:
     await merge_harness.merge(NAMES, merge_harness.job(NAMES, minute=1, coverage=ZONE))
     row = await merge_harness.row(ASSET, "old.lab.test")
@@ -182,6 +184,7 @@ async def test_two_transfers_in_one_merge_count_as_two_misses(merge_harness: Mer
     assert (await merge_harness.row(ASSET, "old.lab.test"))["gone_at"] == at(2)
 
 
+@pytest.mark.core
 async def test_gone_asset_reappears_when_seen_again(merge_harness: MergeHarness) -> None:
     gone = await merge_harness.merge(
         NAMES, *(merge_harness.job(NAMES, minute=minute, coverage=ZONE) for minute in (1, 2))

@@ -373,6 +373,7 @@ async def test_only_changes_that_matching_reads_request_a_match(
     assert not await pipeline.rows("id", "pending_matches")
 
 
+@pytest.mark.core
 async def test_run_ends_only_after_its_changed_hosts_are_matched_page_by_page(
     pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,6 +86,7 @@ async def test_order_holds_when_an_event_fails_a_few_times(
     assert await dead_letters(redis, workspace_id) == []
 
 
+@pytest.mark.core
 async def test_lane_continues_after_dead_lettering_an_event(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -317,6 +318,7 @@ async def test_undecodable_entry_is_stored_as_unroutable(
     assert int((await redis.xpending(names.EVENT_STREAM, "audit"))["pending"]) == 0
 
 
+@pytest.mark.core
 async def test_entries_trimmed_while_pending_are_backfilled(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:

@@ -187,6 +187,7 @@ async def test_large_batch_is_not_starved_by_a_flow_of_single_events(
     assert len(by_workspace(events)[workspace_id]) >= 100
 
 
+@pytest.mark.core
 async def test_workspaces_beyond_the_page_size_are_served(
     pool: Pool, conn: Connection, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:

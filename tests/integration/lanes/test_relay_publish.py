@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock
 from uuid import UUID, uuid4
 
 import asyncpg
@@ -278,3 +279,17 @@ def test_only_server_errors_are_transient() -> None:
     assert is_transient(RedisConnectionError())
     assert not is_transient(asyncpg.DataError("bad argument"))
     assert not is_transient(ValueError())
+
+
+async def test_every_chunk_of_a_batch_is_published_in_one_round(
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mark_published = AsyncMock(wraps=outbox.mark_published)
+    monkeypatch.setattr(outbox, "mark_published", mark_published)
+    monkeypatch.setattr(relay_module, "PUBLISH_CHUNK_SIZE", 2)
+    await produce(pool, [created(workspace_id) for _ in range(5)])
+
+    async with running(relay(settings)):
+        await published(pool, redis, 5)
+
+    assert {call.args[1] for call in mark_published.call_args_list} - {0} == {5}

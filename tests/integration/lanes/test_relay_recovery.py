@@ -57,6 +57,7 @@ async def epoch(pool: Pool) -> int:
     return number
 
 
+@pytest.mark.core
 async def test_flushed_stream_restarts_after_the_slowest_live_lane(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -99,6 +100,7 @@ async def test_fully_handled_stream_restarts_at_the_next_sequence(
     assert await sequences(redis) == [51]
 
 
+@pytest.mark.core
 async def test_lost_tail_is_republished(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -113,6 +115,7 @@ async def test_lost_tail_is_republished(
     assert await epoch(pool) == 1
 
 
+@pytest.mark.core
 async def test_stream_ahead_of_a_restored_database_is_recreated(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:
@@ -128,6 +131,7 @@ async def test_stream_ahead_of_a_restored_database_is_recreated(
     assert await sequences(redis) == list(range(11, 22))
 
 
+@pytest.mark.core
 async def test_stream_with_different_event_ids_is_recreated(
     pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID
 ) -> None:

@@ -357,3 +357,21 @@ async def test_two_instances_cause_no_duplicates(
 
     assert sorted(await audited(pool)) == list(range(1, 501))
     assert await pending(redis) == 0
+
+
+async def test_restart_reads_every_page_of_pending_entries_without_waiting_for_a_retry(
+    pool: Pool, redis: Redis, settings: Settings, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(base, "BATCH_SIZE", 4)
+    monkeypatch.setattr(unordered, "RETRY_DELAY", timedelta(hours=1))
+    await publish(pool, settings, [cancelled(workspace_id) for _ in range(5)])
+    await redis.xgroup_create(names.EVENT_STREAM, "audit", id="0")
+    await redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"})  # Simulate a reader that crashed.
+
+    async def is_acknowledged() -> bool:
+        return await pending(redis) == 0
+
+    async with running(lane(settings, FailingSink())):
+        await until(is_acknowledged)
+
+    assert sorted(await audited(pool)) == [1, 2, 3, 4, 5]

@@ -31,6 +31,7 @@ from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.registry.schedule_harness import ScheduleHarness
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.waiting import until
+from tests.support.work.work_queue_harness import QueueHarness, item
 
 pytestmark = pytest.mark.integration
 PURGE = SweepPart.DELETED_WORKSPACES
@@ -216,6 +217,23 @@ async def test_sweep_requeues_the_job_of_a_worker_whose_key_was_revoked(
         await sweeps.relay()
         await run_harness.until("SELECT status = 'pending' FROM jobs")
         gate.open()
+
+
+@pytest.mark.core
+async def test_one_purge_removes_every_page_of_rows_and_objects(
+    api: ApiHarness, caller: Caller, sweeps: SweepHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("activities.sweeps.PAGE_SIZE", 1)
+    monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 1)
+    for number in range(4):
+        await QueueHarness(api.pool, caller.workspace_id).add(item(number))
+        await sweeps.buckets.results.put(object_key(caller.workspace_id, uuid4()), b"x")
+    await delete(api.pool, caller.workspace_id)
+
+    await sweeps.sweep(PURGE)
+
+    assert await api.pool.fetchval("SELECT count(*) FROM work_items") == 0
+    assert await list_objects(sweeps, caller.workspace_id) == []
 
 
 async def test_late_upload_is_removed_by_a_second_purge(

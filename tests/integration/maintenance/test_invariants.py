@@ -354,6 +354,7 @@ async def test_dead_letters_are_counted(healthy: InvariantHarness) -> None:
     assert await healthy.violations(dead_letters=1) == set()
 
 
+@pytest.mark.core
 async def test_stream_is_read_in_pages(healthy: InvariantHarness) -> None:
     for sequence in range(14, 2_345):
         await healthy.redis.xadd(names.EVENT_STREAM, {"sequence": str(sequence)})

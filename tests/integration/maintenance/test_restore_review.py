@@ -117,3 +117,17 @@ async def test_cron_task_that_catches_up_is_not_new_and_stays_discarded(pool: Po
         assert [each.name for each in await discard_waiting(conn)] == ["report"]
         await release_work(conn)
         assert await enqueue_scheduled(conn, missed) == 0
+
+
+@pytest.mark.core
+async def test_every_chunk_of_tasks_is_discarded(
+    terminal: Terminal, caller: Caller, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.work.admin.CHUNK_SIZE", 1)
+    queue = QueueHarness(pool, caller.workspace_id)
+    ids = await queue.add(*[item(kind=TASK)] * 3)
+    await terminal.run("admin", "restored")
+
+    await terminal.run("admin", "restored", "--discard")
+
+    assert await queue.status(*ids) == ["cancelled"] * 3

@@ -139,6 +139,7 @@ async def test_only_routine_jobs_of_old_scans_are_compacted(
     assert after == [before[0][: len(changes)], *before[1:]]
 
 
+@pytest.mark.core
 @pytest.mark.slow
 async def test_pruned_runs_keep_their_changes(
     estate: Estate, sweeps: SweepHarness, pool: Pool, monkeypatch: pytest.MonkeyPatch

@@ -177,11 +177,13 @@ def age_object(stack: Stack, key: str, age: timedelta) -> None:
     sidecar.write_text(json.dumps(known))
 
 
+@pytest.mark.core
 async def test_only_old_unreferenced_result_objects_are_deleted(
-    sweeps: SweepHarness, stack: Stack, pool: Pool, workspace_id: UUID
+    sweeps: SweepHarness, stack: Stack, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("activities.sweeps.PAGE_SIZE", 1)
     run_id = await make_run(pool, workspace_id, is_closed=False)
-    orphan, young, referred = [object_key(workspace_id, uuid4()) for _ in range(3)]
+    young, referred, orphan = sorted(object_key(workspace_id, uuid4()) for _ in range(3))
     unrelated = f"{workspace_id}/notes.txt"
     for key in (orphan, young, referred, unrelated):
         await sweeps.buckets.results.put(key, b"x")
@@ -261,6 +263,7 @@ VALUES ($1, gen_random_uuid(), gen_random_uuid(), 'job.created', 'test', '{}', $
 """
 
 
+@pytest.mark.core
 async def test_outbox_partition_is_dropped_once_all_lanes_have_read_it(
     sweeps: SweepHarness, database: Database, pool: Pool
 ) -> None:
@@ -288,6 +291,24 @@ async def test_outbox_partition_is_dropped_once_all_lanes_have_read_it(
     assert is_kept
     assert done == SweepCounts(1, 1)
     assert await pool.fetchval("SELECT count(*) FROM outbox") == 1
+
+
+@pytest.mark.core
+async def test_every_page_of_old_events_is_archived_or_deleted(
+    sweeps: SweepHarness, pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("activities.sweeps.PAGE_SIZE", 1)
+    monkeypatch.setattr("activities.sweeps.MAX_ARCHIVE_EVENTS", 1)
+    await pool.execute(AUDITED, workspace_id)
+    for sequence in (1, 2, 3):
+        await pool.execute(OLD_EVENT, datetime(2020, 3, 1, tzinfo=UTC), sequence)
+    await pool.execute("UPDATE bus_state SET last_seq = 4, published_seq = 4")
+    await pool.execute(
+        "INSERT INTO lane_checkpoints (lane, last_seq, heartbeat_at) VALUES ('audit', 4, now())"
+    )
+
+    assert (await sweeps.sweep(SweepPart.OUTBOX_DAYS)).changed == 3
+    assert (await sweeps.sweep(SweepPart.AUDIT_EVENTS)).changed == 3
 
 
 async def test_prune_rules_delete_only_expired_rows(

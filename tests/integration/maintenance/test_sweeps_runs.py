@@ -201,6 +201,7 @@ async def test_run_completes_after_a_busy_shard_is_terminated(
     assert await small.value("SELECT attempt FROM jobs WHERE id = $1", taken[1]) == 2
 
 
+@pytest.mark.core
 async def test_workflow_is_nudged_when_its_worker_goes_offline(
     sweeps: SweepHarness, idle_harness: RunHarness
 ) -> None:

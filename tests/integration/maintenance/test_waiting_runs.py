@@ -56,6 +56,7 @@ def freeze_listing(monkeypatch: pytest.MonkeyPatch, *run_ids: UUID) -> None:
     monkeypatch.setattr(workflow_health, "list_running", list_running)
 
 
+@pytest.mark.core
 async def test_waiting_run_is_examined_only_while_its_workflow_is_missing(
     idle_harness: RunHarness, sweeps: SweepHarness, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,6 +118,7 @@ async def test_lost_workflow_that_is_still_listed_is_replaced_once_it_has_work(
     assert await sweeps.sweep(SweepPart.LOST_WORKFLOWS) == SweepCounts(1, 1)
 
 
+@pytest.mark.core
 async def test_every_run_with_work_is_recovered_while_temporal_is_slow(
     idle_harness: RunHarness, sweeps: SweepHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

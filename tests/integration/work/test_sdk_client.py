@@ -144,3 +144,15 @@ async def test_readme_example_runs(
     await to_thread(exec, list_blocks((ROOT / "sdk/README.md").read_text())[-1], variables)
 
     assert variables["run"].name == "Scan of shop.example.test"
+
+
+async def test_long_list_is_enqueued_in_several_requests(
+    client: Client, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane_sdk.client.MAX_ITEMS_PER_REQUEST", 2)
+    async with pool.acquire() as conn:
+        await register_kinds(conn, [remind.kind])
+
+    await to_thread(client.enqueue_many, remind.kind.name, [{"day": "2027-01-01"}] * 5)
+
+    assert await pool.fetchval("SELECT count(*) FROM work_items") == 5

@@ -206,6 +206,20 @@ async def test_rollback_ends_a_subscription_and_cancels_the_items_kept_for_its_r
     assert await publish(pool, failed(workspace_id, KIND)) == 2
 
 
+async def test_every_chunk_of_events_is_enqueued_and_cancelled_by_a_rollback(
+    pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane.work.triggers.MAX_ITEMS", 2)
+    monkeypatch.setattr("runlane.work.applications.CHUNK_SIZE", 2)
+    await start(pool, "new", on=BOTH)
+    await stop(pool, "new", timedelta(minutes=11))
+    assert await publish(pool, *(failed(workspace_id, KIND) for _ in range(5))) == 5
+
+    await start(pool, "old")
+
+    assert await publish(pool, failed(workspace_id, KIND)) == 0
+
+
 async def test_schedules_of_all_live_versions_apply(pool: Pool, workspace_id: UUID) -> None:
     for worker, cron in (("old", None), ("new", "0 6 * * *"), ("newer", "0 6,7 * * *"), ("restarted", None)):
         await start(pool, worker, cron=cron, on=())

@@ -75,6 +75,7 @@ def test_hosts_are_ranked_as_machines(name: str) -> None:
     assert [(" ".join(each.hosts), sum(each.severities.values())) for each in ranked] == expected
 
 
+@pytest.mark.ci
 @given(st.data())
 def test_every_host_and_finding_is_in_the_ranking_whatever_the_order(data: st.DataObject) -> None:
     names = ["a.test", "b.test", "c.test", "d.test"]

@@ -29,6 +29,8 @@ from runlane.scanning.tools.portlists import MalformedPorts, parse_ports
 from runlane.scanning.tools.records import PortRecord, UrlRecord
 from tests.support.registry.merge_harness import discard_events
 
+pytestmark = pytest.mark.ci
+
 NIL = UUID(int=0)
 BASE = MergeJob(
     job_id=NIL,

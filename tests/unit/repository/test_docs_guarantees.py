@@ -4,25 +4,24 @@ import re
 from pathlib import Path
 
 from tests.support.paths import ROOT
-from tests.support.tiers import read_list
+from tests.support.tiers import find_tier, list_core_files
 
 SECTIONS = (ROOT / "docs/concepts/architecture.md").read_text().partition("## Concurrency control")[2]
-CORE_TIER = read_list("core")
 NAMED_TEST = re.compile(r"`(test_\w+|tests/[\w/]+/test_\w+\.py)`")
 TEST_FUNCTION = re.compile(r"def (test_\w+)")
+MARKER = re.compile(r"mark\.(\w+)")
 
 
-def list_core_files() -> list[Path]:
-    paths = [ROOT / line for line in CORE_TIER if "::" not in line]
-    return [file for path in paths for file in (path.rglob("test_*.py") if path.is_dir() else [path])]
-
-
-def list_fast_tests(file: Path) -> list[str]:
-    """Return the names of the tests that neither their module nor a decorator marks as slow."""
+def list_core_tests(file: Path) -> list[str]:
     paragraphs = file.read_text().split("\n\n")
-    if any("pytestmark" in each and "mark.slow" in each for each in paragraphs):
-        return []
-    return [name for each in paragraphs if "mark.slow" not in each for name in TEST_FUNCTION.findall(each)]
+    of_module = [name for each in paragraphs if "pytestmark" in each for name in MARKER.findall(each)]
+    path = file.relative_to(ROOT).as_posix()
+    return [
+        name
+        for each in paragraphs
+        for name in TEST_FUNCTION.findall(each)
+        if find_tier(path, [MARKER.findall(each), of_module]) == "core"
+    ]
 
 
 def test_each_guarantee_names_a_test() -> None:
@@ -33,9 +32,9 @@ def test_each_guarantee_names_a_test() -> None:
 
 
 def test_named_tests_are_in_the_core_tier() -> None:
-    available = {line.rpartition("::")[2] for line in CORE_TIER if "::" in line}
+    available: set[str] = set()
     for file in list_core_files():
-        if tests := list_fast_tests(file):
+        if tests := list_core_tests(file):
             available.update(tests, [str(file.relative_to(ROOT))])
 
     assert set(NAMED_TEST.findall(SECTIONS)) - available == set()

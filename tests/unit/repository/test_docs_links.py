@@ -103,7 +103,9 @@ def test_mentioned_cli_commands_exist(page: Path) -> None:
         command, remaining = CLI, list(arguments)
         while remaining and isinstance(command, TyperGroup) and remaining[0] in command.commands:
             command = command.commands[remaining.pop(0)]
-        known = {option for parameter in command.params for option in parameter.opts} | {"--help"}
+        known = {
+            option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)
+        } | {"--help"}
 
         assert remaining in (["--help"], ["--version"]) or not isinstance(command, TyperGroup), arguments
         assert {word.partition("=")[0] for word in remaining if word.startswith("--")} <= known, arguments

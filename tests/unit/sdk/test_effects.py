@@ -117,6 +117,7 @@ def test_invalid_follow_up_option_is_rejected(
     assert set(follow_up_error(effects, options=options).fields) == {field}
 
 
+@pytest.mark.ci
 def test_follow_up_count_size_and_dependencies_are_limited(effects: AttemptEffects) -> None:
     assert set(follow_up_error(effects, *(UUID(int=n) for n in range(MAX_DEPENDENCIES + 1))).fields) == {
         "after"

@@ -26,6 +26,7 @@ def _make() -> Any:
     return run
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

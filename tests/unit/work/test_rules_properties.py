@@ -64,6 +64,7 @@ def test_phrase_inside_a_longer_word_is_ignored(phrase: str, before: str, behind
     assert not classify(RuntimeError(f"{before}{phrase}{behind}")).is_transient
 
 
+@pytest.mark.ci
 @given(PHRASES, st.sampled_from([ValueError, TypeError, KeyError, AssertionError]), st.text(max_size=20))
 def test_phrase_in_a_programming_error_is_ignored(phrase: str, kind: type[Exception], text: str) -> None:
     assert not classify(kind(f"{text} {phrase}")).is_transient

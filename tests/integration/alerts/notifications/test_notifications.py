@@ -109,6 +109,7 @@ async def test_cancelling_a_large_run_creates_one_digest_per_recipient(
         assert len(digest["event_ids"]) == MAX_DIGEST_IDS
 
 
+@pytest.mark.core
 async def test_large_audience_is_notified_once_across_chunks(
     pool: Pool, workspace_id: UUID, monkeypatch: pytest.MonkeyPatch
 ) -> None:

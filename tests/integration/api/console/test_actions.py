@@ -333,6 +333,7 @@ async def test_cancelling_over_a_thousand_jobs_needs_their_number(
     assert "Cancelled" in text_of(await console.submit(refused, {"_typed": "1,001"}), ".badges")
 
 
+@pytest.mark.core
 async def test_audit_export_is_filtered_escaped_bounded_and_audited(
     api: ApiHarness, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -67,6 +67,7 @@ async def tab(chromium: Browser, api: ApiHarness, caller: Caller) -> AsyncIterat
         yield Tab(page, origin, link)
 
 
+@pytest.mark.ci
 async def test_scan_watch_triage_and_download_by_keyboard(api: ApiHarness, caller: Caller, tab: Tab) -> None:
     page, keyboard = tab.page, tab.page.keyboard
     await caller.http.put("/v1/definitions", json={"definition": {"name": "perimeter", "jobs": STEPS}})

@@ -1,5 +1,7 @@
 """The overview, and how pages tell hosts that were not checked from clean ones."""
 
+import pytest
+
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.console.client import ConsoleClient, select, signed_in, text_of
 
@@ -9,6 +11,7 @@ UPDATE target_summaries SET findings_critical = 0, findings_high = 0, findings_m
 """
 
 
+@pytest.mark.core
 async def test_empty_console_asks_only_what_to_scan(api: ApiHarness, caller: Caller) -> None:
     async with signed_in(api, caller.workspace_id) as console:
         empty = await console.open("/")
@@ -23,6 +26,7 @@ async def test_empty_console_asks_only_what_to_scan(api: ApiHarness, caller: Cal
         assert not select(unscanned, ".stats")
 
 
+@pytest.mark.core
 async def test_workspace_of_workflows_shows_no_scan_sections(api: ApiHarness, caller: Caller) -> None:
     definition = {"name": "release", "jobs": {"gate": {"run": "approval"}}}
     (await caller.http.post("/v1/runs", json={"definition": definition})).raise_for_status()
@@ -82,6 +86,7 @@ async def test_unchecked_blocked_and_clean_hosts_differ(
     assert "Blocked Firewall, login or limit 1 ci.acme.test" in text_of(overview)
 
 
+@pytest.mark.core
 async def test_step_with_failed_jobs_does_not_look_complete(
     console: ConsoleClient, ids: dict[str, str]
 ) -> None:

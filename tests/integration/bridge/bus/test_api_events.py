@@ -135,6 +135,7 @@ async def test_pruned_events_are_listed_from_the_audit_log(caller: Caller, pool:
     assert found["items"][-1]["attributes"] == {"actorid": "me"}
 
 
+@pytest.mark.ci
 async def test_event_page_does_not_scan_other_workspaces(
     caller: Caller, pool: Pool, settings: Settings
 ) -> None:

@@ -97,6 +97,7 @@ SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_xact_user_tab
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("plans", ["force_custom_plan", "force_generic_plan"])
 @pytest.mark.parametrize("has_statistics", [False, True])
 async def test_reads_touch_few_rows_of_the_outbox(

@@ -260,6 +260,7 @@ async def test_membership_converges_when_rules_and_assets_change_concurrently(
     assert await list_members(pool, project_id) == set()
 
 
+@pytest.mark.core
 async def test_asset_deleted_during_evaluation_does_not_keep_out_the_others(
     pool: Pool, workspace_id: UUID
 ) -> None:

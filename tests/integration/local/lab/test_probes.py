@@ -180,6 +180,7 @@ def test_scan_of_full_lab_matches_the_manifest(full: Scan) -> None:
     assert (difference.missing, difference.unexpected) == ([], [])
 
 
+@pytest.mark.core
 def test_scan_of_small_lab_matches_the_manifest(small: Scan) -> None:
     difference = compare(small.manifest, small.inventory())
 

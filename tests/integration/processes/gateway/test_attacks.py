@@ -52,6 +52,7 @@ async def other_workspace_key(deployment: WorkerHarness) -> str:
 
 
 class TestCredentials:
+    @pytest.mark.core
     async def test_call_requires_valid_token_and_incarnation(self, deployment: WorkerHarness) -> None:
         info = api.GetSystemInfoRequest()
         async with raw_host(deployment) as host:
@@ -148,6 +149,7 @@ def attacks(namespace: str, queue: str) -> list[tuple[str, Message]]:
 
 
 class TestAuthorization:
+    @pytest.mark.core
     async def test_other_methods_and_queues_are_denied(self, deployment: WorkerHarness) -> None:
         async with present_host(deployment) as host:
             for method, request in attacks(host.namespace, host.queue):
@@ -205,6 +207,7 @@ class TestTasks:
         async with run_core_services(deployment.settings):
             yield deployment
 
+    @pytest.mark.core
     async def test_only_owner_can_complete_task_once(self, running: WorkerHarness) -> None:
         await running.start_run(1)
         async with (
@@ -237,6 +240,7 @@ class TestTasks:
             async with raises_status(StatusCode.NOT_FOUND):
                 await host.complete(token)
 
+    @pytest.mark.core
     async def test_task_of_stale_incarnation_is_not_found(self, running: WorkerHarness) -> None:
         await running.start_run(1)
         async with present_host(running) as host:

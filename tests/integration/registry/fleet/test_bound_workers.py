@@ -142,6 +142,7 @@ async def test_worker_cannot_choose_its_network(deployment: WorkerHarness) -> No
     assert await deployment.pool.fetch(CONNECTED) == []
 
 
+@pytest.mark.core
 async def test_claims_across_networks_are_forbidden(
     deployment: WorkerHarness,
 ) -> None:

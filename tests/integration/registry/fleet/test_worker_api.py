@@ -268,6 +268,7 @@ class TestResults:
             response = await deliverer(deployment, host).deliver(package(host, dispatch_id, claimed), 1)
         assert (len(response.accepted), len(response.stale)) == (0, 2)
 
+    @pytest.mark.core
     async def test_new_incarnation_delivers_spooled_results(self, deployment: WorkerHarness) -> None:
         async with claimed_host(deployment) as (host, dispatch_id, claimed):
             submission = package(host, dispatch_id, claimed)

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.integration
 
 
 class TestStream:
+    @pytest.mark.core
     async def test_run_cancellation_reaches_only_its_workspace(self, deployment: WorkerHarness) -> None:
         other = await insert_workspace(deployment.pool, "other")
         pepper = deployment.settings.key_pepper.get_secret_value().encode()
@@ -114,6 +115,7 @@ class TestStream:
             )
             await until(lambda: column_equals(deployment, host, "status", "offline"), 15)
 
+    @pytest.mark.core
     async def test_stream_of_replaced_incarnation_is_closed(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host, open_stream(deployment, host) as messages:
             await deployment.pool.execute("UPDATE workers SET incarnation = $1", uuid4())

@@ -98,6 +98,7 @@ async def harness(pool: Pool, workspace_id: UUID, settings: Settings) -> Finaliz
     return FinalizeHarness(pool, results, *claimed)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("is_first", [True, False])
 async def test_body_cannot_overwrite_records_of_another_submission(
     harness: FinalizeHarness, is_first: bool
@@ -136,6 +137,7 @@ async def test_malformed_body_fails_only_its_own_job(harness: FinalizeHarness, b
     assert await harness.pool.fetchval(NAMES) == ["true.a.test"]
 
 
+@pytest.mark.core
 async def test_long_line_is_merged_in_chunks(
     harness: FinalizeHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,7 +15,7 @@ from runlane.scanning.tools.outcomes import JobReason
 from runlane.scanning.tools.portlists import builtin_ports, format_ports, parse_ports
 from tests.support.registry.merge_harness import MergeHarness
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 ADDRESS, PORTS = "127.7.9.1", Category.PORTS_SCANNER
 ALL, COMMON = set(parse_ports(None)), builtin_ports("common")

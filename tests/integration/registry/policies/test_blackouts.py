@@ -164,6 +164,7 @@ async def test_network_window_defers_its_jobs_until_deleted(pool: Pool, workspac
     assert await pool.fetchval("SELECT count(*) FROM jobs WHERE due_at > clock_timestamp()") == 0
 
 
+@pytest.mark.core
 async def test_job_deferred_during_window_deletion_is_released(pool: Pool, workspace_id: UUID) -> None:
     """The deletion must wait for the uncommitted deferral, or it would miss the job."""
     run = await dispatched_run(pool, workspace_id, RunShape(jobs_each=2))

@@ -40,6 +40,7 @@ async def adopt_run(pool: Pool) -> UUID:
     return run_id
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("scope", ["target", "workspace", "platform"])
 async def test_concurrent_claims_never_exceed_rate_limit(pool: Pool, workspace_id: UUID, scope: str) -> None:
     batches = await create_batches(pool, workspace_id, jobs=6)
@@ -66,6 +67,7 @@ async def test_concurrent_claims_never_exceed_rate_limit(pool: Pool, workspace_i
     assert {tuple(row) for row in waiting} == {(None, 0)}
 
 
+@pytest.mark.core
 async def test_lowest_applicable_rate_limit_wins(pool: Pool, workspace_id: UUID) -> None:
     (first, second) = await create_batches(pool, workspace_id, jobs=2)
     target_id = await pool.fetchval("SELECT DISTINCT target_id FROM jobs")
@@ -127,6 +129,7 @@ async def test_run_is_rejected_with_required_rate_when_limit_is_too_low(
     )
 
 
+@pytest.mark.core
 @pytest.mark.breaks_invariants  # Attempts are ended without updating their jobs.
 async def test_share_of_lost_attempt_is_freed_after_a_delay(pool: Pool, workspace_id: UUID) -> None:
     first, second, third, *_ = await create_batches(pool, workspace_id)

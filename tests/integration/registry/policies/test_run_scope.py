@@ -51,6 +51,7 @@ async def test_scope_binds_the_run_and_its_rerun_only(
     assert_problem(refused, 422, "exclusion.network")
 
 
+@pytest.mark.core
 async def test_tools_receive_the_scope(pool: Pool, workspace_id: UUID) -> None:
     (batch,) = await create_batches(pool, workspace_id, "dnsprobe", jobs=1)
     await pool.execute(

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.integration
 RUN = {"definition": {"name": "test", "jobs": {"a": {"run": "noop"}}}}
 
 
+@pytest.mark.core
 async def test_open_run_quota_rejects_runs_until_one_ends(
     api: ApiHarness, caller: Caller, pool: Pool
 ) -> None:

@@ -4,7 +4,6 @@ import pytest_asyncio
 
 from runlane.work.applications import register_kinds
 from tests.support.api_harness import ApiHarness, Caller
-from tests.support.registry.manual_runs import Flow
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.task_steps import KINDS, Runs
 
@@ -15,10 +14,3 @@ async def runs(api: ApiHarness, caller: Caller, idle_harness: RunHarness) -> Run
     async with api.pool.acquire() as conn:
         await register_kinds(conn, KINDS, "fake")
     return Runs(api, caller, replace(idle_harness, workspace_id=caller.workspace_id))
-
-
-@pytest_asyncio.fixture
-async def flow(api: ApiHarness, caller: Caller, idle_harness: RunHarness) -> Flow:
-    async with api.pool.acquire() as conn:
-        await register_kinds(conn, KINDS, "fake")
-    return Flow(Runs(api, caller, replace(idle_harness, workspace_id=caller.workspace_id)))

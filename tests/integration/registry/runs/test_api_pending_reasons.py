@@ -13,7 +13,8 @@ from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 
-pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are changed without their events
+# Rows are changed without their events.
+pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mark.ci]
 
 WORKER = """
 INSERT INTO workers (tenancy, workspace_id, name, token_digest, incarnation, status, toolsets, slots)

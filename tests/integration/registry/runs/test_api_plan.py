@@ -9,7 +9,7 @@ from runlane.db.connection import Pool
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.scanner.scan_host import enroll
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 EVERY_TABLE = """
 SELECT relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace

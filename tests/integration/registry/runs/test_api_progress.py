@@ -17,7 +17,8 @@ from runlane.registry.runs.queries import RunFilter, select_runs
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 
-pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are written without their events
+# Rows are written without their events.
+pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mark.ci]
 
 LONG_AGO = datetime(2026, 1, 1, tzinfo=UTC)
 

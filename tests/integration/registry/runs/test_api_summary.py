@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.api_harness import ApiHarness, Caller
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 
 async def start_port_scan(api: ApiHarness, caller: Caller, target: str) -> str:

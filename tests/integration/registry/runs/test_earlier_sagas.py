@@ -10,7 +10,7 @@ from tests.support.paths import ROOT
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 REFUND = echo() | {"undoes": "charge"}
 

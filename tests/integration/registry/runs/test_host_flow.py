@@ -9,10 +9,13 @@ from uuid import UUID
 
 import pytest
 
+from activities.runs import RunActivities, RunRef
 from runlane.bridge.bus.audit import AuditContext, StepIdentity
 from runlane.core.config import DispatchLimits
+from runlane.core.names import run_workflow_id
 from runlane.maintenance.recovery import rerun_failed_merges
 from runlane.registry.definitions.model import parse_definition
+from runlane.registry.jobs import host_flow
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.dispatch import MAX_ADDRESS_JOBS
 from runlane.registry.jobs.host_flow import MAX_LATE_ROUNDS
@@ -264,3 +267,31 @@ async def test_crowded_address_goes_first(network: Network) -> None:
 
     first = "SELECT spec ->> 'address' FROM jobs WHERE step_id = 'portprobe' ORDER BY created_at, id LIMIT 1"
     assert await network.runs.value(first) == "127.3.0.2"
+
+
+@pytest.mark.core
+async def test_every_chunk_of_hosts_is_passed_on(network: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("runlane.registry.jobs.admission.CHUNK_SIZE", 1)
+    select = host_flow._Pass._select_ready_hosts
+    test = asyncio.current_task()
+
+    async def select_for_the_test(*arguments: Any) -> list[UUID]:
+        """Keep the workflow from passing hosts on, so that several are ready at once."""
+        return await select(*arguments) if asyncio.current_task() is test else []
+
+    monkeypatch.setattr(host_flow._Pass, "_select_ready_hosts", select_for_the_test)
+    network.names["c"] = ["127.3.0.3"]
+    network.slow = {("webprobe", "127.3.0.3")}
+    run_id = await network.start()
+    await network.runs.until(
+        "SELECT count(*) = 2 FROM jobs WHERE step_id = 'webprobe' AND status = 'completed'"
+    )
+    await network.runs.until("SELECT admitted_at IS NOT NULL FROM run_steps WHERE step_id = 'webprobe'")
+
+    activities = RunActivities(network.runs.pool, heartbeat_s=30)
+    await activities.pass_hosts_on(RunRef(str(run_id), run_workflow_id(run_id)))
+
+    assert await network.runs.value("SELECT count(*) FROM jobs WHERE step_id = 'webcheck'") == 2
+    network.release.set()
+    assert await network.runs.wait_for_result(run_id) == "completed"
+    assert network.hosts("webcheck") == ["a", "b", "c"]

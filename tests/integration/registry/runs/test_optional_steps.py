@@ -26,7 +26,7 @@ from tests.support.registry.run_driver import RunDriver
 from tests.support.scanner.program_jobs import OWN_TEMPLATE
 from tests.support.scanner.scan_host import FakeResult, enroll
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 NMAP = {"run": "nmap", "optional": True}
 CHAIN = {

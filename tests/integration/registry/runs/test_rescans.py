@@ -16,7 +16,7 @@ from tests.support.scanner.leaky_site import HOST, LEAK, Site, open_site
 from tests.support.scanner.scan_samples import json_lines, nuclei_result
 from tests.support.scanner.worker_harness import WorkerHarness
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 JOBS = """SELECT array_agg(DISTINCT spec ->> 'host'), array_agg(tool_id ORDER BY id) FROM jobs
           WHERE run_id = (SELECT id FROM job_histories ORDER BY id DESC LIMIT 1)"""

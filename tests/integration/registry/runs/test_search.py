@@ -12,7 +12,7 @@ from tests.support.registry.manual_runs import Flow
 from tests.support.registry.orders import list_runs, place_order
 from tests.support.registry.task_steps import echo
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 PHRASES: Final = {
     Wait.APPROVAL: "Waits for approval",

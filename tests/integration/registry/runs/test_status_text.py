@@ -16,7 +16,7 @@ from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
 from tests.support.registry.triggers import save
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 RESERVE = {"run": "task:steps.reserve"}
 
@@ -103,6 +103,7 @@ async def test_recovered_crash_is_mentioned_even_after_archiving(flow: Flow) -> 
     assert await line(flow, "reserve") == expected
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("is_refunded", [True, False])
 async def test_step_is_undone_only_once_its_undo_has_completed(flow: Flow, is_refunded: bool) -> None:
     await flow.start(charge=echo(), ship=echo("charge"), refund=echo() | {"undoes": "charge"})

@@ -13,7 +13,7 @@ from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
 from tests.support.work.work_queue_harness import item as new_item
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 HOUR = timedelta(hours=1)
 
@@ -94,6 +94,7 @@ async def test_arguments_include_the_results_that_the_task_gets(flow: Flow) -> N
     assert (await http.get(f"/v1/runs/{flow.id}/steps/each?job={selected['id']}")).status_code == 404
 
 
+@pytest.mark.core
 async def test_commands_select_an_element_and_read_every_page_of_archived_logs(
     flow: Flow, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

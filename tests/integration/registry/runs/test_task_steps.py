@@ -42,6 +42,7 @@ async def runs(idle: Runs) -> AsyncIterator[Runs]:
         yield idle
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("step", "field", "words"),
     [

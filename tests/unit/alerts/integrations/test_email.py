@@ -105,6 +105,7 @@ async def test_encoded_line_break_in_a_title_adds_no_header() -> None:
     assert mailbox.recipients == ["ana@acme.test"]
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("host", "security"), [("localhost", "starttls"), ("127.0.0.1", "none")])
 async def test_private_server_must_be_allowed(host: str, security: str) -> None:
     async with serve_smtp() as mailbox:

@@ -26,6 +26,7 @@ def ok(_request: Received) -> Reply:
     return Reply(200, b"ok")
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "url",
     [
@@ -78,6 +79,7 @@ def test_public_url_is_accepted(url: str) -> None:
     assert EgressPolicy().validate_url(url).scheme == "https"
 
 
+@pytest.mark.core
 def test_allowed_networks_permit_only_their_own_private_addresses() -> None:
     policy = EgressPolicy.from_settings("10.0.0.0/8, fd00::/8")
 
@@ -88,6 +90,7 @@ def test_allowed_networks_permit_only_their_own_private_addresses() -> None:
             policy.validate_url(url)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("networks", ["10.0.0.0/33", "inside", "169.254.0.0/16", "169.254.169.254"])
 def test_invalid_allowed_networks_are_rejected_at_startup(networks: str) -> None:
     with pytest.raises(Invalid) as refused:
@@ -96,6 +99,7 @@ def test_invalid_allowed_networks_are_rejected_at_startup(networks: str) -> None
     assert refused.value.code == "settings.outbound_allowed_networks"
 
 
+@pytest.mark.core
 async def test_dns_rebinding_cannot_bypass_the_address_check() -> None:
     resolutions = [["127.0.0.1"], ["10.0.0.1"]]
 
@@ -113,6 +117,7 @@ async def test_dns_rebinding_cannot_bypass_the_address_check() -> None:
     assert server.received[0].headers["host"] == f"receiver.test:{server.port}"
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "addresses",
     [
@@ -135,6 +140,7 @@ async def test_host_with_any_forbidden_address_is_rejected(
     assert not any(address in str(refused.value) for address in addresses)
 
 
+@pytest.mark.core
 async def test_loopback_is_blocked_by_default_in_every_notation() -> None:
     async with receiver(ok) as server, open_client(EgressPolicy()) as client:
         for host in ("127.0.0.1", "localhost", "127.1", "0x7f000001", "2130706433", "[::ffff:127.0.0.1]"):
@@ -144,6 +150,7 @@ async def test_loopback_is_blocked_by_default_in_every_notation() -> None:
     assert not server.received
 
 
+@pytest.mark.core
 async def test_a_redirect_is_not_followed() -> None:
     def redirect(_request: Received) -> Reply:
         return Reply(302, b"", {"Location": "http://169.254.169.254/latest/meta-data/"})
@@ -156,6 +163,7 @@ async def test_a_redirect_is_not_followed() -> None:
     assert lookups == ["receiver.test"]
 
 
+@pytest.mark.core
 async def test_platform_server_is_blocked_under_any_host_name() -> None:
     async with receiver(ok) as server:
         own = EgressPolicy(LOOPBACK.networks, frozenset({("own.test", server.port)}))
@@ -166,6 +174,7 @@ async def test_platform_server_is_blocked_under_any_host_name() -> None:
     assert not server.received
 
 
+@pytest.mark.core
 def test_platform_servers_are_read_from_the_settings() -> None:
     settings = Settings.load().model_copy(
         update={
@@ -185,6 +194,7 @@ def test_platform_servers_are_read_from_the_settings() -> None:
     }
 
 
+@pytest.mark.core
 async def test_non_http_ports_are_also_blocked_when_connecting() -> None:
     async with sender() as (client, lookups):
         with pytest.raises(DeliveryRejected, match="port 6379"):
@@ -193,6 +203,7 @@ async def test_non_http_ports_are_also_blocked_when_connecting() -> None:
     assert not lookups
 
 
+@pytest.mark.core
 async def test_plain_http_never_uses_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     async with receiver(ok) as proxy, receiver(ok) as server:
         monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{proxy.port}")
@@ -240,6 +251,7 @@ async def test_proxy_resolves_only_listed_domains(tmp_path: Path, monkeypatch: p
     assert not lookups
 
 
+@pytest.mark.core
 async def test_cookies_are_not_stored() -> None:
     def set_cookie(_request: Received) -> Reply:
         return Reply(200, b"", {"Set-Cookie": "session=of-one-workspace; Path=/"})
@@ -251,6 +263,7 @@ async def test_cookies_are_not_stored() -> None:
     assert all("cookie" not in request.headers for request in server.received)
 
 
+@pytest.mark.core
 async def test_next_address_is_tried_when_a_connection_fails() -> None:
     with socket.create_server(("127.0.0.2", 0)) as closed:
         port = closed.getsockname()[1]

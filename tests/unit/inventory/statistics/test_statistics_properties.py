@@ -5,12 +5,15 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 from uuid import UUID
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from runlane.bridge.events import BusEvent, Envelope
 from runlane.inventory.statistics.model import EVENT_COUNTERS, CounterKey, count_events, find_affected
 from runlane.scanning.tools.records import RecordSeverity
+
+pytestmark = pytest.mark.ci
 
 EVENTS = st.builds(
     lambda number, name, workspace, hours, severity: BusEvent(

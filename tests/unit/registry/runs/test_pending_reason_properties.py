@@ -3,6 +3,7 @@
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,6 +19,8 @@ from runlane.registry.lifecycle.pending_reason import (
     explain,
 )
 from runlane.registry.lifecycle.states import StepStatus
+
+pytestmark = pytest.mark.ci
 
 NOW = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)
 

@@ -343,6 +343,7 @@ async def test_silent_host_passes_no_udp_check(monkeypatch: pytest.MonkeyPatch) 
     )
 
 
+@pytest.mark.core
 async def test_udp_checks_keep_to_the_scope() -> None:
     received: list[bytes] = []
     async with serve_udp(received, ignored=0) as options:

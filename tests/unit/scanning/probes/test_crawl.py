@@ -109,6 +109,7 @@ async def test_other_origins_are_neither_reported_nor_requested() -> None:
     assert other.connections == 0
 
 
+@pytest.mark.core
 async def test_only_same_origin_redirects_are_followed() -> None:
     pages: dict[str, Reply | str] = {
         "/": '<a href="/in"></a><a href="/out"></a>',

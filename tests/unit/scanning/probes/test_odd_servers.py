@@ -379,6 +379,7 @@ async def test_title_technologies_and_names_come_from_the_final_page(tmp_path: P
     assert record["names"] == urls[-1]["names"] == ["api.app.test", "wiki.app.test"]
 
 
+@pytest.mark.core
 async def test_redirect_out_of_scope_is_not_followed(tmp_path: Path) -> None:
     async with serve_http(lambda _: page("x"), host="127.0.0.2") as other:
         with serve(tmp_path, f"return 302 http://127.0.0.2:{other.port}/;") as (site, _nginx):

@@ -62,6 +62,7 @@ def test_default_ports_include_usual_alternatives_but_no_fragile_devices() -> No
     assert LISTEN_ONLY_PORTS.isdisjoint(default - builtin_ports("common"))
 
 
+@pytest.mark.core
 async def test_excluded_port_is_neither_scanned_nor_covered() -> None:
     async with greeting(b"one") as one, greeting(b"two") as two:
         records, done = await run_job(

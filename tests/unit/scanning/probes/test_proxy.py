@@ -22,6 +22,7 @@ async def fetch(proxy: EgressProxy, authority: str) -> bytes:
     return (await process.communicate())[0]
 
 
+@pytest.mark.core
 @pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed.")
 async def test_proxy_connects_only_within_scope() -> None:
     body = b"x" * 1_000_000

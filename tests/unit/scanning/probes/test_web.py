@@ -154,6 +154,7 @@ class TestClient:
 
         assert response.body == b"2"
 
+    @pytest.mark.core
     async def test_proxy_environment_variables_are_ignored(self, monkeypatch: pytest.MonkeyPatch) -> None:
         for name in ("http_proxy", "all_proxy", "HTTP_PROXY", "ALL_PROXY"):
             monkeypatch.setenv(name, "http://127.0.0.1:1")
@@ -322,6 +323,7 @@ class TestProbe:
 
         assert len(record.redirects) == MAX_REDIRECTS
 
+    @pytest.mark.core
     @pytest.mark.parametrize(
         "template",
         ["http://{closed}/", "http://169.254.169.254/latest/", "http://secret.test:{port}/", "ftp://x/"],
@@ -339,6 +341,7 @@ class TestProbe:
         assert secret.connections == 0
         assert record.final_url == f"http://app.test:{server.port}/"
 
+    @pytest.mark.core
     @pytest.mark.parametrize(
         "deny", ["secret.test", ".test", "127.0.0.2/32", "::ffff:127.0.0.2/128", ":{port}"]
     )
