@@ -54,8 +54,8 @@ def describe_other_input(run_id: UUID, key: str) -> str:
 def digest_input(definition: Mapping[str, Any], values: Mapping[str, object]) -> bytes:
     """Return a SHA-256 that is equal for JSON inputs that mean the same to a definition's document.
 
-    The order of fields, a default that is left out, and the spelling of a number, UUID or time do not count.
-    Thin runs store this digest, so it must not change between releases.
+    The order in an object or a set, a default that is left out, and the spelling of a number, UUID or time do
+    not count. Thin runs store this digest, so it must not change between releases.
     """
     schema = definition.get("input_schema") or {"properties": definition.get("inputs") or {}}
     plain = _normalize(values, schema, schema.get("$defs", {}))
@@ -75,7 +75,10 @@ def _normalize(value: object, schema: object, models: Mapping[str, Any]) -> obje
                 fields[name] = plain
         return fields
     if isinstance(value, list):
-        return [_normalize(item, rules.get("items"), models) for item in value]
+        items = [_normalize(item, rules.get("items"), models) for item in value]
+        if rules.get("uniqueItems"):  # This is how pydantic declares a set.
+            items.sort(key=lambda item: json.dumps(item, sort_keys=True))
+        return items
     if value is None or isinstance(value, bool):
         return value
     # pydantic writes a Decimal as a string, and declares it as a number or a string.

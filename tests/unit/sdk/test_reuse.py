@@ -25,6 +25,7 @@ class Order(BaseModel):
     number: int
     note: str = ""
     lines: list[Line] = []
+    tags: set[str] = set()
     due_at: datetime | None = None
 
 
@@ -86,6 +87,7 @@ def test_reuse_needs_a_key() -> None:
         ({"lines": [{"price": "1.50", "count": 1}]}, {"lines": [{"price": 1.5}]}, True),
         ({"due_at": "2027-01-01T01:00:00+01:00"}, {"due_at": "2027-01-01T00:00:00Z"}, True),
         ({"lines": [{"price": 1, "count": 2}]}, {"lines": [{"price": 1}]}, False),
+        ({"tags": ["a", "b"]}, {"tags": ["b", "a"]}, True),
         ({"note": "1.0"}, {"note": "1"}, False),
         ({"number": 10**40}, {"number": 10**40 + 1}, False),
         ({"other": 1}, {"other": True}, False),

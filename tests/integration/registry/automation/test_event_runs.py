@@ -18,6 +18,7 @@ from runlane.work import application_events
 from runlane.work.applications import register_kinds
 from runlane.work.chains import MAX_EVENT_HOPS
 from tests.support.api_harness import ApiHarness, Caller
+from tests.support.cli import Terminal
 from tests.support.paths import ROOT
 from tests.support.registry.task_steps import KINDS, echo
 from tests.support.registry.triggers import end_runs, save
@@ -156,6 +157,28 @@ async def test_request_obeys_or_overrides_reuse(
 
     assert (same["run_id"] == first["run_id"], same["is_reused"]) == (is_reused, is_reused)
     assert other.get("code") == ("run.input_differs" if is_reused else None)
+
+
+async def test_command_schedule_and_target_event_obey_reuse(shop: Shop, terminal: Terminal) -> None:
+    await shop.save(on="target.created", key="once", reuse=True)
+    first = await terminal.run("run", "start", "orders")
+    await end_runs(shop.api)
+    schedule = await shop.caller.http.post(
+        "/v1/schedules", json={"name": "s", "every_s": 3600, "definition": "orders"}
+    )
+
+    again = await terminal.run("run", "start", "orders")
+    fired = await shop.caller.http.post(f"/v1/schedules/{schedule.json()['id']}/run")
+    await shop.api.add_target(shop.caller)
+    await shop.api.pool.execute("UPDATE pending_triggers SET queued_at = queued_at - interval '1 hour'")
+
+    assert await shop.start_runs() == []
+    assert again.out == first.out
+    assert "none was started" in again.err
+    assert fired.json()["reason"].startswith("run.already_started")
+    assert await shop.list_stops() == [("orders", "run.already_started", 1)]
+    await terminal.run("run", "start", "orders", "--no-reuse")
+    assert await shop.start_runs() == [{}]
 
 
 async def test_events_wait_at_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
