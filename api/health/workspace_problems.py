@@ -314,9 +314,12 @@ FROM dead_letters WHERE status = 'open' AND created_at > {_FORGOTTEN_BEFORE}
 ORDER BY workspace_id, lane, created_at DESC
 """
 
+# An invitation expires by being used, so its last use is always after its expiry.
 _EXPIRED_KEYS: Final = f"""
 SELECT workspace_id, 'api_key/' || id, name, format('A caller still uses the expired key %s', id), NULL
-FROM api_keys WHERE revoked_at IS NULL AND last_used_at > expires_at AND last_used_at > {_FORGOTTEN_BEFORE}
+FROM api_keys
+WHERE revoked_at IS NULL AND NOT is_single_use AND last_used_at > expires_at
+  AND last_used_at > {_FORGOTTEN_BEFORE}
 """
 
 _WORK: Final = (

@@ -12,8 +12,9 @@ from runlane.core.addresses import parse_address, unwrap
 MAX_NAME_LENGTH: Final = 253
 """Maximum length of a domain name without the trailing dot. Source: RFC 1035 §2.3.4."""
 
-_LABEL: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
-_SERVICE_LABEL: Final = re.compile(r"_?[a-z0-9](?:[a-z0-9_-]{0,60}[a-z0-9_])?", re.ASCII)
+_LABEL: Final = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
+"""RFC 1123 has no underscores, but resolvers and browsers accept them, so such hosts exist."""
+_SERVICE_LABEL: Final = re.compile(r"(?!.{64})_?[a-z0-9](?:[a-z0-9_-]*[a-z0-9_])?", re.ASCII)
 _NUMBER: Final = re.compile(r"[0-9]+|0x[0-9a-f]*", re.ASCII)
 
 
@@ -38,8 +39,8 @@ def normalize_name(text: str, *, underscores: bool = False) -> str:
     pattern = _SERVICE_LABEL if underscores else _LABEL
     if not all(map(pattern.fullmatch, labels)):
         raise MalformedHost(
-            "Each dot-separated part of a host name must have 1 to 63 letters, digits or hyphens, and must "
-            "not start or end with a hyphen."
+            "Each dot-separated part of a host name must have 1 to 63 letters, digits, hyphens or "
+            "underscores, and must start and end with a letter or digit."
         )
     if _NUMBER.fullmatch(labels[-1]):
         raise MalformedHost(f"Host name {name!r} ends in a number and could be mistaken for an IP address.")
@@ -70,6 +71,11 @@ def parse_range(text: str) -> IPv4Network | IPv6Network | None:
 def is_under(name: str, zone: str) -> bool:
     """Return whether `name` is `zone` or one of its subdomains. Both must be normalized."""
     return name == zone or name.endswith(f".{zone}")
+
+
+def is_service_name(name: str) -> bool:
+    """Return whether a DNS name such as `_dmarc.example.com` holds data instead of a host (RFC 8552)."""
+    return name.startswith("_") or "._" in name
 
 
 def _to_ascii(text: str) -> str:

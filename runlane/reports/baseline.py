@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 from urllib.parse import urlsplit
 
-from runlane.scanning.tools.build_hashes import mask_build_hash
+from runlane.scanning.tools.finding_identity import PER_FOLDER, PER_SITE, find_token_start, identify_path
 from runlane.scanning.tools.records import SEVERITIES
 
 Finding: TypeAlias = Mapping[str, Any]
@@ -43,7 +43,7 @@ class Baseline:
     def __init__(self, report: Mapping[str, Sequence[Finding]]) -> None:
         self._risks: dict[tuple[object, ...], list[_Risk]] = {}
         for finding in (*report["findings"], *report["suppressed"]):
-            for place in _list_places(finding):
+            for place in _list_places(finding, with_evidence=PER_SITE not in finding.get("tags", ())):
                 self._risks.setdefault(place, []).append(_Risk.of(finding))
 
     def list_new(self, findings: Iterable[Finding]) -> list[Finding]:
@@ -53,7 +53,7 @@ class Baseline:
             for finding in findings
             if not any(
                 known.covers(_Risk.of(finding))
-                for place in _list_places(finding)
+                for place in _list_places(finding, with_evidence=True)
                 for known in self._risks.get(place, ())
             )
         ]
@@ -63,8 +63,15 @@ def is_possible(finding: Finding) -> bool:
     return bool(finding["verdict"] == "possible")
 
 
-def _list_places(finding: Finding) -> list[tuple[object, ...]]:
+def _list_places(finding: Finding, *, with_evidence: bool) -> list[tuple[object, ...]]:
+    """Return a finding's identities. A baseline of 0.2.0 identifies a secret only `with_evidence`."""
     # A query may hold a random payload, and any of its hosts may be the one that a finding is named after.
-    path = mask_build_hash(urlsplit(finding["url"] or "").path)
-    where = (finding["check_id"], finding["protocol"], finding["port"], path, finding["discriminator"])
-    return [(host, *where) for host in {finding["host"], *finding["hosts"]}]
+    tags = finding.get("tags", ())
+    paths = {identify_path(urlsplit(finding["url"] or "").path, tags)}
+    if PER_FOLDER in tags:  # Without the folder's listing, each of its files is a finding.
+        paths.update(urlsplit(each["matched_at"] or "").path for each in finding["matches"])
+    details: list[object] = [(path, finding["discriminator"]) for path in paths]
+    if with_evidence and (start := find_token_start(finding.get("evidence"))):
+        details.append(start)
+    where = (finding["check_id"], finding["protocol"], finding["port"])
+    return [(host, *where, detail) for host in {finding["host"], *finding["hosts"]} for detail in details]

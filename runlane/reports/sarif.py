@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 from runlane.core.hosts import format_endpoint
 from runlane.inventory.lists.queries import Finding
 from runlane.reports.model import FINDING_FIELDS, Report
-from runlane.scanning.tools.build_hashes import mask_build_hash
+from runlane.scanning.tools.finding_identity import identify_path
 
 _SCHEMA: Final = "https://docs.oasis-open.org/sarif/sarif/v2.1.0/errata01/os/schemas/sarif-schema-2.1.0.json"
 _LEVELS: Final = {"critical": "error", "high": "error", "medium": "warning", "low": "note", "info": "note"}
@@ -63,7 +63,7 @@ def _result(finding: Finding) -> dict[str, object]:
     uri = _uri(finding)
     # Database IDs would change with every run on a fresh CI machine, and queries may hold random payloads.
     path = urlsplit(uri).path if finding.url else ""
-    place = uri.partition("?")[0].removesuffix(path) + mask_build_hash(path)
+    place = uri.partition("?")[0].removesuffix(path) + identify_path(path, finding.tags)
     identity = "\n".join([finding.check_id, place, finding.discriminator or ""])
     fingerprint = hashlib.sha256(identity.encode()).hexdigest()
     # GitHub rejects a whole log that has an absolute URI, and reads only its own kind of fingerprint.

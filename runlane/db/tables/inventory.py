@@ -516,14 +516,14 @@ pending_evidence = table(
     index("pending_evidence_run", "workspace_id, run_id"),
 )
 
-# A target of whose known addresses none answered a run.
+# The addresses of a target that were silent together in a run.
 silent_targets = table(
     "silent_targets",
     required("workspace_id", sa.Uuid),
     required("run_id", sa.Uuid),
     required("target_id", sa.Uuid),
     required("addresses", ARRAY(INET)),
-    required("is_current", sa.Boolean, default="true"),  # No later run has had an answer from it.
+    required("is_current", sa.Boolean, default="true"),  # No later run has had an answer from them.
     sa.PrimaryKeyConstraint("run_id", "target_id"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     tenant_fk("target_id", "targets", ondelete="CASCADE"),

@@ -335,7 +335,10 @@ async def apply_port_scans(conn: Connection, scans: Sequence[PortScan], tracker:
 
 
 _OF_DELETED_NAMES: Final = f"""
-SELECT n.workspace_id, v.id, l.id, n.run_id, n.at, n.is_confirmed
+SELECT n.workspace_id, v.id, l.id, n.run_id, n.at, n.is_confirmed,
+  l.port IS NULL OR EXISTS (
+    SELECT FROM finding_locations o WHERE o.finding_id = v.id AND o.status = 'resolved'
+      AND (o.address, o.port) = (l.address, l.port) {AS_LOOKUP}) AS is_settled
 FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::timestamptz[], $5::boolean[])
     AS n (workspace_id, asset_id, run_id, at, is_confirmed),
   {of_host_sql("n.workspace_id", "n.asset_id")} l, {finding_sql("l")} v
@@ -347,12 +350,15 @@ async def apply_deleted_names(conn: Connection, names: Sequence[Record], tracker
     """Update the findings of names that do not exist.
 
     Each row begins with the workspace, asset, run, time and whether the zone's own server says so.
-    This verifies only those about DNS records. A server keeps its weakness when it loses a name.
+    This verifies only those about DNS records. A server keeps its weakness when it loses a name, so
+    unless its fix is verified under another name, this is a try without an answer.
     """
     evidence = [
-        Evidence.from_row(row, "The zone's own server no longer has the name.", Proof.NAME)
+        Evidence.from_row(
+            row, "The zone's own server no longer has the name.", Proof.NAME, has_answer=row["is_settled"]
+        )
         if row["is_confirmed"]
-        else Evidence.from_row(row, "The name no longer resolves.")
+        else Evidence.from_row(row, "The name no longer resolves.", has_answer=False)
         for row in (
             await conn.fetch(_OF_DELETED_NAMES, *columns([each[:5] for each in names])) if names else ()
         )

@@ -2,26 +2,33 @@
 """The decision, at the end of a run, whether its unanswered tries count against findings.
 
 One silent host may have been switched off. If several known addresses are all silent, it is likelier that the
-scanner has lost its route. That is judged for each target, and for all targets of a network together.
+scanner has lost its route. `find_silent` judges whole targets and networks. `find_outages` judges their
+parts: the addresses of one subnet, and those whose names have vanished at once.
 
 Source: `docs/concepts/inventory.md`, "When nothing answers".
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
+from ipaddress import ip_address
+from itertools import chain
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import select, update
+from sqlalchemy import select
 
 from runlane.db import locks, query
 from runlane.db.connection import Connection
-from runlane.db.containment import containing_sql
+from runlane.db.containment import containing_sql, run_assets_sql
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import silent_targets, targets
+from runlane.inventory.findings.lifecycle import MAX_GAP_DAYS, UNSEEN_DAYS
 from runlane.inventory.findings.locations import finding_sql, of_host_sql
 from runlane.inventory.findings.rechecks import IS_TRACKED, LOST_ADDRESS, Evidence, count_evidence
+from runlane.inventory.findings.triage import IS_OPEN
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason
 
@@ -29,6 +36,33 @@ MIN_SILENT_ADDRESSES: Final = 2
 """They must be of one IP version, because a single machine often has an address of each."""
 
 _MAX_NAMED: Final = 5
+_SAME_SCAN: Final = timedelta(hours=6)
+"""The time within which two observations are taken to be from one scan."""
+
+
+class Response(StrEnum):
+    ANSWERED = "answered"
+    SILENT = "silent"  # although a port that the run tried is known to be open
+    VANISHED = "vanished"  # the name no longer leads to an address
+
+
+@dataclass(frozen=True, slots=True)
+class AddressReach:
+    """How a target's host responded to one run on an address that has or had an open port."""
+
+    target_id: UUID
+    target: str
+    network_id: UUID | None
+    asset_id: UUID
+    address: str
+    response: str
+    """A `Response`."""
+    answered_at: datetime
+    """When the host last had an open port there."""
+    gone_at: datetime | None
+    """When a second scan missed the name."""
+    has_finding: bool
+    """Whether the run tried in vain to see an open finding of the host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,13 +86,18 @@ _WAS_REFUSED: Final = "j.status = 'skipped' AND j.attempt > 0"
 
 # Index: jobs_unanswered.
 _HAS_WORK: Final = f"""
-SELECT rescan_of IS NOT NULL AS is_rescan FROM job_histories WHERE id = $run_id AND (
+SELECT rescan_of IS NOT NULL AS is_rescan, created_at FROM job_histories WHERE id = $run_id AND (
   EXISTS (SELECT FROM pending_evidence WHERE workspace_id = $workspace_id)
   OR EXISTS (SELECT FROM silent_targets WHERE workspace_id = $workspace_id AND is_current)
   OR EXISTS (SELECT FROM jobs j
              WHERE {_OF_RUN} AND j.attempt > 0 AND j.reason IN ('{JobReason.UNREACHABLE}', 'out_of_scope')))
 """
 
+_IS_REMOVED: Final = """(SELECT bool_and(withdrawn_at IS NOT NULL) IS TRUE FROM asset_origins
+  WHERE (workspace_id, asset_id, kind) = (a.workspace_id, a.id, 'source'))"""
+"""Whether every source that listed host `a` has removed it, which explains its silence."""
+
+# A name that is gone gets no jobs, and its ports were closed with it.
 # Port scans decide if the run has any. Other tools report a refused connection only in their note.
 _REACH: Final = f"""
 WITH tried AS MATERIALIZED (
@@ -68,25 +107,38 @@ WITH tried AS MATERIALIZED (
   FROM jobs j, {lookup_sql("job_attempts", "(job_id, attempt) = (j.id, j.attempt)")} a, {_HOSTS} host
   WHERE {_OF_RUN} AND j.status = 'completed' AND ({_IS_PORT_SCAN} OR j.service_id IS NOT NULL
     AND NOT EXISTS (SELECT FROM jobs j WHERE {_OF_RUN} AND {_IS_PORT_SCAN}))
+), missed AS MATERIALIZED (
+  SELECT DISTINCT l.asset_id
+  FROM pending_evidence e, {lookup_sql("finding_locations", "id = e.location_id")} l, {finding_sql("l")} v
+  WHERE e.workspace_id = $workspace_id AND e.run_id = $run_id AND l.status = 'open' AND v.{IS_OPEN}
+), responses AS (
+  SELECT asset_id, address, ports, CASE WHEN has_answered THEN '{Response.ANSWERED}'
+    WHEN reason = '{JobReason.UNREACHABLE}' THEN '{Response.SILENT}'
+    WHEN reason = '{JobReason.UNRESOLVED}' THEN '{Response.VANISHED}' END AS response
+  FROM tried
+  UNION
+  SELECT a.id, NULL, NULL, '{Response.VANISHED}'
+  FROM {run_assets_sql("$run_id")} a
+  WHERE EXISTS (SELECT FROM missed) AND a.missed > 0
 )
-SELECT t.id, t.value, t.network_id,
-  bool_or(tried.has_answered AND EXISTS (
-    SELECT FROM ports WHERE workspace_id = a.workspace_id AND asset_id = a.id {AS_LOOKUP}))
-    IS TRUE AS has_answered,
-  array_remove(array_agg(DISTINCT host(known.address)), NULL) AS silent
-FROM tried
-CROSS JOIN {lookup_sql("assets", "id = tried.asset_id")} a
+SELECT DISTINCT t.id AS target_id, t.value AS target, t.network_id, a.id AS asset_id,
+  host(known.address) AS address, r.response, known.answered_at, a.gone_at,
+  a.id IN (SELECT asset_id FROM missed) AS has_finding
+FROM responses r
+CROSS JOIN {lookup_sql("assets", "id = r.asset_id")} a
 CROSS JOIN {containing_sql("a")} t
-LEFT JOIN LATERAL (
-  SELECT p.address FROM {lookup_sql("ports", "workspace_id = a.workspace_id AND asset_id = a.id")} p
-  WHERE tried.reason = '{JobReason.UNREACHABLE}' AND p.closed_at IS NULL
-    AND p.address = coalesce(tried.address, p.address)
-    AND EXISTS (SELECT FROM regexp_matches(tried.ports, '([0-9]{{1,5}})(?:-([0-9]{{1,5}}))?', 'g') bounds
-                WHERE p.port BETWEEN bounds[1]::int AND coalesce(bounds[2], bounds[1])::int)
-  {AS_LOOKUP}) known ON true
-WHERE tried.has_answered
-  OR EXISTS (SELECT FROM run_targets WHERE (run_id, target_id) = ($run_id, t.id) {AS_LOOKUP})
-GROUP BY t.id, t.value, t.network_id
+CROSS JOIN LATERAL (
+  SELECT coalesce(r.address, p.address) AS address, max(p.last_seen) AS answered_at
+  FROM {lookup_sql("ports", "workspace_id = a.workspace_id AND asset_id = a.id")} p
+  WHERE CASE r.response
+    WHEN '{Response.ANSWERED}' THEN r.address IS NOT NULL OR p.closed_at IS NULL
+    WHEN '{Response.VANISHED}' THEN p.closed_at IS NULL OR p.closed_at = a.gone_at
+    WHEN '{Response.SILENT}' THEN p.closed_at IS NULL AND p.address = coalesce(r.address, p.address)
+      AND EXISTS (SELECT FROM regexp_matches(r.ports, '([0-9]{{1,5}})(?:-([0-9]{{1,5}}))?', 'g') bounds
+                  WHERE p.port BETWEEN bounds[1]::int AND coalesce(bounds[2], bounds[1])::int) END
+  GROUP BY 1) known
+WHERE r.response = '{Response.ANSWERED}' OR NOT {_IS_REMOVED}
+  AND EXISTS (SELECT FROM run_targets WHERE (run_id, target_id) = ($run_id, t.id) {AS_LOOKUP})
 """
 
 # This also deletes what cancelled runs have left, which may have ended before their first answer.
@@ -99,8 +151,9 @@ WITH taken AS (
 SELECT e.workspace_id, v.id, l.id, e.run_id, e.observed_at, e.reason
 FROM taken e, {lookup_sql("finding_locations", "id = e.location_id")} l, {finding_sql("l")} v,
   {lookup_sql("assets", "id = l.asset_id")} a
-WHERE e.run_id = $run_id AND {IS_TRACKED} AND (host(l.address) = ANY ($addresses::text[])) IS NOT TRUE
-  AND NOT EXISTS (SELECT FROM {containing_sql("a")} t WHERE t.id = ANY ($target_ids::uuid[]))
+WHERE e.run_id = $run_id AND {IS_TRACKED} AND ({_IS_REMOVED}
+  OR NOT coalesce(host(l.address) = ANY ($addresses::text[]), a.id = ANY ($asset_ids::uuid[]))
+    AND NOT EXISTS (SELECT FROM {containing_sql("a")} t WHERE t.id = ANY ($target_ids::uuid[])))
 ORDER BY e.observed_at, e.id
 """
 
@@ -122,6 +175,22 @@ INSERT INTO silent_targets (workspace_id, run_id, target_id, addresses)
 SELECT workspace_id, $2, id, $4::text[]::inet[] FROM targets WHERE workspace_id = $1 AND id = $3
 """
 
+_CURRENT: Final = """
+SELECT DISTINCT target_id, host(unnest(addresses)) FROM silent_targets WHERE workspace_id = $1 AND is_current
+"""
+
+# An answer from another part of the target ends an outage only if it keeps no finding open any more.
+_END_OUTAGES: Final = f"""
+UPDATE silent_targets s SET is_current = false
+WHERE workspace_id = $workspace_id AND is_current AND target_id = ANY ($target_ids::uuid[])
+  AND (EXISTS (SELECT FROM unnest(s.addresses) silent WHERE host(silent) = ANY ($addresses::text[]))
+    OR NOT EXISTS (
+      SELECT FROM unnest(s.addresses) silent,
+        {lookup_sql("finding_locations", "(workspace_id, address) = (s.workspace_id, silent)")} l,
+        {finding_sql("l")} v
+      WHERE l.status = 'open' AND v.{IS_OPEN}))
+"""
+
 
 def find_silent(reaches: Sequence[TargetReach]) -> list[TargetReach]:
     """Return the targets to which the scanner seems to have no route."""
@@ -133,62 +202,172 @@ def find_silent(reaches: Sequence[TargetReach]) -> list[TargetReach]:
 
 
 def _is_silent(group: Sequence[TargetReach]) -> bool:
-    addresses = {address for each in group for address in each.silent}
-    by_version = Counter(":" in address for address in addresses)
-    has_several = max(by_version.values(), default=0) >= MIN_SILENT_ADDRESSES
-    return has_several and not any(each.has_answered for each in group)
+    addresses = (address for each in group for address in each.silent)
+    return _are_several(addresses) and not any(each.has_answered for each in group)
 
 
-async def settle_tries(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[str]:
-    """Count a run's unanswered tries against their findings, except for its silent targets.
+def _are_several(addresses: Iterable[str]) -> bool:
+    by_version = Counter(":" in address for address in set(addresses))
+    return max(by_version.values(), default=0) >= MIN_SILENT_ADDRESSES
+
+
+def find_outages(reaches: Sequence[AddressReach], now: datetime) -> set[AddressReach]:
+    """Return the addresses that fell silent together, even if other parts of their targets answer.
+
+    A group without an open finding is left out, so that a retired subnet does not cause warnings forever.
+    """
+    found: set[AddressReach] = set()
+    for network in _group(reaches, lambda each: each.network_id):
+        for group in chain(_group_unrouted(network), _group_vanished(network, now)):
+            if _are_several(each.address for each in group) and any(each.has_finding for each in group):
+                found.update(group)
+    return found
+
+
+def _group_unrouted(reaches: Sequence[AddressReach]) -> Iterator[list[AddressReach]]:
+    """Yield the groups that probably share a route, and of which the run reached nothing."""
+    subnets = _group(reaches, lambda each: _get_subnet(each.address))
+    private = [each for each in reaches if ip_address(each.address).is_private]
+    for group in (*subnets, private, *_group(reaches, lambda each: each.target_id)):
+        if all(each.response != Response.ANSWERED for each in group):
+            # A host that was retired long ago does not turn the next one into an outage.
+            for part in _split(group, lambda each: each.answered_at, timedelta(days=UNSEEN_DAYS)):
+                if any(each.response == Response.SILENT for each in part):
+                    yield part
+
+
+def _group_vanished(reaches: Sequence[AddressReach], now: datetime) -> Iterator[list[AddressReach]]:
+    """Yield the groups of several names that one scan saw last, or that one scan missed first."""
+    answered = {each.address for each in reaches if each.response == Response.ANSWERED}
+    routed = set(map(_get_subnet, answered))
+    # Where the route evidently works, a mistake in DNS gets some days to pass. They end no finding.
+    recently = now - timedelta(days=MAX_GAP_DAYS)
+    vanished = [
+        each
+        for each in reaches
+        if each.response == Response.VANISHED
+        and each.address not in answered
+        and (_get_subnet(each.address) not in routed or each.answered_at < recently)
+    ]
+    # A retest of one host shifts one of these two times.
+    groups = _split(vanished, lambda each: each.answered_at, _SAME_SCAN)
+    for part in _split(vanished, lambda each: each.answered_at, timedelta(days=UNSEEN_DAYS)):
+        groups += _split(part, lambda each: each.gone_at or datetime.max.replace(tzinfo=UTC), _SAME_SCAN)
+    for group in groups:
+        # One host may have several addresses, which all of its aliases share.
+        hosts = _group(group, lambda each: each.asset_id)
+        if len({frozenset(each.address for each in host) for host in hosts}) > 1:
+            yield group
+
+
+def _get_subnet(address: str) -> bytes:
+    """Return the prefix of an address's /24 or /64."""
+    return ip_address(address).packed[: 8 if ":" in address else 3]
+
+
+def _group(
+    reaches: Iterable[AddressReach], key: Callable[[AddressReach], Hashable]
+) -> list[list[AddressReach]]:
+    groups = defaultdict(list)
+    for each in reaches:
+        groups[key(each)].append(each)
+    return list(groups.values())
+
+
+def _split(
+    reaches: Iterable[AddressReach], time: Callable[[AddressReach], datetime], max_gap: timedelta
+) -> list[list[AddressReach]]:
+    """Sort by a time, and start a new group after each longer gap."""
+    groups: list[list[AddressReach]] = []
+    for each in sorted(reaches, key=time):
+        if not groups or time(each) - time(groups[-1][-1]) > max_gap:
+            groups.append([])
+        groups[-1].append(each)
+    return groups
+
+
+def _summarize(of_target: Sequence[AddressReach]) -> TargetReach:
+    first = of_target[0]
+    has_answered = any(each.response == Response.ANSWERED for each in of_target)
+    silent = [each.address for each in of_target if each.response == Response.SILENT]
+    return TargetReach(first.target_id, first.target, first.network_id, has_answered, silent)
+
+
+async def settle_tries(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, list[str]]:
+    """Count a run's unanswered tries against their findings, except where hosts fell silent together.
 
     Call it once, in the transaction that has closed the run.
 
     Returns:
-        The values of the targets that have fallen silent with this run, so that an outage alerts once.
+        The silent addresses by target, if they have fallen silent with this run. An outage thus alerts once.
     """
     ids = {"workspace_id": workspace_id, "run_id": run_id}
     if (run := await query.fetch_record(conn, _HAS_WORK, **ids)) is None:
-        return []
-    reaches = await query.fetch_all(conn, _REACH, TargetReach, **ids)
-    silent = [] if run["is_rescan"] else find_silent(reaches)
-    target_ids = [each.id for each in silent]
-    addresses = [address for each in silent for address in each.silent]
+        return {}
+    reaches = await query.fetch_all(conn, _REACH, AddressReach, **ids)
+    judged = [] if run["is_rescan"] else reaches
+    summaries = [_summarize(group) for group in _group(judged, lambda each: each.target_id)]
+    target_ids = {each.id for each in find_silent(summaries)}
+    silent = find_outages(judged, run["created_at"])
+    silent.update(
+        each for each in judged if each.target_id in target_ids and each.response == Response.SILENT
+    )
 
     await locks.lock_findings(conn, [workspace_id])
-    still_silent = await _end_outages(conn, workspace_id, [each.id for each in reaches if each.has_answered])
-    await conn.executemany(_RECORD, [(workspace_id, run_id, each.id, each.silent) for each in silent])
+    known = {(row[0], _get_subnet(row[1])) for row in await conn.fetch(_CURRENT, workspace_id)}
+    await _end_outages(conn, workspace_id, [each for each in reaches if each.response == Response.ANSWERED])
+    rows = []
+    new = {}
+    for group in _group(silent, lambda each: each.target_id):
+        addresses = sorted({each.address for each in group})
+        rows.append((workspace_id, run_id, group[0].target_id, addresses))
+        if any((each.target_id, _get_subnet(each.address)) not in known for each in group):
+            new[group[0].target] = addresses
+    await conn.executemany(_RECORD, rows)
     pending = await query.fetch_records(
-        conn, _TAKE_PENDING, **ids, target_ids=target_ids, addresses=addresses
+        conn,
+        _TAKE_PENDING,
+        **ids,
+        target_ids=list(target_ids),
+        addresses=[each.address for each in silent],
+        asset_ids=[each.asset_id for each in silent],
     )
     evidence = [Evidence.from_row(row, row["reason"]) for row in pending]
     for row in await query.fetch_records(conn, _MOVED_OUT_OF_SCOPE, **ids):
         evidence.append(Evidence.from_row(row, LOST_ADDRESS))
     await count_evidence(conn, evidence)
-    return [each.value for each in silent if each.id not in still_silent]
+    return new
 
 
-async def _end_outages(conn: Connection, workspace_id: UUID, answered_ids: Collection[UUID]) -> set[UUID]:
-    """Note that targets have answered, and return the IDs of those that remain silent."""
-    row = silent_targets.c
-    is_current = (row.workspace_id == workspace_id, row.is_current)
-    ended = update(silent_targets).where(*is_current, query.any_of(row.target_id, answered_ids))
-    await query.execute(conn, ended.values(is_current=False))
-    return set(await query.fetch_values(conn, select(row.target_id).distinct().where(*is_current)))
-
-
-async def list_silent_targets(conn: Connection, workspace_id: UUID, run_id: UUID) -> list[str]:
-    """Return the values of the targets of which no known address answered a finished run."""
-    ids = select(silent_targets.c.target_id).filter_by(workspace_id=workspace_id, run_id=run_id)
-    return await query.fetch_values(conn, select(targets.c.value).where(targets.c.id.in_(ids)))
-
-
-def describe_silence(values: Iterable[str]) -> str:
-    """Explain that these targets are silent, and what to do about it."""
-    names = sorted(values)
-    others = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
-    return (
-        f"No known address of {', '.join(names[:_MAX_NAMED])}{others} answered, "
-        "so the run does not count for the findings there. Check the scanner's route. "
-        "If the network is retired, mark its findings as resolved."
+async def _end_outages(conn: Connection, workspace_id: UUID, answered: Sequence[AddressReach]) -> None:
+    target_ids = list({each.target_id for each in answered})
+    addresses = list({each.address for each in answered})
+    await query.execute(
+        conn, _END_OUTAGES, workspace_id=workspace_id, target_ids=target_ids, addresses=addresses
     )
+
+
+async def list_silent_targets(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, list[str]]:
+    """Return the addresses that were silent together in a finished run, by the value of their target."""
+    row = silent_targets.c
+    statement = select(targets.c.value, row.addresses).join_from(silent_targets, targets)
+    rows = await query.fetch_records(
+        conn, statement.where(row.workspace_id == workspace_id, row.run_id == run_id)
+    )
+    return {value: list(map(str, addresses)) for value, addresses in rows}
+
+
+def describe_silence(addresses_by_target: Mapping[str, Sequence[str]]) -> str:
+    """Explain that these addresses are silent, and what to do about it."""
+    addresses = _name_some(chain.from_iterable(addresses_by_target.values()))
+    return (
+        f"Hosts of {_name_some(addresses_by_target)} fell silent together ({addresses}), "
+        "so the run does not count for the findings there. Check the scanner's route and resolver. "
+        "If the hosts are retired, mark their findings as resolved."
+    )
+
+
+def _name_some(values: Iterable[str]) -> str:
+    names = sorted(set(values))
+    others = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
+    return ", ".join(names[:_MAX_NAMED]) + others

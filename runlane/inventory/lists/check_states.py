@@ -37,6 +37,7 @@ _OBSTACLES: Final[dict[str | None, CheckState]] = {
     JobReason.BLOCKED: CheckState.BLOCKED,
     JobReason.RATE_LIMITED: CheckState.BLOCKED,
     JobReason.LOGIN_REQUIRED: CheckState.BLOCKED,
+    JobReason.LOGIN_REFUSED: CheckState.BLOCKED,
     JobReason.TLS_REJECTED: CheckState.BLOCKED,
     JobReason.ALL_PORTS_OPEN: CheckState.BLOCKED,
     JobReason.CATCH_ALL: CheckState.PARTLY_CHECKED,

@@ -22,7 +22,7 @@ from runlane.inventory.findings.locations import ANY_NAME, choose_hosts, has_lef
 from runlane.inventory.findings.transitions import apply_causes
 from runlane.inventory.findings.triage import IS_OPEN
 from runlane.inventory.merging.folding import Folding
-from runlane.inventory.merging.former_keys import adopt_former_keys
+from runlane.inventory.merging.former_keys import adopt_former_keys, join_wider_findings
 from runlane.inventory.merging.observations import (
     MergeJob,
     MergeTracker,
@@ -112,7 +112,7 @@ ORDER BY r.workspace_id, r.fingerprint
 ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   {assign_sql("v", ("service_id",), f"{_IS_SAME_PLACE} AND excluded.service_id IS NOT NULL")},
   {assign_sql("v", ("url",), f"{_IS_SAME_PLACE} AND {_IS_PREFERRED}")},
-  {assign_sql("v", ("tool_id", "reference_urls", *_RECORD_COLUMNS), _IS_PREFERRED)},
+  {assign_sql("v", ("tool_id", "discriminator", "reference_urls", *_RECORD_COLUMNS), _IS_PREFERRED)},
   ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
   {entry_presence_sql("v")}
 RETURNING {finding_columns_sql("v")}, v.fingerprint,
@@ -198,6 +198,7 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
         async for chunk in read_ahead(chunks(of_tool, FindingRecord, others=crawls)):
             own = filter_own_records(chunk, assets, tracker)
             if seen := await folding.apply([Sighting(checks[job.job_id], record) for _, job, record in own]):
+                seen = await join_wider_findings(conn, seen)
                 await adopt_former_keys(conn, seen, tracker)
                 await assign_findings(conn, seen, tracker)
                 rows = await _upsert(conn, seen, tracker)

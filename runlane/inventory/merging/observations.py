@@ -7,6 +7,7 @@ because closing an entry by mistake would hide a real exposure.
 """
 
 import asyncio
+import re
 from abc import abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import (
@@ -30,7 +31,7 @@ from uuid import UUID
 from runlane.bridge.events import Envelope
 from runlane.core.addresses import parse_address
 from runlane.core.errors import Defect
-from runlane.core.hosts import MalformedHost, is_under, normalize_host, normalize_name
+from runlane.core.hosts import MalformedHost, is_service_name, is_under, normalize_host, normalize_name
 from runlane.inventory.merging.mentions import Doubt, Lead, OriginKind, find_leads
 from runlane.scanning.tools import Record
 from runlane.scanning.tools.outcomes import JobReason
@@ -128,6 +129,8 @@ class MergeSummary:
     """Whether the job's certificates and links mention more than `MAX_MENTIONS` names."""
     has_omitted_domains: bool = False
     """Whether the job's host names more related domains than may wait for a decision."""
+    invalid_names: tuple[str, ...] = ()
+    """The subdomains in the job's certificates and links that cannot be scanned, in order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +174,7 @@ class MergeTracker:
     _new: Counter[UUID] = field(default_factory=Counter)
     _outside: Counter[UUID] = field(default_factory=Counter)
     _with_omitted_names: set[UUID] = field(default_factory=set)
+    _invalid_names: dict[UUID, set[str]] = field(default_factory=lambda: defaultdict(set))
     _deferred: list[asyncio.Task[None]] = field(default_factory=list)
 
     def count_accepted(self, job: MergeJob, key: Hashable) -> None:
@@ -196,13 +200,18 @@ class MergeTracker:
         kind, names = kind or self.mention_kind, tuple(names)
         _, known = self.mentions.setdefault((job.job_id, job.target_id), (job, Mentions()))
         for text in names:
-            with suppress(MalformedHost):
-                if domain is None or not is_under(name := normalize_name(text), domain):
-                    continue
-                if name not in known.names and len(known.names) >= MAX_MENTIONS:
-                    self._with_omitted_names.add(job.job_id)
-                    break
-                known.names[name].add(kind)
+            try:
+                name = normalize_name(text)
+            except MalformedHost:
+                if domain and _may_be_host(text, domain):
+                    self._invalid_names[job.job_id].add(text)
+                continue
+            if domain is None or not is_under(name, domain):
+                continue
+            if name not in known.names and len(known.names) >= MAX_MENTIONS:
+                self._with_omitted_names.add(job.job_id)
+                break
+            known.names[name].add(kind)
         if (
             kind in (OriginKind.CERTIFICATE, OriginKind.REDIRECT)
             and job.job_id not in self.with_omitted_domains
@@ -255,8 +264,15 @@ class MergeTracker:
                 duplicate,
                 has_omitted_names=job.job_id in self._with_omitted_names,
                 has_omitted_domains=job.job_id in self.with_omitted_domains,
+                invalid_names=tuple(sorted(self._invalid_names[job.job_id])),
             )
         return summaries
+
+
+def _may_be_host(text: str, domain: str) -> bool:
+    """Return whether an invalid name may be a host of a domain, unlike a wildcard, `_dmarc` or prose."""
+    is_name = re.fullmatch(r"[\w-]+(?:\.[\w-]+)+", text) is not None
+    return is_name and is_under(text.lower(), domain) and not is_service_name(text)
 
 
 def deduplicate(

@@ -46,8 +46,8 @@ from runlane.inventory.merging.subjects import (
     fetch_specs,
     find_services,
 )
-from runlane.scanning.tools.build_hashes import mask_build_hash
 from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.finding_identity import PER_SITE, identify_path
 from runlane.scanning.tools.products import may_receive_name
 from runlane.scanning.tools.records import FindingRecord, digest
 
@@ -181,7 +181,10 @@ def _identify_site(check: CheckJob, record: FindingRecord) -> bytes:
     evidence = (record.evidence or "").replace(check.host, "")
     # Many applications have no front page, so two ports need a title or an ETag in common.
     port = "" if record.etag or (service and service["title"]) else record.port
-    weakness = (record.check, mask_build_hash(urlsplit(record.url).path), record.discriminator or "", port)
+    path = identify_path(urlsplit(record.url).path, record.tags)
+    weakness = (record.check, path, record.discriminator or "", port)
+    if PER_SITE in record.tags:  # The discriminator has the value, in whichever file each host has found it.
+        return digest(_ORIGIN.sub("", front), *weakness)
     return digest(_ORIGIN.sub("", f"{front} {evidence}"), record.etag or "", *weakness)
 
 

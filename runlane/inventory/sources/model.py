@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from runlane.core.addresses import parse_address
-from runlane.core.hosts import MalformedHost, normalize_host
+from runlane.core.hosts import MalformedHost, is_service_name, normalize_host
 from runlane.scanning.tools.targets import containing_values
 from runlane_sdk.errors import PermanentError
 
@@ -117,7 +117,7 @@ def build_inventory(listed: Iterable[Record]) -> Inventory:
     for text, kind, value in listed:
         if kind == UNREADABLE:
             unreadable.append(value)
-        if kind not in (ZONE, *_HOST_TYPES, *_DELEGATION_TYPES) or _is_service_name(text):
+        if kind not in (ZONE, *_HOST_TYPES, *_DELEGATION_TYPES) or is_service_name(text):
             continue
         try:
             name = normalize(text)
@@ -132,7 +132,7 @@ def build_inventory(listed: Iterable[Record]) -> Inventory:
     names = {each.name for each in records if each.type != ZONE}
 
     def is_missing(name: str) -> bool:
-        if unreadable or name in names or _is_service_name(name) or parse_address(name):
+        if unreadable or name in names or is_service_name(name) or parse_address(name):
             return False
         for parent in containing_values(name):
             if (parent != name and f"*.{parent}" in names) or (parent, "DNAME") in delegated:
@@ -159,10 +159,6 @@ def build_inventory(listed: Iterable[Record]) -> Inventory:
     }
     is_dangling = {each: each.type in _ALIAS_TYPES and leads_nowhere(each.value) for each in sorted(records)}
     return Inventory(is_dangling, sorted(skipped), unreadable)
-
-
-def _is_service_name(name: str) -> bool:
-    return name.startswith("_") or "._" in name
 
 
 def _normalize_value(value: str) -> str:

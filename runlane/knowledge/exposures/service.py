@@ -500,9 +500,10 @@ def _describe(
             )
             remediation += advice if plan.target else ""
         upgrade = f"Upgrade {product} {version}"
-        if plan.target and (each.fixed_in or not each.is_packaged):
+        # Summaries count the exposures of an upgrade, so those that it leaves open need another group.
+        if plan.target and (subject in plan.closed or each.verdict == "fixed"):
             upgrade += f" to {plan.target}"
-        elif each.is_packaged and each.verdict == "affected":
+        elif (each.is_packaged and each.verdict == "affected") or (plan.target and not each.is_packaged):
             upgrade = f"Await a fix for {product} {version}"
         yield _Exposure(
             check_id=subject,

@@ -10,6 +10,7 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.findings.locations import ended_recently_sql
 from runlane.scanning.tools import Tool
+from runlane.scanning.tools.finding_identity import PER_FOLDER
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.records import MAX_REVERSE_LOOKUPS, MAX_ZONES
 
@@ -19,8 +20,13 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
   'url', CASE WHEN 'url' = ANY ($keys) AND s.web_seen_at IS NOT NULL THEN s.url END,
   'was_web', CASE WHEN 'was_web' = ANY ($keys) THEN s.web_seen_at IS NOT NULL END,
   'known_findings', CASE WHEN 'known_findings' = ANY ($keys) THEN ARRAY(
-    SELECT DISTINCT concat_ws(' ', v.check_id, l.url) FROM finding_locations l
+    SELECT DISTINCT concat_ws(' ', v.check_id, place.url) FROM finding_locations l
     JOIN vulnerabilities v ON v.id = l.finding_id
+    CROSS JOIN LATERAL (
+      SELECT l.url
+      UNION
+      SELECT m ->> 'matched_at' FROM jsonb_array_elements(v.matches) m
+      WHERE '{PER_FOLDER}' = ANY (v.tags) AND m ->> 'host_id' = l.asset_id::text) place
     WHERE l.workspace_id = $workspace_id AND l.asset_id = j.asset_id AND l.port IS NOT DISTINCT FROM s.port
       AND l.tool_id = j.tool_id
       AND (v.ended_at IS NULL OR {ended_recently_sql("l")}
@@ -59,7 +65,7 @@ async def get_web_context(
     - `url`: the port's URL, if it speaks HTTP.
     - `was_web`: whether the port is known to speak HTTP.
     - `known_findings`: the open and recently ended findings of the service, or of the name if the job has no
-      port, each as `CHECK` or `CHECK URL`.
+      port, each as `CHECK` or `CHECK URL`. A folder's finding has an entry for each of its files.
     - `zones`: for a DNS server, the domain targets of its network, with the run's own first.
     - `ranges`: for a domain, the run's address and CIDR targets in its network.
     """

@@ -29,6 +29,8 @@ async def follow_redirects(
     while (location := chain[-1].next_url) is not None:
         if same_origin and location.origin != first.url.origin:
             break
+        if is_entry:
+            client.robots.release(location)
         if is_entry or leads_inside(first.url, location):
             client.entry_redirects[location.path] = location
         elif not (client.may_follow(location) or _is_same_page(chain[-1].url, location)):

@@ -1,14 +1,15 @@
 """The rules of a site's robots.txt, which keep a scan from URLs that may be actions.
 
-Unlike a search engine, a scan still reads disallowed directories and static files, because they often hold
-what should not be public.
+Unlike a search engine, a scan still reads disallowed directories and the static files that pages refer to,
+because they often hold what should not be public. But a rule is no link: see `RobotsPolicy.protect`.
 
 Source: RFC 9309, 2.2.
 """
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Final
 from urllib.parse import unquote
 
@@ -17,6 +18,8 @@ from runlane.scanning.tools.urls import Url
 
 MAX_RULES: Final = 1_000
 
+_MAX_PARENTS: Final = 20
+"""No deeper directory is checked."""
 _LINE: Final = re.compile(r"(?i)[\s\ufeff]*+(user-agent|allow|disallow|sitemap)\s*+:\s*+([^\s#]{0,4096})")
 _OWN_AGENTS: Final = ("*", "runlane")
 _DIRECTORY_OR_FILE: Final = re.compile(r"/$|\.\w+$")
@@ -48,6 +51,37 @@ class RobotsPolicy:
     finding_paths: frozenset[str]
     """The paths of earlier findings, which could otherwise never be checked again."""
     rules: Sequence[Rule] = ()
+    _protected: set[str] = field(default_factory=set)
+    _readable: set[Url] = field(default_factory=set)
+    _parents: set[str] = field(default_factory=set)
+    """These are released by any link below them, whereas a rule's own URL needs a link of its own."""
+    _released: set[str] = field(default_factory=lambda: {""})
+
+    def protect(self, url: Url, *, is_exact: bool) -> None:
+        """Keep the scan from a disallowed URL and from its parents, unless something else names them too.
+
+        A rule `is_exact` unless it has a query or goes on after a wildcard, so that `url` is only a parent.
+        If an exact rule ends in a slash, its directory gets one GET, which may reveal a listing.
+        """
+        (self._protected if is_exact else self._parents).add(_normalize(url))
+        self._parents.update(_list_parents(url))
+        if is_exact and url.path.endswith("/"):
+            self._readable.add(url)
+
+    def release(self, url: Url, *, with_parents: bool = True) -> None:
+        """Note that a page, a check or the user names a URL, so that robots.txt is not its only source."""
+        self._released.add(_normalize(url))
+        if with_parents and self._parents:
+            self._parents.difference_update(_list_parents(url))
+
+    def protects(self, url: Url) -> bool:
+        if not (self._protected or self._parents) or (path := _normalize(url)) in self._released:
+            return False
+        return path in self._protected or path in self._parents
+
+    def allows_get(self, url: Url) -> bool:
+        """Return whether a URL may get at least one plain GET."""
+        return url in self._readable or not self.protects(url)
 
     def disallows(self, url: Url) -> bool:
         """Return whether any rule disallows a URL. That is enough to leave out a path from a script."""
@@ -94,6 +128,15 @@ def select_rules(lines: Iterable[tuple[str, str]]) -> Iterator[Rule]:
         elif directive != "sitemap" and value and applies:
             yield Rule(unquote(value), is_allowed=directive == "allow")
         previous = directive
+
+
+def _normalize(url: Url) -> str:
+    """Return a path as a router such as Express compares it, without regard to case or a final slash."""
+    return unquote(url.path).lower().strip("/")
+
+
+def _list_parents(url: Url) -> Iterator[str]:
+    return accumulate(_normalize(url).split("/", _MAX_PARENTS)[:-1], "{}/{}".format)
 
 
 def _format_target(url: Url) -> str:

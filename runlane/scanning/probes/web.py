@@ -46,6 +46,7 @@ TIME_BUDGET: Final = 0.85
 
 _MAX_RETRY_DELAY_S: Final = 5
 _MAX_FAILED_RETRIES: Final = 3
+_MAX_NAMED_PATHS: Final = 5
 _MAX_COOKIES: Final = 20
 _MAX_HANDSHAKE_BYTES: Final = 8_192
 """The size of the largest page that is parsed to see whether it only sets a cookie and redirects."""
@@ -145,6 +146,10 @@ class WebClient:
         findings = (self.start.join(each.partition(" ")[2]) for each in job.target.known_findings)
         finding_paths = frozenset(url.path for url in findings if url)
         self.robots = RobotsPolicy([self.start, *self.start_urls], finding_paths)
+        for url in self.robots.start_urls:
+            self.robots.release(url)
+        self.single_responses: dict[Url, WebResponse | None] = {}
+        """The response of each directory that robots.txt protects, or None if its only request failed."""
         self.entry_redirects: dict[str, Url] = {}
         """By path, the pages to which the site redirects any visitor, such as its login page."""
         self.withheld: list[str] = []
@@ -206,9 +211,18 @@ class WebClient:
 
         Raises:
             NoHttpResponse: The request failed, or the job has run out of time.
-            EgressDenied: The URL is excluded or out of scope.
+            EgressDenied: The URL is excluded, out of scope, or protected by robots.txt.
         """
         self._check_path(url)
+        if is_protected := url.origin == self.start.origin and self.robots.protects(url):
+            is_allowed = method == "GET" and not headers and self.robots.allows_get(url)
+            is_allowed &= not (is_anonymous and self.select_headers(url))
+            if is_allowed and (known := self.single_responses.get(url)):
+                return known
+            if not is_allowed or url in self.single_responses:
+                self.withhold_protected(url)
+                raise EgressDenied(f"{url} is disallowed by robots.txt.")
+            self.single_responses[url] = None
         custom = {} if is_anonymous else self.select_headers(url, headers)
         if "{{address}}" in headers.values() and self._scope is not None:
             address = format_endpoint(await self._scope.resolve(url.host, url.port), url.port)
@@ -232,7 +246,9 @@ class WebClient:
         )
         send = partial(self._send, url, max_body, request, {} if headers or is_anonymous else cookies)
         response = await send()
-        if response.status not in _THROTTLED or headers:
+        if is_protected:
+            self.single_responses[url] = response
+        if response.status not in _THROTTLED or headers or is_protected:
             return response
         retry_after = response.headers.get("retry-after", "")
         delay_s = int(retry_after) if re.fullmatch("[0-9]{1,9}", retry_after) else RETRY_DELAY_S
@@ -259,11 +275,21 @@ class WebClient:
         is_open = url.path == "/" or not url.path.startswith(tuple(self.restricted))
         return self.is_intrusive or (is_open and is_plain(url) and not self.robots.disallows_link(url))
 
-    def describe_withheld(self) -> Inconclusive | None:
-        if not (paths := set(self.withheld)):
-            return None
-        detail = f"URLs that were not requested: {len(paths)}, such as {min(paths):.100}"
-        return Inconclusive(JobReason.WITHHELD, detail)
+    def withhold_protected(self, url: Url) -> None:
+        """Note that robots.txt has kept a check from a URL, unless its one GET showed it to be missing."""
+        if (response := self.single_responses.get(replace(url, query=""))) is None:
+            self.withheld.append(url.path)
+        elif response.status not in (404, 410):
+            self.withheld.append(f"{url.path} (beyond one GET)")
+
+    def add_withheld(self, result: ProbeResult) -> ProbeResult:
+        """Return a job's result with a note on the withheld URLs, after that on any other problem."""
+        if not (paths := sorted(set(self.withheld))):
+            return result
+        examples = ", ".join(path[:100] for path in paths[:_MAX_NAMED_PATHS])
+        note = f"URLs that were not requested: {len(paths)}, such as {examples}"
+        error = f"{result.error} {note}" if result.error else note
+        return replace(result, reason=result.reason or JobReason.WITHHELD, error=error)
 
     async def find_ban(self, response: WebResponse) -> Inconclusive | None:
         """Check whether an error response, such as a 403, means that the site has banned the scanner.

@@ -20,6 +20,7 @@ from runlane.scanning.tools.checks.model import (
     find,
     find_all,
     format_evidence,
+    name_secret,
     search,
 )
 from runlane.scanning.tools.fingerprints import gitleaks
@@ -101,10 +102,15 @@ def find_match(rule: HttpRule, response: WebResponse) -> str | None:
         groups |= found
     if search(rule.absent, response.body) is not None:
         return None
-    if kind := next((name.partition("_")[2] for name in groups if name.startswith("secret_")), None):
-        match = find(rule.match[0], response.body, rule.ignore)
-        line = response.body.count(b"\n", 0, match.start() if match else 0) + 1
-        return f"{format_evidence(kind.replace('_', ' '), groups)}*** on line {line}"
+    match = find(rule.match[0], response.body, rule.ignore) if name_secret(groups) else None
+    return describe_match(rule, response, groups, match.start() if match else 0)
+
+
+def describe_match(rule: HttpRule, response: WebResponse, groups: Mapping[str, bytes], offset: int) -> str:
+    """Return the evidence for the named groups of a match, which begins at `offset` in the body."""
+    if kind := name_secret(groups):
+        line = response.body.count(b"\n", 0, offset) + 1
+        return f"{format_evidence(kind, groups)}*** on line {line}"
     return format_evidence(f"The {rule.method} request returned HTTP {response.status} and matched", groups)
 
 
@@ -314,8 +320,12 @@ def list_tokens(rule: HttpRule, response: WebResponse) -> Iterator[gitleaks.Toke
 def find_token(rule: HttpRule, response: WebResponse) -> str | None:
     if (token := next(list_tokens(rule, response), None)) is None:
         return None
+    return describe_token(token, response)
+
+
+def describe_token(token: gitleaks.Token, response: WebResponse) -> str:
     line = response.body.count(b"\n", 0, token.offset) + 1
-    return f"{token.value[:8].decode(errors='replace')}*** ({token.rule}) on line {line}"
+    return f"{token.start.decode(errors='replace')}*** ({token.rule}) on line {line}"
 
 
 def find_mixed_script(response: WebResponse) -> str | None:

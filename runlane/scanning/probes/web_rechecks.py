@@ -8,7 +8,7 @@ from typing import Final
 
 from runlane.scanning.probes.responses import Inconclusive
 from runlane.scanning.probes.web import MAX_SCRIPT_BYTES
-from runlane.scanning.probes.web_detectors import find_match, shows_product
+from runlane.scanning.probes.web_detectors import find_listing, find_match, shows_product
 from runlane.scanning.probes.web_site import (
     MAX_DIRECTORY_DEPTH,
     MAX_FAILURES,
@@ -28,6 +28,7 @@ from runlane.scanning.tools.urls import MASK, Url
 
 _REFUSALS: Final = (400, 401, 403, 404, 405, 406, 407, 410, 415, 422, NO_RESPONSE, 451)
 """The statuses with which a server denies a request or lacks its URL, as opposed to being busy."""
+_LISTING_CHECK: Final = "directory-listing"
 _NEEDS_CREDENTIALS: Final = re.compile(rb"(?i)anonymous|auth|credential|login|permission|token")
 
 
@@ -39,13 +40,19 @@ async def recheck_findings(site: Site, findings: Iterable[str], *, is_crawled: b
     checks, may_follow = {check.id: check for check in site.rules}, site.client.may_follow
     unsettled, uncovered = set(), set()
     for check_id, _, text in (each.partition(" ") for each in findings):
-        if (check := checks.get(check_id)) is None or (url := site.root.join(text)) is None:
+        if (url := site.root.join(text)) is None:
             continue
         is_settled, url = False, replace(site.root, path=url.path, query=url.query)
+        if (check := checks.get(check_id)) is None:
+            if check_id == _LISTING_CHECK and MASK not in text and not await _note_listing(site, url):
+                unsettled.add(text)
+            elif any(each.id == check_id for each in site.path_rules):
+                site.client.robots.release(url)  # Its check follows the crawl.
+            continue
         location = _unmask(site, check, url) if MASK in text and is_crawled else url
         is_known = _locate_check(site, check, url) or location in site.examined or is_file(location)
         is_known = is_known or is_script(location)
-        if "CWE-798" in check.cwe:  # The secret may be in a script that has no extension.
+        if check.finds_secrets:  # The secret may be in a script that has no extension.
             is_known = is_known or may_follow(drop_version(location))
         is_allowed = is_known or may_follow(location) or location in replace_destination(location, may_follow)
         # Without the token in its path, a URL is missing whether or not the finding is.
@@ -64,6 +71,19 @@ async def recheck_findings(site: Site, findings: Iterable[str], *, is_crawled: b
             unsettled.add(text)
     site.covered -= uncovered
     return unsettled
+
+
+async def _note_listing(site: Site, url: Url) -> bool:
+    """Have an earlier listing crawled although its check is not selected. Return False if it is unreadable.
+
+    A retest of its logs would otherwise take their rotation for a fix.
+    """
+    if not any(rule.also_at or check.finds_secrets for check, rule in site.rules.items()):
+        return True
+    response = await site.get(url)
+    if response and find_listing(response):
+        site.listings[url] = None
+    return response is not None and response.inconclusive is None
 
 
 def _unmask(site: Site, check: Check, url: Url) -> Url:

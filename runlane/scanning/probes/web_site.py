@@ -3,27 +3,34 @@
 import base64
 import re
 import secrets
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
-from itertools import islice
 from typing import Final
 
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob
+from runlane.scanning.probes.page_secrets import MAX_SECRETS, Secret, list_secrets
 from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.redirects import follow_redirects
 from runlane.scanning.probes.responses import PAGE_START, Inconclusive, WebResponse
-from runlane.scanning.probes.web import MAX_BODY_BYTES, ClosedWithoutResponse, NoHttpResponse, WebClient
+from runlane.scanning.probes.web import (
+    MAX_BODY_BYTES,
+    MAX_SCRIPT_BYTES,
+    ClosedWithoutResponse,
+    NoHttpResponse,
+    WebClient,
+)
 from runlane.scanning.probes.web_detectors import (
     find_listing,
     find_match,
     list_private_fields,
-    list_tokens,
     shows_product,
 )
 from runlane.scanning.probes.web_witness import Witness, request_page
 from runlane.scanning.tools.checks import builtin_checks
-from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_pattern, find_all
+from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_pattern
+from runlane.scanning.tools.finding_identity import CHANGING_VALUE, PER_FOLDER, PER_SITE, label_secret
 from runlane.scanning.tools.urls import Url, parse_url
 
 MAX_DIRECTORY_DEPTH: Final = 20
@@ -32,11 +39,9 @@ MAX_FAILURES: Final = 8
 NO_RESPONSE: Final = 444
 """The status that nginx logs for a request that it refuses by closing the connection."""
 PLAIN_GET: Final = HttpRule()
-_SECRET_WORD: Final = re.compile(rb"[^\s\"'`\\=:,;)<]{8,}")
-_AWS_SECRET_LENGTH: Final = 40
+_GZIP_START: Final = b"\x1f\x8b"
 _TAG: Final = re.compile(rb"<[!A-Za-z]")
 _SERIOUS: Final = ("high", "critical")
-_MAX_SECRETS: Final = 100
 _MAX_REUSED_BYTES: Final = 1024 * 1024
 
 
@@ -88,6 +93,14 @@ class Site:
     """The checks that were conclusive at the root or at an earlier finding."""
     verified: set[str] = field(default_factory=set)
     """The earlier findings whose fix shows in the response itself, and may have changed the witness."""
+    secrets: dict[Check, set[bytes | str]] = field(default_factory=lambda: defaultdict(set))
+    """The values that each check has reported, and the kinds of those that change with every response."""
+    unfinished: set[str] = field(default_factory=set)
+    """The checks that may have missed a moved secret or a rotated file, and so can prove no fix."""
+    listings: dict[Url, None] = field(default_factory=dict)
+    """The directories that list their files."""
+    files: list[tuple[Url, dict[str, object]]] = field(default_factory=list)
+    """The findings about files, which wait for `emit_files`."""
 
     def list_findings(self) -> set[str]:
         return {f"{check.id} {url}" for (check, url), matched in self.results.items() if matched}
@@ -156,7 +169,9 @@ class Site:
         response = await self.get(url, rule)
         # Applications fail on odd paths and values, so only a gateway's error means that one was not tried.
         if response is None or (response.inconclusive and response.status != 500):
-            self.is_interrupted |= not self.client.exclusions.covers(url)
+            self.is_interrupted |= not (
+                self.client.exclusions.covers(url) or self.client.robots.protects(url)
+            )
             raise Unanswered
         return response
 
@@ -185,14 +200,27 @@ class Site:
         return problem is None
 
     def may_request(self, directory: str) -> bool:
-        return self.directories.get(directory) or self.client.may_follow(self.locate(directory, "/"))
+        url = self.locate(directory, "/")
+        return (
+            self.directories.get(directory) or self.client.may_follow(url)
+        ) and self.client.robots.allows_get(url)
 
     async def record(self, check: Check, url: Url, evidence: str, proof: Proof, **fields: object) -> None:
         """Emit a finding once. `fields` are added to its record, or replace those of the check."""
         if not self.results.get((check, url)):
             self.results[check, url] = True
             finding = check.finding(evidence, proof, url=str(url), host=url.host, port=url.port)
-            await self.emit(finding | fields)
+            rule = self.rules.get(check)
+            if rule and (rule.also_at or rule.paths[1:]) and not (rule.product or url.path.endswith("/")):
+                self.files.append((url, finding | fields))
+            else:
+                await self.emit(finding | fields)
+
+    async def emit_files(self) -> None:
+        """Emit the findings about files, once it is known which of their folders are listed."""
+        for url, finding in self.files:
+            is_listed = replace(url, path=url.path.rpartition("/")[0] + "/", query="") in self.listings
+            await self.emit(finding | {"tags": [PER_FOLDER]} if is_listed else finding)
 
 
 async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -> None:
@@ -208,46 +236,91 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
         if (rule.applies_to == "pages" and not (is_guess and rule.detector not in (None, "tokens")))
         or (rule.also_at and ((gate := compile_pattern(rule.also_at)).search(kind) or gate.match(start)))
     ]
-    # An exposed file is one finding whatever secrets it holds, and a known secret outranks a possible one.
+    # An exposed file is one finding whatever secrets it holds.
     is_exposed_file = False
-    leaked: list[bytes] = []
     for check, rule in sorted(rules, key=lambda each: (each[0].possible, not each[1].paths)):
         with site.job.omissions.isolate(check.id):
-            if not (evidence := find_match(rule, page)):
+            if check.finds_secrets:
+                if not is_exposed_file:
+                    await _report_secrets(site, check, page)
                 continue
-            marks, is_secret = _identify(check, rule, page, evidence), "CWE-798" in check.cwe
-            if check.possible:
-                site.reported |= {mark for mark in marks if _is_same_secret(mark, leaked)}
-            if is_exposed_file and (is_secret or rule.paths):
-                site.reported |= marks
-            elif not marks <= site.reported:
+            if not (evidence := find_match(rule, page)):
+                if rule.also_at and _may_be_rotated(site, check, page):
+                    site.unfinished.add(check.id)
+                continue
+            mark = _identify(check, rule, page, evidence)
+            if is_exposed_file and rule.paths:
+                site.reported.add(mark)
+            elif mark not in site.reported:
                 path = f"{url.path}?{url.query}".rstrip("?")
                 await (try_path(site, check, "/", path) if rule.paths else report(site, check, page))
-            leaked += (mark for mark in marks if isinstance(mark, bytes))
             is_exposed_file |= bool(rule.paths) and not PAGE_START.match(start) and check.severity in _SERIOUS
 
 
-def _is_same_secret(mark: object, leaked: list[bytes]) -> bool:
-    """Return whether a value contains a known secret, or is the other half of an AWS access key."""
-    if not isinstance(mark, bytes):
+def _may_be_rotated(site: Site, check: Check, file: WebResponse) -> bool:
+    """Return whether a file is empty or compressed, and its folder has an earlier finding of the check."""
+    if file.status != 200 or (file.body and not file.body.startswith(_GZIP_START)):
         return False
-    may_be_half = len(mark) == _AWS_SECRET_LENGTH
-    return any(each in mark or (may_be_half and each.startswith(b"AKIA")) for each in leaked)
+    folder = f"{check.id} {file.url}".rpartition("/")[0]
+    return any(each.rpartition("/")[0] == folder for each in site.job.target.known_findings)
 
 
-def _identify(check: Check, rule: HttpRule, response: WebResponse, evidence: str) -> set[object]:
-    """Return what a finding shares with its copies, such as a key in a script and in its source map."""
-    if rule.detector == "tokens":
-        return {each.value for each in islice(list_tokens(rule, response), _MAX_SECRETS)}
-    if "CWE-798" in check.cwe and rule.match:
-        matches = islice(find_all(rule.match[0], response.body, rule.ignore), _MAX_SECRETS)
-        words = (_SECRET_WORD.findall(each[0]) for each in matches)
-        return {each[-1] if each else check for each in words}
+async def _report_secrets(site: Site, check: Check, page: WebResponse) -> None:
+    """Emit a finding for each secret of a page that the job has not seen before."""
+    found, known = list_secrets(check, page), site.secrets[check]
+    if not (new := [each for each in found if each.value not in known]):
+        return
+    changing = await _find_changing(site, check, page, found) if len(known) < MAX_SECRETS else []
+    for secret in new:
+        identity = secret.kind if secret in changing else secret.value
+        if len(known) >= MAX_SECRETS or len(found) > MAX_SECRETS:
+            note = f"Only {MAX_SECRETS} secrets were reported by {check.id}. Remove them, and scan again."
+            site.job.omissions.add(note, page.url)
+            site.unfinished.add(check.id)
+        if identity in known or len(known) >= MAX_SECRETS:
+            continue
+        known.add(identity)
+        if secret in changing:
+            label = f"{CHANGING_VALUE} of {secret.kind}".removesuffix(" of ")
+        else:
+            label = label_secret(secret.value, secret.shown)
+        # The transcript quotes the first match, so the text before this one is blanked.
+        quoted = page if secret.offset == 0 or site.rules[check].detector else _skip_to(page, secret.offset)
+        url = page.url
+        site.results[check, url] = True
+        finding = check.finding(
+            secret.evidence, prove_http(check, quoted), url=str(url), host=url.host, port=url.port
+        )
+        await site.emit(finding | _quote_etag(page) | {"discriminator": label, "tags": [PER_SITE]})
+
+
+async def _find_changing(site: Site, check: Check, page: WebResponse, found: list[Secret]) -> list[Secret]:
+    """Request a page again, and return the secrets that it has replaced with others of their kind."""
+    if {"last-modified", "etag"} <= page.headers.keys():  # It is served from a file.
+        return []
+    again = await site.get(page.url, max_body=MAX_SCRIPT_BYTES)
+    if again is None or again is page or again.status != page.status:
+        return [each for each in found if each.kind in site.secrets[check]]
+    kinds = {each.value: each.kind for each in list_secrets(check, again)}
+    renewed = {kinds[value] for value in kinds.keys() - {each.value for each in found}}
+    return [each for each in found if each.value not in kinds and each.kind in renewed]
+
+
+def _skip_to(page: WebResponse, offset: int) -> WebResponse:
+    return replace(page, body=b"\n" + page.body[offset:])
+
+
+def _quote_etag(response: WebResponse) -> dict[str, object]:
+    return {"etag": etag[:200]} if (etag := response.headers.get("etag")) else {}
+
+
+def _identify(check: Check, rule: HttpRule, response: WebResponse, evidence: str) -> tuple[Check, str]:
+    """Return what a finding shares with its copies, such as a stack trace on several pages."""
     # Servers often give an unknown file the content type of HTML.
     is_page = response.is_html and _TAG.search(response.body, 0, 1_024)
     if rule.paths and not is_page and (rule.detector or not check.lacks_login):
-        return {(check, response.url.path.removesuffix("/"))}
-    return {(check, "" if rule.paths else evidence.partition(" on line ")[0])}
+        return check, response.url.path.removesuffix("/")
+    return check, "" if rule.paths else evidence.partition(" on line ")[0]
 
 
 async def request_again(site: Site, applies_to: str, *urls: Url) -> None:
@@ -278,6 +351,8 @@ async def run_check(site: Site, check: Check, directory: str) -> bool:
         if not (is_known or site.client.may_follow(url)):
             site.client.withheld.append(url.path)
             continue
+        if url.path != directory:
+            site.client.robots.release(url, with_parents=False)
         is_skipped = _is_skipped(site, check, url)
         results.append(None if is_skipped else await try_path(site, check, directory, path))
         # Each exposed file is a finding, but the paths of a product or a login are alternatives.
@@ -408,10 +483,14 @@ async def report(site: Site, check: Check, response: WebResponse, summary: str |
     """Emit a finding if the response matches. Return whether it did, or None if it is inconclusive."""
     rule = site.rules[check]
     if evidence := find_match(rule, response):
-        site.reported |= _identify(check, rule, response, evidence)
-        fields: dict[str, object] = {}
-        if etag := response.headers.get("etag"):
-            fields["etag"] = etag[:200]
+        if check.finds_secrets:
+            await _report_secrets(site, check, response)
+            site.results[check, response.url] = True
+            return True
+        site.reported.add(_identify(check, rule, response, evidence))
+        fields = _quote_etag(response)
+        if rule.detector == "listing":
+            site.listings[response.url] = None
         if rule.detector == "records" and list_private_fields(response):
             fields["verdict"] = None
         await site.record(check, response.url, summary or evidence, prove_http(check, response), **fields)

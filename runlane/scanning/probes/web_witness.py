@@ -147,16 +147,22 @@ class Witness:
             self.front and _list_assets(self.front.response) & _list_assets(front.response)
         )
 
-    def find_obstacle(self, domain: str | None, *, has_content: bool) -> Inconclusive | None:
+    def find_obstacle(
+        self, domain: str | None, *, has_content: bool, has_login: bool = False
+    ) -> Inconclusive | None:
         """Return what keeps the scanner from the application's pages, if anything.
 
         One page on every path counts as an obstacle, unless `has_content` says that the scan got past it.
+        `has_login` says whether the requests had credentials.
         """
         if not (self.front and self.missing):
             return None
         url, target = self.front.response.url, self.missing.response.redirect
         is_uniform = self.front.description == self.missing.description
         if self.missing.is_login and (is_uniform or self.missing.response.status not in (404, 410)):
+            if has_login:
+                detail = f"{url.origin} refused the credentials in 'headers', and still asks for a login."
+                return Inconclusive(JobReason.LOGIN_REFUSED, detail)
             detail = (
                 f"{url.origin} asks for a login on any path. Set the options 'headers' and 'login_sites'."
             )

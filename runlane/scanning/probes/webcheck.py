@@ -92,7 +92,8 @@ class _Survey:
     """What the crawl has shown of a site."""
 
     page_checks: PageChecks
-    result: ProbeResult | None = None
+    crawler: Crawler | None = None
+    urls: UrlReport | None = None
     pages: set[str] = field(default_factory=set)
     """Descriptions of the first different pages."""
     has_script: bool = False
@@ -113,7 +114,13 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         # The few checks of every directory go first, in case a firewall bans the scanner after a while.
         ordered = sorted(rules.items(), key=lambda each: each[1].applies_to != "directories")
         rules = {check: rule for check, rule in ordered if check not in path_rules}
-        return await _check_site(Site(client, job, emit, parse_url(client.start.origin), rules, path_rules))
+        site = Site(client, job, emit, parse_url(client.start.origin), rules, path_rules)
+        result = await _check_site(site)
+        await site.emit_files()
+        # A check may have read a file, such as `/.env`, that the crawl has left out.
+        read = {url.path for url in site.responses if not url.query}
+        client.withheld = [path for path in client.withheld if path not in read]
+        return client.add_withheld(result)
 
 
 def _list_rules(job: ProbeJob, host: str) -> Iterator[tuple[Check, HttpRule]]:
@@ -142,7 +149,7 @@ async def _check_site(site: Site) -> ProbeResult:
         if (directory := f"{parent}/" if "." in name else f"{start.path.rstrip('/')}/") != "/":
             await _check_start(site, directory)
     unsettled = await recheck_findings(site, findings)
-    is_confirmed = _is_confirmed(site)
+    is_confirmed = await _is_confirmed(site)
     if findings and not is_confirmed and (change := await find_change(site)):
         site.covered.clear()
         site.problem = change
@@ -164,13 +171,13 @@ async def _check_site(site: Site) -> ProbeResult:
 
 
 def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: set[str]) -> ProbeResult:
+    has_login = has_credentials(site.client.select_headers(site.root))
     for directory, each in site.witnesses.items():
         witness[directory] = str(each)
         is_application = survey.has_script and each.front is not None and each.front.is_shell
         has_content = is_application or len(survey.pages) >= _MIN_PAGES
-        site.note(each.find_obstacle(site.job.target.domain, has_content=has_content))
-    site.note(site.client.describe_withheld())
-    if has_credentials(site.client.select_headers(site.root)):
+        site.note(each.find_obstacle(site.job.target.domain, has_content=has_content, has_login=has_login))
+    if has_login:
         witness["the scan's login"] = "sent"
     coverage: dict[str, object] = {
         "url": site.root.origin,
@@ -184,6 +191,11 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
         coverage[LIBRARIES] = survey.libraries
     if unsettled:
         coverage["inconclusive"] = sorted(unsettled)
+    # A secret that has left its file may be in another one.
+    if survey.crawler is None or survey.crawler.has_missed_file:
+        site.unfinished.update(check.id for check in site.rules if check.finds_secrets)
+    if unfinished := site.unfinished & {each.partition(" ")[0] for each in site.job.target.known_findings}:
+        coverage["inconclusive_checks"] = sorted(unfinished)
     if site.is_interrupted:
         coverage[INTERRUPTED] = True
     problem = site.problem
@@ -197,24 +209,31 @@ def _conclude(site: Site, survey: _Survey, witness: dict[str, str], unsettled: s
             f"Only {MAX_KNOWN_FINDINGS} earlier findings were rechecked, so none can be resolved."
         )
     result = replace(web_result(coverage, problem, reachable=site.is_reachable), complete=is_complete)
-    if (crawl := survey.result) is None:
+    if not (survey.urls and survey.crawler):
         return result
+    crawl = survey.urls.conclude(survey.crawler)
     # The crawl's coverage is left out unless it can show that a URL has gone.
     if crawl.complete and len(str(crawl.coverage)) <= _MAX_HIDDEN_LENGTH:
         result.coverage = {**result.coverage, "crawl": crawl.coverage}
     return result if result.reason else replace(result, reason=crawl.reason, error=crawl.error)
 
 
-def _is_confirmed(site: Site) -> bool:
+async def _is_confirmed(site: Site) -> bool:
     """Return whether an unchanged site still has all of its findings, so that no crawl is needed."""
     findings = site.job.target.known_findings
     if not (site.job.target.is_unchanged and findings and site.list_findings().issuperset(findings)):
         return False
     # A crawl could still change the witness, by showing a directory or a block page to be harmless.
     directories, domain = list_finding_directories(site), site.job.target.domain
-    return all(site.may_request(path) for path, is_above in directories.items() if is_above) and not any(
+    if above := [path for path, is_above in directories.items() if is_above]:
+        await Crawler(site.client, site.job.options, _ignore_url, site.responses).read_robots()
+    return all(map(site.may_request, above)) and not any(
         each.find_obstacle(domain, has_content=False) for each in site.witnesses.values()
     )
+
+
+async def _ignore_url(_link: Link, _response: WebResponse | None) -> None:
+    pass
 
 
 async def _check_start(site: Site, directory: str) -> None:
@@ -300,6 +319,7 @@ async def _check_application(site: Site, directory: str, witness: Witness, above
 async def _check_unlinked(site: Site, directory: str) -> None:
     for check, rule in site.rules.items():
         for path in _UNLINKED_DIRECTORIES if rule.detector == "listing" else ():
+            site.client.robots.release(site.locate(directory, path), with_parents=False)
             await run_check(site, check, directory + path[1:])
 
 
@@ -307,7 +327,7 @@ async def _crawl(site: Site, survey: _Survey, *, is_checked: bool) -> None:
     """Crawl the site to check its pages, to report its URLs, or both."""
     values = site.job.options.values
     is_reported = values.get("report_urls") and not site.job.target.is_unchanged
-    urls = UrlReport(site.job, site.emit) if is_reported else None
+    urls = survey.urls = UrlReport(site.job, site.emit) if is_reported else None
 
     async def visit(link: Link, response: WebResponse | None) -> None:
         if urls:
@@ -324,10 +344,18 @@ async def _crawl(site: Site, survey: _Survey, *, is_checked: bool) -> None:
 
     if urls or is_checked:
         survey.libraries = {} if retirejs.is_loaded() else None
-        crawler = Crawler(site.client, site.job.options, visit, site.responses)
+        crawler = survey.crawler = Crawler(site.client, site.job.options, visit, site.responses)
         await crawler.run()
-        site.note(crawler.problem if is_checked else None)
-        survey.result = urls.conclude(crawler) if urls else None
+    if is_checked:
+        await _crawl_listings(site, survey)
+
+
+async def _crawl_listings(site: Site, survey: _Survey) -> None:
+    """Crawl the listings that checks have found, so that they give the same findings as linked ones."""
+    if crawler := survey.crawler:
+        await crawler.read_listings(site.listings)
+        site.listings |= dict.fromkeys(crawler.listings)
+        site.note(crawler.problem)
 
 
 async def _visit(site: Site, survey: _Survey, link: Link, response: WebResponse | None) -> None:
@@ -374,42 +402,75 @@ def _add_directories(site: Site, survey: _Survey, link: Link) -> None:
         path += f"{segment}/"
         # A directory may be an action, as in `/jobs/1/retry/now` and `/jobs/1/retry/icon.png`.
         is_page = link.is_trusted and not (link.is_file or is_file(url))
-        may_request = is_page or path in _UNLINKED_MOUNTS or site.may_request(path)
+        may_request = is_page or path in _UNLINKED_MOUNTS or site.directories.get(path)
+        may_request = may_request or site.client.may_follow(site.locate(path, "/"))
         if not (link.is_trusted or may_request):
             break
         site.directories[path] = may_request
         if is_file(url):
+            site.client.robots.release(site.locate(path, "/") if path in _UNLINKED_MOUNTS else url)
             survey.files.setdefault(path, url.path.removeprefix(path))
 
 
 async def _check_subdirectories(site: Site, survey: _Survey) -> list[str]:
     """Crawl, and check the directories. Return those that a proxy may map to a folder or a backend."""
     limit = site.job.options.integer("max_directories", DEFAULT_DIRECTORIES, 0, MAX_DIRECTORIES)
-    is_masked = any(MASK in each for each in site.job.target.known_findings)  # Only a link has the token.
-    await _crawl(site, survey, is_checked=limit > 0 or is_masked)
+    # Only a link has a masked URL's token, and only a crawl shows where a secret has moved.
+    secret_checks = tuple(f"{check.id} " for check in site.rules if check.finds_secrets)
+    is_needed = any(MASK in each or each.startswith(secret_checks) for each in site.job.target.known_findings)
+    await _crawl(site, survey, is_checked=limit > 0 or is_needed or bool(site.listings))
     if limit == 0:
         return []
-    paths = sorted(site.directories, key=lambda path: (path.count("/"), path))
-    if len(paths) > limit:
-        note = f"Only {limit} of {len(paths)} directories were checked. Raise max_directories."
+    paths: list[str] = []
+    await _check_directories(site, survey, paths, limit)
+    await _find_applications(site, survey, paths, await _check_prefixes(site, survey, limit))
+    await _check_directories(site, survey, paths, limit)
+    if skipped := site.directories.keys() - {*paths, *site.applications}:
+        note = f"Only {limit} of {limit + len(skipped)} directories were checked. Raise max_directories."
         site.job.omissions.add(note)
-    for path in paths[:limit]:
-        is_top = path.count("/") == 2 and path in survey.page_directories and site.may_request(path)
-        for check, rule in site.rules.items():
-            if rule.applies_to == "directories":
-                await run_check(site, check, path)
-            elif rule.method == "PROPFIND" and is_top and not site.results.get((check, site.root)):
-                await try_path(site, check, path, "/")  # A share is usually one top directory of a site.
-    await _find_applications(site, survey, paths[:limit])
     for check, path in survey.products:
         is_found = any(matched for (each, _), matched in site.results.items() if each is check)
-        if not (is_found or check.default_login) and path in ("/", *paths[:limit]):
+        if not (is_found or check.default_login) and path in ("/", *paths):
             await run_check(site, check, path)
-    mounts = dict.fromkeys((*paths[:limit], *site.applications))
+    mounts = dict.fromkeys((*paths, *site.applications))
     return [path for path in mounts if 1 <= path.count("/") - 1 <= _MAX_MOUNT_DEPTH]
 
 
-async def _find_applications(site: Site, survey: _Survey, directories: Sequence[str]) -> None:
+async def _check_directories(site: Site, survey: _Survey, checked: list[str], limit: int) -> None:
+    """Check the directories that are not yet in `checked`, including those that their listings reveal."""
+    while True:
+        await _crawl_listings(site, survey)
+        new = sorted(site.directories.keys() - set(checked), key=lambda path: (path.count("/"), path))
+        if not (paths := new[: limit - len(checked)]):
+            return
+        checked += paths
+        for path in paths:
+            is_top = path.count("/") == 2 and path in survey.page_directories and site.may_request(path)
+            for check, rule in site.rules.items():
+                if rule.applies_to == "directories":
+                    await run_check(site, check, path)
+                elif rule.method == "PROPFIND" and is_top and not site.results.get((check, site.root)):
+                    await try_path(site, check, path, "/")  # A share is usually one top directory of a site.
+
+
+async def _check_prefixes(site: Site, survey: _Survey, limit: int) -> list[str]:
+    """Try the checks' files below the URLs that robots.txt disallows, and return those directories."""
+    suggested = survey.crawler.prefixes if survey.crawler else ()
+    prefixes = [path for path in suggested if path != "/" and site.client.may_follow(site.locate(path, "/"))]
+    if skipped := prefixes[limit:]:
+        site.job.omissions.add(
+            f"Only {limit} rules of robots.txt were checked. Raise max_directories.", *skipped
+        )
+    for path in prefixes[:limit]:
+        for check, rule in site.rules.items():
+            if rule.applies_to == "directories" and (rule.detector != "listing" or site.may_request(path)):
+                await run_check(site, check, path)
+    return [path for path in prefixes[:limit] if path.count("/") == 2]
+
+
+async def _find_applications(
+    site: Site, survey: _Survey, directories: Sequence[str], prefixes: Sequence[str]
+) -> None:
     """Run all checks in the directories that hold an application, rather than a section of the site."""
     limit = site.job.options.integer("max_applications", DEFAULT_APPLICATIONS, 0, MAX_APPLICATIONS)
     home = site.witnesses["/"]
@@ -419,7 +480,14 @@ async def _find_applications(site: Site, survey: _Survey, directories: Sequence[
     linked.sort(key=lambda path: not _is_entry(site, path))
     guesses = [f"{url.path}/" for url in site.entries if re.fullmatch(r"/[\w-]+", url.path)]
     guesses += _UNLINKED_APPLICATIONS if home.missing and not home.missing.is_denial else ()
-    for directory in dict.fromkeys((*linked, *guesses)):
+    for directory in guesses:
+        site.client.robots.release(site.locate(directory, "/"))
+    protected = [
+        path
+        for path in directories
+        if path in survey.page_directories and site.client.robots.protects(site.locate(path, "/"))
+    ]
+    for directory in dict.fromkeys((*linked, *guesses, *protected, *prefixes)):
         parent = max(filter(directory.startswith, site.applications), key=len)
         if parent == directory:
             continue
@@ -446,7 +514,9 @@ async def _recognize(site: Site, directory: str, parent: str, *, is_guess: bool)
     directory whose front page shares no script or style sheet with the site's.
     """
     url, outer = site.locate(directory, "/"), site.applications[parent]
-    if (index := await site.get(url)) is None:
+    # A directory that robots.txt protects may be an action, but a file in it is not.
+    start = url if site.client.robots.allows_get(url) else site.locate(directory, "/index.html")
+    if (index := await site.get(start)) is None:
         return None
     front = await Page.follow(site.client, index)
     if is_guess and (outer.has_backend(front) or await front.has_twin(site.client, url)):
@@ -473,7 +543,10 @@ async def _check_paths(site: Site, survey: _Survey, mounts: Sequence[str]) -> se
         return unsettled
     is_bare = not survey.files and home.missing.response.status == 404
     guesses = [path for path in _UNLINKED_MOUNTS if is_bare and path not in mounts]
-    paths, denied = PathChecks(site, survey.files), list(site.denied)
+    paths = PathChecks(site, survey.files)
+    denied = [url for url in site.denied if not site.client.robots.protects(url)]
+    for protected in site.denied.keys() - set(denied):
+        site.client.withhold_protected(protected)
     for check, rule in site.path_rules.items():
         findings = (each.partition(" ") for each in site.job.target.known_findings)
         earlier = {

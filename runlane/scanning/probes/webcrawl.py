@@ -31,7 +31,7 @@ from runlane.scanning.probes.options import CRAWL_OPTIONS
 from runlane.scanning.probes.page_checks import fill_forms
 from runlane.scanning.probes.redirects import follow_redirects, leads_inside, skip_handshake
 from runlane.scanning.probes.responses import Inconclusive, WebResponse
-from runlane.scanning.probes.robots import MAX_RULES, parse_lines, select_rules
+from runlane.scanning.probes.robots import MAX_RULES, is_static, parse_lines, select_rules
 from runlane.scanning.probes.script_links import FILE_NAME, ScriptReader, is_api_path
 from runlane.scanning.probes.technologies import is_appliance
 from runlane.scanning.probes.web import (
@@ -78,6 +78,8 @@ _MAX_MISSES: Final = 10
 """The missing files in a row after which a script's other names of the same form are not requested."""
 _HOST: Final = re.compile(r"""(?://|\\/\\/|[@"'`\s>(,])([a-z0-9_][a-z0-9_-]{0,62}+\.[a-z0-9_.-]{1,250})""")
 """A name in a URL or a mail address, or on its own as in a Content-Security-Policy."""
+_LINKED_HOST: Final = re.compile(r"//([\w.-]{1,253}+)")
+"""The name in a URL, even if it is internationalized or invalid."""
 _DEFAULT_PAGE: Final = re.compile(
     r"Welcome to (nginx|OpenResty)|Apache2 \w+ Default Page|(Apache )?HTTP Server Test Page|Test Page for "
     r"|IIS Windows|Apache Tomcat|Caddy works"
@@ -106,10 +108,19 @@ class Link:
     """For a script or a data file, the page that loads it."""
     named_by: Url | None = None
     """For a guess, the script, page or JSON document that has the string."""
+    listing_depth: int = 0
+    """For an entry of a directory listing, the number of nested listings that led to it."""
 
     @property
     def is_file(self) -> bool:
         return self.found_in == "script"
+
+    @property
+    def budget(self) -> str:
+        """The kind of URL. Each kind has `max_pages` requests, so that none crowds out another."""
+        if self.listing_depth:
+            return "entries"
+        return "files" if self.is_file else "pages"
 
     @property
     def guess_kind(self) -> Hashable:
@@ -126,7 +137,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         report = UrlReport(job, emit)
         crawler = Crawler(client, job.options, report.add)
         await crawler.run()
-    return report.conclude(crawler)
+    return client.add_withheld(report.conclude(crawler))
 
 
 class UrlReport:
@@ -158,9 +169,7 @@ class UrlReport:
         if crawler.hidden:
             coverage["inconclusive"] = sorted(crawler.hidden)
         result = web_result(coverage, crawler.problem, reachable=crawler.is_reachable)
-        result.complete &= crawler.is_exhaustive
-        if result.reason is None and (withheld := crawler.client.describe_withheld()):
-            return replace(result, reason=withheld.reason, error=withheld.detail, complete=False)
+        result.complete &= crawler.is_exhaustive and not crawler.has_withheld
         is_empty = result.complete and not self._has_application
         return replace(result, reason=JobReason.NO_APPLICATION) if is_empty else result
 
@@ -187,15 +196,26 @@ class Crawler:
         self.is_reachable = False
         self.hidden: set[str] = set()
         """URLs that are excluded or need authorization. Pages below them may exist unseen."""
+        self.has_withheld = False
+        self.has_missed_file = False
+        """Whether a script or a data file may exist, but could not be read."""
+        self.prefixes: dict[str, None] = {}
+        """The directories that rules of robots.txt only suggest, as `Disallow: /old` suggests `/old/`."""
+        self.listings: set[Url] = set()
+        """The directory listings whose entries were crawled."""
         self.client = client
         self._start = client.start
-        self._left = dict.fromkeys((False, True), options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES))
-        """The requests that are left for pages (False), and for scripts and data files (True)."""
+        self._max_pages = options.integer("max_pages", DEFAULT_PAGES, 1, MAX_PAGES)
+        self._spent = Counter[str]()
+        """The requests by `Link.budget`."""
         self._scripts = ScriptReader(client.omissions)
         self._max_depth = options.integer("max_depth", DEFAULT_DEPTH, 1, MAX_DEPTH)
         self._on_url = on_url
         self._found = {self._start}
-        self._known = known or {}
+        self._skipped: set[Url] = set()
+        """The URLs that were found but not requested. A listing may yet show that they are files."""
+        self._ruled_out: list[Link] = []
+        self._known = {} if known is None else known
         self._misses = Counter[Hashable]()
         """The missing files since the last one that existed, by `Link.guess_kind`."""
         self._refusal: WebResponse | None = None
@@ -205,23 +225,44 @@ class Crawler:
     async def run(self) -> None:
         others = [Link(url, "start", is_trusted=True, is_entry=True) for url in self.client.start_urls]
         level = [Link(self._start, "start", is_trusted=True, is_entry=True), *self._take_new(others, 0)]
-        depth = 0
-        while current := level:
-            level, depth = [], depth + 1
+        await self._crawl(level, 0)
+        # These come last, because they would take the place of a page's links to the same files.
+        await self._visit(list(self._take_new(self._ruled_out, 1)))
+        self.has_withheld = bool(self.client.withheld)
+        if self.problem is None and self._refusal is not None:
+            self.problem = await self.client.find_ban(self._refusal)
+
+    async def read_listings(self, urls: Iterable[Url]) -> None:
+        """Continue after `run` with the directory listings to which no link has led."""
+        new = [url for url in urls if url not in self.listings]
+        self.listings.update(new)
+        self._found.update(new)
+        await self._crawl([Link(url, "link", depth=1, is_trusted=True, is_guess=True) for url in new], 1)
+
+    async def _crawl(self, level: list[Link], depth: int) -> None:
+        postponed: list[Link] = []
+        while level or postponed:
+            if not level:
+                level, postponed = postponed, []
+            current, level, depth = level, [], depth + 1
             concurrency = min(_MAX_CONCURRENCY, 1 + len(current) // _LINKS_PER_CONNECTION)
             for offset in range(0, len(current), concurrency):
                 links = await self._visit(current[offset : offset + concurrency])
                 if (depth, offset) == (1, 0):
                     links = await self._read_indexes() + links
                 level += self._take_new(links, min(depth, self._max_depth))
-            # A script belongs to its page, however many others it takes to load it.
-            if depth > self._max_depth and (deep := [link.url for link in level if not link.is_file]):
+            if depth > self._max_depth and (deep := [link.url for link in level if not self._is_part(link)]):
                 note = f"Pages more than {self._max_depth} links deep were not crawled. Raise max_depth."
                 self.client.omissions.add(note, *deep)
-                level = [link for link in level if link.is_file]
+                self._skipped.update(deep)
+                level = [link for link in level if self._is_part(link)]
+            level, repeated = _split_series(level)
+            postponed += repeated
         self.is_exhaustive &= not self.client.omissions.has_failure
-        if self.problem is None and self._refusal is not None:
-            self.problem = await self.client.find_ban(self._refusal)
+
+    def _is_part(self, link: Link) -> bool:
+        """Return whether a link belongs to its page, as scripts and the entries of a listing do."""
+        return link.is_file or 0 < link.listing_depth <= self._max_depth
 
     def _note(self, reason: JobReason, detail: str) -> None:
         self.problem = self.problem or Inconclusive(reason, detail)
@@ -248,7 +289,13 @@ class Crawler:
         """Yield the same-origin links that have not been seen yet, up to `MAX_URLS` in total."""
         trusted = {link.url: link for link in links if link.is_trusted}
         for link in links:
-            if link.url.origin != self._start.origin or link.url in self._found:
+            if link.url.origin != self._start.origin:
+                continue
+            self._release(link)
+            if link.listing_depth and link.is_trusted and link.url in self._skipped:
+                self._skipped.remove(link.url)
+                self.client.withheld = [path for path in self.client.withheld if path != link.url.path]
+            elif link.url in self._found:
                 continue
             if len(self._found) >= MAX_URLS:
                 self._omit(f"The crawl stopped at its limit of {MAX_URLS} URLs. Narrow it with start_urls.")
@@ -260,6 +307,17 @@ class Crawler:
                 # It is listed whether or not it exists, so that the user can decide about it.
                 taken = replace(taken, is_trusted=False, is_withheld=True, is_guess=False)
             yield taken
+
+    def _release(self, link: Link) -> None:
+        """Lift the protection of a URL that the scan would request even if no rule named it."""
+        if link.found_in == "robots" or not link.is_followed or self._is_disallowed(link):
+            return
+        # A page that only a rule has led to may link to itself and to its parents.
+        is_from_inside = link.document and link.document.path.startswith(link.url.path)
+        if not is_from_inside and (
+            link.is_trusted or (not link.is_withheld and self.client.may_follow(link.url))
+        ):
+            self.client.robots.release(link.url)
 
     def _is_disallowed(self, link: Link) -> bool:
         """Apply robots.txt to the links that `WebClient.may_follow` cannot judge by their URL alone."""
@@ -286,6 +344,8 @@ class Crawler:
                     with self.client.omissions.isolate(link.url):
                         await self._on_url(link, response)
                 if response is not None:
+                    if find_listing(response):
+                        self.listings.add(link.url)
                     named = find_links(response) + self._find_named(link, response)
                     found += _mark_origin(named, link, response, is_panel=is_panel)
         return found
@@ -297,9 +357,9 @@ class Crawler:
             named.append((replace(parent.url, path=f"{parent.url.path}.map", query=""), True))  # A hidden map
         return [
             Link(
-                url, "script" if is_static else "link", is_guess=True, document=document, named_by=parent.url
+                url, "script" if is_loaded else "link", is_guess=True, document=document, named_by=parent.url
             )
-            for url, is_static in named
+            for url, is_loaded in named
         ]
 
     async def _follow(self, link: Link) -> WebResponse | None:
@@ -313,17 +373,22 @@ class Crawler:
         may_follow = self.client.is_intrusive if link.is_withheld else self.client.may_follow(judged)
         if not (link.is_trusted or may_follow):
             self.client.withheld.append(link.url.path + ("?…" if link.url.query else ""))
+            self._skipped.add(link.url)
             return None
         if self._misses[link.guess_kind] >= _MAX_MISSES:
             note = f"After {_MAX_MISSES} missing files, similar ones were skipped. Pass them in start_urls."
             self._omit(note, link.named_by)
             return None
-        if self._left[link.is_file] <= 0:
+        if self._spent[link.budget] >= self._max_pages and link.url not in self.listings:
             self._omit("The crawl stopped at its page limit. Raise max_pages.")
+            self._skipped.add(link.url)
+            self.has_missed_file |= link.is_file
             return None
-        self._left[link.is_file] -= 1
+        self._spent[link.budget] += 1
         max_body = MAX_SCRIPT_BYTES if link.is_file else MAX_BODY_BYTES
         response = self._followed.pop(link.url, None) or await self._get(link.url, max_body, link.is_guess)
+        if link.is_file and not (link.is_guess and response and response.status == 500):
+            self.has_missed_file |= response is None or response.inconclusive is not None
         if response is not None and link.found_in == "start":
             # The other requests need the cookies that these redirects set.
             with self.client.omissions.isolate(link.url):
@@ -369,9 +434,13 @@ class Crawler:
 
     async def _read_indexes(self) -> list[Link]:
         """Return the links listed in the site's robots.txt, followed by those in its sitemaps."""
+        links, sitemaps = await self.read_robots()
+        listed = await self._read_sitemaps(sitemaps) if self.is_reachable else []
+        return links + [Link(url, "sitemap", is_trusted=has_harmless_query(url)) for url in listed]
+
+    async def read_robots(self) -> tuple[list[Link], list[Url]]:
+        """Make the client obey the site's robots.txt, and return its links and the site's sitemaps."""
         robots = await self._get_index(replace(self._start, path="/robots.txt", query=""))
-        if not self.is_reachable:
-            return []
         moved = robots.redirect if robots else None
         if moved and moved.origin == self.origin and moved.path.endswith("/robots.txt"):
             robots = await self._get_index(moved)
@@ -379,17 +448,33 @@ class Crawler:
         if robots is not None and robots.status == 200:
             async with self._reading(robots.url, robots):
                 self._adopt_rules(robots)
-                for kind, url in _read_robots(robots):
+                for kind, url, is_whole in _read_robots(robots):
                     if kind == "sitemap":
                         sitemaps.append(url)
-                    elif kind == "allow" or (re.search(r"/$|\.\w+$", url.path) and not is_program(url)):
+                        self.client.robots.release(url)
+                    elif kind == "disallow":
+                        links += self._obey(url, is_whole=is_whole)
+                    elif is_whole or self.client.is_intrusive:
                         links.append(Link(url, "robots"))
-                    else:  # A disallowed page may be an action, but a top directory of its name is not.
-                        links.append(Link(url, "robots", is_withheld=True))
-                        if re.fullmatch(r"/[\w-]+", url.path) and not url.query:
-                            links.append(Link(replace(url, path=f"{url.path}/"), "robots", is_guess=True))
-        listed = await self._read_sitemaps(sitemaps)
-        return links + [Link(url, "sitemap", is_trusted=has_harmless_query(url)) for url in listed]
+                        if not self.client.robots.disallows(url):
+                            self.client.robots.release(url)
+        return links, sitemaps
+
+    def _obey(self, url: Url, *, is_whole: bool) -> list[Link]:
+        """Protect a disallowed URL, and return the links that the crawl may take from its rule."""
+        directory = replace(url, path=f"{url.path}/" if re.fullmatch(r"/[\w-]+", url.path) else url.path)
+        if self.client.is_intrusive:
+            return [Link(url, "robots"), Link(directory, "robots", is_guess=True)]
+        is_exact = is_whole and not url.query
+        self.client.robots.protect(url, is_exact=is_exact)
+        if is_exact and url.path.endswith("/"):
+            if url in self._known:
+                self.client.single_responses[url] = self._known[url]
+            return [Link(url, "robots")]
+        self._ruled_out.append(Link(url, "robots", is_withheld=True))
+        if not is_program(url) and (url.path != directory.path or is_static(url)):
+            self.prefixes[directory.path.rpartition("/")[0] + "/"] = None
+        return []
 
     def _adopt_rules(self, robots: WebResponse) -> None:
         rules = [] if self.client.is_intrusive else list(select_rules(parse_lines(robots.text)))
@@ -443,6 +528,21 @@ def restrict_site(client: WebClient, page: WebResponse, *, is_entry: bool) -> bo
     if is_panel := is_device or is_control_panel(page):
         client.restricted.add(page.url.path.rpartition("/")[0] + "/" if is_entry else page.url.path)
     return is_panel
+
+
+def _split_series(links: Sequence[Link]) -> tuple[list[Link], list[Link]]:
+    """Set apart the entries of listings that differ from an earlier one only in their numbers.
+
+    They are read last, so that daily logs crowd out no dump.
+    """
+    firsts: list[Link] = []
+    repeated: list[Link] = []
+    seen = set()
+    for link in links:
+        series = re.sub(r"\d+", "0", link.url.path)
+        (repeated if link.listing_depth and series in seen else firsts).append(link)
+        seen.add(series)
+    return firsts, repeated
 
 
 def _exists(link: Link, response: WebResponse | None) -> bool:
@@ -500,7 +600,7 @@ def _mark_origin(links: Iterable[Link], parent: Link, page: WebResponse, *, is_p
     next to a page served from a file. The second are a control panel's links and a listing's programs.
     """
     is_listing = find_listing(page) is not None
-    is_static = {"last-modified", "etag"} <= page.headers.keys() and not is_panel
+    is_from_file = {"last-modified", "etag"} <= page.headers.keys() and not is_panel
     for link in links:
         url = link.url
         if url == page.next_url:
@@ -512,9 +612,12 @@ def _mark_origin(links: Iterable[Link], parent: Link, page: WebResponse, *, is_p
             yield replace(link, is_trusted=is_trusted or (is_script(url) and not link.is_guess))
         elif is_listing:
             is_entry = url.path.startswith(page.url.path) and not url.query
-            yield replace(link, is_trusted=is_entry and not is_program(url), is_withheld=is_entry)
+            depth = parent.listing_depth + 1 if is_entry else 0
+            yield replace(
+                link, is_trusted=is_entry and not is_program(url), is_withheld=is_entry, listing_depth=depth
+            )
         else:
-            is_document = is_static and url.path.endswith((".htm", ".html")) and not url.query
+            is_document = is_from_file and url.path.endswith((".htm", ".html")) and not url.query
             is_withheld = link.is_withheld or is_panel
             yield replace(link, is_trusted=is_document and not is_withheld, is_withheld=is_withheld)
 
@@ -532,6 +635,8 @@ def find_names(responses: Sequence[WebResponse], domain: str | None, omissions: 
         for text in (*response.headers.values(), response.body.decode("latin-1"))
         for name in _HOST.findall(_keep_near(domain, text.lower()))
     }
+    for response in (each for each in responses if each.is_html):
+        names.update(_LINKED_HOST.findall(_keep_near(domain, response.text.lower())))
     found = sorted(name for name in names - {responses[0].url.host} if is_under(name, domain))
     if len(found) > MAX_LINKED_NAMES:
         note = f"Only {MAX_LINKED_NAMES} of the host names in the page are stored. Add the others as targets."
@@ -545,12 +650,12 @@ def _keep_near(domain: str, text: str) -> str:
     return domain.join(part if len(part) < 600 else f"{part[:300]}\0{part[-300:]}" for part in parts)
 
 
-def _read_robots(response: WebResponse) -> Iterator[tuple[str, Url]]:
-    """Yield the lower-case directive and the URL of each line of a robots.txt."""
+def _read_robots(response: WebResponse) -> Iterator[tuple[str, Url, bool]]:
+    """Yield each line's lower-case directive, its URL up to any wildcard, and whether that is all."""
     for directive, value in () if response.page.tags else parse_lines(response.text):
         prefix = value.partition("*")[0].rstrip("$")
         if prefix and directive != "user-agent" and (url := response.links.resolve(response.url, prefix)):
-            yield directive, url
+            yield directive, url, prefix == value.rstrip("*$")
 
 
 def _read_sitemap(response: WebResponse, text: str) -> Iterator[Url]:

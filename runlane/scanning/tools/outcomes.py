@@ -36,6 +36,7 @@ class JobReason(StrEnum):
     BLOCKED = "blocked"  # a site refuses the scanner, or shows it a page in place of its own
     CATCH_ALL = "catch_all"  # every path of a site gets one page, which may or may not be its own
     LOGIN_REQUIRED = "login_required"  # a site asks for a login even on a random path
+    LOGIN_REFUSED = "login_refused"  # it does so although it was sent credentials
     REDIRECTED = "redirected"  # every path of a site leads to another site
     SILENT_PORTS = "silent_ports"  # answers were lost, so ports that did not respond may be open
     ALL_PORTS_OPEN = "all_ports_open"  # a firewall accepts connections for ports that have no service

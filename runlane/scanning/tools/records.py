@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from runlane.core.hosts import MalformedHost, normalize_host, normalize_name
 from runlane.core.json_values import JsonValue, clean_text, sanitize_json
-from runlane.scanning.tools.build_hashes import mask_build_hash
+from runlane.scanning.tools.finding_identity import identify_path
 from runlane.scanning.tools.outcomes import MAX_REASON_LENGTH
 from runlane.scanning.tools.portlists import PROTOCOLS
 from runlane.scanning.tools.products import find_build, normalize_service, normalize_software
@@ -527,7 +527,8 @@ class FindingRecord:
 
     A host's matches with the same `key` are one finding. The key is a hash of the check, port, URL path and
     `discriminator`, a label that tells apart several findings of one check at one place. The key ignores the
-    URL's query string, because scanners put random payloads there, and a build's hash in the path.
+    URL's query string, because scanners put random payloads there, and has only the part of the path that
+    `identify_path` returns.
     """
 
     key: bytes
@@ -588,7 +589,9 @@ def parse_finding_record(raw: object) -> FindingRecord:
     tags = fields.texts("tags", 100, 50)
     is_possible = "possible" in (fields.values.get("verdict"), *tags)  # Tools for 0.1.0 send it as a tag.
     return FindingRecord(
-        key=digest(check, port or "", mask_build_hash(url.path) if url else protocol, discriminator or ""),
+        key=digest(
+            check, port or "", identify_path(url.path, tags) if url else protocol, discriminator or ""
+        ),
         check=check,
         name=fields.text("name", 500),
         severity=RecordSeverity(fields.one_of("severity", SEVERITIES)),

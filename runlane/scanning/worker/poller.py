@@ -1,6 +1,7 @@
 """Task queue polling: one Temporal worker per queue, restarted when it fails."""
 
 import asyncio
+import re
 import weakref
 from collections import defaultdict
 from collections.abc import Sequence
@@ -26,6 +27,7 @@ from runlane.scanning.protocol import AssignedQueue
 from runlane.scanning.worker.activity import ScanActivities
 from runlane.scanning.worker.client import new_backoff
 from runlane.scanning.worker.credentials import CurrentToken
+from runlane.scanning.worker.enrollment import JoinFailed
 from runlane.scanning.worker.slots import BatchSlots
 from runlane.telemetry import health
 
@@ -46,6 +48,9 @@ _SHUTDOWN_MARGIN_S: Final = 10.0
 
 _MAX_HEARTBEAT_INTERVAL: Final = timedelta(seconds=2)
 
+_CERTIFICATE_FAULT: Final = re.compile(r"InvalidCertificate\((?:Other\w*\()*(\w+)")
+"""The Temporal SDK reports the errors of its TLS library only as text."""
+
 _abandoned_workers: Final[set[asyncio.Task[None]]] = set()
 """Temporal workers that are still shutting down. The event loop keeps only weak references to tasks."""
 
@@ -62,10 +67,14 @@ class GatewayConfig:
     incarnation: str
 
 
-async def connect(gateway: GatewayConfig, stop: asyncio.Event) -> Client | None:
+async def connect(gateway: GatewayConfig, stop: asyncio.Event, *, is_joining: bool = False) -> Client | None:
     """Connect to Temporal through the gateway, retrying on errors. Return None if `stop` is set first.
 
     The client switches to the worker's new token whenever the token is rotated.
+
+    Raises:
+        JoinFailed: The worker `is_joining`, and cannot trust the gateway's certificate. A worker that is
+            already running keeps trying instead, so that its batches can finish.
     """
     backoff = new_backoff()
     while not stop.is_set():
@@ -80,6 +89,13 @@ async def connect(gateway: GatewayConfig, stop: asyncio.Event) -> Client | None:
         except StoppedDuringStartup:
             break
         except (RuntimeError, RPCError) as error:
+            if is_joining and (fault := _CERTIFICATE_FAULT.search(str(error))):
+                raise JoinFailed(
+                    f"This worker cannot trust the certificate of the gateway {gateway.address} "
+                    f"({fault[1]}), so it would get no jobs. The certificate must be valid for that name and "
+                    "signed by a separate authority, which a self-signed one from `openssl req -x509` is "
+                    "not. Put a private authority in RUNLANE_CA_FILE, and start the worker again."
+                ) from error
             log.warning("gateway_unavailable", address=gateway.address, error=str(error))
         else:
             listener = partial(_update_api_key, weakref.ref(client))
@@ -132,7 +148,7 @@ class QueuePoller:
 
     async def serve(self, stop: asyncio.Event) -> None:
         """Poll until `stop` is set and all batches have ended."""
-        client = await connect(self.gateway, stop)
+        client = await connect(self.gateway, stop, is_joining=True)
         if client is None:
             return
         async with AsyncExitStack() as checks, asyncio.TaskGroup() as group:

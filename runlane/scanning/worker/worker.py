@@ -61,7 +61,8 @@ async def run_scan_worker(
     Containers are enabled only if `engine` is given and `settings` includes container settings.
 
     Raises:
-        JoinFailed: No toolset is usable, or the API rejected, replaced or revoked the worker.
+        JoinFailed: No toolset is usable, the gateway's certificate is not trusted, or the API rejected,
+            replaced or revoked the worker.
         Conflict: Another process is using the state folder.
         Invalid: `settings.connector_dir` is unusable.
     """
@@ -221,6 +222,7 @@ class _WorkerSession:
         control = ControlChannel(
             self.api, host.batches, host.tails, rotator, self.stop, poller, self.fingerprints, versions
         )
+        failure = None
         async with asyncio.TaskGroup() as group:
             background = [
                 group.create_task(_stop_batches_on_rejection(host.batches, loop))
@@ -235,10 +237,15 @@ class _WorkerSession:
                     ),
                 )
             ]
-            await poller.serve(self.stop)
+            try:
+                await poller.serve(self.stop)
+            except JoinFailed as error:
+                failure = error  # The worker leaves first, so that no run waits for it.
             for task in background:
                 task.cancel()
         await self._leave()
+        if failure:
+            raise failure
 
     def _build_resources(self) -> ScanResources:
         spool = Spool(self.settings.state_dir / "spool", self.settings.limits.spool_bytes)

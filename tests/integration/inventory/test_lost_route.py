@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 import pytest_asyncio
@@ -12,6 +13,7 @@ import pytest_asyncio
 from runlane.bridge.bus.audit import AuditContext
 from runlane.inventory.findings.lifecycle import FindingStatus
 from runlane.inventory.findings.triage import update_findings
+from runlane.inventory.merging.origins import Listing, record_listing
 from runlane.registry.runs.outcome import get_run_outcome
 from tests.support.registry.real_estate import ZONE, Host, RealEstate, build_definition, open_estate
 from tests.support.registry.run_harness import RunHarness
@@ -34,6 +36,8 @@ NO_ROUTE = {
     "a": replace(WEAK, firewall="-j DROP"),
     "b": replace(WEAK, firewall="-j REJECT --reject-with icmp-net-unreachable"),
 }
+NO_NAMES = {label: replace(host, records=[]) for label, host in NO_ROUTE.items()}
+ELSEWHERE = replace(web("404"), subnet=7)
 TOOLS = ("dnsprobe", "portprobe", "webprobe", "webcheck")
 STATUSES = "SELECT array_agg(status) FROM vulnerabilities"
 ALERTS = "SELECT count(*) FROM outbox WHERE type = 'scan.unanswered'"
@@ -74,7 +78,7 @@ async def resolve_all(estate: RealEstate) -> None:
 async def test_three_weeks_without_a_route_end_nothing_until_a_person_does(estate: RealEstate) -> None:
     await estate.change(NO_ROUTE)
     for tools in (TOOLS, TOOLS, TOOLS, ("webcheck",)):
-        assert f"No known address of {ZONE} answered" in await scan(estate, tools=tools)
+        assert f"Hosts of {ZONE} fell silent" in await scan(estate, tools=tools)
 
     assert await estate.harness.value(STATUSES) == ["open", "open"]
     assert await estate.harness.value("SELECT max(rechecked_at) FROM finding_locations") is None
@@ -83,9 +87,45 @@ async def test_three_weeks_without_a_route_end_nothing_until_a_person_does(estat
     assert await estate.harness.value(STATUSES) == ["closed", "closed"]
 
 
+@pytest.mark.parametrize(
+    "outage",
+    [NO_ROUTE, NO_NAMES, dict.fromkeys("ab", replace(WEAK, filter="always_nodata"))],
+    ids=["route", "route-and-names", "addresses-in-dns"],
+)
+async def test_partial_outage_ends_nothing_and_alerts_once(
+    estate: RealEstate, outage: dict[str, Host]
+) -> None:
+    await estate.change(outage | {"www": ELSEWHERE})
+    for _ in range(4):
+        assert f"Hosts of {ZONE} fell silent together (127.9.0.1, 127.9.0.2)" in await scan(estate)
+
+    assert await estate.harness.value(STATUSES) == ["open", "open"]
+    assert await estate.harness.value(ALERTS) == 1
+    await resolve_all(estate)
+    assert await estate.harness.value(STATUSES) == ["closed", "closed"]
+    assert await scan(estate) == ""
+    assert not await estate.harness.value("SELECT bool_or(is_current) FROM silent_targets")
+
+
+@pytest.mark.parametrize("retired", [NO_ROUTE, NO_NAMES], ids=["switched-off", "names-deleted"])
+async def test_hosts_that_a_source_has_removed_still_end(
+    estate: RealEstate, retired: dict[str, Host]
+) -> None:
+    for labels in ("ab", ""):
+        listing = Listing(UUID(int=1), "dns", {f"{label}.{ZONE}": {} for label in labels}, True)
+        async with estate.harness.pool.acquire() as conn, conn.transaction():
+            await record_listing(conn, estate.harness.workspace_id, listing)
+    await estate.change(retired)
+    for _ in range(3):
+        await scan(estate)
+
+    assert await estate.harness.value(STATUSES) == ["closed", "closed"]
+    assert await estate.harness.value(ALERTS) == 0
+
+
 async def test_each_outage_alerts_and_a_filtered_port_does_not(estate: RealEstate) -> None:
     await estate.change(NO_ROUTE)
-    assert "No known address" not in await scan(estate, 1, ("portprobe",), "81-82")
+    assert "fell silent" not in await scan(estate, 1, ("portprobe",), "81-82")
     for hosts in (NO_ROUTE, {"a": WEAK}, NO_ROUTE):
         await estate.change(hosts)
         await scan(estate, 1, ("portprobe",))

@@ -38,8 +38,7 @@ async def dismiss_first(harness: MergeHarness) -> None:
 
 def keep_hashes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Identify findings as 0.1.0 did."""
-    for module in ("scanning.tools.records", "inventory.merging.sightings", "inventory.merging.former_keys"):
-        monkeypatch.setattr(f"runlane.{module}.mask_build_hash", str)
+    monkeypatch.setattr("runlane.scanning.tools.finding_identity.mask_build_hash", str)
 
 
 async def test_finding_keeps_its_triage_through_builds_and_ends_with_its_fix(

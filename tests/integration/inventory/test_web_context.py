@@ -10,6 +10,7 @@ from tests.support.scanner.scan_records import ORIGIN, finding
 
 pytestmark = pytest.mark.integration
 
+LOGS = [f"{ORIGIN}logs/{day}.log" for day in (1, 2)]
 INSERT_JOB = """
 WITH step AS (
   INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id, status, opened_at,
@@ -28,7 +29,15 @@ RETURNING id
     ("tool", "fields"),
     [
         ("webprobe", {"was_web": True}),
-        ("webcheck", {"known_findings": [f"exposed-git {ORIGIN}old/.git/HEAD"]}),
+        (
+            "webcheck",
+            {
+                "known_findings": [
+                    f"exposed-git {ORIGIN}old/.git/HEAD",
+                    *(f"exposed-log {url}" for url in LOGS),
+                ]
+            },
+        ),
     ],
 )
 async def test_web_job_gets_its_domain_and_service_history(
@@ -38,7 +47,8 @@ async def test_web_job_gets_its_domain_and_service_history(
     web, findings = Category.HTTP_PROBE, Category.VULNERABILITIES
     await site.merge(web, site.job(web, {"url": ORIGIN, "status": 200}))
     records = (finding(url=ORIGIN + "old/.git/HEAD"), finding(url="http://app.lab.test:81/.git/HEAD"))
-    await site.merge(findings, site.job(findings, *records))
+    listed = (finding("exposed-log", url, tags=["per-folder"]) for url in LOGS)
+    await site.merge(findings, site.job(findings, *records, *listed))
 
     async with site.pool.acquire() as conn:
         job_id = await conn.fetchval(INSERT_JOB, site.workspace_id, site.run_id, tool, site.target_id)

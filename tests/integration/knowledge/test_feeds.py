@@ -193,6 +193,18 @@ async def test_new_advisories_alert_every_workspace_once_per_upgrade(pipeline: P
     }
 
 
+async def test_upgrade_groups_only_the_exposures_that_it_closes(pipeline: Pipeline) -> None:
+    await pipeline.add_service("a.test", "nginx/1.24.0")
+    unfixed = osv("DB-2", aliases=[]).replace(b'"fixed": "1.25.0"', b'"last_affected": "1.99.0"')
+
+    await load(pipeline, osv=tarred(osv(), unfixed))
+
+    assert await pipeline.rows("check_id, upgrade", "vulnerabilities") == [
+        (CVE, "Upgrade nginx 1.24.0 to 1.25.0"),
+        ("DB-2", "Await a fix for nginx 1.24.0"),
+    ]
+
+
 async def test_the_most_severe_remaining_exposure_alerts(pipeline: Pipeline) -> None:
     await pipeline.add_service("a.test", "nginx/1.24.0")
     exploited, critical = osv("DB-1", "medium", fixed="1.27.0"), osv("DB-2", "critical", aliases=[])

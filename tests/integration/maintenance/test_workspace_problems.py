@@ -444,3 +444,12 @@ async def test_expired_key_is_named_from_its_next_use_until_it_is_revoked(
         await api_keys.revoke_key(conn, key.key_id)
     assert await call_with(key.plaintext) == 401
     assert not await describe(pool)
+
+
+@pytest.mark.usefixtures("caller")
+@pytest.mark.parametrize("is_single_use", [True, False])
+async def test_used_invitation_is_no_expired_key(pool: Pool, is_single_use: bool) -> None:
+    use_up = "UPDATE api_keys SET is_single_use = $1, expires_at = created_at, last_used_at = now()"
+    await pool.execute(use_up, is_single_use)
+
+    assert bool(await describe(pool)) is not is_single_use

@@ -96,6 +96,8 @@ class Host:
     """The match and target of an iptables rule for the address."""
     filter: str | None = None
     """How the resolver treats the name, as the type of an Unbound `local-zone`."""
+    subnet: int = 0
+    """The third number of the address."""
 
 
 @dataclass
@@ -108,7 +110,7 @@ class RealEstate:
     _running: dict[object, ExitStack] = field(default_factory=dict)
 
     def address(self, label: str) -> str:
-        return f"127.9.0.{list(self.hosts).index(label) + 1}"
+        return f"127.9.{self.hosts[label].subnet}.{list(self.hosts).index(label) + 1}"
 
     async def call(self, function: Callable[..., T], *arguments: object) -> T:
         """Call a function inside the namespace."""

@@ -1,10 +1,12 @@
 """The rule that tells a lost route from hosts that were switched off."""
 
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
 
 import pytest
 
-from runlane.inventory.findings.silence import TargetReach, find_silent
+from runlane.inventory.findings.silence import AddressReach, Response, TargetReach, find_outages, find_silent
 
 
 def target(name: str, *silent: str, answers: bool = False, network: UUID | None = None) -> TargetReach:
@@ -32,3 +34,54 @@ def test_only_several_addresses_without_any_answer_are_silent(
     reaches: list[TargetReach], silent: list[str]
 ) -> None:
     assert [each.value for each in find_silent(reaches)] == silent
+
+
+NOW = datetime(2027, 1, 1, tzinfo=UTC)
+NEIGHBOR, FAR = "10.0.0.3", "10.0.1.1"
+
+
+def host(address: str, response: Response = Response.SILENT, days: int = 1) -> AddressReach:
+    """Build a host with a finding, which last answered `days` ago under daily scans."""
+    answered_at = NOW - timedelta(days=days)
+    gone_at = answered_at + timedelta(days=2) if response is Response.VANISHED and days > 1 else None
+    return AddressReach(UUID(int=1), "a.test", None, uuid4(), address, response, answered_at, gone_at, True)
+
+
+def live(address: str) -> AddressReach:
+    return host(address, Response.ANSWERED)
+
+
+def vanished(address: str, days: int = 1) -> AddressReach:
+    return host(address, Response.VANISHED, days)
+
+
+OUTAGES = {
+    "subnet": [host(ONE), host(TWO), live(FAR)],
+    "ipv6-subnet": [host("2001:db8::1"), host("2001:db8::1:0:2"), live("2001:db8:0:1::1")],
+    "all-private-addresses": [host(ONE), host(FAR)],
+    "one-has-no-finding": [host(ONE), replace(host(TWO), has_finding=False)],
+    "answer-in-another-network": [host(ONE), host(TWO), replace(live(NEIGHBOR), network_id=uuid4())],
+    "names": [vanished(ONE), vanished(FAR)],
+    "name-and-route": [vanished(ONE), host(TWO)],
+    "names-beside-an-answer": [vanished(ONE, 8), vanished(TWO, 8), live(NEIGHBOR)],
+    "name-retested-before": [replace(vanished(ONE, 5), gone_at=None), vanished(FAR)],
+    "name-retested-since": [replace(vanished(ONE), gone_at=NOW), vanished(FAR)],
+}
+RETIREMENTS = {
+    "one-host": [host(ONE)],
+    "neighbor-answers": [host(ONE), host(TWO), live(NEIGHBOR)],
+    "two-subnets": [host(ONE), host(FAR), live("10.0.2.1")],
+    "months-apart": [host(ONE, days=60), host(TWO)],
+    "no-findings": [replace(host(each), has_finding=False) for each in (ONE, TWO)],
+    "names-in-turn": [vanished(ONE, 2), vanished(TWO)],
+    "two-names-of-a-host": [vanished(ONE), vanished(ONE)],
+    "two-addresses-of-a-name": [replace(vanished(each), asset_id=UUID(int=2)) for each in (ONE, TWO)],
+    "renamed": [vanished(ONE, 8), vanished(TWO, 8), live(ONE), live(TWO)],
+}
+
+
+@pytest.mark.parametrize("case", [*OUTAGES, *RETIREMENTS])
+def test_part_of_a_target_is_an_outage_only_if_it_fell_silent_together(case: str) -> None:
+    reaches = (OUTAGES | RETIREMENTS)[case]
+
+    assert find_outages([*reaches, live("1.2.3.4")], NOW) == set(reaches[:2] if case in OUTAGES else ())

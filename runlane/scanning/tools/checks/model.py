@@ -166,6 +166,16 @@ class Check(_Section):
         return "CWE-306" in self.cwe
 
     @property
+    def finds_secrets(self) -> bool:
+        """Whether the check searches every page for credentials, so that each value is a finding."""
+        rule = self.http
+        if rule is None or rule.applies_to != "pages":
+            return False
+        if rule.detector or not rule.match:
+            return rule.detector == "tokens"
+        return "CWE-798" in self.cwe or "<secret_" in rule.match[0]
+
+    @property
     def exchanges(self) -> list[Exchange]:
         return [each for each in (*self.tcp, self.udp, self.control) if each]
 
@@ -245,8 +255,18 @@ def search(pattern: str | None, data: bytes, ignore: str | None = None) -> dict[
     """Return the named groups of the first match that lacks `ignore`, or None if there is none."""
     if (match := find(pattern, data, ignore)) is None:
         return None
+    return get_groups(match)
+
+
+def get_groups(match: re.Match[bytes]) -> dict[str, bytes]:
     groups = cast("dict[bytes, bytes | None]", match.groupdict())
     return {name.decode(): value for name, value in groups.items() if value is not None}
+
+
+def name_secret(groups: Mapping[str, bytes]) -> str | None:
+    """Return `GitHub token` if the group `secret_GitHub_token` has matched, and so on."""
+    names = (name.removeprefix("secret_") for name in groups if name.startswith("secret_"))
+    return next((name.replace("_", " ") for name in names), None)
 
 
 def render(template: str, variables: Mapping[str, bytes]) -> bytes:

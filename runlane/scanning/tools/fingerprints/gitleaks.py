@@ -42,6 +42,11 @@ class Token(NamedTuple):
     value: bytes
     offset: int
 
+    @property
+    def start(self) -> bytes:
+        """The part that a finding shows."""
+        return self.value[:8]
+
 
 def split_file(content: bytes) -> list[Any]:
     """Return the rules in a configuration file, or raise `ValueError`."""

@@ -1,6 +1,7 @@
 """Real Temporal SDK workers behind the gateway."""
 
 import asyncio
+from dataclasses import replace
 from datetime import timedelta
 from uuid import uuid4
 
@@ -13,6 +14,8 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 from api.health.model import CheckLevel
 from runlane.core import names
 from runlane.local.doctor.temporal import check_gateway
+from runlane.scanning.worker.enrollment import JoinFailed
+from runlane.scanning.worker.worker import run_scan_worker
 from tests.support.scanner.gateway_host import present_host
 from tests.support.scanner.tls_proxy import serve_tls_proxy
 from tests.support.scanner.worker_harness import WorkerHarness, run_core_services
@@ -57,6 +60,15 @@ async def test_scan_worker_reaches_a_gateway_behind_tls(deployment: WorkerHarnes
         assert await deployment.wait_for_run(run_id) == "completed"
         worker.terminate()
         await worker.wait()
+
+
+async def test_worker_that_cannot_trust_the_gateway_says_so_and_leaves(deployment: WorkerHarness) -> None:
+    async with serve_tls_proxy(deployment.settings.gateway_port, deployment.folder) as proxy:
+        settings = replace(deployment.scan_settings("one"), temporal_address=proxy.address)
+        with pytest.raises(JoinFailed, match=r"cannot trust the certificate .* \(UnknownIssuer\)"):
+            await run_scan_worker(settings, asyncio.Event())
+
+    assert not await deployment.is_online("one")
 
 
 async def test_doctor_distinguishes_gateway_from_temporal(deployment: WorkerHarness) -> None:

@@ -180,7 +180,7 @@ SITES = {  # The configuration, and the findings above low
     "article": ("""location = / { return 200 "<p>There isn't a GitHub Pages site here."; }""", ""),
 }
 REASONS = dict.fromkeys(("denied-site", "forwarded-site"), "blocked") | {"catch-all": "catch_all"}
-REASONS |= dict.fromkeys(("cors-script", "next", "next-slash", "next-ok"), "withheld")
+REASONS |= dict.fromkeys(("cors-script", "next", "next-slash", "next-ok", "robots"), "withheld")
 SCRIPT_HOSTS = {
     "cdn.lapsed.example": ["claimable-script"],
     "alias.vendor.example": ["claimable-script"],

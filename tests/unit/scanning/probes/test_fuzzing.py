@@ -124,7 +124,7 @@ NOT_PARSERS = {
     # These only pass what they receive to the fuzzed modules, to RE2 or to the browser.
     *("dnsprobe", "netcheck", "nmap_scripts", "port_discovery", "portprobe", "screenshot", "udpcheck", "web"),
     *("dnscheck", "network_checks", "proxy_paths", "redirects", "webcheck", "webprobe", "wildcards"),
-    *("web_rechecks", "web_site", "zone_transfers"),
+    *("page_secrets", "web_rechecks", "web_site", "zone_transfers"),
 }
 
 
@@ -257,7 +257,7 @@ async def read_http(head: bytes, body: bytes) -> None:
     urls = [
         *(link.url for link in webcrawl.find_links(response)),
         *(found for found, _ in ScriptReader(Omissions()).read(response, response.url)),
-        *(found for _, found in webcrawl._read_robots(response)),
+        *(found for _, found, _ in webcrawl._read_robots(response)),
         *webcrawl._read_sitemap(response, response.text),
         response.next_url or url,
     ]

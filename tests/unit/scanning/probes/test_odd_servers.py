@@ -151,6 +151,16 @@ async def test_site_that_hides_every_path_is_reported(
     assert result.reason == reason
 
 
+@pytest.mark.parametrize(("scheme", "reason"), [("http", "login_refused"), ("https", "login_required")])
+async def test_credentials_count_as_refused_only_where_they_were_sent(scheme: str, reason: str) -> None:
+    login = {"login_headers": ["Authorization"], "login_schemes": [scheme]}
+    async with serve_http(lambda _: Reply(status=401)) as server:
+        target = {"host": "127.0.0.1", "port": server.port, "tls": False, **login}
+        _, result = await run_job(webcheck.run_job, target, headers={"Authorization": "Bearer expired"})
+
+    assert result.reason == reason
+
+
 async def test_port_that_only_redirects_to_https_is_spared_the_checks_for_products() -> None:
     async def list_requests(location: str) -> set[str]:
         async with serve_http(lambda _: Reply(status=301, headers={"Location": location})) as server:

@@ -1,14 +1,19 @@
 """What robots.txt keeps a scan from, and what the scan reads nevertheless."""
 
+from collections import Counter
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
 
+from benchmarks.scan.hosts import CACHE
 from runlane.scanning.probes import webcheck
 from runlane.scanning.probes.robots import RobotsPolicy, parse_lines, select_rules
 from runlane.scanning.tools.urls import parse_url
 from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import run_job
+from tests.support.servers.daemons import require_program, run_daemon
 from tests.support.servers.nginx import run_nginx, write_files
 
 SCRIPTED = {"/api/db/migrate", "/api/mail/send/", "/api/reindex.json"}
@@ -84,3 +89,100 @@ async def test_log_shows_no_disallowed_action_but_all_else(
     listed = {each["url"] for each in records if "check" not in each and each["status"] is None}
     assert listed == {origin + path for path in withheld}
     assert {each["check"] for each in records if "check" in each} == {"exposed-env", "token-in-page"}
+
+
+ACTIONS = (
+    "rebuild",
+    "flip",
+    "sync",
+    "export.csv",
+    "deploy",
+    "deploy/now",
+    "jobs",
+    "mail",
+    "seed",
+    "cron.php",
+)
+RULES = "/rebuild /flip/ /Sync$ /export.csv /deploy/now/ /jobs/*/run /mail/?to= /seed* /cron.php /linked.sql"
+WITH_ACTIONS = {
+    "index.html": "<title>Shop</title><a href=/more.html><img src=/sync/icon.png>",
+    "more.html": "<a href=/linked.sql>",
+    "linked.sql": "CREATE TABLE a (b int);\n",
+    "robots.txt": "".join(f"Disallow: {rule}\n" for rule in RULES.split()),
+    **dict.fromkeys(("rebuild/.env", "flip/.env", "deploy/.env"), FILES["api/.env"]),
+}
+DONE = "<title>Done</title><a href=?page=2><a href=../><a href=./>"
+EXPRESS = """
+const express = require(process.argv[1]), [port, page, ...actions] = process.argv.slice(2), app = express();
+app.use((q, _, next) => { require("fs").appendFileSync("access.log", `- ${q.method} ${q.url}\\n`); next() });
+app.all(actions.map(each => "/" + each), (_, response) => response.send(page));
+app.use(express.static("www", {dotfiles: "allow"})).listen(port, "127.0.0.1");
+"""
+FLASK = """
+import flask, sys
+app, log = flask.Flask("shop", "", "www"), open("access.log", "w", buffering=1)
+app.before_request(lambda: print("-", flask.request.method, flask.request.path, file=log))
+app.add_url_rule("/", "index", lambda: app.send_static_file("index.html"))
+for each in sys.argv[3:]:
+    app.add_url_rule(f"/{each}/", each, lambda: sys.argv[2], strict_slashes=False)
+app.run(port=int(sys.argv[1]))
+"""
+
+
+def serve_nginx(folder: Path, port: int) -> AbstractContextManager[object]:
+    actions = f"location ~* ^/({'|'.join(ACTIONS)})/?$ {{ default_type text/html; return 200 '{DONE}'; }}"
+    return run_nginx(folder, f"server {{ listen 127.0.0.1:{port}; root www; {actions} }}")
+
+
+def serve_express(folder: Path, port: int) -> AbstractContextManager[object]:
+    if not (module := CACHE / "express/node_modules/express").exists():
+        pytest.skip("Express is not installed.")
+    argv = [require_program("node"), "-e", EXPRESS, str(module), str(port), DONE, *ACTIONS]
+    return run_daemon(argv, folder, ("127.0.0.1", port))
+
+
+def serve_flask(folder: Path, port: int) -> AbstractContextManager[object]:
+    argv = [require_program(str(CACHE / "python/bin/python")), "-c", FLASK, str(port), DONE, *ACTIONS]
+    return run_daemon(argv, folder, ("127.0.0.1", port))
+
+
+@pytest.mark.parametrize(
+    "serve",
+    [serve_nginx, *(pytest.param(each, marks=pytest.mark.slow) for each in (serve_express, serve_flask))],
+)
+async def test_rule_causes_no_request_but_one_for_a_directory(
+    tmp_path: Path, serve: Callable[[Path, int], AbstractContextManager[object]]
+) -> None:
+    port = free_port()
+    write_files(tmp_path / "www", WITH_ACTIONS)
+    target = {"host": "shop.test", "address": "127.0.0.1", "port": port, "tls": False}
+    by_change = {"only": ["exposed-env", "exposed-sql-dump"]}
+    with serve(tmp_path, port):
+        for scans, extra in enumerate(({}, {}, by_change), 1):
+            records, _ = await run_job(webcheck.run_job, target | extra)
+            critical = [each for each in records if each["severity"] == "critical"]
+            target["known_findings"] = [f"{each['check']} {each['url']}" for each in critical]
+            log = (line.split() for line in (tmp_path / "access.log").read_text().splitlines())
+            pressed = Counter(
+                f"{method} {path}"
+                for _, method, path, *_ in log
+                if path.partition("?")[0].strip("/").lower() in ACTIONS
+            )
+
+            assert pressed == {"GET /flip/": scans, "GET /deploy/now/": scans}
+            paths = {parse_url(str(each["url"])).path for each in critical}
+            assert paths == {"/rebuild/.env", "/flip/.env", "/deploy/.env", "/linked.sql"}
+
+
+async def test_server_error_does_not_erase_the_note_on_withheld_urls(tmp_path: Path) -> None:
+    port = free_port()
+    write_files(
+        tmp_path / "www", {"index.html": "<a href=/broken>", "robots.txt": "Disallow: /api/customers"}
+    )
+    target = {"host": "shop.test", "address": "127.0.0.1", "port": port, "tls": False}
+    with run_nginx(
+        tmp_path, f"server {{ listen 127.0.0.1:{port}; root www; location /broken {{ return 500; }} }}"
+    ):
+        _, result = await run_job(webcheck.run_job, target, report_urls=True)
+
+    assert str(result.error).endswith("HTTP 500. URLs that were not requested: 1, such as /api/customers")

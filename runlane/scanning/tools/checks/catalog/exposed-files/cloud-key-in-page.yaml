@@ -13,5 +13,5 @@ tested_with: nginx
 http:
   applies_to: pages
   match:
-    - '(([?&]|&amp;|\\u0026)AWSAccessKeyId=)?\b(?P<evidence>(?P<secret_AWS_access_key_ID>AKIA)[A-Z0-9]{4})[A-Z0-9]{8}([A-LN-Z0-9][A-Z0-9]{3}|M[A-OQ-Z0-9][A-Z0-9]{2}|MP[A-KM-Z0-9][A-Z0-9])([^\w/%&+]|$)'
+    - '(([?&]|&amp;|\\u0026)AWSAccessKeyId=)?\b(?P<value>(?P<evidence>(?P<secret_AWS_access_key_ID>AKIA)[A-Z0-9]{4})[A-Z0-9]{8}([A-LN-Z0-9][A-Z0-9]{3}|M[A-OQ-Z0-9][A-Z0-9]{2}|MP[A-KM-Z0-9][A-Z0-9]))([^\w/%&+]|$)'
   ignore: 'XXXX|EXAMPLE|YOUR|AWSAccessKeyId='

@@ -10,4 +10,4 @@ references: ['https://cheatsheetseries.owasp.org/cheatsheets/Key_Management_Chea
 tested_with: nginx
 http:
   applies_to: pages
-  match: ['(?P<evidence>(?P<secret_Private_key>BEGIN) [A-Z ]*PRIVATE KEY)-----(\s|\\+[rn])+([A-Za-z0-9+/]{40}|Proc-Type)']
+  match: ['(?P<evidence>(?P<secret_Private_key>BEGIN) [A-Z ]*PRIVATE KEY)-----(\s|\\+[rn])+(?P<value>([A-Za-z0-9+/]{40}|Proc-Type)([A-Za-z0-9+/=:,\s\\]|-\w|["'']\s*\+\s*\\?["''])*)']

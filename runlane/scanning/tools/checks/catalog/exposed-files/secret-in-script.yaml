@@ -13,6 +13,6 @@ http:
   applies_to: pages
   format: file
   match:
-    - '(?i)(?P<evidence>password|passwd|secret|secret_?(access_?)?key)\\?["'']?[ \t]*[=:][ \t]*\\?["''`][\w!#%&*+@][\w!#$%&*+/=?@^~.-]{7,}\\?["''`]'
+    - '(?i)(?P<evidence>password|passwd|secret|secret_?(access_?)?key)\\?["'']?[ \t]*[=:][ \t]*\\?["''`](?P<value>[\w!#%&*+@][\w!#$%&*+/=?@^~.-]{7,})\\?["''`]'
   # Values without a digit or a letter, placeholders, class names and keys of translations.
   ignore: '(?i)[=:][ \t]*\\?["''`](\D*$|[^a-z]*$|#[0-9a-f]+\W*$|pk_|([a-z]+\.){2}|.*(xxxx|your|example|placeholder|redacted|dummy|sample|change_?me|(password|secret)_))'

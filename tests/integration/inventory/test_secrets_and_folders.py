@@ -1,0 +1,271 @@
+"""The identity of secrets and of listed files, from a real server to the stored findings."""
+
+import shutil
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import orjson
+import pytest
+
+from runlane.bridge.bus.audit import AuditContext
+from runlane.db.connection import Record
+from runlane.inventory.findings.lifecycle import FindingStatus
+from runlane.inventory.findings.triage import update_findings
+from runlane.inventory.lists.queries import get_finding
+from runlane.reports.baseline import Baseline
+from runlane.scanning.probes import webcheck
+from runlane.scanning.tools import Category
+from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.redaction import redact_record
+from tests.support.ports import free_port
+from tests.support.registry.merge_harness import MergeHarness, types
+from tests.support.scanner.probe_servers import run_job
+from tests.support.servers.nginx import Nginx, run_nginx, write_files
+
+pytestmark = pytest.mark.integration
+
+STRIPE, GITHUB = f"sk_live_{'kT9vq2Lm' * 3}", f"ghp_{'Zr4nB8wQ1' * 4}"
+OF_ACCOUNT = "sk_live_51HxkT9vq2LmZr4nB8wQ"
+PASSWORD = 'password="Wq7rT2xk91"'
+LOG, DUMP = "[2026-03-01 10:00:00] ERROR: Undefined index\n", "CREATE TABLE a (b int);\n"
+CHECKS = [
+    *(check.id for check in builtin_checks().values() if check.finds_secrets),
+    *("directory-listing", "exposed-log", "exposed-sql-dump"),
+]
+SCHEMES = [
+    "assets/index-2UYvqk{}m.js",
+    "static/js/main.3fa2c90{}.js",
+    "static/1.4.{}/app.js",
+    "app.js?v={}",
+    "app-v{}.js",
+    "build/2027010{}T1200/app.js",
+    "app.170000000{}123.js",
+    "chunk{}.js",
+    "releases/r{}/main.mjs",
+    "js/app-1.{}.0.min.js",
+]
+
+
+@dataclass
+class Shop:
+    harness: MergeHarness
+    nginx: Nginx
+    port: int = field(default_factory=free_port)
+
+    def deploy(self, files: Mapping[str, str], front: str = "", rules: str = "autoindex on;") -> None:
+        shutil.rmtree(self.nginx.folder / "www", ignore_errors=True)
+        write_files(self.nginx.folder / "www", {"index.html": f"<title>Shop</title>{front}", **files})
+        self.nginx.restart(f"server {{ listen 127.7.0.3:{self.port}; root www; {rules} }}")
+
+    def build(self, path: str, *lines: str, rules: str = "") -> None:
+        self.deploy({path.partition("?")[0]: ";\n".join(lines)}, f'<script src="/{path}"></script>', rules)
+
+    async def scan(self, *only: str, by_file: bool = False) -> list[str]:
+        """Scan, and return the events. With `by_file`, report each file's first match as 0.2.0 did."""
+        known = [f"{row['check_id']} {row['url']}" for row in await self.list_findings()]
+        target = {"host": "app.lab.test", "address": "127.7.0.3", "port": self.port, "tls": False}
+        found, result = await run_job(
+            webcheck.run_job, target | {"known_findings": known}, only=list(only or CHECKS)
+        )
+        records = [orjson.loads(redact_record(orjson.dumps(each))) for each in found]
+        if by_file:
+            firsts = {(each["check"], each["url"]): each for each in reversed(records)}
+            records = [each | {"tags": [], "discriminator": None} for each in firsts.values()]
+        harness = self.harness
+        harness.run_id = await harness.add_run()
+        job = harness.job(Category.VULNERABILITIES, *records, minute=harness.number, coverage=result.coverage)
+        events = types(await harness.merge(Category.VULNERABILITIES, job))
+        return [each.removeprefix("vulnerability.") for each in events]
+
+    async def list_findings(self) -> list[Record]:
+        return await self.harness.rows(
+            "SELECT * FROM vulnerabilities WHERE workspace_id = $1 AND ended_at IS NULL ORDER BY id"
+        )
+
+    async def dismiss_all(self) -> None:
+        ids = [row["id"] for row in await self.list_findings()]
+        async with self.harness.pool.acquire() as conn, conn.transaction():
+            status = FindingStatus.FALSE_POSITIVE
+            await update_findings(conn, self.harness.workspace_id, ids, {"status": status}, AuditContext())
+
+    async def report(self) -> list[dict[str, Any]]:
+        rows = await self.list_findings()
+        async with self.harness.pool.acquire() as conn:
+            return [asdict(await get_finding(conn, self.harness.workspace_id, row["id"])) for row in rows]
+
+
+@pytest.fixture
+def shop(merge_harness: MergeHarness, tmp_path: Path) -> Iterator[Shop]:
+    with run_nginx(tmp_path, "") as nginx:
+        yield Shop(merge_harness, nginx)
+
+
+def logs(first: int, last: int, folder: str = "logs") -> dict[str, str]:
+    return {f"{folder}/app-{day}.log": LOG for day in range(first, last + 1)}
+
+
+@pytest.mark.parametrize("builds", [1, pytest.param(5, marks=pytest.mark.slow)])
+async def test_key_is_one_finding_under_any_file_name(shop: Shop, builds: int) -> None:
+    events = []
+    for path in (scheme.format(number) for scheme in SCHEMES for number in range(builds)):
+        shop.build(path, STRIPE)
+        events += await shop.scan()
+        assert [path.partition("?")[0] in row["url"] for row in await shop.list_findings()] == [True]
+
+    assert events == ["detected"]
+
+
+@pytest.mark.parametrize(
+    "spelling",
+    [
+        OF_ACCOUNT + "{}",
+        "AKIAQ7RT2XK91ZR4NB8{}",
+        'password="Wq7rT2xk9{}"',
+        "postgres://shop:Wq7rT2xk9{}@database.lab.test/shop",
+        "'-----BEGIN OPENSSH PRIVATE KEY-----\\n" + "b3Bl" * 17 + "\\n' + 'AAAA{}\\n-----END'",
+    ],
+    ids=["token", "cloud-key", "password", "database", "private-key"],
+)
+async def test_each_value_has_its_own_triage_and_fix(shop: Shop, spelling: str) -> None:
+    shop.build("app.js", spelling.format(1))
+    await shop.scan()
+    await shop.dismiss_all()
+    shop.build("app.js", spelling.format(1), spelling.format(2))
+
+    assert await shop.scan() == ["detected"]
+    assert "q7rt2xk9" not in str(await shop.report()).lower()
+    shop.build("app.js", spelling.format(2))
+    assert await shop.scan() + await shop.scan() == ["resolved"]
+    assert [row["status"] for row in await shop.list_findings()] == ["open"]
+
+
+async def test_token_that_changes_with_each_request_is_one_finding_and_hides_no_other(shop: Shop) -> None:
+    for other in ("", GITHUB):
+        shop.build("app.js", rules=f"location = /app.js {{ return 200 'ghp_$request_id {other}'; }}")
+        assert [await shop.scan() for _ in range(3)] == [["detected"], [], []]
+
+
+@pytest.mark.slow
+async def test_unreadable_build_is_no_fix(shop: Shop) -> None:
+    shop.build("one.js", STRIPE)
+    await shop.scan()
+    shop.build("two.js", STRIPE, rules="location = /two.js { return 502; }")
+
+    assert await shop.scan() + await shop.scan() == []
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "events"),
+    [
+        (STRIPE, [STRIPE], []),
+        (STRIPE, [GITHUB, STRIPE], ["detected"]),
+        (STRIPE, [STRIPE + "2", STRIPE], ["detected", "reopened"]),
+        (OF_ACCOUNT + "1", None, []),
+        (OF_ACCOUNT + "1", [OF_ACCOUNT + "2"], ["reopened"]),
+        (PASSWORD, None, ["reopened"]),
+        (PASSWORD, [PASSWORD], ["reopened"]),
+    ],
+    ids=["moved", "second", "same-start", "same-file", "rotated", "password", "moved-password"],
+)
+async def test_dismissal_of_a_file_holds_only_for_an_identified_value(
+    shop: Shop, before: str, after: list[str] | None, events: list[str]
+) -> None:
+    shop.build("one.js", before)
+    await shop.scan(by_file=True)
+    await shop.dismiss_all()
+    if after:
+        shop.build("two.js", *after)
+
+    assert await shop.scan() == events
+    comments = await shop.harness.rows("SELECT comment FROM finding_activity WHERE workspace_id = $1")
+    assert any("Dismiss it again" in (row[0] or "") for row in comments) == ("reopened" in events)
+    await shop.dismiss_all()
+    assert await shop.scan() + await shop.scan() + await shop.scan(by_file=True) == []
+
+
+@pytest.mark.slow
+async def test_copies_of_a_key_from_earlier_builds_are_combined(shop: Shop) -> None:
+    for path in ("one.js", "two.js"):
+        shop.build(path, STRIPE)
+        assert await shop.scan(by_file=True) == ["detected"]
+
+    assert await shop.scan() == ["closed"]
+
+
+@pytest.mark.parametrize("by_file", [False, True])
+async def test_baseline_knows_a_moved_key_and_rotated_logs_but_no_second_key(
+    shop: Shop, by_file: bool
+) -> None:
+    shop.deploy({"one.js": STRIPE} | logs(1, 2), "<script src=one.js></script>")
+    await shop.scan(by_file=by_file)
+    baseline = Baseline({"findings": await shop.report(), "suppressed": []})
+    shop.deploy({"two.js": f"{STRIPE} {GITHUB}"} | logs(2, 3), "<script src=two.js></script>")
+    await shop.scan()
+
+    assert [each["evidence"][:6] for each in baseline.list_new(await shop.report())] == ["GitHub"]
+
+
+@pytest.mark.parametrize(
+    ("folder", "front", "files"),
+    [
+        ("backups", "", {}),
+        ("old", "<a href=/old/>", {}),
+        ("old", "<a href=/old/app-1.log>", {}),
+        ("old", "<img src=/old/logo.png>", {}),
+        ("old", "", {"robots.txt": "Disallow: /old/"}),
+        ("old", "<a href=a.html>", {"a.html": "<a href=b.html>", "b.html": "<a href=/old/>"}),
+    ],
+    ids=["guessed", "linked", "file-linked", "image", "robots", "deep"],
+)
+@pytest.mark.slow
+async def test_listing_gives_one_finding_per_check_and_folder(
+    shop: Shop, folder: str, front: str, files: dict[str, str]
+) -> None:
+    dumps = {f"{folder}/{name}.sql": DUMP for name in ("shop-1", "shop-2", "year/shop")}
+    shop.deploy(files | logs(1, 28, folder) | dumps, front)
+    await shop.scan()
+
+    found = sorted(row["check_id"] for row in await shop.list_findings())
+    assert found == [*["directory-listing"] * 2, "exposed-log", *["exposed-sql-dump"] * 2]
+
+
+async def test_logs_end_only_when_they_are_gone(shop: Shop) -> None:
+    shop.deploy(logs(1, 2))
+    await shop.scan()
+    shop.deploy(logs(3, 4))
+    assert await shop.scan("exposed-log") + await shop.scan("exposed-log") + await shop.scan() == []
+
+    shop.deploy({"logs/app-5.log": ""})
+    assert await shop.scan() + await shop.scan() == []
+
+    shop.deploy(logs(3, 4), rules="")
+    assert await shop.scan() + await shop.scan() == ["resolved"]
+    assert [row["check_id"] for row in await shop.list_findings()] == ["exposed-log"]
+    shop.deploy({})
+    assert await shop.scan() + await shop.scan() == ["resolved"]
+
+
+@pytest.mark.parametrize("dump", ["logs/shop.sql", "logs/year/shop.sql"])
+@pytest.mark.slow
+async def test_dismissed_logs_hide_no_dump_however_many_they_are(shop: Shop, dump: str) -> None:
+    shop.deploy(logs(1, 2) | {"logs/year/notes": ""})
+    await shop.scan()
+    await shop.dismiss_all()
+    shop.deploy(logs(1, 210) | {dump: DUMP})
+
+    assert await shop.scan() == ["detected"]
+
+
+@pytest.mark.parametrize(("last", "events"), [(2, ["closed"]), (3, ["closed", "reopened"])])
+@pytest.mark.slow
+async def test_folder_stays_dismissed_only_if_all_files_were(
+    shop: Shop, last: int, events: list[str]
+) -> None:
+    shop.deploy(logs(1, 2))
+    await shop.scan(by_file=True)
+    await shop.dismiss_all()
+    shop.deploy(logs(1, last))
+
+    assert await shop.scan() == events
