@@ -406,6 +406,7 @@ steps:
     assert parse_definition(path.read_text()).steps[1].arguments == {"greeting": "first"}
 
 
+@pytest.mark.ci
 def test_order_example_passes_its_stories_with_only_the_sdk() -> None:
     script = "import sys, pytest; sys.modules['runlane'] = None; sys.exit(pytest.main(sys.argv[1:]))"
     options = ["-c", os.devnull, "--rootdir", ".", "-p", "runlane_sdk.testing", "-p", "no:cacheprovider"]

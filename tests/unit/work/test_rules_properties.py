@@ -70,6 +70,7 @@ def test_phrase_in_a_programming_error_is_ignored(phrase: str, kind: type[Except
     assert not classify(kind(f"{text} {phrase}")).is_transient
 
 
+@pytest.mark.ci
 @given(st.text(max_size=200), st.booleans())
 def test_classification_is_deterministic_for_any_message(text: str, is_wrapped: bool) -> None:
     error: BaseException = RuntimeError(text)

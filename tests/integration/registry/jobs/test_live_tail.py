@@ -21,7 +21,7 @@ from tests.support.scanner.worker_harness import WorkerHarness, open_worker_harn
 from tests.support.scanner.worker_host import claimed_host, joined_host
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 Event = tuple[str, dict[str, object]]
 

@@ -13,7 +13,7 @@ from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 IN_ONE = DispatchLimits(min_batch_size=2)
 IN_A_SHARD = DispatchLimits(min_batch_size=2, budget=1, window=1, open_shards=1)

@@ -65,6 +65,7 @@ async def test_slow_step_does_not_reserve_budget_that_another_step_needs(run_har
     assert status == "completed"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("slots", "max_window", "window"), [(12, 64, 16), (30, 64, 30), (30, 20, 20)])
 async def test_step_has_one_batch_in_flight_per_worker_slot_within_limits(
     run_harness: RunHarness, slots: int, max_window: int, window: int

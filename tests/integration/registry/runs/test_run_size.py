@@ -83,6 +83,7 @@ async def test_cancellation_reason_is_redacted_in_every_event(pool: Pool, worksp
     assert [row[0] for row in reasons] == ["leaked: ***", "leaked: ***"]
 
 
+@pytest.mark.ci
 async def test_run_with_too_many_addresses_is_rejected(pool: Pool, workspace_id: UUID) -> None:
     definition = parse_definition({"name": "test", "jobs": {"only": {"run": "noop"}}})
     rows = await pool.fetch(
