@@ -3,11 +3,12 @@
 import hashlib
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import is_dataclass
 from datetime import datetime
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin
 
-from pydantic import AwareDatetime, FutureDatetime, NaiveDatetime, PastDatetime, TypeAdapter
+from pydantic import AwareDatetime, BaseModel, FutureDatetime, NaiveDatetime, PastDatetime, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 from typing_extensions import is_typeddict
@@ -140,6 +141,8 @@ def is_instance(value: Any, annotation: Any) -> bool:
         if origin is tuple and members and members[-1] is not ...:
             return len(value) == len(members) and all(map(is_instance, value, members))
         return not members or all(is_instance(each, members[0]) for each in value)
+    if isinstance(annotation, type) and (issubclass(annotation, BaseModel) or is_dataclass(annotation)):
+        return isinstance(value, annotation)
     return type(value) is annotation
 
 

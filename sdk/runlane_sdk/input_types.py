@@ -3,6 +3,7 @@
 import dataclasses
 import json
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Annotated, Any, get_type_hints
 
 from pydantic import BaseModel, TypeAdapter
@@ -10,6 +11,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import SchemaValidator, core_schema
 
 from runlane_sdk.annotations import build_schema
+from runlane_sdk.codec import Codec
 from runlane_sdk.definitions.inputs import get_defaults
 from runlane_sdk.json_schemas import inline_root
 from runlane_sdk.values import ValueType
@@ -45,16 +47,26 @@ class InputType(ValueType):
 
     def dump(self, value: object, subject: str, code: str = "") -> Any:
         stored = super().dump(value, subject, code)
-        for key, default in self._defaults.items():
-            # The schema of `note: str = None` refuses its own default, which the server fills in anyway.
-            allows_none = '"null"' in json.dumps(self.schema["properties"][key])
-            if default == "null" and stored.get(key) is None and not allows_none:
-                stored.pop(key, None)
-        return stored
+        return {
+            key: each
+            for key, each in stored.items()
+            if not (self.is_default(key, each) and key in self._invalid_defaults)
+        }
+
+    @cached_property
+    def _invalid_defaults(self) -> set[str]:
+        """The keys of fields such as `note: str = None`. The server refuses that value, but fills it in."""
+        keys = set()
+        for key in self._defaults.keys() & self._names.keys():
+            try:
+                Codec[Any](self.get_annotation(self._names[key])).decode(self._defaults[key])
+            except Exception:  # noqa: BLE001  # A validator can raise anything.
+                keys.add(key)
+        return keys
 
     def restore(self, stored: Any) -> Any:
         """Run the validators once on a stored input. As in pydantic, they do not get a field's default."""
-        given = {key: each for key, each in stored.items() if not self._is_default(key, each)}
+        given = {key: each for key, each in stored.items() if not self.is_default(key, each)}
         return super().restore(given)
 
     def restore_field(self, name: str, stored: object) -> Any:
@@ -70,7 +82,7 @@ class InputType(ValueType):
         fields = model["schema"].get("fields") if model["type"] in ("model", "dataclass") else None
         if fields is None or model.get("post_init") or model.get("custom_init"):
             raise ValueError(f"The field {name!r} depends on the whole input.")
-        if self._is_default(self.get_key(name), stored):
+        if self.is_default(self.get_key(name), stored):
             return self.fields[name].get_default(call_default_factory=True)
         config = model.get("config", {})
         if isinstance(fields, list):  # A dataclass, which has the bytes of `Codec` unless it is pydantic's.
@@ -80,7 +92,7 @@ class InputType(ValueType):
         validator = SchemaValidator(core_schema.definitions_schema(fields[name]["schema"], models), config)
         return validator.validate_json(json.dumps(stored))
 
-    def _is_default(self, key: str, value: object) -> bool:
+    def is_default(self, key: str, value: object) -> bool:
         return key in self._defaults and self._defaults[key] == _as_text(value)
 
 

@@ -158,7 +158,7 @@ def _describe(before: object, after: object) -> str:
     if type(before) is type(after):
         return (
             "Its value would change. Check its aliases, serializers, validators and `exclude`. A validator "
-            "must leave its own output as it is, so convert units in a step."
+            "must leave its own output as it is, so convert units in a step, or pass a dict."
         )
     return (
         f"Its type would change from {type(before).__name__} to {type(after).__name__}. "

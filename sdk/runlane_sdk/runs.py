@@ -2,8 +2,6 @@
 
 import asyncio
 from collections.abc import Mapping
-from contextlib import suppress
-from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Generic, TypeVar, cast
@@ -14,11 +12,10 @@ from pydantic import BaseModel, ValidationError
 from runlane_sdk.client import QUEUE_OVERRIDES, Client
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, RunFailed
 from runlane_sdk.models import Run
-from runlane_sdk.round_trip import require_unchanged
 from runlane_sdk.step_graph import UNSUCCESSFUL
 from runlane_sdk.tasks import Task
 from runlane_sdk.untyped import as_plain_json
-from runlane_sdk.values import ValueType, dump_plain, dump_undeclared, has_models
+from runlane_sdk.values import ValueType, dump_undeclared
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -138,7 +135,10 @@ class RunHandle:
                 would arrive changed (`work.value`).
             ApiError: The step has another value (`step.received`), or can no longer get one (`step.closed`).
         """
-        plain = dump_undeclared(value, "value") if isinstance(step, str) else _dump_sent(step, value)
+        if isinstance(step, str):
+            plain = dump_undeclared(value, "value")
+        else:
+            plain = ValueType(step.result_type).dump_raw(value, "value", "step.value")
         self.client.post(self._path(step, "send"), {"value": plain}, idempotent=True)
 
     def approve(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
@@ -234,15 +234,6 @@ class RunHandle:
                 f"The result of step {found.step_id!r} does not match its annotation. Read it by its name."
             )
             raise InvalidInput.from_validation(error, detail, "step.result_type") from None
+        except ValueError as error:
+            raise InvalidInput(str(error), code="step.result_type") from None
         return cast("T", values if found.for_each else values[0])
-
-
-def _dump_sent(step: StepRef[object], value: object) -> Any:
-    value_type = ValueType(step.result_type)
-    if not has_models(value):  # A `dict` can stand for a model, whose validators then run in the worker.
-        with suppress(ValueError, InvalidInput):
-            plain = dump_plain(value, "value")
-            value = value_type.codec.convert(deepcopy(value))
-            require_unchanged(value, value_type.restore(plain), "value")
-            return plain
-    return value_type.dump(value, "value", "step.value")

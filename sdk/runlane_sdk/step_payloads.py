@@ -248,7 +248,9 @@ class _Arguments:
         elif self._input and key and (field := self._input.type.find_name(key)):
             value = self._input.get_field(field) if index is None else self._input.get_element(field, index)
             wanted = remove_shared_rules(self._get_annotation(name), self._input.type.get_annotation(field))
-            self._restored[name] = _convert(name, value, wanted)
+            # pydantic does not validate the default of `note: str = None` either.
+            is_left_out = value is None and self._input.type.is_default(key, None)
+            self._restored[name] = None if is_left_out else _convert(name, value, wanted)
         elif self._is_typed(self._job.definition.get("input_schema", {}).get("properties", {}).get(key)):
             self._require_annotation(name, "the workflow's input")
 

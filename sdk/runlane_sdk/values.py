@@ -6,15 +6,17 @@ A value is checked where it is written: it must fit in the database, and its typ
 import json
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import is_dataclass
 from inspect import formatannotation
 from typing import Any, ClassVar, Protocol, TypeAlias
 
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
+from runlane_sdk.annotations import is_instance
 from runlane_sdk.codec import MAX_VALUE_BYTES, Codec, to_json
 from runlane_sdk.errors import InvalidInput
-from runlane_sdk.json_limits import find_unstorable
+from runlane_sdk.json_limits import MAX_DEPTH, find_unstorable
 from runlane_sdk.round_trip import (
     drop_derived,
     list_parts,
@@ -43,7 +45,7 @@ class ValueType:
 
     Args:
         annotation: The type, or `Untyped` if none is declared.
-        may_tag: Whether a part that the annotation leaves open, such as a `Decimal` in a plain `dict`, may be
+        may_tag: Whether a part that the annotation leaves open, such as a model in a plain `dict`, may be
             stored with the name of its type. Otherwise it is refused.
     """
 
@@ -56,7 +58,9 @@ class ValueType:
         """Return the value that these JSON values stand for, or raise `ValueError`."""
         text = json.dumps(stored)
         if self._may_tag and has_tags(text):
-            return _as_list(self.codec.convert(remove_tags(stored)))
+            remove_tags(stored)  # The server must be able to read it too, without the classes.
+            value = remove_tags(stored, with_classes=True)
+            return value if is_instance(value, self.annotation) else _as_list(self.codec.convert(value))
         return _as_list(self.codec.decode(text))
 
     def dump(self, value: object, subject: str, code: str = "") -> Any:
@@ -66,19 +70,43 @@ class ValueType:
             WrongType: It is not of this type (`code`, by default `work.<subject>`).
             InvalidInput: It cannot be stored, or would arrive changed (`work.<subject>`).
         """
-        value = _as_list(value)
+        value = read_iterators(value, subject)
         try:
-            return self._verify(
-                value, add_tags(value) if self.annotation is Untyped else value, subject, code
-            )
+            return self._verify(value, self._get_usual_form(value, subject), subject, code)
         except InvalidInput:
             for form in self._list_other_forms(value):
                 with suppress(InvalidInput):
-                    return self._verify(value, form, subject, code)
+                    return self._verify(value, dump_plain(form, subject), subject, code)
             raise
 
-    def _verify(self, value: object, form: object, subject: str, code: str) -> Any:
-        stored = dump_plain(form, subject)
+    def dump_raw(self, value: object, subject: str, code: str) -> Any:
+        """Like `dump`, but a `dict` can stand for a model. Its validators then run in the worker."""
+        if has_models(value):
+            return self.dump(value, subject, code)
+        value = read_iterators(value, subject)
+        try:
+            converted = self.codec.convert(deepcopy(value))
+        except ValidationError:
+            return self.dump(value, subject, code)
+        try:
+            return self._verify(converted, dump_plain(value, subject), subject, code)
+        except InvalidInput:  # For example, a default factory has filled a field.
+            return self.dump(converted, subject, code)
+
+    def _get_usual_form(self, value: object, subject: str) -> Any:
+        if self.annotation is Untyped and not (self._may_tag and has_models(value)):
+            return dump_plain(add_tags(value), subject)
+        plain = dump_plain(value, subject)
+        if self._could_choose_class(plain):
+            detail = f"The {subject} has a key that Runlane reserves. Return it in a plain dict or list."
+            raise InvalidInput(detail, code=f"work.{subject}")
+        return plain
+
+    def _could_choose_class(self, plain: object) -> bool:
+        """Data from outside can imitate a tag. `add_tags` must escape it before anything restores it."""
+        return self._may_tag and has_tags(json.dumps(plain))
+
+    def _verify(self, value: object, stored: object, subject: str, code: str) -> Any:
         if subject != "result":  # Every other value can meet a JSON Schema, which lacks these fields.
             stored = drop_derived(value, stored)
         try:
@@ -87,6 +115,8 @@ class ValueType:
             detail = (
                 f"The {subject} is no {formatannotation(self.annotation)}. Correct it, or its annotation."
             )
+            if self.annotation is Untyped:
+                detail = f"The {subject} cannot be restored from JSON. Annotate its exact type."
             code = code or f"work.{subject}"
             if isinstance(error, ValidationError):
                 raise WrongType.from_validation(error, detail, code) from None
@@ -105,15 +135,29 @@ class ValueType:
                     plain = TypeAdapter(Any).dump_python(
                         value, mode="json", by_alias=by_alias, exclude_defaults=True, round_trip=True
                     )
-                    yield sort_sets(value, plain)
+                    if not self._could_choose_class(plain):
+                        yield sort_sets(value, plain)
         if self._may_tag:
             with suppress(RecursionError):
-                yield add_tags(value)
+                yield add_tags(value, with_classes=True)
 
 
 def _as_list(value: Any) -> Any:
     """Replace a generator, or a view such as `dict.values()`, with the list that its reader gets."""
     return list(value) if isinstance(value, Iterator | KeysView | ValuesView | ItemsView | range) else value
+
+
+def read_iterators(value: Any, subject: str, depth: int = 0) -> Any:
+    """Apply `_as_list` throughout plain dicts and lists, so that what a generator yields can be checked."""
+    if type(value) in (str, int, float):
+        return value
+    if depth > MAX_DEPTH:
+        detail = f"The {subject} must not contain itself, or be nested deeper than {MAX_DEPTH} levels."
+        raise InvalidInput(detail, code=f"work.{subject}")
+    if type(value) is dict:
+        return {key: read_iterators(each, subject, depth + 1) for key, each in value.items()}
+    value = _as_list(value)
+    return [read_iterators(each, subject, depth + 1) for each in value] if type(value) is list else value
 
 
 def has_models(value: object) -> bool:

@@ -8,7 +8,8 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, Self
+from typing import Annotated, Any, Generic, Literal, NamedTuple, Self, TypeVar
+from unittest.mock import Mock
 
 import pytest
 from pydantic import (
@@ -41,6 +42,7 @@ from runlane_sdk import (
 )
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 
+T = TypeVar("T")
 PRICE = Decimal("12.50")
 DAY = date(2030, 1, 31)
 
@@ -102,6 +104,14 @@ class Contact(BaseModel):
 class Node(BaseModel):
     pay: Decimal
     kids: list["Node"] = []
+
+
+class Leaf(Node):
+    size: int
+
+
+class Box(BaseModel, Generic[T]):
+    content: T
 
 
 VALUES = [
@@ -167,6 +177,11 @@ def test_value_arrives_unchanged_on_every_route(annotation: Any, value: Any, is_
         (None, lambda: {"a": PRICE}.values(), list, [PRICE]),
         (None, lambda: {"pay": PRICE}, Node, Node(pay=PRICE)),
         (None, lambda: "2030-01-31", date, DAY),
+        (None, lambda: [Line(PRICE), Size.SMALL, Path("a")], None, [Line(PRICE), Size.SMALL, Path("a")]),
+        (dict, lambda: {(1, 2): Node(pay=PRICE)}, dict, {(1, 2): Node(pay=PRICE)}),
+        (Node, lambda: Leaf(pay=PRICE, size=1), Node, Leaf(pay=PRICE, size=1)),
+        (Box[Decimal], lambda: Box[Decimal](content=PRICE), Box, Box[Decimal](content=PRICE)),
+        (dict, lambda: {"prices": map(Decimal, ["12.50"])}, dict, {"prices": [PRICE]}),
         (int, lambda: 1, float, 1.0),
         (Decimal, lambda: sum([]), None, Decimal(0)),
         (Decimal, lambda: PRICE, str | Decimal, PRICE),
@@ -188,7 +203,9 @@ def test_reader_decides_only_what_its_annotation_says(
     assert flow.start().result("read") == repr(expected)
 
 
-@pytest.mark.parametrize("value", [2**64, "a\0", float("inf"), SecretStr("a"), Line(PRICE), object()])
+@pytest.mark.parametrize(
+    "value", [2**64, "a\0", float("inf"), SecretStr("a"), create_model("Local")(), object()]
+)
 def test_result_that_cannot_arrive_fails_the_step_that_wrote_it(value: object) -> None:
     flow = Workflow("lossy")
     flow.step(lambda: value, step_id="write")
@@ -248,7 +265,8 @@ def test_validators_transform_an_input_once() -> None:
     def second(first, bill: Bill, price: Annotated[Cents, Field(gt=0)] | None):
         return [*first, bill.price, bill.fee, price]
 
-    assert start_by_name(flow, price=2).result(second) == [200, 5, 1, 200, 1, 200]
+    for run in (start_by_name(flow, price=2), flow.start({"price": 2})):
+        assert run.result(second) == [200, 5, 1, 200, 1, 200]
 
 
 def test_model_that_would_be_transformed_again_is_refused_where_it_is_written() -> None:
@@ -401,3 +419,32 @@ def test_credential_in_a_default_stays_in_the_worker() -> None:
 
     assert parse_definition(flow.definition).steps[0].config == {"max_tokens": 5}
     assert flow.start().result(load) == load()
+
+
+@pytest.mark.parametrize("annotation", [None, dict, Box])
+def test_data_that_imitates_a_tag_creates_no_object(annotation: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("runlane_sdk.untyped._find_class", find_class := Mock(return_value=Box))
+    forged = {"__runlane_type__": "object", "class": "forged", "value": {}}
+    flow = Workflow("forged")
+    sent = flow.receive("sent", dict)
+
+    def relay(sent):
+        return Box(content=sent) if annotation is Box else sent
+
+    relay.__annotations__ = {"return": annotation} if annotation else {}
+    step = flow.step(relay)
+    run = flow.start()
+    run.send(sent, forged)
+
+    assert run.result(step) == step(forged)
+    assert ("forged",) not in [each.args for each in find_class.call_args_list]
+
+
+def test_default_need_not_be_valid_as_in_pydantic() -> None:
+    flow = Workflow("notes", create_model("Input", note=(str, None), title=(str, Field("", min_length=1))))
+
+    @flow.step
+    def show(note: str, title: str) -> str:
+        return repr([note, title])
+
+    assert flow.start().result(show) == start_by_name(flow).result(show) == "[None, '']"

@@ -106,6 +106,7 @@ async def test_cases_end_the_same_without_temporal(flow: Flow, tmp_path: Path, f
 
 
 @pytest.mark.slow
+@pytest.mark.ci
 async def test_cases_end_the_same_on_real_servers(flow: Flow, tmp_path: Path) -> None:
     statuses = await compare(flow, tmp_path, range(1_000, 1_050), has_temporal=True)
 
