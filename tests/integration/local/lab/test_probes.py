@@ -195,7 +195,9 @@ def test_every_job_completes(full: Scan, tool: str) -> None:
     withheld = {each for each in outcomes if str(each[1]).startswith("The protocol is unknown")}
     locked = {each for each in outcomes if "admin.lab.test:18080/ asks for a login" in str(each[1])}
     uniform = {each for each in outcomes if "static.lab.test:18085/ answers every path" in str(each[1])}
-    assert outcomes - cut_off - withheld - locked - uniform == {("completed", None, True)}
+    disallowed = "URLs that were not requested: 2, such as /drafts/ (beyond one GET), /internal/"
+    notes = (None, disallowed) if tool == "webcheck" else (None,)
+    assert outcomes - cut_off - withheld - locked - uniform == {("completed", note, True) for note in notes}
     assert len(uniform) == (tool == "webcheck")  # The lab's decoy looks like a block page.
     assert len(withheld) == (tool == "netcheck")  # One of the lab's services is silent.
     assert len(cut_off) == (tool == "webcheck")  # The lab's calendar has no end.
