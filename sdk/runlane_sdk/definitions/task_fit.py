@@ -12,7 +12,7 @@ from uuid import UUID
 from runlane_sdk.arguments import RunArguments, split_results
 from runlane_sdk.definitions.model import StepDefinition
 from runlane_sdk.json_schemas import compile_schema
-from runlane_sdk.kinds import KindSpec
+from runlane_sdk.kinds import KindSpec, split_defaults
 from runlane_sdk.step_graph import INVENTORY_SUBJECTS
 from runlane_sdk.validation import MAX_ERRORS, MAX_PATH_LENGTH
 
@@ -37,7 +37,8 @@ def _find_version_errors(step: StepDefinition, kind: KindSpec, arguments: RunArg
     element: dict[str, object] = {}
     payload, results = split_results(arguments.bind_job(step.step_id, {"subject": element}, UUID(int=0)))
     find_problems = compile_schema(kind.payload_schema)
-    problems = dict(islice(find_problems(json.dumps(payload | dict.fromkeys(results))), MAX_ERRORS))
+    given, _ = split_defaults(payload)
+    problems = dict(islice(find_problems(json.dumps(given | dict.fromkeys(results))), MAX_ERRORS))
     at = f"jobs.{step.step_id}"
     errors = {}
     for full_path, message in problems.items():
