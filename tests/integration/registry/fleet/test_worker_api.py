@@ -40,7 +40,7 @@ class TestJoin:
         async with joined_host(deployment) as host:
             row = await deployment.pool.fetchval("SELECT workers::text FROM workers")
             assert host.joined.token is not None
-            assert host.joined.token.rpartition("_")[2] not in row
+            assert host.joined.token.split("_", 2)[2] not in row
 
     async def test_join_returns_the_workspace_queues(self, deployment: WorkerHarness) -> None:
         async with joined_host(deployment) as host:
