@@ -47,6 +47,8 @@ from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.service import DispatchContext, Refusal, Worker, WorkerProcess
 from runlane.registry.jobs import claims, logs, staging
 from runlane.registry.jobs.claims import attach_secrets
+from runlane.scanning.catalog import TOOLS
+from runlane.scanning.tools.finding_identity import derive_digest_key
 from runlane.workspaces.api_keys import Permission, Principal, expire_if_single_use, lock_caller
 from runlane_sdk.validation import MAX_LISTABLE_ERRORS
 
@@ -246,16 +248,17 @@ async def _claim(
         try:
             async with conn.transaction():
                 result = await claims.claim_jobs(conn, claim_request)
-                return _describe_claim(await attach_secrets(conn, resources.keyring, claim_request, result))
+                result = await attach_secrets(conn, resources.keyring, claim_request, result)
+                return _describe_claim(result, resources.pepper)
         except Forbidden as error:
             await _report_rejection(request, conn, worker, claim_request.incarnation, error.detail)
             raise
 
 
-def _describe_claim(result: claims.ClaimResult) -> Mapping[str, object]:
+def _describe_claim(result: claims.ClaimResult, pepper: bytes) -> Mapping[str, object]:
     if not result.jobs:
         return {"jobs": []}
-    return {
+    batch: dict[str, object] = {
         "tool_id": result.tool_id,
         "category": result.category,
         "run_id": result.run_id,
@@ -264,6 +267,9 @@ def _describe_claim(result: claims.ClaimResult) -> Mapping[str, object]:
         "jobs": [{"job_id": j.job_id, "attempt": j.attempt, "spec": j.spec} for j in result.jobs],
         "secrets": result.secrets,
     }
+    if result.workspace_id and (tool := TOOLS.get(result.tool_id or "")) and tool.reads_scripts:
+        batch["digest_key"] = derive_digest_key(pepper, result.workspace_id)
+    return batch
 
 
 async def _unless_failed(part: Awaitable[ResultT]) -> ResultT | None:

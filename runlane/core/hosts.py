@@ -15,6 +15,11 @@ MAX_NAME_LENGTH: Final = 253
 _LABEL: Final = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,61}[a-z0-9])?", re.ASCII)
 """RFC 1123 has no underscores, but resolvers and browsers accept them, so such hosts exist."""
 _SERVICE_LABEL: Final = re.compile(r"(?!.{64})_?[a-z0-9](?:[a-z0-9_-]*[a-z0-9_])?", re.ASCII)
+_DATA_LABEL: Final = re.compile(
+    r"(?i)(?:^|\.)_(?:tcp|udp|tls|sctp|msdcs|dmarc|domainkey|spf\w*|mta-sts|bimi|domainconnect|dnsauth"
+    r"|[\w-]*(?:challenge|validation|verif)[\w-]*|[0-9a-f]{32})\."
+)
+"""The labels of service records, mail policies and proofs of ownership."""
 _NUMBER: Final = re.compile(r"[0-9]+|0x[0-9a-f]*", re.ASCII)
 
 
@@ -74,7 +79,12 @@ def is_under(name: str, zone: str) -> bool:
 
 
 def is_service_name(name: str) -> bool:
-    """Return whether a DNS name such as `_dmarc.example.com` holds data instead of a host (RFC 8552)."""
+    """Return whether a DNS name such as `_dmarc.example.com` is known to hold only data (RFC 8552)."""
+    return _DATA_LABEL.search(name) is not None
+
+
+def has_leading_underscore(name: str) -> bool:
+    """Return whether any label starts with an underscore, so that the name is not valid for a host."""
     return name.startswith("_") or "._" in name
 
 

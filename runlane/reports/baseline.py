@@ -3,6 +3,7 @@
 Findings are matched by check and place instead of by ID, because a CI machine starts with an empty database.
 """
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -20,16 +21,22 @@ class _Risk:
     severity: int
     is_exploited: bool
     is_certain: bool
+    variables: frozenset[str]
+    """The names in an exposed environment file."""
 
     @classmethod
     def of(cls, finding: Finding) -> "_Risk":
-        return cls(-SEVERITIES.index(finding["severity"]), finding["is_exploited"], not is_possible(finding))
+        severity = -SEVERITIES.index(finding["severity"])
+        summary = (finding.get("evidence") or "").partition("\n\n")[0]
+        variables = frozenset(re.findall(r"(?m)^[\w.-]+(?==\*\*\*$)", summary))
+        return cls(severity, finding["is_exploited"], not is_possible(finding), variables)
 
     def covers(self, other: "_Risk") -> bool:
         return (
             self.severity >= other.severity
             and self.is_exploited >= other.is_exploited
             and self.is_certain >= other.is_certain
+            and self.variables >= other.variables
         )
 
 

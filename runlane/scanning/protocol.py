@@ -161,6 +161,8 @@ class ClaimedBatch:
     """The unvalidated manifest, if the tool is a connector."""
     secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
     """Secret values by name. They are never stored and are masked in tool output."""
+    digest_key: str | None = field(default=None, repr=False)
+    """The workspace's key for the digests of the secrets that a tool finds. Users must never see it."""
 
 
 @dataclass(slots=True)  # Created for every job, and a frozen dataclass takes three times as long to create.

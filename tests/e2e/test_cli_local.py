@@ -276,6 +276,21 @@ async def test_synced_feeds_fail_the_scan_of_an_exploited_version(tmp_path: Path
     assert find_processes(state) == []
 
 
+async def test_secrets_keep_their_digests_after_a_restart_and_a_second_key_fails(tmp_path: Path) -> None:
+    state, baseline, port = tmp_path / "state", str(tmp_path / "baseline.json"), free_port(SITE)
+    scan = ("scan", "--no-external", SITE, "--ports", str(port), "--allow", SITE, "--fail-on", "high")
+    known = f"'postgres://shop:Wq7rT2xk91@database.lab.test/shop'; sk_live_{'kT9vq2Lm' * 3}"
+    write_files(tmp_path / "www", {"index.html": "<script src=app.js></script>", "app.js": known})
+
+    with run_nginx(tmp_path, f"server {{ listen {SITE}:{port}; root www; }}"):
+        first = await run_command(state, *scan, "--report", baseline)
+        write_files(tmp_path / "www", {"app.js": f"{known}; ghp_{'Zr4nB8wQ1' * 4}"})
+        second = await run_command(state, *scan, "--fail-on-new", baseline)
+
+    assert (first.code, second.code) == (10, 10), (first, second)
+    assert "selected by --fail-on: 1 of " in second.err
+
+
 async def test_first_up_in_a_terminal_offers_the_feeds(tmp_path: Path) -> None:
     requests: asyncio.Queue[bytes] = asyncio.Queue()
 

@@ -378,6 +378,7 @@ finding_locations = table(
     nullable("tool_id", sa.Text),
     nullable("profile_key", sa.LargeBinary),  # Identifies the scan profile and location that reported it.
     nullable("witness", JSONB),  # What the application looked like when the finding was last seen.
+    nullable("contents", ARRAY(sa.Text)),  # Digests of the names and secrets of its exposed files.
     required("siblings", ARRAY(INET), default="'{}'"),  # The addresses that the host had then.
     required("observed_id", sa.Uuid),  # Its entry in `run_observations`: for an exposure, the service.
     required("status", sa.Text, default="'open'"),

@@ -20,7 +20,8 @@ from runlane.inventory.findings import rechecks
 from runlane.inventory.findings.lifecycle import CauseKind, Seen
 from runlane.inventory.findings.locations import ANY_NAME, choose_hosts, has_left_sql
 from runlane.inventory.findings.transitions import apply_causes
-from runlane.inventory.findings.triage import IS_OPEN
+from runlane.inventory.findings.triage import IS_DISMISSED, IS_OPEN
+from runlane.inventory.merging.file_contents import find_unjudged
 from runlane.inventory.merging.folding import Folding
 from runlane.inventory.merging.former_keys import adopt_former_keys, join_wider_findings
 from runlane.inventory.merging.observations import (
@@ -115,7 +116,7 @@ ON CONFLICT (workspace_id, fingerprint) DO UPDATE SET
   {assign_sql("v", ("tool_id", "discriminator", "reference_urls", *_RECORD_COLUMNS), _IS_PREFERRED)},
   ({_MATCH_COLUMNS}) = ({_matches_sql(_LATEST_MATCHES)}),
   {entry_presence_sql("v")}
-RETURNING {finding_columns_sql("v")}, v.fingerprint,
+RETURNING {finding_columns_sql("v")}, v.fingerprint, v.{IS_DISMISSED} AS is_dismissed,
           v.last_seen AS at, old.effective_severity AS previous_severity,
           v.{IS_OPEN} AND (v.severity_rank > old.severity_rank
             OR old.verdict IS NOT NULL AND v.verdict IS NULL) AS is_raised,
@@ -125,11 +126,12 @@ RETURNING {finding_columns_sql("v")}, v.fingerprint,
 _SIGHTINGS: Final = """json_to_recordset($rows::text::json) AS r (
   workspace_id uuid, finding_id uuid, asset_ids uuid[], address inet, port int, protocol text, key bytea,
   site bytea, url text, tool_id text, profile_key bytea, witness jsonb, first_seen timestamptz,
-  last_seen timestamptz, run_started_at timestamptz)"""
+  last_seen timestamptz, run_started_at timestamptz, contents text[])"""
 
+# A dismissal still covers the contents that one scan has missed. Equal times mean chunks of one scan.
 _UPSERT_LOCATIONS: Final = f"""
 INSERT INTO finding_locations AS v (workspace_id, finding_id, observed_id, asset_id, service_id, address,
-  port, key, site, url, tool_id, profile_key, witness, siblings, first_seen, last_seen)
+  port, key, site, url, tool_id, profile_key, witness, siblings, first_seen, last_seen, contents)
 SELECT DISTINCT ON (a.id, r.key, r.address) r.workspace_id, r.finding_id, r.finding_id, a.id,
   (SELECT id FROM asset_services
    WHERE (workspace_id, asset_id, port, protocol) = (r.workspace_id, a.id, r.port, r.protocol)
@@ -138,7 +140,7 @@ SELECT DISTINCT ON (a.id, r.key, r.address) r.workspace_id, r.finding_id, r.find
   CASE WHEN r.address IS NULL THEN '{{}}' WHEN a.addresses <> '{{}}' THEN a.addresses ELSE ARRAY(
     SELECT DISTINCT address FROM ports
     WHERE workspace_id = r.workspace_id AND asset_id = a.id AND missed = 0 AND closed_at IS NULL) END,
-  r.first_seen, r.last_seen
+  r.first_seen, r.last_seen, r.contents
 FROM {_SIGHTINGS}, unnest(r.asset_ids) wanted, {lookup_sql("assets", "id = wanted")} a
 ORDER BY a.id, r.key, r.address, r.last_seen DESC
 ON CONFLICT (workspace_id, asset_id, key, address) DO UPDATE SET
@@ -146,6 +148,11 @@ ON CONFLICT (workspace_id, asset_id, key, address) DO UPDATE SET
   {assign_sql("v", ("tool_id", "url", "site"), _IS_PREFERRED)},
   {assign_sql("v", ("profile_key",), f"{_IS_PREFERRED} AND {_HAS_PROFILE}")},
   {assign_sql("v", ("siblings",))},
+  contents = CASE WHEN excluded.contents IS NULL THEN v.contents
+                  WHEN excluded.last_seen <= v.last_seen
+                    OR (SELECT f.{IS_DISMISSED} FROM vulnerabilities f WHERE f.id = v.finding_id)
+                  THEN ARRAY(SELECT DISTINCT unnest(v.contents || excluded.contents))
+                  ELSE excluded.contents END,
   witness = CASE WHEN NOT {_IS_PREFERRED} THEN v.witness
                  WHEN excluded.tool_id = v.tool_id THEN coalesce(excluded.witness, v.witness)
                  ELSE excluded.witness END,
@@ -202,6 +209,7 @@ async def merge_findings(conn: Connection, jobs: Sequence[MergeJob], tracker: Me
                 await adopt_former_keys(conn, seen, tracker)
                 await assign_findings(conn, seen, tracker)
                 rows = await _upsert(conn, seen, tracker)
+                await apply_causes(conn, await find_unjudged(conn, seen, rows), tracker.add_events)
                 await _upsert_locations(conn, seen, rows, tracker)
                 observed = ((rows[each.fingerprint]["id"], each.check.job, each.record) for each in seen)
                 await history.record_findings(conn, observed)
@@ -279,11 +287,14 @@ def _scrub_match(match: Mapping[str, str | None]) -> dict[str, str | None]:
 async def _upsert_locations(
     conn: Connection, seen: Sequence[Sighting], findings: Mapping[bytes, Record], tracker: MergeTracker
 ) -> None:
-    keyed = (((each.check.asset_id, each.record.key, each.address), each.check.job, each) for each in seen)
+    keyed = [((each.check.asset_id, each.record.key, each.address), each.check.job, each) for each in seen]
+    contents: dict[object, set[str]] = defaultdict(set)
+    for key, _, each in keyed:
+        contents[key].update(each.record.contents)
     rows, known, causes = [], [], {}
-    for observed in deduplicate(keyed, _rank).values():
+    for key, observed in deduplicate(keyed, _rank).items():
         finding = findings[observed.record.fingerprint]
-        rows.append(_location_row(observed, finding["id"]))
+        rows.append(_location_row(observed, finding["id"]) | {"contents": sorted(contents[key]) or None})
         if not finding["is_new"]:
             known.append(rows[-1])
         if finding["needs_decision"]:

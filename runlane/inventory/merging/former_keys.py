@@ -34,13 +34,12 @@ from runlane.scanning.tools.finding_identity import (
     CHANGING_VALUE,
     PER_FOLDER,
     PER_SITE,
+    TOKEN_CHECKS,
     find_token_start,
     identify_path,
 )
 from runlane.scanning.tools.records import digest
 
-_TOKEN_CHECKS: Final = ("cloud-key-in-page", "provider-token-in-page", "token-in-page")
-"""The checks whose evidence shows the start of the value."""
 _UNKNOWN_VALUE: Final = (
     "Each secret is now a finding of its own, and the earlier evidence does not show whether this is the "
     "value that was dismissed. Dismiss it again if it is."
@@ -74,6 +73,7 @@ class _Location:
     tags: list[str]
     evidence: str | None
     matched_urls: list[str]
+    contents: list[str] | None
 
     @property
     def subject(self) -> _Subject:
@@ -90,7 +90,7 @@ class _Location:
 _AT_URLS: Final = f"""
 SELECT l.id, l.asset_id, host(l.address) AS address, l.port, l.url, l.key, l.first_seen, l.last_seen,
   l.finding_id, v.fingerprint, v.check_id, v.discriminator, v.{IS_DISMISSED} AS is_dismissed,
-  v.ended_at IS NOT NULL AS has_ended, l.site, l.tool_id, v.tags, v.evidence,
+  v.ended_at IS NOT NULL AS has_ended, l.site, l.tool_id, l.contents, v.tags, v.evidence,
   jsonb_path_query_array(v.matches, '$[*].matched_at') AS matched_urls
 FROM unnest($1::uuid[], $2::uuid[]) AS h (workspace_id, id),
   {of_host_sql("h.workspace_id", "h.id")} l, {finding_sql("l")} v
@@ -168,7 +168,8 @@ async def adopt_former_keys(conn: Connection, sightings: Sequence[Sighting], tra
             successors |= {old: kept for old, new in successors.items() if new in fingerprints}
         await drop_locations(conn, [each.id for each in copies[1:]])
         latest = update(finding_locations).filter_by(workspace_id=job.workspace_id, id=copies[0].id)
-        await query.execute(conn, latest.values(key=key))
+        contents = sorted({item for each in copies for item in each.contents or ()})
+        await query.execute(conn, latest.values(key=key, contents=contents or None))
         if doubt:
             ids = {each.finding_id for each in copies}
             causes = [
@@ -245,7 +246,7 @@ def _doubt_dismissal(
     start = (record.evidence or "").partition(" on line ")[0]
     is_unique = all(each.record.key == record.key for each in seen if start in (each.record.evidence or ""))
     for each in dismissed:
-        is_unchanged = record.check in _TOKEN_CHECKS and record.etag and each.site == as_file.site
+        is_unchanged = record.check in TOKEN_CHECKS and record.etag and each.site == as_file.site
         if is_unique and _has_same_evidence(each, own[0]) and (find_token_start(start) or is_unchanged):
             return None
     return _UNKNOWN_VALUE

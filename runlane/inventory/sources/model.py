@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from runlane.core.addresses import parse_address
-from runlane.core.hosts import MalformedHost, is_service_name, normalize_host
+from runlane.core.hosts import MalformedHost, has_leading_underscore, is_service_name, normalize_host
 from runlane.scanning.tools.targets import containing_values
 from runlane_sdk.errors import PermanentError
 
@@ -119,6 +119,9 @@ def build_inventory(listed: Iterable[Record]) -> Inventory:
             unreadable.append(value)
         if kind not in (ZONE, *_HOST_TYPES, *_DELEGATION_TYPES) or is_service_name(text):
             continue
+        if has_leading_underscore(text):
+            skipped.add(ascii(text[:100]))
+            continue
         try:
             name = normalize(text)
         except MalformedHost:
@@ -132,7 +135,7 @@ def build_inventory(listed: Iterable[Record]) -> Inventory:
     names = {each.name for each in records if each.type != ZONE}
 
     def is_missing(name: str) -> bool:
-        if unreadable or name in names or is_service_name(name) or parse_address(name):
+        if unreadable or name in names or has_leading_underscore(name) or parse_address(name):
             return False
         for parent in containing_values(name):
             if (parent != name and f"*.{parent}" in names) or (parent, "DNAME") in delegated:

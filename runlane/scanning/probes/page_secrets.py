@@ -1,4 +1,4 @@
-"""The secrets in a response, each of which is a finding of its own."""
+"""The secrets in a response, each of which is a finding of its own unless the whole file is one."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -7,10 +7,12 @@ from functools import cache
 from itertools import islice
 from typing import Final
 
+from runlane.core.redaction.tokens import count_random_chars
 from runlane.scanning.probes.responses import WebResponse
 from runlane.scanning.probes.web_detectors import describe_match, describe_token, find_match, list_tokens
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, find_all, get_groups, name_secret
+from runlane.scanning.tools.finding_identity import FILE_NAME_PREFIX, MAX_CONTENTS, digest_secret
 
 MAX_SECRETS: Final = 100
 """The different values that one check reports for a site."""
@@ -18,13 +20,19 @@ MAX_SECRETS: Final = 100
 _AWS_SECRET_LENGTH: Final = 40
 _LAYOUT: Final = re.compile(rb"""\\+[rn]|["']\s*+\+|[\s\\"']""")
 """The line breaks, quotes and escapes in which a script and its source map spell one value differently."""
+_FILE_WEAKNESSES: Final = frozenset({"CWE-530", "CWE-538"})
+"""An exposed backup or sensitive file, as opposed to an application's output."""
+_STATEMENT_END: Final = re.compile(r'[\r\n]+|,\s*(?=")')
+_CREDENTIAL: Final = re.compile(
+    r"(?i)pass|pwd|(?<![a-z])(?:pw|pin)\b|secret|key|token|auth|cred|salt|:[^\s:/@]{1,200}+@|:[${]| -p\S"
+)
+_WORD: Final = re.compile(r"\b[0-9a-f]{40}\b|([A-Za-z0-9]{8,64})")
+"""Group 1 may be random. The ID of a commit is left out, because it changes with each deployment."""
 
 
 @dataclass(frozen=True, slots=True)
 class Secret:
     value: bytes = field(repr=False)
-    shown: bytes
-    """The start of the value that the evidence shows, if any."""
     kind: str
     """Such as `GitHub token`, or the word to which a password is assigned."""
     evidence: str
@@ -43,15 +51,37 @@ def list_secrets(check: Check, response: WebResponse) -> list[Secret]:
     return list(islice(found, MAX_SECRETS + 1))
 
 
+def digest_contents(key: str, check: Check, file: WebResponse) -> list[str]:
+    """Return up to `MAX_CONTENTS` digests of what somebody accepts by dismissing an exposed file.
+
+    They stand for its name without numbers, its tokens, and its lines that may hold a credential. The last
+    digest of a full list stands for all remaining values.
+    """
+    values = {each.value for other in _list_certain_checks() for each in list_secrets(other, file)}
+    if _FILE_WEAKNESSES.intersection(check.cwe) and "\0" not in file.text:
+        lines = {line.strip(" \t,{}") for line in _STATEMENT_END.split(file.text)}
+        values.update(line.encode(errors="replace") for line in lines if _may_hold_credential(line))
+    series = re.sub(r"[\d._-]+", "", file.url.path.rpartition("/")[2])
+    digests = [FILE_NAME_PREFIX + digest_secret(key, series.encode())]
+    digests += sorted(digest_secret(key, value) for value in values)
+    if remaining := digests[MAX_CONTENTS - 1 :]:
+        digests[MAX_CONTENTS - 1 :] = [digest_secret(key, "".join(remaining).encode())]
+    return digests
+
+
+def _may_hold_credential(line: str) -> bool:
+    if line.rstrip("\"' ").endswith(("=", ":")) and line.isupper():  # A variable without a value.
+        return False
+    return bool(_CREDENTIAL.search(line) or count_random_chars(filter(None, _WORD.findall(line))))
+
+
 def _find_secrets(rule: HttpRule, response: WebResponse) -> Iterator[Secret]:
     seen = set()
     if rule.detector == "tokens":
         for token in list_tokens(rule, response):
             if token.value not in seen:
                 seen.add(token.value)
-                yield Secret(
-                    token.value, token.start, token.rule, describe_token(token, response), token.offset
-                )
+                yield Secret(token.value, token.rule, describe_token(token, response), token.offset)
         return
     for match in find_all(rule.match[0], response.body, rule.ignore):
         groups = get_groups(match)
@@ -62,7 +92,7 @@ def _find_secrets(rule: HttpRule, response: WebResponse) -> Iterator[Secret]:
             is_start = match[0].find(quoted) == match[0].rfind(groups.get("value", match[0]))
             kind = name_secret(groups) or ("" if is_start else quoted.decode(errors="replace").lower())
             evidence = describe_match(rule, response, groups, match.start())
-            yield Secret(value, quoted if is_start else b"", kind, evidence, match.start())
+            yield Secret(value, kind, evidence, match.start())
 
 
 @cache

@@ -58,7 +58,7 @@ class RobotsPolicy:
     _released: set[str] = field(default_factory=lambda: {""})
 
     def protect(self, url: Url, *, is_exact: bool) -> None:
-        """Keep the scan from a disallowed URL and from its parents, unless something else names them too.
+        """Keep the scan from a rule's URL and from its parents, unless something else names them too.
 
         A rule `is_exact` unless it has a query or goes on after a wildcard, so that `url` is only a parent.
         If an exact rule ends in a slash, its directory gets one GET, which may reveal a listing.

@@ -10,7 +10,7 @@ from functools import lru_cache, partial
 from typing import Final
 
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob
-from runlane.scanning.probes.page_secrets import MAX_SECRETS, Secret, list_secrets
+from runlane.scanning.probes.page_secrets import MAX_SECRETS, Secret, digest_contents, list_secrets
 from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.redirects import follow_redirects
 from runlane.scanning.probes.responses import PAGE_START, Inconclusive, WebResponse
@@ -30,7 +30,13 @@ from runlane.scanning.probes.web_detectors import (
 from runlane.scanning.probes.web_witness import Witness, request_page
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_pattern
-from runlane.scanning.tools.finding_identity import CHANGING_VALUE, PER_FOLDER, PER_SITE, label_secret
+from runlane.scanning.tools.finding_identity import (
+    CHANGING_VALUE,
+    DIGEST_KEY_OPTION,
+    PER_FOLDER,
+    PER_SITE,
+    label_secret,
+)
 from runlane.scanning.tools.urls import Url, parse_url
 
 MAX_DIRECTORY_DEPTH: Final = 20
@@ -43,6 +49,8 @@ _GZIP_START: Final = b"\x1f\x8b"
 _TAG: Final = re.compile(rb"<[!A-Za-z]")
 _SERIOUS: Final = ("high", "critical")
 _MAX_REUSED_BYTES: Final = 1024 * 1024
+_PROCESS_KEY: Final = secrets.token_hex()
+"""Stands in for the workspace's digest key when the probe is run by hand."""
 
 
 class Unanswered(Exception):
@@ -101,6 +109,10 @@ class Site:
     """The directories that list their files."""
     files: list[tuple[Url, dict[str, object]]] = field(default_factory=list)
     """The findings about files, which wait for `emit_files`."""
+
+    @property
+    def digest_key(self) -> str:
+        return self.job.options.text(DIGEST_KEY_OPTION) or _PROCESS_KEY
 
     def list_findings(self) -> set[str]:
         return {f"{check.id} {url}" for (check, url), matched in self.results.items() if matched}
@@ -236,7 +248,7 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
         if (rule.applies_to == "pages" and not (is_guess and rule.detector not in (None, "tokens")))
         or (rule.also_at and ((gate := compile_pattern(rule.also_at)).search(kind) or gate.match(start)))
     ]
-    # An exposed file is one finding whatever secrets it holds.
+    # An exposed file is one finding whatever secrets it holds. Its record has their digests.
     is_exposed_file = False
     for check, rule in sorted(rules, key=lambda each: (each[0].possible, not each[1].paths)):
         with site.job.omissions.isolate(check.id):
@@ -254,7 +266,11 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
             elif mark not in site.reported:
                 path = f"{url.path}?{url.query}".rstrip("?")
                 await (try_path(site, check, "/", path) if rule.paths else report(site, check, page))
-            is_exposed_file |= bool(rule.paths) and not PAGE_START.match(start) and check.severity in _SERIOUS
+            is_exposed_file |= _is_exposed_file(check, rule, page)
+
+
+def _is_exposed_file(check: Check, rule: HttpRule, match: WebResponse) -> bool:
+    return bool(rule.paths) and not PAGE_START.match(match.body[:4_096]) and check.severity in _SERIOUS
 
 
 def _may_be_rotated(site: Site, check: Check, file: WebResponse) -> bool:
@@ -283,7 +299,7 @@ async def _report_secrets(site: Site, check: Check, page: WebResponse) -> None:
         if secret in changing:
             label = f"{CHANGING_VALUE} of {secret.kind}".removesuffix(" of ")
         else:
-            label = label_secret(secret.value, secret.shown)
+            label = label_secret(site.digest_key, check.id, secret.value)
         # The transcript quotes the first match, so the text before this one is blanked.
         quoted = page if secret.offset == 0 or site.rules[check].detector else _skip_to(page, secret.offset)
         url = page.url
@@ -489,6 +505,8 @@ async def report(site: Site, check: Check, response: WebResponse, summary: str |
             return True
         site.reported.add(_identify(check, rule, response, evidence))
         fields = _quote_etag(response)
+        if rule.is_plain and _is_exposed_file(check, rule, response):
+            fields["contents"] = digest_contents(site.digest_key, check, response)
         if rule.detector == "listing":
             site.listings[response.url] = None
         if rule.detector == "records" and list_private_fields(response):

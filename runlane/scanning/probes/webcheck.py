@@ -454,7 +454,7 @@ async def _check_directories(site: Site, survey: _Survey, checked: list[str], li
 
 
 async def _check_prefixes(site: Site, survey: _Survey, limit: int) -> list[str]:
-    """Try the checks' files below the URLs that robots.txt disallows, and return those directories."""
+    """Try the checks' files below the URLs that robots.txt names, and return those directories."""
     suggested = survey.crawler.prefixes if survey.crawler else ()
     prefixes = [path for path in suggested if path != "/" and site.client.may_follow(site.locate(path, "/"))]
     if skipped := prefixes[limit:]:

@@ -452,16 +452,12 @@ class Crawler:
                     if kind == "sitemap":
                         sitemaps.append(url)
                         self.client.robots.release(url)
-                    elif kind == "disallow":
+                    elif kind == "disallow" or is_whole or self.client.is_intrusive:
                         links += self._obey(url, is_whole=is_whole)
-                    elif is_whole or self.client.is_intrusive:
-                        links.append(Link(url, "robots"))
-                        if not self.client.robots.disallows(url):
-                            self.client.robots.release(url)
         return links, sitemaps
 
     def _obey(self, url: Url, *, is_whole: bool) -> list[Link]:
-        """Protect a disallowed URL, and return the links that the crawl may take from its rule."""
+        """Protect the URL of an `Allow` or `Disallow` rule, and return the links that the crawl may take."""
         directory = replace(url, path=f"{url.path}/" if re.fullmatch(r"/[\w-]+", url.path) else url.path)
         if self.client.is_intrusive:
             return [Link(url, "robots"), Link(directory, "robots", is_guess=True)]

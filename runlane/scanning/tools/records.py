@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from runlane.core.hosts import MalformedHost, normalize_host, normalize_name
 from runlane.core.json_values import JsonValue, clean_text, sanitize_json
-from runlane.scanning.tools.finding_identity import identify_path
+from runlane.scanning.tools.finding_identity import MAX_CONTENTS, identify_path
 from runlane.scanning.tools.outcomes import MAX_REASON_LENGTH
 from runlane.scanning.tools.portlists import PROTOCOLS
 from runlane.scanning.tools.products import find_build, normalize_service, normalize_software
@@ -563,6 +563,8 @@ class FindingRecord:
     tags: tuple[str, ...] = ()
     etag: str | None = None
     """The ETag of the response at `url`, which tells apart similar files of different sites."""
+    contents: tuple[str, ...] = ()
+    """Digests of an exposed file's name and secrets. One that is new ends the finding's dismissal."""
     verdict: str | None = None
     """`possible` if the match is only a hint."""
 
@@ -616,6 +618,7 @@ def parse_finding_record(raw: object) -> FindingRecord:
         tags=tuple(tag for tag in tags if tag != "possible"),
         verdict="possible" if is_possible else None,
         etag=fields.excerpt("etag", 200),
+        contents=fields.texts("contents", 100, MAX_CONTENTS),
     )
 
 

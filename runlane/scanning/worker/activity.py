@@ -19,6 +19,7 @@ from runlane.core.errors import Refused, Unavailable
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.protocol import AttemptResult, BatchInput, BatchResult, ClaimedBatch
 from runlane.scanning.tools import Tool
+from runlane.scanning.tools.finding_identity import DIGEST_KEY_OPTION
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.scanning.worker.batch import BatchSpec, ToolBatch
 from runlane.scanning.worker.children import call_periodically
@@ -244,12 +245,15 @@ class BatchExecution:
     def _build_spec(self, tool: Tool, claimed: ClaimedBatch) -> BatchSpec:
         tails, masker = self._host.tails, self._masker
         attempts = {job.job_id: job.attempt for job in claimed.jobs}
+        options = {
+            name: resolve_references(value, claimed.secrets) for name, value in claimed.options.items()
+        }
+        if claimed.digest_key:
+            options[DIGEST_KEY_OPTION] = claimed.digest_key
         return BatchSpec(
             tool=tool,
             jobs=claimed.jobs,
-            options={
-                name: resolve_references(value, claimed.secrets) for name, value in claimed.options.items()
-            },
+            options=options,
             redacted_options=claimed.options,
             mark=f"{self._host.worker_id}/{self._batch.dispatch_id}",
             limits=self._host.limits,

@@ -1,5 +1,6 @@
 """The identity of secrets and of listed files, from a real server to the stored findings."""
 
+import re
 import shutil
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
@@ -30,9 +31,11 @@ STRIPE, GITHUB = f"sk_live_{'kT9vq2Lm' * 3}", f"ghp_{'Zr4nB8wQ1' * 4}"
 OF_ACCOUNT = "sk_live_51HxkT9vq2LmZr4nB8wQ"
 PASSWORD = 'password="Wq7rT2xk91"'
 LOG, DUMP = "[2026-03-01 10:00:00] ERROR: Undefined index\n", "CREATE TABLE a (b int);\n"
+ENV = "VERSION=1\nDB_PASSWORD=summer\nAPI_KEY=winter\n"
 CHECKS = [
     *(check.id for check in builtin_checks().values() if check.finds_secrets),
     *("directory-listing", "exposed-log", "exposed-sql-dump"),
+    *("exposed-env", "exposed-config", "exposed-htpasswd"),
 ]
 SCHEMES = [
     "assets/index-2UYvqk{}m.js",
@@ -53,6 +56,7 @@ class Shop:
     harness: MergeHarness
     nginx: Nginx
     port: int = field(default_factory=free_port)
+    digest_key: str = "first"
 
     def deploy(self, files: Mapping[str, str], front: str = "", rules: str = "autoindex on;") -> None:
         shutil.rmtree(self.nginx.folder / "www", ignore_errors=True)
@@ -67,12 +71,17 @@ class Shop:
         known = [f"{row['check_id']} {row['url']}" for row in await self.list_findings()]
         target = {"host": "app.lab.test", "address": "127.7.0.3", "port": self.port, "tls": False}
         found, result = await run_job(
-            webcheck.run_job, target | {"known_findings": known}, only=list(only or CHECKS)
+            webcheck.run_job,
+            target | {"known_findings": known},
+            only=list(only or CHECKS),
+            digest_key=self.digest_key,
         )
         records = [orjson.loads(redact_record(orjson.dumps(each))) for each in found]
         if by_file:
             firsts = {(each["check"], each["url"]): each for each in reversed(records)}
-            records = [each | {"tags": [], "discriminator": None} for each in firsts.values()]
+            records = [
+                each | {"tags": [], "discriminator": None, "contents": None} for each in firsts.values()
+            ]
         harness = self.harness
         harness.run_id = await harness.add_run()
         job = harness.job(Category.VULNERABILITIES, *records, minute=harness.number, coverage=result.coverage)
@@ -269,3 +278,68 @@ async def test_folder_stays_dismissed_only_if_all_files_were(
     shop.deploy(logs(1, last))
 
     assert await shop.scan() == events
+
+
+async def test_only_the_digest_of_a_generated_token_is_the_same_under_another_key(shop: Shop) -> None:
+    shop.build("app.js", STRIPE, PASSWORD, "postgres://shop:Zr4nB8wQ17@database.lab.test/shop")
+    await shop.scan()
+    baseline = Baseline({"findings": await shop.report(), "suppressed": []})
+    shop.digest_key = "second"
+    await shop.scan()
+
+    report = await shop.report()
+    new = {each["check_id"] for each in baseline.list_new(report)}
+    assert new == {"secret-in-script", "database-password-in-page"}
+    assert all(re.fullmatch("digest [0-9a-f]{32}", each["discriminator"]) for each in report)
+
+
+@pytest.mark.parametrize(
+    ("path", "before", "after", "events"),
+    [
+        (".env", ENV, f"{ENV}CI={GITHUB}", ["reopened"]),
+        (".env", ENV, ENV.replace("summer", "autumn"), ["reopened"]),
+        (".env", ENV, "DB_PASSWORD=summer\r\nVERSION=2\r\nDEBUG=true\r\nAPI_KEY=", []),
+        (".env", many := "".join(f"KEY_{n}=a\n" for n in range(300)), f"{many}KEY=b", ["reopened"]),
+        ("config.json", '{"password":"Wq7rT2xk91","v":1}', '{"v":2,"password":"Wq7rT2xk91"}', []),
+        ("config.json", '{"password":"Wq7rT2xk91"}', '{"password":"Wq7rT2xk92"}', ["reopened"]),
+        (".htpasswd", "ann:$apr1$a$b", "ann:$apr1$a$b\nbob:$apr1$c$d", ["reopened"]),
+        ("backups/shop.sql", DUMP, f"{DUMP}('{STRIPE}');", ["reopened"]),
+    ],
+    ids=["added", "replaced", "settings", "many", "json-settings", "json", "htpasswd", "dump"],
+)
+async def test_dismissed_file_reopens_only_for_a_new_secret(
+    shop: Shop, path: str, before: str, after: str, events: list[str]
+) -> None:
+    shop.deploy({path: before})
+    assert "detected" in await shop.scan()
+    await shop.dismiss_all()
+    shop.deploy({path: after})
+
+    assert await shop.scan() == events
+    await shop.dismiss_all()
+    shop.deploy({path: after if events else before})
+    assert await shop.scan() == []
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+async def test_earlier_dismissal_and_baseline_cover_no_new_variable(shop: Shop, has_changed: bool) -> None:
+    shop.deploy({".env": ENV})
+    await shop.scan(by_file=True)
+    await shop.dismiss_all()
+    baseline = Baseline({"findings": [], "suppressed": await shop.report()})
+    if has_changed:
+        shop.deploy({".env": f"{ENV}CI={GITHUB}"})
+
+    assert await shop.scan() + await shop.scan() == (["reopened"] if has_changed else [])
+    assert bool(baseline.list_new(await shop.report())) is has_changed
+
+
+async def test_dismissed_dump_covers_its_successors_but_no_other_dump(shop: Shop) -> None:
+    shop.deploy({"backups/demo-1.sql": DUMP, "backups/schema.sql": DUMP})
+    await shop.scan()
+    await shop.dismiss_all()
+    shop.deploy({"backups/demo-2.sql": DUMP, "backups/schema.sql": DUMP})
+    assert await shop.scan() == []
+
+    shop.deploy({"backups/demo-2.sql": DUMP, "backups/customers.sql": DUMP})
+    assert await shop.scan() == ["reopened"]

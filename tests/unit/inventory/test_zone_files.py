@@ -112,3 +112,12 @@ def test_alias_dangles_only_if_its_own_zone_shows_it(target: str, is_dangling: b
 
     records = build_inventory(parse_zone(text, "corp.test")).records
     assert [records[each] for each in records if each.name == "alias.corp.test"] == [is_dangling]
+
+
+def test_name_with_a_leading_underscore_is_reported_unless_it_is_known_to_hold_data() -> None:
+    aliases = ("_shop", "s1._domainkey", "_acme-challenge", "_" + "3f" * 16)
+    text = "_app 60 IN A 192.0.2.1\n" + "".join(f"{name} 60 IN CNAME vendor.test.\n" for name in aliases)
+
+    skipped = build_inventory(parse_zone(text, "corp.test")).skipped
+
+    assert [name.strip("'.") for name in skipped] == ["_app.corp.test", "_shop.corp.test"]

@@ -7,6 +7,7 @@ import pytest
 from runlane.core import names
 from runlane.core.errors import Conflict, Forbidden, Invalid, TooLarge, Unauthenticated, Unavailable
 from runlane.scanning.protocol import HeartbeatRequest
+from runlane.scanning.tools.finding_identity import derive_digest_key
 from runlane.scanning.worker.spool import Spool
 from runlane.workspaces.api_keys import NewKey, Permission, create_key
 from tests.support.scanner.worker_harness import WorkerHarness
@@ -295,3 +296,20 @@ class TestResults:
         row = await deployment.pool.fetchrow("SELECT staged_error, coverage FROM job_attempts")
         assert row is not None
         assert "\x00" not in row["staged_error"]
+
+
+@pytest.mark.parametrize("tool", ["webcheck", "noop"])
+async def test_only_the_tool_that_finds_secrets_gets_the_workspaces_digest_key(
+    deployment: WorkerHarness, tool: str
+) -> None:
+    pepper = deployment.settings.key_pepper.get_secret_value().encode()
+    run_id = await deployment.start_run(1)
+    await deployment.pool.execute("UPDATE jobs SET tool_id = $1", tool)
+    await deployment.pool.execute("UPDATE run_steps SET tool_id = $1", tool)
+    async with joined_host(deployment) as host:
+        claimed = await host.api.claim(await dispatch(deployment, run_id), "key", 1)
+
+    key = derive_digest_key(pepper, deployment.workspace_id)
+    assert (claimed.tool_id, claimed.digest_key) == (tool, key if tool == "webcheck" else None)
+    assert key not in repr(claimed)  # Users see the options and the targets.
+    assert key not in (derive_digest_key(pepper, uuid4()), derive_digest_key(b"x", deployment.workspace_id))

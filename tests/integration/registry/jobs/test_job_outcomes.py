@@ -106,13 +106,13 @@ async def test_names_beyond_the_limit_of_a_job_are_flagged(merge_harness: MergeH
 
 
 async def test_linked_name_becomes_a_host_or_is_reported(merge_harness: MergeHarness) -> None:
-    names = [f"{label}.lab.test" for label in ("my_app", "bücher", "app-", "_dmarc", "*", "so..")]
+    names = [f"{label}.lab.test" for label in ("my_app", "bücher", "app-", "_app", "_dmarc", "*", "so..")]
     page = {"url": "http://app.lab.test/", "depth": 1, "found_in": "link", "names": [*names, "a-.other.test"]}
     job = merge_harness.job(Category.URL_DISCOVERY, page)
 
     merged = await merge_harness.merge(Category.URL_DISCOVERY, job)
 
-    assert merged.summaries[job.job_id].invalid_names == ("app-.lab.test",)
+    assert merged.summaries[job.job_id].invalid_names == ("_app.lab.test", "app-.lab.test")
     rows = await merge_harness.rows("SELECT value FROM assets WHERE workspace_id = $1")
     assert {row["value"] for row in rows} == {"app.lab.test", "my_app.lab.test", "xn--bcher-kva.lab.test"}
 

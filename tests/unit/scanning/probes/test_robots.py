@@ -108,7 +108,6 @@ WITH_ACTIONS = {
     "index.html": "<title>Shop</title><a href=/more.html><img src=/sync/icon.png>",
     "more.html": "<a href=/linked.sql>",
     "linked.sql": "CREATE TABLE a (b int);\n",
-    "robots.txt": "".join(f"Disallow: {rule}\n" for rule in RULES.split()),
     **dict.fromkeys(("rebuild/.env", "flip/.env", "deploy/.env"), FILES["api/.env"]),
 }
 DONE = "<title>Done</title><a href=?page=2><a href=../><a href=./>"
@@ -150,11 +149,13 @@ def serve_flask(folder: Path, port: int) -> AbstractContextManager[object]:
     "serve",
     [serve_nginx, *(pytest.param(each, marks=pytest.mark.slow) for each in (serve_express, serve_flask))],
 )
+@pytest.mark.parametrize("directive", ["Disallow", "Allow"])
 async def test_rule_causes_no_request_but_one_for_a_directory(
-    tmp_path: Path, serve: Callable[[Path, int], AbstractContextManager[object]]
+    tmp_path: Path, serve: Callable[[Path, int], AbstractContextManager[object]], directive: str
 ) -> None:
     port = free_port()
-    write_files(tmp_path / "www", WITH_ACTIONS)
+    robots = "".join(f"{directive}: {rule}\n" for rule in RULES.split())
+    write_files(tmp_path / "www", WITH_ACTIONS | {"robots.txt": robots})
     target = {"host": "shop.test", "address": "127.0.0.1", "port": port, "tls": False}
     by_change = {"only": ["exposed-env", "exposed-sql-dump"]}
     with serve(tmp_path, port):
