@@ -20,6 +20,7 @@ from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.inventory.findings.triage import IS_OPEN
 from runlane.maintenance.retention import OUTBOX_DAYS
+from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS
 from runlane.registry.runs.rerun import REMERGE_KEY
@@ -129,7 +130,8 @@ INVARIANTS: Final = (
         LEFT JOIN work_item_details d ON d.workspace_id = w.workspace_id AND d.item_id = w.id
         WHERE j.tool_id = '{WorkflowTool.TASK}' AND j.status = {COMPLETED} AND (
           w.status IS DISTINCT FROM '{WorkStatus.DONE}'
-          OR w.archived_at IS NULL AND j.result IS DISTINCT FROM d.result)
+          OR w.archived_at IS NULL AND j.result IS DISTINCT FROM
+            CASE WHEN d.provenance ? 'signature' THEN {without_snapshot_sql("d.result")} ELSE d.result END)
         UNION ALL
         SELECT j.id FROM jobs j
         WHERE j.toolset <> '{WORKFLOW_TOOLSET}' AND (j.status = {COMPLETED}) <> EXISTS (

@@ -43,6 +43,7 @@ from runlane_sdk.rest import (
 )
 from runlane_sdk.round_trip import require_unmasked
 from runlane_sdk.scope import Scope
+from runlane_sdk.snapshots import take_snapshot
 from runlane_sdk.tracing import current_traceparent
 from runlane_sdk.values import Fields, dump_fields
 
@@ -450,6 +451,7 @@ class Client(RestClient):
         fields = {
             "definition": definition,
             "input": {} if input is None else dump_fields(input, "input"),
+            "input_snapshot": None if input is None or isinstance(input, Mapping) else take_snapshot(input),
             "scope": scope.as_json() if scope else {},
             "key": key,
             "timeout_s": timeout_s,

@@ -1,6 +1,7 @@
 """Conversion between Python values and JSON text."""
 
 import json
+from collections.abc import Iterator
 from functools import cached_property
 from types import GenericAlias
 from typing import Any, Final, Generic, TypeVar
@@ -18,6 +19,10 @@ MAX_TRANSFER_BYTES: Final = 100 * 1024 * 1024
 
 _CONFIG: Final = ConfigDict(
     ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants", hide_input_in_errors=True
+)
+_VALIDATING_OPTIONS: Final = (
+    *("post_init", "custom_init", "now_op"),
+    *("strip_whitespace", "to_lower", "to_upper", "str_strip_whitespace", "str_to_lower", "str_to_upper"),
 )
 
 
@@ -53,6 +58,19 @@ class Codec(Generic[T]):
         annotation: Any = GenericAlias(tuple, (self._annotation,))
         return TypeAdapter(annotation, config=_CONFIG)
 
+    @cached_property
+    def classes(self) -> frozenset[type]:
+        """The models, dataclasses, enums and named tuples that the type mentions, at any depth."""
+        found = (
+            each.get(key) for each in _list_schemas(self._adapter.core_schema) for key in ("cls", "function")
+        )
+        return frozenset(each for each in found if isinstance(each, type))
+
+    @cached_property
+    def has_validators(self) -> bool:
+        """Whether decoding does more than a JSON Schema says: it calls the user's code, or edits a text."""
+        return any(map(_is_validator, _list_schemas(self._adapter.core_schema)))
+
     def encode(self, value: T) -> str:
         data = self._adapter.dump_json((value,), warnings="error", by_alias=True)[1:-1]
         if len(data) > MAX_TRANSFER_BYTES:
@@ -65,6 +83,25 @@ class Codec(Generic[T]):
     def decode(self, text: str) -> T:
         return self._adapter.validate_json(f"[{text}]")[0]
 
-    def convert(self, value: object) -> T:
+    def convert(self, value: object, *, forbid_extra: bool = False) -> T:
         """Return a Python value as this type, such as a `dict` as a model."""
-        return self._adapter.validate_python((value,))[0]
+        return self._adapter.validate_python((value,), extra="forbid" if forbid_extra else None)[0]
+
+
+def _list_schemas(part: object) -> Iterator[dict[str, Any]]:
+    """Yield each `dict` in one of pydantic's core schemas."""
+    if isinstance(part, dict):
+        yield part
+        is_schema = isinstance(part.get("type"), str)  # Otherwise its keys are the names of fields.
+        skipped = ("default", "metadata", "serialization") if is_schema else ()
+        part = [each for key, each in part.items() if key not in skipped]
+    for each in part if isinstance(part, list | tuple) else ():
+        yield from _list_schemas(each)
+
+
+def _is_validator(schema: dict[str, Any]) -> bool:
+    if schema.get("type") in ("no-info", "with-info"):
+        function = getattr(schema["function"], "func", schema["function"])  # It may be a `partial`.
+        module = str(getattr(function, "__module__", ""))
+        return not module.startswith(("pydantic.", "runlane_sdk.", "collections"))
+    return any(schema.get(option) for option in _VALIDATING_OPTIONS)

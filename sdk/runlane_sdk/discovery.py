@@ -5,10 +5,12 @@ Source: `docs/guides/workflows/deploy.md`, "Which workflows a worker serves".
 
 import ast
 import inspect
+import logging
 import sys
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -48,15 +50,30 @@ def find_workflows(modules: Iterable[str]) -> tuple[WorkflowSpec, ...]:
     Raises:
         InvalidInput: Two have the same name (`kind.duplicate`).
     """
-    return tuple(each.spec for each in list_served(list(modules)))
+    modules = list(modules)
+    served = list_served(modules)
+    for each in _list_only_started(modules, _list_candidates(modules)):
+        if _is_same_project(each.module, *modules):
+            _warn_once(each.name, each.module)
+    return tuple(each.spec for each in served)
+
+
+@cache
+def _warn_once(workflow: str, module: str) -> None:
+    logging.getLogger(__name__).warning(
+        "This worker does not serve the workflow %r, which its application only starts. If no other worker "
+        "does, add `--app %s`.",
+        workflow,
+        module,
+    )
 
 
 def list_served(modules: Sequence[str]) -> list[HandlerGroup]:
     """Like `find_workflows`, but return the workflows themselves."""
-    named = [each for module in modules for each in _list_named(module)]
-    taken = {each.name for each in named}
+    candidates = _list_candidates(modules)
+    foreign = _list_only_started(modules, candidates)
     found: dict[str, HandlerGroup] = {}
-    for each in [*named, *(each for each in _list_imported(modules) if each.name not in taken)]:
+    for each in (each for each in candidates if each not in foreign):
         if (first := found.setdefault(each.name, each)).spec != each.spec:
             detail = (
                 f"Two workflows are named {each.name!r}, in {first.module} and {each.module}. Rename one."
@@ -65,29 +82,35 @@ def list_served(modules: Sequence[str]) -> list[HandlerGroup]:
     return list(found.values())
 
 
-def _list_named(module: str) -> Iterator[HandlerGroup]:
-    """Yield the workflows in a module's variables, except those of other projects that it starts."""
-    for _, each in _list_variables(module, HandlerGroup):
-        if _is_same_project(each.module, module) or each not in _list_started(module):
-            yield each
+def _list_candidates(modules: Sequence[str]) -> list[HandlerGroup]:
+    """Return the workflows in the modules' variables, and those that their project has created elsewhere."""
+    named = [each for module in modules for _, each in _list_variables(module, HandlerGroup)]
+    taken = {each.name for each in named}
+    return named + [
+        each
+        for module in list(sys.modules)
+        for each in _get_variables(module).get(_CREATED, {}).values()
+        if each.name not in taken and each.spec.definition["jobs"] and _is_same_project(module, *modules)
+    ]
 
 
-def _list_imported(modules: Sequence[str]) -> Iterator[HandlerGroup]:
-    """Yield the workflows that the project's modules have created, wherever they are kept."""
+def _list_only_started(modules: Sequence[str], workflows: list[HandlerGroup]) -> list[HandlerGroup]:
+    """Return the workflows that the application starts or finds, and of which it defines no part."""
     packages = {_get_package(each) for each in modules}
-    loaded = list(sys.modules)
-    started: list[object] | None = None
-    for module in loaded:
-        for each in _get_variables(module).get(_CREATED, {}).values():
-            if not each.spec.definition["jobs"] or not _is_same_project(module, *modules):
-                continue
-            if _get_package(module) not in packages:  # Two applications can share a folder.
-                if started is None:
-                    callers = [name for name in loaded if _get_package(name) in packages]
-                    started = [workflow for name in callers for workflow in _list_started(name)]
-                if any(each is other for other in started):
-                    continue
-            yield each
+
+    def is_own(workflow: HandlerGroup) -> bool:
+        authors = [workflow.module, *(step.__module__ for step in workflow.list_handlers())]
+        return any(_get_package(each) in packages for each in authors)
+
+    if not (others := [each for each in workflows if not is_own(each)]):
+        return []
+    tasks = [each for module in modules for _, each in _list_variables(module, WorkHandler)]
+    if others == workflows and not any(_get_package(each.__module__) in packages for each in tasks):
+        # A module that defines no work is the entry point for the modules beside it.
+        others = [each for each in others if not _is_same_project(each.module, *modules)]
+    callers = [name for name in list(sys.modules) if others and _get_package(name) in packages]
+    started = [workflow for name in callers for workflow in _list_started(name)]
+    return [each for each in others if each in started]
 
 
 def _list_started(module: str) -> list[object]:

@@ -2,19 +2,23 @@
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from datetime import timedelta
+from dataclasses import dataclass, field, is_dataclass
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, Generic, Literal, TypeAlias, TypeVar
 from uuid import UUID
+
+from pydantic import BaseModel
 
 from runlane_sdk.codec import MAX_TRANSFER_BYTES, MAX_VALUE_BYTES, Codec, to_json
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import EVENT_NAME
 from runlane_sdk.kinds import PRIORITIES, QUEUE_NAME, Payload, WorkKind
-from runlane_sdk.round_trip import require_unmasked
+from runlane_sdk.round_trip import require_unchanged, require_unmasked
 from runlane_sdk.tracing import current_traceparent
-from runlane_sdk.values import Fields, ValueType, dump_fields
+from runlane_sdk.values import Fields, dump_fields, dump_undeclared, read_iterators
 
 ArgsT = TypeVar("ArgsT")
 ResultT = TypeVar("ResultT")
@@ -131,11 +135,22 @@ def encode_event(name: str, data: Fields) -> str:
             "characters. Use only lower-case letters, digits, underscores and dots.",
             code="work.event",
         )
-    # A mapping has no annotation that could tell a subscriber the types of its values.
-    values = (
-        ValueType(Any).dump(dict(data), "event") if isinstance(data, Mapping) else dump_fields(data, "event")
-    )
+    data = read_iterators(data, "event")
+    values = dump_fields(data, "event")
+    if isinstance(data, Mapping):
+        require_unchanged(_write_standard_forms(data), values, "event")
     return to_json(values, "event", MAX_EVENT_BYTES)
+
+
+def _write_standard_forms(value: object) -> object:
+    """Convert those parts of an event's `dict` that a subscriber's model reads back from JSON unchanged."""
+    if isinstance(value, Mapping):
+        return {key: _write_standard_forms(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_write_standard_forms(each) for each in value]
+    if isinstance(value, Decimal | date | time | timedelta | UUID | Enum | BaseModel) or is_dataclass(value):
+        return dump_undeclared(value, "event")
+    return value
 
 
 @dataclass(slots=True)

@@ -7,13 +7,15 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
+from runlane_sdk.codec import to_json
 from runlane_sdk.definitions.environment import Environment
 from runlane_sdk.definitions.inputs import check_input_size
 from runlane_sdk.definitions.model import Definition, check_key, check_options_size
 from runlane_sdk.definitions.parser import parse_definition
 from runlane_sdk.errors import ApiError, InvalidInput
 from runlane_sdk.inline_runs import InlineRun, RunHost
-from runlane_sdk.json_limits import check_complexity
+from runlane_sdk.input_types import InputValidation
+from runlane_sdk.json_limits import MAX_REQUEST_BYTES, check_complexity
 from runlane_sdk.round_trip import store
 from runlane_sdk.run_keys import INPUT_DIFFERS, describe_other_input, digest_input
 from runlane_sdk.workflows import DECLARED
@@ -43,6 +45,7 @@ def _override_options(definition: Definition, config: Mapping[str, Mapping[str, 
 
 def _check_request(body: Mapping[str, Any]) -> None:
     """Apply the limits of the API's request bodies."""
+    to_json(body, "request", MAX_REQUEST_BYTES)
     try:
         check_complexity(dict(body))
         check_input_size(body.get("input", {}))
@@ -82,7 +85,7 @@ class InlineApi:
                 run.cancel(body.get("reason"))
             case "POST", "runs", run_id, "steps", step_id, "send":
                 run = self.get_run(run_id)
-                run.send(step_id, body["value"])
+                run.send(step_id, body["value"], body.get("snapshot"))
             case "POST", "runs", run_id, "steps", step_id, "approve" | "refuse" as verb:
                 run = self.get_run(run_id)
                 run.decide(step_id, body.get("reason"), is_approved=verb == "approve")
@@ -123,6 +126,9 @@ class InlineApi:
                     f"The open run '{earlier.id}' has the key {key!r}.", status=409, code="run.key_taken"
                 )
         run = InlineRun(self._queue, definition, store(values), key)
+        run.validation = InputValidation(
+            by="caller" if body.get("is_input_validated") else None, snapshot=body.get("input_snapshot")
+        )
         self.runs[str(run.id)] = run
         return run
 

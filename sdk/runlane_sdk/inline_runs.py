@@ -23,9 +23,11 @@ from runlane_sdk.durations import parse_duration, parse_end_time
 from runlane_sdk.effects import ArgsT, Function, ResultT
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError
 from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.input_types import InputValidation
 from runlane_sdk.json_schemas import list_schema_errors
 from runlane_sdk.protocol import WRONG_ARGUMENTS, AttemptRequest, build_failure
 from runlane_sdk.round_trip import store
+from runlane_sdk.snapshots import describe_elements, detach_snapshot
 from runlane_sdk.step_graph import (
     INVENTORY_SUBJECTS,
     RunVerb,
@@ -39,6 +41,7 @@ from runlane_sdk.steps import (
     GET_JOB_RESULTS,
     GET_JOB_SOURCES,
     GET_STEP,
+    SAVE_VALIDATION,
     JobResult,
     JobSources,
     Step,
@@ -100,6 +103,7 @@ class _Job:
     key: str = field(default_factory=lambda: str(uuid4()))
     status: str = _RUNNING
     value: Any = None
+    snapshot: str | None = None
     error: str | None = None
     may_have_effect: bool = False
     is_placeholder: bool = False
@@ -114,6 +118,7 @@ class _Job:
             subject_id=self.subject_id,
             status=self.status,
             value=self.value,
+            snapshot=self.snapshot,
             error=self.error,
             is_placeholder=self.is_placeholder,
         )
@@ -152,6 +157,7 @@ class InlineRun:
         self._definition = store(definition.as_json())
         self._workflow = DECLARED.get(self.name) if any(step.signature for step in definition.steps) else None
         self.input = values
+        self.validation = InputValidation()
         self._created_at = self._queue.now
         self._steps = {step.step_id: _build_step(step) for step in definition.steps}
         missing = {
@@ -165,6 +171,7 @@ class InlineRun:
         self._arguments = RunArguments(self._definition, values, lambda name: self._handlers[name].kind.spec)
         self._jobs: dict[str, list[_Job]] = {step_id: [] for step_id in self._steps}
         self._received: dict[str, object] = {}
+        self._received_snapshots: dict[str, str | None] = {}
         self._causes: list[str] = []
         self.exception: Exception | None = None
         """What the first step that failed has raised."""
@@ -180,6 +187,15 @@ class InlineRun:
                 errors |= list_argument_errors(step, [self._handlers[step.task].kind.spec], self._arguments)
         if errors:
             raise ApiError(STEPS_DO_NOT_MATCH, status=422, code="definition.invalid", fields=errors)
+
+    @property
+    def _validated_input(self) -> dict[str, Any]:
+        return self.validation.values or self.input
+
+    def _save_validation(self, validation: InputValidation) -> InputValidation:
+        if not self.validation.by:
+            self.validation = InputValidation(**store(validation.model_dump()))
+        return self.validation
 
     @property
     def _graph(self) -> list[step_graph.Step]:
@@ -278,7 +294,11 @@ class InlineRun:
         if not (until := config.get("until")):
             return parse_duration(config["duration"])
         is_input = until.startswith(INPUT)
-        time = self.input.get(until.partition(".")[2]) if is_input else self._get_value(self._steps[until])
+        time = (
+            self._validated_input.get(until.partition(".")[2])
+            if is_input
+            else self._get_value(self._steps[until])
+        )
         return parse_end_time(as_plain_json(time), self._queue.now)
 
     def decide(self, step_id: str, reason: str | None, *, is_approved: bool) -> None:
@@ -291,7 +311,7 @@ class InlineRun:
         else:
             self._end(step_id, job, "failed", f"test refused: {reason}" if reason else "test refused.")
 
-    def send(self, step_id: str, value: object) -> None:
+    def send(self, step_id: str, value: object, snapshot: str | None) -> None:
         step = self._get_step(step_id)
         if step.tool_id != WorkflowTool.RECEIVE:
             raise _conflict(f"Step '{step_id}' receives no value.", "step.not_receive")
@@ -304,6 +324,7 @@ class InlineRun:
             raise _conflict(f"Step '{step_id}' has already ended ({step.status}).", "step.closed")
         if self._received.setdefault(step_id, value) != value:
             raise _conflict(f"Step '{step_id}' has already received another value.", "step.received")
+        self._received_snapshots.setdefault(step_id, snapshot)
 
     def advance(self) -> None:
         while self._change_steps() or self._run_next_job():
@@ -358,13 +379,13 @@ class InlineRun:
         if step.for_each in INVENTORY_SUBJECTS:
             return [_Job({"subject": each}) for each in self._queue.list_inventory(step.for_each)]
         if key := get_input_key(step.for_each):
-            return _list_element_jobs(add_tags(self.input.get(key)))
+            return _list_element_jobs(add_tags(self._validated_input.get(key)))
         source = self._steps[step.for_each]
         earlier = self._jobs[source.step_id]
         if source.for_each and (earlier or source.status is StepStatus.COMPLETED):
             return [
                 _Job(
-                    {"element": job.value},
+                    {"element": job.value, "snapshot": job.snapshot},
                     status=_RUNNING if job.status == "completed" else "skipped",
                     is_placeholder=job.is_placeholder,
                 )
@@ -372,7 +393,7 @@ class InlineRun:
             ]
         if not earlier or earlier[0].status != "completed":
             return [_Job(status="skipped", is_placeholder=True)]
-        return _list_element_jobs(earlier[0].value)
+        return _list_element_jobs(earlier[0].value, earlier[0].snapshot)
 
     def _list_undo_jobs(self, undo: step_graph.Step) -> list[_Job]:
         step = self._steps[undo.needs[0]]
@@ -472,6 +493,7 @@ class InlineRun:
             return self._call_task(step, job, attempt)
         if step.tool_id == WorkflowTool.WAIT:
             self._measure_wait(step)
+        job.snapshot = self._received_snapshots.get(step.step_id)
         return self._received.get(step.step_id)
 
     def _call_task(self, step: step_graph.Step, job: _Job, attempt: int) -> Any:
@@ -495,7 +517,10 @@ class InlineRun:
             signature=self._definition["jobs"][step.step_id].get("signature"),
             results=results,
         )
-        return self._queue.run_attempt(handler, request, self._workflow)
+        result = self._queue.run_attempt(handler, request, self._workflow)
+        if request.signature:
+            result, job.snapshot = detach_snapshot(result)
+        return result
 
     def _stub_step(self, step: step_graph.Step, job: _Job) -> None:
         """Answer the calls of `current_step()`."""
@@ -505,7 +530,6 @@ class InlineRun:
             run_id=self.id,
             step_id=step.step_id,
             idempotency_key=job.key,
-            input=self.input,
             upstream={each.step_id: each.status.value for each in upstream},
             tasks={s.step_id: StepTask(name=s.task, is_fan_out=bool(s.for_each)) for s in upstream if s.task},
         )
@@ -523,12 +547,14 @@ class InlineRun:
         sources = JobSources(
             definition=self._definition,
             input=self.input,
+            validation=self.validation,
             step_id=step.step_id,
             subject_id=job.subject_id,
             spec=job.spec,
         )
         self._queue.stub(GET_JOB_SOURCES, lambda _: sources)
-        self._queue.stub(GET_STEP, lambda _: current)
+        self._queue.stub(SAVE_VALIDATION, self._save_validation)
+        self._queue.stub(GET_STEP, lambda _: current.model_copy(update={"input": self._validated_input}))
         self._queue.stub(GET_JOB_RESULTS, get_results)
         self._queue.stub(GET_JOB_RESULT, get_result)
 
@@ -540,10 +566,11 @@ def _with_result(handler: WorkHandler[Any], result: object) -> WorkHandler[Any]:
     return stub
 
 
-def _list_element_jobs(stored: object) -> list[_Job]:
+def _list_element_jobs(stored: object, snapshot: str | None = None) -> list[_Job]:
     if (elements := list_members(stored)) is None:
         return [_Job(status="failed", error=_NO_LIST, is_placeholder=True)]
-    return [_Job({"element": each}, UUID(int=position)) for position, each in enumerate(elements, 1)]
+    specs = describe_elements(elements, snapshot)
+    return [_Job(spec, UUID(int=position)) for position, spec in enumerate(specs, 1)]
 
 
 def _count_jobs(jobs: Sequence[_Job]) -> StepCounts:

@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+MAX_REQUEST_BYTES: Final = 1024 * 1024
 MAX_KEY_BYTES: Final = 1024
 _MAX_PATH_KEY_CHARS: Final = 200
 

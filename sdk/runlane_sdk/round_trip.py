@@ -24,7 +24,7 @@ def as_stored(text: str) -> str:
     """Return JSON text as PostgreSQL's `jsonb` gives it back, with its keys reordered."""
     value = json.loads(
         text,
-        object_hook=lambda each: {key: each[key] for key in sorted(each, key=_key_order)},
+        object_hook=lambda each: {key: each[key] for key in sorted(each, key=key_order)},
         parse_float=lambda each: float(each) + 0.0,  # It has no negative zero.
     )
     return json.dumps(value)
@@ -35,7 +35,7 @@ def store(values: object) -> Any:
     return json.loads(as_stored(json.dumps(values)))
 
 
-def _key_order(key: str) -> tuple[int, str]:
+def key_order(key: str) -> tuple[int, str]:
     return len(key.encode(errors="replace")), key
 
 
@@ -121,13 +121,16 @@ def list_parts(value: object) -> Iterator[object]:
 
 def _members(value: Any) -> Mapping[Any, object] | None:
     """Return a container's members by name or index. Its own `==` may ignore some of them."""
+    if type(value) in (str, int, float):
+        return None
     if isinstance(value, Mapping):
         return value
     if isinstance(value, list | tuple | deque):
         return dict(enumerate(value))
     if isinstance(value, BaseModel):
         declared = {
-            each.alias or name: vars(value).get(name) for name, each in type(value).model_fields.items()
+            each.alias or name: vars(value).get(name)
+            for name, each in type(value).__pydantic_fields__.items()
         }
         return declared | (value.model_extra or {}) | (value.__pydantic_private__ or {})
     if is_dataclass(value):

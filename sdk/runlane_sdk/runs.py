@@ -12,6 +12,7 @@ from pydantic import BaseModel, ValidationError
 from runlane_sdk.client import QUEUE_OVERRIDES, Client
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, RunFailed
 from runlane_sdk.models import Run
+from runlane_sdk.snapshots import take_snapshot
 from runlane_sdk.step_graph import UNSUCCESSFUL
 from runlane_sdk.tasks import Task
 from runlane_sdk.untyped import as_plain_json
@@ -76,6 +77,9 @@ class _ReceivedType(ValueType):
     def restore(self, stored: object) -> Any:
         return super().restore(as_plain_json(stored))
 
+    def restore_result(self, stored: object, snapshot: str | None, find_module: object = None) -> Any:
+        return self.refine(self.restore(stored), snapshot)
+
 
 class ReceiveRef(StepRef[T]):
     """A step that waits for a value of the given type. Pass it to `RunHandle.send`."""
@@ -137,9 +141,11 @@ class RunHandle:
         """
         if isinstance(step, str):
             plain = dump_undeclared(value, "value")
+            snapshot = take_snapshot(value) if isinstance(plain, dict | list) or plain != value else None
         else:
-            plain = ValueType(step.result_type).dump_raw(value, "value", "step.value")
-        self.client.post(self._path(step, "send"), {"value": plain}, idempotent=True)
+            plain, snapshot = ValueType(step.result_type).dump_sent(value)
+        body = {"value": plain, "snapshot": snapshot} if snapshot else {"value": plain}
+        self.client.post(self._path(step, "send"), body, idempotent=True)
 
     def approve(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
         """Approve a `step` that has started. The `reason` becomes part of its `Decision`.
@@ -223,12 +229,17 @@ class RunHandle:
             raise RunFailed(run) from QUEUE_OVERRIDES[-1].find_cause(run.id) if QUEUE_OVERRIDES else None
         found = run.get_step(get_step_id(step, self.workflow))
         jobs = self.client.items(self._path(step, "results"), {"sort": "position"})
-        values = [job["value"] for job in jobs if job["status"] == "completed"]
-        if not (values or found.for_each):
+        completed: list[Any] = [job for job in jobs if job["status"] == "completed"]
+        if not (completed or found.for_each):
             detail = f"Step {found.step_id!r} of run {run.id} is {found.status} and has no result."
             raise PermanentError(f"{detail} Read a step that every branch reaches.", code="step.no_result")
         try:
-            values = list(map(as_plain_json if isinstance(step, str) else step.job_type.restore, values))
+            if isinstance(step, str):
+                values = [as_plain_json(job["value"]) for job in completed]
+            else:
+                values = [
+                    step.job_type.restore_result(job["value"], job.get("snapshot")) for job in completed
+                ]
         except ValidationError as error:
             detail = (
                 f"The result of step {found.step_id!r} does not match its annotation. Read it by its name."

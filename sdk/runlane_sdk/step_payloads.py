@@ -11,28 +11,38 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from functools import cached_property
+from importlib import import_module
 from typing import Any, Final, NoReturn
+from uuid import UUID
 
 from pydantic import ValidationError
 
 from runlane_sdk.annotations import is_instance, is_open, keeps_places, remove_shared_rules
 from runlane_sdk.arguments import ELEMENT, INPUT, ResultRef, get_input_key, takes_element_first
-from runlane_sdk.codec import Codec
+from runlane_sdk.codec import Codec, to_json
 from runlane_sdk.effects import ArgsT, Function, ResultT
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.failures import classify
 from runlane_sdk.handlers import WorkHandler
-from runlane_sdk.input_types import InputType
+from runlane_sdk.input_types import InputType, InputValidation
 from runlane_sdk.kinds import Payload
 from runlane_sdk.protocol import UNREADABLE, WRONG_ARGUMENTS, AttemptRequest
+from runlane_sdk.snapshots import JSON_SCALARS
 from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WorkflowTool
-from runlane_sdk.steps import GET_JOB_RESULT, GET_JOB_RESULTS, GET_JOB_SOURCES, GET_STEP, JobResult
+from runlane_sdk.steps import (
+    GET_JOB_RESULT,
+    GET_JOB_RESULTS,
+    GET_JOB_SOURCES,
+    GET_STEP,
+    SAVE_VALIDATION,
+    JobResult,
+    JobSources,
+)
 from runlane_sdk.tasks import Task
 from runlane_sdk.untyped import Untyped, as_plain_json
 from runlane_sdk.values import ValueType, dump_plain, has_models
 from runlane_sdk.workflow_steps import INVENTORY_TYPES, dump_option, list_completed
-from runlane_sdk.workflows import DECLARED, Workflow
+from runlane_sdk.workflows import DECLARED, StepFunction, Workflow
 
 WorkerCall = Callable[[str, str], str]
 """Calls the queue worker with a function's name and its arguments, and returns its result, as JSON text."""
@@ -57,8 +67,29 @@ def read_step_payload(
         InvalidInput: An argument does not fit its parameter (`work.payload`), the run's input is not valid
             (`step.arguments`), or only another version of the code can restore a value (`work.unreadable`).
     """
+    if _takes_only_scalars(handler, request, workflow):
+        plain = json.loads(request.payload)
+        for name, ref in request.results.items():
+            plain[name] = next((as_plain_json(job.value) for job in fetch_jobs(ref, call)), None)
+        with suppress(InvalidInput):
+            return handler.kind.parse(json.dumps(plain)), plain
     arguments = _Arguments(handler, request, call, workflow)
     return arguments.read(), arguments.plain
+
+
+def _takes_only_scalars(
+    handler: WorkHandler[Any], request: AttemptRequest, workflow: Workflow[Any] | None
+) -> bool:
+    """Return whether JSON is all that a step needs, which saves the query for its run."""
+    if not (isinstance(handler, StepFunction) and request.signature) or handler.takes_any_keyword:
+        return False
+    workflow = workflow or DECLARED[handler.workflow]
+    writers = [workflow.steps.get(ref.step_id) for ref in request.results.values()]
+    return (
+        workflow.input.is_plain_json
+        and all(each in JSON_SCALARS for each in handler.parameters.values())
+        and all(each and each.result_type in JSON_SCALARS for each in writers)
+    )
 
 
 def fetch_jobs(ref: ResultRef, call: WorkerCall) -> list[JobResult]:
@@ -99,11 +130,11 @@ class _Arguments:
         self._workflow = workflow or (
             DECLARED.get(self._job.definition["name"]) if request.signature else None
         )
-        self._input = self._workflow and _Input(self._workflow.input, self._job.definition, self._job.input)
+        self._input = self._workflow and _Input(self._workflow.input, self._job, call, request.id)
 
     def read(self) -> Payload:
         if self._input:
-            self._input.check_before(self._step)
+            self._input.load()
         for name, ref in self._request.results.items():
             self._read_result(name, ref)
         if isinstance(self._handler, Task):
@@ -128,11 +159,16 @@ class _Arguments:
             is_same_version = self._request.signature and self._request.signature == self._handler.signature
             if is_instance(value, wanted) and (is_same_version or is_open(wanted)):
                 self._restored[name] = value
+            elif is_same_version:
+                with suppress(ValidationError):
+                    self._restored[name] = Codec[Any](wanted).convert(value, forbid_extra=True)
         elif is_instance(value, wanted):
             self._restored[name] = value
         elif value != self.plain[name]:  # As JSON, it would lose the types that `wanted` leaves open.
             with suppress(ValidationError):
                 self._restored[name] = Codec[Any](wanted).convert(value)
+        else:  # The same JSON, but in the writer's order.
+            self.plain[name] = json.loads(to_json(value, "payload"))
 
     def _require_annotation(self, name: str, source: str) -> None:
         """Refuse to pass JSON in place of a value whose type this worker does not know."""
@@ -167,14 +203,14 @@ class _Arguments:
         if not keeps_places(self._get_annotation(name)):
             jobs = [job for job in jobs if job.status == "completed"]
 
-        def collect(restore: Callable[[Any], Any]) -> object:
-            values = [restore(job.value) if job.status == "completed" else None for job in jobs]
+        def collect(restore: Callable[[JobResult], Any]) -> object:
+            values = [restore(job) if job.status == "completed" else None for job in jobs]
             return values if ref.is_fan_out else next(iter(values), None)
 
-        self.plain[name] = collect(as_plain_json)
+        self.plain[name] = collect(lambda job: as_plain_json(job.value))
         try:
             writer = self._find_writer(ref.step_id)
-            value = collect(writer.restore)
+            value = collect(lambda job: self._restore(writer, ref.step_id, job.value, job.snapshot))
         except ValueError as error:
             if self._steps[ref.step_id]["run"] == WorkflowTool.RECEIVE and isinstance(error, ValidationError):
                 detail = (
@@ -184,6 +220,11 @@ class _Arguments:
             self._require_annotation(name, f"step {ref.step_id!r}")
         else:
             self._offer(name, value, writer.annotation)
+
+    def _restore(self, writer: ValueType, step_id: str, stored: object, snapshot: str | None) -> Any:
+        if snapshot and "signature" in self._steps[step_id]:
+            return writer.restore_result(stored, snapshot, import_module)
+        return writer.refine(writer.restore(stored), snapshot)  # Any caller can send a value.
 
     def _read_config(self) -> None:
         """Pass the objects that the workflow's code has given, unless the run has other values."""
@@ -227,19 +268,22 @@ class _Arguments:
         else:
             try:
                 writer = self._find_writer(source)
-                self._offer(name, self._restore_element(writer, source, spec["element"]), writer.annotation)
+                self._offer(name, self._restore_element(writer, source, spec), writer.annotation)
             except ValueError:
                 self._require_annotation(name, f"step {source!r}")
 
-    def _restore_element(self, writer: ValueType, source: str, stored: object) -> Any:
-        if self._steps[source].get("for_each") or writer.annotation is Untyped:
-            return writer.restore(stored)
+    def _restore_element(self, writer: ValueType, source: str, spec: Mapping[str, Any]) -> Any:
+        stored = spec["element"]
+        if spec.get("snapshot") or self._steps[source].get("for_each") or writer.annotation is Untyped:
+            return self._restore(writer, source, stored, spec.get("snapshot"))
         with suppress(ValueError):
             (element,) = writer.restore([stored])
             return element
         # A type such as `tuple[date, Decimal]` restores only the whole result.
         (job,) = fetch_jobs(ResultRef(step_id=source), self._call)
-        return _list_in_stored_order(writer.restore(job.value))[self._job.subject_id.int - 1]
+        return _list_in_stored_order(self._restore(writer, source, job.value, job.snapshot))[
+            self._job.subject_id.int - 1
+        ]
 
     def _read_input(self, name: str, key: str | None, index: int | None = None) -> None:
         """Restore the input, its field `key`, or the element of that field at `index`."""
@@ -261,6 +305,8 @@ def _convert(name: str, value: object, wanted: Any) -> object:
         return value
     reader = ValueType(wanted)
     if has_models(value):
+        with suppress(ValidationError):
+            return reader.codec.convert(value)
         return reader.restore(reader.dump(value, "payload"))
     try:
         return reader.codec.convert(value)
@@ -276,62 +322,106 @@ def _list_in_stored_order(elements: Any) -> list[Any]:
 
 
 class _Input:
-    """A run's input, of which the server has checked only the JSON Schema."""
+    """A run's input, of which the server has checked only the JSON Schema.
 
-    def __init__(
-        self, input_type: InputType, definition: Mapping[str, Any], stored: Mapping[str, Any]
-    ) -> None:
+    The first step validates it and stores the outcome for the others. Asking again could give another value,
+    or refuse what the run itself has caused, such as a name that is now taken.
+    """
+
+    def __init__(self, input_type: InputType, job: JobSources, call: WorkerCall, item_id: UUID) -> None:
         self.type = input_type
-        self._steps = definition["jobs"]
-        self._stored = stored
-        self._is_same_version = definition.get("input_schema", {}) == input_type.schema
-
-    @cached_property
-    def _outcome(self) -> Any:
+        self._job = job
+        self._call = call
+        self._item_id = item_id
+        self._validation = job.validation or InputValidation()
+        self._is_same_version = job.definition.get("input_schema", {}) == input_type.schema
+        self._outcome: Any = None
         """The validated input, or the exception with which a validator has refused it."""
+
+    def load(self) -> None:
+        """Restore or validate the input. Raise `InvalidInput` if it is invalid, so the step must not run."""
+        if self._restore_snapshot():
+            return
+        self._validate()
+        if self._validation.by:
+            return
+        if isinstance(error := self._outcome, Exception):
+            # A step that runs beside this one may have accepted the input, and then outdated a validator.
+            self._validation = _ask(self._call, GET_JOB_SOURCES, self._item_id).validation or self._validation
+            if self._job.validation and not self._is_accepted() and self._is_refusal(error):
+                self._refuse(error)
+        elif self.type.codec.has_validators:
+            validated = self.type.dump_validated(self._outcome, self._job.input)
+            self._validation = _ask(self._call, SAVE_VALIDATION, validated)
+        self._restore_snapshot()
+
+    def _restore_snapshot(self) -> bool:
+        snapshot = self._validation.snapshot
+        if snapshot and self._validation.by == "caller":
+            try:
+                self._outcome = self.type.restore_declared(snapshot)
+            except ValueError as error:
+                detail = f"Cannot read the run's input. Start a worker with the caller's code. {error}"
+                raise InvalidInput(detail, code=UNREADABLE) from None
+            return True
+        if snapshot and self._validation.by == "worker":
+            with suppress(ValueError):  # Its class has changed.
+                self._outcome = self.type.restore_result(None, snapshot, import_module)
+                return True
+        return False
+
+    def _validate(self) -> None:
         try:
-            return self.type.restore(self._stored)
+            self._outcome = self.type.refine(self.type.restore(self._job.input), self._validation.snapshot)
         except Exception as error:
             if classify(error).is_transient:  # A validator can call a service.
                 raise
-            return error
+            self._outcome = error
 
-    def check_before(self, step: Mapping[str, Any]) -> None:
-        """Refuse an invalid input, unless a task that has completed before this step has accepted it.
+    def _is_accepted(self) -> bool:
+        """Return whether it is too late to refuse the input, because the run has acted on it."""
+        steps = self._job.definition["jobs"]
+        step = steps[self._job.step_id]
+        earlier = [steps[each] for each in list_completed(steps, step)]
+        if not self._job.validation:
+            earlier = [each for each in earlier if INPUT in each.get("arguments", {}).values()]
+        return bool(self._validation.by) or "undoes" in step or any(map(_proves_input_valid, earlier))
 
-        Asking again could refuse what the run itself has caused, such as a name that is now taken.
-        """
-        earlier = [self._steps[each] for each in list_completed(self._steps, step)]
-        if "undoes" in step or any(map(_proves_input_valid, earlier)):
-            return
-        if not isinstance(error := self._outcome, Exception):
-            return
-        awaited = [each["config"].get("until", "") for each in earlier if each["run"] == WorkflowTool.WAIT]
-        if not isinstance(error, ValidationError):
-            self._refuse(error)
-        for problem in error.errors():
-            # A time that had to be in the future has come, now that the run has waited for it.
-            has_come = any(f"{INPUT}.{key}" in awaited for key in problem["loc"][1:2])
-            if not has_come and (self._is_same_version or problem["type"] in _RAISED_BY_VALIDATORS):
-                self._refuse(error)
+    def _is_refusal(self, error: Exception) -> bool:
+        """Return False if the error may only mean that the input's class has other fields by now."""
+        if self._is_same_version or not isinstance(error, ValidationError):
+            return True
+        return any(each["type"] in _RAISED_BY_VALIDATORS for each in error.errors())
 
     def get_whole(self) -> object:
         if isinstance(self._outcome, Exception):
+            if self._is_accepted():
+                with suppress(ValueError):
+                    return self.type.restore_accepted(
+                        self._values, is_validated=bool(self._validation.values)
+                    )
             self._refuse(self._outcome)
         return self._outcome
 
+    @property
+    def _values(self) -> dict[str, Any]:
+        return self._validation.values or self._job.input
+
     def get_field(self, name: str) -> Any:
         if isinstance(self._outcome, Exception):
-            with suppress(Exception):  # The other fields may be outdated, or those of another version.
-                return self.type.restore_field(name, self._stored[self.type.get_key(name)])
+            key = self.type.get_key(name)
+            with suppress(ValueError, KeyError):
+                return self.type.restore_field(
+                    name, self._values[key], is_validated=bool(self._validation.values)
+                )
         return getattr(self.get_whole(), name)
 
     def get_element(self, name: str, index: int) -> object:
         elements = _list_in_stored_order(self.get_field(name))
-        if len(elements) != len(self._stored[self.type.get_key(name)]):
+        if len(elements) != len(self._values[self.type.get_key(name)]):
             detail = (
                 f"Validation changes the number of elements in the input {name!r}, so they do not match the "
-                "jobs of this fan-out. Return that field from a step, and pass the step to for_each."
+                "jobs of this fan-out. Start a new run."
             )
             raise InvalidInput(detail, code=WRONG_ARGUMENTS)
         return elements[index]
@@ -340,8 +430,7 @@ class _Input:
         detail = f"The run's input is no valid {self.type.annotation.__name__}."
         if not isinstance(error, ValidationError):
             raise InvalidInput(f"{detail} {type(error).__name__}: {error}", code=WRONG_ARGUMENTS) from error
-        is_refused = any(each["type"] in _RAISED_BY_VALIDATORS for each in error.errors())
-        if self._is_same_version or is_refused:
+        if self._is_refusal(error):
             detail = f"{detail} Start a run with a corrected input."
             raise InvalidInput.from_validation(error, detail, WRONG_ARGUMENTS) from None
         detail = f"{detail} Start a worker with the code that the run began with, or cancel the run."

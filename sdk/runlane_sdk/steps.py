@@ -4,6 +4,7 @@ import json
 from collections.abc import Coroutine, Iterator
 from datetime import datetime
 from functools import lru_cache
+from importlib import import_module
 from typing import Any, Final, TypeVar, overload
 from uuid import UUID
 
@@ -14,10 +15,12 @@ from runlane_sdk.codec import Codec
 from runlane_sdk.effects import Function
 from runlane_sdk.errors import InvalidInput, PermanentError
 from runlane_sdk.handlers import WorkHandler, call_worker, current_context
+from runlane_sdk.input_types import InputValidation
 from runlane_sdk.models import Finding, Host, Service
 from runlane_sdk.runs import StepRef
 from runlane_sdk.tasks import Task
 from runlane_sdk.untyped import Untyped, as_plain_json
+from runlane_sdk.values import ValueType
 
 T = TypeVar("T")
 _get_codec: Final = lru_cache(Codec[Any])
@@ -38,6 +41,8 @@ class JobResult(BaseModel, frozen=True):
     """The error of a failed job, or the reason for a skipped one. Like a log, it has credentials masked."""
     is_placeholder: bool = Field(default=False, repr=False)
     """Whether it stands for no element, because the step that should have returned the list did not."""
+    snapshot: str | None = Field(default=None, repr=False)
+    """What the SDK needs to restore the value exactly, if its JSON is not enough."""
 
 
 class StepTask(BaseModel, frozen=True):
@@ -48,7 +53,7 @@ class StepTask(BaseModel, frozen=True):
     """See `WorkKind.result_type`."""
     is_fan_out: bool = False
 
-    def decode(self, value: object, as_type: Any = None) -> Any:
+    def decode(self, value: object, as_type: Any = None, snapshot: str | None = None) -> Any:
         """Convert a stored result to `as_type`, or to the type that the task returned.
 
         Raises:
@@ -65,6 +70,9 @@ class StepTask(BaseModel, frozen=True):
         try:
             if as_type is not None:
                 return _get_codec(as_type).decode(json.dumps(as_plain_json(value)))
+            if snapshot:
+                writer = handler.result_type if isinstance(handler, Task) else ValueType(Untyped)
+                return writer.restore_result(value, snapshot, import_module)
             return (handler.decode_result if handler else _get_codec(Untyped).decode)(json.dumps(value))
         except (ValidationError, PydanticUserError) as error:
             problem = error.errors()[0]["msg"] if isinstance(error, ValidationError) else "Unsupported type"
@@ -113,7 +121,7 @@ class Step(BaseModel, frozen=True):
             found += page
         task = self.tasks.get(step_id)
         return [
-            job.model_copy(update={"value": task.decode(job.value, as_type)})
+            job.model_copy(update={"value": task.decode(job.value, as_type, job.snapshot)})
             if task and job.status == "completed"
             else job
             for job in found
@@ -178,10 +186,12 @@ class JobSources(BaseModel, frozen=True):
 
     definition: dict[str, Any]
     input: dict[str, Any]
+    validation: InputValidation | None
+    """None in a run that was started by version 0.2.0, which validated only what each step took."""
     step_id: str
     subject_id: UUID
     spec: dict[str, Any]
-    """The job's `element` with its tags, and under `undone` that of the job that it undoes."""
+    """The job's `element` and its `snapshot`, and under `undone` those of the job that it undoes."""
 
 
 GET_STEP: Final = Function("runs.get_step", UUID, Step)
@@ -192,6 +202,8 @@ GET_JOB_RESULT: Final = Function("runs.get_job_result", tuple[str, UUID], list[J
 """Returns a step's result for one subject, if there is one."""
 GET_JOB_SOURCES: Final = Function("runs.get_job_sources", UUID, JobSources)
 """Takes the running item's id."""
+SAVE_VALIDATION: Final = Function("runs.save_validation", InputValidation, InputValidation)
+"""Stores the validated input of the running item's run, unless it has one. Returns the one that it has."""
 
 
 def current_step() -> Step:

@@ -37,6 +37,7 @@ from runlane_sdk.protocol import (
 )
 from runlane_sdk.round_trip import as_stored, store
 from runlane_sdk.runs import RunHandle, StepRef, get_step_id
+from runlane_sdk.snapshots import detach_snapshot
 from runlane_sdk.step_payloads import read_step_payload
 from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
 from runlane_sdk.untyped import add_tags
@@ -249,7 +250,7 @@ class InlineQueue:
             error.code = WRONG_ARGUMENTS
             raise
         item = self._add_item(handler, parsed, payload, request.attempt)
-        return self._record(handler, item, _Link(self.call, []), {})
+        return self._record(handler, item, _Link(self.call, []), {}, is_step=bool(request.signature))
 
     def stub_step(
         self,
@@ -352,19 +353,27 @@ class InlineQueue:
         return item
 
     def _record(
-        self, kind: WorkHandler[Any], item: CurrentItem[Any], link: _Link, options: EnqueueOptions
+        self,
+        kind: WorkHandler[Any],
+        item: CurrentItem[Any],
+        link: _Link,
+        options: EnqueueOptions,
+        *,
+        is_step: bool = False,
     ) -> Any:
         """Run a handler, record its attempt if it succeeds, and return its result."""
         effects = AttemptEffects()
         context = HandlerContext(item, link, effects)
-        success = build_success(copy_context().run(self._run, kind, context), effects)
+        encode = kind.encode_step_result if is_step else kind.encode_result
+        success = build_success(copy_context().run(self._run, kind, context, encode), effects)
+        result = json.loads(as_stored(success.result))
         self.attempts.append(
             RecordedAttempt(
                 item.id,
                 item.kind,
                 self._items[item.id].payload,
                 options,
-                result=json.loads(as_stored(success.result)),
+                result=detach_snapshot(result)[0] if is_step else result,
                 usage=dict(effects.usage),
                 progress=link.progress,
                 follow_ups=[(each.kind, _parse_payload(each.payload)) for each in success.follow_ups],
@@ -373,17 +382,19 @@ class InlineQueue:
             )
         )
         self._follow_ups.append(effects.follow_ups)
-        return self.attempts[-1].result
+        return result
 
     def _get_item(self, item_id: UUID) -> WorkItem:
         if item_id not in self._items:
             raise PermanentError(f"This test has not enqueued item {item_id}.", code="work_item.not_found")
         return self._items[item_id]
 
-    def _run(self, handler: WorkHandler[Any], context: HandlerContext[Any]) -> str:
+    def _run(
+        self, handler: WorkHandler[Any], context: HandlerContext[Any], encode: Callable[[object], str]
+    ) -> str:
         with use_context(context), attempt_hooks(self._wait):
             value = handler.run(context)
-            return handler.encode_result(self._wait(value) if inspect.isawaitable(value) else value)
+            return encode(self._wait(value) if inspect.isawaitable(value) else value)
 
     def result(self, item_id: UUID, timeout: float | None = None) -> Any:
         if (item := self._get_item(item_id)).status == "cancelled":

@@ -4,20 +4,15 @@ Nothing tells the reader that a string was a `datetime`, so such a value is stor
 `{"__runlane_type__": "date", "value": "2026-01-31"}`. JSON values are stored as they are.
 """
 
-import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
-from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
-from functools import lru_cache, partial
-from pathlib import PurePath
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 from uuid import UUID
 
-from pydantic import AfterValidator, BaseModel, PlainSerializer, ValidationInfo
+from pydantic import AfterValidator, PlainSerializer, ValidationInfo
 from pydantic_core import to_json, to_jsonable_python
 
 from runlane_sdk.codec import Codec
@@ -26,74 +21,38 @@ _TAG: Final = "__runlane_type__"
 _SCALARS: Final = {
     each.__name__: Codec[Any](each) for each in (bytes, date, datetime, Decimal, time, timedelta, UUID)
 }
-_COLLECTIONS: Final = {each.__name__: each for each in (dict, frozenset, set, tuple)}
-_OBJECT: Final = "object"
-_get_codec: Final = lru_cache(Codec[Any])
+_COLLECTIONS: Final = {each.__name__: each for each in (dict, frozenset, set)}
 
 
-def add_tags(value: Any, *, with_classes: bool = False) -> Any:
-    """Tag the parts of a value whose types JSON lacks.
-
-    `with_classes` also tags tuples, and names the class of each model, dataclass, enum and path. Whatever
-    remains is left to the round-trip check.
-    """
-    add = partial(add_tags, with_classes=with_classes)
-    if with_classes and _is_data_class(cls := type(value)):
-        name = f"{cls.__module__}:{cls.__qualname__}"
-        return {_TAG: _OBJECT, "class": name, "value": value}
-    if with_classes and isinstance(value, tuple):
-        return {_TAG: "tuple", "value": add(list(value))}
+def add_tags(value: Any) -> Any:
+    """Tag the parts of a value whose types JSON lacks. Whatever remains is left to the round-trip check."""
     if isinstance(value, list | tuple | deque | Iterator):
-        return [add(each) for each in value]
+        return [add_tags(each) for each in value]
     if isinstance(value, Mapping):
         if _TAG in value or not all(isinstance(key, str) for key in value):
-            return {_TAG: "dict", "value": [[add(key), add(each)] for key, each in value.items()]}
-        return {key: add(each) for key, each in value.items()}
+            return {_TAG: "dict", "value": [[add_tags(key), add_tags(each)] for key, each in value.items()]}
+        return {key: add_tags(each) for key, each in value.items()}
     if isinstance(value, set | frozenset):  # Sorted, so that a repeated call matches its idempotency key.
         name = "set" if isinstance(value, set) else "frozenset"
-        return {_TAG: name, "value": add(sorted(value, key=repr))}
+        return {_TAG: name, "value": add_tags(sorted(value, key=repr))}
     name = type(value).__name__
     return {_TAG: name, "value": value} if name in _SCALARS else value
 
 
-def remove_tags(value: Any, *, with_classes: bool = False) -> Any:
-    """Undo `add_tags` on parsed JSON, or raise `ValueError`.
-
-    An object stays JSON unless `with_classes` is set. Set it only for what the application's own code has
-    tagged, because the tag chooses the class.
-    """
-    remove = partial(remove_tags, with_classes=with_classes)
+def remove_tags(value: Any) -> Any:
+    """Undo `add_tags` on parsed JSON, or raise `ValueError`."""
     if isinstance(value, list):
-        return [remove(each) for each in value]
+        return [remove_tags(each) for each in value]
     if not isinstance(value, dict):
         return value
     if _TAG not in value:
-        return {key: remove(each) for key, each in value.items()}
+        return {key: remove_tags(each) for key, each in value.items()}
     try:
-        if value[_TAG] == _OBJECT and not with_classes:
-            return value["value"]
         if value[_TAG] in _COLLECTIONS:
-            return _COLLECTIONS[value[_TAG]](remove(value["value"]))
-        codec = _get_codec(_find_class(value["class"])) if value[_TAG] == _OBJECT else _SCALARS[value[_TAG]]
-        return codec.decode(to_json(value["value"]).decode())
+            return _COLLECTIONS[value[_TAG]](remove_tags(value["value"]))
+        return _SCALARS[value[_TAG]].decode(to_json(value["value"]).decode())
     except (KeyError, TypeError):  # For example, a tuple in a set has become a list.
         raise ValueError(f"Cannot restore this {value[_TAG]!s:.80}. Annotate its exact type.") from None
-
-
-def _is_data_class(cls: type) -> bool:
-    is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "_fields")
-    return is_named_tuple or is_dataclass(cls) or issubclass(cls, BaseModel | Enum | PurePath)
-
-
-def _find_class(name: str) -> Any:
-    """Look a class up among the modules that are already imported."""
-    module, _, path = name.partition(":")
-    found: object = sys.modules.get(module)
-    for part in path.split("."):
-        found = getattr(found, part, None)
-    if not (isinstance(found, type) and _is_data_class(found)):
-        raise ValueError(f"The class {name:.200} is not imported. Import it, or annotate the result's type.")
-    return found
 
 
 def has_tags(text: str) -> bool:
@@ -103,7 +62,7 @@ def has_tags(text: str) -> bool:
 
 def list_members(stored: Any) -> list[Any] | None:
     """Return the members of a stored list or set, with their tags, or None for any other value."""
-    if isinstance(stored, dict) and stored.get(_TAG) in ("set", "frozenset", "tuple"):
+    if isinstance(stored, dict) and stored.get(_TAG) in ("set", "frozenset"):
         stored = stored.get("value")
     return stored if isinstance(stored, list) else None
 

@@ -4,6 +4,7 @@ A value is checked where it is written: it must fit in the database, and its typ
 """
 
 import json
+import sys
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import suppress
 from copy import deepcopy
@@ -11,19 +12,27 @@ from dataclasses import is_dataclass
 from inspect import formatannotation
 from typing import Any, ClassVar, Protocol, TypeAlias
 
-from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic import BaseModel, RootModel, TypeAdapter, ValidationError
 
 from runlane_sdk.annotations import is_instance
 from runlane_sdk.codec import MAX_VALUE_BYTES, Codec, to_json
 from runlane_sdk.errors import InvalidInput
-from runlane_sdk.json_limits import MAX_DEPTH, find_unstorable
+from runlane_sdk.json_limits import MAX_DEPTH, find_unstorable, fits_int64, is_unstorable
 from runlane_sdk.round_trip import (
     drop_derived,
+    key_order,
     list_parts,
     require_unchanged,
     require_unmasked,
     sort_sets,
     store,
+)
+from runlane_sdk.snapshots import (
+    JSON_SCALARS,
+    MAX_SNAPSHOT_BYTES,
+    FindModule,
+    restore_snapshot,
+    take_snapshot,
 )
 from runlane_sdk.untyped import Untyped, add_tags, has_tags, remove_tags
 
@@ -41,27 +50,107 @@ class WrongType(InvalidInput):
 
 
 class ValueType:
-    """The type with which a value is written.
+    """The type with which a value is written. `annotation` is `Untyped` if none is declared."""
 
-    Args:
-        annotation: The type, or `Untyped` if none is declared.
-        may_tag: Whether a part that the annotation leaves open, such as a model in a plain `dict`, may be
-            stored with the name of its type. Otherwise it is refused.
-    """
-
-    def __init__(self, annotation: Any, *, may_tag: bool = False) -> None:
+    def __init__(self, annotation: Any) -> None:
         self.annotation = annotation
         self.codec = Codec[Any](annotation)
-        self._may_tag = may_tag
 
     def restore(self, stored: object) -> Any:
         """Return the value that these JSON values stand for, or raise `ValueError`."""
-        text = json.dumps(stored)
-        if self._may_tag and has_tags(text):
-            remove_tags(stored)  # The server must be able to read it too, without the classes.
-            value = remove_tags(stored, with_classes=True)
-            return value if is_instance(value, self.annotation) else _as_list(self.codec.convert(value))
-        return _as_list(self.codec.decode(text))
+        return _as_list(self.codec.decode(json.dumps(stored)))
+
+    def restore_result(
+        self, stored: object, snapshot: str | None, find_module: FindModule = sys.modules.get
+    ) -> Any:
+        """Undo `dump_result`, or raise `ValueError`."""
+        return (
+            restore_snapshot(snapshot, self.codec.classes, find_module) if snapshot else self.restore(stored)
+        )
+
+    def restore_declared(self, snapshot: str) -> Any:
+        """Restore a caller's snapshot, which may name only this type's classes, or raise `ValueError`."""
+        return restore_snapshot(snapshot, self.codec.classes, lambda _: None)
+
+    def refine(self, validated: Any, snapshot: str | None) -> Any:
+        """Return the value of a caller's snapshot if it equals `validated`, and otherwise `validated`.
+
+        The snapshot can thus add what `==` ignores, such as the order of a `dict`, but bypass no validator.
+        """
+        if snapshot and take_snapshot(validated):
+            with suppress(ValueError, InvalidInput):
+                exact = self.restore_declared(snapshot)
+                require_unchanged(exact, validated, "value")
+                texts = {json.dumps(dump_plain(each, "value"), sort_keys=True) for each in (exact, validated)}
+                if len(texts) == 1 and take_snapshot(exact):
+                    return exact
+        return validated
+
+    def dump_result(self, value: object) -> tuple[Any, str | None]:
+        """Return the JSON values of a step's result, and its snapshot unless those restore it exactly.
+
+        The errors are those of `dump`.
+        """
+        if self._is_plain_json(value):
+            return value, None if _has_stored_order(value) else take_snapshot(value)
+        value = read_iterators(value, "result")
+        try:
+            exact = self._conform(value)
+        except (ValidationError, InvalidInput):
+            return self.dump(value, "result"), None
+        if not (snapshot := take_snapshot(exact)):
+            return self.dump(value, "result"), None
+        stored = self._get_readable_form(exact)
+        if not self.codec.has_validators:  # A reader must not run them again.
+            with suppress(ValueError):
+                if take_snapshot(self.restore(store(stored))) == snapshot:
+                    return stored, None
+        self._check_snapshot(exact, snapshot)
+        if isinstance(exact, set | frozenset):  # A fan-out pairs the members of both forms.
+            stored = dump_plain(sorted(exact, key=repr), "result")
+        return stored, snapshot
+
+    def _is_plain_json(self, value: object) -> bool:
+        """Return whether a result needs no conversion in either direction, which is true of most."""
+        if not (_is_json(value) and (self.annotation is Untyped or is_instance(value, self.annotation))):
+            return False
+        return not has_tags(to_json(value, "result", MAX_VALUE_BYTES))
+
+    def _conform(self, value: object) -> object:
+        """Give a result its declared type, such as `0` that of a `Decimal`, or a `dict` that of a model."""
+        if self.annotation is Untyped or is_instance(value, self.annotation):
+            return value
+        converted = _as_list(self.codec.convert(value, forbid_extra=True))
+        if not has_models(converted):
+            require_unchanged(value, converted, "result")
+        return converted
+
+    def _get_readable_form(self, value: object) -> Any:
+        """Return JSON values that a server can read, which removes their tags."""
+        try:
+            stored = self._get_usual_form(value, "result")
+        except InvalidInput:  # For example, a model writes its `bytes` as UTF-8.
+            return add_tags(dump_plain(without_serializers(value), "result"))
+        if not has_tags(json.dumps(stored)):
+            return stored
+        if self.annotation is Untyped and not has_models(value):
+            with suppress(ValueError):
+                remove_tags(stored)
+                return stored
+        return add_tags(dump_plain(value, "result"))
+
+    def _check_snapshot(self, value: object, snapshot: str) -> None:
+        if len(snapshot) > MAX_SNAPSHOT_BYTES:
+            detail = (
+                f"With its types, the result has {len(snapshot)} bytes; the limit is {MAX_SNAPSHOT_BYTES}."
+            )
+            raise InvalidInput(f"{detail} Pass a reference to the data.", code="work.result")
+        try:
+            restored = self.restore_result(None, snapshot)
+        except ValueError as error:
+            raise InvalidInput(f"The result cannot be restored. {error}", code="work.result") from None
+        if restored != value:  # A similar class may have been found in place of its own.
+            require_unchanged(value, restored, "result")
 
     def dump(self, value: object, subject: str, code: str = "") -> Any:
         """Return the JSON values to store. `subject` names the value in errors, such as `result`.
@@ -70,6 +159,8 @@ class ValueType:
             WrongType: It is not of this type (`code`, by default `work.<subject>`).
             InvalidInput: It cannot be stored, or would arrive changed (`work.<subject>`).
         """
+        if subject == "result" and self._is_plain_json(value):
+            return value
         value = read_iterators(value, subject)
         try:
             return self._verify(value, self._get_usual_form(value, subject), subject, code)
@@ -79,32 +170,30 @@ class ValueType:
                     return self._verify(value, dump_plain(form, subject), subject, code)
             raise
 
-    def dump_raw(self, value: object, subject: str, code: str) -> Any:
-        """Like `dump`, but a `dict` can stand for a model. Its validators then run in the worker."""
-        if has_models(value):
-            return self.dump(value, subject, code)
-        value = read_iterators(value, subject)
+    def convert_given(self, value: object, subject: str, code: str) -> Any:
+        """Return what a caller has passed as this type. A `dict` can stand for a model."""
         try:
-            converted = self.codec.convert(deepcopy(value))
+            return self.codec.convert(deepcopy(value))
         except ValidationError:
-            return self.dump(value, subject, code)
+            return self.restore(self.dump(value, subject, code))
+
+    def dump_sent(self, value: object) -> tuple[Any, str | None]:
+        """Return the JSON values of a sent value, and a snapshot for `refine` if they lose something."""
+        value = read_iterators(value, "value")
+        exact = value if has_models(value) else self.convert_given(value, "value", "step.value")
         try:
-            return self._verify(converted, dump_plain(value, subject), subject, code)
+            stored = self._verify(exact, dump_plain(value, "value"), "value", "step.value")
         except InvalidInput:  # For example, a default factory has filled a field.
-            return self.dump(converted, subject, code)
+            stored = self.dump(exact, "value", "step.value")
+        return stored, self._find_lost_details(exact, stored)
+
+    def _find_lost_details(self, exact: object, stored: object) -> str | None:
+        """Return the snapshot of a value, unless its JSON values restore it exactly."""
+        snapshot = take_snapshot(exact)
+        return None if snapshot == take_snapshot(self.restore(store(stored))) else snapshot
 
     def _get_usual_form(self, value: object, subject: str) -> Any:
-        if self.annotation is Untyped and not (self._may_tag and has_models(value)):
-            return dump_plain(add_tags(value), subject)
-        plain = dump_plain(value, subject)
-        if self._could_choose_class(plain):
-            detail = f"The {subject} has a key that Runlane reserves. Return it in a plain dict or list."
-            raise InvalidInput(detail, code=f"work.{subject}")
-        return plain
-
-    def _could_choose_class(self, plain: object) -> bool:
-        """Data from outside can imitate a tag. `add_tags` must escape it before anything restores it."""
-        return self._may_tag and has_tags(json.dumps(plain))
+        return dump_plain(add_tags(value) if self.annotation is Untyped else value, subject)
 
     def _verify(self, value: object, stored: object, subject: str, code: str) -> Any:
         if subject != "result":  # Every other value can meet a JSON Schema, which lacks these fields.
@@ -135,11 +224,43 @@ class ValueType:
                     plain = TypeAdapter(Any).dump_python(
                         value, mode="json", by_alias=by_alias, exclude_defaults=True, round_trip=True
                     )
-                    if not self._could_choose_class(plain):
-                        yield sort_sets(value, plain)
-        if self._may_tag:
+                    yield sort_sets(value, plain)
             with suppress(RecursionError):
-                yield add_tags(value, with_classes=True)
+                yield without_serializers(value)
+
+
+def without_serializers(value: Any) -> Any:
+    """Replace each model with its fields, since it may write them in a format that it cannot read."""
+    if isinstance(value, RootModel):
+        return without_serializers(value.root)
+    if isinstance(value, BaseModel):
+        fields = type(value).model_fields.items()
+        shown = {each.alias or name: vars(value).get(name) for name, each in fields if not each.exclude}
+        value = shown | (value.model_extra or {})
+    if isinstance(value, dict):
+        return {key: without_serializers(each) for key, each in value.items()}
+    return [without_serializers(each) for each in value] if isinstance(value, list | tuple) else value
+
+
+def _is_json(value: Any, depth: int = MAX_DEPTH) -> bool:
+    """Return whether a value has only JSON's own types, and the database can store it."""
+    cls = type(value)
+    if cls is str:
+        return not is_unstorable(value)
+    if cls is int:
+        return fits_int64(value)
+    if cls is dict and depth:
+        has_text_keys = set(map(type, value)) <= {str} and not is_unstorable("".join(value))
+        return has_text_keys and all(_is_json(each, depth - 1) for each in value.values())
+    if cls is list and depth:
+        return all(_is_json(each, depth - 1) for each in value)
+    return cls in JSON_SCALARS and (bool(value) or repr(value) != "-0.0")  # The database drops that sign.
+
+
+def _has_stored_order(plain: object) -> bool:
+    if isinstance(plain, dict):
+        return list(plain) == sorted(plain, key=key_order) and all(map(_has_stored_order, plain.values()))
+    return not isinstance(plain, list) or all(map(_has_stored_order, plain))
 
 
 def _as_list(value: Any) -> Any:
@@ -174,10 +295,11 @@ def dump_plain(value: object, subject: str) -> Any:
     text = to_json(value, subject, MAX_VALUE_BYTES)
     require_unmasked(value, text, subject)
     plain = json.loads(text)
-    for path, problem in find_unstorable(plain, path=subject):
+    for path, problem in () if _is_json(plain) else find_unstorable(plain, path=subject):
         detail = f"Cannot store the value of {path:.200} in the database. {problem}"
         raise InvalidInput(detail, code=f"work.{subject}")
-    return sort_sets(value, plain)
+    may_have_set = "[" in (text[1:] if type(value) is list else text)
+    return sort_sets(value, plain) if may_have_set else plain
 
 
 def dump_undeclared(value: object, subject: str) -> Any:

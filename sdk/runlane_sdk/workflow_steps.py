@@ -17,7 +17,7 @@ from itertools import takewhile
 from types import GenericAlias, NoneType
 from typing import Any, Final, Literal, NoReturn, TypedDict, TypeVar
 
-from pydantic import BaseModel, PydanticUserError, ValidationError
+from pydantic import BaseModel, PydanticUserError, SecretBytes, SecretStr, ValidationError
 
 from runlane_sdk.annotations import find_element_type, keeps_places, list_alternatives, may_fit
 from runlane_sdk.arguments import ELEMENT, INPUT, RESULT, RESULT_PARAMETER
@@ -127,6 +127,8 @@ class StepBuilder:
         self, task: Task[..., Any], offered: Mapping[str, tuple[str, Any]], **document: Any
     ) -> StepRef[Any]:
         """Find a source for each parameter, and add the step. `offered` has sources and types by name."""
+        if task.return_type in (SecretStr, SecretBytes):
+            self.refuse("returns a secret, which would arrive masked. Look it up in the step that uses it.")
         self._fixed = dict(document["config"])
         config = {name: dump_option(each) for name, each in self._fixed.items()}
         if not task.takes_any_keyword and (unknown := config.keys() - task.parameters.keys()):

@@ -2,8 +2,6 @@
 
 import asyncio
 import hashlib
-import shutil
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -17,21 +15,19 @@ from uuid import UUID
 import pytest
 
 from runlane.cli.client import as_object
-from runlane.cli.packages import PACKAGES
 from runlane.maintenance.migrate import head
 from tests.e2e.installation_client import LIMIT_S, build_release
 from tests.e2e.versions import (
     SKIP_A_DAY,
     Version,
-    create_environment,
     enqueue_for_tomorrow,
+    install_release,
     run_up,
     start_paused_scan,
     wait_for_completion,
 )
 from tests.support.bus.receivers import receiver
 from tests.support.bus.trackers import FakeGithub
-from tests.support.paths import ROOT
 from tests.support.scanner.probe_servers import Reply, Request, WebServer, page, serve_http
 from tests.support.tcp import serve_tcp
 from tests.support.waiting import until
@@ -67,23 +63,6 @@ GROUP BY asset_id, check_id, split_part(url, '-', 1), discriminator HAVING count
 """
 _CHECKED_AT = "SELECT completed_at FROM jobs WHERE run_id = $1 AND step_id = 'checks'"
 _FIRED_SINCE = "SELECT run_id::text FROM schedule_firings WHERE outcome = 'ran' AND due_at > $1"
-
-
-def install_release(folder: Path) -> Path:
-    """Install the release and its test tasks in a new virtual environment. Return its `site-packages`."""
-    git = ("git", "-C", str(ROOT))
-    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", RELEASE_COMMIT]):
-        pytest.skip(f"This clone lacks {RELEASE}, commit {RELEASE_COMMIT[:8]}. Run `git fetch --unshallow`.")
-    packages = create_environment(folder)
-    archive = folder / "release.zip"
-    paths = ("runlane", *PACKAGES, "sdk", "tests")
-    subprocess.check_call([*git, "archive", "--output", str(archive), RELEASE_COMMIT, *paths])
-    shutil.unpack_archive(archive, packages)
-    (packages / "sdk/runlane_sdk").rename(packages / "runlane_sdk")
-    distribution = packages / f"runlane-{RELEASE}.dist-info"
-    distribution.mkdir()
-    (distribution / "METADATA").write_text(f"Name: runlane\nVersion: {RELEASE}\n")
-    return packages
 
 
 @dataclass
@@ -275,7 +254,7 @@ async def rescan_next_build(new: Version, servers: Servers) -> None:
 @pytest.mark.timeout(1200)
 async def test_findings_and_open_work_of_the_previous_release_continue(tmp_path: Path) -> None:
     folder = tmp_path / "state"
-    packages = install_release(tmp_path / "release")
+    packages = install_release(tmp_path / "release", RELEASE, RELEASE_COMMIT)
     old_python = str(tmp_path / "release/bin/python")
     async with open_servers() as servers:
         # The application's folder comes first on the path, so this checkout would replace the release.

@@ -1,6 +1,8 @@
 """Running different versions of Runlane on one state directory, and leaving work for the next."""
 
 import asyncio
+import shutil
+import subprocess
 import sysconfig
 import venv
 from collections.abc import AsyncIterator
@@ -11,9 +13,11 @@ from functools import partial
 from pathlib import Path
 from uuid import UUID
 
+import pytest
 from temporalio.client import Client as Temporal
 
 from runlane.cli.client import PROFILE_FILE, ApiClient, ClientProfile, read_profile
+from runlane.cli.packages import PACKAGES
 from runlane.core import names
 from runlane.db.connection import open_pool
 from runlane.local.embedded.urls import running_environment
@@ -21,6 +25,7 @@ from runlane_sdk import Client
 from tests.e2e.commands import find_processes, run_command
 from tests.e2e.installation_client import LIMIT_S, InstallationClient, task_environment
 from tests.replay.description import describe
+from tests.support.paths import ROOT
 from tests.support.scanner.probe_servers import WebServer
 from tests.support.waiting import until
 from tests.support.work import restore_tasks
@@ -41,6 +46,23 @@ def create_environment(folder: Path) -> Path:
     (packages,) = folder.glob("lib/*/site-packages")
     borrowed = f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n"
     (packages / "dependencies.pth").write_text(borrowed)
+    return packages
+
+
+def install_release(folder: Path, version: str, commit: str) -> Path:
+    """Install the release and its test tasks in a new virtual environment. Return its `site-packages`."""
+    git = ("git", "-C", str(ROOT))
+    if not shutil.which("git") or subprocess.call([*git, "cat-file", "-e", commit]):
+        pytest.skip(f"This clone lacks {version}, commit {commit[:8]}. Run `git fetch --unshallow`.")
+    packages = create_environment(folder)
+    archive = folder / "release.zip"
+    paths = ("runlane", *PACKAGES, "sdk", "tests")
+    subprocess.check_call([*git, "archive", "--output", str(archive), commit, *paths])
+    shutil.unpack_archive(archive, packages)
+    (packages / "sdk/runlane_sdk").rename(packages / "runlane_sdk")
+    distribution = packages / f"runlane-{version}.dist-info"
+    distribution.mkdir()
+    (distribution / "METADATA").write_text(f"Name: runlane\nVersion: {version}\n")
     return packages
 
 

@@ -14,7 +14,7 @@ from api.console.run_inputs import RunInputField, read_input
 from api.definitions.routes import list_definitions
 from api.dependencies import PageQuery
 from api.runs.routes import start_run
-from api.runs.schemas import NewRun, RunOptions, StartQuery
+from api.runs.schemas import NewRunRequest, RunOptions, StartQuery
 from api.schemas import Name, NetworkRef, Printable, RunInput, ScopeParams
 from api.workers.routes import list_workers
 from runlane.core.addresses import parse_address
@@ -157,7 +157,7 @@ def build_start_form(
         name = f"{first[:150]} and {len(others)} more" if others else first[:200]
         values = await resolve_scan(context, body) | {"name": name or None}
         values["input"] = body.input | read_input(inputs, context.value)
-        run = validate(NewRun, {key: value for key, value in values.items() if key not in declared})
+        run = validate(NewRunRequest, {key: value for key, value in values.items() if key not in declared})
         started = await start_run(
             context.access, run, StartQuery(), Response(), context.background, context.resources
         )

@@ -61,6 +61,7 @@ job_histories = table(
     nullable("closed_at", Timestamp),
     nullable("jobs_pruned_at", Timestamp),  # Pruned runs are not listed but stay readable by ID.
     nullable("thinned_at", Timestamp),  # See `runlane.maintenance.thin_runs`.
+    nullable("validation", JSONB),  # An `InputValidation` of the SDK. A run of 0.2.0 has none.
     nullable("input_digest", sa.LargeBinary),  # Replaces the input of a thin run that has a key.
     nullable("target_ids", ARRAY(sa.Uuid)),  # The targets that a thin run no longer has in run_targets.
     unique("workspace_id", "id"),

@@ -23,6 +23,7 @@ from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import NO_ELEMENT, NO_LIST, JobStatus, StepStatus
 from runlane.work.model import keep_floats
 from runlane_sdk.arguments import get_input_key
+from runlane_sdk.snapshots import describe_elements
 from runlane_sdk.untyped import add_tags, as_plain_json, list_members
 
 MAX_SOURCE_JOBS: Final = 200
@@ -35,10 +36,13 @@ FROM run_steps s JOIN job_histories h ON h.id = coalesce(s.copied_from, s.run_id
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.step_id = $3
 """
 
-_INPUT_FIELD: Final = "SELECT input -> $3::text FROM job_histories WHERE workspace_id = $1 AND id = $2"
+_INPUT_FIELD: Final = """
+SELECT coalesce(validation -> 'values', input) -> $3::text FROM job_histories
+WHERE workspace_id = $1 AND id = $2
+"""
 
 _JOBS: Final = f"""
-SELECT subject_id, status, result, spec -> 'position' AS position,
+SELECT subject_id, status, result, snapshot, spec -> 'position' AS position,
   coalesce(spec ->> 'identity', subject_id::text) AS identity
 FROM jobs j
 WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND subject_id > $4 AND NOT {is_rerun("j")}
@@ -61,7 +65,7 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
     if key := get_input_key(name):
         given = await conn.fetchval(_INPUT_FIELD, step["workspace_id"], step["run_id"], key)
         if isinstance(given, list):
-            return _build_chunk(add_tags(given), after, limit)
+            return _build_chunk(add_tags(given), None, after, limit)
         error = f"`for_each` needs a list, but the input {key!r} is none. Start a run with a list."
         return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
     (source,) = await conn.fetch(_SOURCE, step["workspace_id"], step["run_id"], name)
@@ -77,7 +81,7 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
                 job["subject_id"],
                 position=job["position"],
                 identity=job["identity"],
-                **({"element": job["result"]} if job["status"] == JobStatus.COMPLETED else missing),
+                **(_describe_result(job) if job["status"] == JobStatus.COMPLETED else missing),
             )
             for job in jobs
         ]
@@ -90,14 +94,21 @@ async def fetch_elements(conn: Connection, step: Record, limit: int) -> tuple[li
             f"task, and use `runlane run rerun --from {name}`."
         )
         return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
-    return _build_chunk(elements, after, limit)
+    return _build_chunk(elements, jobs[0]["snapshot"], after, limit)
 
 
-def _build_chunk(elements: list[Any], after: UUID, limit: int) -> tuple[list[Subject], bool]:
+def _describe_result(job: Record) -> dict[str, object]:
+    return {"element": job["result"]} | ({"snapshot": job["snapshot"]} if job["snapshot"] else {})
+
+
+def _build_chunk(
+    elements: list[Any], snapshot: str | None, after: UUID, limit: int
+) -> tuple[list[Subject], bool]:
     end = min(after.int + limit, len(elements))
     identities = _identify(elements[:end])
+    specs = describe_elements(elements, snapshot)
     subjects = [
-        build_subject(UUID(int=at + 1), position=at + 1, identity=identities[at], element=elements[at])
+        build_subject(UUID(int=at + 1), position=at + 1, identity=identities[at], **specs[at])
         for at in range(after.int, end)
     ]
     return subjects, end == len(elements)
@@ -124,6 +135,12 @@ def build_subject(subject_id: UUID, **spec: object) -> Subject:
     """Build the subject of a task's job that concerns no host."""
     exact = {name: orjson.Fragment(keep_floats(encode_json(value))) for name, value in spec.items()}
     return {"subject_id": subject_id, "spec": exact, **_NO_RECORDS}
+
+
+def is_placeholder_sql(job: str) -> str:
+    """Build the condition that `job`, an alias of `jobs`, stands for a missing list and not an element."""
+    return f"""(
+  {job}.subject_id = '{FIRST_SUBJECT}' AND {job}.spec ? 'reason' AND {job}.spec ->> 'position' IS NULL)"""
 
 
 def element_sql(job: str) -> str:

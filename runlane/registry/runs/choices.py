@@ -30,7 +30,7 @@ WITH RECURSIVE runs AS (
   SELECT h.supplied_by, h.created_by, h.trigger, h.rerun_of
   FROM runs JOIN job_histories h ON h.id = runs.rerun_of WHERE runs.supplied_by = '{}'
 )
-SELECT input, overrides, ARRAY(
+SELECT coalesce(validation -> 'values', input) AS input, overrides, ARRAY(
   SELECT unnest(supplied_by) FROM runs
   UNION SELECT created_by FROM runs WHERE trigger <> 'event' AND created_by IS NOT NULL
   ORDER BY 1) AS supplied_by

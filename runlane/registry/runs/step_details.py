@@ -17,7 +17,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import run_steps
-from runlane.registry.jobs.elements import element_sql, name_element
+from runlane.registry.jobs.elements import element_sql, is_placeholder_sql, name_element
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB, is_rerun
 from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus, describe_job, describe_progress
@@ -27,6 +27,7 @@ from runlane.registry.runs.queries import get_job, get_run_summary
 from runlane.registry.runs.step_states import BY_ATTENTION, JOB_ATTEMPTS, JOB_HOST, load_job_states
 from runlane.work.admin import end_backoffs
 from runlane.work.queries import WorkAttempt, get_item
+from runlane.work.registry import load_kinds
 from runlane_sdk.arguments import ResultRef
 from runlane_sdk.step_graph import UNSUCCESSFUL, WORKFLOW_TOOLS, WORKFLOW_TOOLSET, WorkflowTool
 from runlane_sdk.untyped import as_plain_json
@@ -118,7 +119,8 @@ ORDER BY ($element IS NOT NULL AND {_VALUE} = $element) DESC, {BY_ATTENTION} LIM
 # An undo does not get the results that its step keeps from a completed run, as in `task_functions`.
 _RESULTS: Final = f"""
 SELECT j.result, count(*) OVER () AS total FROM jobs j
-WHERE {_IN_STEP} AND j.status = {COMPLETED} AND ($subject_id::uuid IS NULL OR j.subject_id = $subject_id)
+WHERE {_IN_STEP} AND (j.status = {COMPLETED} OR $keeps_places AND NOT {is_placeholder_sql("j")})
+  AND ($subject_id::uuid IS NULL OR j.subject_id = $subject_id)
   AND NOT {is_rerun("j")} AND NOT (j.copied_from IS NOT NULL AND EXISTS (
     SELECT FROM run_needs n JOIN run_steps u USING (run_id, step_id)
     WHERE (n.run_id, n.step_id, n.needs, u.condition) = ($reader_run, $reader_step, $step_id, 'undo')))
@@ -211,7 +213,7 @@ async def _get_job_detail(
     if with_call and job.work_item_id:
         with suppress(NotFound):  # The item is past its retention period.
             item = await get_item(conn, ref.workspace_id, job.work_item_id)
-            arguments = await _load_arguments(conn, ref, item.payload, item.provenance)
+            arguments = await _load_arguments(conn, ref, item.kind, item.payload, item.provenance)
             call = TaskCall(item.id, arguments, describe_progress(item.progress), item.attempt_history)
             if item.last_error:
                 errors.insert(0, item.last_error)
@@ -220,7 +222,7 @@ async def _get_job_detail(
 
 
 async def _load_arguments(
-    conn: Connection, ref: StepIdentity, payload: Any, provenance: Any
+    conn: Connection, ref: StepIdentity, task: str, payload: Any, provenance: Any
 ) -> dict[str, object]:
     """Return an item's payload, with the results of other steps that its handler's process adds to it."""
     arguments = {
@@ -236,6 +238,7 @@ async def _load_arguments(
             run_id=source.executed_in,
             step_id=result.step_id,
             subject_id=result.subject_id,
+            keeps_places=result.is_fan_out and await _keeps_places(conn, task, name),
             reader_run=ref.run_id,
             reader_step=ref.step_id,
         )
@@ -244,6 +247,14 @@ async def _load_arguments(
             values.append(f"… and {unlisted:,} more results of step {result.step_id}")
         arguments[name] = values if result.is_fan_out else next(iter(values), None)
     return arguments
+
+
+async def _keeps_places(conn: Connection, task: str, parameter: str) -> bool:
+    """Return whether a parameter is a `list[T | None]`, which gets None for each job without a result."""
+    kind = (await load_kinds(conn, {task})).get(task)
+    schema = kind.payload_schema.get("properties", {}).get(parameter, {}) if kind else {}
+    elements = [each.get("items", {}) for each in schema.get("anyOf", [schema])]
+    return any({"type": "null"} in each.get("anyOf", [each]) for each in elements)
 
 
 def _without_tags(value: object) -> object:

@@ -15,6 +15,7 @@ from random import Random
 from types import GenericAlias
 from typing import Annotated, Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from pydantic import AfterValidator, BaseModel, Field, create_model
 
@@ -48,7 +49,10 @@ _SCALARS: dict[Any, list[Any]] = {
     bytes: [b"", b"abcd"],
     Decimal: [Decimal("12.50"), Decimal("-0.001"), Decimal(3)],
     date: [date(2030, 1, 31)],
-    datetime: [datetime(2030, 1, 31, 9, tzinfo=each) for each in (None, UTC, timezone(timedelta(hours=2)))],
+    datetime: [
+        datetime(2030, 1, 31, 9, tzinfo=each)
+        for each in (None, UTC, timezone(timedelta(hours=2)), ZoneInfo("Europe/Berlin"))
+    ],
     timedelta: [timedelta(days=400, microseconds=1), timedelta(seconds=-1)],
     UUID: [UUID(int=7)],
     Color: list(Color),

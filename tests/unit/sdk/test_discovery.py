@@ -48,7 +48,10 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         ("from store import flows\ndef buy(): flows.flow.start()", ["store.flows"]),
         ("from billing import flow\ndef buy(): flow.start()", ["billing"]),
         ("from vendor import flow", ["vendor"]),
-        ("import billing\ndef buy(): billing.flow.start()", []),
+        ("import billing\ndef buy(): billing.flow.start()", ["billing"]),
+        (FLOW + "import billing\ndef buy(): billing.flow.start()", ["store.app"]),
+        (FLOW + "from billing import flow as theirs\ndef buy(): theirs.find(1), flow.start()", ["store.app"]),
+        (FLOW + "from billing import flow as theirs", ["store.app", "billing"]),
         ("import vendor", []),
         ("from vendor import flow as theirs\nasync def buy(): await theirs.astart()", []),
     ],
@@ -73,3 +76,19 @@ def test_two_imported_workflows_cannot_share_a_name(app: Path) -> None:
 
     with pytest.raises(InvalidInput, match="in billing and twin"):
         find_workflows(["store.app"])
+
+
+def test_workflow_to_which_the_application_adds_a_step_is_served(app: Path) -> None:
+    app.write_text("from vendor import flow\n@flow.step\ndef more(): flow.find(1)")
+
+    assert list(find_handlers(["store.app"])) == ["vendor.act", "vendor.more"]
+
+
+def test_worker_says_which_workflow_of_its_folder_it_leaves_out(
+    app: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    app.write_text(FLOW + "import mailing\ndef buy(): mailing.flow.start()")
+
+    find_workflows(["store.app"])
+
+    assert "add `--app mailing`" in caplog.text

@@ -241,7 +241,7 @@ def test_new_field_of_a_nested_model_is_dropped_only_on_request(
         assert kind.parse(text).model_dump() == {"readers": [received]}
 
 
-@pytest.mark.parametrize("value", [SECRET, datetime(2026, 1, 1, tzinfo=UTC), {1: "a"}, (1, 2), b"raw", {"a"}])
+@pytest.mark.parametrize("value", [SECRET, {1: "a"}, (1, 2), b"raw", {"a"}])
 def test_event_data_that_would_change_is_refused(value: object) -> None:
     with pytest.raises(InvalidInput, match="The event would change"):
         task(name="a")(lambda: current_context().emit("paid", {"value": value})).enqueue()

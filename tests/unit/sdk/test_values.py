@@ -10,6 +10,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, Self, TypeVar
 from unittest.mock import Mock
+from uuid import UUID, uuid4
 
 import pytest
 from pydantic import (
@@ -22,6 +23,7 @@ from pydantic import (
     SecretStr,
     computed_field,
     create_model,
+    field_serializer,
     field_validator,
     model_validator,
 )
@@ -265,7 +267,7 @@ def test_validators_transform_an_input_once() -> None:
     def second(first, bill: Bill, price: Annotated[Cents, Field(gt=0)] | None):
         return [*first, bill.price, bill.fee, price]
 
-    for run in (start_by_name(flow, price=2), flow.start({"price": 2})):
+    for run in (start_by_name(flow, price=2), flow.start({"price": 2}), flow.start(Bill(price=2))):
         assert run.result(second) == [200, 5, 1, 200, 1, 200]
 
 
@@ -274,7 +276,6 @@ def test_model_that_would_be_transformed_again_is_refused_where_it_is_written() 
     note = flow.receive("note", Bill)
     run = start_by_name(flow, price=2)
     writers: list[Any] = [
-        flow.start,
         lambda bill: Client().start_run("bill", input=bill),
         lambda bill: Client().emit("billed", bill),
         lambda bill: run.send(note, bill),
@@ -374,13 +375,11 @@ def test_fan_out_without_a_list_has_no_places() -> None:
     assert flow.start().result(report) == 0
 
 
-def test_fan_out_refuses_an_input_that_its_validator_shortens(queue: InlineQueue) -> None:
+def test_fan_out_has_a_job_for_each_element_that_the_validator_leaves() -> None:
     flow = Workflow("mailing", Mailing)
     bills = flow.for_each("users")(bill)
 
-    with pytest.raises(RunFailed, match="changes the number of elements"):
-        start_by_name(flow, users=["b", "B"]).result(bills)
-    assert not queue.attempts
+    assert start_by_name(flow, users=["b", "B"]).result(bills) == ["bill of b"]
 
 
 def test_values_are_stored_as_on_a_server() -> None:
@@ -390,7 +389,7 @@ def test_values_are_stored_as_on_a_server() -> None:
     flow.receive("paid", int)
     run = start_by_name(flow, text="")
 
-    assert run.step_result(first) == "ox"
+    assert run.step_result(first) == "zebra"
     with pytest.raises(ApiError, match="type: integer"):
         run.send("paid", "five")
     with pytest.raises(ApiError, match="the limit is 65536"):
@@ -422,9 +421,18 @@ def test_credential_in_a_default_stays_in_the_worker() -> None:
 
 
 @pytest.mark.parametrize("annotation", [None, dict, Box])
-def test_data_that_imitates_a_tag_creates_no_object(annotation: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("runlane_sdk.untyped._find_class", find_class := Mock(return_value=Box))
-    forged = {"__runlane_type__": "object", "class": "forged", "value": {}}
+@pytest.mark.parametrize(
+    "forged",
+    [
+        {"__runlane_type__": "date", "value": "2030-01-31"},
+        {"zebra": 1, "$": ["dataclass", "forged", {}]},
+        {"value": 1, "__runlane_snapshot__": '{"$": ["dataclass", "forged", {}]}'},
+    ],
+)
+def test_data_that_imitates_a_tag_creates_no_object(
+    forged: Any, annotation: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runlane_sdk.snapshots._Reader._find_class", find_class := Mock(return_value=Box))
     flow = Workflow("forged")
     sent = flow.receive("sent", dict)
 
@@ -437,7 +445,7 @@ def test_data_that_imitates_a_tag_creates_no_object(annotation: Any, monkeypatch
     run.send(sent, forged)
 
     assert run.result(step) == step(forged)
-    assert ("forged",) not in [each.args for each in find_class.call_args_list]
+    assert "forged" not in [each.args[0] for each in find_class.call_args_list]
 
 
 def test_default_need_not_be_valid_as_in_pydantic() -> None:
@@ -448,3 +456,96 @@ def test_default_need_not_be_valid_as_in_pydantic() -> None:
         return repr([note, title])
 
     assert flow.start().result(show) == start_by_name(flow).result(show) == "[None, '']"
+
+
+class Ticket(BaseModel):
+    order: str
+    seats: int = 1
+    trace: UUID = Field(default_factory=uuid4)
+
+
+@dataclass
+class PlainTicket:
+    order: str
+    seats: int = 1
+    trace: UUID = field(default_factory=uuid4)
+
+
+@pytest.mark.parametrize(("cls", "build"), [(Ticket, Ticket), (Ticket, dict), (PlainTicket, PlainTicket)])
+def test_generated_field_does_not_make_another_input(cls: Any, build: Any) -> None:
+    flow = Workflow("ticket", cls, key="order", reuse=True)
+    flow.step(lambda: None, step_id="act")
+
+    assert flow.start(build(order="a")) == flow.start(build(order="a"))
+    for other in (build(order="a", seats=2), {"order": "a", "trace": uuid4()}):
+        with pytest.raises(ApiError, match="another input"):
+            flow.start(other)
+
+
+def test_key_is_made_from_the_validated_fields() -> None:
+    model = create_model("Input", name=Annotated[str, AfterValidator(lambda text: text.lower())])
+    flow = Workflow("names", model, key="name")
+    flow.step(lambda: None, step_id="act")
+
+    assert flow.start({"name": "ADA"}) == flow.find("ada")
+
+
+def test_input_need_not_read_the_format_that_it_writes() -> None:
+    class Report(BaseModel):
+        day: date
+
+        @field_serializer("day")
+        def _format(self, day: date) -> str:
+            return f"{day:%d.%m.%Y}"
+
+    flow = Workflow("report", Report)
+    step = flow.step(lambda day: day, step_id="read")
+
+    assert flow.start(Report(day=DAY)).result(step) == DAY
+
+
+def test_event_has_the_same_json_from_a_dict_as_from_a_model(queue: InlineQueue) -> None:
+    flow = Workflow("events")
+    data = {"price": PRICE, "days": [DAY], "node": Node(pay=PRICE)}
+    flow.step(lambda: current_context().emit("paid", data), step_id="announce")
+
+    flow.start()
+
+    expected = {"price": "12.50", "days": ["2030-01-31"], "node": {"pay": "12.50", "kids": []}}
+    assert queue.attempts[0].events == [("paid", expected)]
+
+
+def test_secret_is_reported_at_import() -> None:
+    with pytest.warns(UserWarning, match="look the secret up"):
+        flow = Workflow("login", create_model("Input", password=SecretStr))
+
+    def token() -> SecretStr:
+        return SecretStr("a")
+
+    with pytest.raises(InvalidInput, match="returns a secret"):
+        flow.step(token)
+    with pytest.raises(InvalidInput, match="would arrive masked"):
+        flow.start({"password": SecretStr("a")})
+
+
+def test_outdated_input_that_has_no_snapshot_keeps_its_validated_values() -> None:
+    taken = set[int]()
+
+    class Login(BaseModel):
+        password: SecretStr
+        price: Cents
+
+        @model_validator(mode="after")
+        def _is_new(self) -> Self:
+            assert self.price not in taken
+            return self
+
+    with pytest.warns(UserWarning, match="has a secret"):
+        flow = Workflow("login", Login)
+    flow.step(lambda price: taken.add(price), step_id="take")
+
+    @flow.step
+    def read(take, login: Login, price):
+        return [login.password.get_secret_value(), login.price, price]
+
+    assert start_by_name(flow, password="a", price=2).result(read) == ["a", 200, 200]

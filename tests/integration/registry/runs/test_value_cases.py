@@ -1,7 +1,6 @@
 """The test runner and the server give drawn values, inputs and definitions the same verdicts and results."""
 
 import asyncio
-import sys
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -9,14 +8,10 @@ from typing import Any
 
 import pytest
 
-from runlane.registry.automation.registrations import Registrar
-from runlane.work.applications import register_kinds
-from runlane.work.kinds import ProcessLimits
-from runlane.work.runner.programs import load_application
 from runlane_sdk import Client
 from runlane_sdk.testing import runlane_event_loop, runlane_queue  # noqa: F401
-from tests.support.api_harness import Caller
 from tests.support.paths import ROOT
+from tests.support.registry.applications import ServerClient, register_application
 from tests.support.registry.examples import serving
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import lanes
@@ -31,19 +26,6 @@ sys.path.append({root!r})
 from tests.support.registry.value_cases import draw_cases, prices, show
 draw_cases({seeds!r})
 """
-
-
-class ServerClient(Client):
-    """A client for a thread, whose requests reach the API in the test's event loop."""
-
-    def __init__(self, caller: Caller) -> None:
-        super().__init__("http://127.0.0.1", "unused")
-        self._caller = caller
-        self._loop = asyncio.get_running_loop()
-
-    def _send(self, method: str, path: str, *, stream: bool = False, **options: Any) -> Any:
-        request = self._caller.http.request(method, path, **options)
-        return asyncio.run_coroutine_threadsafe(request, self._loop).result()
 
 
 async def compare(flow: Flow, folder: Path, seeds: range, *, has_temporal: bool) -> set[str]:
@@ -66,13 +48,7 @@ async def play_on_server(
 ) -> dict[int, dict[str, Any]]:
     harness = flow.runs.harness
     client = ServerClient(flow.runs.caller)
-    program = await load_application(["drawn"], folder, sys.executable, ProcessLimits())
-    workflows = [
-        each.model_copy(update={"workspace": str(harness.workspace_id)}) for each in program.workflows
-    ]
-    async with harness.pool.acquire() as conn, conn.transaction():
-        await register_kinds(conn, program.kinds, "drawn")
-        await Registrar("drawn", program.application, program.modules, workflows).check(conn)
+    program = await register_application(flow, "drawn", folder)
 
     async def has_ended() -> bool:
         if not has_temporal:

@@ -1,0 +1,59 @@
+"""Stores what the validators of a Python workflow have made of a run's input, so that they run only once.
+
+Source: `docs/guides/workflows/values.md`, "When validators run".
+"""
+
+from typing import Final
+from uuid import UUID
+
+from runlane.core.errors import Forbidden, Invalid
+from runlane.db.connection import Connection
+from runlane.work.model import keep_floats
+from runlane.workspaces.api_keys import Permission
+from runlane_sdk.input_types import InputValidation
+from runlane_sdk.snapshots import MAX_SNAPSHOT_BYTES
+
+# Of two first steps that run side by side, both go on with what the earlier one has stored.
+_SAVE: Final = """
+UPDATE job_histories
+SET validation = CASE WHEN validation ->> 'by' IS NULL THEN $3::text::jsonb ELSE validation END
+WHERE workspace_id = $1 AND id = $2 RETURNING validation
+"""
+_INHERIT: Final = """
+UPDATE job_histories rerun SET validation = CASE WHEN $3 OR original.validation ->> 'by' = 'caller'
+  THEN original.validation ELSE original.validation - ARRAY['by', 'values'] END
+FROM job_histories original WHERE rerun.workspace_id = $1 AND rerun.id = $2 AND original.id = rerun.rerun_of
+"""
+
+
+def accept_snapshot(snapshot: str | None, *, is_validated: bool, may_enqueue: bool) -> InputValidation:
+    """Return the validation with which a run starts, given its request.
+
+    Raises:
+        Forbidden: `run.tasks`. Only a caller who could call the steps' tasks itself may replace validation.
+    """
+    if is_validated and not may_enqueue:
+        detail = (
+            "Starting a run with an input that its worker does not validate needs the permission "
+            f"'{Permission.WORK_ITEMS_WRITE}'. Ask for it, or pass the raw fields as a dict."
+        )
+        raise Forbidden(detail, code="run.tasks")
+    return InputValidation(by="caller" if is_validated and snapshot else None, snapshot=snapshot)
+
+
+async def save(
+    conn: Connection, workspace_id: UUID, run_id: UUID, validation: InputValidation
+) -> InputValidation:
+    """Store a worker's validation unless the run has one, and return the one that it then has."""
+    text = keep_floats(validation.model_dump_json())
+    if len(text) > MAX_SNAPSHOT_BYTES:
+        detail = (
+            f"The validated input has over {MAX_SNAPSHOT_BYTES} bytes. Load large data in a step instead."
+        )
+        raise Invalid(detail, code="step.arguments")
+    return InputValidation(**await conn.fetchval(_SAVE, workspace_id, run_id, text))
+
+
+async def inherit(conn: Connection, workspace_id: UUID, rerun_id: UUID, *, keeps_steps: bool) -> None:
+    """Give a rerun its original's validation. Unless it `keeps_steps`, a worker validates it again."""
+    await conn.execute(_INHERIT, workspace_id, rerun_id, keeps_steps)
