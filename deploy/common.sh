@@ -64,6 +64,9 @@ project_name() {
     docker compose "$@" --project-directory . --file - config <<<'services: {none: {image: none}}' | sed -n 's/^name: //p'
 }
 
+# Usage: list_app_workers [OPTION OF `docker ps`]... Lists the containers of deploy/app.sh.
+list_app_workers() { docker ps --all --filter "label=runlane.app-of=$(project_name)" "$@"; }
+
 has_data() { docker volume inspect "$1_postgres-data" >/dev/null 2>&1; }
 
 # Usage: save_config ARCHIVE. Saves the operator's files.

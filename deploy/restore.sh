@@ -38,6 +38,9 @@ fi
 tar -xzpf "$folder/config.tar.gz" --no-same-owner
 deploy/make-secrets.sh
 select_images
+# They would run the restored tasks before those are paused.
+mapfile -t app_workers < <(list_app_workers --quiet)
+[[ -z ${app_workers[*]} ]] || docker rm --force "${app_workers[@]}" >/dev/null
 docker compose down --remove-orphans
 # Temporal and Valkey start empty. Runlane rebuilds their state from its own database.
 run_once volumes 'find postgres valkey s3 -mindepth 1 -delete; rm -rf scan/worker*; tar -xz --numeric-owner' \
@@ -49,4 +52,5 @@ up s3
 run_once admin admin migrate </dev/null
 run_once admin admin restored </dev/null
 start "$(get_setting RUNLANE_TAG)"
+say 'If you have applications in their own images, start them again with deploy/app.sh.'
 say 'Tasks, intrusive scans and deliveries are paused. Review them, and then run: deploy/runlane admin restored --release'

@@ -1,12 +1,12 @@
-"""Routes for workflow definitions."""
+"""Routes for workflow definitions, and for the releases that deploy them."""
 
 from typing import Annotated, Any, TypeVar, cast
 from uuid import UUID
 
-from fastapi import Path
+from fastapi import Path, Query
 
-from api.definitions.schemas import DefinitionSaved, NewDefinition
-from api.dependencies import Access, Paging, ReadRuns, WriteRuns
+from api.definitions.schemas import DefinitionSaved, NewDefinition, ReleaseQuery, Rollback, RolledBack
+from api.dependencies import Access, AppResources, Paging, PlatformAdmin, ReadRuns, WorkspaceAdmin, WriteRuns
 from api.problems import problems
 from api.routers import create_router
 from api.schemas import Items, ReasonQuery
@@ -14,10 +14,15 @@ from runlane.core.errors import Conflict, NotFound
 from runlane.core.read_models import get_values
 from runlane.db.pagination import Page
 from runlane.inventory.scopes import Scope, name_scope
+from runlane.registry.automation import held_events
+from runlane.registry.automation.held_events import HeldEvents
 from runlane.registry.definitions import service as definition_service
 from runlane.registry.definitions.service import DefinitionDetail, DefinitionVersion, SavedDefinition
 from runlane.registry.definitions.warnings import list_warnings
+from runlane.registry.releases import activation, queries
+from runlane.registry.releases.queries import ReleaseSummary
 from runlane.registry.runs.workflow_summaries import WorkflowSummary, list_summaries
+from runlane.workspaces.api_keys import Permission
 
 router = create_router("definitions")
 
@@ -76,6 +81,48 @@ async def delete_definition(
     audit = access.audit_context(reason)
     row = await definition_service.delete_definition(access.conn, access.workspace_id, definition_id, audit)
     return await _name_scopes(access, row)
+
+
+@router.get("/releases")
+async def list_releases(
+    access: ReadRuns, resources: AppResources, query: Annotated[ReleaseQuery, Query()]
+) -> Items[ReleaseSummary]:
+    """List the releases of this workspace's applications, with their workers and open runs."""
+    async with resources.system_connection(access.workspace_id) as conn:
+        return Items(items=await queries.list_releases(conn, access.workspace_id, is_complete=query.all))
+
+
+@router.post("/releases/rollback", responses=problems(NotFound, Conflict))
+async def roll_back(access: WorkspaceAdmin, resources: AppResources, body: Rollback) -> RolledBack:
+    """Make another release of an application current. Open runs keep their release."""
+    limit = None if access.principal.has(Permission.PLATFORM_ADMIN) else access.workspace_id
+    audit = access.audit_context(body.reason)
+    async with resources.system_connection(access.workspace_id) as conn, conn.transaction():
+        release = await activation.roll_back(conn, limit, body.application, body.to, audit)
+    return RolledBack(release=release.name)
+
+
+@router.post("/platform/releases/rollback", responses=problems(NotFound, Conflict))
+async def roll_back_everywhere(access: PlatformAdmin, body: Rollback) -> RolledBack:
+    """Make another release current, for an application that has workflows in several workspaces."""
+    audit = access.audit_context(body.reason)
+    release = await activation.roll_back(access.conn, None, body.application, body.to, audit)
+    return RolledBack(release=release.name)
+
+
+@router.get("/held-events")
+async def list_held_events(access: ReadRuns) -> Items[HeldEvents]:
+    """Count, by workflow, the waiting events whose workflow or trigger a release has removed."""
+    return Items(items=await held_events.list_held_events(access.conn, access.workspace_id))
+
+
+@router.delete("/held-events/{definition_id}", responses=problems(NotFound))
+async def discard_held_events(
+    access: WriteRuns, definition_id: DefinitionId, reason: ReasonQuery = None
+) -> HeldEvents:
+    """Discard a workflow's held events, so that they start no run even if a release brings it back."""
+    audit = access.audit_context(reason)
+    return await held_events.discard_held_events(access.conn, access.workspace_id, definition_id, audit)
 
 
 async def _name_scopes(access: Access, row: RowT) -> RowT:

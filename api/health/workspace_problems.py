@@ -21,9 +21,11 @@ from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.parking import MAX_ERROR_LENGTH
+from runlane.registry.automation.held_events import HELD_EVENTS
 from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, REFUSED
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE
+from runlane.registry.releases.queries import workers_sql
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason
 from runlane.work.kinds import SYNC_SOURCE
@@ -35,6 +37,7 @@ from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 MIN_FAILURES: Final = 3
 """Failures in a row, for work whose input varies. A single one may be due to its input."""
 
+_RESTARTED_SINCE: Final = "statement_timestamp() - interval '30 seconds'"
 _A_MINUTE_AGO: Final = "statement_timestamp() - interval '1 minute'"
 _STALLED_SINCE: Final = "statement_timestamp() - interval '10 minutes'"
 _AN_HOUR_AGO: Final = "statement_timestamp() - interval '1 hour'"
@@ -163,6 +166,22 @@ JOIN workflow_definitions d ON d.id = g.definition_id AND d.deleted_at IS NULL
 JOIN job_histories h ON (h.workspace_id, h.key) = (d.workspace_id, g.key) AND h.closed_at IS NULL
 WHERE {_is_stalled_sql("h", _AN_HOUR_AGO)}
 ORDER BY d.id, h.id
+"""
+
+_UNSERVED_RELEASES: Final = f"""
+SELECT d.workspace_id, 'definition/' || min(d.id::text), r.name, concat(
+  'To roll back, run `runlane workflow rollback ' || r.application || ' --to ' || r.previous || '`. ',
+  'No running worker has its version of ', string_agg(d.name, ', ' ORDER BY d.name)), NULL
+FROM workflow_definitions d JOIN releases r ON r.name = d.release
+WHERE d.deleted_at IS NULL AND r.current_since < {_RESTARTED_SINCE}
+  AND NOT EXISTS (SELECT {workers_sql("d", _RESTARTED_SINCE)})
+GROUP BY d.workspace_id, r.name
+"""
+
+_REMOVED_TRIGGERS: Final = f"""
+SELECT workspace_id, 'release/' || definition_id, name,
+  format('A release removed the workflow or its trigger while events were waiting (%s)', events), NULL
+FROM ({HELD_EVENTS}) held
 """
 
 _SOURCES: Final = f"""
@@ -336,6 +355,18 @@ _WORK: Final = (
         _TRIGGERS,
     ),
     _Work("Events for {} start no runs", "Finish or cancel that run.", Permission.RUNS_READ, _HELD_EVENTS),
+    _Work(
+        "The current release {} lacks a worker",
+        "Start a worker of this release, or delete the workflows that you no longer need.",
+        Permission.RUNS_READ,
+        _UNSERVED_RELEASES,
+    ),
+    _Work(
+        "Events for {} are held",
+        "Deploy it again, run `runlane workflow rollback`, or discard them on the Workflows page.",
+        Permission.RUNS_READ,
+        _REMOVED_TRIGGERS,
+    ),
     _Work("The source {} does not sync", "Repair the cause, and sync it.", Permission.TARGETS_READ, _SOURCES),
     _Work(
         "The integration {} does not work",

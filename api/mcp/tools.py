@@ -20,7 +20,7 @@ from api.rescans import routes as rescan_routes
 from api.rescans.schemas import LatestRetest
 from api.resources import Resources
 from api.runs import routes as run_routes
-from api.runs.schemas import NewRun, RunDetail, RunRef
+from api.runs.schemas import NewRun, RunDetail, RunRef, RunStarted
 from api.schemas import DefinitionRef, ReasonRequest, RequestModel, ResponseModel
 from api.work_items.schemas import ItemId, WorkItemChanged, WorkQuery
 from runlane.core.read_models import described, from_json, get_values, read_model, to_json
@@ -28,7 +28,6 @@ from runlane.db.pagination import Page
 from runlane.inventory.lists import queries as inventory
 from runlane.inventory.lists.queries import Finding, Host, Service
 from runlane.knowledge.documents import queries as knowledge
-from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs import start
 from runlane.registry.runs.reuse import AlreadyStarted
 from runlane.work import admin, queries
@@ -217,7 +216,7 @@ async def list_hosts(access: Access, arguments: ListInventoryArguments) -> Page[
     return Page([from_json(Host, each) for each in items], page.next)
 
 
-async def start_run(access: Access, arguments: StartRunArguments) -> RunRef:
+async def start_run(access: Access, arguments: StartRunArguments) -> RunStarted:
     """Scan existing targets, hosts, tags or projects, as in {"scope": {"hosts": ["a.example.com"]}}.
 
     This sends traffic to those hosts, and each call starts another run. Call get_run until `closed_at` is
@@ -225,9 +224,9 @@ async def start_run(access: Access, arguments: StartRunArguments) -> RunRef:
     """
     run = await start.resolve_request(access.conn, run_routes.build_request(access, arguments))
     try:
-        return RunRef(run_id=(await start.start_run(access.conn, run)).run_id, status=RunStatus.ACCEPTED)
+        return await run_routes.describe_start(access, run, (await start.start_run(access.conn, run)).run_id)
     except AlreadyStarted as existing:
-        return RunRef(run_id=existing.run_id, status=existing.run_status)
+        return RunStarted(run_id=existing.run_id, status=existing.run_status, is_reused=True)
 
 
 async def get_run(access: AgentAccess, arguments: GetEntryArguments) -> GetRunResult:
@@ -317,7 +316,7 @@ _TOOLS: Final[tuple[AgentTool[Any], ...]] = (
     AgentTool("Show a service", Permission.INVENTORY_READ, GetEntryArguments, ServiceDetail, get_service),
     AgentTool("Search hosts", Permission.INVENTORY_READ, ListInventoryArguments, Page[Host], list_hosts),
     AgentTool(
-        "Start a scan", Permission.RUNS_WRITE, StartRunArguments, RunRef, start_run, is_read_only=False
+        "Start a scan", Permission.RUNS_WRITE, StartRunArguments, RunStarted, start_run, is_read_only=False
     ),
     AgentTool("Show a run", Permission.RUNS_READ, GetEntryArguments, GetRunResult, get_run),
     AgentTool(

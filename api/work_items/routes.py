@@ -44,6 +44,7 @@ from runlane.work.model import NewItem, build_item
 from runlane.work.queries import WorkItem, WorkItemDetail
 from runlane.work.registry import build_payload_validator, load_kinds, require_kind
 from runlane.work.states import WorkStatus
+from runlane.work.workers import list_foreign_steps
 
 router = create_router("work items")
 
@@ -92,7 +93,9 @@ async def count_work_items(access: ReadWorkItems) -> WorkCounts:
 @router.get("/work-items/kinds")
 async def list_work_kinds(access: ReadWorkItems, resources: AppResources) -> Items[WorkKindInfo]:
     """List the kinds of work item: built-in ones, and those that applications have registered."""
-    return Items(items=_describe_kinds(await load_kinds(access.conn), resources.settings.work_limits))
+    hidden = await list_foreign_steps(access.conn, access.workspace_id)
+    kinds = {name: kind for name, kind in (await load_kinds(access.conn)).items() if name not in hidden}
+    return Items(items=_describe_kinds(kinds, resources.settings.work_limits))
 
 
 @router.get("/work-items/dead-letters")

@@ -121,3 +121,7 @@ processes:
     resources:
       requests: {cpu: 500m, memory: 512Mi}
       limits: {memory: 4Gi}
+
+# Queue workers in your applications' own images, which run the image's command. See docs/guides/production.md.
+# Each entry needs an image, and accepts the keys of a process, as in shop-v1: {image: "shop:v1", replicas: 2}.
+applications: {}

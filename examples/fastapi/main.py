@@ -1,5 +1,6 @@
 from database import Base, Session, User, engine
 from fastapi import FastAPI
+from onboarding import Signup, onboarding, send_tips
 from tasks import count_words, welcome
 
 from runlane_sdk.sqlalchemy import on_commit
@@ -15,6 +16,12 @@ def create_user(name: str) -> dict[str, int]:
         session.flush()
         on_commit(session, welcome.prepare(user.id))
         return {"id": user.id}
+
+
+@app.post("/users/{user_id}/onboarding")
+async def onboard_user(user_id: int) -> dict[str, str]:
+    run = await onboarding.astart(Signup(user_id=user_id))  # A repeated request gets the same run.
+    return {"result": await run.aresult(send_tips, timeout=60)}
 
 
 @app.get("/words")

@@ -61,6 +61,8 @@ config connector validate manifest.yaml
 config connector create manifest.yaml
 workflow save discovery.yaml
 workflow edit nightly
+workflow releases
+workflow rollback shop --reason 'Wrong tax'
 config secret set site-password --file password.txt
 doctor --invariants
 down

@@ -59,9 +59,24 @@ AppDir = Annotated[
     Path | None,
     typer.Option("--app-dir", exists=True, file_okay=False, help="Directory to import --app from."),
 ]
-Reload = Annotated[bool, typer.Option("--reload", help="Reload the tasks when their files change.")]
+Reload = Annotated[
+    bool, typer.Option("--reload", help="Reload the workflows and tasks when their files change.")
+]
 AppPython = Annotated[
-    str | None, typer.Option("--python", help="Interpreter for --app; defaults to its directory's .venv.")
+    str | None,
+    typer.Option(
+        "--python",
+        help="Interpreter for --app; defaults to the active virtualenv, or else its directory's .venv.",
+    ),
+]
+EnvFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--env-file",
+        exists=True,
+        dir_okay=False,
+        help="Read the environment variables that are not set from this file.",
+    ),
 ]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print the output as JSON.")]
 Limit = Annotated[int, typer.Option("--limit", min=1, max=100_000, help="Maximum number of rows.")]
@@ -289,11 +304,23 @@ def confirm_cancel(noun: str, filters: Mapping[str, str], *, yes: bool) -> None:
     typer.confirm(f"Cancel every {noun} with {conditions}?", abort=True, err=True)
 
 
-def export_app_options(apps: list[str] | None, directory: Path | None) -> None:
+def export_app_options(apps: list[str] | None, directory: Path | None, env_file: Path | None = None) -> None:
     """Set the `RUNLANE_WORK_*` environment variables that tell workers where the user's task code is.
 
     Child processes inherit the variables. If an argument is None, its variable is not changed.
+
+    Raises:
+        CommandError: `env_file` is not text.
     """
+    if env_file:
+        from dotenv import load_dotenv
+
+        try:
+            load_dotenv(env_file)
+        except ValueError:
+            raise CommandError(
+                f"--env-file {env_file} is not text. Save it as UTF-8.", ExitCode.USAGE
+            ) from None
     values = {"APPS": ",".join(apps or ()), "APP_DIR": directory}
     os.environ.update({f"RUNLANE_WORK_{name}": str(value) for name, value in values.items() if value})
 

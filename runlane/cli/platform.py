@@ -4,9 +4,9 @@ import asyncio
 import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -30,6 +30,8 @@ from runlane.cli.seed import Seeded, register_connectors, seed_workspace
 from runlane.cli.startup import check_values
 from runlane.core.errors import Unavailable
 from runlane.core.processes import python_argv
+from runlane.db.connection import open_connection
+from runlane.db.errors import DRIVER_ERRORS
 from runlane.local.embedded.fork_server import ForkServer
 from runlane.local.embedded.processes import ProcessSpec
 from runlane.local.embedded.services import check_listening
@@ -39,6 +41,7 @@ from runlane.registry.fleet.service import WorkerStatus
 from runlane.scanning.worker.commands import load_commands
 from runlane.scanning.worker.credentials import delete_credential
 from runlane.settings import Settings, describe_unknown_variables
+from runlane.work.applications import LIVE_FOR
 
 PROCESSES: Final[Mapping[str, tuple[str, ...]]] = {
     "api": ("admin", "serve", "api"),
@@ -134,13 +137,13 @@ async def open_platform(options: PlatformOptions, env: Mapping[str, str]) -> Asy
         # In a process of its own, so that Alembic does not stay in the supervisor's memory.
         migration = ProcessSpec("migrate", python_argv("runlane.cli", "admin", "migrate"))
         await migrate_database(settings, lambda _: stack.run_once(migration), enable_noop=options.enable_noop)
-        if settings.work_apps:  # Report import errors here, and accept the tasks as soon as the API is up.
-            from runlane.processes.queue_worker import register_application
-
-            await register_application(settings, options.python)
         seeded = await _seed(options, settings)
         if manifests := [command.manifest for command in commands.values()]:
             await register_connectors(settings, UUID(seeded.profile.workspace_id), manifests)
+        if settings.work_apps:  # Report the application's errors here, and not in a worker's log.
+            from runlane.processes.queue_worker import register_application
+
+            await register_application(settings, options.python)
         await _start_processes(stack, options, seeded)
         yield Platform(stack, settings, seeded.profile)
 
@@ -186,6 +189,7 @@ def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> 
     elif name == "gateway":
         ready = partial(check_listening, settings.gateway_port)
     elif name == "work":
+        ready = partial(_check_deployed, settings, datetime.now(UTC)) if settings.work_apps else None
         argv += ("--python", options.python) if options.python else ()
         argv += ("--reload",) if options.reload else ()
     elif name == "scan":
@@ -199,6 +203,16 @@ def _spec(name: str, stack: Stack, options: PlatformOptions, seeded: Seeded) -> 
     # A stopping scan worker releases its jobs through the API and reports its batches through the gateway.
     stops_last = name in {"api", "gateway"}
     return ProcessSpec(name, argv, env, ready, stop_grace_s=drain_s + STOP_GRACE_S, stops_last=stops_last)
+
+
+async def _check_deployed(settings: Settings, started_at: datetime) -> None:
+    """Raise `Unavailable` until the queue worker is ready, so that the first run uses its release."""
+    statement = "SELECT EXISTS (SELECT FROM release_workers WHERE live_until > $1)"
+    with suppress(*DRIVER_ERRORS):
+        async with open_connection(settings.database_system_url) as conn:
+            if await conn.fetchval(statement, started_at + LIVE_FOR):
+                return
+    raise Unavailable("The queue worker has not loaded the application yet.")
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -20,19 +21,26 @@ from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.cli.interrupts import until_interrupted
 from runlane.cli.output import note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
-from runlane.core.errors import Conflict
+from runlane.core.errors import Conflict, Unavailable
+from runlane.db import parking
 from runlane.db.connection import open_transaction
+from runlane.db.errors import DRIVER_ERRORS
 from runlane.knowledge.feeds import service as feed_service
 from runlane.knowledge.feeds.model import FEEDS
 from runlane.local.embedded.processes import rotate_log
 from runlane.local.embedded.selection import WHEELS_NOTICE, uses_wheels
+from runlane.registry.releases import activation
+from runlane.registry.releases.queries import format_rollback, list_releases
+from runlane.registry.releases.registrations import RELOAD_LOOP
 from runlane.telemetry.logs import configure
+from runlane.work.runner.programs import find_python
 from runlane.workspaces.members import OPERATORS
 
 if TYPE_CHECKING:
     from runlane.local.embedded.process_monitor import ProcessStatus
 
 REFRESH_S: Final = 0.5
+NOTICE_INTERVAL_S: Final = 2.0
 ROTATE_INTERVAL_S: Final = 5.0
 _FEEDS_CHOSEN_FILE: Final = "feeds-chosen"
 _STYLES: Final = {"ready": "green", "starting": "yellow", "restarting": "red", "external": "blue"}
@@ -98,11 +106,49 @@ async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool
             note(WHEELS_NOTICE)
         await _print_endpoints(platform)
         note(f"CVE data      {await _prepare_feeds(platform, load_feeds)}")
+        notices = []
+        if platform.settings.work_apps:
+            python = find_python(platform.settings.work_app_dir, options.python) or sys.executable
+            note(f"Python        {python}")
+            note(f"Worker log    {platform.stack.log_path('work')}")
+            notices = await _print_notices(platform, [], reload=options.reload)
         command = "runlane work kinds" if platform.settings.work_apps else "runlane scan YOUR_DOMAIN"
         note(f"Next:         {command}")
         if parent is not None:
             _detach(parent, platform.stack.log_path("up"))
-        await asyncio.gather(_show(platform), _rotate_logs(platform.stack.folder / "logs"))
+        loops = [_show(platform), _rotate_logs(platform.stack.folder / "logs")]
+        if platform.settings.work_apps:
+            loops.append(_follow_notices(platform, notices, reload=options.reload))
+        await asyncio.gather(*loops)
+
+
+async def _follow_notices(platform: Platform, printed: list[str], *, reload: bool) -> None:
+    while True:
+        await asyncio.sleep(NOTICE_INTERVAL_S)
+        with suppress(Unavailable, *DRIVER_ERRORS):  # The table of processes shows an outage.
+            printed = await _print_notices(platform, printed, reload=reload)
+
+
+async def _print_notices(platform: Platform, printed: list[str], *, reload: bool) -> list[str]:
+    """Say which code new runs use, or why that is not the saved code. Returns the lines that now apply."""
+    async with open_transaction(platform.settings.database_system_url, "runlane-cli") as conn:
+        parked = await parking.list_parked(conn)
+        releases = await list_releases(conn, platform.workspace_id, is_complete=False)
+    lines = [
+        f"error: {each.error}" for each in parked if each.loop in (RELOAD_LOOP.name, activation.LOOP.name)
+    ]
+    for each in () if lines else releases:  # The release is printed again once the errors are gone.
+        if each.workers and each.is_current:
+            lines.append(f"Release       {each.name}")
+        elif each.workers and not reload:  # A reloading worker is only draining.
+            lines.append(
+                f"warning: A worker has the earlier release {each.name}, which new runs do not use. "
+                f"To use it, run `{format_rollback(each.application, each.name)}`."
+            )
+    for line in lines:
+        if line not in printed:
+            note(line)
+    return lines
 
 
 async def _rotate_logs(folder: Path) -> None:

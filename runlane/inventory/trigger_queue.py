@@ -41,6 +41,15 @@ def event_types_sql(trigger: str) -> str:
     return f"coalesce({trigger} -> 'types', jsonb_build_array({trigger}))"
 
 
+def is_held_event_sql(event: str) -> str:
+    """Build the condition that a release has removed the workflow or trigger of a queued event."""
+    return f"""EXISTS (
+  SELECT FROM workflow_definitions own
+  WHERE own.id = {event}.definition_id AND own.release IS NOT NULL AND NOT EXISTS (
+    SELECT FROM {triggers_sql("own")} each (entry, rule)
+    WHERE own.deleted_at IS NULL AND {event_types_sql("each.entry")} ? {event}.event))"""
+
+
 def finding_matches_sql(trigger: str, severity: str, tool: str) -> str:
     """Build the condition that an event meets a trigger's minimum severity, and comes from one of its tools.
 

@@ -55,7 +55,7 @@ WHERE k.spec -> 'application' = s -> 'application'
 # A version keeps the time at which it first appeared, so that restarting an old worker does not make it new.
 _REGISTER: Final = """
 INSERT INTO work_kinds (name, spec, worker, modules, lanes, registered_at, live_until, triggered_since,
-  signature)
+  signature, workflow)
 SELECT s ->> 'name', s, $2, $3, $4,
   (SELECT coalesce(min(k.registered_at), statement_timestamp()) FROM work_kinds k
    WHERE k.name = s ->> 'name' AND k.spec = s),
@@ -65,17 +65,25 @@ SELECT s ->> 'name', s, $2, $3, $4,
     WHERE k.name = s ->> 'name' AND k.spec -> 'cron' = s -> 'cron'
       AND k.spec -> 'time_zone' = s -> 'time_zone'
   ) END,
-  signature
-FROM unnest($1::jsonb[], $6::text[]) AS declared (s, signature)
+  signature, workflow
+FROM unnest($1::jsonb[], $6::text[], $7::text[]) AS declared (s, signature, workflow)
 ON CONFLICT (name, worker) DO UPDATE SET live_until = excluded.live_until
 RETURNING old.live_until IS NULL OR old.live_until < statement_timestamp() AS has_started
 """
 
+_CURRENT_WORKERS: Final = """
+SELECT w.worker FROM release_workers w JOIN releases r ON r.name = w.release
+WHERE r.current_since IS NOT NULL AND r.workflows <> '{}'"""
+
 
 def replaces_sql(own: str, other: str) -> str:
-    """Build the condition that the worker of the row `own` changed or deleted the task in the row `other`."""
+    """Build the condition that the worker of the row `own` changed or deleted the task in the row `other`.
+
+    In an application with workflows, an old worker does not replace the tasks of the current release.
+    """
     return f"""{own}.spec -> 'application' = {other}.spec -> 'application'
-  AND ({own}.name = {other}.name OR {own}.modules @> {other}.modules)"""
+  AND ({own}.name = {other}.name OR {own}.modules @> {other}.modules)
+  AND ({own}.worker IN ({_CURRENT_WORKERS}) OR {other}.worker NOT IN ({_CURRENT_WORKERS}))"""
 
 
 _REMOVE_REPLACED: Final = f"""
@@ -119,6 +127,7 @@ async def register_kinds(
     specs = [kind if isinstance(kind, KindSpec) else kind.spec for kind in kinds if kind.name not in BUILT_IN]
     values = [json.loads(spec.model_dump_json()) for spec in specs]
     signatures = [value.pop("signature") for value in values]
+    workflows = [value.pop("workflow") for value in values]
     for value in values:
         value["lane"] = value.pop("queue")  # The key that the SQL function for enqueueing reads.
     await locks.lock(conn, _LOCK)
@@ -137,7 +146,8 @@ async def register_kinds(
                 "moved, keep the earlier --app modules, or stop their workers first.",
                 code="kind.application",
             )
-    if any(await query.fetch_values(conn, _REGISTER, values, worker, modules, queues, LIVE_FOR, signatures)):
+    arguments = (values, worker, modules, queues, LIVE_FOR, signatures, workflows)
+    if any(await query.fetch_values(conn, _REGISTER, *arguments)):
         await query.execute(conn, _NOTIFY)
     for name, stopped_at, had_events in await conn.fetch(_REMOVE_REPLACED, worker, ACCEPTED_FOR):
         if had_events:

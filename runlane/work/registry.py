@@ -49,9 +49,9 @@ CURRENT_FIRST: Final = (LAST_ALIVE.desc(), work_kinds.c.registered_at.desc())
 """Sorts a kind's versions: those of live workers, newest first, and then those that stopped last."""
 
 # Built once, because every enqueue request reads the kinds.
-_ALL_SPECS: Final = select(work_kinds.c.spec.cast(Text).label("spec"), IS_LIVE.label("is_live")).order_by(
-    *CURRENT_FIRST
-)
+_ALL_SPECS: Final = select(
+    work_kinds.c.spec.cast(Text).label("spec"), IS_LIVE.label("is_live"), work_kinds.c.workflow
+).order_by(*CURRENT_FIRST)
 _SPECS_BY_NAME: Final = _ALL_SPECS.where(work_kinds.c.name == any_(bindparam("names", type_=ARRAY(Text))))
 
 
@@ -59,6 +59,7 @@ _SPECS_BY_NAME: Final = _ALL_SPECS.where(work_kinds.c.name == any_(bindparam("na
 class _VersionRow:
     spec: str
     is_live: bool
+    workflow: str
 
 
 class RegisteredKind(KindSpec):
@@ -81,6 +82,7 @@ def _combine(*rows: _VersionRow) -> RegisteredKind:
     live = [parse_version(row.spec) for row in rows if row.is_live] or versions[:1]
     changes = {
         "versions": versions,
+        "workflow": max(row.workflow for row in rows),
         "on": tuple(dict.fromkeys(name for each in versions for name in each.on)),
         "per": next((each.per for each in versions if each.concurrency or each.rate or each.per), None),
     }
@@ -139,15 +141,32 @@ async def load_kinds(conn: Connection, names: Collection[str] | None = None) -> 
     return {**{name: _combine(*each) for name, each in versions.items()}, **BUILT_IN}
 
 
+def require_shared(kind: AnyKind) -> None:
+    """Raise `Invalid` (`kind.step`) for a step's own function, which runs only in its registered workflow."""
+    if isinstance(kind, KindSpec) and kind.workflow:
+        raise Invalid(
+            f"{kind.name} is a step's function, which runs only in the workflow that its application has "
+            "deployed. Start that workflow by name, and change it in the code. To share a function, make it "
+            "a @task.",
+            code="kind.step",
+        )
+
+
 def require_kind(
-    kinds: Mapping[str, AnyKind], name: str, function: str = "", application: str = ""
+    kinds: Mapping[str, AnyKind],
+    name: str,
+    function: str = "",
+    application: str = "",
+    *,
+    may_be_step: bool = False,
 ) -> AnyKind:
     """Return the kind of work item with this name.
 
     `function` (`[project:]import.path`) and `application` say what the caller expects to run, if it knows.
 
     Raises:
-        Invalid: `kind.unknown`, or `kind.mismatch` if each version of the kind is something else.
+        Invalid: `kind.unknown`, or `kind.mismatch` if each version of the kind is something else;
+            `kind.step` for a step's own function, unless `may_be_step`.
     """
     if not (kind := kinds.get(name)):
         detail = (
@@ -155,6 +174,8 @@ def require_kind(
             "with --app."
         )
         raise Invalid(detail, code="kind.unknown")
+    if not may_be_step:
+        require_shared(kind)
     versions = kind.versions if isinstance(kind, RegisteredKind) else (kind,)
     if not any(_is_same_function(each, function) for each in versions):
         raise Invalid(

@@ -20,10 +20,15 @@ class QueueWorker:
     status: str = described("`online` or `offline`.")
     modules: list[str] = described("The modules in its `--app`.")
     queues: list[str] = described("The queues that it serves, or empty for all.")
-    tasks: list[str] = described("The tasks that it has loaded and whose queues it serves.")
+    tasks: list[str] = described("The tasks, and this workspace's steps, that it has loaded and serves.")
     running: int = described("This workspace's work items that it holds.")
     heartbeat_at: datetime = described("For an offline worker, up to 30 seconds after its last heartbeat.")
 
+
+_FOREIGN_STEPS: Final = """
+SELECT name FROM work_kinds k WHERE workflow <> '' AND NOT EXISTS (
+  SELECT FROM workflow_definitions d WHERE d.workspace_id = $1 AND d.name = k.workflow
+    AND coalesce(d.registration, d.declaration) -> 'application' = k.spec -> 'application')"""
 
 # A name without a host belongs to the check of an application at start-up, which runs nothing.
 _WORKERS: Final = f"""
@@ -35,7 +40,8 @@ SELECT k.worker AS name, CASE WHEN is_live THEN 'online' ELSE 'offline' END AS s
 FROM (
   SELECT worker, max(modules) AS modules, max(lanes) AS queues, max(live_until) AS live_until,
     max(live_until) > statement_timestamp() AS is_live,
-    array_agg(name ORDER BY name) FILTER (WHERE lanes = '{{}}' OR spec ->> 'lane' = ANY (lanes)) AS tasks
+    array_agg(name ORDER BY name) FILTER (
+      WHERE (lanes = '{{}}' OR spec ->> 'lane' = ANY (lanes)) AND name NOT IN ({_FOREIGN_STEPS})) AS tasks
   FROM work_kinds GROUP BY worker) k
 WHERE is_live OR strpos(k.worker, '.') > 0
 ORDER BY is_live DESC, k.worker
@@ -45,3 +51,8 @@ ORDER BY is_live DESC, k.worker
 async def list_queue_workers(conn: Connection, workspace_id: UUID) -> list[QueueWorker]:
     """Return the online workers, and then the offline ones that no successor has replaced yet."""
     return await query.fetch_all(conn, _WORKERS, QueueWorker, workspace_id, LIVE_FOR)
+
+
+async def list_foreign_steps(conn: Connection, workspace_id: UUID) -> set[str]:
+    """Return the names of the step functions whose workflows are registered only in other workspaces."""
+    return set(await query.fetch_values(conn, _FOREIGN_STEPS, workspace_id))

@@ -467,6 +467,8 @@ class Client(RestClient):
         body: Json = {field: value for field, value in fields.items() if value is not None}
         path = "/v1/runs" if reuse is None else f"/v1/runs?reuse={json.dumps(reuse)}"
         started = self.post(path, body, idempotent=True)
+        if warning := started.get("warning"):
+            logging.getLogger(__name__).warning("%s", warning)
         return self.get_run(str(started["run_id"]))
 
     def get_run(self, run_id: UUID | str) -> Run:

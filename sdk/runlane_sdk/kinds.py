@@ -132,6 +132,7 @@ class KindSpec(_KindSettings):
     first_parameter: str = ""  # PostgreSQL does not keep the order of the schema's properties.
     application: str = ""
     signature: str = ""  # The `Task.signature`, or empty if it has none.
+    workflow: str = ""  # The workflow whose step this function is, or empty for a task.
 
 
 def _require_extra_forbidden(payload: type[Payload]) -> type[Payload]:

@@ -56,6 +56,8 @@ class Run(Resource):
     current_step: str | None = None
     """The step that needs attention most."""
     key: str | None = None
+    release: str | None = None
+    """The application's release whose workflow it runs, such as `shop@1.4`."""
     input_summary: str | None = None
     """In a list of runs, the start of its input as one line."""
     owed_undos: list[str] = []

@@ -58,6 +58,24 @@ def provide_images(engine: Engine) -> str:
     return "The upstream images cannot be pulled. Using the stand-ins in tests/deploy/stand-ins."
 
 
+def provide_python(engine: Engine, version: str) -> None:
+    """Provide `python:VERSION-slim`. Its stand-in uses this machine's package index and authorities."""
+    name = f"python:{version}-slim"
+    if engine.has_image(name) or engine.attempt("docker", "pull", name).returncode == 0:
+        return
+    recipe = """FROM stand-in
+COPY . /opt/own
+ENV PATH=/opt/own/bin:$PATH LANG=C.UTF-8 PIP_CERT=/opt/own/ca.pem SSL_CERT_FILE=/opt/own/ca.pem
+"""
+    if index := engine.env["PIP_INDEX_URL"]:
+        recipe += f"ENV PIP_INDEX_URL={index}"
+    with TemporaryDirectory(dir=FOLDER) as folder:
+        prefix = Path(folder, "own")
+        conda_install(prefix, "--relocate-prefix=/opt/own", f"python={version}", "pip")
+        shutil.copy("/etc/ssl/certs/ca-certificates.crt", prefix / "ca.pem")
+        engine.run("docker", "build", "--tag", name, "--file=-", prefix, stdin=recipe)
+
+
 def build_root(engine: Engine) -> None:
     """Provide the image `stand-in`."""
     inputs = repr((DEBIAN_PACKAGES, CONDA_PACKAGES))

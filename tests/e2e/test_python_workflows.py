@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from asyncio import to_thread
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from runlane.core.processes import python_argv
 from runlane.local.embedded.fork_server import ForkServer
 from runlane_sdk import ApiError, Client, RunHandle
 from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
@@ -52,6 +54,11 @@ def tax(price: Price) -> int: return price.cents // 10
 @flow.step
 def ship(price: Price, tax: int) -> str: return f"new {price.cents + tax}"
 """
+WIRE = """
+flow = Workflow("wire", Order, on="emitted:wire")
+@flow.step
+def pay_{version}(number: int) -> int: return number
+"""
 RECEIVER = """
 flow = Workflow("receiver", Order, key="number")
 needs = []
@@ -84,7 +91,7 @@ async def deployed(installation: Installation, folder: Path, source: str = "") -
     if source:
         await to_thread(folder.mkdir)
         (folder / "shop.py").write_text(HEADER + source)
-    live = "SELECT count(*) FROM workflow_registrations WHERE live_until > now()"
+    live = "SELECT count(*) FROM release_workers WHERE live_until > now()"
     before = await installation.pool.fetchval(live)
     settings: dict[str, Any] = {
         "work_apps": "shop",
@@ -134,6 +141,7 @@ async def test_each_run_keeps_its_version_through_a_deploy_and_a_rollback(
             *new, stranded = [await start(client, "priced", number) for number in range(41)]
             assert await finish(old[:30]) == [f"old {number}" for number in range(30)]
             assert await finish(new) == [f"new {110 * number}" for number in range(40)]
+        await installation.command("workflow", "rollback", tmp_path.name)
         old += [await start(client, "priced", number) for number in range(40, 60)]
         assert await finish(old[30:]) == [f"old {number}" for number in range(30, 60)]
 
@@ -141,6 +149,73 @@ async def test_each_run_keeps_its_version_through_a_deploy_and_a_rollback(
         await wait_until_blocked(stranded, "the version that its run needs")
         async with deployed(installation, tmp_path / "new"):
             assert await finish([stranded]) == ["new 4400"]
+
+
+@pytest.mark.timeout(900)
+async def test_each_event_runs_its_release_through_restarts_crashes_and_rollbacks(
+    installation: Installation, tmp_path: Path
+) -> None:
+    pool = installation.pool
+    profile = installation.platform.profile
+    workers: dict[str, asyncio.subprocess.Process] = {}
+    expected: dict[int, set[str]] = {}
+    random = Random(0)
+
+    async def start_worker(version: str) -> None:
+        (folder := tmp_path / version).mkdir(exist_ok=True)
+        (folder / "wires.py").write_text(HEADER + WIRE.format(version=version))
+        before = await pool.fetchval("SELECT count(*) FROM release_workers")
+        workers[version] = await asyncio.create_subprocess_exec(
+            *python_argv("runlane.cli", "worker", "queue", "--app", "wires", "--release", version),
+            cwd=folder,
+            env=os.environ
+            | {
+                "RUNLANE_DATABASE_SYSTEM_URL": installation.platform.settings.database_system_url,
+                "RUNLANE_STATE_DIR": str(tmp_path / "state"),
+                "RUNLANE_WORK_APP_NAME": "bank",
+            },
+        )
+        await until(lambda: pool.fetchval("SELECT count(*) > $1 FROM release_workers", before), RUN_LIMIT_S)
+
+    async def stop_worker(version: str, number: signal.Signals) -> None:
+        process = workers.pop(version)
+        process.send_signal(number)
+        await process.wait()
+
+    async def emit(*versions: str) -> None:
+        with Client(profile.api_url, profile.api_key) as client:
+            for number in range(len(expected), len(expected) + 10):
+                await to_thread(client.post, "/v1/events", {"name": "wire", "data": {"number": number}})
+                expected[number] = {f"bank@{each}" for each in versions}
+        await until(lambda: pool.fetchval("SELECT count(*) = 0 FROM pending_triggers"), RUN_LIMIT_S)
+
+    try:
+        await start_worker("old")
+        await emit("old")
+        await asyncio.gather(start_worker("new"), emit("old", "new"))
+        current = "new"
+        for action in random.sample(["old", "new", "roll back"] * 3, 9):
+            if action == "roll back":
+                current = "old" if current == "new" else "new"
+                rollback = installation.command("workflow", "rollback", "bank", "--to", current)
+                await asyncio.gather(rollback, emit("old", "new"))
+            else:
+                await stop_worker(action, random.choice([signal.SIGTERM, signal.SIGKILL]))
+                await emit(current)
+                await start_worker(action)
+            await emit(current)
+        has_ended = "SELECT every(closed_at IS NOT NULL) FROM job_histories WHERE name = 'wire'"
+        await until(lambda: pool.fetchval(has_ended), RUN_LIMIT_S)
+    finally:
+        for version in list(workers):
+            await stop_worker(version, signal.SIGTERM)
+
+    runs = await pool.fetch("SELECT * FROM job_histories WHERE name = 'wire'")
+    assert sorted(run["input"]["number"] for run in runs) == list(range(200))
+    for run in runs:
+        assert run["status"] == "completed"
+        assert run["release"] in expected[run["input"]["number"]]
+        assert list(run["definition"]["jobs"]) == [run["release"].replace("bank@", "pay_")]
 
 
 async def test_each_accepted_value_is_received_once_through_kills(

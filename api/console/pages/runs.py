@@ -227,6 +227,7 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
     facts: dict[str, object] = {
         "Workflow": run.definition_id
         and Link(f"Version {run.definition_version}", f"/workflows/{run.definition_id}"),
+        "Release": run.release and Link(run.release, "/workflows/releases"),
         "Targets": targets,
         "Started by": Link(run.created_by, f"/events/{run.event_id}")
         if run.event_id

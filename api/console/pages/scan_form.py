@@ -166,7 +166,7 @@ def build_start_form(
         message = (
             "This run already has the key, so none was started." if started.is_reused else "Run started."
         )
-        return Done(message, f"/runs/{started.run_id}")
+        return Done(f"{message} {started.warning or ''}".strip(), f"/runs/{started.run_id}")
 
     model = pydantic.create_model("StartForm", __base__=ScanForm, **declared) if declared else ScanForm
     return Form(text, submit, model=model, fields=[*(each.describe() for each in inputs), *fields])

@@ -28,6 +28,7 @@ from api.console.components import (
 )
 from api.console.formatting import duration, plural, with_query
 from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
+from api.console.pages.releases import load_release_blocks
 from api.console.pages.run_list import load_run_columns
 from api.console.pages.scan_form import INPUT, SCAN_TYPES, build_start_form, describe_missing_programs
 from api.console.routing import Context, action, page
@@ -45,6 +46,7 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
 from runlane.registry.definitions.service import MAX_VERSIONS, SavedDefinition, read_definition
 from runlane.registry.definitions.warnings import list_warnings
+from runlane.registry.releases.queries import list_release_warnings
 from runlane.registry.runs.workflow_summaries import PERIOD_DAYS, RunStatistics, WorkflowSummary
 from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Permission
@@ -151,6 +153,11 @@ def _build_table(workflows: list[WorkflowSummary]) -> Table:
     return Table(workflows, columns, key="name", actions=lambda each: [_get_start_path(each)])
 
 
+async def _load_notices(context: Context, name: str | None = None) -> list[Block]:
+    warnings = await list_release_warnings(context.access.conn, context.access.workspace_id, name)
+    return [Notice(text, "warn") for text in warnings]
+
+
 @page("/workflows", Permission.RUNS_READ, "Workflows")
 async def list_workflows(context: Context) -> View:
     workflows = (await rest.list_workflows(context.access)).items
@@ -167,7 +174,8 @@ async def list_workflows(context: Context) -> View:
         note=await describe_missing_programs(context),
         has_export=False,
     )
-    return View("Workflows", [saved, builtin], actions=["/workflows/new"])
+    blocks = [*await _load_notices(context), saved, *await load_release_blocks(context), builtin]
+    return View("Workflows", blocks, actions=["/workflows/new"])
 
 
 @page("/workflows/builtin/{builtin_name}", Permission.RUNS_READ)
@@ -199,8 +207,12 @@ async def show_workflow(context: Context, definition_id: UUID) -> View:
     return View(
         workflow.name,
         [*await _load_blocks(context, workflow, versions), Pager(found.next)],
-        badges=[f"Version {workflow.version}"],
-        actions=[f"{path}/delete", f"{path}/edit", _get_start_path(workflow)],
+        badges=[f"Version {workflow.version}", *filter(None, [workflow.release])],
+        actions=[
+            f"{path}/delete",
+            *([] if workflow.release else [f"{path}/edit"]),
+            _get_start_path(workflow),
+        ],
     )
 
 
@@ -250,6 +262,7 @@ async def _load_blocks(
         empty="It starts only on request. No event or schedule starts it.",
     )
     return [
+        *await _load_notices(context, workflow.name),
         _build_stats(workflow) if workflow.statistics.runs else None,
         *await _load_graph(context, workflow),
         recent,
@@ -303,7 +316,8 @@ async def start_definition(context: Context, definition_id: UUID) -> Form:
         *([INPUT] if inputs is None else ()),
         Field("priority"),
     ]
-    return build_start_form(context, f"Run “{saved.name}”.", fields, inputs or ())
+    warnings = await list_release_warnings(context.access.conn, context.access.workspace_id, saved.name)
+    return build_start_form(context, " ".join([f"Run “{saved.name}”.", *warnings]), fields, inputs or ())
 
 
 def _build_editor(

@@ -1,4 +1,17 @@
-{{/* These templates take a dict of root (the chart's context), name and process. */}}
+{{/* Runlane's processes, and one named app-NAME for each application. Takes the chart's context. */}}
+{{- define "runlane.processes" -}}
+{{- $all := deepCopy .Values.processes -}}
+{{- range $name, $application := .Values.applications -}}
+{{- if $application -}}
+{{- $process := dict "replicas" 1 "args" list "secrets" $.Values.processes.queue.secrets -}}
+{{- range $key, $value := $application }}{{ $_ := set $process $key $value }}{{ end -}}
+{{- $_ := set $all (printf "app-%s" $name) $process -}}
+{{- end -}}
+{{- end -}}
+{{ toJson $all }}
+{{- end }}
+
+{{/* The other templates take a dict of root (the chart's context), name and process. */}}
 
 {{- define "runlane.labels" -}}
 app.kubernetes.io/name: runlane
@@ -12,6 +25,11 @@ RUNLANE_SECRETS_DIR: /etc/runlane/secrets
 RUNLANE_METRICS_HOST: 0.0.0.0
 RUNLANE_METRICS_PORT: "9464"
 RUNLANE_API_URL: http://{{ .root.Release.Name }}-api:8300
+{{- if hasPrefix "app-" .name }}
+HOME: /tmp
+RUNLANE_LOG_FORMAT: json
+RUNLANE_STATE_DIR: /var/lib/runlane
+{{- end }}
 {{- if $values.caConfigMap }}
 RUNLANE_CA_FILE: /etc/runlane/ca/ca.pem
 {{- end }}
@@ -47,7 +65,7 @@ RUNLANE_GATEWAY_PUBLIC_ADDRESS: https://{{ $values.routes.grpcHost | default $va
 {{- $values := .root.Values -}}
 {{- $options := include "runlane.options" . | fromJson -}}
 {{- $isScan := eq .name "scan" -}}
-{{- $isJob := not (hasKey $values.processes .name) -}}
+{{- $isJob := not (hasKey (include "runlane.processes" .root | fromJson) .name) -}}
 {{- $env := mergeOverwrite (include "runlane.env" . | fromYaml) (ternary dict $values.env $isScan) (.process.env | default dict) -}}
 metadata:
   labels: {{ merge (include "runlane.labels" . | fromYaml) ($options.podLabels | default dict) | toJson }}

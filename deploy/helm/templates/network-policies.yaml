@@ -1,6 +1,6 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $scan := .Values.networkPolicy.scan }}
-{{- range $name, $process := .Values.processes }}
+{{- range $name, $process := include "runlane.processes" . | fromJson }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

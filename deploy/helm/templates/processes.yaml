@@ -1,4 +1,4 @@
-{{- range $name, $process := .Values.processes }}
+{{- range $name, $process := include "runlane.processes" . | fromJson }}
 {{- $context := dict "root" $ "name" $name "process" $process }}
 {{- $options := include "runlane.options" $context | fromJson }}
 {{- if $process.replicas }}

@@ -167,6 +167,7 @@ _PAGES: Final = {
     "member": "/members",
     "network": "/policies",
     "pause": "/workers",
+    "release": "/workflows",
     "permission-group": "/members",
     "project": "/projects/{}",
     "run": "/runs/{}",

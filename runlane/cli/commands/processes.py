@@ -14,7 +14,7 @@ import typer
 
 from runlane.cli.client import read_profile, state_dir
 from runlane.cli.errors import CommandError, ExitCode
-from runlane.cli.options import Allow, AppDir, AppPython, Apps, JsonFlag, Reload, export_app_options
+from runlane.cli.options import Allow, AppDir, AppPython, Apps, EnvFile, JsonFlag, Reload, export_app_options
 from runlane.cli.output import note, print_json, print_result
 
 if TYPE_CHECKING:
@@ -87,14 +87,27 @@ def queue(
     queues: Annotated[
         list[str] | None, typer.Option("--queue", help="Serve only this queue. Repeatable.")
     ] = None,
+    release: Annotated[
+        str,
+        typer.Option(
+            "--release",
+            envvar="APP_RELEASE",
+            metavar="NAME",
+            help="Names this version of your code, such as its commit. Defaults to a digest of its files.",
+        ),
+    ] = "",
     reload: Reload = False,
+    env_file: EnvFile = None,
 ) -> None:
     """Run the worker that executes background tasks, both Runlane's and your application's."""
     from runlane.processes.queue_worker import run_queue_worker
 
-    export_app_options(apps, app_dir)
+    export_app_options(apps, app_dir, env_file)
     _default_to_local_installation()
-    _run("queue", partial(run_queue_worker, python=python or "", queues=queues or (), reload=reload))
+    _run(
+        "queue",
+        partial(run_queue_worker, python=python or "", queues=queues or (), release=release, reload=reload),
+    )
 
 
 def scan(

@@ -137,6 +137,8 @@ def start(
         started = client.post(path, body, idempotent=True)
     run_id = str(started["run_id"])
     is_reused = started.get("is_reused")
+    if warning := started.get("warning"):
+        note(f"warning: {warning}")
     if not as_json:
         if is_reused:
             note("This run already has the key, so none was started. To run again, pass --no-reuse.")
@@ -232,6 +234,8 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
         return
     if found["definition_id"]:
         fields.append(("WORKFLOW", f"runlane workflow show {found['definition_id']}"))
+    if found.get("release"):
+        fields.append(("RELEASE", found["release"]))
     if found["event_id"]:
         fields.append(("EVENT", f"runlane event show {found['event_id']}"))
     fields.append(("DELIVERIES", f"runlane event list --run {found['id']}"))

@@ -50,6 +50,13 @@ RUN_COLUMNS: Final = (
     Column("KEY", "key"),
     Column("CREATED", "created_at"),
 )
+RELEASE_COLUMNS: Final = (
+    Column("RELEASE", "name"),
+    Column("CURRENT", "is_current"),
+    Column("WORKERS", "workers"),
+    Column("OPEN RUNS", "open_runs"),
+    Column("DEPLOYED", "created_at"),
+)
 
 DefinitionName = Annotated[str, typer.Argument(help="Workflow name, ID or @last.")]
 
@@ -169,6 +176,50 @@ def delete(
     with open_client() as client:
         result = client.delete(f"{PATH}/{client.resolve_name(PATH, definition)}", reason)
     print_result(result, f"Deleted workflow {result['name']}.", as_json=as_json)
+
+
+@app.command("releases")
+def list_releases(
+    is_complete: Annotated[
+        bool, typer.Option("--all", help="Also list the older releases without workers or open runs.")
+    ] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """List the recent releases of your applications, with their workers and open runs."""
+    with open_client() as client:
+        releases = get_field(client.get("/v1/releases", {"all": is_complete}), "items", list[Json])
+        held = get_field(client.get("/v1/held-events"), "items", list[Json])
+    print_items(releases, RELEASE_COLUMNS, as_json=as_json)
+    for each in held:
+        note(
+            f"warning: A release has removed {each['name']} or its trigger. Held events: {each['events']}. "
+            f"To discard them: runlane api DELETE held-events/{each['definition_id']}"
+        )
+
+
+@app.command("rollback")
+def roll_back(
+    application: Annotated[str, typer.Argument(help="The part of a release's name before the @.")],
+    to: Annotated[
+        str | None,
+        typer.Option("--to", metavar="RELEASE", help="Any other release. Defaults to the previous one."),
+    ] = None,
+    is_platform: Annotated[
+        bool,
+        typer.Option("--platform", help="For an application in several workspaces. Needs a platform key."),
+    ] = False,
+    reason: Reason = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Make new runs, triggers and schedules follow another release of an application."""
+    path = "/v1/platform/releases/rollback" if is_platform else "/v1/releases/rollback"
+    with open_client() as client:
+        result = client.post(path, {"application": application, "to": to, "reason": reason})
+    message = (
+        f"New runs use {result['release']}. Make sure that it has workers. "
+        "The workers of other releases still run the steps that fit their code, until you stop them."
+    )
+    print_result(result, message, as_json=as_json)
 
 
 def _load_all() -> list[Json]:

@@ -19,6 +19,8 @@ from runlane.db.tables.bus import (
 from runlane.db.tables.definitions import (
     connectors,
     definition_versions,
+    release_workers,
+    releases,
     tools,
     workflow_definitions,
     workflow_registrations,

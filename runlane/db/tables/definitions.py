@@ -60,7 +60,9 @@ workflow_definitions = table(
     required("name", sa.Text),
     required("version", sa.Integer, default="1"),
     required("body", JSONB),
-    nullable("registration", JSONB),  # The application, modules and spec that saved it. NULL if a person did.
+    nullable("registration", JSONB),  # What a worker of 0.2.0 stores instead of `declaration`.
+    nullable("declaration", JSONB),  # The application, modules and spec that saved it. NULL if a person did.
+    nullable("release", sa.Text),  # The current release, or the one that removed the workflow.
     created_at(),
     nullable("deleted_at", Timestamp),
     unique("workspace_id", "id"),
@@ -87,7 +89,33 @@ definition_versions = table(
     tenant_fk("definition_id", "workflow_definitions", ondelete="CASCADE"),
 )
 
-# A workflow that a queue worker has loaded from an application.
+# One version of an application. See `runlane.registry.releases.model.Release`.
+releases = table(
+    "releases",
+    required("name", sa.Text),
+    required("application", sa.Text),
+    required("revision", sa.Text),
+    required("modules", ARRAY(sa.Text)),
+    required("workflows", JSONB),
+    nullable("previous", sa.Text),
+    created_at(),
+    nullable("current_since", Timestamp),
+    sa.PrimaryKeyConstraint("name"),
+    index("releases_current", "application", where="current_since IS NOT NULL", unique=True),
+)
+
+# A queue worker that has loaded a release.
+release_workers = table(
+    "release_workers",
+    required("worker", sa.Text),
+    required("release", sa.Text, sa.ForeignKey("releases.name", ondelete="CASCADE")),
+    required("digests", ARRAY(sa.Text)),  # Of the workflows that it has loaded.
+    required("live_until", Timestamp),
+    nullable("reload_notice", sa.Text),  # Why a worker with --reload does not run the saved code.
+    sa.PrimaryKeyConstraint("worker"),
+)
+
+# A workflow that a queue worker of 0.2.0 has loaded. Later versions write `release_workers` instead.
 workflow_registrations = table(
     "workflow_registrations",
     required("name", sa.Text),

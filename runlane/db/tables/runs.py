@@ -29,6 +29,7 @@ job_histories = table(
     required("definition", JSONB),  # Snapshot taken when the run started.
     nullable("definition_id", sa.Uuid),
     nullable("definition_version", sa.Integer),  # Version of the saved definition it started from.
+    nullable("release", sa.Text),  # The application's release that had that version.
     nullable("project_id", sa.Uuid),
     nullable("schedule_id", sa.Uuid),
     required("trigger", sa.Text, default="'request'"),

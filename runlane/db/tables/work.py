@@ -167,6 +167,7 @@ work_kinds = table(
     required("live_until", Timestamp),
     nullable("triggered_since", Timestamp),  # When any worker first declared this `cron` or `on`.
     required("signature", sa.Text, default="''"),  # Not in `spec`, where 0.1.0 allows no new key.
+    required("workflow", sa.Text, default="''"),  # Set for a step's own function, and empty for a task.
     sa.PrimaryKeyConstraint("name", "worker"),
 )
 

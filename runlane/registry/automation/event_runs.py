@@ -10,6 +10,7 @@ lost nor doubled. A definition has one open command, whose lock makes its events
 | exists with the same input, and the definition has `reuse` | is linked to that run |
 | would exceed a limit on open runs, or its key is taken | waits |
 | would start during the pause after a restore | waits, so that the review shows how old it is |
+| is of a workflow or trigger that a release has removed | waits for a person; see `held_events` |
 | can never start as it is | becomes the input of a failed run, which says why |
 | raises an unexpected error | is parked, and only later events with its key wait for it |
 | would be too far down a chain, or is no longer wanted | is dropped, with `workflow.trigger.stopped` |
@@ -32,8 +33,9 @@ from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.tables import pending_triggers
 from runlane.inventory.targets.selection import selection_from_scope
-from runlane.registry.automation.triggers import build_request, discard_triggers, must_wait
-from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefinition, read_definition
+from runlane.inventory.trigger_queue import is_held_event_sql
+from runlane.registry.automation.triggers import build_request, discard_triggers, lock_definition, must_wait
+from runlane.registry.definitions.service import read_definition
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import service
 from runlane.registry.runs.cancel import cancel_open_steps
@@ -47,7 +49,7 @@ BATCH_SIZE: Final = 25
 """Events per transaction, after which other definitions get a turn."""
 
 UNSUBSCRIBED: Final = "unsubscribed"
-"""The reason for dropping the events that waited for a deleted definition or a removed trigger."""
+"""The reason for dropping the events that waited for a definition or trigger that a person removed."""
 
 _LOOP: Final = parking.Loop("event runs")
 
@@ -70,6 +72,7 @@ _IS_DUE: Final = f"""g.target_id IS NULL AND NOT EXISTS (
     SELECT FROM workflow_definitions d
     WHERE d.id = g.definition_id AND d.body -> 'reuse' = 'true' AND d.name = h.definition ->> 'name'))
   AND NOT {is_held_sql("g.workspace_id")}
+  AND NOT {is_held_event_sql("g")}
   AND {parking.is_due_sql(_LOOP, "g.id")}
   AND (g.key IS NULL OR (g.workspace_id, g.key) NOT IN (
     SELECT workspace_id, key FROM pending_triggers
@@ -112,8 +115,7 @@ async def start_runs(conn: Connection, payload: Mapping[str, Any]) -> None:
         Invalid: The saved definition is no longer valid. Its events wait for a new version.
     """
     workspace_id, definition_id = UUID(payload["workspace"]), UUID(payload["definition"])
-    statement = LIVE_DEFINITIONS.filter_by(workspace_id=workspace_id, id=definition_id)
-    saved = await query.fetch_optional(conn, statement, SavedDefinition)
+    saved = await lock_definition(conn, definition_id)
     request = saved and build_request(saved, await read_definition(conn, workspace_id, saved.body))
     events = await query.fetch_all(conn, _DUE_EVENTS, _Event, workspace_id, definition_id)
     row = pending_triggers.c

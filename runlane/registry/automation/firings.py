@@ -365,6 +365,7 @@ async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring)
         schedule_id=schedule.id,
         definition_id=resolved.definition_id,
         definition_version=resolved.version,
+        release=resolved.release,
         may_intrude=schedule.is_intrusive,
         input=template.get("input", {}),
         overrides=template["config"],

@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import and_, delete, select
+from sqlalchemy import Boolean, and_, delete, literal_column, select
 
 from runlane.bridge.events.payloads.automation import TriggerStopped
 from runlane.core import names
@@ -24,7 +24,7 @@ from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import pending_triggers, workflow_definitions
 from runlane.inventory.targets.selection import TargetSelection
-from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, event_types_sql
+from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, event_types_sql, is_held_event_sql
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefinition, read_definition
 from runlane.registry.runs.reuse import ALREADY_STARTED
@@ -44,6 +44,8 @@ class _TriggerKey(NamedTuple):
     project_id: UUID | None
 
 
+_IS_NOT_HELD: Final = f"NOT {is_held_event_sql('pending_triggers')}"
+
 # `request_id` allows one open command per definition and hop count. It is released when the command is done.
 # Events of a project start a separate run, which belongs to that project.
 _CREATE_COMMANDS: Final = f"""
@@ -53,11 +55,12 @@ SELECT d.workspace_id, '{CommandKind.TRIGGER}', '{names.TRIGGER_PREFIX}' || d.id
        request.id, g.queued_at + interval '{DEBOUNCE_S} seconds'
 FROM (
   SELECT definition_id, hops, project_id, min(queued_at) AS queued_at FROM pending_triggers
-  WHERE project_id IS NOT NULL GROUP BY 1, 2, 3
+  WHERE project_id IS NOT NULL AND {_IS_NOT_HELD} GROUP BY 1, 2, 3
   UNION ALL
   SELECT first.* FROM workflow_definitions d, generate_series(1, {HOPS_EXCEEDED}) AS n (hops), LATERAL (
     SELECT definition_id, hops, project_id, queued_at FROM pending_triggers
     WHERE definition_id = d.id AND hops = n.hops AND project_id IS NULL AND target_id IS NOT NULL
+      AND {_IS_NOT_HELD}
     ORDER BY queued_at LIMIT 1) first
   WHERE d.body ? 'on'
 ) g JOIN workflow_definitions d ON d.id = g.definition_id,
@@ -67,9 +70,9 @@ ON CONFLICT (request_id) DO NOTHING
 """
 
 
-_GROUP: Final = """pending_triggers
+_GROUP: Final = f"""pending_triggers
 WHERE definition_id = $definition_id AND hops = $hops AND project_id IS NOT DISTINCT FROM $project_id::uuid
-  AND target_id IS NOT NULL"""
+  AND target_id IS NOT NULL AND {_IS_NOT_HELD}"""
 
 _DEQUEUE: Final = f"DELETE FROM {_GROUP} RETURNING target_id, host, event, rule, project_id"
 
@@ -138,9 +141,8 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> N
     key = _TriggerKey(UUID(payload["definition"]), int(payload["hops"]), UUID(project) if project else None)
     row = pending_triggers.c
     in_group = and_(row.hops == key.hops, row.project_id == key.project_id, row.target_id.is_not(None))
-    saved = await query.fetch_optional(
-        conn, LIVE_DEFINITIONS.filter_by(id=key.definition_id), SavedDefinition
-    )
+    in_group &= literal_column(_IS_NOT_HELD, Boolean)
+    saved = await lock_definition(conn, key.definition_id)
     events = select(row.event).where(row.definition_id == key.definition_id, in_group).order_by(row.id)
     first_event = await query.fetch_value(conn, events.limit(1))
     if saved is None or first_event is None or key.hops == HOPS_EXCEEDED:
@@ -166,6 +168,15 @@ async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> N
         await discard_triggers(conn, saved.id, None if error.code == NO_TARGET else error.code, in_group)
 
 
+async def lock_definition(conn: Connection, definition_id: UUID) -> SavedDefinition | None:
+    """Return a definition unless it is deleted, and keep a deploy from changing it during the transaction.
+
+    Otherwise an event of a new release could be judged by the old definition, and be dropped.
+    """
+    await conn.execute("SELECT FROM workflow_definitions WHERE id = $1 FOR SHARE", definition_id)
+    return await query.fetch_optional(conn, LIVE_DEFINITIONS.filter_by(id=definition_id), SavedDefinition)
+
+
 def must_wait(error: Refused) -> bool:
     """Return whether the run that was refused with this error can start once another run has ended."""
     return isinstance(error, Conflict) and error.code not in (ALREADY_STARTED, INPUT_DIFFERS)
@@ -181,6 +192,7 @@ def build_request(saved: SavedDefinition, definition: Definition) -> StartRun:
         trigger="event",
         definition_id=saved.id,
         definition_version=saved.version,
+        release=saved.release,
         may_intrude=True,  # Saving an intrusive definition took the permission.
     )
 

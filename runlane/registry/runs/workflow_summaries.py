@@ -45,6 +45,7 @@ class WorkflowSummary:
     id: UUID | None = described("The saved definition, or null if the workflow is built in.")
     name: str
     version: int | None
+    release: str | None = described("The current release of its application, if it is written in Python.")
     body: dict[str, Any]
     events: list[str] = described("The event types that start a run.")
     waiting_events: int = described("Events whose runs have not started, as when their key is taken.")
@@ -88,6 +89,7 @@ async def list_summaries(conn: Connection, workspace_id: UUID) -> list[WorkflowS
             id=saved.id if saved else None,
             name=name,
             version=saved.version if saved else None,
+            release=saved.release if saved else None,
             body=body,
             events=_list_event_types(body),
             waiting_events=saved.waiting_events if saved else 0,

@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 # The expected permissions are stated here, independently of the routes that declare them.
 PERMISSION_FAMILIES = {
     "targets": "sources targets projects networks related-domains",
-    "runs": "runs run-operations schedules definitions workflows secrets imports",
+    "runs": "runs run-operations schedules definitions workflows releases held-events secrets imports",
     "policies": "exclusions blackouts rate-limits pauses connectors",
     "jobs": "jobs operations backlog",
     "inventory": "hosts services urls findings screenshots report progress statistics workspace",
@@ -56,6 +56,7 @@ ADMIN_PERMISSIONS = {
     "platform": "platform:admin",
 }
 PATH_PERMISSIONS = {
+    "POST /v1/releases/rollback": "workspace:admin",
     "POST /v1/runs/{run_id}/steps/{step_id}/approve": "runs:approve",
     "POST /v1/runs/{run_id}/steps/{step_id}/refuse": "runs:approve",
     "GET /v1/runs/{run_id}/logs": "work_items:read",

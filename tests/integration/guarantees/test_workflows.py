@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import task_functions
 from runlane.work import queries
+from runlane_sdk.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.run_harness import RunHarness
@@ -25,9 +27,7 @@ async def deployed(api: ApiHarness, caller: Caller, run_harness: RunHarness) -> 
     """Temporal, the lanes, and a queue worker that has registered the workflow `invoice`."""
     harness = replace(run_harness, workspace_id=caller.workspace_id)
     async with lanes(harness), queue_worker(api.settings, work_apps=invoice_workflow.__name__, work_slots=1):
-        await harness.until(
-            "SELECT true FROM workflow_registrations, work_kinds k WHERE k.name = 'invoice.bill'"
-        )
+        await harness.until("SELECT true FROM release_workers, work_kinds k WHERE k.name = 'invoice.bill'")
         yield Runs(api, caller, harness)
 
 
@@ -59,12 +59,42 @@ async def test_worker_of_another_version_leaves_a_step_alone(deployed: Runs) -> 
     definition = deepcopy(invoice_workflow.invoice.definition)
     definition["jobs"]["seats"]["signature"] = "of another version"
 
-    await deployed.post("runs", definition=definition)
+    newer = Registrar(
+        "new", "runlane", "2", [invoice_workflow.__name__], [WorkflowSpec(definition=definition)]
+    )
+    async with deployed.api.pool.acquire() as conn, conn.transaction():
+        await newer.renew(conn)
+
+    await deployed.post("runs", definition="invoice")
 
     await deployed.harness.until(
         "SELECT true FROM work_item_details d WHERE result IS NOT NULL OR d::text ~ 'needs another version'"
     )
     assert await deployed.harness.value("SELECT count(*) FROM work_items WHERE ended_at IS NOT NULL") == 0
+
+
+async def test_function_of_a_step_runs_only_in_its_registered_workflow(deployed: Runs) -> None:
+    copy = invoice_workflow.invoice.definition
+    async with deployed.api.caller("theirs") as other:
+        for caller in (deployed.caller, other):
+            refused = [
+                await caller.http.post("/v1/runs", json={"definition": copy}),
+                await caller.http.put("/v1/definitions", json={"definition": copy}),
+                await caller.http.post("/v1/work-items", json={"items": [{"kind": "invoice.seats"}]}),
+            ]
+            shared = await caller.http.post("/v1/work-items", json={"items": [{"kind": "invoice_count"}]})
+
+            assert ["is a step's function" in each.text for each in refused] == [True] * 3
+            assert shared.status_code == 201
+            for path in ("/v1/queue-workers", "/v1/work-items/kinds"):
+                listed = (await caller.http.get(path)).text
+                assert "invoice_count" in listed
+                assert ("invoice.seats" in listed) == (caller is deployed.caller)
+
+    (unchecked,) = await deployed.queue.add(item(kind="invoice.seats", payload="{}"))  # As by SQL.
+    await deployed.harness.until("SELECT ended_at IS NOT NULL FROM work_items WHERE id = $1", unchecked)
+    error = "SELECT last_error FROM work_item_details WHERE item_id = $1"
+    assert "runs only as a step" in await deployed.api.pool.fetchval(error, unchecked)
 
 
 @pytest.mark.parametrize(

@@ -38,10 +38,10 @@ from runlane.inventory.statistics.summaries import rebuild_all
 from runlane.maintenance.model import SweepPart
 from runlane.processes.gateway.worker_cache import WorkerCache
 from runlane.processes.queue_worker import _sweep_forever
-from runlane.registry.automation.registrations import Registrar
 from runlane.registry.fleet.polls import WorkerPoll, record_polls
 from runlane.registry.fleet.presence import disconnect_silent
 from runlane.registry.jobs import watched_steps
+from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import operations as run_operations
 from runlane.registry.runs.cancel import create_operation
 from runlane.registry.runs.queries import RunFilter
@@ -336,8 +336,12 @@ async def step_warnings(site: Site) -> Case:
 
 async def workflow_registrations(site: Site) -> Case:
     specs = [WorkflowSpec(definition={"name": name, "jobs": GATE}) for name in ("toxic", "b", "c")]
-    registrar = Registrar("worker", "shop", ["shop"], specs)
-    waiting = "workflow_registrations WHERE name NOT IN (SELECT name FROM workflow_definitions)"
+    registrar = Registrar("worker", "shop", "1", ["shop"], specs)
+    await site.call(registrar.renew)  # A deploy is atomic, but a heartbeat restores each workflow by itself.
+    await site.pool.execute("DELETE FROM workflow_definitions WHERE release IS NOT NULL")
+    waiting = (
+        "releases, jsonb_object_keys(workflows) key WHERE key NOT IN (SELECT name FROM workflow_definitions)"
+    )
     return Case(partial(site.call, registrar.renew), "workflow_definitions", "toxic", waiting)
 
 

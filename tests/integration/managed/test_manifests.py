@@ -96,6 +96,24 @@ def test_chart_names_a_missing_value(helm: Path, missing: str) -> None:
         render(helm, {name: value for name, value in MINIMAL.items() if name != missing})
 
 
+def test_application_gets_its_own_deployment_and_changes_no_other(helm: Path) -> None:
+    from kubernetes_validate import validate
+
+    before = list(yaml.safe_load_all(render(helm, MINIMAL)))
+    after = list(yaml.safe_load_all(render(helm, MINIMAL | {"applications": {"shop": {"image": "shop:1"}}})))
+
+    added = {each["kind"]: each for each in after if each not in before}
+    assert [each for each in before if each not in after] == []
+    assert added.keys() == {"Deployment", "NetworkPolicy"}
+    validate(added["Deployment"], "1.35", strict=True)
+    pod = added["Deployment"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert (container["image"], container["args"], pod["restartPolicy"]) == ("shop:1", [], "Always")
+    assert list_secrets(pod) >= set(REQUIRED_SETTINGS["queue"])
+    with pytest.raises(ValueError, match="image"):
+        render(helm, MINIMAL | {"applications": {"shop": {"replicas": 1}}})
+
+
 def test_each_process_gets_usable_settings(pods: dict[str, Any], tmp_path: Path) -> None:
     fields = {variable(name): name for name in Settings.model_fields}
     samples = {"database": "postgresql://user@db/runlane", "redis": "redis://redis"}

@@ -178,8 +178,8 @@ async def test_second_application_cannot_take_a_name_in_use(
 async def test_worker_stops_if_its_name_is_taken_while_it_starts(
     settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def register_both(settings: Settings, python: str) -> Program:
-        program = await register_application(settings, python)
+    async def register_both(settings: Settings, python: str, **options: Any) -> Program:
+        program = await register_application(settings, python, **options)
         async with pool.acquire() as conn:
             await register_kinds(conn, [WorkKind(name="shop.welcome", payload=Payload)], "rival")
         return program
@@ -212,6 +212,45 @@ async def test_reload_survives_a_broken_edit(
             await until(lambda: [line["event"] for line in lines].count("worker_started") == 2)
             sent = await to_thread(client.enqueue, "shop.welcome", {"user": 1, "lang": "de"})
             assert await sent.aresult(60) == "de"
+
+
+async def test_reload_follows_the_saved_workflow_or_says_why_not(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def save(step: str) -> dict[str, Any]:
+        source = f"from runlane_sdk import Workflow\nflow = Workflow('greet')\n@flow.step\ndef {step}: pass"
+        return release(tmp_path / "app", source)
+
+    async def start_run(workers: int) -> list[str]:
+        await until(lambda: pool.fetchval("SELECT count(*) >= $1 FROM release_workers", workers))
+        caplog.clear()
+        return list((await to_thread(client.start_run, "greet")).statuses)
+
+    async with queue_worker(settings, **save("one()"), reload=True):
+        assert await start_run(1) == ["one"]
+        save("two()")
+        assert await start_run(2) == ["two"]
+
+        save("two(misspelt: int)")
+        await until(lambda: pool.fetchval("SELECT error ~ 'misspelt' FROM parked_units"))
+        assert await start_run(2) == ["two"]
+        assert "The saved code does not load" in caplog.text
+
+        save("one()")
+        assert await start_run(3) == ["one"]
+        assert "saved code" not in caplog.text
+        assert await pool.fetchval("SELECT count(*) FROM parked_units") == 0
+
+
+async def test_breakpoint_explains_how_to_debug(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    async with queue_worker(settings, **release(tmp_path, "@task\ndef pause(): breakpoint()")):
+        await wait_for_workers(pool, 1)
+        await to_thread(client.enqueue, "shop.pause", {})
+        await until(lambda: pool.fetchval("SELECT status = 'failed' FROM work_items"))
+
+    assert "fixture `runlane_queue`" in await pool.fetchval("SELECT last_error FROM work_item_details")
 
 
 async def test_hooks_surround_the_process_and_its_attempts(

@@ -68,6 +68,7 @@ CONTENT: Final = {
     "/events/{sequence}": "All events of this subject",
     "/events/{event_id}": "CloudEvent",
     "/lanes": "projection Updates the statistics",
+    "/workflows/releases": "No application has deployed",
     "/workflows/builtin/{builtin_name}": "dnsprobe",
     "/workflows/{definition_id}/versions/{version}": "name: weekly jobs: subdomains:",
     "/workers/queue/{worker_name}": "Modules shop Queues All",

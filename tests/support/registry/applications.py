@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from runlane.registry.automation.registrations import Registrar
+from runlane.registry.releases.registrations import Registrar
 from runlane.work.applications import register_kinds
 from runlane.work.kinds import ProcessLimits
 from runlane.work.runner.programs import load_application
@@ -36,5 +36,5 @@ async def register_application(flow: Flow, module: str, folder: Path) -> Any:
     ]
     async with harness.pool.acquire() as conn, conn.transaction():
         await register_kinds(conn, program.kinds, module)
-        await Registrar(module, program.application, program.modules, workflows).check(conn)
+        await Registrar(module, program.application, program.revision, program.modules, workflows).renew(conn)
     return program

@@ -22,7 +22,7 @@ PRUNED_BY = {
     "inventory/statistics/summaries.py": "pending_summary_runs",
     "knowledge/exposures/service.py": "pending_matches",
     "knowledge/documents/maintenance.py": "knowledge_docs knowledge_artifacts",
-    "registry/automation/registrations.py": "workflow_registrations",
+    "registry/releases/registrations.py": "workflow_registrations release_workers",
     "registry/automation/triggers.py": "pending_triggers",
     "registry/fleet/presence.py": "outages worker_losses",
     "registry/jobs/staging.py": "uploads",
@@ -65,6 +65,7 @@ KEPT_BECAUSE = {
         advisories advisory_ranges knowledge_subjects knowledge_names knowledge_slots knowledge_claims
         knowledge_articles""",
     "The specification keeps runs, because findings refer to them.": "job_histories",
+    "A worker of a forgotten release would deploy it again.": "releases",
     "A trigger deletes them when their step ends.": "step_hosts",
     "They name the archived objects.": "audit_archives",
 }

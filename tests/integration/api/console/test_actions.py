@@ -223,6 +223,8 @@ NEED_CODES: Final = {
     "/members/{member_id:uuid}/reset-second-factor",
 }
 """Covered by `test_second_factors.py`."""
+NEED_RELEASES: Final = {"/workflows/rollback", "/workflows/{definition_id:uuid}/discard-events"}
+"""Covered by `test_releases.py`."""
 NEED_STEPS: Final = {
     "/workflows/{definition_id:uuid}/start",
     "/runs/{run_id:uuid}/rerun-failed",
@@ -262,7 +264,7 @@ async def test_every_action_takes_effect_as_the_member(
     covered = [find_route(fill_path(path, ids)) for path, _, _ in STEPS]
     assert {
         route.path for route in load_routes() if route.is_action and route not in covered
-    } == DOWNLOADS | UPLOADS | NEED_CODES | NEED_STEPS
+    } == DOWNLOADS | UPLOADS | NEED_CODES | NEED_STEPS | NEED_RELEASES
 
 
 async def test_invalid_forms_keep_their_input_name_the_field_and_change_nothing(

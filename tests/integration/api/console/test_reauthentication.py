@@ -25,7 +25,7 @@ from tests.support.factories import insert_session
 
 pytestmark = pytest.mark.integration
 
-SENSITIVE: Final = re.compile(r"/(members|keys|workers/invite|account/(?!theme|sign-out))")
+SENSITIVE: Final = re.compile(r"/(members|keys|workers/invite|workflows/rollback|account/(?!theme|sign-out))")
 ACTIONS: Final = [route for route in load_routes() if route.is_action]
 KEY: Final = {"name": "robot", "permissions": "*"}
 _CHANGES: Final = "SELECT count(*) FROM outbox WHERE data::text NOT LIKE '%sign_in_failed%'"
@@ -46,6 +46,7 @@ async def test_stolen_cookie_changes_nothing(
     member_id = await api.pool.fetchval("SELECT member_id::text FROM passwords")
     ids["own_session_id"] = await insert_session(api.pool, member_id)
     valid = {**KEY, **new_password("quite another phrase"), "email": "eve@evil.test", "group": "admins"}
+    valid["application"] = "shop"
     before = await api.pool.fetchval(_CHANGES)
 
     for path in (route.path for route in ACTIONS if SENSITIVE.match(route.path)):

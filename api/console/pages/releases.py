@@ -1,0 +1,91 @@
+"""The releases on the console's Workflows page, and their actions."""
+
+from uuid import UUID
+
+from api.console.components import Block, Column, Link, Table, Toned, View
+from api.console.formatting import plural, with_query
+from api.console.forms import Done, Field, Form
+from api.console.routing import Context, action, page
+from api.definitions import routes as rest
+from api.definitions.schemas import ReleaseQuery, Rollback
+from api.schemas import ReasonRequest
+from runlane.registry.releases.queries import ReleaseSummary
+from runlane.workspaces.api_keys import Permission
+
+
+def _describe_status(release: ReleaseSummary) -> object:
+    if release.is_current:
+        return Toned("Current", "good") if release.workers else Toned("Current, without a worker", "warn")
+    return "Replaced, with open runs" if release.open_runs else "Replaced"
+
+
+def _list_actions(release: ReleaseSummary) -> list[str]:
+    path = with_query("/workflows/rollback", application=release.application, to=release.name)
+    return [] if release.is_current else [path]
+
+
+async def _load_table(context: Context, *, is_complete: bool) -> Table:
+    found = await rest.list_releases(context.access, context.resources, ReleaseQuery(all=is_complete))
+    columns = [
+        Column("Release", "name"),
+        Column("Status", _describe_status),
+        Column("Workers", lambda each: each.workers or "None"),
+        Column("Open runs", "open_runs", "xxs"),
+        Column("Deployed", "created_at", "xs"),
+    ]
+    return Table(
+        found.items,
+        columns,
+        title="" if is_complete else "Releases",
+        empty="No application has deployed a workflow yet." if is_complete else "",
+        note="New runs use the current release. Stop a replaced release's workers once it has no open runs.",
+        more=None if is_complete else Link("All releases", "/workflows/releases"),
+        key="name",
+        actions=_list_actions,
+        has_export=is_complete,
+    )
+
+
+async def load_release_blocks(context: Context) -> list[Block]:
+    held = Table(
+        (await rest.list_held_events(context.access)).items,
+        [Column("Workflow", "name"), Column("Events", "events", "xxs"), Column("Oldest", "queued_at", "xs")],
+        title="Held events",
+        note="A release has removed their workflow or its trigger. They start their runs if it comes back.",
+        key="definition_id",
+        actions=lambda each: [f"/workflows/{each.definition_id}/discard-events"],
+        has_export=False,
+    )
+    return [held, await _load_table(context, is_complete=False)]
+
+
+@page("/workflows/releases", Permission.RUNS_READ)
+async def list_releases(context: Context) -> View:
+    return View("Releases", [await _load_table(context, is_complete=True)])
+
+
+@action("/workflows/rollback", Permission.WORKSPACE_ADMIN, "Roll back to this")
+async def roll_back(context: Context) -> Form:
+    async def submit(body: Rollback) -> Done:
+        done = await rest.roll_back(context.access, context.resources, body)
+        return Done(f"New runs use {done.release}.", "/workflows")
+
+    fields = [
+        Field("application", default=context.value("application")),
+        Field("to", "Release", default=context.value("to")),
+        Field("reason"),
+    ]
+    text = (
+        "New runs, triggers and schedules will follow this release, and open runs keep theirs. "
+        "Also start its workers, and stop those whose code must no longer run."
+    )
+    return Form(text, submit, model=Rollback, fields=fields, button="Roll back")
+
+
+@action("/workflows/{definition_id:uuid}/discard-events", Permission.RUNS_WRITE, "Discard", "danger")
+async def discard_events(context: Context, definition_id: UUID) -> Form:
+    async def submit(body: ReasonRequest) -> Done:
+        held = await rest.discard_held_events(context.access, definition_id, body.reason)
+        return Done(f"Discarded {plural(held.events, 'event')}.", "/workflows")
+
+    return Form("Discard this workflow's held events? They will never start a run.", submit)

@@ -1,0 +1,1 @@
+"""The releases of applications: which version of their workflows new runs use."""

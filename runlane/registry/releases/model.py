@@ -1,0 +1,76 @@
+"""What a release is, and to which release a worker belongs. This module does no I/O.
+
+Source: `docs/adr/0058-store-one-current-release-per-application.md`.
+"""
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Self, TypedDict
+
+from runlane.work.registry import encode_canonical
+from runlane_sdk.protocol import WorkflowSpec
+
+
+class Declaration(TypedDict):
+    """A workflow as an application's code declares it."""
+
+    application: str
+    modules: list[str]
+    """The `--app` modules that lead to it. A release that loads them all without finding it removes it."""
+    spec: dict[str, Any]
+    """The fields of a `WorkflowSpec`."""
+    digest: str
+
+
+def declare(application: str, modules: Sequence[str], spec: WorkflowSpec) -> Declaration:
+    digest = hashlib.sha256(encode_canonical([application, dict(spec)]).encode()).hexdigest()[:32]
+    return Declaration(application=application, modules=sorted(modules), spec=dict(spec), digest=digest)
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """One version of an application."""
+
+    name: str
+    """`APPLICATION@REVISION`, and a number if that revision has had other workflows before."""
+    application: str
+    revision: str
+    modules: list[str]
+    """All modules that its workers have loaded so far."""
+    workflows: dict[str, Declaration]
+    """By name. The workflows of other modules are carried over from the previous release."""
+    previous: str | None = None
+    """The release that was current when this one was first deployed."""
+    current_since: datetime | None = None
+
+    def agrees_with(self, modules: Sequence[str], loaded: dict[str, Declaration]) -> bool:
+        """Return whether a worker has found the same workflows in its modules as this release's workers."""
+        own = {name: each for name, each in self.workflows.items() if _is_within(each, self.modules)}
+        has_changed = any(own[name]["digest"] != loaded[name]["digest"] for name in own.keys() & loaded)
+        has_lost = any(_is_within(own[name], modules) for name in own.keys() - loaded)
+        has_gained = set(modules) <= set(self.modules) and bool(loaded.keys() - own)
+        return not (has_changed or has_lost or has_gained)
+
+    def including(self, modules: Sequence[str], loaded: dict[str, Declaration]) -> Self:
+        """Return the release with a worker's workflows in place of those that were carried over."""
+        all_modules = sorted({*self.modules, *modules})
+        workflows = dict(loaded)
+        for name, each in self.workflows.items():
+            if _is_within(each, self.modules):
+                sources = _combine_sources(each["modules"], loaded.get(name, each)["modules"])
+                workflows[name] = {**each, "modules": sources}
+            elif not _is_within(each, all_modules):
+                workflows.setdefault(name, each)
+        return replace(self, modules=all_modules, workflows=workflows)
+
+
+def _is_within(declaration: Declaration, modules: Sequence[str]) -> bool:
+    return set(declaration["modules"]) <= set(modules)
+
+
+def _combine_sources(first: list[str], second: list[str]) -> list[str]:
+    """Return the modules of a workflow that two workers have loaded."""
+    smaller, larger = sorted((set(first), set(second)), key=len)
+    return sorted(smaller if smaller <= larger else smaller | larger)

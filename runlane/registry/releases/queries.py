@@ -1,0 +1,89 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""What people need to know about releases: who serves them, and which runs still use them."""
+
+from datetime import datetime
+from typing import Final
+from uuid import UUID
+
+from runlane.core.read_models import described, read_model
+from runlane.db import query
+from runlane.db.connection import Connection
+
+RECENT_RELEASES: Final = 5
+
+
+@read_model
+class ReleaseSummary:
+    """One version of an application that has workflows in this workspace."""
+
+    name: str = described("`APPLICATION@REVISION`.")
+    application: str
+    is_current: bool = described("Whether new runs use it.")
+    previous: str | None = described("The release that it replaced when it was deployed.")
+    workers: list[str] = described("The names of its online workers.")
+    open_runs: int = described("This workspace's runs that started with it and have not ended.")
+    created_at: datetime
+
+
+# Index: job_histories_open_by_workspace.
+_RELEASES: Final = f"""
+SELECT name, application, is_current, previous, workers, open_runs, created_at FROM (
+  SELECT r.name, r.application, r.current_since IS NOT NULL AS is_current, r.previous, r.created_at,
+    coalesce(w.workers, '{{}}') AS workers, coalesce(h.open_runs, 0) AS open_runs,
+    row_number() OVER (PARTITION BY r.application ORDER BY r.created_at DESC) AS age
+  FROM releases r
+  LEFT JOIN (SELECT release, array_agg(worker ORDER BY worker) AS workers FROM release_workers
+             WHERE live_until > statement_timestamp() GROUP BY release) w ON w.release = r.name
+  LEFT JOIN (SELECT release, count(*) AS open_runs FROM job_histories
+             WHERE workspace_id = $1 AND closed_at IS NULL GROUP BY release) h ON h.release = r.name
+  WHERE h.release IS NOT NULL OR r.application IN (
+    SELECT declaration ->> 'application' FROM workflow_definitions WHERE workspace_id = $1)
+) listed
+WHERE $2 OR is_current OR workers <> '{{}}' OR open_runs > 0 OR age <= {RECENT_RELEASES}
+ORDER BY application, age
+"""
+
+
+def workers_sql(definition: str, since: str = "statement_timestamp()") -> str:
+    """Build the FROM clause for the workers, of any release, that have a saved definition's exact version."""
+    return f"""FROM release_workers
+  WHERE live_until > {since} AND {definition}.declaration ->> 'digest' = ANY (digests)"""
+
+
+_SERVICE: Final = f"""
+SELECT d.name, d.release, d.declaration ->> 'application', r.previous, w.workers, w.notice
+FROM workflow_definitions d JOIN releases r ON r.name = d.release,
+  LATERAL (SELECT count(*) AS workers, max(reload_notice) AS notice {workers_sql("d")}) w
+WHERE d.workspace_id = $1 AND d.deleted_at IS NULL AND ($2::text IS NULL OR d.name = $2)
+ORDER BY d.name
+"""
+
+
+async def list_releases(conn: Connection, workspace_id: UUID, *, is_complete: bool) -> list[ReleaseSummary]:
+    """Return each application's releases, newest first. Needs the system role.
+
+    Unless `is_complete`, these are only the latest few, the current one, and those with workers or open runs.
+    """
+    return await query.fetch_all(conn, _RELEASES, ReleaseSummary, workspace_id, is_complete)
+
+
+async def list_release_warnings(conn: Connection, workspace_id: UUID, name: str | None = None) -> list[str]:
+    """Return why a new run of the workflow `name`, or of any workflow, may wait or not run the saved code."""
+    warnings = []
+    for workflow, release, application, previous, workers, notice in await conn.fetch(
+        _SERVICE, workspace_id, name
+    ):
+        if notice:
+            warnings.append(notice)
+        elif not workers:
+            rollback = f", or run `{format_rollback(application, previous)}`" if previous else ""
+            warnings.append(
+                f"No running worker has the workflow {workflow} of the current release {release}, "
+                f"so its runs may wait. Start one{rollback}."
+            )
+    return list(dict.fromkeys(warnings))
+
+
+def format_rollback(application: str, release: str) -> str:
+    """Return the command that makes a release current."""
+    return f"runlane workflow rollback {application} --to {release}"
