@@ -235,6 +235,7 @@ async def test_reload_follows_the_saved_workflow_or_says_why_not(
         await until(lambda: pool.fetchval("SELECT error ~ 'misspelt' FROM parked_units"))
         assert await start_run(2) == ["two"]
         assert "The saved code does not load" in caplog.text
+        assert await pool.fetchval("SELECT regexp_count(error, 'nothing fills') FROM parked_units") == 1
 
         save("one()")
         assert await start_run(3) == ["one"]
