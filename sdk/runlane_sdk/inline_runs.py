@@ -4,6 +4,7 @@ All jobs of a step count as started as soon as the step is. Their tasks are then
 order of the definition, until only approvals, `receive` steps and, if time is frozen, waits are left.
 """
 
+import asyncio
 import json
 import logging
 from collections import Counter
@@ -61,6 +62,8 @@ _STEP_ENDS: Final = {
 }
 _RUN_ENDS: Final = {RunVerb.COMPLETE: "completed", RunVerb.FAIL: "failed", RunVerb.CANCEL: "cancelled"}
 _NO_LIST: Final = "`for_each` needs a list."
+_STEP_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
+"""These fail an attempt, as in a worker. Ctrl-C and `pytest.fail` end the test instead."""
 
 
 @dataclass
@@ -107,7 +110,7 @@ class _Job:
     error: str | None = None
     may_have_effect: bool = False
     is_placeholder: bool = False
-    exception: Exception | None = None
+    exception: BaseException | None = None
 
     def end(self, status: str, error: str | None = None) -> None:
         self.status = status
@@ -173,7 +176,7 @@ class InlineRun:
         self._received: dict[str, object] = {}
         self._received_snapshots: dict[str, str | None] = {}
         self._causes: list[str] = []
-        self.exception: Exception | None = None
+        self.exception: BaseException | None = None
         """What the first step that failed has raised."""
         self._deadlines: dict[str | None, datetime] = {}  # By step, and under None the run's own.
         if definition.timeout_s:
@@ -456,7 +459,7 @@ class InlineRun:
         for attempt in range(1, max_attempts + 1):
             try:
                 job.value = self._attempt(step, job, attempt)
-            except Exception as error:
+            except _STEP_ERRORS as error:
                 job.exception = error
                 failure = build_failure(error, retry_on=handler.retry_on if handler else ())
                 has_undo = any(each.undoes == step.step_id for each in self._graph)

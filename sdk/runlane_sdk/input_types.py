@@ -74,7 +74,7 @@ class InputType(ValueType):
     def dump(self, value: object, subject: str, code: str = "") -> Any:
         return self._drop_invalid_defaults(super().dump(value, subject, code))
 
-    def dump_start(self, given: object) -> dict[str, Any]:
+    def dump_start(self, given: object, key_field: str = "") -> dict[str, Any]:
         """Return the fields of `POST /v1/runs` for an object of the input's class, or for its raw fields.
 
         Raises:
@@ -83,7 +83,7 @@ class InputType(ValueType):
         given = read_iterators(given, "input")
         exact = self.convert_given(given, "input", "run.input") if isinstance(given, Mapping) else given
         try:
-            stored = self._dump_for_validators(given, exact)
+            stored = self._dump_for_validators(given, exact, key_field)
         except InvalidInput as error:
             # A validator that parses a text can crash on its own output. Any other error is a refusal.
             if isinstance(error, WrongType) and not isinstance(error.__cause__, AttributeError | TypeError):
@@ -100,14 +100,19 @@ class InputType(ValueType):
         details = self._find_lost_details(exact, stored)
         return {"input": stored, "input_snapshot": details} if details else {"input": stored}
 
-    def _dump_for_validators(self, given: object, exact: object) -> Any:
-        """Return JSON that the validators turn into `exact`. Its own is best, as the key is made from it."""
+    def _dump_for_validators(self, given: object, exact: object, key_field: str) -> Any:
+        """Return JSON that the validators turn into `exact`, if possible with the validated `key_field`."""
         try:
             return self.dump(exact, "input", "run.input")
         except InvalidInput:
             if given is exact:
                 raise
-            return self._verify(exact, dump_plain(given, "input"), "input", "run.input")
+            raw = dump_plain(given, "input")
+            if key_field:
+                with suppress(InvalidInput):
+                    key = dump_plain(getattr(exact, self._names[key_field]), "input")
+                    return self._verify(exact, raw | {key_field: key}, "input", "run.input")
+            return self._verify(exact, raw, "input", "run.input")
 
     def dump_validated(self, validated: object, stored: Mapping[str, Any]) -> InputValidation:
         """Describe what the validators have made of a stored input. A secret stays as it was sent."""

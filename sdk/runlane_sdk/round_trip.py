@@ -4,6 +4,7 @@ Errors name types and paths, never values.
 """
 
 import json
+import math
 from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
@@ -141,6 +142,8 @@ def _members(value: Any) -> Mapping[Any, object] | None:
 def _is_equal(before: Any, after: Any) -> bool:
     if isinstance(before, datetime) and isinstance(after, datetime):
         return before.isoformat() == after.isoformat()  # `==` is False in an hour that a time zone repeats.
+    if isinstance(before, float) and math.isnan(before):
+        return isinstance(after, float) and math.isnan(after)
     if isinstance(before, Iterator):  # Encoding has consumed it.
         return True
     if (

@@ -14,7 +14,7 @@ from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, RunFailed
 from runlane_sdk.models import Run
 from runlane_sdk.snapshots import take_snapshot
 from runlane_sdk.step_graph import UNSUCCESSFUL
-from runlane_sdk.tasks import Task
+from runlane_sdk.tasks import FUNCTION_ATTRIBUTES, Task
 from runlane_sdk.untyped import as_plain_json
 from runlane_sdk.values import ValueType, dump_undeclared
 
@@ -53,7 +53,7 @@ class StepRef(Generic[T_co]):
 
     def __post_init__(self) -> None:
         if self.task:  # For `help`, `inspect.signature` and decorators.
-            names = ("__module__", "__name__", "__qualname__", "__doc__", "__wrapped__")
+            names = (*FUNCTION_ATTRIBUTES, "__wrapped__")
             vars(self).update({name: getattr(self.task, name, None) for name in names})
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:

@@ -27,6 +27,7 @@ from runlane_sdk.handlers import WorkHandler
 from runlane_sdk.input_types import InputType, InputValidation
 from runlane_sdk.kinds import Payload
 from runlane_sdk.protocol import UNREADABLE, WRONG_ARGUMENTS, AttemptRequest
+from runlane_sdk.run_keys import format_run_key
 from runlane_sdk.snapshots import JSON_SCALARS
 from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WorkflowTool
 from runlane_sdk.steps import (
@@ -352,8 +353,24 @@ class _Input:
                 self._refuse(error)
         elif self.type.codec.has_validators:
             validated = self.type.dump_validated(self._outcome, self._job.input)
+            if self._job.definition.get("reuse") and not self._is_accepted():
+                self._require_same_key(validated.values or {})
             self._validation = _ask(self._call, SAVE_VALIDATION, validated)
         self._restore_snapshot()
+
+    def _require_same_key(self, validated: Mapping[str, Any]) -> None:
+        """The server made the key before validation, so each spelling of one order would get its own run."""
+        if not isinstance(key := self._job.definition.get("key"), dict):
+            return
+        field = key["input"]
+        sent = self._job.input[field]
+        keys = {format_run_key("", self.type.schema, field, each) for each in (sent, validated[field])}
+        if len(keys) > 1:
+            detail = (
+                f"This workflow runs once per key, but validation changes its key {field!r} from {sent!r} to "
+                f"{validated[field]!r}, which may have run already. Start a run with the validated value."
+            )
+            raise InvalidInput(detail, code=WRONG_ARGUMENTS)
 
     def _restore_snapshot(self) -> bool:
         snapshot = self._validation.snapshot

@@ -235,7 +235,7 @@ class InlineQueue:
         """Return the JSON response to a request of `Client`, or None if that needs a server."""
         return self.api.answer(method, path, body, query)
 
-    def find_cause(self, run_id: UUID) -> Exception | None:
+    def find_cause(self, run_id: UUID) -> BaseException | None:
         """Return the exception with which the first step of a run failed."""
         run = self.api.runs.get(str(run_id))
         return run.exception if run else None

@@ -4,6 +4,7 @@ A value is checked where it is written: it must fit in the database, and its typ
 """
 
 import json
+import math
 import sys
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import suppress
@@ -13,6 +14,7 @@ from inspect import formatannotation
 from typing import Any, ClassVar, Protocol, TypeAlias
 
 from pydantic import BaseModel, RootModel, TypeAdapter, ValidationError
+from pydantic_core import to_jsonable_python
 
 from runlane_sdk.annotations import is_instance
 from runlane_sdk.codec import MAX_VALUE_BYTES, Codec, to_json
@@ -107,7 +109,7 @@ class ValueType:
                     return stored, None
         self._check_snapshot(exact, snapshot)
         if isinstance(exact, set | frozenset):  # A fan-out pairs the members of both forms.
-            stored = dump_plain(sorted(exact, key=repr), "result")
+            stored = dump_plain(_quote_numbers(sorted(exact, key=repr)), "result")
         return stored, snapshot
 
     def _is_plain_json(self, value: object) -> bool:
@@ -130,7 +132,7 @@ class ValueType:
         try:
             stored = self._get_usual_form(value, "result")
         except InvalidInput:  # For example, a model writes its `bytes` as UTF-8.
-            return add_tags(dump_plain(without_serializers(value), "result"))
+            return add_tags(dump_plain(_quote_numbers(without_serializers(value)), "result"))
         if not has_tags(json.dumps(stored)):
             return stored
         if self.annotation is Untyped and not has_models(value):
@@ -254,7 +256,20 @@ def _is_json(value: Any, depth: int = MAX_DEPTH) -> bool:
         return has_text_keys and all(_is_json(each, depth - 1) for each in value.values())
     if cls is list and depth:
         return all(_is_json(each, depth - 1) for each in value)
-    return cls in JSON_SCALARS and (bool(value) or repr(value) != "-0.0")  # The database drops that sign.
+    if cls is float:
+        return math.isfinite(value) and (bool(value) or repr(value) != "-0.0")  # The database drops the sign.
+    return cls in JSON_SCALARS
+
+
+def _quote_numbers(value: object) -> object:
+    """Return JSON values in which NaN, infinity and integers beyond 64 bits are text, as a `Decimal` is."""
+    try:
+        text = json.dumps(to_jsonable_python(value, bytes_mode="base64", by_alias=True, round_trip=True))
+    except ValueError:  # `dump_plain` reports it.
+        return value
+    return json.loads(
+        text, parse_constant=str, parse_int=lambda digits: int(digits) if fits_int64(int(digits)) else digits
+    )
 
 
 def _has_stored_order(plain: object) -> bool:
@@ -274,7 +289,7 @@ def read_iterators(value: Any, subject: str, depth: int = 0) -> Any:
         return value
     if depth > MAX_DEPTH:
         detail = f"The {subject} must not contain itself, or be nested deeper than {MAX_DEPTH} levels."
-        raise InvalidInput(detail, code=f"work.{subject}")
+        raise InvalidInput(f"{detail} Flatten it, or pass it as JSON text.", code=f"work.{subject}")
     if type(value) is dict:
         return {key: read_iterators(each, subject, depth + 1) for key, each in value.items()}
     value = _as_list(value)
@@ -296,7 +311,7 @@ def dump_plain(value: object, subject: str) -> Any:
     require_unmasked(value, text, subject)
     plain = json.loads(text)
     for path, problem in () if _is_json(plain) else find_unstorable(plain, path=subject):
-        detail = f"Cannot store the value of {path:.200} in the database. {problem}"
+        detail = f"Cannot store the value of {path:.200} in the database. {problem} Encode or remove it."
         raise InvalidInput(detail, code=f"work.{subject}")
     may_have_set = "[" in (text[1:] if type(value) is list else text)
     return sort_sets(value, plain) if may_have_set else plain

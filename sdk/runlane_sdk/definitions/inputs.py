@@ -110,5 +110,7 @@ def validate_against_schema(schema: Mapping[str, Any], values: Mapping[str, obje
     fields = schema.get("properties", {})
     if errors := list_schema_errors(schema, values, "input"):
         detail = f"The input does not fit the definition, which takes {', '.join(fields) or 'nothing'}."
+        if schema.get("additionalProperties") is False and values.keys() - fields.keys():
+            detail += ' To accept other fields, give its pydantic model extra="ignore".'
         raise InvalidInput(detail, code=INVALID_INPUT, fields=errors)
     return get_defaults(schema) | dict(values)

@@ -79,6 +79,8 @@ VALUES = [
     PLAN.start,
     (1, 1e17),
     -0.0,
+    float("nan"),
+    [float("-inf"), 2**70],
     PLAN.start.timetz(),
     PLAN.start.astimezone(UTC),
     Point(1, Decimal(2)),

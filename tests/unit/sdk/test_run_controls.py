@@ -1,8 +1,12 @@
 """What a test can do with a step and a run: call it, stub it, move its clock and read its errors."""
 
+import asyncio
+import inspect
 import pickle
 from datetime import UTC, datetime
-from typing import Any
+from functools import partial
+from typing import Any, get_type_hints
+from unittest.mock import Mock
 
 import pytest
 
@@ -38,6 +42,34 @@ def test_step_is_still_a_function() -> None:
     assert Workflow("second").step(link, max_attempts=2)(account=9) == "pay/9"
     with pytest.raises(TypeError, match="no function"):
         pause()
+
+
+def test_step_and_its_task_can_be_inspected_like_their_function() -> None:
+    async def fetch(page: int = 1) -> str:
+        return ""
+
+    step = Workflow("second").step(fetch)
+
+    assert [inspect.iscoroutinefunction(each) for each in (step, step.task, link)] == [True, True, False]
+    assert get_type_hints(step) == get_type_hints(fetch)
+
+
+def test_partial_is_refused_with_the_option_that_replaces_it() -> None:
+    with pytest.raises(InvalidInput, match="fixed arguments in config="):
+        Workflow("second").step(partial(link, account=9))
+
+
+@pytest.mark.usefixtures("queue")
+@pytest.mark.parametrize("error", [SystemExit(3), asyncio.CancelledError()])
+def test_exit_fails_the_step_but_an_interrupt_ends_the_test(error: BaseException) -> None:
+    flow = Workflow("second")
+    stop = Mock(side_effect=error)
+    flow.step(lambda: stop(), step_id="act")  # noqa: PLW0108
+
+    assert flow.start().wait().statuses == {"act": "failed"}
+    stop.side_effect = KeyboardInterrupt
+    with pytest.raises(KeyboardInterrupt):
+        flow.start()
 
 
 async def test_stubbed_result_can_be_read_before_the_run_ends(queue: InlineQueue) -> None:

@@ -2,6 +2,7 @@
 # ruff: noqa: PLW0108  # A step needs a function with named parameters.
 """The values that steps receive: their types, the input's validators, and the results of fan-outs."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
@@ -205,8 +206,56 @@ def test_reader_decides_only_what_its_annotation_says(
     assert flow.start().result("read") == repr(expected)
 
 
+class Mean(BaseModel):
+    value: float
+
+
+@dataclass
+class Range:
+    low: float
+
+
+@pytest.mark.parametrize("is_annotated", [False, True])
 @pytest.mark.parametrize(
-    "value", [2**64, "a\0", float("inf"), SecretStr("a"), create_model("Local")(), object()]
+    ("annotation", "value", "shown"),
+    [
+        (float, math.inf, "Infinity"),
+        (float | str, math.nan, "NaN"),
+        (int, 2**64, str(2**64)),
+        (set[int], {2**64}, [str(2**64)]),
+        (dict[str, float], {"a": math.nan, "b": 1.0}, {"a": "NaN", "b": 1.0}),
+        (Mean, Mean(value=math.nan), {"value": "NaN"}),
+        (Range, Range(-math.inf), {"low": "-Infinity"}),
+    ],
+)
+def test_result_keeps_a_number_that_json_lacks(
+    annotation: Any, value: Any, shown: Any, is_annotated: bool
+) -> None:
+    flow = Workflow("numbers")
+
+    def written():
+        return value
+
+    def listed():
+        return [value]
+
+    def read(element, written) -> str:
+        return repr([element, written])
+
+    if is_annotated:
+        written.__annotations__["return"] = annotation
+        listed.__annotations__["return"] = list[annotation]
+        read.__annotations__ |= {"element": annotation, "written": annotation}
+    flow.step(written)
+    step = flow.for_each(flow.step(listed))(read)
+    run = flow.start()
+
+    assert run.result(step) == [read(value, value)]
+    assert run.result("written") == shown
+
+
+@pytest.mark.parametrize(
+    "value", ["a\0", "\udcff", [math.nan, SecretStr("a")], SecretStr("a"), create_model("Local")(), object()]
 )
 def test_result_that_cannot_arrive_fails_the_step_that_wrote_it(value: object) -> None:
     flow = Workflow("lossy")
@@ -488,6 +537,45 @@ def test_key_is_made_from_the_validated_fields() -> None:
     flow.step(lambda: None, step_id="act")
 
     assert flow.start({"name": "ADA"}) == flow.find("ada")
+
+
+class Payment(BaseModel):
+    order: Annotated[str, AfterValidator(lambda text: text.lower())]
+    price: Cents
+
+
+def test_key_that_runs_once_does_not_run_again_in_another_spelling(queue: InlineQueue) -> None:
+    flow = Workflow("payments", Payment, key="order", reuse=True)
+    charge = flow.step(lambda price: price, step_id="charge")
+    run = flow.start({"order": "A7", "price": 2})
+
+    assert run == flow.find("a7") == start_by_name(flow, order="a7", price=2)
+    with pytest.raises(RunFailed, match="from 'A7' to 'a7'"):
+        start_by_name(flow, order="A7", price=2).result(charge)
+    assert [each.result for each in queue.attempts] == [200]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "reuse"), [(Annotated[str, AfterValidator(str.lower)], None), (UUID, True)]
+)
+def test_other_spelling_of_a_key_runs_if_that_repeats_no_order(annotation: Any, reuse: bool | None) -> None:
+    flow = Workflow(
+        "payments", create_model("Input", order=annotation, price=Cents), key="order", reuse=reuse
+    )
+    charge = flow.step(lambda price: price, step_id="charge")
+
+    assert start_by_name(flow, order=str(UUID(int=10)).upper(), price=2).result(charge) == 200
+
+
+def test_input_takes_other_fields_only_if_its_model_says_so() -> None:
+    def start(config: ConfigDict) -> object:
+        flow = Workflow("listener", create_model("Input", __config__=config, price=Decimal))
+        step = flow.step(lambda price: price, step_id="read")
+        return start_by_name(flow, price=PRICE, note="").result(step)
+
+    with pytest.raises(ApiError, match='extra="ignore"'):
+        start(ConfigDict())
+    assert start(ConfigDict(extra="ignore")) == PRICE
 
 
 def test_input_need_not_read_the_format_that_it_writes() -> None:
