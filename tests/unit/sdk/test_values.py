@@ -349,6 +349,15 @@ def test_no_function_runs_on_an_invalid_input(queue: InlineQueue) -> None:
     assert (queue.attempts, raised.value.run.owed_undos) == ([], [])
 
 
+def test_input_is_validated_on_a_queue_that_the_application_uses() -> None:
+    flow = Workflow("bill", Bill)
+    review = flow.approval("review")
+    assert {each.kind.queue for each in flow.list_handlers()} == {"general"}
+
+    flow.step(lambda: None, step_id="charge", needs=[review], queue="billing")
+    assert {each.kind.queue for each in flow.list_handlers()} == {"billing"}
+
+
 def test_validator_that_the_run_has_outdated_does_not_stop_it(queue: InlineQueue) -> None:
     users = set[str]()
 
