@@ -44,6 +44,10 @@ _ALPHABET: Final = "abcdefghijkmnpqrstuvwxyz23456789"
 _KEY_FORMAT: Final = re.compile(rf"rl_([{_ALPHABET}]{{{_PREFIX_LENGTH}}})_([A-Za-z0-9_-]{{43}})\Z")
 MIN_PEPPER_LENGTH: Final = 32
 _INVALID_KEY: Final = "The API key is invalid, expired or revoked."
+_USED_INVITATION: Final = (
+    "The invitation has already been used. If `runlane worker list` shows a worker that you do not know, "
+    "revoke it."
+)
 
 
 class Permission(StrEnum):
@@ -306,13 +310,14 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
     The use of an expired key is recorded too, so that a health check can tell its workspace.
 
     Raises:
-        Unauthenticated: `key.invalid`, without revealing the reason.
+        Unauthenticated: `key.invalid`. It reveals the reason only for an invitation that was used.
     """
     match = _KEY_FORMAT.match(presented)
     row = match and await conn.fetchrow(
         """
         SELECT k.id, k.workspace_id, k.network_id, k.name, k.permissions, k.digest, k.issuers,
                k.expires_at <= clock_timestamp() AS is_expired,
+               k.is_single_use AND k.expires_at = k.created_at AS is_used_up,
                k.last_used_at IS NULL OR k.last_used_at < clock_timestamp() - interval '1 minute' AS is_stale
         FROM api_keys k LEFT JOIN workspaces w ON w.id = k.workspace_id
         WHERE k.prefix = $1 AND k.revoked_at IS NULL AND w.deleted_at IS NULL
@@ -333,7 +338,7 @@ async def authenticate(conn: Connection, presented: str, pepper: bytes) -> Princ
         )
         await query.execute(conn, record_use)
     if row["is_expired"]:
-        raise Unauthenticated(_INVALID_KEY, code="key.invalid")
+        raise Unauthenticated(_USED_INVITATION if row["is_used_up"] else _INVALID_KEY, code="key.invalid")
     return Principal(
         row["id"],
         row["workspace_id"],

@@ -47,6 +47,22 @@ async def test_invitation_expires(api: ApiHarness, caller: Caller, hours: int, s
     assert await join(caller, token) == status
 
 
+@pytest.mark.parametrize(("is_used", "reason"), [(True, "already been used"), (False, "expired")])
+async def test_refusal_says_whether_an_invitation_was_used(
+    api: ApiHarness, caller: Caller, is_used: bool, reason: str
+) -> None:
+    token = (await invite(caller))["token"]
+    if is_used:
+        await join(caller, token)
+    earlier = "created_at = created_at - interval '2 days', expires_at = expires_at - interval '2 days'"
+    await api.pool.execute(f"UPDATE api_keys SET {earlier}")  # noqa: S608
+
+    key = InvitationToken.decode(token).key
+    for secret, expected in ((key, reason), (key[:-8] + "x" * 8, "invalid")):
+        response = await caller.http.post("/v1/worker/join", headers={"Authorization": f"Bearer {secret}"})
+        assert expected in response.json()["detail"]
+
+
 async def test_invitations_and_their_workers_end_with_the_issuer(api: ApiHarness, caller: Caller) -> None:
     used, unused = await invite(caller), await invite(caller)
     await join(caller, used["token"])
