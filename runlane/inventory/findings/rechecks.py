@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from ipaddress import ip_address
 from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
 
@@ -70,7 +71,7 @@ class Evidence(NamedTuple):
     reason: str
     proof: Proof | None = None
     has_answer: bool = True
-    """Whether the job heard from the host at all."""
+    """Whether the job heard from the host at all. See `has_left_private_network` for an exception."""
 
     @classmethod
     def from_row(
@@ -87,6 +88,7 @@ class _Finding:
     job_id: UUID
     id: UUID
     location_id: UUID
+    address: str | None
     key: bytes
     is_of_service: bool
     """Whether the weakness depends on no name."""
@@ -120,7 +122,7 @@ class _Finding:
 # A retest also needs evidence about a finding that has ended.
 _UNREPORTED: Final = f"""
 SELECT job.id AS job_id, v.id, l.id AS location_id, l.site = {ANY_NAME} AS is_of_service, l.service_id,
-  l.key, v.check_id, l.port, v.protocol, l.url, v.tags, l.profile_key, l.witness,
+  host(l.address) AS address, l.key, v.check_id, l.port, v.protocol, l.url, v.tags, l.profile_key, l.witness,
   v.protocol = 'udp' AND EXISTS (
     SELECT FROM ports p WHERE (p.workspace_id, p.asset_id, p.address) = (a.workspace_id, a.id, job.address)
       AND p.protocol = 'tcp' AND p.missed = 0 AND p.last_seen > job.observed_at - interval '2 days'
@@ -184,9 +186,20 @@ async def apply_rechecks(
             outcome = LOST_ADDRESS, None
         source = (job.workspace_id, finding.id, finding.location_id, job.run_id, job.observed_at)
         reason = scrub_text(outcome[0][:_MAX_REASON_LENGTH])
-        evidence.append(Evidence(*source, reason, outcome[1], has_answer=job.reachable))
+        is_elsewhere = outcome[1] is None and has_left_private_network(finding.address, [check.address])
+        evidence.append(Evidence(*source, reason, outcome[1], has_answer=job.reachable and not is_elsewhere))
     await apply_causes(conn, folds, tracker.add_events)
     await apply_evidence(conn, evidence, tracker)
+
+
+def has_left_private_network(former: str | None, current: Sequence[str | None]) -> bool:
+    """Return whether a name now has only public addresses in place of a private one.
+
+    A scanner that has lost its internal DNS view gets such answers from a public wildcard. They say nothing
+    about the former server, so `silence` decides whether they count.
+    """
+    is_private = [ip_address(each).is_private for each in current if each]
+    return bool(former and ip_address(former).is_private and is_private and not any(is_private))
 
 
 def _judge(
@@ -289,6 +302,7 @@ WITH scan AS MATERIALIZED (
     AND (SELECT network_id IS NOT DISTINCT FROM p.network_id FROM assets WHERE id = l.asset_id)
 )
 SELECT s.workspace_id, v.id, l.id, s.run_id, s.at, l.port,
+  host(l.address) AS address, ARRAY(SELECT host(unnest(s.reached))) AS reached,
   s.reached <> '{{}}' AND l.address <> ALL (s.reached || s.silent) AS has_left,
   s.reached <> '{{}}' AND coalesce(l.address = ANY (s.reached), true) AS is_reached,
   NOT s.unsure @> l.port AND coalesce(l.address, s.answering[1]) = ANY (s.answering) AS is_proved
@@ -327,7 +341,8 @@ async def apply_port_scans(conn: Connection, scans: Sequence[PortScan], tracker:
                 Evidence.from_row(row, f"Port {row['port']} is not open, which may be an outage.")
             )
         elif row["has_left"]:
-            evidence.append(Evidence.from_row(row, LOST_ADDRESS))
+            is_elsewhere = has_left_private_network(row["address"], row["reached"])
+            evidence.append(Evidence.from_row(row, LOST_ADDRESS, has_answer=not is_elsewhere))
         else:
             silent = "The host does not answer, or its name has no address."
             evidence.append(Evidence.from_row(row, silent, has_answer=False))

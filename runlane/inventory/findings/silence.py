@@ -43,7 +43,7 @@ _SAME_SCAN: Final = timedelta(hours=6)
 class Response(StrEnum):
     ANSWERED = "answered"
     SILENT = "silent"  # although a port that the run tried is known to be open
-    VANISHED = "vanished"  # the name no longer leads to an address
+    VANISHED = "vanished"  # the name no longer leads to the address
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,19 +65,6 @@ class AddressReach:
     """Whether the run tried in vain to see an open finding of the host."""
 
 
-@dataclass(frozen=True, slots=True)
-class TargetReach:
-    """How a target responded to one run."""
-
-    id: UUID
-    value: str
-    network_id: UUID | None
-    has_answered: bool
-    """Whether a host answered that has or had an open port. Any other may be the scanner's own machine."""
-    silent: Sequence[str]
-    """The addresses that gave no answer, although a port that the run tried is known to be open."""
-
-
 _OF_RUN: Final = "j.workspace_id = $workspace_id AND j.run_id = $run_id AND j.completed_at IS NOT NULL"
 _HOSTS: Final = "jsonb_array_elements_text(coalesce(j.spec -> 'shared_with', '[]') || to_jsonb(j.asset_id))"
 _IS_PORT_SCAN: Final = f"j.category = '{Category.PORTS_SCANNER}'"
@@ -97,7 +84,8 @@ _IS_REMOVED: Final = """(SELECT bool_and(withdrawn_at IS NOT NULL) IS TRUE FROM 
   WHERE (workspace_id, asset_id, kind) = (a.workspace_id, a.id, 'source'))"""
 """Whether every source that listed host `a` has removed it, which explains its silence."""
 
-# A name that is gone gets no jobs, and its ports were closed with it.
+# A name that is gone gets no jobs, and its ports were closed with it. One that now leads to another server
+# has vanished from its former address, if `rechecks` has deferred the evidence about that address.
 # Port scans decide if the run has any. Other tools report a refused connection only in their note.
 _REACH: Final = f"""
 WITH tried AS MATERIALIZED (
@@ -108,7 +96,7 @@ WITH tried AS MATERIALIZED (
   WHERE {_OF_RUN} AND j.status = 'completed' AND ({_IS_PORT_SCAN} OR j.service_id IS NOT NULL
     AND NOT EXISTS (SELECT FROM jobs j WHERE {_OF_RUN} AND {_IS_PORT_SCAN}))
 ), missed AS MATERIALIZED (
-  SELECT DISTINCT l.asset_id
+  SELECT DISTINCT l.asset_id, l.address
   FROM pending_evidence e, {lookup_sql("finding_locations", "id = e.location_id")} l, {finding_sql("l")} v
   WHERE e.workspace_id = $workspace_id AND e.run_id = $run_id AND l.status = 'open' AND v.{IS_OPEN}
 ), responses AS (
@@ -120,6 +108,11 @@ WITH tried AS MATERIALIZED (
   SELECT a.id, NULL, NULL, '{Response.VANISHED}'
   FROM {run_assets_sql("$run_id")} a
   WHERE EXISTS (SELECT FROM missed) AND a.missed > 0
+  UNION
+  SELECT asset_id, address, NULL, '{Response.VANISHED}'
+  FROM (SELECT asset_id, address FROM missed WHERE address IS NOT NULL
+        EXCEPT SELECT asset_id, address FROM tried) moved
+  WHERE asset_id IN (SELECT asset_id FROM tried WHERE has_answered)
 )
 SELECT DISTINCT t.id AS target_id, t.value AS target, t.network_id, a.id AS asset_id,
   host(known.address) AS address, r.response, known.answered_at, a.gone_at,
@@ -132,7 +125,7 @@ CROSS JOIN LATERAL (
   FROM {lookup_sql("ports", "workspace_id = a.workspace_id AND asset_id = a.id")} p
   WHERE CASE r.response
     WHEN '{Response.ANSWERED}' THEN r.address IS NOT NULL OR p.closed_at IS NULL
-    WHEN '{Response.VANISHED}' THEN p.closed_at IS NULL OR p.closed_at = a.gone_at
+    WHEN '{Response.VANISHED}' THEN p.closed_at IS NULL OR p.closed_at = a.gone_at OR p.address = r.address
     WHEN '{Response.SILENT}' THEN p.closed_at IS NULL AND p.address = coalesce(r.address, p.address)
       AND EXISTS (SELECT FROM regexp_matches(r.ports, '([0-9]{{1,5}})(?:-([0-9]{{1,5}}))?', 'g') bounds
                   WHERE p.port BETWEEN bounds[1]::int AND coalesce(bounds[2], bounds[1])::int) END
@@ -192,18 +185,15 @@ WHERE workspace_id = $workspace_id AND is_current AND target_id = ANY ($target_i
 """
 
 
-def find_silent(reaches: Sequence[TargetReach]) -> list[TargetReach]:
-    """Return the targets to which the scanner seems to have no route."""
-    by_network = defaultdict(list)
-    for each in reaches:
-        by_network[each.network_id].append(each)
-    networks = {key for key, group in by_network.items() if _is_silent(group)}
-    return [each for each in reaches if each.silent and (each.network_id in networks or _is_silent([each]))]
-
-
-def _is_silent(group: Sequence[TargetReach]) -> bool:
-    addresses = (address for each in group for address in each.silent)
-    return _are_several(addresses) and not any(each.has_answered for each in group)
+def find_silent(reaches: Sequence[AddressReach]) -> set[AddressReach]:
+    """Return the silent addresses of the networks and targets to which the scanner seems to have no route."""
+    found: set[AddressReach] = set()
+    for group in _group(reaches, lambda each: each.network_id) + _group(reaches, lambda each: each.target_id):
+        silent = [each for each in group if each.response == Response.SILENT]
+        has_answered = any(each.response == Response.ANSWERED for each in group)
+        if _are_several(each.address for each in silent) and not has_answered:
+            found.update(silent)
+    return found
 
 
 def _are_several(addresses: Iterable[str]) -> bool:
@@ -286,13 +276,6 @@ def _split(
     return groups
 
 
-def _summarize(of_target: Sequence[AddressReach]) -> TargetReach:
-    first = of_target[0]
-    has_answered = any(each.response == Response.ANSWERED for each in of_target)
-    silent = [each.address for each in of_target if each.response == Response.SILENT]
-    return TargetReach(first.target_id, first.target, first.network_id, has_answered, silent)
-
-
 async def settle_tries(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, list[str]]:
     """Count a run's unanswered tries against their findings, except where hosts fell silent together.
 
@@ -306,12 +289,9 @@ async def settle_tries(conn: Connection, workspace_id: UUID, run_id: UUID) -> di
         return {}
     reaches = await query.fetch_all(conn, _REACH, AddressReach, **ids)
     judged = [] if run["is_rescan"] else reaches
-    summaries = [_summarize(group) for group in _group(judged, lambda each: each.target_id)]
-    target_ids = {each.id for each in find_silent(summaries)}
-    silent = find_outages(judged, run["created_at"])
-    silent.update(
-        each for each in judged if each.target_id in target_ids and each.response == Response.SILENT
-    )
+    silent = find_silent(judged)
+    target_ids = {each.target_id for each in silent}
+    silent |= find_outages(judged, run["created_at"])
 
     await locks.lock_findings(conn, [workspace_id])
     known = {(row[0], _get_subnet(row[1])) for row in await conn.fetch(_CURRENT, workspace_id)}

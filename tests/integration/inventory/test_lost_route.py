@@ -1,5 +1,6 @@
 """Real runs against hosts that stop answering, and findings that an obstacle has ended."""
 
+import subprocess
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -17,6 +18,7 @@ from runlane.inventory.merging.origins import Listing, record_listing
 from runlane.registry.runs.outcome import get_run_outcome
 from tests.support.registry.real_estate import ZONE, Host, RealEstate, build_definition, open_estate
 from tests.support.registry.run_harness import RunHarness
+from tests.support.servers.daemons import require_program
 from tests.support.servers.nginx import run_nginx
 from tests.support.time_travel import pass_days
 
@@ -38,6 +40,8 @@ NO_ROUTE = {
 }
 NO_NAMES = {label: replace(host, records=[]) for label, host in NO_ROUTE.items()}
 ELSEWHERE = replace(web("404"), subnet=7)
+PUBLIC = "1.2.3.4"
+"""It exists only in the test's network namespace."""
 TOOLS = ("dnsprobe", "portprobe", "webprobe", "webcheck")
 STATUSES = "SELECT array_agg(status) FROM vulnerabilities"
 ALERTS = "SELECT count(*) FROM outbox WHERE type = 'scan.unanswered'"
@@ -105,6 +109,27 @@ async def test_partial_outage_ends_nothing_and_alerts_once(
     assert await estate.harness.value(STATUSES) == ["closed", "closed"]
     assert await scan(estate) == ""
     assert not await estate.harness.value("SELECT bool_or(is_current) FROM silent_targets")
+
+
+@pytest.mark.parametrize(
+    ("moved", "port", "statuses", "alerts"),
+    [("ab", 80, ["open", "open"], 1), ("ab", 81, ["open", "open"], 1), ("a", 80, ["closed", "open"], 0)],
+    ids=["other-site", "other-port", "one-host"],
+)
+async def test_private_names_that_get_a_public_answer_together_end_nothing(
+    estate: RealEstate, moved: str, port: int, statuses: list[str], alerts: int
+) -> None:
+    def park(folder: Path, _: str) -> AbstractContextManager[object]:
+        subprocess.run([require_program("ip"), "address", "add", PUBLIC, "dev", "lo"], check=True)
+        return run_nginx(folder, f"server {{ listen {PUBLIC}:{port}; location = / {{ return 204; }} }}")
+
+    wildcard = Host(records=[f"A {PUBLIC}"])
+    await estate.change(dict.fromkeys(moved, wildcard) | {"www": replace(wildcard, servers=[park])})
+    for _ in range(4):
+        await scan(estate, ports="80-81")
+
+    assert sorted(await estate.harness.pool.fetchval(STATUSES)) == statuses
+    assert await estate.harness.value(ALERTS) == alerts
 
 
 @pytest.mark.parametrize("retired", [NO_ROUTE, NO_NAMES], ids=["switched-off", "names-deleted"])

@@ -6,11 +6,19 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from runlane.inventory.findings.silence import AddressReach, Response, TargetReach, find_outages, find_silent
+from runlane.inventory.findings.rechecks import has_left_private_network
+from runlane.inventory.findings.silence import AddressReach, Response, find_outages, find_silent
+
+NOW = datetime(2027, 1, 1, tzinfo=UTC)
 
 
-def target(name: str, *silent: str, answers: bool = False, network: UUID | None = None) -> TargetReach:
-    return TargetReach(uuid4(), name, network, answers, silent)
+def target(name: str, *silent: str, answers: bool = False, network: UUID | None = None) -> list[AddressReach]:
+    responses = dict.fromkeys(silent, Response.SILENT) | ({"10.9.9.9": Response.ANSWERED} if answers else {})
+    target_id = uuid4()
+    return [
+        AddressReach(target_id, name, network, uuid4(), address, response, NOW, None, False)
+        for address, response in responses.items()
+    ]
 
 
 ONE, TWO = "10.0.0.1", "10.0.0.2"
@@ -31,12 +39,30 @@ LIVE = target("live", answers=True)
     ],
 )
 def test_only_several_addresses_without_any_answer_are_silent(
-    reaches: list[TargetReach], silent: list[str]
+    reaches: list[list[AddressReach]], silent: list[str]
 ) -> None:
-    assert [each.value for each in find_silent(reaches)] == silent
+    found = find_silent([each for of_target in reaches for each in of_target])
+
+    assert sorted({each.target for each in found}) == silent
 
 
-NOW = datetime(2027, 1, 1, tzinfo=UTC)
+@pytest.mark.parametrize(
+    ("former", "current", "has_left"),
+    [
+        (ONE, ["1.2.3.4"], True),
+        (ONE, [TWO], False),
+        (ONE, [TWO, "1.2.3.4"], False),
+        (ONE, [None], False),
+        ("1.2.3.5", ["1.2.3.4"], False),
+        (None, ["1.2.3.4"], False),
+    ],
+)
+def test_only_a_move_from_a_private_to_public_addresses_may_be_a_lost_dns_view(
+    former: str | None, current: list[str | None], has_left: bool
+) -> None:
+    assert has_left_private_network(former, current) is has_left
+
+
 NEIGHBOR, FAR = "10.0.0.3", "10.0.1.1"
 
 
