@@ -2,7 +2,8 @@
 """The adoption of findings that were stored under the key of a single file.
 
 0.1.0 kept a build's hash in the key, and 0.2.0 a secret's file. A file also has a key of its own until a scan
-finds its folder's listing, or if another tool reports it.
+finds its folder's listing, or if another tool reports it. A token that the site keeps renewing has the key of
+its previous value.
 
 Adoption happens when a scan next sees the weakness. A migration would miss what older processes write after
 it, and could not close the tickets of the copies.
@@ -204,7 +205,38 @@ def _choose_keys(
             if heirs:
                 keys[location.id] = heirs[0].record.key
                 labels[location.finding_id] = heirs[0].record.discriminator
-    return keys
+    return _find_renewed(stored, wanted, keys) | keys
+
+
+def _find_renewed(
+    stored: Sequence[_Location], wanted: Mapping[_Subject, Sequence[Sighting]], keys: Mapping[UUID, bytes]
+) -> dict[UUID, bytes]:
+    """Return the new keys of the tokens that a site keeps renewing, by location ID. `keys` are those in use.
+
+    The sign is a file whose open secrets were all replaced, and which has had a value for only one scan
+    before. A dismissed finding is never continued, because it would hide the key that replaces a revoked one.
+    """
+    gone = defaultdict(list)
+    for location in stored:
+        if PER_SITE in location.tags and location.id not in keys:
+            gone[location.subject, location.address, _identify(location.url)].append(location)
+    taken = {(each.subject, each.address, keys[each.id]) for each in stored if each.id in keys}
+    renewed: dict[UUID, bytes] = {}
+    for (subject, address, path), locations in gone.items():
+        last_seen = max(each.last_seen for each in locations)
+        replaced = [each for each in locations if each.last_seen == last_seen]
+        new = {
+            each.record.key
+            for each in wanted[subject]
+            if (each.address, _identify(each.record.url)) == (address, path)
+            and (subject, address, each.record.key) not in taken
+        }
+        is_short_lived = any(each.first_seen == each.last_seen < last_seen for each in locations)
+        is_open = not any(each.is_dismissed or each.has_ended for each in replaced)
+        if is_short_lived and is_open and len(new) == len(replaced):
+            replaced.sort(key=lambda each: each.finding_id)  # All hosts must pair the values alike.
+            renewed.update(zip((each.id for each in replaced), sorted(new), strict=True))
+    return renewed
 
 
 def _has_stayed(location: _Location, secret: Sighting) -> bool:

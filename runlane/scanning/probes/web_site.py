@@ -4,9 +4,11 @@ import base64
 import re
 import secrets
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
+from itertools import islice
 from typing import Final
 
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob
@@ -33,6 +35,7 @@ from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_
 from runlane.scanning.tools.finding_identity import (
     CHANGING_VALUE,
     DIGEST_KEY_OPTION,
+    MAX_CONTENTS,
     PER_FOLDER,
     PER_SITE,
     label_secret,
@@ -310,6 +313,15 @@ async def _report_secrets(site: Site, check: Check, page: WebResponse) -> None:
         await site.emit(finding | _quote_etag(page) | {"discriminator": label, "tags": [PER_SITE]})
 
 
+def _label_known_secrets(site: Site, file: WebResponse) -> Iterator[str]:
+    """Yield a file's secrets for the checks with earlier findings, whose values may have moved there."""
+    known = {each.partition(" ")[0] for each in site.job.target.known_findings}
+    for check in site.rules:
+        if check.finds_secrets and check.id in known:
+            for secret in list_secrets(check, file):
+                yield f"{check.id} {label_secret(site.digest_key, check.id, secret.value)}"
+
+
 async def _find_changing(site: Site, check: Check, page: WebResponse, found: list[Secret]) -> list[Secret]:
     """Request a page again, and return the secrets that it has replaced with others of their kind."""
     if {"last-modified", "etag"} <= page.headers.keys():  # It is served from a file.
@@ -507,6 +519,7 @@ async def report(site: Site, check: Check, response: WebResponse, summary: str |
         fields = _quote_etag(response)
         if rule.is_plain and _is_exposed_file(check, rule, response):
             fields["contents"] = digest_contents(site.digest_key, check, response)
+            fields["includes"] = list(islice(_label_known_secrets(site, response), MAX_CONTENTS))
         if rule.detector == "listing":
             site.listings[response.url] = None
         if rule.detector == "records" and list_private_fields(response):

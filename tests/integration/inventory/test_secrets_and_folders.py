@@ -156,6 +156,35 @@ async def test_token_that_changes_with_each_request_is_one_finding_and_hides_no_
         assert [await shop.scan() for _ in range(3)] == [["detected"], [], []]
 
 
+async def test_token_that_changes_with_each_scan_stops_opening_findings_but_hides_no_key(shop: Shop) -> None:
+    async def renew(number: int, *others: str) -> list[str]:
+        shop.build("app.js", f"{GITHUB[:-1]}{number}", *others)
+        return await shop.scan()
+
+    assert [await renew(number) for number in range(5)] == [["detected"], ["detected"], ["resolved"], [], []]
+    assert len(await shop.list_findings()) == 1
+    await shop.dismiss_all()
+    assert await renew(5) == ["detected"]
+    assert (await renew(6, STRIPE)).count("detected") == 2
+
+
+async def test_keys_that_replace_lasting_ones_are_new_findings(shop: Shop) -> None:
+    for number in range(3):
+        shop.build("app.js", f"{GITHUB[:-1]}{number}")
+        assert "detected" in await shop.scan() + await shop.scan()
+
+
+@pytest.mark.parametrize(("last_digit", "ending"), [(1, "closed"), (2, "resolved")])
+async def test_secret_that_moves_into_an_exposed_file_is_not_fixed(
+    shop: Shop, last_digit: int, ending: str
+) -> None:
+    shop.build("app.js", PASSWORD)
+    await shop.scan()
+    shop.deploy({"config.json": f'{{"password":"Wq7rT2xk9{last_digit}"}}'})
+
+    assert sorted(await shop.scan() + await shop.scan()) == sorted(["detected", ending])
+
+
 @pytest.mark.slow
 async def test_unreadable_build_is_no_fix(shop: Shop) -> None:
     shop.build("one.js", STRIPE)
