@@ -127,7 +127,8 @@ class SweepActivities:
             SweepPart.PROJECT_SUMMARIES: paged(reminders.find_due_summaries, reminders.send_summaries),
             SweepPart.OLD_JOBS: paged(retention.find_old_jobs, retention.prune_jobs, days=periods.jobs_days),
             SweepPart.OLD_RUNS: singly(
-                partial(compaction.find_expired_runs, days=periods.jobs_days), compaction.prune_runs
+                partial(compaction.find_expired_runs, days=periods.jobs_days),
+                partial(compaction.prune_runs, days=periods.jobs_days),
             ),
             SweepPart.THIN_RUNS: singly(thin_runs.find_runs, thin_runs.thin_runs),
             SweepPart.RUN_OUTCOMES: singly(compaction.find_finished_runs, compaction.save_outcomes),

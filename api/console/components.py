@@ -24,9 +24,9 @@ _STATUSES: dict[Tone, str] = {
     "synced loaded checked no_findings recovered",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "
     "reopened unlisted dangling expiring unreachable moved needs_approval partly_checked partly_failed "
-    "no_response retrying warning",
+    "no_response retrying warning undo_held",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
-    "expired exploited outdated wrong_clock undo_owed",
+    "expired exploited outdated wrong_clock undo_owed outcome_unknown",
     "off": "undone settled "
     "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
 }

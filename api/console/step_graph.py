@@ -33,6 +33,8 @@ def describe_modifiers(step: Step) -> str:
     """Return a step's modifiers as a text such as "each host, if: always", or "" without any."""
     each = "each" if step.for_each in INVENTORY_SUBJECTS else "each of"
     parts = [f"{each} {step.for_each}"] if step.for_each else []
+    if step.is_pivot:
+        parts.append("pivot")
     if step.condition is not Condition.SUCCESS:
         parts.append(
             f"undoes {step.needs[0]}" if step.condition is Condition.UNDO else f"if: {step.condition}"

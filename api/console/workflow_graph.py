@@ -36,6 +36,7 @@ def _as_waiting(step: StepDefinition) -> Step:
         copied_from=None,
         task=step.task,
         for_each=step.for_each,
+        is_pivot=step.pivot,
         settlement=None,
         message=None,
         result=None,

@@ -319,6 +319,14 @@ WHERE h.closed_at IS NULL AND h.blocked_reason ~ '(^|; )((hosts )?paused|blackou
 ORDER BY h.workspace_id, h.name, h.id
 """
 
+# A failed run has its own alert.
+_OWED_UNDOS: Final = """
+SELECT DISTINCT ON (workspace_id, name) workspace_id, 'run/' || id, name,
+  format('The run %s has not undone all leftovers: %s', id, array_to_string(owed_undos, ', ')), NULL
+FROM job_histories WHERE cardinality(owed_undos) > 0 AND status = 'completed'
+ORDER BY workspace_id, name, id
+"""
+
 _DISABLED_TOOLS: Final = """
 SELECT DISTINCT ON (h.workspace_id, t.id) h.workspace_id, 'run/' || h.id, t.id, h.blocked_reason, NULL
 FROM job_histories h JOIN run_steps s ON s.run_id = h.id JOIN tools t ON t.id = s.tool_id
@@ -404,6 +412,12 @@ _WORK: Final = (
         "If that is not intended, end the pause or the blackout window.",
         Permission.RUNS_READ,
         _HELD_RUNS,
+    ),
+    _Work(
+        "A completed run of {} owes an undo",
+        "Run or settle it. `runlane run list --owes-undo` lists all such runs.",
+        Permission.RUNS_READ,
+        _OWED_UNDOS,
     ),
     _Work("Scans wait for the tool {}", "Enable it, or cancel them.", Permission.RUNS_READ, _DISABLED_TOOLS),
     _Work(

@@ -1,27 +1,34 @@
 """The shop's models, and stand-ins for the services that it calls. They keep their books in SQLite."""
 
+import hmac
+import os
 import sqlite3
 from contextlib import closing
 from decimal import Decimal
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from runlane_sdk import PermanentError, current_step
 
 
 class Line(BaseModel):
     sku: str
-    price: Decimal
+    price: Decimal = Field(gt=0)  # A negative line would get a large order past its review.
 
 
 class Order(BaseModel):
-    order_id: str
-    lines: list[Line]
+    order_id: str = Field(pattern=r"^[A-Za-z0-9_-]{1,64}$")
+    lines: list[Line] = Field(min_length=1, max_length=100)
     postcode: str
 
 
 class Payment(BaseModel):
     charge_id: str
+
+
+class Tracking(BaseModel):
+    status: str
+    parcel: str | None
 
 
 def _query(statement: str, *values: str) -> list[str]:
@@ -62,6 +69,27 @@ class Carrier(Service):
         return self.add(order.order_id, payment.charge_id)
 
 
+class PaymentProvider:
+    """Signs its callbacks with the secret in `SHOP_WEBHOOK_SECRET`, and refunds each charge at most once."""
+
+    def sign(self, path: str, body: bytes) -> str:
+        return hmac.new(
+            os.environ["SHOP_WEBHOOK_SECRET"].encode(), path.encode() + body, "sha256"
+        ).hexdigest()
+
+    def is_authentic(self, path: str, body: bytes, signature: str) -> bool:
+        has_secret = bool(os.environ.get("SHOP_WEBHOOK_SECRET"))
+        return has_secret and hmac.compare_digest(self.sign(path, body).encode(), signature.encode())
+
+    def refund(self, order_id: str, payment: Payment) -> None:
+        entry = f"refund {payment.charge_id}"
+        _query("INSERT OR IGNORE INTO entries VALUES (?, ?, ?)", entry, order_id, entry)
+
+    def is_refunded(self, payment: Payment) -> bool:
+        return bool(_query("SELECT entry FROM entries WHERE key = ?", f"refund {payment.charge_id}"))
+
+
+payments = PaymentProvider()
 stock = Service("reserve")
 billing = Service("invoice")
 carrier = Carrier("ship")

@@ -132,12 +132,28 @@ def describe_summary(run: Json, *, is_detailed: bool = False) -> Iterator[str]:
         )
     if summary["warning"]:
         yield f"warning: {summary['warning']}"
-    if run.get("owed_undos"):
-        for step in get_field(run, "owed_undos", list[str]):
+    if run.get("owed_undos") or run.get("unknown_pivots"):
+        yield from _describe_loose_ends(run)
+
+
+def _describe_loose_ends(run: Json) -> Iterator[str]:
+    rerun = f"runlane run rerun {run['id']}"
+    settle = f"runlane run step settle {run['id']}"
+    for step in get_field(run, "unknown_pivots", list[str]):
+        yield (
+            f"warning: The pivot {step} may have taken effect. Find out, and record that with "
+            f"`{settle} {step} --took-effect --reason TEXT` or `--no-effect`."
+        )
+    if held := get_field(run, "held_undos", list[str]):
+        yield (
+            f"warning: Because of a pivot, these undos have not run: {', '.join(held)}. Go on with "
+            f"`{rerun} --failed`, or compensate with `{rerun} --from {held[0]}`."
+        )
+    for step in get_field(run, "owed_undos", list[str]):
+        if step not in held:
             yield (
-                f"warning: The undo {step} is owed. Run it with "
-                f"`runlane run rerun {run['id']} --from {step}`, "
-                f"or settle it with `runlane run step settle {run['id']} {step} --reason TEXT`."
+                f"warning: The undo {step} is owed. Run it with `{rerun} --from {step}`, "
+                f"or settle it with `{settle} {step} --reason TEXT`."
             )
 
 

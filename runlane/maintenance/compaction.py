@@ -16,7 +16,7 @@ from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.registry.runs.outcome import save_run_outcome
 from runlane.scanning.tools import Category
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET
+from runlane_sdk.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET
 
 ROWS_PER_STATEMENT: Final = 10_000
 
@@ -108,11 +108,24 @@ async def delete_responses(conn: Connection, ids: Sequence[UUID]) -> list[UUID]:
     return await query.fetch_values(conn, "DELETE FROM http_responses WHERE id = ANY ($1) RETURNING id", ids)
 
 
+# A rerun reads the results of the runs before it. So these expire only after it, and in the same transaction.
+_HAS_EXPIRED: Final = f"""
+  h.closed_at < clock_timestamp() - make_interval(days => $days) AND h.jobs_pruned_at IS NULL
+  AND h.owed_undos = '{{}}' AND h.unknown_pivots = '{{}}'
+  AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id AND toolset <> '{WORKFLOW_TOOLSET}' {AS_LOOKUP})
+  AND NOT (EXISTS (SELECT FROM job_histories WHERE rerun_of = h.id AND jobs_pruned_at IS NULL {AS_LOOKUP})
+           AND EXISTS (SELECT FROM run_steps WHERE run_id = h.id AND tool_id = ANY ($tools) {AS_LOOKUP}))"""
+
 _EXPIRED_RUNS: Final = f"""
-SELECT id FROM job_histories h
-WHERE id > $1 AND closed_at < clock_timestamp() - make_interval(days => $3) AND jobs_pruned_at IS NULL
-  AND cardinality(owed_undos) = 0 AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id {AS_LOOKUP})
-ORDER BY id LIMIT $2
+SELECT id FROM job_histories h WHERE id > $after AND {_HAS_EXPIRED} ORDER BY id LIMIT $limit
+"""
+_LOCK_RUN: Final = "SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE"
+_MARK_PRUNED: Final = f"""
+UPDATE job_histories h SET jobs_pruned_at = clock_timestamp() WHERE id = $run_id AND {_HAS_EXPIRED}
+RETURNING rerun_of
+"""
+_DELETE_JOBS: Final = f"""
+DELETE FROM jobs WHERE id = ANY (ARRAY(SELECT id FROM jobs WHERE run_id = $1 LIMIT {ROWS_PER_STATEMENT}))
 """
 
 _REPETITIONS: Final = {
@@ -143,22 +156,41 @@ _REPETITIONS: Final = {
 
 
 async def find_expired_runs(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find runs that ended more than `days` days ago, have no jobs left, and are not yet pruned."""
-    return await query.fetch_values(conn, _EXPIRED_RUNS, after, limit, days)
+    """Find the runs that `prune_runs` can reduce.
+
+    They ended more than `days` days ago, have no scan jobs left, and need neither a person nor a rerun.
+    """
+    params = {"after": after, "limit": limit, "days": days, "tools": list(WORKFLOW_TOOLS)}
+    return await query.fetch_values(conn, _EXPIRED_RUNS, **params)
 
 
-async def prune_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Reduce expired runs to their changes, and hide them from lists of runs."""
-    mark = """UPDATE job_histories SET jobs_pruned_at = clock_timestamp()
-              WHERE id = ANY ($1) AND jobs_pruned_at IS NULL RETURNING id"""
-    marked: list[UUID] = await query.fetch_values(conn, mark, run_ids)
-    for run_id in marked:
-        await conn.execute("DELETE FROM run_outcomes WHERE run_id = $1", run_id)
-        for table, (key, is_repetition) in _REPETITIONS.items():
-            page = f"""SELECT ctid FROM {table} r WHERE run_id = $1 AND {key} >= $2 AND {is_repetition}
-                       ORDER BY {key} LIMIT {ROWS_PER_STATEMENT}"""
-            statement = f"DELETE FROM {table} WHERE ctid = ANY (ARRAY({page})) RETURNING {key}"
-            keys = [UUID(int=0)]
-            while keys:
-                keys = await query.fetch_values(conn, statement, run_id, max(keys))
-    return marked
+async def prune_runs(conn: Connection, run_ids: Sequence[UUID], days: int) -> list[UUID]:
+    """Reduce expired runs and those that they repeat to their changes, and hide them from lists of runs.
+
+    Returns those of `run_ids` that were still expired.
+    """
+    pruned = []
+    for first in run_ids:
+        run_id: UUID | None = first
+        while run_id:
+            await conn.execute(_LOCK_RUN, run_id)  # The next statement then sees a rerun that was under way.
+            params = {"run_id": run_id, "days": days, "tools": list(WORKFLOW_TOOLS)}
+            if not (marked := await query.fetch_records(conn, _MARK_PRUNED, **params)):
+                break
+            await _delete_details(conn, run_id)
+            pruned.append(run_id)
+            run_id = marked[0]["rerun_of"]
+    return [run_id for run_id in run_ids if run_id in pruned]
+
+
+async def _delete_details(conn: Connection, run_id: UUID) -> None:
+    await conn.execute("DELETE FROM run_outcomes WHERE run_id = $1", run_id)
+    while await query.execute(conn, _DELETE_JOBS, run_id):
+        pass
+    for table, (key, is_repetition) in _REPETITIONS.items():
+        page = f"""SELECT ctid FROM {table} r WHERE run_id = $1 AND {key} >= $2 AND {is_repetition}
+                   ORDER BY {key} LIMIT {ROWS_PER_STATEMENT}"""
+        statement = f"DELETE FROM {table} WHERE ctid = ANY (ARRAY({page})) RETURNING {key}"
+        keys = [UUID(int=0)]
+        while keys:
+            keys = await query.fetch_values(conn, statement, run_id, max(keys))

@@ -20,7 +20,7 @@ from runlane.db import query, tables
 from runlane.db.connection import Connection
 from runlane.inventory.findings.triage import IS_OPEN
 from runlane.maintenance.retention import OUTBOX_DAYS
-from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
+from runlane.registry.jobs.workflow_jobs import RECORDED, without_snapshot_sql
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS
 from runlane.registry.runs.rerun import REMERGE_KEY
@@ -123,12 +123,19 @@ INVARIANTS: Final = (
     ),
     Invariant(
         "I3.merged_is_completed",
-        "A job is completed if and only if its latest attempt is. That of a task has its item's result.",
+        "A job is completed if and only if its latest attempt is. That of a task has its item's result, "
+        "unless a person has recorded it for a pivot.",
         f"""
         SELECT j.id AS offender FROM jobs j
         LEFT JOIN work_items w ON w.workspace_id = j.workspace_id AND w.id = j.work_item_id
         LEFT JOIN work_item_details d ON d.workspace_id = w.workspace_id AND d.item_id = w.id
-        WHERE j.tool_id = '{WorkflowTool.TASK}' AND j.status = {COMPLETED} AND (
+        WHERE j.tool_id = '{WorkflowTool.TASK}' AND j.status = {COMPLETED} AND NOT EXISTS (
+          SELECT FROM jobs recorded JOIN run_steps s USING (run_id, step_id)
+          WHERE j.work_item_id IS NULL AND s.is_pivot AND recorded.cause = '{RECORDED}'
+            AND (recorded.id = j.id OR recorded.run_id = ANY (
+              SELECT unnest(resumes) FROM run_steps WHERE (run_id, step_id) = (j.run_id, j.step_id)))
+            AND recorded.step_id = j.step_id AND recorded.result = j.result
+        ) AND (
           w.status IS DISTINCT FROM '{WorkStatus.DONE}'
           OR w.archived_at IS NULL AND j.result IS DISTINCT FROM
             CASE WHEN d.provenance ? 'signature' THEN {without_snapshot_sql("d.result")} ELSE d.result END)
@@ -205,7 +212,12 @@ INVARIANTS: Final = (
         f"""
         SELECT a.job_id AS offender FROM (
           SELECT job_id, claimed_at FROM job_attempts
-          UNION ALL SELECT id, picked_at FROM jobs WHERE toolset = '{WORKFLOW_TOOLSET}' AND attempt > 0) a
+          UNION ALL
+          -- A value can arrive at any time, but is passed on only once its step has started.
+          SELECT j.id, CASE j.tool_id WHEN '{WorkflowTool.RECEIVE}' THEN s.opened_at ELSE j.picked_at END
+          FROM jobs j JOIN run_steps s USING (run_id, step_id)
+          WHERE j.toolset = '{WORKFLOW_TOOLSET}' AND j.attempt > 0
+            AND (j.tool_id <> '{WorkflowTool.RECEIVE}' OR s.opened_at IS NOT NULL)) a
         JOIN jobs j ON j.id = a.job_id
         JOIN run_needs n ON n.run_id = j.run_id AND n.step_id = j.step_id
         JOIN run_steps u ON u.run_id = n.run_id AND u.step_id = n.needs

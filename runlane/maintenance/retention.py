@@ -27,6 +27,7 @@ from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import job_attempts, job_results, jobs
 from runlane.maintenance.model import Retention
 from runlane.registry.jobs.rotation import MAX_AGE_DAYS
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 
 OUTBOX_DAYS: Final = 7
 """The database function that drops partitions enforces the same minimum age."""
@@ -117,9 +118,9 @@ _NEEDED_RUNS: Final = """
 SELECT id FROM job_histories WHERE closed_at IS NULL
 UNION ALL
 SELECT unnest(s.resumes || coalesce(s.copied_from, s.run_id))
-FROM job_histories h JOIN run_steps s ON s.run_id = h.id AND s.task IS NOT NULL
-WHERE h.owed_undos <> '{}' OR h.closed_at IS NULL AND h.rerun_of IS NOT NULL"""
-"""The runs that keep their jobs and work items at any age."""
+FROM job_histories h JOIN run_steps s ON s.run_id = h.id
+WHERE cardinality(h.owed_undos) > 0 OR h.closed_at IS NULL AND h.rerun_of IS NOT NULL"""
+"""The runs that keep their scan jobs at any age."""
 
 # Ids sort by creation time, and a job finishes after it is created. The bound on the id therefore skips all
 # younger jobs without an index on `completed_at`.
@@ -127,15 +128,16 @@ _OLD_JOBS: Final = f"""
 SELECT id FROM jobs
 WHERE id > $1 AND id < (SELECT uuidv7(make_interval(days => -$3::int)))
   AND completed_at < clock_timestamp() - make_interval(days => $3)
-  AND run_id NOT IN ({_NEEDED_RUNS})
+  AND toolset <> '{WORKFLOW_TOOLSET}' AND run_id NOT IN ({_NEEDED_RUNS})
 ORDER BY id LIMIT $2
 """
 
 
 async def find_old_jobs(conn: Connection, after: UUID, limit: int, days: int) -> list[UUID]:
-    """Find jobs that finished more than `days` days ago, oldest first.
+    """Find scan jobs that finished more than `days` days ago, oldest first.
 
-    A run that is open or owes an undo still needs its own, and those that it has copied or resumes.
+    A run that is open or owes an undo still needs its own, and those that it has copied. The jobs of tasks,
+    waits and approvals go all at once, in `compaction.prune_runs`.
     """
     return await query.fetch_values(conn, _OLD_JOBS, after, limit, days)
 
@@ -175,10 +177,15 @@ def build_prune_rules(periods: Retention) -> tuple[PruneRule, ...]:
     compacted = (
         f"{older('closed_at', periods.routine_jobs_days)} AND r.run_id IN (SELECT run_id FROM run_outcomes)"
     )
+    labelled = f"substr(r.label, {len(RUN_PREFIX) + 1})"
+    is_of_run = f"r.label ^@ '{RUN_PREFIX}' AND pg_input_is_valid({labelled}, 'uuid')"
     # Callers' idempotency keys never expire, and a failed dependency stays a barrier.
+    # The items of a run stay for as long as its jobs do.
     unneeded = f"""(r.key IS NULL OR r.key ^@ 'cron/' AND r.key ^@ r.label) AND NOT EXISTS (
         SELECT FROM work_item_edges e WHERE e.workspace_id = r.workspace_id AND e.dep_id = r.id)
-        AND (r.label IN (SELECT '{RUN_PREFIX}' || id FROM ({_NEEDED_RUNS}) needed)) IS NOT TRUE"""
+        AND NOT EXISTS (
+          SELECT FROM job_histories
+          WHERE id = (SELECT {labelled}::uuid WHERE {is_of_run}) AND jobs_pruned_at IS NULL {AS_LOOKUP})"""
     # Each deployment of a site may rename its scripts. A host that is no longer crawled keeps its URLs.
     replaced = f"""EXISTS (SELECT FROM urls u WHERE u.last_seen > least(r.gone_at, r.stale_at)
         AND (u.workspace_id, u.asset_id) = (r.workspace_id, r.asset_id) {AS_LOOKUP})"""

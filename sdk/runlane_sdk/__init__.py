@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 __all__ = [
     "ApiError",
+    "CancelOutcome",
     "ClaimLane",
     "Client",
     "CurrentItem",
@@ -73,6 +74,7 @@ if TYPE_CHECKING:
     from runlane_sdk.models import Finding, Host, Service
     from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef
     from runlane_sdk.scope import Scope
+    from runlane_sdk.step_graph import CancelOutcome
     from runlane_sdk.steps import JobResult, Step, current_step
     from runlane_sdk.tasks import Task, task
     from runlane_sdk.workflows import Workflow

@@ -12,7 +12,7 @@ from uuid import UUID
 from pydantic import BaseModel
 
 from runlane_sdk.kinds import KindSpec
-from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WorkflowTool
 from runlane_sdk.untyped import as_plain_json
 
 INPUT: Final = "$input"
@@ -101,10 +101,12 @@ class RunArguments:
         )
         names = {*schema.get("required", ()), *(parameters.keys() & declared)}
         values = {name: value for name, value in self.input.items() if name in names}
-        if step.get("handles_unknown"):
+        offered: dict[str, object] = {}
+        if "undoes" in step and self.definition["jobs"][step["undoes"]]["run"] == WorkflowTool.RECEIVE:
+            offered = {RESULT_PARAMETER: self._refer_to(step["undoes"])}
+        elif step.get("handles_unknown"):
             offered = self._bind_undone(step["undoes"], element, subject_id)
-            values |= {name: offered[name] for name in parameters if name in offered}
-        return values
+        return values | {name: offered[name] for name in parameters if name in offered}
 
     def _bind_undone(self, step_id: str, element: object, subject_id: UUID | None) -> dict[str, object]:
         parameters = self._get_kind(self.definition["jobs"][step_id]).payload_schema.get("properties", {})

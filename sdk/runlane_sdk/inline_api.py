@@ -102,7 +102,7 @@ class InlineApi:
             case _:
                 return None
         run.advance()
-        return {"run_id": run.id}
+        return {"run_id": run.id, "outcome": "cancelled"} if path.endswith("/cancel") else {"run_id": run.id}
 
     def _list(self, key: str | None) -> list[InlineRun]:
         return [run for run in reversed(self.runs.values()) if key in (None, run.key)]

@@ -10,7 +10,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
@@ -31,6 +31,7 @@ from runlane_sdk.round_trip import store
 from runlane_sdk.snapshots import describe_elements, detach_snapshot
 from runlane_sdk.step_graph import (
     INVENTORY_SUBJECTS,
+    CancelOutcome,
     RunVerb,
     StepCounts,
     StepStatus,
@@ -144,6 +145,7 @@ def _build_step(step: StepDefinition) -> step_graph.Step:
         task=step.task,
         for_each=step.for_each,
         handles_unknown=step.handles_unknown,
+        is_pivot=step.pivot,
     )
 
 
@@ -173,8 +175,6 @@ class InlineRun:
         self._handlers = {step.task: get_handler(step.task) for step in self._graph if step.task}
         self._arguments = RunArguments(self._definition, values, lambda name: self._handlers[name].kind.spec)
         self._jobs: dict[str, list[_Job]] = {step_id: [] for step_id in self._steps}
-        self._received: dict[str, object] = {}
-        self._received_snapshots: dict[str, str | None] = {}
         self._causes: list[str] = []
         self.exception: BaseException | None = None
         """What the first step that failed has raised."""
@@ -216,6 +216,7 @@ class InlineRun:
             {
                 "step_id": s.step_id,
                 "status": s.status.value,
+                "condition": s.condition.value,
                 "for_each": s.for_each,
                 "result": self._get_value(s),
             }
@@ -227,7 +228,7 @@ class InlineRun:
             "status": self.status,
             "key": self.key,
             "input": self.input,
-            "owed_undos": step_graph.owed_undos(self._graph) if has_ended else [],
+            **asdict(step_graph.find_loose_ends(self._graph if has_ended else [])),
             "created_at": self._created_at,
             "closed_at": self._queue.now if has_ended else None,
             "steps": steps,
@@ -244,8 +245,8 @@ class InlineRun:
         if self.status in ("completed", "failed"):
             raise _conflict(f"Run '{self.id}' has already ended ({self.status}).", "run.closed")
         plan = step_graph.plan_cancellation(self._graph)
-        if plan.is_too_late:
-            raise _conflict(f"Run '{self.id}' has done its work and is about to end.", "run.finishing")
+        if plan.outcome is CancelOutcome.TOO_LATE:
+            raise _conflict(f"It is too late to cancel run '{self.id}'.", "run.finishing")
         for step_id in plan.cancelled:
             self._cancel_step(step_id)
         if reason:
@@ -277,7 +278,7 @@ class InlineRun:
     def expire(self, step_id: str | None) -> None:
         """Let the deadline that `find_deadline` has returned pass."""
         del self._deadlines[step_id]
-        with suppress(ApiError):  # It is too late to stop a run that is only cleaning up.
+        with suppress(ApiError):  # It is too late to stop a run that is past a pivot, or only cleaning up.
             self.time_out(step_id)
 
     def _start_timer(self, step: step_graph.Step) -> None:
@@ -323,11 +324,15 @@ class InlineRun:
             detail = f"The value does not fit step '{step_id}'. Correct the listed fields."
             raise ApiError(detail, status=422, code="step.value", fields=errors)
         value = store(add_tags(value))
-        if step_id not in self._received and not step.is_open:
+        if step.has_results:
+            if self._jobs[step_id][0].value != value:
+                raise _conflict(f"Step '{step_id}' has already received another value.", "step.received")
+            return
+        if not step.is_open:
             raise _conflict(f"Step '{step_id}' has already ended ({step.status}).", "step.closed")
-        if self._received.setdefault(step_id, value) != value:
-            raise _conflict(f"Step '{step_id}' has already received another value.", "step.received")
-        self._received_snapshots.setdefault(step_id, snapshot)
+        self._jobs[step_id] = [_Job(status="completed", value=value, snapshot=snapshot, may_have_effect=True)]
+        self._set(step_id, has_results=True)
+        self._count(step_id)
 
     def advance(self) -> None:
         while self._change_steps() or self._run_next_job():
@@ -365,8 +370,11 @@ class InlineRun:
             if not (step.task and step.status is StepStatus.RUNNING):
                 self._cancel_step(step.step_id)
         for step in step_graph.ready_steps(self._graph):
-            self._jobs[step.step_id] = self._list_undo_jobs(step) if step.undoes else self._list_jobs(step)
-            self._set(step.step_id, status=StepStatus.RUNNING, is_admitted=True)
+            if not self._jobs[step.step_id]:  # A value that came early already has its job.
+                self._jobs[step.step_id] = (
+                    self._list_undo_jobs(step) if step.undoes else self._list_jobs(step)
+                )
+            self._set(step.step_id, status=StepStatus.RUNNING, is_admitted=True, is_partial=step.is_partial)
             self._start_timer(step)
             self._count(step.step_id)
         return self._graph != before
@@ -401,6 +409,8 @@ class InlineRun:
     def _list_undo_jobs(self, undo: step_graph.Step) -> list[_Job]:
         step = self._steps[undo.needs[0]]
         effects = [job for job in self._jobs[step.step_id] if job.may_have_effect]
+        if undo.is_partial and step.task:
+            effects = [job for job in effects if job.status != "completed"]
         handled = [job for job in effects if undo.handles_unknown or job.status == "completed"]
         jobs = []
         if undo.handles_unknown or bool(step.for_each) == bool(undo.for_each):
@@ -433,20 +443,19 @@ class InlineRun:
         self._set(
             step_id,
             status=_STEP_ENDS[verb],
-            has_results=any(job.status == "completed" for job in jobs),
+            has_results=any(job.status == "completed" and job.may_have_effect for job in jobs),
             has_unknown_outcome=any(job.may_have_effect and job.status != "completed" for job in jobs),
             has_tolerated_failures=verb is StepVerb.COMPLETE and counts.failed > 0,
         )
-        if verb is StepVerb.FAIL:
+        if verb is StepVerb.FAIL and not self._steps[step_id].is_partial:
             failed = next(job for job in jobs if job.status == "failed")
             self._causes.append(f"Step {step_id} failed: {failed.error}")
             self.exception = self.exception or failed.exception
 
     def _run_next_job(self) -> bool:
         for step in self._graph:
-            lacks_value = step.tool_id == WorkflowTool.RECEIVE and step.step_id not in self._received
             is_waiting = step.tool_id == WorkflowTool.WAIT and step.step_id in self._deadlines
-            if step.status is StepStatus.RUNNING and not (step.is_approval or lacks_value or is_waiting):
+            if step.status is StepStatus.RUNNING and not (step.is_approval or step.is_receive or is_waiting):
                 job = self._list_running(step.step_id)[0]
                 self._end(step.step_id, job, *self._run_job(step, job))
                 return True
@@ -463,7 +472,7 @@ class InlineRun:
                 job.exception = error
                 failure = build_failure(error, retry_on=handler.retry_on if handler else ())
                 has_undo = any(each.undoes == step.step_id for each in self._graph)
-                if failure.is_skip and has_undo and job.may_have_effect:
+                if failure.is_skip and (has_undo or step.is_pivot) and job.may_have_effect:
                     return "failed", step_graph.SKIPPED_AFTER_EFFECT
                 if failure.is_skip:
                     return "skipped", str(error)
@@ -496,8 +505,7 @@ class InlineRun:
             return self._call_task(step, job, attempt)
         if step.tool_id == WorkflowTool.WAIT:
             self._measure_wait(step)
-        job.snapshot = self._received_snapshots.get(step.step_id)
-        return self._received.get(step.step_id)
+        return None
 
     def _call_task(self, step: step_graph.Step, job: _Job, attempt: int) -> Any:
         handler = self._handlers[step.task or ""]
@@ -542,7 +550,9 @@ class InlineRun:
             if step_id not in above:
                 detail = f"Step {step.step_id!r} does not need {step_id!r}. Add it to `needs`."
                 raise PermanentError(detail, code="step.not_needed")
-            return [] if after else self.list_results(step_id)
+            source = self._steps[step_id]
+            is_unused = source.is_receive and source.has_results and source.status is not StepStatus.COMPLETED
+            return [] if after or (is_unused and step_id != step.undoes) else self.list_results(step_id)
 
         def get_result(request: tuple[str, UUID]) -> list[JobResult]:
             return [each.as_result() for each in self._jobs[request[0]] if each.subject_id == request[1]]

@@ -42,9 +42,11 @@ class RunStep(Resource):
     """What it is doing, why and until when, for people. It is empty in a test without a server."""
     waits_until: datetime | None = None
     """The time of the next attempt, or the end of a wait."""
+    condition: str = "success"
+    """Its `if`, or `undo`."""
     for_each: str | None = None
     result: Any = None
-    """The return value of a task that ran once, or the decision on an approval."""
+    """The return value of a task that ran once, a received value, or the decision on an approval."""
 
 
 class Run(Resource):
@@ -62,6 +64,12 @@ class Run(Resource):
     """In a list of runs, the start of its input as one line."""
     owed_undos: list[str] = []
     """The undo steps that a person has yet to run or settle."""
+    held_undos: list[str] = []
+    """The owed undos that did not run because the run had passed a pivot."""
+    unknown_pivots: list[str] = []
+    """The pivots that may or may not have taken effect."""
+    cancellation: str | None = None
+    """`pending` while started tasks decide a cancellation or timeout, and `too_late` if the run went on."""
     created_at: datetime
     closed_at: datetime | None
     thinned_at: datetime | None = None

@@ -13,7 +13,7 @@ from runlane_sdk.client import QUEUE_OVERRIDES, Client
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, RunFailed
 from runlane_sdk.models import Run
 from runlane_sdk.snapshots import take_snapshot
-from runlane_sdk.step_graph import UNSUCCESSFUL
+from runlane_sdk.step_graph import UNSUCCESSFUL, CancelOutcome, Condition
 from runlane_sdk.tasks import FUNCTION_ATTRIBUTES, Task
 from runlane_sdk.untyped import as_plain_json
 from runlane_sdk.values import ValueType, dump_undeclared
@@ -118,18 +118,22 @@ class RunHandle:
         """Return `accepted`, `running`, `completed`, `failed` or `cancelled`."""
         return self.client.get_run(self.id).status
 
-    def cancel(self, reason: str | None = None) -> bool:
-        """Cancel the run, which then cleans up and is undone. Return False if it is too late for that.
+    def cancel(self, reason: str | None = None) -> CancelOutcome:
+        """Ask to cancel the run, which then cleans up and is undone. This returns at once.
 
         `reason` is recorded with the cancellation.
+
+        Returns:
+            `CANCELLED`; `TOO_LATE` if the run has ended or has passed a pivot; or `PENDING` if a task that
+            cannot be undone is running. `wait()` then tells how the run ends. Only `CANCELLED` is true.
         """
         try:
-            self.client.post(f"/v1/runs/{self.id}/cancel", {"reason": reason}, idempotent=True)
+            answer = self.client.post(f"/v1/runs/{self.id}/cancel", {"reason": reason}, idempotent=True)
         except ApiError as error:
             if error.code not in ("run.closed", "run.finishing"):
                 raise
-            return False
-        return True
+            return CancelOutcome.TOO_LATE
+        return CancelOutcome(str(answer["outcome"]))
 
     def send(self, step: ReceiveRef[T] | str, value: T) -> None:
         """Give a receiving `step` its `value`, even before it has started. Repeating that has no effect.
@@ -138,6 +142,8 @@ class RunHandle:
             InvalidInput: The value does not have the step's type (`step.value`), or it exceeds 256 KiB or
                 would arrive changed (`work.value`).
             ApiError: The step has another value (`step.received`), or can no longer get one (`step.closed`).
+                An earlier run has received this value and undone it (`step.undone`). The caller has given an
+                approval with `prevent_self_approval` for a step that uses the value (`step.own_run`).
         """
         if isinstance(step, str):
             plain = dump_undeclared(value, "value")
@@ -194,7 +200,7 @@ class RunHandle:
         """The async form of `status`."""
         return await asyncio.to_thread(self.status)
 
-    async def acancel(self, reason: str | None = None) -> bool:
+    async def acancel(self, reason: str | None = None) -> CancelOutcome:
         """The async form of `cancel`."""
         return await asyncio.to_thread(self.cancel, reason)
 
@@ -225,7 +231,8 @@ class RunHandle:
 
     def _read_result(self, run: Run, step: StepRef[T] | str) -> T:
         # An open run with a failed or cancelled step is only cleaning up.
-        if not UNSUCCESSFUL.isdisjoint([run.status] if run.closed_at else run.statuses.values()):
+        statuses = [each.status for each in run.steps if each.condition != Condition.UNDO]
+        if not UNSUCCESSFUL.isdisjoint([run.status] if run.closed_at else statuses):
             raise RunFailed(run) from QUEUE_OVERRIDES[-1].find_cause(run.id) if QUEUE_OVERRIDES else None
         found = run.get_step(get_step_id(step, self.workflow))
         jobs = self.client.items(self._path(step, "results"), {"sort": "position"})

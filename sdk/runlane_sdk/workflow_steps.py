@@ -29,8 +29,8 @@ from runlane_sdk.errors import InvalidInput
 from runlane_sdk.input_types import InputType
 from runlane_sdk.kinds import is_same_default
 from runlane_sdk.models import Finding, Host, Service
-from runlane_sdk.runs import StepRef
-from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, Condition, find_upstream
+from runlane_sdk.runs import ReceiveRef, StepRef
+from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, Condition, WorkflowTool, find_upstream
 from runlane_sdk.tasks import Task
 from runlane_sdk.values import ValueType, dump_plain, dump_undeclared
 
@@ -193,13 +193,18 @@ class StepBuilder:
     def undo(self, target: object, task: Task[..., Any]) -> dict[str, tuple[str, Any]]:
         """Make it an undo, and return what the undone step offers to its task."""
         step = self._require_own(target)
-        if not step.task or any(each.document.get("undoes") == step.step_id for each in self._steps.values()):
-            self.refuse(f"cannot undo {step.step_id!r}. Pass a function's step that has no undo yet.")
+        has_undo = any(each.document.get("undoes") == step.step_id for each in self._steps.values())
+        if has_undo or not (step.task or isinstance(step, ReceiveRef)):
+            self.refuse(
+                f"cannot undo {step.step_id!r}. Pass a function or receive step that has no undo yet."
+            )
         if self._needs or self._condition is not Condition.SUCCESS:
             self.refuse("is an undo, which takes no needs=, any_of= or when=. Remove it.")
         self._condition = Condition.UNDO
         self._needs = [step.step_id]
         self._document["undoes"] = step.step_id
+        if not step.task:
+            return {RESULT_PARAMETER: (RESULT, step.result_type)}
         if NoneType in list_alternatives(task.parameters.get(RESULT_PARAMETER, Any)):
             self._document["handles_unknown"] = True
         elif "for_each" in step.document:
@@ -284,6 +289,8 @@ def list_completed(jobs: Mapping[str, Mapping[str, Any]], step: Mapping[str, Any
 
     def list_before(document: Mapping[str, Any]) -> set[str]:
         if undone := document.get("undoes"):
+            if jobs[undone]["run"] == WorkflowTool.RECEIVE:  # Its value can come before any step has run.
+                return {undone}
             return list_before(jobs[undone]) if document.get("handles_unknown") else set(list_through(undone))
         branches = [set(list_through(need)) for need in document.get("needs", ())]
         if document.get("if") in (Condition.FAILURE, Condition.ALWAYS) or not branches:

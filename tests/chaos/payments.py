@@ -21,7 +21,7 @@ class Entry:
 
 
 class PaymentServer:
-    """Answers `/charge`, `/void` and `/refund`, whose query is an `Entry`.
+    """Answers `/charge`, `/void`, `/refund` and, as the carrier, `/ship`, whose query is an `Entry`.
 
     It charges once per key, and never after that key was voided. It ignores a refund only if the same sender
     repeats it, so that the ledger shows a second refund, and one without a charge.
@@ -30,6 +30,9 @@ class PaymentServer:
     def __init__(self) -> None:
         self.charges: dict[str, Entry] = {}
         self.refunds: set[Entry] = set()
+        self.shipments: dict[str, Entry] = {}
+        self.released: set[str] = set()
+        """The orders whose slow shipping may end."""
         self._voided: set[str] = set()
 
     def respond(self, request: Request) -> Reply:
@@ -45,9 +48,16 @@ class PaymentServer:
                 self._voided.add(entry.key)
             case "/refund":
                 self.refunds.add(entry)
+            case "/ship":
+                self.shipments.setdefault(entry.key, entry)
+            case "/is-released":
+                return Reply(b"yes" if entry.order in self.released else b"")
             case _:
                 return Reply(status=HTTPStatus.NOT_FOUND)
         return Reply(entry.key.encode() if entry.key in self.charges else b"")
+
+    def list_shipments(self, order: str) -> list[Entry]:
+        return [each for each in self.shipments.values() if each.order == order]
 
     def list_unrefunded(self, order: str) -> list[Entry]:
         refunded = {refund.key for refund in self.refunds}

@@ -32,7 +32,7 @@ from tests.chaos.load import ACTED, Load
 from tests.chaos.open_runs import describe_open_runs
 from tests.chaos.operators import RandomOperator
 from tests.chaos.plan import CONTAINER, MEAN_GAP_S, WATCHDOG, WEIGHTS, WITH_CONTAINERS, Injection, plan
-from tests.chaos.saga_checks import check_sagas, count_sagas, read_saga_runs
+from tests.chaos.saga_checks import check_sagas, check_shipping, count_sagas, read_saga_runs
 from tests.chaos.saga_runs import SagaLoad
 from tests.chaos.step_checks import check_step_runs, read_step_runs
 from tests.chaos.temporal_cluster import TemporalCluster
@@ -172,6 +172,7 @@ class RegistryChaosRun:
             saga_runs = await read_saga_runs(self._installation.pool)
             self._outcome.sagas = count_sagas(saga_runs, sagas.payments)
             self._outcome.problems += check_sagas(saga_runs, sagas.orders, sagas.payments)
+            self._outcome.problems += check_shipping(saga_runs, sagas.orders, sagas.payments)
             await self._verify(operator)
         self._outcome.injections = self._injector.counts
         self._outcome.seconds = time.monotonic() - began

@@ -11,8 +11,9 @@ from tests.chaos.saga_runs import Saga
 from tests.chaos.saga_tasks import LINES
 
 _RUNS: Final = """
-SELECT id::text, input ->> 'order', status, rerun_of IS NOT NULL, 'refund' = ANY (owed_undos)
-FROM job_histories WHERE input ? 'order' ORDER BY created_at
+SELECT id::text, input ->> 'order', status, rerun_of IS NOT NULL, 'refund' = ANY (owed_undos),
+  (SELECT copied_from::text FROM run_steps WHERE run_id = h.id AND step_id = 'charge')
+FROM job_histories h WHERE input ? 'order' ORDER BY created_at
 """
 
 
@@ -23,6 +24,8 @@ class SagaRun:
     status: str
     is_rerun: bool = False
     owes_refund: bool = False
+    keeps_charge: str | None = None
+    """The earlier run whose charge it keeps, as after a failure past the pivot."""
 
 
 async def read_saga_runs(pool: Pool) -> list[SagaRun]:
@@ -40,16 +43,30 @@ def check_sagas(runs: Sequence[SagaRun], orders: Mapping[str, Saga], payments: P
     return problems
 
 
+def check_shipping(runs: Sequence[SagaRun], orders: Mapping[str, Saga], payments: PaymentServer) -> list[str]:
+    """Return the orders that were shipped without being paid exactly once, or completed without shipping."""
+    problems = []
+    for order, saga in orders.items():
+        parcels = len(payments.list_shipments(order))
+        if parcels != sum(run.order == order and run.status == "completed" for run in runs):
+            problems.append(f"order {order}: {parcels} parcels do not match its completed runs")
+        paid = len(payments.list_unrefunded(order))
+        if parcels and paid != (LINES if saga.is_fan_out else 1):
+            problems.append(f"order {order}: it was shipped, and has {paid} charges that were not refunded")
+    return problems
+
+
 def count_sagas(runs: Sequence[SagaRun], payments: PaymentServer) -> dict[str, int]:
     """Return the totals. In a balanced ledger, `charges` is the sum of `paid`, `refunded` and `owed`."""
-    completed = {run.id for run in runs if run.status == "completed"}
+    completed = [run for run in runs if run.status == "completed"]
     return {
         "started": sum(not run.is_rerun for run in runs),
         "reruns": sum(run.is_rerun for run in runs),
         "completed": len(completed),
         "charges": len(payments.charges),
-        "paid": sum(charge.run_id in completed for charge in payments.charges.values()),
+        "paid": sum(len(payments.list_unrefunded(run.order)) for run in completed),
         "refunded": len(payments.refunds),
+        "shipped": len(payments.shipments),
         "owed": sum(len(payments.list_unrefunded(run.order)) for run in runs if run.owes_refund),
     }
 
@@ -68,10 +85,11 @@ def _check_entries(runs: Sequence[SagaRun], payments: PaymentServer) -> Iterator
 def _check_endings(runs: Sequence[SagaRun], saga: Saga) -> Iterator[str]:
     """Without this, an engine that fails every run or owes every refund would balance the ledger."""
     started = [run.status for run in runs if not run.is_rerun]
-    if started != [saga.status]:
-        yield f"its event started the runs {started}, instead of one that is {saga.status}"
+    planned = [saga.status, "completed"] if saga.interruption == "start again" else [saga.status]
+    if started != planned:
+        yield f"it has started the runs {started}, instead of {planned}"
     completed = sum(run.status == "completed" for run in runs)
-    if completed != int(saga.is_rerun or saga.status == "completed"):
+    if completed != int(saga.is_rerun or "completed" in planned):
         yield f"{completed} of its runs completed"
     for run in runs:
         if run.owes_refund and not saga.may_owe:
@@ -84,10 +102,14 @@ def _check_balance(runs: Sequence[SagaRun], saga: Saga, payments: PaymentServer)
         charges = [charge for charge in payments.charges.values() if charge.run_id == run.id]
         lines = sorted(charge.line for charge in charges)
         is_completed = run.status == "completed"
-        is_whole = len(lines) == (LINES if saga.is_fan_out else 1)
+        keeps_charges = not lines and run.keeps_charge
+        is_whole = keeps_charges or len(lines) == (LINES if saga.is_fan_out else 1)
         if len(set(lines)) < len(lines) or (is_completed and not is_whole):
             yield f"the {run.status} run {run.id} has charged for {lines}"
-        due = 0 if is_completed or run.owes_refund else 1
+        is_paid = is_completed or any(
+            each.status == "completed" and each.keeps_charge == run.id for each in runs
+        )
+        due = 0 if is_paid or run.owes_refund else 1
         for charge in charges:
             if refunds[charge.key] != due:
                 yield f"{charge} of a {run.status} run has {refunds[charge.key]} refunds instead of {due}"

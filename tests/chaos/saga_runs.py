@@ -8,6 +8,7 @@ from itertools import cycle, islice
 from typing import Any, Final, Literal
 from uuid import UUID
 
+from runlane.db.commands import CommandKind
 from tests.chaos.audit_checks import ChangeSignal, Operator, Request
 from tests.chaos.payments import PaymentServer
 from tests.chaos.saga_tasks import SLOW_S, Fault
@@ -19,7 +20,14 @@ MAX_RERUNS: Final = 6
 _POLL_S: Final = 0.5
 
 _FIRST_RUN: Final = "SELECT id FROM job_histories WHERE input ->> 'order' = $1"
-_ENDING: Final = "SELECT status, owed_undos FROM job_histories WHERE id = $1 AND closed_at IS NOT NULL"
+_ENDING: Final = """
+SELECT status, owed_undos <> held_undos, unknown_pivots FROM job_histories
+WHERE id = $1 AND closed_at IS NOT NULL
+"""
+_IS_PENDING: Final = "SELECT 1 FROM job_histories WHERE id = $1 AND cancellation IS NOT NULL"
+_TIME_OUT_NOW: Final = """
+UPDATE commands SET due_at = now() WHERE kind = $2 AND payload ->> 'run' = $1::uuid::text AND done_at IS NULL
+"""
 _STARTED_STEP: Final = "SELECT 1 FROM run_steps WHERE run_id = $1 AND step_id = $2 AND status <> 'waiting'"
 _CHARGE_JOB: Final = "SELECT id FROM jobs WHERE run_id = $1 AND step_id = 'charge'"
 
@@ -32,10 +40,13 @@ class Saga:
     faults: tuple[Fault, ...] = ()
     status: str = "failed"
     """How the first run must end."""
+    shipping: str = "ship"
+    has_pivot: bool = True
+    """Without it, shipping is the last step."""
     task: str = "charge"
     handles_unknown: bool = True
     is_fan_out: bool = False
-    interruption: Literal["kill worker", "cancel job", "cancel run", "time out"] | None = None
+    interruption: Literal["kill worker", "cancel job", "cancel run", "time out", "start again"] | None = None
     is_rerun: bool = False
     """Whether an owed refund is made, and the order is then rerun until it completes."""
     refunds_by_hand: bool = False
@@ -48,7 +59,11 @@ class Saga:
     @property
     def has_approval(self) -> bool:
         """Whether an approval keeps the run open until it is interrupted."""
-        return self.interruption in ("cancel run", "time out")
+        return self.interruption in ("cancel run", "time out") and not self.stops_in_shipping
+
+    @property
+    def stops_in_shipping(self) -> bool:
+        return Fault.SLOW_SHIPPING in self.faults
 
     @property
     def may_owe(self) -> bool:
@@ -60,7 +75,7 @@ class Saga:
         jobs: dict[str, dict[str, Any]] = {
             "place": {"run": "task:chaos.place"},
             "charge": {"run": f"task:chaos.{self.task}", "needs": ["place"]},
-            "ship": {"run": "task:chaos.ship", "needs": ["charge"]},
+            "ship": {"run": f"task:chaos.{self.shipping}", "needs": ["charge"], "pivot": self.has_pivot},
             "refund": {"undoes": "charge"},
         }
         jobs["charge"] |= {"for_each": "place"} if self.is_fan_out else single
@@ -68,17 +83,25 @@ class Saga:
             jobs["refund"] |= {"run": "task:chaos.refund_if_charged", "handles_unknown": True}
         else:
             jobs["refund"] |= {"run": "task:chaos.refund", **single}
+        if self.has_pivot:
+            jobs["receipt"] = {"run": "task:chaos.send_receipt", "needs": ["ship"]}
         if self.has_approval:
             jobs["gate"] = {"run": "approval", "needs": ["charge"]}
             jobs["ship"]["needs"] = ["gate"]
-        definition = {"name": self.name, "on": f"emitted:{self.event}", "jobs": jobs}
-        if self.interruption == "time out":
-            definition["timeout"] = "10s"
+        definition = {
+            "name": self.name,
+            "on": f"emitted:{self.event}",
+            "key": {"input": "order"},
+            "jobs": jobs,
+        }
+        if self.interruption == "time out":  # `SagaLoad` brings the long timeout forward.
+            definition["timeout"] = "1h" if self.stops_in_shipping else "10s"
         return definition
 
 
 _HANG: Final = (Fault.HANG_AFTER_CHARGE,)
 _SLOW: Final = (Fault.SLOW_RESPONSE,)
+_SHIPPING: Final = (Fault.SLOW_SHIPPING,)
 _CRASH: Final = Saga("crash", (Fault.CRASH_AFTER_CHARGE,), task="charge_once")
 _OWED: Final = replace(_CRASH, name="owed", handles_unknown=False)
 SAGAS: Final = (
@@ -98,6 +121,14 @@ SAGAS: Final = (
     Saga("declined", (Fault.DECLINE,), handles_unknown=False, is_rerun=True),
     Saga("retry_declined", (Fault.LOST_RESPONSE, Fault.DECLINE)),
     Saga("sold_out", (Fault.NO_STOCK,), handles_unknown=False),
+    Saga("cancelled_in_pivot", _SHIPPING, "completed", interruption="cancel run"),
+    Saga("cancelled_in_last_step", _SHIPPING, "completed", has_pivot=False, interruption="cancel run"),
+    Saga("times_out_in_pivot", _SHIPPING, "completed", interruption="time out"),
+    Saga("times_out_in_last_step", _SHIPPING, "completed", has_pivot=False, interruption="time out"),
+    Saga("shipped_unknown", (Fault.CRASH_AFTER_SHIPPING,), shipping="ship_once", is_rerun=True),
+    Saga("unshipped_unknown", (Fault.CRASH_BEFORE_SHIPPING,), shipping="ship_once", is_rerun=True),
+    Saga("fails_past_pivot", (Fault.NO_RECEIPT,), is_rerun=True),
+    Saga("started_again", (Fault.DECLINE,), interruption="start again"),
     Saga("paid_on_retry", (Fault.LOST_RESPONSE,), "completed", is_fan_out=True),
     Saga("paid", _SLOW, "completed"),
 )
@@ -133,7 +164,9 @@ class SagaLoad:
         assert reply.is_accepted, reply
         (run_id,) = await self._wait_for_row(_FIRST_RUN, order)
         await self._interrupt(order, saga, run_id)
-        status, owed = await self._wait_for_row(_ENDING, run_id)
+        status, owed, unknown = await self._wait_for_row(_ENDING, run_id)
+        if saga.interruption == "start again":
+            await self._start_again(order, saga, run_id, server)
         for _ in range(MAX_RERUNS):
             if status == "completed" or not saga.is_rerun:
                 return
@@ -142,16 +175,22 @@ class SagaLoad:
             else:
                 if owed:
                     await self._settle(order, run_id)
+                if unknown:
+                    outcome = {"took_effect": bool(self.payments.list_shipments(order))}
+                    await self._operator.retry(Request(f"/v1/runs/{run_id}/steps/ship/settle", outcome))
                 run_id = await self._rerun(run_id, failed=True)
                 if saga.has_approval:
                     await self._wait_for_row(_STARTED_STEP, run_id, "gate")
                     await self._operator.retry(Request(f"/v1/runs/{run_id}/steps/gate/approve"))
-            status, owed = await self._wait_for_row(_ENDING, run_id)
+            status, owed, unknown = await self._wait_for_row(_ENDING, run_id)
 
     async def _interrupt(self, order: str, saga: Saga, run_id: UUID) -> None:
         async def is_charged_or_closed() -> bool:
             return bool(self.payments.list_unrefunded(order) or await self._pool.fetchrow(_ENDING, run_id))
 
+        if saga.stops_in_shipping:
+            await self._stop_in_shipping(order, saga, run_id)
+            return
         match saga.interruption:
             case "kill worker":
                 await until(is_charged_or_closed, None, _POLL_S)
@@ -166,8 +205,30 @@ class SagaLoad:
                 await asyncio.sleep(self._rng.uniform(0, 2 * SLOW_S))
                 request = Request(f"/v1/runs/{run_id}/cancel", change_signal=ChangeSignal.NONE)
                 await self._operator.retry(request)
-            case "time out" | None:
+            case "time out" | "start again" | None:
                 pass
+
+    async def _stop_in_shipping(self, order: str, saga: Saga, run_id: UUID) -> None:
+        """Ask the run to stop after the parcel has left, but before its task has said so."""
+        await until(lambda: self._has_shipped(order), None, _POLL_S)
+        if saga.interruption == "time out":
+            await self._pool.execute(_TIME_OUT_NOW, run_id, CommandKind.TIMEOUT)
+        else:
+            await self._operator.retry(Request(f"/v1/runs/{run_id}/cancel", change_signal=ChangeSignal.NONE))
+        await self._wait_for_row(_IS_PENDING, run_id)
+        self.payments.released.add(order)
+
+    async def _has_shipped(self, order: str) -> bool:
+        return bool(self.payments.list_shipments(order))
+
+    async def _start_again(self, order: str, saga: Saga, first_id: UUID, server: str) -> None:
+        """Complete the order in a new run, and then rerun the failed one in bulk, which must skip it."""
+        body = {"definition": saga.name, "input": {"order": order, "faults": [], "server": server}}
+        reply = await self._operator.act(Request("/v1/runs", body, is_keyed=True, has_reason=False))
+        await self._wait_for_row(_ENDING, UUID(str(reply.result["run_id"])))
+        bulk = {"action": "rerun_failed", "filter": {"id": [str(first_id)]}}
+        reply = await self._operator.act(Request("/v1/run-operations", bulk, is_keyed=True))
+        assert reply.is_accepted, reply
 
     async def _settle(self, order: str, run_id: UUID) -> None:
         for charge in self.payments.list_unrefunded(order):

@@ -31,6 +31,10 @@ class Fault(StrEnum):
     LOST_RESPONSE = auto()  # The first attempt charges and raises, before any other fault.
     NO_STOCK = auto()
     REFUSED_REFUND = auto()
+    SLOW_SHIPPING = auto()  # It lasts until the run has been asked to stop.
+    CRASH_BEFORE_SHIPPING = auto()
+    CRASH_AFTER_SHIPPING = auto()
+    NO_RECEIPT = auto()
 
 
 @task(name="chaos.place", max_attempts=20, backoff=_BACKOFF)
@@ -55,9 +59,19 @@ def charge_quickly(line: str, order: str) -> str:
 
 
 @task(name="chaos.ship", max_attempts=20, backoff=_BACKOFF)
-def ship() -> None:
-    if Fault.NO_STOCK in _list_faults():
-        raise PermanentError("The goods are sold out as planned.")
+def ship(order: str) -> None:
+    _ship(order)
+
+
+@task(name="chaos.ship_once", max_attempts=1)
+def ship_once(order: str) -> None:
+    _ship(order)
+
+
+@task(name="chaos.send_receipt", max_attempts=20, backoff=_BACKOFF)
+def send_receipt() -> None:
+    if Fault.NO_RECEIPT in _list_faults():
+        raise PermanentError("The receipt cannot be sent as planned.")
 
 
 @task(name="chaos.refund_if_charged", max_attempts=20, backoff=_BACKOFF)
@@ -96,6 +110,19 @@ def _charge(line: str, order: str) -> str:
     while Fault.HANG_AFTER_CHARGE in faults:
         time.sleep(SLOW_S)
     return receipt
+
+
+def _ship(order: str) -> None:
+    faults = _list_faults()
+    if Fault.NO_STOCK in faults:
+        raise PermanentError("The goods are sold out as planned.")
+    if Fault.CRASH_BEFORE_SHIPPING in faults:
+        os.kill(os.getpid(), signal.SIGKILL)
+    _call("/ship", "all", order)
+    if Fault.CRASH_AFTER_SHIPPING in faults:
+        os.kill(os.getpid(), signal.SIGKILL)
+    while Fault.SLOW_SHIPPING in faults and not _call("/is-released", "all", order):
+        time.sleep(SLOW_S / 4)
 
 
 def _refund(line: str, order: str) -> None:

@@ -120,7 +120,7 @@ async def test_order_example_passes_its_stories(installation: Installation, tmp_
     async with deployed(installation, folder):
         done = await to_thread(subprocess.run, command, cwd=folder, env=env, capture_output=True, text=True)
 
-    assert " 8 passed" in done.stdout, done.stdout
+    assert " 12 passed" in done.stdout, done.stdout
 
 
 async def test_each_run_keeps_its_version_through_a_deploy_and_a_rollback(

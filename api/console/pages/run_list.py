@@ -76,7 +76,9 @@ def format_run_duration(run: Run) -> str | None:
 
 
 def get_run_status(run: DescribedRun) -> Status:
-    if run.owed_undos:
+    if run.unknown_pivots:
+        return Status("outcome_unknown")
+    if run.owed_undos != run.held_undos:
         return Status("undo_owed")
     if not run.closed_at and run.current_step_status in _OPEN_STATUSES:
         return Status(str(run.current_step_status))

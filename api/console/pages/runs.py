@@ -56,9 +56,10 @@ from runlane.registry.runs.imports import get_import
 from runlane.registry.runs.lookups import load_steps
 from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize_error
 from runlane.registry.runs.queries import Run
+from runlane.registry.runs.reuse import find_newer_run
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
-from runlane_sdk.step_graph import WORKFLOW_TOOLS, plan_cancellation
+from runlane_sdk.step_graph import WORKFLOW_TOOLS, CancelOutcome, plan_cancellation
 
 
 def is_blocked(run: Run) -> bool:
@@ -123,8 +124,8 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             columns = [Column("Reason", lambda row: row[0]), Column("Records", lambda row: row[1], "xs")]
             blocks.insert(0, Table(list(reasons.items()), columns, title="Not imported", wrap=True))
         actions = [f"/report?run={run_id}"] if run.is_scan else []
-        if not (run.successor_id or run.owed_undos or run.thinned_at):
-            actions.append(f"{path}/rerun")
+        if not (run.successor_id or run.thinned_at) and run.owed_undos == run.held_undos:
+            actions += [] if run.held_undos else [f"{path}/rerun"]
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
@@ -273,13 +274,18 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
     count = _count_unfinished(run)
     text = f"Cancel “{run.name}” and its {plural(count, 'unfinished job')}? This cannot be undone."
-    message = "Run cancelled."
-    if spared := plan_cancellation(await load_steps(context.access.conn, run.id)).clean_up:
-        text += f" The run ends after its clean-up steps: {', '.join(spared)}. Select one to stop it."
-        message = "Run cancelled. It ends after its clean-up steps."
+    plan = plan_cancellation(await load_steps(context.access.conn, run.id))
+    if plan.pivot:
+        text = f"It is too late to cancel “{run.name}”, because its pivot {plan.pivot} has taken effect."
+        text += " To stop it anyway, select an open step and cancel that."
+    elif plan.clean_up:
+        text += f" The run ends after its clean-up steps: {', '.join(plan.clean_up)}. Select one to stop it."
 
     async def submit(body: ReasonRequest) -> Done:
         result = await rest.cancel_run(context.access, run_id, body)
+        message = "Run cancelled. It ends after its clean-up steps." if result.clean_up else "Run cancelled."
+        if result.outcome is CancelOutcome.PENDING:
+            message = "Cancellation requested. The run's started tasks decide whether it is too late."
         return Done(f"{message} {result.continues or ''}".rstrip())
 
     return Form(text, submit, count=count)
@@ -314,17 +320,31 @@ async def rerun_run(context: Context, run_id: UUID) -> Form:
     steps = Field("from_step", choices={step.step_id: step.step_id for step in run.steps})
     targets = f" on {plural(run.targets_total, 'target')}" if run.targets_total else ""
     text = f"Repeat “{run.name}”{targets}{' with the same input' if run.input else ''}."
-    return Form(text, partial(_rerun, context, run_id), model=RerunRun, fields=[steps, REASON])
+    return await _build_rerun_form(context, run, text, steps)
+
+
+async def _build_rerun_form(context: Context, run: RunDetail, text: str, choice: Field) -> Form:
+    """Add the confirmations that a rerun needs if the run has pivots, or its key has a newer run."""
+    fields = [choice]
+    if pivots := {step.step_id: step.step_id for step in run.steps if step.is_pivot}:
+        fields.append(Field("pivots", "Repeat pivots", choices=pivots, is_advanced=True))
+    if newer := await find_newer_run(context.access.conn, context.access.workspace_id, run.id):
+        text += (
+            f" Its key has a newer run, which is {newer.status}. Check that it has not done the same work."
+        )
+        fields.append(Field("confirmed", "Rerun it anyway"))
+    return Form(text, partial(_rerun, context, run.id), model=RerunRun, fields=[*fields, REASON])
 
 
 @action("/runs/{run_id:uuid}/rerun-failed", Permission.RUNS_WRITE, "Rerun from the failed step", "primary")
 async def rerun_failed_steps(context: Context, run_id: UUID) -> Form:
     run = await rest.get_run(context.access, context.resources, run_id)
-    repeated = plan_rerun(await load_steps(context.access.conn, run.id), failed=True).repeated
+    graph = await load_steps(context.access.conn, run.id)
+    plan = plan_rerun(graph, failed=True, pivots=[step.step_id for step in graph if step.is_pivot])
+    repeated = plan.repeated.difference(() if plan.only_undoes else run.held_undos)
     steps = ", ".join(step.step_id for step in run.steps if step.step_id in repeated)
     text = f"Start a new run of “{run.name}” that repeats {steps}. Any other steps keep their outcomes."
-    fields = [Field("failed", kind="hidden", default="true"), REASON]
-    return Form(text, partial(_rerun, context, run_id), model=RerunRun, fields=fields)
+    return await _build_rerun_form(context, run, text, Field("failed", kind="hidden", default="true"))
 
 
 @action("/runs/{run_id:uuid}/steps/{step_id}/undo", Permission.RUNS_WRITE, "Run undo", "primary")
@@ -337,4 +357,8 @@ async def run_undo(context: Context, run_id: UUID, step_id: str) -> Form:
         )
 
     text = f"Run the undo {step_id} of “{run.name}”? Check first that its step has had an effect."
+    if step_id in run.held_undos:
+        text = (
+            f"Compensate “{run.name}”, although it has passed a pivot? This runs {', '.join(run.owed_undos)}."
+        )
     return Form(text, submit)

@@ -1,8 +1,11 @@
 """The selected step on a run's page, with its arguments, attempts and logs, and the actions on a step."""
 
+import json
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, Literal
 from uuid import UUID
+
+from pydantic import BaseModel
 
 from api.console.components import (
     STATUS,
@@ -21,7 +24,7 @@ from api.console.components import (
     Text,
 )
 from api.console.formatting import clip, elapsed, plural, with_query
-from api.console.forms import Done, Form, validate
+from api.console.forms import Done, Field, Form, invalid_fields, validate
 from api.console.pages.jobs import format_result
 from api.console.pages.work_items import list_attempts
 from api.console.routing import Context, action
@@ -30,7 +33,7 @@ from api.dependencies import Access
 from api.jobs.routes import list_jobs
 from api.jobs.schemas import JobQuery
 from api.runs import routes as rest
-from api.runs.schemas import RunDetail, SettleUndo, StepCancelled, StepDetailQuery, StepRetried
+from api.runs.schemas import RunDetail, SettleStep, StepCancelled, StepDetailQuery, StepRetried
 from api.schemas import ReasonRequest
 from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
@@ -136,8 +139,10 @@ def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str
         verbs += ["refuse", "approve"]
     if step.task and step.waits_until:
         verbs.append("retry")
-    if step.step_id in run.owed_undos:
+    if run.closed_at and step.step_id in run.owed_undos:
         verbs += ["settle", "undo"]
+    if step.step_id in run.unknown_pivots:
+        verbs.append("record")
     return [f"{link_step(run.id, step.step_id).path}/{verb}" for verb in verbs]
 
 
@@ -226,7 +231,8 @@ async def _describe_approval(context: Context, run: RunDetail, step_id: str) -> 
     for name, options in approval.overrides.items():
         facts |= {f"Override {name}.{option}": Mono(encode_json(value)) for option, value in options.items()}
     for each in approval.results:
-        facts[f"Result of {each.label}"] = Mono(format_result(each.result) or "None")
+        value = Mono(format_result(each.result) or "None")
+        facts[f"Result of {each.label}"] = "Not known yet" if each.is_pending else value
     for step in approval.next_steps:
         facts[f"Then {step.step_id}"] = Mono(
             f"{step.run} {encode_json(step.config)}" if step.config else step.run
@@ -275,9 +281,50 @@ async def cancel_step(context: Context, run_id: UUID, step_id: str) -> Form:
 async def settle_undo(context: Context, run_id: UUID, step_id: str) -> Form:
     await _get_step(context, run_id, step_id)
 
-    async def submit(body: SettleUndo) -> Done:
-        await rest.settle_undo(context.access, run_id, step_id, body)
+    async def submit(body: SettleStep) -> Done:
+        await rest.settle_step(context.access, run_id, step_id, body)
         return Done("Undo settled.", f"/runs/{run_id}")
 
     text = f"Settle the undo {step_id} without running it? Its step then counts as undone."
-    return Form(text, submit, model=SettleUndo)
+    return Form(
+        text, submit, model=SettleStep, fields=[Field("reason", help="Why nothing is left to take back.")]
+    )
+
+
+class _RecordedOutcome(BaseModel):
+    outcome: Literal["took_effect", "no_effect"]
+    result: str = "null"
+    job: UUID | None = None
+    reason: str
+
+
+@action(
+    "/runs/{run_id:uuid}/steps/{step_id}/record", Permission.WORK_ITEMS_WRITE, "Record outcome", "primary"
+)
+async def record_outcome(context: Context, run_id: UUID, step_id: str) -> Form:
+    _, step = await _get_step(context, run_id, step_id)
+
+    async def submit(body: _RecordedOutcome) -> Done:
+        try:
+            result = json.loads(body.result)
+        except ValueError as error:
+            raise invalid_fields(
+                {"result": f"This is not JSON: {error}. Put a text in double quotes."}
+            ) from None
+        request = {"took_effect": body.outcome == "took_effect", "result": result}
+        settlement = validate(SettleStep, request | {"job": body.job, "reason": body.reason})
+        await rest.settle_step(context.access, run_id, step_id, settlement)
+        return Done("Outcome recorded. You can now rerun from the failed step.", f"/runs/{run_id}")
+
+    fields = [
+        Field("outcome"),
+        Field("result", help="If it took effect: what later steps get from it, as JSON.", default=""),
+        *(
+            [Field("job", help="The job that you have checked, if there are several.")]
+            if step.for_each
+            else []
+        ),
+        Field("reason", help="What you have found, and where."),
+    ]
+    text = f"The pivot {step_id} may have taken effect. Ask the service that it calls, and record the answer."
+    return Form(text, submit, model=_RecordedOutcome, fields=fields)

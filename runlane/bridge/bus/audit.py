@@ -1,7 +1,7 @@
 """Audit events for operator actions, written in the same transaction as the action."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import Any, Final
 from uuid import UUID, uuid4
@@ -175,6 +175,15 @@ class AuditContext:
     def clean_reason(self) -> str | None:
         """The reason given for the change, with any credentials in it masked. None if no reason was given."""
         return scrub_text(self.reason) if self.reason else None
+
+    def as_json(self) -> dict[str, Any]:
+        """Return what to store for a change that is finished later, outside the request's trace."""
+        actor = self.actor and replace(self.actor, traceparent=None)
+        return asdict(replace(self, actor=actor, reason=self.clean_reason))
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> "AuditContext":
+        return cls(**{**stored, "actor": stored["actor"] and Actor(**stored["actor"])})
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 from collections.abc import Iterator
 from difflib import get_close_matches
 from typing import Annotated
@@ -331,7 +332,8 @@ def _load_approvals(client: ApiClient, run: Json) -> dict[str, Json]:
 def _describe_approval(step_id: str, approval: Json) -> Iterator[str]:
     yield f"Step {step_id} awaits approval. {approval['question'] or ''}".rstrip()
     for each in get_field(approval, "results", list[Json]):
-        yield f"  After {each['label']}: {_as_text(each['result'])}"
+        value = "not known yet" if each["is_pending"] else _as_text(each["result"])
+        yield f"  After {each['label']}: {value}"
     for step in get_field(approval, "next_steps", list[Json]):
         options = f" {_as_text(step['config'])}" if step["config"] else ""
         yield f"  Then {step['step_id']}: {step['run']}{options}"
@@ -405,8 +407,13 @@ def cancel(
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/cancel", {"reason": reason})
     text = f"Cancelled run {result['run_id']} and {result['jobs']} jobs."
+    if result["outcome"] == "pending":
+        text = (
+            f"The cancellation of run {result['run_id']} is pending, because it may be too late. "
+            "See the outcome with `runlane run watch`."
+        )
     if steps := get_field(result, "finishing", list[str]):
-        text += f" The started tasks of {', '.join(steps)} finish first, so that they can be undone."
+        text += f" The started tasks of {', '.join(steps)} finish first. Stop one with `runlane job cancel`."
     if steps := get_field(result, "clean_up", list[str]):
         text += f" It ends after its clean-up: {', '.join(steps)}. Stop that with `runlane run step cancel`."
     if result["continues"]:
@@ -442,25 +449,36 @@ def rerun(
     failed: Annotated[
         bool, typer.Option("--failed", help="Rerun from the failed, cancelled and undone steps.")
     ] = False,
+    pivots: Annotated[
+        list[str] | None, typer.Option("--pivot", help="Repeat this pivot although it has taken effect.")
+    ] = None,
     reason: Reason = None,
     yes: Yes = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Repeat a run as a new run, or all ended runs that match the filters.
 
-    With --failed and without --status, the filters match only failed runs.
+    With --failed and without --status, the filters match only failed runs. A run whose key has a newer run is
+    skipped. You can rerun it by its ID, after a confirmation.
     """
     require_run_or_filters(run, filters)
     if run is None:
-        if from_step is not None:
-            raise CommandError("--from needs a run ID. With filters, use --failed.", ExitCode.USAGE)
+        if from_step is not None or pivots:
+            option = "--pivot" if pivots else "--from"
+            raise CommandError(f"{option} needs a run ID. With filters, use --failed.", ExitCode.USAGE)
         apply_to_matches("rerun_failed" if failed else "rerun", filters, reason, yes=yes, as_json=as_json)
         return
     with open_client() as client:
         path = f"{PATH}/{client.resolve(PATH, run)}/rerun"
-        result = client.post(
-            path, {"from_step": from_step, "failed": failed, "reason": reason}, idempotent=True
-        )
+        body: Json = {"from_step": from_step, "failed": failed, "pivots": pivots or [], "reason": reason}
+        try:
+            result = client.post(path, body | {"confirmed": yes}, idempotent=True)
+        except CommandError as error:
+            if error.cause.code != "run.has_newer" or not sys.stdin.isatty():
+                raise
+            note(error.message)
+            typer.confirm("Rerun it anyway?", abort=True, err=True)
+            result = client.post(path, body | {"confirmed": True}, idempotent=True)
     print_created(result, result["run_id"], "Next: runlane run watch @last", as_json=as_json)
 
 
@@ -557,11 +575,7 @@ def send_value(
     as_json: JsonFlag = False,
 ) -> None:
     """Give a receive step its value, even before it has started. Repeating that value has no effect."""
-    try:
-        body = {"value": json.loads(value)}
-    except ValueError as error:
-        detail = f"The value {value!r:.80} is not JSON: {error}. Put a text in double quotes."
-        raise CommandError(detail, ExitCode.USAGE) from None
+    body = {"value": _parse_json(value)}
     with open_client() as client:
         if by_key:
             if not (found := client.find_run_by_key(run)):
@@ -572,19 +586,45 @@ def send_value(
     print_result(result, f"Step {step} of run {result['run_id']} {outcome}.", as_json=as_json)
 
 
+def _parse_json(text: str) -> object:
+    try:
+        return json.loads(text)
+    except ValueError as error:
+        detail = f"The value {text!r:.80} is not JSON: {error}. Put a text in double quotes."
+        raise CommandError(detail, ExitCode.USAGE) from None
+
+
 @step_app.command("settle")
-def settle_undo(
+def settle_step(
     run: RunId,
     step: StepId,
-    reason: Annotated[str, typer.Option("--reason", help="Why nothing is left to take back.")],
+    reason: Annotated[str, typer.Option("--reason", help="Why nothing is left to undo, or what you found.")],
+    took_effect: Annotated[
+        bool | None, typer.Option("--took-effect/--no-effect", help="For a pivot, what it has done.")
+    ] = None,
+    value: Annotated[
+        str, typer.Option("--result", help="If it took effect, what later steps get from it, as JSON.")
+    ] = "null",
+    job: Annotated[str | None, typer.Option("--job", help="In a fan-out, the job that you checked.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Settle an owed undo without running it. To run it, use `runlane run rerun --from STEP`."""
+    """Settle an owed undo without running it, or record the unknown outcome of a pivot.
+
+    To run an undo instead, use `runlane run rerun --from STEP`.
+    """
+    body = {"reason": reason, "took_effect": took_effect, "result": _parse_json(value)}
     with open_client() as client:
-        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/settle", {"reason": reason})
-    text = f"Settled the undo {step} of run {result['run_id']}."
+        body["job"] = job and client.resolve("/v1/jobs", job)
+        result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/settle", body)
+    done = "Settled the undo" if took_effect is None else "Recorded the outcome of step"
+    text = f"{done} {step} of run {result['run_id']}."
+    if unknown := get_field(result, "unknown_pivots", list[str]):
+        text += f" Still unknown: {', '.join(unknown)}."
     if owed := get_field(result, "owed_undos", list[str]):
         text += f" Still owed: {', '.join(owed)}."
+    if took_effect is not None:
+        text += " Go on with `runlane run rerun --failed`"
+        text += f", or compensate with `--from {owed[0]}`." if owed else "."
     print_result(result, text, as_json=as_json)
 
 

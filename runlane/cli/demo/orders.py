@@ -26,7 +26,10 @@ WORKFLOW: Final = "checkout"
 _FILES: Final = ("shop.py", "services.py")
 _EXPECTED: Final = {
     "1001": ("completed", ["reserve desk", "reserve chair", "reserve lamp", "invoice 1250", "ship ch_1001"]),
-    "1002": ("failed", ["reserve tea", "invoice 40", "undo invoice 40", "undo reserve tea"]),
+    "1002": (
+        "failed",
+        ["reserve tea", "invoice 40", "refund ch_1002", "undo invoice 40", "undo reserve tea"],
+    ),
 }
 
 

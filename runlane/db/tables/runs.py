@@ -34,7 +34,8 @@ job_histories = table(
     nullable("schedule_id", sa.Uuid),
     required("trigger", sa.Text, default="'request'"),
     nullable("rerun_of", sa.Uuid),
-    nullable("successor_id", sa.Uuid),  # The only rerun of a failed or cancelled run.
+    required("earlier_runs", ARRAY(sa.Uuid), default="'{}'"),  # `rerun_of`, and the runs that it repeats.
+    nullable("successor_id", sa.Uuid),  # The only rerun. Not set for a completed scan, which can have many.
     required("hops", sa.Integer, default="0"),
     required("exclusions", JSONB, default="'[]'"),  # Objects with a kind and a value, for this run only.
     nullable("rate_per_s", sa.Integer),  # A rate limit for this run only.
@@ -49,6 +50,10 @@ job_histories = table(
     nullable("scheduled_at", Timestamp),
     nullable("failure", sa.Text),  # Why the run failed, if no job did: it timed out, or could not start.
     required("owed_undos", ARRAY(sa.Text), default="'{}'"),  # Until they are settled, or a rerun takes them.
+    required("held_undos", ARRAY(sa.Text), default="'{}'"),  # See `step_graph.LooseEnds` for these three.
+    required("unknown_pivots", ARRAY(sa.Text), default="'{}'"),
+    nullable("cancellation", sa.Text),  # `pending`, or `too_late` if it was pending before.
+    nullable("cancel_request", JSONB),  # Who has asked for the pending cancellation, and why.
     required("supplied_by", ARRAY(sa.Text), default="'{}'"),  # Who chose the input and the overrides.
     required("overrides", JSONB, default="'{}'"),  # By step, the options that replaced the definition's.
     required("priority", sa.SmallInteger, default="2"),
@@ -76,6 +81,7 @@ job_histories = table(
     ),
     index("job_histories_by_key", "workspace_id, key, created_at DESC, id DESC", where="key IS NOT NULL"),
     index("job_histories_to_thin", "id", where="jobs_pruned_at IS NOT NULL AND thinned_at IS NULL"),
+    index("job_histories_owing", "workspace_id", where="cardinality(owed_undos) > 0"),
     index("job_histories_reruns", "rerun_of", where="rerun_of IS NOT NULL"),
     index("job_histories_rescans", "rescan_of, id", where="rescan_of IS NOT NULL"),
     index("job_histories_scans", "id", where="jobs_pruned_at IS NULL AND kind <> 'tasks'"),
@@ -149,10 +155,12 @@ run_steps = table(
     required("is_cancelling", sa.Boolean, default="false"),  # Its started jobs may finish first.
     required("fail_fast", sa.Boolean, default="false"),
     required("handles_unknown", sa.Boolean, default="false"),
+    required("is_pivot", sa.Boolean, default="false"),
+    required("is_partial", sa.Boolean, default="false"),  # This undo takes back only its step's leftovers.
     required("is_forced", sa.Boolean, default="false"),  # A person runs this undo for unknown outcomes too.
     nullable("key_seed", sa.Uuid),  # The earlier run whose idempotency keys the step keeps.
     nullable("received", JSONB),  # The value that was sent to a `receive` step.
-    nullable("settlement", sa.Text),  # Who settled an owed undo, and why.
+    nullable("settlement", sa.Text),  # Who settled an owed undo or a pivot's unknown outcome, and why.
     required("is_watched", sa.Boolean, default="true"),  # See `runlane.registry.jobs.watched_steps`.
     sa.PrimaryKeyConstraint("run_id", "step_id"),
     index("run_steps_watched", "run_id", where="task IS NOT NULL AND status = 'running' AND is_watched"),

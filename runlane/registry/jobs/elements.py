@@ -19,7 +19,7 @@ import orjson
 from runlane.core.redaction.scrub import scrub
 from runlane.db.connection import Connection, Record, encode_json
 from runlane.registry.jobs.port_jobs import Subject
-from runlane.registry.lifecycle.guards import is_rerun
+from runlane.registry.lifecycle.guards import is_rerun, lacks_jobs_sql
 from runlane.registry.lifecycle.states import NO_ELEMENT, NO_LIST, JobStatus, StepStatus
 from runlane.work.model import keep_floats
 from runlane_sdk.arguments import get_input_key
@@ -29,9 +29,9 @@ from runlane_sdk.untyped import add_tags, as_plain_json, list_members
 MAX_SOURCE_JOBS: Final = 200
 """The jobs of an earlier fan-out that one chunk reads. Each can have a result of 256 KiB."""
 
-_SOURCE: Final = """
+_SOURCE: Final = f"""
 SELECT h.id AS run_id, s.status, s.for_each IS NOT NULL AS is_fan_out,
-  h.jobs_pruned_at IS NOT NULL AS is_pruned
+  {lacks_jobs_sql("h.id", "s.step_id")} AS is_pruned
 FROM run_steps s JOIN job_histories h ON h.id = coalesce(s.copied_from, s.run_id)
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.step_id = $3
 """

@@ -19,24 +19,26 @@ from runlane.registry.jobs.elements import (
     fetch_elements,
 )
 from runlane.registry.jobs.port_jobs import Subject
-from runlane.registry.lifecycle.guards import COMPLETED, is_outcome_unknown_sql, is_rerun
+from runlane.registry.lifecycle.guards import COMPLETED, is_outcome_unknown_sql, is_rerun, lacks_jobs_sql
 from runlane.registry.lifecycle.states import NO_LIST, OUTCOME_UNKNOWN
+from runlane_sdk.step_graph import WorkflowTool
 
-_UNDONE_STEP: Final = """
+_UNDONE_STEP: Final = f"""
 SELECT h.id AS run_id, s.step_id, s.for_each IS NOT NULL AS is_fan_out, coalesce(s.key_seed, h.id) AS seed,
-  h.jobs_pruned_at IS NOT NULL AS is_pruned
+  {lacks_jobs_sql("h.id", "s.step_id")} AS is_pruned
 FROM run_needs n
 JOIN run_steps s ON (s.run_id, s.step_id) = (n.run_id, n.needs)
 JOIN job_histories h ON h.id = coalesce(s.copied_from, s.run_id)
 WHERE n.workspace_id = $1 AND n.run_id = $2 AND n.step_id = $3
 """
 
+# A partial undo ($4) leaves the completed jobs of a task alone.
 _EFFECTS: Final = f"""
 SELECT run_id, step_id, subject_id, spec, result, status = {COMPLETED} AS is_known FROM jobs j
 WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND copied_from IS NULL AND NOT {is_rerun("j")}
-  AND (status = {COMPLETED} OR {is_outcome_unknown_sql("j")})
+  AND (status = {COMPLETED} AND NOT ($4 AND tool_id = '{WorkflowTool.TASK}') OR {is_outcome_unknown_sql("j")})
 """
-_NEXT_EFFECTS: Final = f"{_EFFECTS} AND subject_id > $4 ORDER BY subject_id LIMIT $5"
+_NEXT_EFFECTS: Final = f"{_EFFECTS} AND subject_id > $5 ORDER BY subject_id LIMIT $6"
 _COUNT_EFFECTS: Final = f"""
 SELECT count(*) FILTER (WHERE is_known), count(*) FILTER (WHERE NOT is_known) FROM ({_EFFECTS}) effects
 """
@@ -51,7 +53,7 @@ async def fetch_subjects(conn: Connection, undo: Record, limit: int) -> tuple[li
     - `element`, with `for_each`.
     """
     (step,) = await conn.fetch(_UNDONE_STEP, undo["workspace_id"], undo["run_id"], undo["step_id"])
-    where = undo["workspace_id"], step["run_id"], step["step_id"]
+    where = undo["workspace_id"], step["run_id"], step["step_id"], undo["is_partial"]
     if step["is_pruned"]:
         error = f"The jobs of step {step['step_id']!r} are past their retention period. Settle this undo."
         return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True

@@ -18,7 +18,9 @@ from runlane.registry.lifecycle.states import (
     StepStatus,
     StepVerb,
 )
+from runlane_sdk.step_graph import WorkflowTool
 
+_WORKFLOW_TOOLS: Final = ", ".join(f"'{tool}'" for tool in WorkflowTool)
 _MACHINES: Final[dict[type, StateMachine[Any, Any]]] = {JobVerb: JOBS, StepVerb: STEPS, RunVerb: RUNS}
 
 
@@ -73,6 +75,35 @@ def is_outcome_unknown_sql(job: str) -> str:
   SELECT FROM jobs tried
   WHERE (tried.run_id, tried.step_id, tried.subject_id) = ({job}.run_id, {job}.step_id, {job}.subject_id)
     AND tried.is_outcome_unknown {AS_LOOKUP}))"""
+
+
+def unknown_pivot_jobs_sql(step: str) -> str:
+    """Build the query for the `id` and `identity` of a pivot's jobs whose outcomes are still unknown.
+
+    `step` is an alias of `run_steps`. A job counts until a later one for its element has completed.
+    """
+    runs = f"(SELECT earlier_runs FROM job_histories WHERE id = {step}.run_id) || {step}.run_id"  # noqa: S608
+    return f"""
+SELECT id, identity FROM (
+  SELECT *, bool_or(status = {COMPLETED}) OVER (PARTITION BY identity ORDER BY id DESC) AS is_resolved FROM (
+    SELECT id, status, is_outcome_unknown,
+      CASE subject_id WHEN run_id THEN '' ELSE coalesce(spec ->> 'identity', subject_id::text) END AS identity
+    FROM jobs WHERE run_id = ANY ({runs}) AND step_id = {step}.step_id) tried) tried
+WHERE is_outcome_unknown AND NOT is_resolved"""  # noqa: S608
+
+
+def lacks_jobs_sql(run_id: str, step_id: str) -> str:
+    """Build a SQL condition for whether retention has taken the jobs of a task, wait, receive or approval.
+
+    The arguments are SQL expressions. Version 0.2.0 deleted jobs one by one without marking their run, so
+    this also counts them.
+    """
+    return f"""NOT EXISTS (
+  SELECT FROM run_steps kept JOIN job_histories run ON run.id = kept.run_id
+  WHERE (kept.run_id, kept.step_id) = ({run_id}, {step_id}) AND run.jobs_pruned_at IS NULL
+    AND (run.closed_at IS NULL OR kept.tool_id NOT IN ({_WORKFLOW_TOOLS}) OR kept.jobs_total <= (
+      SELECT count(*) FROM jobs WHERE (run_id, step_id) = (kept.run_id, kept.step_id) AND generation = 0))
+  {AS_LOOKUP})"""  # noqa: S608
 
 
 def takes_reruns_sql(step: str) -> str:

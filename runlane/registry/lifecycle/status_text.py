@@ -15,16 +15,28 @@ from uuid import UUID
 from runlane.core.redaction.scrub import scrub_text
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
-from runlane_sdk.step_graph import UNSUCCESSFUL, WORKFLOW_TOOLS, Condition, WorkflowTool, find_upstream
+from runlane_sdk.step_graph import (
+    UNSUCCESSFUL,
+    WORKFLOW_TOOLS,
+    CancelOutcome,
+    Condition,
+    WorkflowTool,
+    find_upstream,
+)
 
 _MAX_NAMES: Final = 5
 _NUMBER: Final = re.compile(r"-?[\d,]+(\.\d+)?")
 """An element that would read as a count."""
+_CANCELLATIONS: Final = {
+    CancelOutcome.PENDING: "The run was asked to stop. Its started tasks decide whether that is too late.",
+    CancelOutcome.TOO_LATE: "The run was asked to stop, but that came too late.",
+}
 
 
 class DisplayStatus(StrEnum):
     """A step's status as people see it. Those that need attention most come first."""
 
+    OUTCOME_UNKNOWN = "outcome_unknown"  # a pivot that may or may not have taken effect
     UNDO_OWED = "undo_owed"
     BLOCKED = "blocked"
     RETRYING = "retrying"
@@ -35,6 +47,7 @@ class DisplayStatus(StrEnum):
     QUEUED = "queued"
     WAITING = "waiting"  # for a time or a value
     NOT_STARTED = "not_started"
+    UNDO_HELD = "undo_held"  # a pivot has kept it from running
     CANCELLED = "cancelled"
     PARTLY_FAILED = "partly_failed"
     UNDONE = "undone"
@@ -96,6 +109,7 @@ class StepState:
     is_copied: bool = False
     is_paused: bool = False
     is_cancelling: bool = False
+    is_partial: bool = False
     has_value: bool = False
     """Whether a `receive` step has been sent its value."""
     total: int = 0
@@ -131,6 +145,9 @@ class RunState:
     has_successor: bool = False
     is_thin: bool = False
     """Whether retention has deleted its steps."""
+    held_undos: Sequence[str] = ()
+    unknown_pivots: Sequence[str] = ()
+    cancellation: CancelOutcome | None = None
 
     def find_undo(self, step_id: str) -> StepState | None:
         return next((step for step in self.steps if step.undoes == step_id), None)
@@ -145,6 +162,8 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     could_not_start = run.failure and not any(step.has_started for step in run.steps)
     if could_not_start or not notable:
         text = run.failure or f"{run.status.capitalize()}."
+        if run.cancellation:
+            text += f" {_CANCELLATIONS[run.cancellation]}"
         if run.is_thin:
             text += " Its steps, input and results are past their retention period."
         return None, text
@@ -159,12 +178,21 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     if others := [s.step_id for s in notable if s.status is StepStatus.RUNNING and s is not current]:
         parts.append(f"Also in progress: {_join(others)}.")
     undos = {
-        s.undoes: s for s in run.steps if s.undoes and (s.status is StepStatus.COMPLETED or s.settlement)
+        s.undoes: s
+        for s in run.steps
+        if s.undoes and not s.is_partial and (s.status is StepStatus.COMPLETED or s.settlement)
     }
     undos.pop(step_id, None)
     if undone := [name for name, undo in undos.items() if not undo.had_nothing_to_undo]:
         parts.append(f"Undone: {_join(undone)}.")
     parts += [_describe_skipped_undo(undo) for undo in undos.values() if undo.had_nothing_to_undo]
+    if run.held_undos:
+        parts.append(
+            f"Because of a pivot, these undos have not run: {_join(run.held_undos)}. "
+            "Rerun from the failed step to go on, or from an undo to compensate."
+        )
+    if run.cancellation:
+        parts.append(_CANCELLATIONS[run.cancellation])
     if run.has_successor:
         parts.append("A rerun has taken over.")
     return step_id, " ".join(filter(None, parts))
@@ -176,7 +204,7 @@ def _is_notable(step: StepState) -> bool:
 
 def describe_step(step: StepState, run: RunState) -> StatusLine:
     """Say what a step is doing, as in "Attempt 1 of 10 failed: no route. Next attempt at …"."""
-    if step.settlement:
+    if step.settlement and step.step_id not in run.unknown_pivots:
         return StatusLine(DisplayStatus.SETTLED, _end(f"Settled by {step.settlement}"))
     if step.status is StepStatus.WAITING:
         return StatusLine(DisplayStatus.NOT_STARTED, _describe_start(step, run))
@@ -185,7 +213,13 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
     line = _describe_ended_step(step, run)
     if step.is_copied:
         line = line.add("This outcome is copied from an earlier run.")
-    if step.step_id in run.owed_undos:
+    if step.step_id in run.unknown_pivots:
+        text = f"{line.text} This pivot may have taken effect. Find out and record that, or rerun it."
+        return StatusLine(DisplayStatus.OUTCOME_UNKNOWN, text)
+    if step.step_id in run.held_undos:
+        text = f"Not run, because of a pivot. Run it only if you want to take back {step.undoes}."
+        return StatusLine(DisplayStatus.UNDO_HELD, text)
+    if step.step_id in run.owed_undos and step.status in UNSUCCESSFUL:
         return StatusLine(DisplayStatus.UNDO_OWED, f"{line.text} Run or settle this undo of {step.undoes}.")
     undo = run.find_undo(step.step_id)
     if undo is None or not (step.has_started or undo.has_started or undo.step_id in run.owed_undos):
@@ -198,6 +232,11 @@ def _describe_skipped_undo(undo: StepState) -> str:
 
 
 def _add_undo(line: StatusLine, undo: StepState, run: RunState) -> StatusLine:
+    if undo.step_id in run.held_undos:
+        return line
+    if undo.is_partial and undo.status is StepStatus.COMPLETED and not undo.had_nothing_to_undo:
+        leftovers = "unused value was" if line.status is DisplayStatus.SKIPPED else "unknown outcomes were"
+        return line.add(f"Its {leftovers} undone by {undo.step_id}.")
     if undo.settlement:
         line = line.add(_end(f"Its undo {undo.step_id} was settled by {undo.settlement}"))
     elif undo.had_nothing_to_undo:
@@ -213,7 +252,11 @@ def _add_undo(line: StatusLine, undo: StepState, run: RunState) -> StatusLine:
         return line.add(f"{_describe_extent(undo)}{where}: {undo.step_id} did not complete.")
     else:
         return line
-    return line if line.status is DisplayStatus.FAILED else replace(line, status=DisplayStatus.UNDONE)
+    return (
+        line
+        if line.status is DisplayStatus.FAILED or undo.is_partial
+        else replace(line, status=DisplayStatus.UNDONE)
+    )
 
 
 def _describe_extent(undo: StepState) -> str:
@@ -279,6 +322,9 @@ def _describe_timer(step: StepState) -> StatusLine:
 def _describe_ended_step(step: StepState, run: RunState) -> StatusLine:
     status = DisplayStatus(step.status.value)
     job = step.job
+    if step.has_value and step.status is not StepStatus.COMPLETED:
+        text = _explain_skip(step, run) if status is DisplayStatus.SKIPPED else f"{status.capitalize()}."
+        return StatusLine(status, f"{text} Its value had already arrived.")
     if step.had_nothing_to_undo:
         return StatusLine(DisplayStatus.SKIPPED, _describe_skipped_undo(step))
     if status is DisplayStatus.SKIPPED and job is None:

@@ -2,28 +2,28 @@
 
 The others are in `runlane_sdk.step_graph`.
 
-Source: `docs/adr/0048-rerun-and-undo-on-the-whole-graph.md` and `docs/adr/0054-fail-workflows-safely.md`.
+Source: the decision records 0048, 0054 and 0059 in `docs/adr/`.
 """
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Final
+from typing import Any, Final
 
-from runlane.core.errors import Conflict
+from runlane.core.errors import Conflict, Invalid
 from runlane.registry.lifecycle.states import StepStatus
 from runlane_sdk.step_graph import (
     UNSUCCESSFUL,
     Condition,
     Step,
-    WorkflowTool,
     can_complete,
+    find_loose_ends,
     is_saga,
     list_incomplete,
+    list_reactions,
     list_undone,
     map_upstream,
-    owed_undos,
 )
 
 LARGE_STEP: Final = 5_000
@@ -47,9 +47,13 @@ class RerunPlan:
     `receive` step needs a new value."""
     forced: str | None = None
     """An undo that runs for the unknown outcomes too, although it does not declare that it handles them."""
+    only_undoes: bool = False
+    """Whether it runs owed undos, and nothing else."""
 
 
-def plan_rerun(steps: Sequence[Step], from_step: str | None = None, *, failed: bool = False) -> RerunPlan:
+def plan_rerun(
+    steps: Sequence[Step], from_step: str | None = None, *, failed: bool = False, pivots: Collection[str] = ()
+) -> RerunPlan:
     """Decide what a rerun of an ended run repeats.
 
     It begins at `from_step` and, with `failed`, at the failed and cancelled steps. With neither, it repeats
@@ -57,21 +61,84 @@ def plan_rerun(steps: Sequence[Step], from_step: str | None = None, *, failed: b
     above them. `failed` also repeats the jobs that failed within a tolerance, but no finished work below
     them. While an undo is owed, a rerun repeats only that, so that no effect is doubled.
 
+    The undos that a pivot has held back run only if `from_step` is one of them. Any other rerun goes forward,
+    and keeps their steps. A pivot that has taken effect is repeated only if it is `from_step` or in `pivots`.
+
     Raises:
         Conflict: `run.not_undone`; `step.undo` if `from_step` is an undo that is not owed; `run.not_failed`;
-            `run.unapproved` if only tolerated failures are left, and repeating them would pass an approval.
+            `run.unapproved` if only tolerated failures are left, and repeating them would pass an approval;
+            `run.past_pivot`.
+        Invalid: `step.not_pivot` if `pivots` has another step.
     """
     by_id = {step.step_id: step for step in steps}
-    if owed_undos(steps):
-        return _plan_owed_undos(steps, from_step, failed=failed)
-    if not (from_step or failed):
-        return RerunPlan(set(by_id), renewed=_find_renewed(steps, by_id, ()))
+    known = [step.step_id for step in steps if step.is_pivot]
+    if unknown := set(pivots).difference(known):
+        detail = f"Step '{min(unknown)}' is not a pivot. The run's pivots are: {', '.join(known) or 'none'}."
+        raise Invalid(detail, code="step.not_pivot", fields={"pivots": detail})
+    loose = find_loose_ends(steps)
+    due = [key for key in loose.owed_undos if key not in loose.held_undos or from_step in loose.held_undos]
+    if due:
+        return _plan_owed_undos(steps, due, from_step, failed=failed)
+    standing = {by_id[key].needs[0]: key for key in loose.held_undos}
+    if from_step or failed:
+        plan = _plan_part(steps, from_step, failed=failed, retries_tolerated=failed and not standing)
+    else:
+        plan = RerunPlan(set(by_id), renewed=_find_renewed(steps, by_id, ()))
+    for key, undo in standing.items():
+        # Repeating a `receive` step only reads its value again.
+        if key == from_step or (key in plan.repeated and by_id[key].task):
+            detail = (
+                f"This rerun would repeat step '{key}', whose effect still stands. Go on from the failure "
+                f"with `runlane run rerun --failed`, or compensate first with `--from {undo}`."
+            )
+            raise Conflict(detail, code="run.not_undone")
+    plan = replace(plan, renewed=plan.renewed - standing.keys())
+    return _protect_pivots(steps, plan, {from_step, *pivots})
+
+
+def _protect_pivots(steps: Sequence[Step], plan: RerunPlan, named: Collection[str | None]) -> RerunPlan:
+    """Raise `run.past_pivot` if a plan redoes work that a pivot has made final, unless that pivot is `named`.
+
+    Final are the pivot's completed jobs, the tasks that led up to them, and the steps that a person has
+    compensated since. Going on with a pivot's unfinished jobs needs no name.
+    """
+    pivots = [step for step in steps if step.is_pivot and step.has_effect]
+    above = map_upstream(steps, pivots)
+    undone = list_undone(steps) - list_reactions(steps)
+    compensated = {step.step_id for step in steps if step.step_id in undone & plan.repeated and step.is_done}
+    tasks = {step.step_id for step in steps if step.task and not _is_unused_clean_up(step)}
+    restarted = (tasks & plan.repeated) - plan.resumed
+    resumed = set(plan.resumed)
+    for pivot in pivots:
+        key = pivot.step_id
+        redone = restarted & {key, *above[key]} if pivot.has_results and key in plan.repeated else set()
+        if key not in named and (redone or compensated):
+            state = "has taken effect" if pivot.has_results else "may have taken effect"
+            again = ", ".join(sorted(redone | compensated))
+            detail = (
+                f"The pivot '{key}' {state}, and this rerun would repeat {again}. If you mean to do that "
+                f"again, name the pivot with `--pivot {key}`."
+            )
+            raise Conflict(detail, code="run.past_pivot")
+        if redone:
+            resumed.discard(key)
+    return replace(plan, resumed=resumed)
+
+
+def _is_unused_clean_up(step: Step) -> bool:
+    return step.condition is Condition.FAILURE and step.status is StepStatus.SKIPPED
+
+
+def _plan_part(
+    steps: Sequence[Step], from_step: str | None, *, failed: bool, retries_tolerated: bool
+) -> RerunPlan:
+    by_id = {step.step_id: step for step in steps}
     if from_step and by_id[from_step].undoes:
         detail = f"Step '{from_step}' has nothing left to undo. Rerun from the step that it undoes."
         raise Conflict(detail, code="step.undo")
     # A saga that copied a failure would stop at once.
     repeated = _find_repeated(steps, from_step, failed=failed or is_saga(steps))
-    incomplete = list_incomplete(steps) - repeated if failed else set()
+    incomplete = list_incomplete(steps) - repeated if retries_tolerated else set()
     deciding = _find_deciding(steps, incomplete, repeated | incomplete)
     if stale := [key for key in deciding - repeated if by_id[key].status is not StepStatus.SKIPPED]:
         if not repeated:
@@ -91,15 +158,20 @@ def plan_rerun(steps: Sequence[Step], from_step: str | None = None, *, failed: b
     return RerunPlan(repeated, resumed, _find_renewed(steps, repeated, resumed, from_step))
 
 
-def _plan_owed_undos(steps: Sequence[Step], from_step: str | None, *, failed: bool) -> RerunPlan:
+def _plan_owed_undos(
+    steps: Sequence[Step], undos: Sequence[str], from_step: str | None, *, failed: bool
+) -> RerunPlan:
     by_id = {step.step_id: step for step in steps}
-    owed = {key: by_id[by_id[key].needs[0]] for key in owed_undos(steps)}
+    owed = {key: by_id[by_id[key].needs[0]] for key in undos}
     unhandled = {
         key for key, step in owed.items() if step.has_unknown_outcome and not by_id[key].handles_unknown
     }
-    can_retry = any(key not in unhandled or step.has_results for key, step in owed.items())
+    can_retry = any(
+        key not in unhandled or (step.has_results and not by_id[key].is_partial) for key, step in owed.items()
+    )
     if from_step in owed or (from_step is None and failed and can_retry):
-        return RerunPlan(set(owed), resumed=set(owed), forced=from_step if from_step in unhandled else None)
+        forced = from_step if from_step in unhandled else None
+        return RerunPlan(set(owed), resumed=set(owed), forced=forced, only_undoes=True)
     key = next(iter(owed))
     detail = (
         f"The undo step '{key}' is owed, and comes first. Check what step '{owed[key].step_id}' has done. "
@@ -111,7 +183,8 @@ def _plan_owed_undos(steps: Sequence[Step], from_step: str | None, *, failed: bo
 def _find_repeated(steps: Sequence[Step], from_step: str | None, *, failed: bool) -> set[str]:
     by_id = {step.step_id: step for step in steps}
     above = map_upstream(steps, steps)
-    unfinished = {step.step_id for step in steps if step.status in UNSUCCESSFUL} | list_undone(steps)
+    unfinished = {step.step_id for step in steps if step.status in UNSUCCESSFUL and not step.is_partial}
+    unfinished |= list_undone(steps)
     added = {from_step} if from_step else set()
     if failed:
         added |= unfinished
@@ -123,7 +196,7 @@ def _find_repeated(steps: Sequence[Step], from_step: str | None, *, failed: bool
             step.step_id
             for step in steps
             for root in above[step.step_id] & added
-            if not step.undoes and (root == from_step or not _is_older(step, by_id[root]))
+            if not step.undoes and (root == from_step or not step.is_older_than(by_id[root]))
         }
         needed = {each for key in repeated if not by_id[key].is_clean_up for each in above[key]}
         added = (unfinished & needed) - roots
@@ -151,7 +224,8 @@ def _find_resumed(
     """Return the unfinished task steps whose finished jobs stand, because their input stays the same."""
     tasks = [step for step in steps if step.task and step.step_id in repeated and not step.undoes]
     above = map_upstream(steps, tasks)
-    executed = {s.step_id for s in steps if s.step_id in repeated and (s.task or s.is_scan)}
+    executed = {s.step_id for s in steps if s.step_id in repeated and (s.task or s.is_scan or s.is_receive)}
+    undone = list_undone(steps) - {step.step_id for step in steps if step.is_resumed}
     has_undo = {step.undoes for step in steps}
     resumed = set()
     for step in tasks:
@@ -163,7 +237,8 @@ def _find_resumed(
         if step.is_clean_up:  # It follows whatever is executed above it.
             stands = (step.is_resumed if key in has_undo else step.status in UNSUCCESSFUL) and not changed
         else:
-            stands = step.is_resumed or (is_unfinished and changed <= incomplete)
+            is_kept = step.is_resumed and not undone & changed
+            stands = is_kept or (is_unfinished and changed <= incomplete)
         if stands:
             resumed.add(key)
     return resumed
@@ -178,24 +253,16 @@ def _find_renewed(
     """
     has_completed = can_complete(steps)
     has_undo = {step.undoes for step in steps}
-    renewed = list_undone(steps)
+    renewed = list_undone(steps) | list_undone(steps, partly=True)
     for step in steps:
         is_kept = step.is_resumed or (step.copied_from and step.has_effect)
         if step.step_id not in resumed and (has_completed or (is_kept and step.step_id in has_undo)):
             renewed.add(step.step_id)
     # A value answers the steps above it, as a payment does an invoice.
-    receiving = map_upstream(steps, [step for step in steps if step.tool_id == WorkflowTool.RECEIVE])
+    receiving = map_upstream(steps, [step for step in steps if step.is_receive])
     renewed |= {key for key, above in receiving.items() if key == from_step or above & renewed & {*repeated}}
     renewed |= {step.step_id for step in steps if step.undoes in renewed}
     return renewed.intersection(repeated)
-
-
-def _is_older(step: Step, other: Step) -> bool:
-    """Return whether a step's outcome comes from an earlier run than that of `other`.
-
-    A payment that was copied below an approval, for example, stands even if that is refused this time.
-    """
-    return bool(step.copied_from and (not other.copied_from or step.copied_from < other.copied_from))
 
 
 def _add_approvals(steps: Sequence[Step], repeated: Collection[str]) -> set[str]:
@@ -207,9 +274,40 @@ def _add_approvals(steps: Sequence[Step], repeated: Collection[str]) -> set[str]
 
 def _add_clean_up(steps: Sequence[Step], repeated: set[str]) -> set[str]:
     """Add the unused `if: failure` steps below the repeated ones, which may fail this time, and the undos."""
-    unused = [s for s in steps if s.condition is Condition.FAILURE and s.status is StepStatus.SKIPPED]
+    unused = list(filter(_is_unused_clean_up, steps))
     found = repeated | {key for key, above in map_upstream(steps, unused).items() if above & repeated}
     return found | {step.step_id for step in steps if step.undoes in found}
+
+
+def update_undos(
+    document: Mapping[str, Any],
+    current: Mapping[str, Any],
+    undos: Collection[str],
+    overrides: Mapping[str, Mapping[str, object]],
+) -> dict[str, Any] | None:
+    """Return a run's definition with the `current` version of those `undos` whose functions have changed.
+
+    A fix can add a parameter, and the broken code may no longer run anywhere. The arguments that the run has
+    fixed, such as a default of the undone step, keep their values. Return None if nothing has changed.
+    """
+    corrected = {step["undoes"]: step for step in current["jobs"].values() if "undoes" in step}
+    changes = {}
+    for step_id in undos:
+        old = document["jobs"][step_id]
+        new = corrected.get(old["undoes"])
+        if (
+            new
+            and "signature" in old
+            and (new["run"], new.get("signature")) != (old["run"], old["signature"])
+        ):
+            config = {
+                name: old.get("config", {}).get(name, each) for name, each in new.get("config", {}).items()
+            }
+            changes[step_id] = new | {
+                "name": old["name"],
+                "config": config | dict(overrides.get(step_id, {})),
+            }
+    return {**document, "jobs": document["jobs"] | changes} if changes else None
 
 
 def plan_job_rerun(steps: Sequence[Step], step_id: str, *, follow: bool) -> dict[str, StepStatus]:

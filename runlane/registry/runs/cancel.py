@@ -5,18 +5,19 @@ The status changes immediately, and workers are notified afterwards. No more job
 can start. The first chunk of its jobs is cancelled in the same transaction, and a background task cancels the
 rest. Lock order: run, step, then jobs by id.
 
-A task that has an undo is not interrupted, because nobody would know whether there is something to undo.
+The started tasks of a saga are not interrupted, because nobody would know what they have done. If they may
+yet make it too late to cancel the run, the cancellation is *pending*, and `advance_run` decides it later.
 
 Source: job registry specification, "When something goes wrong".
 """
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import func, select, update
+from sqlalchemy import func, null, select, update
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.bridge.bus import outbox
@@ -38,7 +39,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.tables import job_attempts, job_histories, operations, run_steps
 from runlane.registry.definitions.permission import check_cancel_permission
 from runlane.registry.fleet.presence import notify_workers, send_control_message
-from runlane.registry.jobs import task_jobs
+from runlane.registry.jobs import dispatch, task_jobs
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
 from runlane.registry.lifecycle.guards import (
@@ -62,18 +63,27 @@ from runlane.registry.lifecycle.states import (
 )
 from runlane.registry.policies import pauses
 from runlane.registry.runs import events as run_events
-from runlane.registry.runs import shards
+from runlane.registry.runs import service, shards
 from runlane.registry.runs.lookups import LockedRun, is_step, load_steps, lock_run, lock_step, read_job
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.admin import cancel_items
 from runlane.work.model import ItemSelector
-from runlane_sdk.step_graph import Step, owed_undos, plan_cancellation
+from runlane_sdk.step_graph import (
+    CancelOutcome,
+    StartedTasks,
+    Step,
+    find_loose_ends,
+    is_saga,
+    plan_cancellation,
+    spares_tasks,
+)
 
 CHUNK_SIZE: Final = 1_000
 """Jobs cancelled per transaction."""
 
 _NO_ACTOR: Final = AuditContext()
 _WITHDRAWAL: Final = AuditContext(reason="Another step of the saga failed or was cancelled.")
+_HOLD: Final = AuditContext(reason="The saga has passed a pivot, so only a person can compensate it.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,17 +113,25 @@ class CancelResult:
     is_open: bool = False
     """Whether the run or step has yet to end."""
     finishing: Sequence[str] = ()
-    """The cancelled steps whose started tasks may finish, so that they can be undone."""
+    """The steps whose started tasks finish first."""
     clean_up: Sequence[str] = ()
-    is_too_late: bool = False
-    """See `CancelPlan` for these two."""
+    outcome: CancelOutcome = CancelOutcome.CANCELLED
+    pivot: str | None = None
+    """See `CancelPlan` for these three."""
 
     def require_in_time(self) -> None:
         """Raise `run.finishing` if it was too late to cancel the run."""
-        if self.is_too_late:
+        if self.outcome is not CancelOutcome.TOO_LATE:
+            return
+        if self.pivot:
+            detail = (
+                f"It is too late to cancel run '{self.run_id}', because its pivot '{self.pivot}' has taken "
+                "effect. To stop the run anyway, cancel one of its open steps with `runlane run step cancel`."
+            )
+        else:
             left = f" To stop one of {', '.join(self.clean_up)}, cancel that step." if self.clean_up else ""
             detail = f"Run '{self.run_id}' has done its work and is about to end.{left}"
-            raise Conflict(detail, code="run.finishing")
+        raise Conflict(detail, code="run.finishing")
 
 
 def _cancel_sql(lock: str) -> str:
@@ -163,12 +181,13 @@ async def cancel_run(
     audit: AuditContext = _NO_ACTOR,
     *,
     force: bool = False,
+    is_timeout: bool = False,
 ) -> CancelResult:
     """Cancel a run and its unfinished jobs. Idempotent.
 
     Results that workers have already submitted for those jobs are not merged. Unless `force` is set,
-    clean-up steps are spared, and the run stays open until they have ended. If nothing else is left of a run
-    that can complete, nothing is cancelled.
+    `plan_cancellation` decides: nothing is cancelled if it is or may be too late, clean-up steps are spared,
+    and the run stays open until they have ended. With `is_timeout`, the run then fails.
 
     Raises:
         NotFound: `run.not_found`.
@@ -178,17 +197,10 @@ async def cancel_run(
     if run.status is RunStatus.CANCELLED:
         return CancelResult(run_id, 0)
     run.require_open()
-    await commands.nudge_runs(conn, [run_id])
     steps = await load_steps(conn, run_id)
-    if not force and (plan := plan_cancellation(steps)).is_too_late:
-        return CancelResult(run_id, 0, is_open=True, clean_up=plan.clean_up, is_too_late=True)
-    if not force and any(
-        step.is_overdue or step.undoes or (step.is_open and step.is_clean_up) for step in steps
-    ):
-        total = await _cancel_steps(conn, run, plan.cancelled, audit)
-        steps = await load_steps(conn, run_id)
-        finishing = [step.step_id for step in steps if step.is_open and step.is_cancelling]
-        return CancelResult(run_id, total, True, finishing, plan_cancellation(steps).clean_up)
+    if not force and (result := await _cancel_by_plan(conn, run, steps, audit, is_timeout=is_timeout)):
+        return result
+    await commands.nudge_runs(conn, [run_id])
     _, total = await _cancel_first_chunk(conn, run, None, audit)
     await cancel_open_steps(conn, run_id)
     await shards.close_shards(conn, run_id)
@@ -197,7 +209,8 @@ async def cancel_run(
         update(job_histories)
         .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.CANCEL))
         .values(status=RunStatus.CANCELLED, closed_at=query.clock_timestamp(), blocked_reason=None)
-        .values(owed_undos=owed_undos(await load_steps(conn, run_id)))
+        .values(cancellation=None, cancel_request=null())
+        .values(asdict(find_loose_ends(await load_steps(conn, run_id))))
         .returning(RUN_DURATION),
     )
     leaf, subject = EVENT_CATALOG.workflow.run.cancelled, names.run_subject(run_id)
@@ -210,6 +223,81 @@ async def cancel_run(
     await send_control_message(conn, {"kind": "cancel_run", "run": str(run_id)})
     record_run_end(RunStatus.CANCELLED, duration)
     return CancelResult(run_id, total)
+
+
+async def _cancel_by_plan(
+    conn: Connection, run: LockedRun, steps: Sequence[Step], audit: AuditContext, *, is_timeout: bool
+) -> CancelResult | None:
+    """Cancel a run that stays open for now. Return None, and change nothing, if it can end at once."""
+    started = await _lock_started_tasks(conn, run, steps)
+    plan = plan_cancellation(steps, started)
+    if plan.outcome is CancelOutcome.PENDING:
+        if run.cancel_request is None:
+            await _store_request(conn, run, audit, is_timeout=is_timeout)
+        return CancelResult(run.id, 0, True, list(started.some), outcome=plan.outcome)
+    is_too_late = plan.outcome is CancelOutcome.TOO_LATE
+    if run.cancel_request is not None:
+        decided = update(job_histories).filter_by(id=run.id).values(cancel_request=null())
+        await query.execute(conn, decided.values(cancellation=plan.outcome if is_too_late else None))
+        await commands.nudge_runs(conn, [run.id])
+    if is_too_late:
+        return CancelResult(run.id, 0, True, (), plan.clean_up, plan.outcome, plan.pivot)
+    has_clean_up = any(step.is_overdue or (step.is_open and step.is_clean_up) for step in steps)
+    if not (is_timeout or has_clean_up or is_saga(steps)):
+        return None
+    if is_timeout and not plan.cancelled:
+        return CancelResult(run.id, 0, is_open=True)
+    if is_timeout:
+        timeout = timedelta(seconds=run.timeout_s or 0)
+        failure = f"The run timed out after {timeout}, before the end of {', '.join(plan.cancelled)}."
+        await service.set_failure(conn, run.id, failure)
+    await commands.nudge_runs(conn, [run.id])
+    total = await _cancel_steps(conn, run, plan.cancelled, audit)
+    steps = await load_steps(conn, run.id)
+    finishing = [step.step_id for step in steps if step.is_open and step.step_id in started.some]
+    return CancelResult(run.id, total, True, finishing, plan_cancellation(steps, started).clean_up)
+
+
+async def _lock_started_tasks(conn: Connection, run: LockedRun, steps: Sequence[Step]) -> StartedTasks:
+    """Find out how far a saga's running steps have got, and keep their other tasks from starting meanwhile.
+
+    This reads the work items, because their outcomes reach the jobs and the steps only later.
+    """
+    some: list[str] = []
+    whole: list[str] = []
+    for step in steps if is_saga(steps) else ():
+        if step.status is not StepStatus.RUNNING or step.is_clean_up:
+            continue
+        if step.task:
+            started, waiting = await task_jobs.lock_live_jobs(
+                conn, run.workspace_id, run.id, step.step_id, counts_retries=True
+            )
+            if started:
+                some.append(step.step_id)
+            if step.is_admitted and not waiting:
+                whole.append(step.step_id)
+        elif step.is_admitted and not await dispatch.has_live_jobs(conn, run.id, step.step_id):
+            whole.append(step.step_id)
+    return StartedTasks(some, whole)
+
+
+async def _store_request(conn: Connection, run: LockedRun, audit: AuditContext, *, is_timeout: bool) -> None:
+    request = {"audit": audit.as_json(), "is_timeout": is_timeout}
+    pending = update(job_histories).filter_by(id=run.id)
+    await query.execute(conn, pending.values(cancellation=CancelOutcome.PENDING, cancel_request=request))
+    subject = names.run_subject(run.id)
+    entry = AuditEntry(
+        AuditAction.RUN_CANCEL, run.workspace_id, subject, None, run.id, value=CancelOutcome.PENDING
+    )
+    await record_audit(conn, audit, entry)
+
+
+async def decide_pending(conn: Connection, workspace_id: UUID, run_id: UUID) -> bool:
+    """Carry out or drop a run's pending cancellation. Return False if it is still pending."""
+    request = (await lock_run(conn, workspace_id, run_id)).cancel_request or {}
+    audit = AuditContext.from_json(request["audit"])
+    result = await cancel_run(conn, workspace_id, run_id, audit, is_timeout=request["is_timeout"])
+    return result.outcome is not CancelOutcome.PENDING
 
 
 async def cancel_open_steps(conn: Connection, run_id: UUID) -> None:
@@ -230,7 +318,7 @@ async def _cancel_steps(
     for step_id in step_ids:
         total += (await _cancel_step(conn, run, step_id, audit)).jobs
     await pauses.end_run_pause(conn, run.workspace_id, run.id, audit)
-    if step_ids:
+    if step_ids and run.cancel_request is None:  # A pending one was audited when it was requested.
         subject = names.run_subject(run.id)
         entry = AuditEntry(AuditAction.RUN_CANCEL, run.workspace_id, subject, None, run.id, jobs=total)
         await record_audit(conn, audit, entry)
@@ -241,8 +329,8 @@ async def cancel_step(conn: Connection, ref: StepIdentity, audit: AuditContext =
     """Cancel a step and its unfinished jobs. Idempotent.
 
     Dependent steps are skipped, or cancelled if they have started and expect more hosts. Others continue,
-    except in a saga. A step that has an undo ends only after the tasks that it has started. Cancel their jobs
-    to stop them.
+    except in a saga. There, an ordinary step or one with an undo ends only after the tasks that it has
+    started. Cancel their jobs to stop them.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
@@ -265,13 +353,11 @@ async def withdraw_step(conn: Connection, workspace_id: UUID, run_id: UUID, step
         _, waiting = await task_jobs.lock_live_jobs(conn, workspace_id, run_id, step.step_id)
         if not waiting:
             return False
-    await _cancel_step(conn, run, step.step_id, _WITHDRAWAL, spares_tasks=bool(step.task))
+    await _cancel_step(conn, run, step.step_id, _HOLD if step.undoes else _WITHDRAWAL)
     return True
 
 
-async def _cancel_step(
-    conn: Connection, run: LockedRun, step_id: str, audit: AuditContext, *, spares_tasks: bool = False
-) -> CancelResult:
+async def _cancel_step(conn: Connection, run: LockedRun, step_id: str, audit: AuditContext) -> CancelResult:
     ref = StepIdentity(run.workspace_id, run.id, step_id)
     step = await lock_step(conn, run, step_id)
     if step.status is StepStatus.CANCELLED:
@@ -279,8 +365,8 @@ async def _cancel_step(
     run.require_open()
     step.require_open()
     await commands.nudge_runs(conn, [run.id])
-    has_undo = any(each.undoes == step_id for each in await load_steps(conn, run.id))
-    if (spares_tasks or has_undo) and (result := await _let_tasks_finish(conn, ref, audit)):
+    is_gentle = spares_tasks(await load_steps(conn, run.id), step_id)
+    if is_gentle and (result := await _let_tasks_finish(conn, ref, audit)):
         return result
     rows, total = await _cancel_first_chunk(conn, run, ref.step_id, audit)
     (counts,) = await conn.fetch(_CLOSE_STEP, run.id, ref.step_id)

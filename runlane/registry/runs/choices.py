@@ -36,9 +36,18 @@ SELECT coalesce(validation -> 'values', input) AS input, overrides, ARRAY(
   ORDER BY 1) AS supplied_by
 FROM job_histories WHERE workspace_id = $1 AND id = $2
 """
+_ADD_SUPPLIER: Final = """
+UPDATE job_histories SET supplied_by = supplied_by || $2::text WHERE id = $1 AND $2 <> ALL (supplied_by)
+"""
 
 
 async def load_choices(conn: Connection, workspace_id: UUID, run_id: UUID) -> RunChoices:
     """Return a run's choices, or raise `run.not_found`."""
     row = await query.fetch_optional(conn, _CHOICES, RunChoices, workspace_id, run_id)
     return require_found(row, "run", run_id, RUN_HINT)
+
+
+async def add_supplier(conn: Connection, run_id: UUID, name: str | None) -> None:
+    """Count someone who has given a locked run a value among its suppliers, for `prevent_self_approval`."""
+    if name:
+        await conn.execute(_ADD_SUPPLIER, run_id, name)

@@ -5,7 +5,7 @@ the permissions that the request had. A run's item is deleted in the transaction
 process can continue after a crash, and no run is repeated twice.
 """
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 from datetime import datetime
 from enum import StrEnum
 from typing import Any, Final
@@ -14,7 +14,6 @@ from uuid import UUID
 from sqlalchemy import delete, insert, literal, select, text, update
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
-from runlane.bridge.events import Actor
 from runlane.core import names
 from runlane.core.errors import Conflict, Invalid, Refused
 from runlane.core.read_models import described, internal, read_model
@@ -132,9 +131,7 @@ async def begin(
     if filters.is_empty:
         detail = "The filter is empty. Specify a workflow, a status or a search, for example."
         raise Invalid(detail, code="filter.empty", fields={"filter": detail})
-    actor = audit.actor and replace(audit.actor, traceparent=None)
-    stored = asdict(replace(audit, actor=actor, reason=audit.clean_reason))
-    created = insert(run_operations).values(workspace_id=workspace_id, action=action, audit=stored)
+    created = insert(run_operations).values(workspace_id=workspace_id, action=action, audit=audit.as_json())
     operation_id = await query.fetch_value(conn, created.returning(run_operations.c.id))
 
     matches = await _select_matches(conn, workspace_id, action, filters)
@@ -255,8 +252,7 @@ async def _process_chunk(conn: Connection, operation: RunOperation) -> RunOperat
 
 
 async def _apply(conn: Connection, operation: RunOperation, run_id: UUID) -> None:
-    actor = operation.audit["actor"]
-    audit = AuditContext(**operation.audit | {"actor": actor and Actor(**actor)})
+    audit = AuditContext.from_json(operation.audit)
     if operation.action is RunAction.CANCEL:
         (await lock_run(conn, operation.workspace_id, run_id)).require_open()
         (await cancel.cancel_run(conn, operation.workspace_id, run_id, audit)).require_in_time()

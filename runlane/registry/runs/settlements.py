@@ -1,43 +1,148 @@
-"""Settling an owed undo, by which a person states that nothing is left to take back."""
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""What a person can state about an ended run: that an owed undo is not needed, or what a pivot has done.
 
-from sqlalchemy import update
+Source: `docs/guides/workflows/pivots.md`, and "Run or settle an owed undo" in `undo.md`.
+"""
 
+from dataclasses import asdict, dataclass
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import func, select, update
+
+from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, StepIdentity, record_audit
-from runlane.core.errors import Conflict
+from runlane.core.errors import Conflict, Invalid
 from runlane.db import query
-from runlane.db.connection import Connection
-from runlane.db.tables import job_histories, run_steps
+from runlane.db.connection import Connection, Record
+from runlane.db.tables import job_histories, jobs, run_steps
+from runlane.registry.jobs.workflow_jobs import RECORDED, JobEnding, end_jobs
+from runlane.registry.lifecycle.events import job_created_event
+from runlane.registry.lifecycle.guards import unknown_pivot_jobs_sql
 from runlane.registry.lifecycle.states import RUNS
-from runlane.registry.runs.lookups import is_step, load_steps, lock_run, lock_step
-from runlane_sdk.step_graph import owed_undos
+from runlane.registry.runs.choices import add_supplier
+from runlane.registry.runs.lookups import is_step, load_steps, lock_run, lock_step, read_job
+from runlane.registry.runs.received_values import encode_value
+from runlane.registry.runs.rerun import CopyOptions, copy_jobs
+from runlane_sdk.step_graph import LooseEnds, find_loose_ends
+
+_MAX_LISTED_JOBS: Final = 5
+
+# By element, the jobs of all runs that have tried it, newest first.
+_UNKNOWN_JOBS: Final = f"""
+SELECT array_agg(j.id ORDER BY j.id DESC) AS ids
+FROM run_steps s, LATERAL ({unknown_pivot_jobs_sql("s")}) j
+WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.step_id = $3 GROUP BY j.identity ORDER BY 1
+"""
+
+# The job can belong to an earlier run, which the step's latest execution has not resumed.
+_RESUME: Final = """
+UPDATE run_steps SET resumes = resumes || $3::uuid
+WHERE step_id = $2 AND coalesce(copied_from, run_id) <> $3 AND run_id = ANY (
+  SELECT unnest(ARRAY[run_id, copied_from]) FROM run_steps WHERE (run_id, step_id) = ($1, $2))
+"""
 
 
-async def settle_undo(conn: Connection, ref: StepIdentity, audit: AuditContext) -> list[str]:
-    """Record that an undo of an ended run is no longer owed, and return those that still are.
+@dataclass(frozen=True, slots=True)
+class PivotOutcome:
+    """What a person has found out about a job of a pivot."""
 
-    Its step then counts as undone, so a rerun repeats it with new idempotency keys.
+    took_effect: bool
+    result: object = None
+    """The JSON value that its task would have returned."""
+    job_id: UUID | None = None
+    """Required if several elements of a fan-out have an unknown outcome."""
+
+
+async def settle_step(
+    conn: Connection, ref: StepIdentity, audit: AuditContext, outcome: PivotOutcome | None = None
+) -> LooseEnds:
+    """Settle an owed undo or, with `outcome`, record the unknown outcome of a pivot. Return what is left.
+
+    The step of a settled undo counts as undone, so a rerun repeats it with new idempotency keys.
+    A pivot's job that took effect counts as completed, so a rerun goes on after it.
 
     Raises:
         NotFound: `run.not_found`, `step.not_found`.
-        Conflict: `run.open`; `run.has_successor` if a rerun has taken the undo over; `step.not_owed`.
+        Conflict: `run.open`; `run.has_successor` if a rerun has taken the step over; `step.not_owed`;
+            `step.outcome_known`.
+        Invalid: `step.outcome` if `outcome` is missing or names no unknown job; `step.value`.
     """
     run = await lock_run(conn, ref.workspace_id, ref.run_id)
     await lock_step(conn, run, ref.step_id)
     if run.status not in RUNS.terminal:
-        raise Conflict(f"Run '{run.id}' has not ended. Settle its undos when it has.", code="run.open")
+        detail = (
+            f"Run '{run.id}' has not ended. Wait for it, or stop the step first with "
+            f"`runlane run step cancel {run.id} {ref.step_id}`."
+        )
+        raise Conflict(detail, code="run.open")
     if run.successor_id:
-        detail = f"Run '{run.id}' has been rerun. Settle the undo in its successor '{run.successor_id}'."
+        detail = f"Run '{run.id}' has been rerun. Settle the step in its successor '{run.successor_id}'."
         raise Conflict(detail, code="run.has_successor")
-    owed = owed_undos(await load_steps(conn, run.id))
-    if ref.step_id not in owed:
-        detail = f"Step '{ref.step_id}' is not an owed undo. The run owes: {', '.join(owed) or 'nothing'}."
-        raise Conflict(detail, code="step.not_owed")
-    owed.remove(ref.step_id)
-    step = update(run_steps).where(is_step(run.id, ref.step_id))
-    await query.execute(conn, step.values(settlement=f"{audit.name}: {audit.clean_reason}"))
-    await query.execute(conn, update(job_histories).filter_by(id=run.id).values(owed_undos=owed))
+    _check_request(ref, find_loose_ends(await load_steps(conn, run.id)), outcome)
+    author = audit.name
+    finding = None
+    if outcome:
+        finding = "it took effect" if outcome.took_effect else "it had no effect"
+        author = f"{audit.name}, who found that {finding}"
+        await _record_outcome(conn, ref, outcome)
+        await add_supplier(conn, run.id, audit.name)
+    settlement = f"{author}: {audit.clean_reason}"
+    await query.execute(
+        conn, update(run_steps).where(is_step(run.id, ref.step_id)).values(settlement=settlement)
+    )
+    left = find_loose_ends(await load_steps(conn, run.id))
+    await query.execute(conn, update(job_histories).filter_by(id=run.id).values(asdict(left)))
     entry = AuditEntry(
-        AuditAction.STEP_SETTLE, ref.workspace_id, ref.subject, run_id=run.id, step_id=ref.step_id
+        AuditAction.STEP_SETTLE, ref.workspace_id, ref.subject, None, run.id, ref.step_id, value=finding
     )
     await record_audit(conn, audit, entry)
-    return owed
+    return left
+
+
+def _check_request(ref: StepIdentity, loose: LooseEnds, outcome: PivotOutcome | None) -> None:
+    if outcome and ref.step_id not in loose.unknown_pivots:
+        others = ", ".join(loose.unknown_pivots) or "none"
+        detail = f"Step '{ref.step_id}' is not a pivot with an unknown outcome. The run has: {others}."
+        raise Conflict(detail, code="step.outcome_known")
+    if not outcome and ref.step_id in loose.unknown_pivots:
+        detail = (
+            f"Step '{ref.step_id}' is a pivot. Say what it has done, with `--took-effect` or `--no-effect`."
+        )
+        raise Invalid(detail, code="step.outcome", fields={"took_effect": detail})
+    if not outcome and ref.step_id not in loose.owed_undos:
+        owed = ", ".join(loose.owed_undos) or "nothing"
+        raise Conflict(
+            f"Step '{ref.step_id}' is not an owed undo. The run owes: {owed}.", code="step.not_owed"
+        )
+
+
+async def _record_outcome(conn: Connection, ref: StepIdentity, outcome: PivotOutcome) -> None:
+    unknown = await conn.fetch(_UNKNOWN_JOBS, ref.workspace_id, ref.run_id, ref.step_id)
+    element = _select_element(ref, unknown, outcome.job_id)
+    if not outcome.took_effect:
+        known = update(jobs).where(query.any_of(jobs.c.id, element["ids"])).values(is_outcome_unknown=False)
+        await query.execute(conn, known)
+        return
+    # A finished job is never reopened, so a completed copy takes its place. A rerun keeps that copy.
+    job = await read_job(conn, ref.workspace_id, element["ids"][0])
+    generation = select(func.max(jobs.c.generation) + 1).filter_by(
+        run_id=job.run_id, step_id=job.step_id, subject_id=job.subject_id
+    )
+    options = CopyOptions(job.run_id, RECORDED, await query.fetch_value(conn, generation))
+    (copy_id,) = (await copy_jobs(conn, [job.id], options)).values()
+    await outbox.insert(conn, [job_created_event(copy_id, job.run_id, asdict(job))])
+    await end_jobs(conn, [JobEnding(copy_id, result=encode_value(ref, outcome.result))])
+    await conn.execute(_RESUME, ref.run_id, ref.step_id, job.run_id)
+
+
+def _select_element(ref: StepIdentity, unknown: list[Record], job_id: UUID | None) -> Record:
+    matches = [element for element in unknown if job_id is None or job_id in element["ids"]]
+    if len(matches) != 1:
+        listed = ", ".join(str(element["ids"][0]) for element in unknown[:_MAX_LISTED_JOBS])
+        detail = (
+            f"Step '{ref.step_id}' has an unknown outcome in {len(unknown)} of its jobs. Name one of them "
+            f"with `--job`, such as: {listed}."
+        )
+        raise Invalid(detail, code="step.outcome", fields={"job": detail})
+    return matches[0]

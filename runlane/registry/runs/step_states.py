@@ -47,10 +47,11 @@ _READS_JOBS: Final = f"""NOT {_IS_SCAN} AND s.status <> '{StepStatus.WAITING}' A
 # A scan step can have a million ended jobs, which are not counted.
 _STEPS: Final = f"""
 SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.settlement, s.warning,
-  s.is_cancelling, s.jobs_total, s.jobs_failed, s.copied_from IS NOT NULL AS is_copied,
+  s.is_cancelling, s.is_partial, s.jobs_total, s.jobs_failed, s.copied_from IS NOT NULL AS is_copied,
   s.opened_at, s.received IS NOT NULL AS has_value, {_IS_SCAN} AS is_scan,
   CASE s.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN s.config ->> 'message' END AS question,
   h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reason,
+  h.held_undos, h.unknown_pivots, h.cancellation,
   ARRAY(SELECT needs FROM run_needs n WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id)) AS needs,
   s.status = '{StepStatus.RUNNING}'
     AND {is_paused_sql("s.workspace_id", "s.run_id", "t.toolset")} AS is_paused,
@@ -135,6 +136,9 @@ async def load_run_states(
             row["owed_undos"],
             row["failure"],
             has_successor=row["successor_id"] is not None,
+            held_undos=row["held_undos"],
+            unknown_pivots=row["unknown_pivots"],
+            cancellation=row["cancellation"],
         )
         for run_id, row in {row["run_id"]: row for row in rows}.items()
     }
@@ -164,6 +168,7 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
         is_copied=row["is_copied"],
         is_paused=row["is_paused"] or row["blocked_reason"] == "paused",
         is_cancelling=row["is_cancelling"],
+        is_partial=row["is_partial"],
         has_value=row["has_value"],
         total=total,
         counts=counts,

@@ -60,6 +60,8 @@ class StepDefinition:
     """Whether a fan-out starts no more jobs once its tolerance is exceeded."""
     handles_unknown: bool = False
     """Whether an undo also runs for a job that may or may not have had its effect."""
+    pivot: bool = False
+    """Whether it is a saga's point of no return."""
     arguments: Mapping[str, str] = field(default_factory=dict)
     """By parameter, the step whose result it gets, or another source in `runlane_sdk.arguments`."""
     signature: str | None = None

@@ -2,7 +2,7 @@
 
 A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, inputs?, input_schema?,
 key?, reuse?, timeout?, jobs: {id: {name?, run, needs?, if?, undoes?, handles_unknown?, for_each?, arguments?,
-signature?, config?, tolerance?, fail_fast?, optional?}}}`. `steps` can stand for `jobs`.
+signature?, config?, tolerance?, fail_fast?, optional?, pivot?}}}`. `steps` can stand for `jobs`.
 
 `run` is a scan tool, a connector, `task:NAME`, `wait`, `receive` or `approval`.
 
@@ -69,6 +69,7 @@ class _StepDocument(StrictModel):
     handles_unknown: bool = False
     for_each: str | None = None
     fail_fast: bool = False
+    pivot: bool = False
     arguments: dict[_Name, _Name] = Field({}, max_length=MAX_ARGUMENTS)
     signature: _Name | None = None
 
@@ -101,6 +102,14 @@ class _StepDocument(StrictModel):
             raise ValueError("To go on without a value, set `optional: true` in the step's `config`")
         if self.run in CONTROL_OPTIONS and (self.optional or self.tolerance):
             raise ValueError(f"A step that runs {self.run!r} takes no `optional` or `tolerance`. Remove it")
+        return self
+
+    @model_validator(mode="after")
+    def _check_pivot(self) -> Self:
+        if self.pivot and not self.run.startswith(TASK_PREFIX):
+            raise ValueError(f"Only a task can be a pivot, and {self.run[:64]!r} is none. Remove `pivot`")
+        if self.pivot and (self.undoes or self.condition in ("failure", "always")):
+            raise ValueError("An undo or a clean-up step cannot be a pivot. Remove `pivot`")
         return self
 
     @field_validator("tolerance", mode="before")
@@ -359,6 +368,7 @@ def _find_for_each_error(steps: Mapping[str, Mapping[str, object]], step_id: str
 
 def _undo_errors(document: Mapping[str, object]) -> dict[str, str]:
     steps, tasks = get_raw_steps(document), set(list_task_steps(document))
+    receiving = {key for key, step in steps.items() if step.get("run") == WorkflowTool.RECEIVE}
     undos = {key: str(step["undoes"]) for key, step in steps.items() if step.get("undoes") is not None}
     errors = {}
     for step_id, step in steps.items():
@@ -368,9 +378,17 @@ def _undo_errors(document: Mapping[str, object]) -> dict[str, str]:
     for step_id, target in undos.items():
         if step_id not in tasks:
             errors[f"jobs.{step_id}.run"] = "Only a task can undo a step; use task:NAME"
-        if target not in tasks - undos.keys():
+        if target not in (tasks | receiving) - undos.keys():
             errors[f"jobs.{step_id}.undoes"] = (
-                f"Cannot undo {target[:64]!r}; name a task step without `undoes`"
+                f"Cannot undo {target[:64]!r}; name a `receive` step, or a task step without `undoes`"
+            )
+        elif steps[target].get("pivot"):
+            errors[f"jobs.{step_id}.undoes"] = (
+                f"Step {target!r} is a pivot, which cannot be undone; remove its `pivot` or this undo"
+            )
+        elif target in receiving and steps[step_id].get("handles_unknown"):
+            errors[f"jobs.{step_id}.handles_unknown"] = (
+                "The outcome of a `receive` step is never unknown; remove it"
             )
         elif list(undos.values()).count(target) > 1:
             errors[f"jobs.{step_id}.undoes"] = f"Step {target!r} has several undo steps; keep one"

@@ -43,7 +43,7 @@ async def test_doubled_outcome_and_unread_events_are_problems(
     ],
 )
 def test_each_effect_must_be_undone_once_in_reverse_order(undos: list[str], is_right: bool) -> None:
-    order = OrderResult("1002", "", "failed", 9, ["reserve tea", "invoice 40", *undos])
+    order = OrderResult("1002", "", "failed", 9, ["reserve tea", "invoice 40", "refund ch_1002", *undos])
 
     assert (not order.problems) is is_right
 

@@ -122,7 +122,7 @@ async def test_run_keeps_everything_until_its_owed_undo_is_settled(
     assert await sweep_after(181, pool, sweeps) == [flow.id]
 
 
-async def test_work_items_stay_while_their_run_is_open_or_owes_an_undo(
+async def test_work_items_stay_as_long_as_the_jobs_of_their_run(
     flow: Flow, pool: Pool, sweeps: SweepHarness
 ) -> None:
     async def count_kept() -> object:
@@ -141,15 +141,27 @@ async def test_work_items_stay_while_their_run_is_open_or_owes_an_undo(
     assert await count_kept() == 3
 
     await flow.runs.post(f"runs/{flow.id}/steps/refund/settle", reason="Refunded by hand")
+    assert await count_kept() == 3
+
+    await sweep_after(181, pool, sweeps)
     assert await count_kept() == 0
 
 
-async def test_run_becomes_thin_only_after_a_rerun_that_was_starting(
-    flow: Flow, pool: Pool, sweeps: SweepHarness
+@pytest.mark.parametrize("has_tasks", [True, False])
+async def test_run_expires_only_after_a_rerun_that_was_starting(
+    flow: Flow, pool: Pool, sweeps: SweepHarness, has_tasks: bool
 ) -> None:
-    await run_order(flow, "failed")
+    if has_tasks:
+        await run_order(flow, "failed")
+    else:
+        await flow.start(gate={"run": "approval"})
+        await flow.post("cancel")
+        await flow.advance()
     run_id = UUID(flow.id)
-    await commit(pool, partial(compaction.prune_runs, run_ids=[run_id]))
+    expire = partial(compaction.prune_runs, run_ids=[run_id], days=0)
+    if not has_tasks:  # It can still be rerun as a whole, until it is thin.
+        await commit(pool, expire)
+        expire = partial(thin_runs.thin_runs, run_ids=[run_id])
     rerun = partial(
         rerun_run,
         workspace_id=flow.runs.caller.workspace_id,
@@ -157,9 +169,7 @@ async def test_run_becomes_thin_only_after_a_rerun_that_was_starting(
         audit=AuditContext(may_enqueue=True),
     )
 
-    assert await race(pool, rerun, partial(thin_runs.thin_runs, run_ids=[run_id])) == Race(
-        [], has_waited=True
-    )
+    assert await race(pool, rerun, expire) == Race([], has_waited=True)
 
     successor = (await flow.runs.get(flow.id))["successor_id"]
     await flow.runs.post(f"runs/{successor}/cancel", reason="test")

@@ -34,7 +34,8 @@ async def register_application(flow: Flow, module: str, folder: Path) -> Any:
     workflows = [
         each.model_copy(update={"workspace": str(harness.workspace_id)}) for each in program.workflows
     ]
+    worker = f"{module}-{program.revision}"
     async with harness.pool.acquire() as conn, conn.transaction():
-        await register_kinds(conn, program.kinds, module)
-        await Registrar(module, program.application, program.revision, program.modules, workflows).renew(conn)
+        await register_kinds(conn, program.kinds, worker)
+        await Registrar(worker, program.application, program.revision, program.modules, workflows).renew(conn)
     return program

@@ -7,6 +7,7 @@ from typing import Any
 from uuid import UUID
 
 from runlane.db.connection import Connection
+from runlane.maintenance import compaction
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.runs import service, task_functions
 from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult, advance_run
@@ -26,6 +27,11 @@ _DUE_STEPS = "SELECT step_id FROM jobs WHERE run_id = $1 AND due_at <= now() AND
 
 @task
 def _take_anything(**arguments: Any) -> None: ...
+
+
+async def expire_runs(conn: Connection, days: int) -> None:
+    """Apply the retention of runs that ended more than `days` days ago."""
+    await compaction.prune_runs(conn, await compaction.find_expired_runs(conn, UUID(int=0), 100, days), days)
 
 
 class Flow:
@@ -115,6 +121,17 @@ class Flow:
 
     async def key(self, item: ClaimedItem) -> str:
         return await read_key(self.runs, item.id)
+
+    async def count_expiring_jobs(self) -> int:
+        """Return how many jobs retention would delete if all ended runs were old, without deleting them."""
+        async with self.runs.api.pool.acquire() as conn:
+            before = await conn.fetchval("SELECT count(*) FROM jobs")
+            trial = conn.transaction()
+            await trial.start()
+            await expire_runs(conn, days=-1)
+            after = await conn.fetchval("SELECT count(*) FROM jobs")
+            await trial.rollback()
+            return int(before - after)
 
     async def state(self) -> tuple[str, list[str]]:
         """Return the run's status and its owed undos."""

@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 import pytest
 
 from tests.chaos.payments import Entry, PaymentServer
-from tests.chaos.saga_checks import SagaRun, check_sagas, count_sagas
+from tests.chaos.saga_checks import SagaRun, check_sagas, check_shipping, count_sagas
 from tests.chaos.saga_runs import Saga
 from tests.support.scanner.probe_servers import Request
 
@@ -33,7 +33,7 @@ def test_ledger_balances_despite_repeated_and_late_requests() -> None:
 
     assert check_sagas(RUNS, ORDERS, payments) == []
     totals = {"started": 2, "reruns": 1, "completed": 1, "charges": 3, "paid": 1, "refunded": 1, "owed": 1}
-    assert count_sagas(RUNS, payments) == totals
+    assert count_sagas(RUNS, payments) == totals | {"shipped": 0}
 
 
 @pytest.mark.parametrize(
@@ -84,3 +84,19 @@ def test_run_is_judged_by_its_definition(orders: dict[str, Saga], words: str) ->
     (problem,) = check_sagas(RUNS, ORDERS | orders, serve(charge=CHARGES, refund=[REFUNDED]))
 
     assert words in problem
+
+
+@pytest.mark.parametrize(
+    ("parcels", "refunds", "words"),
+    [
+        ([PAID], [REFUNDED], ""),
+        ([PAID], [REFUNDED, PAID], "shipped, and has 0 charges"),
+        ([PAID], [], "shipped, and has 2 charges"),
+        ([PAID, REFUNDED], [REFUNDED], "2 parcels"),
+        ([], [REFUNDED], "0 parcels"),
+    ],
+)
+def test_shipped_order_is_paid_once(parcels: list[Entry], refunds: list[Entry], words: str) -> None:
+    problems = check_shipping(RUNS, ORDERS, serve(charge=CHARGES, refund=refunds, ship=parcels))
+
+    assert [words in problem for problem in problems] == ([True] if words else [])

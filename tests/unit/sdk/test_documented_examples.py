@@ -20,7 +20,10 @@ from tests.support.guides import list_blocks, read_examples
 from tests.support.paths import ROOT
 
 GUIDES = ROOT / "docs/guides"
-STORY = [f"workflows/{page}" for page in ("fan-out", "branches", "undo", "clean-up", "callbacks", "waits")]
+STORY = [
+    f"workflows/{page}"
+    for page in ("fan-out", "branches", "undo", "clean-up", "callbacks", "waits", "pivots")
+]
 """The pages that build on each other, in their order."""
 PAGES = ["steps", "automation", *sorted(f"workflows/{path.stem}" for path in GUIDES.glob("workflows/*.md"))]
 
@@ -46,7 +49,7 @@ def execute(source: str, path: Path, queue: InlineQueue, **names: object) -> dic
     "page", [each for each in PAGES if "```python" in (GUIDES / f"{each}.md").read_text()]
 )
 def test_guide_runs(page: str, tmp_path: Path, queue: InlineQueue) -> None:
-    earlier = STORY if page == "workflows/testing" else []
+    earlier = STORY[:-1] if page == "workflows/testing" else []
     if page in STORY:
         earlier = STORY[: STORY.index(page)]
     blocks = list_blocks((GUIDES / f"{page}.md").read_text())

@@ -99,7 +99,7 @@ def test_guides_other_examples_run(tmp_path: Path) -> None:
 def test_guides_own_test_passes(guide: dict[str, Any], queue: InlineQueue) -> None:
     guide["test_failed_shipping_is_refunded"](queue)
 
-    guide["payments"].refund.assert_called_once_with("ch_1")
+    assert sorted(call.args for call in guide["payments"].refund.call_args_list) == [("ch_1",), ("ch_2",)]
 
 
 def test_guides_small_order_ships_after_the_callback(guide: dict[str, Any]) -> None:

@@ -414,7 +414,7 @@ def test_order_example_passes_its_stories_with_only_the_sdk() -> None:
 
     done = subprocess.run(command, cwd=ROOT / "examples/orders", capture_output=True, text=True)
 
-    assert " 8 passed" in done.stdout, done.stdout + done.stderr
+    assert " 12 passed" in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.slow

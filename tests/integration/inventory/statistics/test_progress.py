@@ -175,7 +175,7 @@ async def compact_everything(api: ApiHarness) -> None:
         await conn.execute("UPDATE job_histories SET status = 'cancelled', closed_at = created_at")
         await compaction.save_outcomes(conn, run_ids)
         await retention.prune_jobs(conn, await retention.find_old_jobs(conn, UUID(int=0), 10_000, 0), 0)
-        assert await compaction.prune_runs(conn, run_ids)
+        assert await compaction.prune_runs(conn, run_ids, 0)
 
 
 @pytest.mark.slow

@@ -240,6 +240,7 @@ async def test_run_cancellation_is_immediate_and_idempotent(
     assert first.json() == {
         "run_id": run_id,
         "status": "cancelled",
+        "outcome": "cancelled",
         "jobs": 1,
         "finishing": [],
         "clean_up": [],

@@ -8,6 +8,7 @@ import pytest
 
 from runlane.registry.runs import task_functions
 from runlane.work.functions import CallContext
+from runlane.work.states import SKIPPED
 from tests.support.api_harness import assert_problem
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.task_steps import echo
@@ -173,3 +174,68 @@ async def test_run_goes_on_without_an_optional_value(flow: Flow) -> None:
     await flow.runs.api.pool.execute("UPDATE jobs SET due_at = now()")
 
     assert await flow.arguments(*await flow.complete()) == {"value": None}
+
+
+PAYMENT = {"run": "receive", "needs": ["review"]}
+
+
+async def test_early_value_is_shown_and_undone_and_then_satisfies_no_rerun(flow: Flow) -> None:
+    refund = echo() | {"undoes": "payment", "arguments": {"value": "$result"}}
+    await flow.start(review={"run": "approval"}, payment=PAYMENT, refund=refund, ship=echo("payment"))
+    await flow.post("steps/payment/send", value="ch_1")
+    assert not await flow.claim()
+
+    await flow.post("steps/review/refuse")
+
+    assert await flow.arguments(*await flow.complete()) == {"value": "ch_1"}
+    assert await flow.state() == ("failed", [])
+    assert (await flow.runs.results(flow.id))["payment"] == "ch_1"
+    results = await flow.runs.caller.http.get(f"/v1/runs/{flow.id}/steps/payment/results")
+    assert [each["value"] for each in results.json()["items"]] == ["ch_1"]
+    await flow.rerun(failed=True)
+    await flow.post("steps/review/approve")
+    assert_problem(await flow.post("steps/payment/send", value="ch_1"), 409, "step.undone")
+    assert not await flow.claim()
+    await flow.post("steps/payment/send", value="ch_2")
+    await flow.complete()
+    assert await flow.state() == ("completed", [])
+
+
+@pytest.mark.parametrize("has_undo", [True, False])
+async def test_value_for_a_branch_that_is_not_taken_reaches_only_its_undo(flow: Flow, has_undo: bool) -> None:
+    join = echo("other", "payment", when="any") | {"arguments": {"value": "payment"}}
+    undo = {"refund": echo() | {"undoes": "payment"}} if has_undo else {}
+    await flow.start(None, other=echo(), review=echo("other"), payment=PAYMENT, join=join, **undo)
+    await flow.post("steps/payment/send", value="ch_1")
+    await flow.complete()
+    await flow.queue.fail((await flow.claim())[0].ref, reason=SKIPPED)
+
+    assert await flow.arguments(*await flow.complete()) == {"value": None}
+    assert len(await flow.complete()) == has_undo
+    assert await flow.state() == ("completed", [])
+
+
+async def test_approver_sees_the_values_of_guarded_steps_and_cannot_send_them(flow: Flow) -> None:
+    review = {"run": "approval", "config": {"prevent_self_approval": True}}
+    receiving = {name: {"run": "receive"} for name in ("account", "amount", "aside")}
+    await flow.start(
+        None, review=review, payment=PAYMENT, pay=echo("payment", "account", "amount"), **receiving
+    )
+    async with (
+        flow.runs.api.caller_in(flow.runs.caller.workspace_id, name="ana") as ana,
+        flow.runs.api.caller_in(flow.runs.caller.workspace_id, name="bo") as bo,
+    ):
+        await flow.post("steps/account/send", bo, value="DE89")
+
+        approval = (await ana.http.get(f"/v1/runs/{flow.id}/steps/review/approval")).json()
+        assert {each["label"]: each["result"] for each in approval["results"]} == {
+            "account": "DE89",
+            "amount (yet to arrive)": None,
+            "payment (yet to arrive)": None,
+        }
+        assert_problem(await flow.post("steps/review/approve", bo), 403, "step.own_run")
+        assert (await flow.post("steps/review/approve", ana)).is_success
+        for step_id in ("amount", "payment"):
+            assert_problem(await flow.post(f"steps/{step_id}/send", ana, value=1), 403, "step.own_run")
+            assert (await flow.post(f"steps/{step_id}/send", bo, value=1)).is_success
+        assert (await flow.post("steps/aside/send", ana, value=1)).is_success

@@ -2,12 +2,11 @@
 
 from collections.abc import AsyncIterator
 from typing import Any
-from uuid import UUID
 
 import pytest
 import pytest_asyncio
 
-from runlane.maintenance.retention import find_old_jobs
+from api.health.workspace_problems import find_workspace_problems
 from runlane.registry.runs import task_functions
 from runlane.work.functions import CallContext
 from runlane.work.leases import release_leases
@@ -147,10 +146,6 @@ async def test_unknown_outcome_is_owed_until_a_writer_runs_the_undo(flow: Flow, 
 
 @pytest.mark.checks_route_event("POST /v1/runs/{run_id}/steps/{step_id}/settle")
 async def test_failed_undo_keeps_its_jobs_until_it_is_settled(flow: Flow) -> None:
-    async def count_expired_jobs() -> int:
-        async with flow.runs.api.pool.acquire() as conn:
-            return len(await find_old_jobs(conn, UUID(int=0), 10, -1))
-
     await flow.start(charge=CHARGE, refund=REFUND)
     await flow.crash()
     await flow.crash()
@@ -158,7 +153,7 @@ async def test_failed_undo_keeps_its_jobs_until_it_is_settled(flow: Flow) -> Non
     assert_problem(await flow.post("steps/refund/settle", reason="Soon"), 409, "run.open")
     await flow.crash()
     assert await flow.state() == ("failed", ["refund"])
-    assert await count_expired_jobs() == 0
+    assert await flow.count_expiring_jobs() == 0
     assert (await flow.post("steps/refund/settle", reason=" ")).status_code == 422
     assert_problem(await flow.post("steps/charge/settle", reason="By hand"), 409, "step.not_owed")
 
@@ -168,7 +163,7 @@ async def test_failed_undo_keeps_its_jobs_until_it_is_settled(flow: Flow) -> Non
     assert (await flow.runs.get(flow.id))["steps"][1]["settlement"] == "test: By hand"
     audited = "SELECT data ->> 'reason' FROM outbox WHERE data ->> 'action' = 'step.settle'"
     assert await flow.runs.harness.value(audited) == "By hand"
-    assert await count_expired_jobs() == 3
+    assert await flow.count_expiring_jobs() == 3
     await flow.rerun()
     assert [item.kind for item in await flow.claim()] == ["steps.charge"]
 
@@ -275,3 +270,36 @@ async def test_skip_does_not_hide_the_effect_of_an_earlier_attempt(flow: Flow, h
 
     assert len(await flow.complete()) == has_undo
     assert await flow.state() == ("failed" if has_undo else "completed", [])
+
+
+async def test_tolerated_job_with_an_unknown_outcome_alone_is_undone(flow: Flow) -> None:
+    await flow.start([1, 2, 3], charge=CHARGE_EACH | {"tolerance": 2}, refund=REFUND)
+    done, crashed, declined = await flow.claim()
+    await flow.queue.complete(done.ref)
+    await flow.queue.fail(crashed.ref, reason="timeout")
+    await flow.queue.fail(declined.ref, had_no_effect=True)
+
+    assert [await flow.key(item) for item in await flow.complete()] == [await flow.key(crashed)]
+    assert await flow.state() == ("completed", [])
+    await flow.rerun(failed=True)
+    again = await flow.complete()
+    assert [item.payload["cents"] for item in again] == [2, 3]
+    assert await flow.key(again[0]) != await flow.key(crashed)
+
+
+async def test_completed_run_owes_and_reports_the_undo_of_a_tolerated_job(flow: Flow) -> None:
+    await flow.start(
+        [1, 2], charge=CHARGE_EACH | {"tolerance": 1}, refund=PLAIN_REFUND | {"for_each": "charge"}
+    )
+    done, crashed = await flow.claim()
+    await flow.queue.complete(done.ref)
+    await flow.queue.fail(crashed.ref, reason="timeout")
+
+    assert await flow.state() == ("completed", ["refund"])
+    async with flow.runs.api.pool.acquire() as conn:
+        assert "A completed run of t owes an undo" in [
+            each.summary for each in await find_workspace_problems(conn)
+        ]
+    await flow.rerun(from_step="refund")
+    assert [await flow.key(item) for item in await flow.complete()] == [await flow.key(crashed)]
+    assert await flow.state() == ("completed", [])

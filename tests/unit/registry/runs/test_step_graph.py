@@ -144,7 +144,7 @@ def test_run_with_only_clean_up_left_cannot_be_kept_from_completing(
 
     plan = plan_cancellation([deploy, replace(unlock, condition=Condition.ALWAYS)])
 
-    assert (plan.cancelled, plan.clean_up, plan.is_too_late) == ([], ["b"], is_too_late)
+    assert (plan.cancelled, plan.clean_up, not plan.outcome) == ([], ["b"], is_too_late)
 
 
 @pytest.mark.parametrize(

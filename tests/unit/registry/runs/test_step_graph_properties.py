@@ -3,6 +3,7 @@
 import asyncio
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -17,6 +18,16 @@ from tests.support.registry.step_model import ModelEngine
 def test_run_means_the_same_when_it_fails_is_cancelled_or_is_rerun(rng: Random) -> None:
     """`Case` asserts the properties after each event."""
     asyncio.run(Case(rng).play(ModelEngine()))
+
+
+@pytest.mark.slow
+async def test_ledger_balances_in_ten_thousand_cases() -> None:
+    for seed in range(10_000):
+        try:
+            await Case(Random(seed)).play(ModelEngine())
+        except AssertionError as error:
+            error.add_note(f"Seed: {seed}")
+            raise
 
 
 @st.composite
