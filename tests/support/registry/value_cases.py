@@ -270,9 +270,22 @@ class ValueCase(Case):
         else:
             given.cents = self._fields["cents"]
             self.run = self._flow.start(given, client=client)
-        if self._route == "sent":
-            step: Any = self._flow.steps["value"]
-            self.run.send("value" if self._is_by_name and self._type is not dict else step, self._value)
+        if self._route == "sent" and self._fields["cents"] != -1:
+            self._send(self.run)
+
+    def _send(self, run: RunHandle) -> None:
+        step: Any = self._flow.steps["value"]
+        run.send("value" if self._is_by_name and self._type is not dict else step, self._value)
+
+    def read(self) -> dict[str, Any]:
+        verdict = super().read()
+        # A run with an invalid input fails by itself. On a server, an earlier value would race with that.
+        if self.run and self._route == "sent" and self._fields["cents"] == -1:
+            try:
+                self._send(self.run)
+            except Error as error:
+                verdict["late_value"] = error.code
+        return verdict
 
 
 def _pass_on(element: Any) -> Any:
