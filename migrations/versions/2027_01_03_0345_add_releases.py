@@ -47,5 +47,7 @@ BEGIN
   RETURN NEW;
 END $$;
 CREATE TRIGGER fence_registration BEFORE UPDATE OF registration ON workflow_definitions FOR EACH ROW
-  WHEN (NEW.registration IS NOT NULL) EXECUTE FUNCTION runlane_fence_registration();
+  WHEN (NEW.registration IS NOT NULL) EXECUTE FUNCTION runlane_fence_registration()
+  -- expand-only: it only stops a worker of 0.2.0 from replacing what a newer worker has deployed
+;
 """)
