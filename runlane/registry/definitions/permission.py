@@ -94,6 +94,24 @@ def check_second_person_kept(
             )
 
 
+def check_arguments_kept(
+    steps: Iterable[StepDefinition], overrides: Mapping[str, Mapping[str, object]]
+) -> None:
+    """Raise `definition.invalid` if an override would replace a value that a Python workflow passes on.
+
+    It could forge an earlier step's result, such as who approved, or avoid the validation of the input.
+    """
+    for step in steps:
+        for name in overrides.get(step.step_id, {}):
+            if step.signature and (source := step.arguments.get(name)):
+                detail = (
+                    f"A run cannot override `{name}` of step '{step.step_id}', which comes from '{source}'. "
+                    "Change the run's input, or the workflow's code."
+                )
+                fields = {f"config.{step.step_id}.{name}": detail}
+                raise Invalid(detail, code="definition.invalid", fields=fields)
+
+
 def check_opt_in(steps: Iterable[StepDefinition]) -> None:
     """Raise `run.not_intrusive` if a step may change its targets but lacks the option `intrusive`."""
     for step in steps:

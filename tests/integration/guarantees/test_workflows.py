@@ -91,6 +91,12 @@ async def test_function_of_a_step_runs_only_in_its_registered_workflow(deployed:
                 assert "invoice_count" in listed
                 assert ("invoice.seats" in listed) == (caller is deployed.caller)
 
+    for name, is_refused in (("discount", True), ("price", True), ("currency", False)):
+        body = {"definition": "invoice", "config": {"bill": {name: 0}}}
+        checked = await deployed.caller.http.post("/v1/runs", json=body)
+        assert (f"cannot override `{name}`" in checked.text) == is_refused
+        assert checked.is_success != is_refused
+
     (unchecked,) = await deployed.queue.add(item(kind="invoice.seats", payload="{}"))  # As by SQL.
     await deployed.harness.until("SELECT ended_at IS NOT NULL FROM work_items WHERE id = $1", unchecked)
     error = "SELECT last_error FROM work_item_details WHERE item_id = $1"

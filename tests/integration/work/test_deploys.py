@@ -200,6 +200,7 @@ async def test_refused_item_does_not_count_toward_the_rate(
         assert await readable.aresult(60) == "en"
 
 
+@pytest.mark.ci
 async def test_reload_survives_a_broken_edit(
     settings: Settings, pool: Pool, client: Client, tmp_path: Path
 ) -> None:
@@ -208,6 +209,7 @@ async def test_reload_survives_a_broken_edit(
             await wait_for_workers(pool, 1)
             release(tmp_path / "app", "def (")
             await until(lambda: "work_reload_failed" in [line["event"] for line in lines])
+            assert await (await to_thread(client.enqueue, "shop.welcome", {"user": 1})).aresult(60) == "en"
             release(tmp_path / "app", NEW)
             await until(lambda: [line["event"] for line in lines].count("worker_started") == 2)
             sent = await to_thread(client.enqueue, "shop.welcome", {"user": 1, "lang": "de"})
@@ -241,6 +243,34 @@ async def test_reload_follows_the_saved_workflow_or_says_why_not(
         assert await start_run(3) == ["one"]
         assert "saved code" not in caplog.text
         assert await pool.fetchval("SELECT count(*) FROM parked_units") == 0
+
+
+@pytest.mark.ci
+async def test_reload_follows_a_dependency_outside_the_project(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    release(tmp_path / "library", "LANGUAGE = 'en'", "texts")
+    imports = "import sys\nsys.path.append('../library')\nimport texts"
+    application = release(tmp_path / "app", f"{imports}\n@task\ndef welcome(): return texts.LANGUAGE")
+
+    async with queue_worker(settings, **application, reload=True):
+        await until(lambda: pool.fetchval("SELECT count(*) = 1 FROM release_workers"))
+        release(tmp_path / "library", "LANGUAGE = 'de'", "texts")
+        await until(lambda: pool.fetchval("SELECT count(*) = 2 FROM release_workers"))
+
+        assert await (await to_thread(client.enqueue, "shop.welcome", {})).aresult(60) == "de"
+
+
+async def test_stopped_worker_no_longer_reports_its_handler_processes(
+    settings: Settings, pool: Pool, client: Client, tmp_path: Path
+) -> None:
+    async with queue_worker(settings, **release(tmp_path, OLD)):
+        await wait_for_workers(pool, 1)
+        release(tmp_path, "def (")
+        await to_thread(client.enqueue, "shop.welcome", {"user": 1})
+        await until(lambda: pool.fetchval("SELECT error ~ 'failed to start' FROM parked_units"))
+
+    assert await pool.fetchval("SELECT count(*) FROM parked_units") == 0
 
 
 async def test_breakpoint_explains_how_to_debug(

@@ -19,7 +19,7 @@ discount = invoice.receive("discount", int, needs=[price])
 
 
 @invoice.step
-def bill(price: list[int], discount: int) -> dict[str, int]:
+def bill(price: list[int], discount: int, currency: object = "EUR") -> dict[str, int]:
     return {
         "total": sum(price) - discount,
         "jobs": len(current_step().results("price")),

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from runlane.cli.options import export_app_options
-from runlane.work.runner.programs import _digest_files, find_python
+from runlane.work.runner.process import _activate
+from runlane.work.runner.programs import _digest_files, find_python, read_modification_times
 
 
 def write(path: Path, text: str = "") -> Path:
@@ -27,6 +28,29 @@ def test_active_virtualenv_is_used_unless_it_is_runlanes(
     assert find_python(tmp_path, "python3.14") == "python3.14"
     monkeypatch.setenv("VIRTUAL_ENV", sys.prefix)
     assert find_python(tmp_path, "") == str(own)
+
+
+def test_handlers_find_the_programs_of_their_virtualenv(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", "/bin")
+    monkeypatch.chdir(write(tmp_path / "pyvenv.cfg").parent)
+
+    assert _activate(f"{tmp_path}/bin/python") == {
+        "VIRTUAL_ENV": str(tmp_path),
+        "PATH": f"{tmp_path}/bin:/bin",
+    }
+    assert _activate("/usr/bin/python3") == _activate("python") == _activate(None) == {}
+
+
+def test_installed_packages_are_watched_only_through_their_folder(tmp_path: Path) -> None:
+    installed = write(tmp_path / "site-packages/six.py").parent
+    module = write(tmp_path / "texts.py")
+    editable = write(tmp_path / "library/lazy/module.py")
+
+    times = read_modification_times([installed, module, tmp_path / "library"])
+
+    assert set(times) == {installed, module, editable}
 
 
 def test_env_file_yields_to_the_environment_and_to_options(
