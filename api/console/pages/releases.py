@@ -30,7 +30,7 @@ async def _load_table(context: Context, *, is_complete: bool) -> Table:
         Column("Release", "name"),
         Column("Status", _describe_status),
         Column("Workers", lambda each: each.workers or "None"),
-        Column("Open runs", "open_runs", "xxs"),
+        Column("Open runs", "open_runs", "xs"),
         Column("Deployed", "created_at", "xs"),
     ]
     return Table(
