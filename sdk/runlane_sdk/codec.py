@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator
 from functools import cached_property
+from pathlib import PurePath
 from types import GenericAlias
 from typing import Any, Final, Generic, TypeVar
 
@@ -33,7 +34,9 @@ def to_json(value: object, subject: str, max_bytes: int = MAX_TRANSFER_BYTES) ->
     error: for example, `payload` gives the error code `work.payload`.
     """
     try:
-        plain = to_jsonable_python(value, bytes_mode="base64", by_alias=True, round_trip=True)
+        plain = to_jsonable_python(
+            value, bytes_mode="base64", by_alias=True, round_trip=True, fallback=_write_path
+        )
         text = json.dumps(plain, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
         size = len(text.encode())
     except ValueError as error:
@@ -44,6 +47,13 @@ def to_json(value: object, subject: str, max_bytes: int = MAX_TRANSFER_BYTES) ->
         detail = f"The {subject} has {size} bytes; the limit is {max_bytes}. Pass a reference to the data."
         raise InvalidInput(detail, code=f"work.{subject}")
     return text
+
+
+def _write_path(value: object) -> str:
+    """Without an annotation, pydantic writes a `Path`, but not a `PurePath`."""
+    if not isinstance(value, PurePath):
+        raise ValueError(f"Unable to serialize unknown type: {type(value)}")  # noqa: TRY004
+    return str(value)
 
 
 class Codec(Generic[T]):

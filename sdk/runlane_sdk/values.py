@@ -83,7 +83,7 @@ class ValueType:
             with suppress(ValueError, InvalidInput):
                 exact = self.restore_declared(snapshot)
                 require_unchanged(exact, validated, "value")
-                texts = {json.dumps(dump_plain(each, "value"), sort_keys=True) for each in (exact, validated)}
+                texts = {json.dumps(store(dump_plain(each, "value"))) for each in (exact, validated)}
                 if len(texts) == 1 and take_snapshot(exact):
                     return exact
         return validated

@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Annotated, Any, Generic, Literal, NamedTuple, Self, TypeVar
 from unittest.mock import Mock
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import (
@@ -646,3 +647,34 @@ def test_outdated_input_that_has_no_snapshot_keeps_its_validated_values() -> Non
         return [login.password.get_secret_value(), login.price, price]
 
     assert start_by_name(flow, password="a", price=2).result(read) == ["a", 200, 200]
+
+
+class Reading(BaseModel):
+    at: datetime
+    weights: dict[str, float]
+
+
+@pytest.mark.parametrize("weight", [-0.0, 1e22])
+def test_number_that_the_database_rewrites_costs_an_input_no_detail(weight: float) -> None:
+    flow = Workflow("readings", Reading)
+    given = Reading(at=datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")), weights={"zz": weight, "a": 1})
+
+    @flow.step
+    def show(reading: Reading) -> str:
+        return repr(reading)
+
+    assert flow.start(given).result(show) == repr(given)
+
+
+def test_pure_path_is_a_result_like_any_path() -> None:
+    flow = Workflow("paths")
+
+    @flow.step
+    def locate() -> PurePosixPath:
+        return PurePosixPath("/srv/a")
+
+    @flow.step
+    def show(locate) -> str:
+        return repr(locate)
+
+    assert flow.start().result(show) == "PurePosixPath('/srv/a')"
