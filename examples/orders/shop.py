@@ -7,7 +7,7 @@ from fastapi import Depends, FastAPI, Header, HTTPException, Request
 from fastapi.responses import JSONResponse
 from services import Line, Order, Payment, Tracking, billing, carrier, payments, stock
 
-from runlane_sdk import ApiError, Skip, Workflow
+from runlane_sdk import ApiError, InvalidInput, Skip, Workflow
 
 REVIEW_ABOVE: Final = 1000
 
@@ -67,7 +67,8 @@ def ship(order: Order, payment: Payment) -> str:
 
 app = FastAPI()
 
-_STATUSES: Final = {"run.not_found": 404, "run.input_differs": 409, "run.input": 422}
+# After its retention period, an order no longer knows its payment. A callback then changes nothing.
+_STATUSES: Final = {"run.not_found": 404, "run.input_differs": 409, "run.pruned": 410, "run.input": 422}
 
 
 @app.exception_handler(ApiError)
@@ -107,4 +108,10 @@ def record_payment(order_id: str, paid: Payment) -> str:
 def track_order(order_id: str) -> Tracking:
     run = checkout.find(order_id)
     status = run.status()
-    return Tracking(status=status, parcel=run.result(ship, timeout=10) if status == "completed" else None)
+    try:
+        parcel = run.result(ship, timeout=10) if status == "completed" else None
+    except InvalidInput as error:
+        if error.code != "step.pruned":
+            raise
+        parcel = None  # The order is past its retention period.
+    return Tracking(status=status, parcel=parcel)

@@ -223,9 +223,15 @@ class _Arguments:
             self._offer(name, value, writer.annotation)
 
     def _restore(self, writer: ValueType, step_id: str, stored: object, snapshot: str | None) -> Any:
-        if snapshot and "signature" in self._steps[step_id]:
-            return writer.restore_result(stored, snapshot, import_module)
-        return writer.refine(writer.restore(stored), snapshot)  # Any caller can send a value.
+        if not (signature := self._steps[step_id].get("signature")):
+            return writer.refine(writer.restore(stored), snapshot)  # Any caller can send a value.
+        value = writer.restore_result(stored, snapshot, import_module)
+        step = self._workflow and self._workflow.steps.get(step_id)
+        if step and step.document.get("signature") != signature and has_models(value):
+            # A later version of a model ignores the fields that it has lost, and fills in its new ones.
+            with suppress(InvalidInput):  # It has no JSON to compare, for example because of a NaN.
+                _require_fields(as_plain_json(stored), dump_plain(value, "result"))
+        return value
 
     def _read_config(self) -> None:
         """Pass the objects that the workflow's code has given, unless the run has other values."""
@@ -320,6 +326,18 @@ def _list_in_stored_order(elements: Any) -> list[Any]:
     if isinstance(elements, set | frozenset):
         return sorted(elements, key=lambda each: json.dumps(dump_plain(each, "payload")))
     return list(elements)
+
+
+def _require_fields(stored: object, kept: object) -> None:
+    """Raise `ValueError` if the JSON values `kept` lack a field of `stored`, at any depth."""
+    if isinstance(stored, dict):
+        for key, each in stored.items():
+            if not isinstance(kept, dict) or key not in kept:
+                raise ValueError(f"The field {key!r} no longer exists.")
+            _require_fields(each, kept[key])
+    elif isinstance(stored, list) and isinstance(kept, list):
+        for pair in zip(stored, kept, strict=True):
+            _require_fields(*pair)
 
 
 class _Input:

@@ -285,28 +285,24 @@ def update_undos(
     undos: Collection[str],
     overrides: Mapping[str, Mapping[str, object]],
 ) -> dict[str, Any] | None:
-    """Return a run's definition with the `current` version of those `undos` whose functions have changed.
+    """Return a run's definition with the `current` version of those `undos` that have changed.
 
-    A fix can add a parameter, and the broken code may no longer run anywhere. The arguments that the run has
-    fixed, such as a default of the undone step, keep their values. Return None if nothing has changed.
+    A fix can add a parameter, and the broken code may no longer run anywhere. The options that an undo
+    shares with its step keep the values with which that step ran. Return None if nothing has changed.
     """
     corrected = {step["undoes"]: step for step in current["jobs"].values() if "undoes" in step}
     changes = {}
     for step_id in undos:
         old = document["jobs"][step_id]
         new = corrected.get(old["undoes"])
-        if (
-            new
-            and "signature" in old
-            and (new["run"], new.get("signature")) != (old["run"], old["signature"])
-        ):
-            config = {
-                name: old.get("config", {}).get(name, each) for name, each in new.get("config", {}).items()
-            }
-            changes[step_id] = new | {
-                "name": old["name"],
-                "config": config | dict(overrides.get(step_id, {})),
-            }
+        if not (new and "signature" in old):
+            continue
+        used = document["jobs"][old["undoes"]].get("config", {})
+        config = {name: used.get(name, each) for name, each in new.get("config", {}).items()}
+        config |= overrides.get(step_id, {})
+        is_same_function = all(new.get(field) == old.get(field) for field in ("run", "signature"))
+        if not is_same_function or config != old.get("config", {}):
+            changes[step_id] = new | {"name": old["name"], "config": config}
     return {**document, "jobs": document["jobs"] | changes} if changes else None
 
 

@@ -217,3 +217,17 @@ async def test_impossible_pivot_is_refused(flow: Flow, steps: dict[str, Any], re
     definition = {"name": "t", "jobs": {"charge": CHARGE} | steps}
 
     assert remedy in (await flow.runs.caller.http.post("/v1/runs", json={"definition": definition})).text
+
+
+async def test_tolerated_pivot_with_an_unknown_outcome_is_listed_until_it_is_recorded(flow: Flow) -> None:
+    await flow.start([1, 2], ship=echo() | {"for_each": "list", "pivot": True, "tolerance": 1})
+    done, crashed = await flow.claim()
+    await flow.queue.complete(done.ref)
+    await flow.queue.fail(crashed.ref, reason="timeout")
+    assert await flow.state() == ("completed", [])
+    assert (await flow.runs.get(flow.id))["unknown_pivots"] == ["ship"]
+
+    recorded = await flow.post("steps/ship/settle", took_effect=True, result=2, reason="Found")
+
+    assert recorded.json()["unknown_pivots"] == []
+    assert_problem(await flow.post("rerun", failed=True), 409, "run.not_failed")

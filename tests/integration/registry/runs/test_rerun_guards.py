@@ -158,26 +158,71 @@ def ship(charge: int) -> None:
 """
 
 
-@pytest.mark.ci
+def write_project(folder: Path, source: str) -> None:
+    folder.mkdir()
+    (folder / "pyproject.toml").write_text('[project]\nname = "shop"\n')
+    (folder / "shop.py").write_text(source)
+
+
+async def deploy(flow: Flow, folder: Path, source: str) -> Any:
+    write_project(folder, source)
+    return serving(flow.runs.harness, await register_application(flow, "shop", folder))
+
+
+async def has_failed(flow: Flow) -> bool:
+    return (await flow.state())[0] == "failed"
+
+
 async def test_corrected_undo_with_more_parameters_pays_the_debt(flow: Flow, tmp_path: Path) -> None:
-    async def has_ended() -> bool:
-        return (await flow.state())[0] == "failed"
-
-    async def deploy(**code: str) -> Any:
-        folder = tmp_path / code["currency"]
-        folder.mkdir()
-        (folder / "pyproject.toml").write_text('[project]\nname = "shop"\n')
-        (folder / "shop.py").write_text(SHOP.format(**code))
-        return serving(flow.runs.harness, await register_application(flow, "shop", folder))
-
-    async with await deploy(currency="EUR", added="", body="raise PermanentError('Whose card?')"):
+    broken = SHOP.format(currency="EUR", added="", body="raise PermanentError('Whose card?')")
+    async with await deploy(flow, tmp_path / "old", broken):
         flow.id = (await flow.runs.post("runs", definition="shop", input={"customer": "ada"}))["run_id"]
-        await until(has_ended)
-    fixed = "return f'{result} {currency} to {customer}: {note}'"
+        await until(lambda: has_failed(flow))
+    body = "return f'{result} {currency} to {customer}: {note}'"
+    fixed = SHOP.format(currency="USD", added=", customer: str, note: str = 'Sorry'", body=body)
 
-    async with await deploy(currency="USD", added=", customer: str, note: str = 'Sorry'", body=fixed):
+    async with await deploy(flow, tmp_path / "new", fixed):
         await flow.rerun(from_step="refund")
-        await until(has_ended)
+        await until(lambda: has_failed(flow))
 
     assert await flow.state() == ("failed", [])
     assert (await flow.runs.results(flow.id))["refund"] == "500 EUR to ada: Sorry"
+
+
+RECEIPTS = """
+from pydantic import BaseModel
+from runlane_sdk import PermanentError, Workflow
+
+class Receipt(BaseModel):
+    {unit}: int = 0
+
+shop = Workflow("shop")
+
+@shop.step
+def charge() -> Receipt:
+    return Receipt({unit}=5)
+
+@shop.undo(charge)
+def refund(result: Receipt) -> int:
+    {body}
+
+@shop.step
+def ship(charge: Receipt) -> None:
+    raise PermanentError("Sold out.")
+"""
+
+
+@pytest.mark.ci
+async def test_corrected_undo_does_not_read_an_old_result_as_zero(flow: Flow, tmp_path: Path) -> None:
+    broken = RECEIPTS.format(unit="euros", body="raise PermanentError('Whose card?')")
+    async with await deploy(flow, tmp_path / "old", broken):
+        flow.id = (await flow.runs.post("runs", definition="shop"))["run_id"]
+        await until(lambda: has_failed(flow))
+
+    async with await deploy(
+        flow, tmp_path / "new", RECEIPTS.format(unit="cents", body="return result.cents")
+    ):
+        await flow.rerun(from_step="refund")
+        await until(lambda: has_failed(flow))
+
+    assert await flow.state() == ("failed", ["refund"])

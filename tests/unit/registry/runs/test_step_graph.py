@@ -15,6 +15,7 @@ from runlane.registry.lifecycle.step_graph import (
     plan_job_rerun,
     plan_rerun,
     start_to_close,
+    update_undos,
 )
 from runlane_sdk.step_graph import (
     Condition,
@@ -360,3 +361,19 @@ def test_clean_up_that_finished_in_a_rerun_runs_again_in_the_next(status: StepSt
     plan = plan_rerun([review, unlock], failed=True)
 
     assert plan.repeated - plan.resumed == {"review", "unlock"}
+
+
+def test_corrected_undo_takes_its_new_options_and_keeps_those_of_its_step() -> None:
+    def define(currency: str, account: str) -> dict[str, dict[str, object]]:
+        undo = {"name": "refund", "run": "task:refund", "signature": "1", "undoes": "charge"}
+        return {
+            "jobs": {
+                "charge": {"config": {"currency": currency}},
+                "refund": undo | {"config": {"currency": currency, "account": account}},
+            }
+        }
+
+    run = define("EUR", "wrong")
+
+    assert update_undos(run, define("USD", "right"), ["refund"], {}) == define("EUR", "right")
+    assert update_undos(run, define("USD", "wrong"), ["refund"], {}) is None
