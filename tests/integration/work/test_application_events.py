@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
+from pydantic import SecretStr
 
 from runlane.db.connection import Pool
 from runlane.work.applications import register_kinds
@@ -86,7 +87,7 @@ async def test_trigger_needs_a_scope_and_a_valid_name(caller: Caller) -> None:
 async def test_sdk_emits_once_per_key_and_refuses_data_that_would_change(pool: Pool, client: Client) -> None:
     ids = [await to_thread(client.emit, "paid", {"n": 1}, key=key) for key in ("a", "a", None)]
     with pytest.raises(InvalidInput):
-        client.emit("paid", {"id": ids[0]})
+        await to_thread(client.emit, "paid", {"card": SecretStr("4242")})
 
     rows = await pool.fetch("SELECT event_id FROM outbox WHERE type = 'application.emitted' ORDER BY id")
     assert [row["event_id"] for row in rows] == [ids[0], ids[2]] == ids[1:]
