@@ -22,6 +22,7 @@ from runlane.cli.interrupts import until_interrupted
 from runlane.cli.output import note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.errors import Conflict, Unavailable
+from runlane.core.processes import resolve_python
 from runlane.db import parking
 from runlane.db.connection import open_transaction
 from runlane.db.errors import DRIVER_ERRORS
@@ -108,7 +109,7 @@ async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool
         note(f"CVE data      {await _prepare_feeds(platform, load_feeds)}")
         notices = []
         if platform.settings.work_apps:
-            python = find_python(platform.settings.work_app_dir, options.python) or sys.executable
+            python = resolve_python(find_python(platform.settings.work_app_dir, options.python))
             note(f"Python        {python}")
             note(f"Worker log    {platform.stack.log_path('work')}")
             notices = await _print_notices(platform, [], reload=options.reload)

@@ -24,6 +24,11 @@ _EXEC_POLL_S: Final = 0.001
 _Content = TypeVar("_Content", bound=Sized)
 
 
+def resolve_python(python: str | None) -> str:
+    """Return the interpreter that `python_argv` starts: `python`, or else the current one."""
+    return python or sys.executable
+
+
 def python_argv(
     module: str, *arguments: str, unbuffered: bool = False, python: str | None = None
 ) -> tuple[str, ...]:
@@ -32,7 +37,7 @@ def python_argv(
     `python` is the interpreter to use, and defaults to the current one. The command includes `-P` to keep the
     working directory off `sys.path`. Otherwise a user's `api/` or `json.py` could shadow an installed module.
     """
-    return (python or sys.executable, "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
+    return (resolve_python(python), "-P", *(["-u"] if unbuffered else []), "-m", module, *arguments)
 
 
 def prefer_own_packages() -> None:

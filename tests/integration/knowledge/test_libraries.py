@@ -104,7 +104,8 @@ async def test_rollback_statements_hide_what_0_1_0_would_misread(estate: Estate,
         fingerprints = await list_fingerprints(conn)
     guide = (ROOT / "docs/operations/upgrading.md").read_text().partition("## Rolling back")[2]
 
-    await pool.execute(re.findall(r"(?s)```sql(.*?)```", guide)[0])
+    for statements in re.findall(r"(?s)```sql(.*?)```", guide):
+        await pool.execute(statements)
 
     assert [each["verdict"] for each in await estate.findings(ENV)] == [None]
     assert [each["verdict"] for each in await estate.findings(CVE)] == ["affected"]

@@ -27,6 +27,7 @@ def test_steps_follow_their_dependencies_without_overlapping() -> None:
         "status_text": "",
         "waits_until": None,
         "condition": "always",
+        "is_pivot": False,
         **dict.fromkeys(("task", "for_each", "message", "result", "copied_from", "settlement")),
         "opened_at": None,
         "closed_at": None,
