@@ -1,3 +1,4 @@
+# ruff: noqa: E402  # The import path is corrected first.
 """The `runlane` command line.
 
 Commands import heavy dependencies lazily, so that `--help` is fast and each process loads only what it uses.
@@ -11,6 +12,10 @@ from collections.abc import Callable
 from functools import cache
 from importlib.util import find_spec
 from typing import Annotated, Final
+
+from runlane.core.processes import prefer_own_packages
+
+prefer_own_packages()  # Before the first import of a library.
 
 import typer
 
@@ -59,7 +64,6 @@ from runlane.cli.help import RootGroup
 from runlane.cli.output import print_error
 from runlane.cli.packages import check_packages
 from runlane.core.errors import RunlaneError
-from runlane.core.processes import prefer_own_packages
 from runlane_sdk.errors import NotConfigured
 
 GC_THRESHOLD: Final = 50_000
@@ -182,7 +186,6 @@ def main() -> None:
     """Run the CLI, and map its errors to an `ExitCode`."""
     gc.set_threshold(GC_THRESHOLD)
     atexit.register(gc.freeze)  # Collecting the imported modules at exit would take most of a second.
-    prefer_own_packages()
     try:
         check_packages()
         _app_for(sys.argv[1] if len(sys.argv) > 1 else "")()

@@ -41,12 +41,15 @@ def python_argv(
 
 
 def prefer_own_packages() -> None:
-    """Put Runlane's folder first on `sys.path`, ahead of a user's `api/` or `workflows.py` on PYTHONPATH.
+    """Put Runlane's folder first on `sys.path`, and the entries of PYTHONPATH last.
 
+    Otherwise an application's `api/`, `redis.py` or version of a library would replace Runlane's.
     The variable stays as it is, because handler processes need it to import those modules.
     """
     folder = str(Path(__file__).parents[2])
-    sys.path[:] = [folder, *(entry for entry in sys.path if entry != folder)]
+    foreign = {os.path.abspath(each) for each in os.environ.get("PYTHONPATH", "").split(os.pathsep)}
+    others = (entry for entry in sys.path if entry != folder)
+    sys.path[:] = [folder, *sorted(others, key=lambda entry: entry in foreign)]
 
 
 def lower_limit(kind: int, value: int | None) -> None:

@@ -2,14 +2,17 @@
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from runlane.cli.errors import ExitCode
+from runlane.core.errors import Invalid
 from runlane.core.processes import python_argv
 from runlane.work.kinds import ProcessLimits
-from runlane.work.runner.programs import load_application
+from runlane.work.runner.process import HandlerProcess
+from runlane.work.runner.programs import built_in_program, load_application
 from tests.support.paths import ROOT
 
 APPLICATION = """
@@ -37,6 +40,47 @@ def test_command_prefers_its_own_packages(project: Path) -> None:
     result = subprocess.run(python_argv("runlane.cli", "--version"), capture_output=True, text=True)
 
     assert result.returncode == 0, result.stderr
+
+
+@pytest.fixture
+def libraries(project: Path) -> None:
+    """Give the project its own versions of libraries that Runlane uses."""
+    for name in ("typer", "pydantic", "structlog", "temporalio"):
+        (project / f"vendor/{name}.py").write_text("raise SystemExit('imported')")
+
+
+@pytest.mark.usefixtures("libraries")
+def test_command_prefers_its_own_libraries() -> None:
+    result = subprocess.run(python_argv("runlane.cli", "--version"), capture_output=True, text=True)
+
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.usefixtures("libraries")
+async def test_built_in_handlers_import_runlanes_libraries() -> None:
+    child = await HandlerProcess.start(built_in_program(), ProcessLimits())
+
+    assert child.is_alive
+    await child.close()
+
+
+async def test_interpreter_may_be_a_script_that_prints(project: Path) -> None:
+    wrapper = project / "python"
+    wrapper.write_text(f'#!/bin/sh\nprintf "Activating\\n\\033[0m"\nexec "{sys.executable}" "$@"\n')
+    wrapper.chmod(0o755)
+
+    program = await load_application(["workflows"], project, str(wrapper), ProcessLimits())
+
+    assert len(program.kinds) == 1
+
+
+async def test_script_that_starts_no_interpreter_is_quoted(project: Path) -> None:
+    wrapper = project / "python"
+    wrapper.write_text("#!/bin/sh\necho No such environment\nexit 3\n")
+    wrapper.chmod(0o755)
+
+    with pytest.raises(Invalid, match=r"exit code 3\. No such environment"):
+        await load_application(["workflows"], project, str(wrapper), ProcessLimits())
 
 
 def test_fork_server_preloads_its_own_packages(project: Path) -> None:
