@@ -141,7 +141,7 @@ async def _print_notices(platform: Platform, printed: list[str], *, reload: bool
     for each in () if lines else releases:  # The release is printed again once the errors are gone.
         if each.workers and each.is_current:
             lines.append(f"Release       {each.name}")
-        elif each.workers and not reload:  # A reloading worker is only draining.
+        elif each.workers and each.created_at and not reload:  # A reloading worker is only draining.
             lines.append(
                 f"warning: A worker has the earlier release {each.name}, which new runs do not use. "
                 f"To use it, run `{format_rollback(each.application, each.name)}`."

@@ -1,7 +1,9 @@
 """Open runs of Python workflows continue after an upgrade from 0.2.0, with the same application code."""
 
+import asyncio
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -61,6 +63,8 @@ async def test_open_runs_finish_although_they_have_outdated_their_validator(tmp_
             await old.wait_for_run(runs[verb], "awaits approval")
 
     async with run_up(tmp_path / "state", sys.executable, **settings) as new:
+        releases: Any = await asyncio.to_thread(new.api.get, "/v1/releases")
+        assert [each["open_runs"] for each in releases["items"]] == [0, 2]
         for verb, status in (("approve", "completed"), ("refuse", "failed")):
             await new.post(f"/runs/{runs[verb]}/steps/review/{verb}")
             await new.wait_for_run(runs[verb], status)

@@ -23,6 +23,9 @@ from runlane.work.applications import LIVE_FOR
 from runlane_sdk.protocol import WorkflowSpec
 
 RELOAD_LOOP: Final = parking.Loop("reload")
+RESTART_NOTICE: Final = (
+    "The worker is restarting after an edit, so this run may wait. Further edits load afterwards."
+)
 _FORGET_AFTER: Final = timedelta(hours=1)
 
 _INSERT_WORKER: Final = """
@@ -61,18 +64,23 @@ class Registrar:
     revision: str
     modules: Sequence[str]
     workflows: Sequence[WorkflowSpec]
-    follows_files: bool = False
-    """Whether its release becomes current even if it is an earlier one, as with `--reload`."""
 
     async def check(self, conn: Connection) -> None:
-        """Try out the deploy, and raise `Invalid` (`kind.application`) if a workflow is not valid.
-
-        With `follows_files` the deploy stands, so that no run gets the earlier code while its worker drains.
-        """
+        """Try out the deploy, and raise `Invalid` (`kind.application`) if a workflow is not valid."""
         await locks.lock(conn, activation.LOOP.name)
         await (savepoint := conn.transaction()).start()
         await self._join(conn)
-        await (savepoint.commit() if self.follows_files else savepoint.rollback())
+        await savepoint.rollback()
+
+    async def take_over(self, conn: Connection, starts_within: timedelta) -> None:
+        """Make the release current at once, even an earlier one, as `--reload` does. Raises like `check`.
+
+        No run then gets the earlier code while the previous worker drains. This worker already counts as
+        online, so that nobody is told to roll back. It must clear its `RESTART_NOTICE` when it is ready.
+        """
+        await locks.lock(conn, activation.LOOP.name)
+        await self._add_worker(conn, await self._join(conn, is_forced=True), starts_within + LIVE_FOR)
+        await self.set_reload_notice(conn, RESTART_NOTICE)
 
     async def renew(self, conn: Connection) -> Standing:
         """Record that the worker is ready. The first call deploys its release, if that is new."""
@@ -80,9 +88,7 @@ class Registrar:
         name = await conn.fetchval(_RENEW, self.worker, LIVE_FOR)
         if name is None:
             name = await self._join(conn)
-            digests = [each["digest"] for each in self._loaded.values()]
-            await conn.execute(_INSERT_WORKER, self.worker, name, digests, LIVE_FOR)
-            await conn.execute(_FORGET, _FORGET_AFTER)
+            await self._add_worker(conn, name, LIVE_FOR)
         current = cast("Release", await activation.find_current(conn, self.application))
         await activation.restore_missing(conn, current, self._loaded)
         return Standing(name, current.name if current.workflows or self.workflows else name)
@@ -92,7 +98,7 @@ class Registrar:
         statement = update(release_workers).filter_by(worker=self.worker)
         await query.execute(conn, statement.values(live_until=func.statement_timestamp()))
 
-    async def set_reload_notice(self, conn: Connection, notice: str) -> None:
+    async def set_reload_notice(self, conn: Connection, notice: str | None) -> None:
         """Tell those who start the worker's workflows why it does not run the saved code."""
         statement = update(release_workers).filter_by(worker=self.worker)
         await query.execute(conn, statement.values(reload_notice=notice))
@@ -103,7 +109,12 @@ class Registrar:
             spec.definition["name"]: declare(self.application, self.modules, spec) for spec in self.workflows
         }
 
-    async def _join(self, conn: Connection) -> str:
+    async def _add_worker(self, conn: Connection, release: str, live_for: timedelta) -> None:
+        digests = [each["digest"] for each in self._loaded.values()]
+        await conn.execute(_INSERT_WORKER, self.worker, release, digests, live_for)
+        await conn.execute(_FORGET, _FORGET_AFTER)
+
+    async def _join(self, conn: Connection, *, is_forced: bool = False) -> str:
         """Add the worker's workflows to its release, and return the release's name."""
         statement = select(releases).filter_by(application=self.application, revision=self.revision)
         order = (releases.c.current_since.is_(None), releases.c.created_at.desc())
@@ -118,7 +129,7 @@ class Registrar:
             is_deploy = bool(found.current_since) and release != found
         else:  # A replaced revision stays replaced, even if its workflows now come out differently.
             is_deploy = not known or bool(known[0].current_since)
-        if is_deploy or self.follows_files:
+        if is_deploy or is_forced:
             await activation.make_current(conn, release)
         return release.name
 

@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 from runlane.core.errors import Invalid
 from runlane.db.connection import Pool
 from runlane.processes.queue_worker import register_application, run_queue_worker
+from runlane.registry.releases.registrations import RESTART_NOTICE
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.runner.process import Program
@@ -50,6 +51,12 @@ def release(folder: Path, source: str, module: str = "shop") -> dict[str, Any]:
 
 async def wait_for_workers(pool: Pool, count: int) -> None:
     await until(lambda: pool.fetchval("SELECT count(*) = $1 FROM work_kinds WHERE live_until > now()", count))
+
+
+async def wait_for_reloads(pool: Pool, count: int) -> None:
+    """Wait until so many versions of a reloading worker have become ready."""
+    ready = "SELECT count(*) >= $1 FROM release_workers WHERE reload_notice IS DISTINCT FROM $2"
+    await until(lambda: pool.fetchval(ready, count, RESTART_NOTICE))
 
 
 async def test_rolling_deploy_and_rollback_under_load_fail_nothing(
@@ -224,7 +231,7 @@ async def test_reload_follows_the_saved_workflow_or_says_why_not(
         return release(tmp_path / "app", source)
 
     async def start_run(workers: int) -> list[str]:
-        await until(lambda: pool.fetchval("SELECT count(*) >= $1 FROM release_workers", workers))
+        await wait_for_reloads(pool, workers)
         caplog.clear()
         return list((await to_thread(client.start_run, "greet")).statuses)
 
@@ -254,9 +261,9 @@ async def test_reload_follows_a_dependency_outside_the_project(
     application = release(tmp_path / "app", f"{imports}\n@task\ndef welcome(): return texts.LANGUAGE")
 
     async with queue_worker(settings, **application, reload=True):
-        await until(lambda: pool.fetchval("SELECT count(*) = 1 FROM release_workers"))
+        await wait_for_reloads(pool, 1)
         release(tmp_path / "library", "LANGUAGE = 'de'", "texts")
-        await until(lambda: pool.fetchval("SELECT count(*) = 2 FROM release_workers"))
+        await wait_for_reloads(pool, 2)
 
         assert await (await to_thread(client.enqueue, "shop.welcome", {})).aresult(60) == "de"
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from random import Random
 from typing import Any
@@ -15,7 +16,7 @@ from api.health.workspace_problems import find_workspace_problems
 from lanes.tasks.triggers import start_triggered
 from runlane.core.errors import Invalid
 from runlane.db.connection import Connection
-from runlane.registry.releases.registrations import Registrar, Standing
+from runlane.registry.releases.registrations import RESTART_NOTICE, Registrar, Standing
 from runlane.work.applications import register_kinds
 from runlane.workspaces.api_keys import NewKey, create_key
 from runlane_sdk import Workflow
@@ -105,7 +106,26 @@ async def test_reverted_code_is_deployed_by_a_new_name_or_a_reload(api: ApiHarne
     await apply(api, load("old").renew, load("new").renew)
 
     assert await apply(api, replace(load("old"), revision="revert").renew) == ["old"]
-    assert await apply(api, replace(load("new"), follows_files=True).check) == ["new"]
+    assert await apply(api, partial(load("new").take_over, starts_within=timedelta())) == ["new"]
+
+
+async def test_reloading_worker_is_missed_only_if_it_does_not_come_back(
+    api: ApiHarness, caller: Caller
+) -> None:
+    async def warn_after(seconds: int) -> str | None:
+        await api.pool.execute(
+            "UPDATE release_workers SET live_until = live_until - $1::interval", timedelta(seconds=seconds)
+        )
+        warning: str | None = (await caller.http.post("/v1/runs", json={"definition": "report"})).json()[
+            "warning"
+        ]
+        return warning
+
+    old, new = load("old"), load("new")
+    await apply(api, old.renew, partial(new.take_over, starts_within=timedelta(hours=1)), old.stop)
+
+    assert await warn_after(3_000) == RESTART_NOTICE
+    assert "No running worker" in str(await warn_after(3_000))
 
 
 async def test_other_workflows_under_a_used_name_replace_only_the_current_revision(
@@ -320,6 +340,41 @@ async def test_first_release_adopts_what_version_0_2_saved(api: ApiHarness, call
     assert await api.pool.fetchval("SELECT count(registration) FROM workflow_definitions") == 0
     with pytest.raises(RaiseError, match="Upgrade or stop that worker"):
         await api.pool.execute(register)
+
+
+async def test_runs_and_workers_of_version_0_2_are_listed_until_they_end(
+    api: ApiHarness, caller: Caller
+) -> None:
+    async def list_releases(viewer: Caller) -> list[tuple[str, list[str], int]]:
+        listed = (await viewer.http.get("/v1/releases")).json()["items"]
+        return [(each["name"], each["workers"], each["open_runs"]) for each in listed]
+
+    new = load("new")
+    await apply(api, new.renew)
+    await caller.http.post("/v1/runs", json={"definition": "report"})
+    await api.pool.execute("UPDATE job_histories SET release = NULL")
+    await api.pool.execute(
+        "INSERT INTO workflow_registrations "
+        "(name, worker, application, modules, spec, registered_at, live_until) "
+        "VALUES ('report', 'old', 'shop', '{}', '{}', now(), now() + interval '1 hour')"
+    )
+    await caller.http.put("/v1/definitions", json={"definition": build("manual", "wait").definition})
+    for name in ("report", "manual"):
+        (await caller.http.post("/v1/runs", json={"definition": name})).raise_for_status()
+
+    assert await list_releases(caller) == [
+        ("shop@new", [new.worker], 1),
+        ("shop (Runlane 0.2.0)", ["old"], 1),
+    ]
+    async with signed_in(api, caller.workspace_id) as console:
+        page = await console.open("/workflows")
+    assert "shop (Runlane 0.2.0) Open runs need the code from before the upgrade old 1" in text_of(page)
+    assert not links_of(page, "a[href*=rollback]")
+    async with api.caller("theirs") as other:
+        assert await list_releases(other) == []
+    await end_runs(api)
+    await api.pool.execute("UPDATE workflow_registrations SET live_until = now()")
+    assert await list_releases(caller) == [("shop@new", [new.worker], 0)]
 
 
 async def test_renamed_application_keeps_its_workflows(api: ApiHarness, caller: Caller) -> None:
