@@ -2,8 +2,6 @@
 
 An open Alertmanager also shows its metrics, profiler and debug variables. That is one finding. If any of them
 is still open once the application has a login, it becomes a finding of its own.
-
-Likewise, a secret that has moved from a script into an exposed file is now part of that file's finding.
 """
 
 import itertools
@@ -16,11 +14,11 @@ from runlane.inventory.merging.observations import chunks, read_ahead
 from runlane.inventory.merging.sightings import CheckJob, Sighting
 from runlane.scanning.tools.checks import builtin_checks
 from runlane.scanning.tools.checks.model import search
-from runlane.scanning.tools.records import FindingRecord, digest
+from runlane.scanning.tools.records import FindingRecord
 from runlane.scanning.tools.urls import parse_url
 
 _ENDPOINT_CHECKS: Final = frozenset({"admin-page-no-auth", "go-expvar", "go-pprof", "metrics-exposed"})
-"""General checks of low severity. A leaked secret or file needs a fix of its own, so it is not among them."""
+"""General checks of low severity. A leaked secret or file needs a fix of its own, so it is never folded."""
 _DEBUG_CHECKS: Final = frozenset({"django-debug", "werkzeug-debugger"})
 """Debug modes that put Python's traceback on every error page."""
 _TRACE_CHECK: Final = "stack-trace"
@@ -36,9 +34,16 @@ class _Fold:
 class Folding:
     """The folds of one merge. A job's records may be spread over several of its chunks."""
 
-    reasons: dict[tuple[UUID, bytes], str] = field(default_factory=dict)
-    """Why each lesser weakness is no finding, by job ID and key."""
     _by_job: dict[UUID, dict[bytes, _Fold]] = field(default_factory=dict)
+
+    @property
+    def reasons(self) -> dict[tuple[UUID, bytes], str]:
+        """Why each lesser weakness is no finding, by job ID and key."""
+        return {
+            (job_id, key): f"It is now part of the finding '{fold.cause.name}', which has the same fix."
+            for job_id, folds in self._by_job.items()
+            for key, fold in folds.items()
+        }
 
     async def apply(self, sightings: Sequence[Sighting]) -> list[Sighting]:
         """Leave out the lesser sightings, and name them in the description of their cause."""
@@ -50,14 +55,7 @@ class Folding:
             if names := sorted({fold.lesser.name for fold in folds.values() if fold.cause.key == record.key}):
                 description = f"{record.description or ''} This finding includes: {'; '.join(names)}."
                 each.record = replace(record, description=description.lstrip())
-            job_id = each.check.job.job_id
-            for check_id, _, label in (secret.partition(" ") for secret in record.includes):
-                key = digest(check_id, record.port or "", "/", label)
-                self.reasons[job_id, key] = f"The secret is now in the file of the finding '{record.name}'."
-            if fold := folds.get(record.key):
-                reason = f"It is now part of the finding '{fold.cause.name}', which has the same fix."
-                self.reasons[job_id, record.key] = reason
-            else:
+            if record.key not in folds:
                 kept.append(each)
         return kept
 

@@ -10,9 +10,14 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.inventory.findings.locations import ended_recently_sql
 from runlane.scanning.tools import Tool
-from runlane.scanning.tools.finding_identity import PER_FOLDER
+from runlane.scanning.tools.finding_identity import PER_FOLDER, PER_SITE
 from runlane.scanning.tools.paths import MAX_KNOWN_FINDINGS
 from runlane.scanning.tools.records import MAX_REVERSE_LOOKUPS, MAX_ZONES
+
+_IS_KNOWN: Final = f"""l.workspace_id = $workspace_id AND l.asset_id = j.asset_id
+  AND l.port IS NOT DISTINCT FROM s.port AND l.tool_id = j.tool_id
+  AND (v.ended_at IS NULL OR {ended_recently_sql("l")}
+       OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))"""
 
 _CONTEXT: Final = f"""
 SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
@@ -27,12 +32,15 @@ SELECT j.id, jsonb_strip_nulls(jsonb_build_object(
       UNION
       SELECT m ->> 'matched_at' FROM jsonb_array_elements(v.matches) m
       WHERE '{PER_FOLDER}' = ANY (v.tags) AND m ->> 'host_id' = l.asset_id::text) place
-    WHERE l.workspace_id = $workspace_id AND l.asset_id = j.asset_id AND l.port IS NOT DISTINCT FROM s.port
-      AND l.tool_id = j.tool_id
-      AND (v.ended_at IS NULL OR {ended_recently_sql("l")}
-           OR v.id = (SELECT rescan_of FROM job_histories WHERE id = j.run_id))
+    WHERE {_IS_KNOWN}
     ORDER BY 1 LIMIT {MAX_KNOWN_FINDINGS}
   ) END,
+  'known_secrets', CASE WHEN 'known_secrets' = ANY ($keys) THEN nullif(ARRAY(
+    SELECT DISTINCT v.check_id || ' ' || v.discriminator FROM finding_locations l
+    JOIN vulnerabilities v ON v.id = l.finding_id
+    WHERE {_IS_KNOWN} AND '{PER_SITE}' = ANY (v.tags) AND v.discriminator IS NOT NULL
+    ORDER BY 1 LIMIT {MAX_KNOWN_FINDINGS}
+  ), '{{}}') END,
   'zones', CASE WHEN 'zones' = ANY ($keys) AND (s.port = 53 OR s.service = 'domain') THEN ARRAY(
     SELECT z.value FROM targets z
     WHERE z.workspace_id = $workspace_id AND z.kind = 'domain' AND z.deleted_at IS NULL
@@ -66,6 +74,7 @@ async def get_web_context(
     - `was_web`: whether the port is known to speak HTTP.
     - `known_findings`: the open and recently ended findings of the service, or of the name if the job has no
       port, each as `CHECK` or `CHECK URL`. A folder's finding has an entry for each of its files.
+    - `known_secrets`: the secrets among them, if any, each as `CHECK DISCRIMINATOR`.
     - `zones`: for a DNS server, the domain targets of its network, with the run's own first.
     - `ranges`: for a domain, the run's address and CIDR targets in its network.
     """

@@ -30,6 +30,7 @@ _TARGET_LISTS: Final = (
     "known_names",
     "unconfirmed",
     "known_findings",
+    "known_secrets",
     "zones",
     "ranges",
     "login_headers",
@@ -175,6 +176,8 @@ class ProbeTarget:
     """Whether the service has answered HTTP before."""
     known_findings: tuple[str, ...] = ()
     """The tool's open findings as `CHECK` or `CHECK URL`, which are to be checked again."""
+    known_secrets: tuple[str, ...] = ()
+    """The secrets among those findings as `CHECK DISCRIMINATOR`, which may have moved to any response."""
     zones: tuple[str, ...] = ()
     """For a DNS server, the domain targets that it may serve."""
     ranges: tuple[str, ...] = ()

@@ -4,15 +4,21 @@ import base64
 import re
 import secrets
 from collections import defaultdict
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
-from itertools import islice
+from itertools import chain
 from typing import Final
 
 from runlane.scanning.probes.job import EgressDenied, Emit, ProbeJob
-from runlane.scanning.probes.page_secrets import MAX_SECRETS, Secret, digest_contents, list_secrets
+from runlane.scanning.probes.page_secrets import (
+    MAX_CANDIDATES,
+    MAX_SECRETS,
+    Secret,
+    digest_contents,
+    list_candidates,
+    list_secrets,
+)
 from runlane.scanning.probes.proofs import prove_http
 from runlane.scanning.probes.redirects import follow_redirects
 from runlane.scanning.probes.responses import PAGE_START, Inconclusive, WebResponse
@@ -35,9 +41,9 @@ from runlane.scanning.tools.checks.model import Check, HttpRule, Proof, compile_
 from runlane.scanning.tools.finding_identity import (
     CHANGING_VALUE,
     DIGEST_KEY_OPTION,
-    MAX_CONTENTS,
     PER_FOLDER,
     PER_SITE,
+    is_generated,
     label_secret,
 )
 from runlane.scanning.tools.urls import Url, parse_url
@@ -106,12 +112,16 @@ class Site:
     """The earlier findings whose fix shows in the response itself, and may have changed the witness."""
     secrets: dict[Check, set[bytes | str]] = field(default_factory=lambda: defaultdict(set))
     """The values that each check has reported, and the kinds of those that change with every response."""
+    seen_secrets: set[str] = field(default_factory=set)
+    """The secrets that their checks have reported, as `CHECK DISCRIMINATOR`."""
+    moved_secrets: dict[str, dict[str, object]] = field(default_factory=dict)
+    """The findings from `find_known_secrets`, which wait for `emit_held`."""
     unfinished: set[str] = field(default_factory=set)
     """The checks that may have missed a moved secret or a rotated file, and so can prove no fix."""
     listings: dict[Url, None] = field(default_factory=dict)
     """The directories that list their files."""
     files: list[tuple[Url, dict[str, object]]] = field(default_factory=list)
-    """The findings about files, which wait for `emit_files`."""
+    """The findings about files, which wait for `emit_held`."""
 
     @property
     def digest_key(self) -> str:
@@ -119,6 +129,12 @@ class Site:
 
     def list_findings(self) -> set[str]:
         return {f"{check.id} {url}" for (check, url), matched in self.results.items() if matched}
+
+    def list_missing_secrets(self, check: Check) -> set[str]:
+        """Return the discriminators of a check's known secrets that the job has not seen yet."""
+        missing = set(self.job.target.known_secrets) - self.seen_secrets - self.moved_secrets.keys()
+        labels = (each.partition(" ")[2] for each in missing if each.startswith(f"{check.id} "))
+        return {label for label in labels if not label.startswith(CHANGING_VALUE)}
 
     async def get(
         self,
@@ -231,8 +247,11 @@ class Site:
             else:
                 await self.emit(finding | fields)
 
-    async def emit_files(self) -> None:
-        """Emit the findings about files, once it is known which of their folders are listed."""
+    async def emit_held(self) -> None:
+        """Emit the findings that depend on which folders are listed, or on where else a secret is."""
+        for secret, finding in self.moved_secrets.items():
+            if secret not in self.seen_secrets:
+                await self.emit(finding)
         for url, finding in self.files:
             is_listed = replace(url, path=url.path.rpartition("/")[0] + "/", query="") in self.listings
             await self.emit(finding | {"tags": [PER_FOLDER]} if is_listed else finding)
@@ -243,13 +262,13 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
 
     A guessed URL is no page of the site, so it is spared the detectors for pages, such as that for cookies.
     """
-    url, kind, start = page.url, f"{page.url.path} {page.content_type}".encode(), page.body[:4_096]
+    url = page.url
     site.examined.add(url)
     rules = [
         (check, rule)
         for check, rule in site.rules.items()
         if (rule.applies_to == "pages" and not (is_guess and rule.detector not in (None, "tokens")))
-        or (rule.also_at and ((gate := compile_pattern(rule.also_at)).search(kind) or gate.match(start)))
+        or _is_also_at(rule, page)
     ]
     # An exposed file is one finding whatever secrets it holds. Its record has their digests.
     is_exposed_file = False
@@ -270,6 +289,25 @@ async def check_page(site: Site, page: WebResponse, *, is_guess: bool = False) -
                 path = f"{url.path}?{url.query}".rstrip("?")
                 await (try_path(site, check, "/", path) if rule.paths else report(site, check, page))
             is_exposed_file |= _is_exposed_file(check, rule, page)
+    find_known_secrets(site, page)
+
+
+def _is_also_at(rule: HttpRule, page: WebResponse) -> bool:
+    if not rule.also_at:
+        return False
+    gate = compile_pattern(rule.also_at)
+    return bool(gate.search(f"{page.url.path} {page.content_type}".encode()) or gate.match(page.body[:4_096]))
+
+
+def _has_own_finding(file: WebResponse) -> bool:
+    """Return whether a built-in check reports a response as an exposed file, even if the job lacks it."""
+    return any(
+        (file.url.path.endswith(tuple(rule.paths)) or _is_also_at(rule, file))
+        and _is_exposed_file(check, rule, file)
+        and find_match(rule, file)
+        for check in builtin_checks().values()
+        if (rule := check.http)
+    )
 
 
 def _is_exposed_file(check: Check, rule: HttpRule, match: WebResponse) -> bool:
@@ -303,23 +341,49 @@ async def _report_secrets(site: Site, check: Check, page: WebResponse) -> None:
             label = f"{CHANGING_VALUE} of {secret.kind}".removesuffix(" of ")
         else:
             label = label_secret(site.digest_key, check.id, secret.value)
+        site.seen_secrets.add(f"{check.id} {label}")
+        site.results[check, page.url] = True
+        await site.emit(_build_secret_finding(site, check, page, secret, label))
+
+
+def find_known_secrets(site: Site, page: WebResponse) -> None:
+    """Keep the findings of known secrets open if a response has their values, however it spells them.
+
+    The secret's check would miss a password that has lost its quotes or its name, and skips exposed files.
+    """
+    for check in site.rules if site.job.target.known_secrets else ():
+        if not (check.finds_secrets and (missing := site.list_missing_secrets(check))):
+            continue
+        with site.job.omissions.isolate(check.id):
+            candidates = () if is_generated(check.id) else list_candidates(page)
+            for count, secret in enumerate(chain(list_secrets(check, page), candidates)):
+                if count == MAX_CANDIDATES:
+                    note = "The response is too large to search for the passwords of earlier findings."
+                    site.job.omissions.add(f"{note} Check it by hand.", page.url)
+                    site.unfinished.add(check.id)
+                    break
+                if secret.value in site.secrets[check]:  # A token's digest is slow.
+                    continue
+                if (label := label_secret(site.digest_key, check.id, secret.value)) in missing:
+                    missing.remove(label)
+                    site.results[check, page.url] = True
+                    finding = _build_secret_finding(site, check, page, secret, label)
+                    site.moved_secrets[f"{check.id} {label}"] = finding
+
+
+def _build_secret_finding(
+    site: Site, check: Check, page: WebResponse, secret: Secret, label: str
+) -> dict[str, object]:
+    url, evidence = page.url, secret.evidence
+    if evidence:
         # The transcript quotes the first match, so the text before this one is blanked.
         quoted = page if secret.offset == 0 or site.rules[check].detector else _skip_to(page, secret.offset)
-        url = page.url
-        site.results[check, url] = True
-        finding = check.finding(
-            secret.evidence, prove_http(check, quoted), url=str(url), host=url.host, port=url.port
-        )
-        await site.emit(finding | _quote_etag(page) | {"discriminator": label, "tags": [PER_SITE]})
-
-
-def _label_known_secrets(site: Site, file: WebResponse) -> Iterator[str]:
-    """Yield a file's secrets for the checks with earlier findings, whose values may have moved there."""
-    known = {each.partition(" ")[0] for each in site.job.target.known_findings}
-    for check in site.rules:
-        if check.finds_secrets and check.id in known:
-            for secret in list_secrets(check, file):
-                yield f"{check.id} {label_secret(site.digest_key, check.id, secret.value)}"
+    else:
+        line = page.body.count(b"\n", 0, secret.offset) + 1
+        evidence = f"The value that an earlier scan found is now on line {line}."
+        quoted = replace(page, body=b"")
+    finding = check.finding(evidence, prove_http(check, quoted), url=str(url), host=url.host, port=url.port)
+    return finding | _quote_etag(page) | {"discriminator": label, "tags": [PER_SITE]}
 
 
 async def _find_changing(site: Site, check: Check, page: WebResponse, found: list[Secret]) -> list[Secret]:
@@ -510,16 +574,22 @@ async def _try_logins(site: Site, check: Check, directory: str, path: str) -> bo
 async def report(site: Site, check: Check, response: WebResponse, summary: str | None = None) -> bool | None:
     """Emit a finding if the response matches. Return whether it did, or None if it is inconclusive."""
     rule = site.rules[check]
-    if evidence := find_match(rule, response):
-        if check.finds_secrets:
-            await _report_secrets(site, check, response)
+    evidence = find_match(rule, response)
+    if check.finds_secrets:
+        if evidence:
             site.results[check, response.url] = True
+            if not _has_own_finding(response):
+                await _report_secrets(site, check, response)
+        find_known_secrets(site, response)
+        if site.results.get((check, response.url)):
             return True
+    elif evidence:
+        if rule.is_plain:
+            find_known_secrets(site, response)
         site.reported.add(_identify(check, rule, response, evidence))
         fields = _quote_etag(response)
         if rule.is_plain and _is_exposed_file(check, rule, response):
             fields["contents"] = digest_contents(site.digest_key, check, response)
-            fields["includes"] = list(islice(_label_known_secrets(site, response), MAX_CONTENTS))
         if rule.detector == "listing":
             site.listings[response.url] = None
         if rule.detector == "records" and list_private_fields(response):

@@ -17,6 +17,7 @@ from runlane.core.addresses import parse_address
 from runlane.scanning.probes.job import Emit, ProbeJob, ProbeResult
 from runlane.scanning.probes.options import CHECK_OPTIONS, CRAWL_OPTIONS
 from runlane.scanning.probes.page_checks import PageChecks
+from runlane.scanning.probes.page_secrets import FILE_WEAKNESSES
 from runlane.scanning.probes.proofs import combine, prove_http
 from runlane.scanning.probes.proxy_paths import Found, PathChecks
 from runlane.scanning.probes.redirects import follow_redirects, skip_handshake
@@ -36,6 +37,7 @@ from runlane.scanning.probes.web_site import (
     Site,
     Unanswered,
     check_page,
+    find_known_secrets,
     request_again,
     run_check,
     try_path,
@@ -116,7 +118,7 @@ async def run_job(job: ProbeJob, emit: Emit) -> ProbeResult:
         rules = {check: rule for check, rule in ordered if check not in path_rules}
         site = Site(client, job, emit, parse_url(client.start.origin), rules, path_rules)
         result = await _check_site(site)
-        await site.emit_files()
+        await site.emit_held()
         # A check may have read a file, such as `/.env`, that the crawl has left out.
         read = {url.path for url in site.responses if not url.query}
         client.withheld = [path for path in client.withheld if path not in read]
@@ -160,6 +162,7 @@ async def _check_site(site: Site) -> ProbeResult:
     elif site.covered or (site.path_rules and not site.rules and not site.problem):
         await _check_unlinked(site, "/")
         mounts = await _check_subdirectories(site, survey)
+        await _search_unchecked_files(site)
         remaining = [each for each in findings if each.partition(" ")[2] in unsettled]
         unsettled = await recheck_findings(site, remaining, is_crawled=True)
         unsettled |= await _check_paths(site, survey, mounts)
@@ -222,6 +225,8 @@ async def _is_confirmed(site: Site) -> bool:
     """Return whether an unchanged site still has all of its findings, so that no crawl is needed."""
     findings = site.job.target.known_findings
     if not (site.job.target.is_unchanged and findings and site.list_findings().issuperset(findings)):
+        return False
+    if any(map(site.list_missing_secrets, site.rules)):  # Its file may match because of another secret.
         return False
     # A crawl could still change the witness, by showing a directory or a block page to be harmless.
     directories, domain = list_finding_directories(site), site.job.target.domain
@@ -453,6 +458,24 @@ async def _check_directories(site: Site, survey: _Survey, checked: list[str], li
                     await try_path(site, check, path, "/")  # A share is usually one top directory of a site.
 
 
+async def _search_unchecked_files(site: Site) -> None:
+    """Look for missing secrets in files such as `/.env`, whose checks a retest or a scan by change lacks."""
+    options = site.job.options
+    if not (options.values.get("only") and any(map(site.list_missing_secrets, site.rules))):
+        return
+    limit = options.integer("max_directories", DEFAULT_DIRECTORIES, 0, MAX_DIRECTORIES)
+    directories = sorted(site.directories, key=lambda path: (path.count("/"), path))[:limit]
+    unrestricted = replace(site.job, options=replace(options, values={**options.values, "only": None}))
+    for check, rule in _list_rules(unrestricted, site.root.host):
+        if check in site.rules or not (rule.is_plain and FILE_WEAKNESSES.intersection(check.cwe)):
+            continue
+        for directory in ("/", *(directories if rule.applies_to == "directories" else ())):
+            for url in (site.locate(directory, path) for path in rule.paths if path != "/"):
+                site.client.robots.release(url, with_parents=False)
+                if response := await site.get(url):
+                    find_known_secrets(site, response)
+
+
 async def _check_prefixes(site: Site, survey: _Survey, limit: int) -> list[str]:
     """Try the checks' files below the URLs that robots.txt names, and return those directories."""
     suggested = survey.crawler.prefixes if survey.crawler else ()
@@ -609,5 +632,5 @@ TOOL: Final = Tool(
     reads_scripts=True,
     timeout_s=300,
     parallelism=25,
-    web_context=("domain", "known_findings"),
+    web_context=("domain", "known_findings", "known_secrets"),
 )

@@ -468,7 +468,8 @@ class Crawler:
                 self.client.single_responses[url] = self._known[url]
             return [Link(url, "robots")]
         self._ruled_out.append(Link(url, "robots", is_withheld=True))
-        if not is_program(url) and (url.path != directory.path or is_static(url)):
+        # A rule such as `/search?q=` covers nothing below `/search/`, so it suggests no directory.
+        if not is_program(url) and (is_static(url) or (url.path != directory.path and not url.query)):
             self.prefixes[directory.path.rpartition("/")[0] + "/"] = None
         return []
 

@@ -149,7 +149,9 @@ class Tool:
     """Whether a tool that checks hosts uses only their addresses, so that hosts can share its jobs."""
     accepts: Callable[[Mapping[str, Any], Mapping[str, object]], bool] = lambda _spec, _config: True
     """Returns whether a host or service gets a job, given the job's spec and the step's options."""
-    web_context: tuple[Literal["domain", "url", "was_web", "known_findings", "zones", "ranges"], ...] = ()
+    web_context: tuple[
+        Literal["domain", "url", "was_web", "known_findings", "known_secrets", "zones", "ranges"], ...
+    ] = ()
     """The inventory's details that are added to the spec of a job when it is claimed."""
     private_options: tuple[str, ...] = ()
     """Options that could reach into a shared worker's network, and so need the workspace's own workers."""

@@ -565,8 +565,6 @@ class FindingRecord:
     """The ETag of the response at `url`, which tells apart similar files of different sites."""
     contents: tuple[str, ...] = ()
     """Digests of an exposed file's name and secrets. One that is new ends the finding's dismissal."""
-    includes: tuple[str, ...] = ()
-    """The secrets in an exposed file that may have findings of their own, as `CHECK DISCRIMINATOR`."""
     verdict: str | None = None
     """`possible` if the match is only a hint."""
 
@@ -621,7 +619,6 @@ def parse_finding_record(raw: object) -> FindingRecord:
         verdict="possible" if is_possible else None,
         etag=fields.excerpt("etag", 200),
         contents=fields.texts("contents", 100, MAX_CONTENTS),
-        includes=fields.texts("includes", 300, MAX_CONTENTS),
     )
 
 

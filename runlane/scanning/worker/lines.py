@@ -164,7 +164,7 @@ class ProbeArgv:
         self._options = orjson.dumps({name: _abbreviate(value) for name, value in options.items()})[1:-1]
 
     def build(self, job: ClaimedJob) -> tuple[str, ...]:
-        for name in ("known_names", "known_findings", "unconfirmed"):
+        for name in ("known_names", "known_findings", "known_secrets", "unconfirmed"):
             if name in job.target:
                 job = replace(job, target={**job.target, name: _abbreviate(job.target[name])})
         return "runlane.scanning.probes", self._probe, _encode_job(job, self._options)[:-1].decode()

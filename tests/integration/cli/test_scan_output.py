@@ -133,6 +133,23 @@ async def test_hint_is_possible_everywhere_until_a_scan_is_certain(
     assert "1 finding (1 high)." in certain.out
 
 
+async def test_dismissed_key_passes_in_its_next_file_but_a_second_key_fails(
+    merge_harness: MergeHarness, owner: Caller, terminal: Terminal, end_with: Callable[[UUID], None]
+) -> None:
+    async def gate(build: int, *digits: str) -> int:
+        key = partial(finding, "token-in-page", f"{ORIGIN}{build}/app.js", severity="critical")
+        keys = (key(tags=["per-site"], discriminator=f"digest {digit * 32}") for digit in digits)
+        end_with(await scan(merge_harness, build, *keys))
+        return (await terminal.run("scan", "lab.test", "--fail-on", "high")).code
+
+    assert await gate(1, "a") == ExitCode.CHECK_FAILED
+    [first] = (await get(owner, "findings"))["items"]
+    body = {"findings": [first["id"]], "status": "false_positive", "reason": "Revoked"}
+    (await owner.http.post("/v1/findings/triage", json=body)).raise_for_status()
+
+    assert [await gate(2, "a"), await gate(3, "a", "b")] == [0, ExitCode.CHECK_FAILED]
+
+
 async def test_baseline_fails_only_on_findings_that_it_lacks(
     api: ApiHarness,
     merge_harness: MergeHarness,

@@ -10,16 +10,23 @@ from typing import Any
 import orjson
 import pytest
 
+from runlane.alerts.integrations.model import IntegrationKind
 from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import Envelope
 from runlane.db.connection import Record
 from runlane.inventory.findings.lifecycle import FindingStatus
 from runlane.inventory.findings.triage import update_findings
 from runlane.inventory.lists.queries import get_finding
 from runlane.reports.baseline import Baseline
-from runlane.scanning.probes import webcheck
+from runlane.scanning.probes import web_site, webcheck
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.checks import builtin_checks
+from runlane.scanning.tools.finding_identity import PER_SITE
 from runlane.scanning.tools.redaction import redact_record
+from runlane.settings import Settings
+from tests.support.bus.delivery_harness import open_delivery_harness
+from tests.support.bus.receivers import receiver
+from tests.support.bus.trackers import CONFIGS, TRACKERS
 from tests.support.ports import free_port
 from tests.support.registry.merge_harness import MergeHarness, types
 from tests.support.scanner.probe_servers import run_job
@@ -57,6 +64,7 @@ class Shop:
     nginx: Nginx
     port: int = field(default_factory=free_port)
     digest_key: str = "first"
+    envelopes: list[Envelope] = field(default_factory=list)
 
     def deploy(self, files: Mapping[str, str], front: str = "", rules: str = "autoindex on;") -> None:
         shutil.rmtree(self.nginx.folder / "www", ignore_errors=True)
@@ -68,11 +76,13 @@ class Shop:
 
     async def scan(self, *only: str, by_file: bool = False) -> list[str]:
         """Scan, and return the events. With `by_file`, report each file's first match as 0.2.0 did."""
-        known = [f"{row['check_id']} {row['url']}" for row in await self.list_findings()]
+        rows = await self.harness.rows("SELECT * FROM vulnerabilities WHERE workspace_id = $1")
+        known = [f"{row['check_id']} {row['url']}" for row in rows if row["ended_at"] is None]
+        secrets = [f"{row['check_id']} {row['discriminator']}" for row in rows if PER_SITE in row["tags"]]
         target = {"host": "app.lab.test", "address": "127.7.0.3", "port": self.port, "tls": False}
         found, result = await run_job(
             webcheck.run_job,
-            target | {"known_findings": known},
+            target | {"known_findings": known, "known_secrets": secrets},
             only=list(only or CHECKS),
             digest_key=self.digest_key,
         )
@@ -85,8 +95,9 @@ class Shop:
         harness = self.harness
         harness.run_id = await harness.add_run()
         job = harness.job(Category.VULNERABILITIES, *records, minute=harness.number, coverage=result.coverage)
-        events = types(await harness.merge(Category.VULNERABILITIES, job))
-        return [each.removeprefix("vulnerability.") for each in events]
+        merged = await harness.merge(Category.VULNERABILITIES, job)
+        self.envelopes += merged.envelopes
+        return [each.removeprefix("vulnerability.") for each in types(merged)]
 
     async def list_findings(self) -> list[Record]:
         return await self.harness.rows(
@@ -116,7 +127,9 @@ def logs(first: int, last: int, folder: str = "logs") -> dict[str, str]:
 
 
 @pytest.mark.parametrize("builds", [1, pytest.param(5, marks=pytest.mark.slow)])
-async def test_key_is_one_finding_under_any_file_name(shop: Shop, builds: int) -> None:
+async def test_key_is_one_finding_and_ticket_under_any_file_name(
+    shop: Shop, settings: Settings, builds: int
+) -> None:
     events = []
     for path in (scheme.format(number) for scheme in SCHEMES for number in range(builds)):
         shop.build(path, STRIPE)
@@ -124,6 +137,24 @@ async def test_key_is_one_finding_under_any_file_name(shop: Shop, builds: int) -
         assert [path.partition("?")[0] in row["url"] for row in await shop.list_findings()] == [True]
 
     assert events == ["detected"]
+    tracker, kind = TRACKERS[IntegrationKind.GITHUB](), IntegrationKind.GITHUB
+    async with (
+        receiver(tracker.respond) as server,
+        open_delivery_harness(settings, shop.harness.pool, shop.harness.workspace_id) as deliveries,
+    ):
+        config = {**CONFIGS[kind], "api_url": f"http://127.0.0.1:{server.port}"}
+        integration_id = await deliveries.add_integration(kind, config, {"token": f"token-of-{kind}"})
+
+        async def list_tickets() -> list[bool]:
+            await deliveries.enqueue(*shop.envelopes)
+            shop.envelopes.clear()
+            await deliveries.deliver(integration_id)
+            return [each.is_open for each in tracker.issues]
+
+        assert await list_tickets() == [True]
+        shop.build("app.js", STRIPE, GITHUB)
+        await shop.scan()
+        assert await list_tickets() == [True, True]
 
 
 @pytest.mark.parametrize(
@@ -174,15 +205,68 @@ async def test_keys_that_replace_lasting_ones_are_new_findings(shop: Shop) -> No
         assert "detected" in await shop.scan() + await shop.scan()
 
 
-@pytest.mark.parametrize(("last_digit", "ending"), [(1, "closed"), (2, "resolved")])
-async def test_secret_that_moves_into_an_exposed_file_is_not_fixed(
-    shop: Shop, last_digit: int, ending: str
+@pytest.mark.parametrize(
+    ("before", "path", "after"),
+    [
+        (PASSWORD, ".env", "APP=shop\r\nDB_PASSWORD={}\r\n"),
+        (PASSWORD, ".env", "DATABASE_URL=postgres://shop:{}@database.lab.test/shop\n"),
+        (PASSWORD, "config.json", '{{"password":"{}"}}'),
+        (PASSWORD, "config.yml", "database:\n  password: {} # live\n"),
+        (PASSWORD, "logs/app.log", LOG + "mysql -p{}\n"),
+        (PASSWORD, "app.js", "const a='{}'"),
+        (PASSWORD, "index.html", "<title>Shop</title><a data-login='/in?pw={}&next=1'>"),
+        ("postgres://shop:Wq7rT2xk91@database.lab.test/shop", ".env", "DB_PASS={}\n"),
+        (f"{STRIPE}Wq7rT2xk91", ".env", f"STRIPE={STRIPE}{{}}\n"),
+    ],
+    ids=["env", "url", "json", "yaml", "log", "renamed", "page", "from-url", "token"],
+)
+async def test_secret_stays_open_while_any_file_has_its_value(
+    shop: Shop, before: str, path: str, after: str
 ) -> None:
+    shop.build("app.js", before)
+    await shop.scan()
+    [secret] = await shop.list_findings()
+    shop.deploy({path: after.format("Wq7rT2xk91")}, "<script src=app.js></script>")
+
+    assert set(await shop.scan() + await shop.scan()) <= {"detected"}
+    [moved] = [each for each in await shop.report() if each["check_id"] == secret["check_id"]]
+    assert (moved["id"], moved["status_reason"]) == (secret["id"], None)
+    assert moved["url"].endswith(f"/{path}".removesuffix("index.html"))
+    assert "q7rt2xk9" not in str(await shop.report()).lower()
+
+    shop.deploy({path: after.format("Wq7rT2xk912")}, "<script src=app.js></script>")
+    assert await shop.scan() + await shop.scan() == ["resolved"]
+
+
+@pytest.mark.parametrize("path", [".env", "static/.env", ".env.production"])
+async def test_retest_finds_a_password_in_a_file_that_no_scan_has_seen(shop: Shop, path: str) -> None:
+    front = "<script src=static/app.js></script>"
+    shop.deploy({"static/app.js": PASSWORD}, front, rules="")
+    await shop.scan()
+    moved = 'DB_PASSWORD=Wq7rT2xk91\nMAIL_PASSWORD="Zr4nB8wQ17"\n'
+    shop.deploy({"static/app.js": "", path: moved}, front, rules="")
+
+    assert [await shop.scan("secret-in-script") for _ in range(2)] == [[], []]
+    shop.deploy({"static/app.js": ""}, front, rules="")
+    assert await shop.scan("secret-in-script") + await shop.scan("secret-in-script") == ["resolved"]
+
+
+async def test_secret_in_a_script_and_an_exposed_file_is_shown_in_the_script(shop: Shop) -> None:
+    shop.deploy({"app.js": PASSWORD, ".env": "DB_PASSWORD=Wq7rT2xk91\n"}, "<script src=app.js></script>")
+
+    assert await shop.scan() + await shop.scan() == ["detected"] * 2
+    assert sorted(row["url"].rpartition("/")[2] for row in await shop.list_findings()) == [".env", "app.js"]
+
+
+async def test_response_that_is_too_large_to_search_proves_no_fix(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web_site, "MAX_CANDIDATES", 2)
     shop.build("app.js", PASSWORD)
     await shop.scan()
-    shop.deploy({"config.json": f'{{"password":"Wq7rT2xk9{last_digit}"}}'})
+    shop.build("app.js", *(f"f('value-{number}000')" for number in range(3)))
 
-    assert sorted(await shop.scan() + await shop.scan()) == sorted(["detected", ending])
+    assert await shop.scan() + await shop.scan() == []
 
 
 @pytest.mark.slow

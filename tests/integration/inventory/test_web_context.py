@@ -11,6 +11,7 @@ from tests.support.scanner.scan_records import ORIGIN, finding
 pytestmark = pytest.mark.integration
 
 LOGS = [f"{ORIGIN}logs/{day}.log" for day in (1, 2)]
+DIGEST = f"digest {'9c41e07b' * 4}"
 INSERT_JOB = """
 WITH step AS (
   INSERT INTO run_steps (workspace_id, run_id, step_id, position, name, tool_id, status, opened_at,
@@ -35,7 +36,9 @@ RETURNING id
                 "known_findings": [
                     f"exposed-git {ORIGIN}old/.git/HEAD",
                     *(f"exposed-log {url}" for url in LOGS),
-                ]
+                    f"secret-in-script {ORIGIN}app.js",
+                ],
+                "known_secrets": [f"secret-in-script {DIGEST}"],
             },
         ),
     ],
@@ -48,7 +51,8 @@ async def test_web_job_gets_its_domain_and_service_history(
     await site.merge(web, site.job(web, {"url": ORIGIN, "status": 200}))
     records = (finding(url=ORIGIN + "old/.git/HEAD"), finding(url="http://app.lab.test:81/.git/HEAD"))
     listed = (finding("exposed-log", url, tags=["per-folder"]) for url in LOGS)
-    await site.merge(findings, site.job(findings, *records, *listed))
+    secret = finding("secret-in-script", f"{ORIGIN}app.js", tags=["per-site"], discriminator=DIGEST)
+    await site.merge(findings, site.job(findings, *records, *listed, secret))
 
     async with site.pool.acquire() as conn:
         job_id = await conn.fetchval(INSERT_JOB, site.workspace_id, site.run_id, tool, site.target_id)

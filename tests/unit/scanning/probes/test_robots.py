@@ -175,6 +175,39 @@ async def test_rule_causes_no_request_but_one_for_a_directory(
             assert paths == {"/rebuild/.env", "/flip/.env", "/deploy/.env", "/linked.sql"}
 
 
+@pytest.mark.parametrize(
+    ("rule", "requests"),
+    [("/old", 5), ("/old/", 7), ("/old/a.html", 5), ("/old/*/run", 5), ("/old.php", 0), ("/old?page=", 0)],
+)
+async def test_obsolete_rule_costs_few_requests(tmp_path: Path, rule: str, requests: int) -> None:
+    port = free_port()
+    write_files(tmp_path / "www", {"index.html": "<title>Shop</title>", "robots.txt": f"Disallow: {rule}"})
+    target = {"host": "shop.test", "address": "127.0.0.1", "port": port, "tls": False}
+    with run_nginx(tmp_path, f"server {{ listen 127.0.0.1:{port}; root www; }}") as nginx:
+        await run_job(webcheck.run_job, target)
+
+        assert sum(" /old" in line for line in nginx.requests()) == requests
+
+
+async def test_each_request_below_a_rule_can_be_the_only_sign_of_a_leak(tmp_path: Path) -> None:
+    port = free_port()
+    leaks = {
+        "one/.env": FILES["api/.env"],
+        "two/.git/HEAD": "ref: refs/heads/main\n",
+        "three/.hg/requires": "revlogv1\n",
+        "four/.svn/wc.db": "SQLite format 3\0",
+        "five/backup.sql": WITH_ACTIONS["linked.sql"],
+    }
+    robots = "".join(f"Disallow: /{path.partition('/')[0]}\n" for path in leaks)
+    fronts = {"index.html": "<title>Shop</title>", "five/index.html": "<title>Former shop</title>"}
+    write_files(tmp_path / "www", leaks | fronts | {"robots.txt": robots})
+    target = {"host": "shop.test", "address": "127.0.0.1", "port": port, "tls": False}
+    with run_nginx(tmp_path, f"server {{ listen 127.0.0.1:{port}; root www; }}"):
+        records, _ = await run_job(webcheck.run_job, target)
+
+    assert {parse_url(str(each["url"])).path[1:] for each in records} >= leaks.keys()
+
+
 async def test_server_error_does_not_erase_the_note_on_withheld_urls(tmp_path: Path) -> None:
     port = free_port()
     write_files(
