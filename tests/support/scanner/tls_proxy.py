@@ -24,9 +24,11 @@ class TlsProxy:
 
 
 @asynccontextmanager
-async def serve_tls_proxy(port: int, folder: Path) -> AsyncIterator[TlsProxy]:
+async def serve_tls_proxy(
+    port: int, folder: Path, *, is_self_signed: bool = False
+) -> AsyncIterator[TlsProxy]:
     """Accept HTTP/2 over TLS on `localhost` and forward it to a loopback port."""
-    authority, chain = write_certificates(folder)
+    authority, chain = (write_self_signed if is_self_signed else write_certificates)(folder)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(chain)
     context.set_alpn_protocols(["h2"])
@@ -47,6 +49,19 @@ def write_certificates(folder: Path) -> tuple[Path, Path]:
     trusted, chain = folder / "authority.pem", folder / "server.pem"
     trusted.write_bytes(authority.sign(authority_key, hashes.SHA256()).public_bytes(pem))
     chain.write_bytes(private + server.sign(authority_key, hashes.SHA256()).public_bytes(pem))
+    return trusted, chain
+
+
+def write_self_signed(folder: Path) -> tuple[Path, Path]:
+    """Like `write_certificates`, but the server is its own authority, as after `openssl req -x509`."""
+    key, pem = ec.generate_private_key(ec.SECP256R1()), serialization.Encoding.PEM
+    server = _builder("localhost", "localhost", key)
+    server = server.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+    server = server.add_extension(x509.SubjectAlternativeName([x509.DNSName("localhost")]), critical=False)
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    trusted, chain = folder / "authority.pem", folder / "server.pem"
+    trusted.write_bytes(server.sign(key, hashes.SHA256()).public_bytes(pem))
+    chain.write_bytes(private + trusted.read_bytes())
     return trusted, chain
 
 

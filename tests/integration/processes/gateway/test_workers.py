@@ -62,10 +62,15 @@ async def test_scan_worker_reaches_a_gateway_behind_tls(deployment: WorkerHarnes
         await worker.wait()
 
 
-async def test_worker_that_cannot_trust_the_gateway_says_so_and_leaves(deployment: WorkerHarness) -> None:
-    async with serve_tls_proxy(deployment.settings.gateway_port, deployment.folder) as proxy:
+@pytest.mark.ci
+@pytest.mark.parametrize(("is_self_signed", "fault"), [(False, "UnknownIssuer"), (True, "CaUsedAsEndEntity")])
+async def test_worker_that_cannot_trust_the_gateway_says_so_and_leaves(
+    deployment: WorkerHarness, is_self_signed: bool, fault: str
+) -> None:
+    port = deployment.settings.gateway_port
+    async with serve_tls_proxy(port, deployment.folder, is_self_signed=is_self_signed) as proxy:
         settings = replace(deployment.scan_settings("one"), temporal_address=proxy.address)
-        with pytest.raises(JoinFailed, match=r"cannot trust the certificate .* \(UnknownIssuer\)"):
+        with pytest.raises(JoinFailed, match=rf"cannot trust the certificate .* \({fault}\)"):
             await run_scan_worker(settings, asyncio.Event())
 
     assert not await deployment.is_online("one")
