@@ -34,6 +34,7 @@ _PASSWORD: Final = re.compile(rb"(?=.{8})\D*+\d")
 _VALUE_START: Final = re.compile(rb"^-p|=")
 _VALUE_END: Final = re.compile(rb"[@&]")
 _MAX_CUTS: Final = 4
+_MAX_PASSWORD_LENGTH: Final = 1_000
 _LAYOUT: Final = re.compile(rb"""\\+[rn]|["']\s*+\+|[\s\\"']""")
 """The line breaks, quotes and escapes in which a script and its source map spell one value differently."""
 _STATEMENT_END: Final = re.compile(r'[\r\n]+|,\s*(?=")')
@@ -78,7 +79,7 @@ def list_candidates(response: WebResponse) -> Iterator[Secret]:
         starts = [0, *(each.end() for each in islice(_VALUE_START.finditer(text), _MAX_CUTS))]
         ends = [len(text), *(each.start() for each in islice(_VALUE_END.finditer(text), _MAX_CUTS))]
         for start, end in product(starts, ends):
-            if _PASSWORD.match(value := text[start:end]):
+            if end - start <= _MAX_PASSWORD_LENGTH and _PASSWORD.match(value := text[start:end]):
                 spellings = {value, unquote_to_bytes(value), quote_from_bytes(value, safe="").encode()}
                 yield from (Secret(each, "", "", match.start()) for each in spellings)
 

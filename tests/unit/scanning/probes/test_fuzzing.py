@@ -47,6 +47,7 @@ from runlane.scanning.probes.exchanges import Channel, TcpService, run_exchanges
 from runlane.scanning.probes.http1 import READ_BYTES, ResponseReader
 from runlane.scanning.probes.job import Omissions
 from runlane.scanning.probes.page_checks import PageChecks
+from runlane.scanning.probes.page_secrets import list_candidates
 from runlane.scanning.probes.proofs import Endpoint, prove_http
 from runlane.scanning.probes.protocol_detectors import DETECTORS
 from runlane.scanning.probes.resolver import DnsLookupError, Resolver, transfer_zone
@@ -124,7 +125,7 @@ NOT_PARSERS = {
     # These only pass what they receive to the fuzzed modules, to RE2 or to the browser.
     *("dnsprobe", "netcheck", "nmap_scripts", "port_discovery", "portprobe", "screenshot", "udpcheck", "web"),
     *("dnscheck", "network_checks", "proxy_paths", "redirects", "webcheck", "webprobe", "wildcards"),
-    *("page_secrets", "web_rechecks", "web_site", "zone_transfers"),
+    *("web_rechecks", "web_site", "zone_transfers"),
 }
 
 
@@ -261,6 +262,7 @@ async def read_http(head: bytes, body: bytes) -> None:
         *webcrawl._read_sitemap(response, response.text),
         response.next_url or url,
     ]
+    assert all(each.offset < len(content) for each in list_candidates(response))
     policy = RobotsPolicy([url], frozenset(), list(select_rules(parse_lines(response.text))))
     for each in urls:
         assert policy.disallows(each) or not policy.disallows_link(each)
