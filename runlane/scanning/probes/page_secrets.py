@@ -28,7 +28,7 @@ FILE_WEAKNESSES: Final = frozenset({"CWE-530", "CWE-538"})
 """An exposed backup or sensitive file, as opposed to an application's output."""
 
 _AWS_SECRET_LENGTH: Final = 40
-_PASSWORD_TEXT: Final = re.compile(rb"(?:[\w!#$%&*+/=?@^~.-]|\\/){8,}+")
+_PASSWORD_TEXT: Final = re.compile(rb"(?>[\w!#$%&*+/=?@^~.-]|\\/){8,}+")
 _PASSWORD: Final = re.compile(rb"(?=.{8})\D*+\d")
 """A value that is shorter or has no digit may be in a page as an ordinary word."""
 _VALUE_START: Final = re.compile(rb"^-p|=")
