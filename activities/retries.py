@@ -12,6 +12,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
 
+from runlane.core import names
 from runlane.core.errors import Unavailable
 from runlane.db import parking
 from runlane.db.connection import Connection, Pool
@@ -39,7 +40,8 @@ class _ParkingActivity(ActivityInboundInterceptor):
         info = activity.info()
         if info.attempt < MIN_ATTEMPTS:
             return await super().execute_activity(input)
-        loop = parking.Loop(f"activity {info.activity_type}")
+        is_step = info.activity_type.startswith(names.STEP_ACTIVITY_PREFIX)  # Its name is a tenant's text.
+        loop = parking.Loop(f"activity {'advance_run' if is_step else info.activity_type}")
         try:
             result = await super().execute_activity(input)
         except Exception as error:

@@ -12,7 +12,6 @@ from temporalio.client import Client
 from api.health.monitor import HealthMonitor
 from api.migration_check import MigrationCheck
 from api.rate_limits import RateLimits
-from api.runs.starter import RunStarter
 from api.shares import SharedCapacity
 from api.streaming.feed_hub import FeedHub
 from api.streaming.tail_hub import TailHub
@@ -67,7 +66,6 @@ class Resources:
     health: HealthMonitor
     temporal: Client
     """Connects lazily, so that the API can serve while Temporal is down."""
-    starter: RunStarter
     control: ControlHub
     pepper: bytes
     keyring: Keyring
@@ -146,8 +144,6 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
         stack.push_async_callback(listeners.close)
         schema = MigrationCheck(pool)
         temporal = await connect_temporal(settings.temporal, lazy=True)
-        starter = RunStarter(temporal, pool, settings.dispatch_limits, settings.browser_url)
-        stack.push_async_callback(starter.close)
         control = ControlHub(pool, listeners)
         stack.push_async_callback(control.close)
         startup = asyncio.create_task(_start_when_migrated(control, schema))
@@ -169,7 +165,6 @@ async def open_resources(settings: Settings) -> AsyncIterator[Resources]:
             storage.screenshot_bucket(),
             HealthMonitor(settings, temporal, pool),
             temporal,
-            starter,
             control,
             pepper,
             keyring,

@@ -44,11 +44,12 @@ from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.claims import ClaimedJobRow, ClaimRequest, claim_jobs
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
 from runlane.registry.jobs.staging import JobOutcome, ObjectRef, ResultSubmission, stage_results
-from runlane.registry.runs.service import RunOwner, adopt_run
+from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome
+from tests.support.registry.run_changes import adopt_run
 
 RECORDS: Final = 50_000
 """The default keeps the run short. The targets are meant for up to 300,000 records."""

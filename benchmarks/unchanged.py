@@ -27,11 +27,12 @@ from runlane.cli.platform import Platform
 from runlane.db.connection import Pool
 from runlane.inventory.projects.membership import REEVALUATION_INTERVAL_H
 from runlane.maintenance.model import HOUR, SWEEPS, SweepPart
-from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.runs.advance import AdvanceRequest
 from runlane.settings import Settings
 from tests.support.api_harness import open_api
 from tests.support.console.client import ConsoleClient, signed_in
 from tests.support.factories import insert_workspace
+from tests.support.registry.run_changes import advance_run
 from tests.support.registry.sweep_harness import SweepHarness, open_sweep_harness
 
 SMALL: Final = 1_000

@@ -11,9 +11,6 @@ from runlane.db import errors
 INITIAL_RETRY_DELAY: Final = timedelta(milliseconds=250)
 MAX_RETRY_DELAY: Final = timedelta(seconds=5)
 
-STALL_SETTINGS: Final = {"idle_in_transaction_session_timeout": "25s"}
-"""Session settings that release the locks of a frozen process, so that another one can take over."""
-
 
 def new_backoff() -> Backoff:
     return Backoff(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY)

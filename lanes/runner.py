@@ -11,8 +11,7 @@ import structlog
 from lanes.consumer.runner import LaneConfig, run_lane
 from lanes.consumer.sink import Sink
 from lanes.metrics import collect_bus_metrics
-from lanes.outages import STALL_SETTINGS, is_transient, new_backoff
-from lanes.relays.commands import run_command_relay
+from lanes.outages import is_transient, new_backoff
 from lanes.relays.outbox import RelayConfig, run_relay
 from lanes.sinks.audit import AuditSink
 from lanes.sinks.integrations import IntegrationsSink
@@ -27,7 +26,7 @@ from lanes.tasks.triggers import run_triggers
 from runlane.bridge.bus import stream
 from runlane.core.errors import Invalid
 from runlane.core.tasks import run_supervised
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import STALL_SETTINGS, Pool, open_pool
 from runlane.db.parking import report_loop_failure
 from runlane.settings import Settings
 from runlane.telemetry import health
@@ -45,7 +44,6 @@ SINKS: Final[tuple[Sink, ...]] = (
 
 MONITORED_LOOPS: Final = (
     "relay",
-    "commands",
     "postgresql_probe",
     "temporal_probe",
     *(f"lane_{sink.lane}" for sink in SINKS),
@@ -72,7 +70,6 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
     )
     tasks: dict[str, BackgroundTask] = {
         "relay": partial(run_relay, RelayConfig(database_url, redis_url, stream.MAX_LENGTH, config.cache)),
-        "commands": partial(run_command_relay, settings),
         "outage_monitor": partial(run_outage_monitor, settings),
         **{f"lane_{sink.lane}": partial(run_lane, sink, config) for sink in SINKS},
         "triggers": partial(run_triggers, pool),

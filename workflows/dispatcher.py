@@ -129,11 +129,11 @@ class Dispatcher:
         if self._task_error is not None:
             raise self._task_error
 
-    async def dispatch(self, step_ids: Sequence[str], other_reasons: Sequence[str] = ()) -> NextBatchesResult:
+    async def dispatch(self, step_ids: Sequence[str]) -> NextBatchesResult:
         """Select due jobs of the given scan steps, and start an activity for each batch of them.
 
         The workflow's limits cap the number of batches. Returns the new batches and, for each step, whether
-        more jobs are waiting and when the next one is due. See `DispatchRequest` for `other_reasons`.
+        more jobs are waiting and when the next one is due.
         """
         self.changed = False
         self._ended_since_dispatch = 0
@@ -150,7 +150,6 @@ class Dispatcher:
             max_batches=self._capacity_by_step(step_ids),
             min_batch_size=self._limits.min_batch_size,
             max_batch_size=self._limits.max_batch_size,
-            other_reasons=list(other_reasons),
         )
         result: NextBatchesResult = await workflow.execute_local_activity_method(
             RunActivities.next_batches,
@@ -159,7 +158,7 @@ class Dispatcher:
             **policies.TRANSACTION,
         )
         # Jobs that are being merged, such as those of an import, count as unfinished but need no worker.
-        self.progress.blocked_reason = "" if is_merging else result.blocked_reason
+        self.progress.reasons = [] if is_merging else result.reasons
         for batch in result.batches:
             self._start(batch)
         self._backlogged_steps = frozenset(step.step_id for step in result.steps if step.has_more)

@@ -7,6 +7,7 @@ from typing import Final
 from temporalio import workflow
 
 with workflow.unsafe.imports_passed_through():
+    from runlane.registry.lifecycle.blocked_reasons import BlockedReason, join_reasons
     from runlane.registry.lifecycle.states import StepStatus
     from runlane.registry.runs.job_counts import RETRIED, JobCount, describe_step, sum_counts
     from runlane_sdk.step_graph import Step
@@ -24,7 +25,7 @@ def describe_skipped(step_ids: Iterable[str]) -> str:
 
 
 class Progress:
-    """The job counts and the blocked reason that a workflow knows.
+    """The job counts and the reasons for waiting that a workflow knows.
 
     Each merge adds to the counts. Jobs also end without a merge, for example when they are cancelled, so the
     database's counts replace a step's when it ends.
@@ -32,7 +33,7 @@ class Progress:
 
     def __init__(self) -> None:
         self.counts: list[JobCount] = []
-        self.blocked_reason = ""
+        self.reasons: list[BlockedReason] = []
         self._final: set[str] = set()
 
     @property
@@ -63,5 +64,5 @@ class Progress:
 
     def format_details(self, steps: Collection[Step]) -> str:
         """Return the blocked reason and a list of the steps, as Markdown."""
-        lines = [f"**Blocked:** `{self.blocked_reason}`", ""] if self.blocked_reason else []
+        lines = [f"**Blocked:** `{join_reasons(self.reasons)}`", ""] if self.reasons else []
         return "\n".join(lines + [f"- {line}" for line in self.describe_steps(steps)])

@@ -21,17 +21,17 @@ from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.commands import RunLabel
 from workflows.delivery import DeliverInput, DeliverWorkflow
-from workflows.run import LIMITS_MEMO, RUN_STATUS, RunInput, RunWorkflow
+from workflows.run import LIMITS_MEMO, RUN_KIND, RunInput, RunWorkflow
+from workflows.timeline import RUN_STATUS
 
 WORKSPACE = SearchAttributeKey.for_keyword(names.SA_WORKSPACE)
-RUN_KIND = SearchAttributeKey.for_keyword(names.SA_RUN_KIND)
 DEFINITION = SearchAttributeKey.for_keyword(names.SA_DEFINITION)
 TARGETS = SearchAttributeKey.for_keyword_list(names.SA_TARGETS)
 
 
 @dataclass(frozen=True, slots=True)
 class RunToStart:
-    """A scan run whose workflow is to be started, with the attributes to show in Temporal's UI."""
+    """A run whose workflow is to be started, with the attributes to show in Temporal's UI."""
 
     run_id: UUID
     workspace_id: UUID
@@ -42,9 +42,9 @@ class RunToStart:
 async def start_run_workflow(
     client: Client, run: RunToStart, limits: DispatchLimits, console_url: str = ""
 ) -> None:
-    """Start the workflow of a scan run, unless that workflow is already running.
+    """Start the workflow of a run, unless that workflow is already running.
 
-    If the scan run has already finished, the new workflow ends immediately. With `console_url`, the
+    If the run has already finished, the new workflow ends immediately. With `console_url`, the
     workflow's summary links to the run's page.
     """
     summary = re.sub(r"[\\`*\[\]<>]", r"\\\g<0>", run.label.summary)  # Temporal's UI renders Markdown.
@@ -65,6 +65,7 @@ async def start_run_workflow(
                 SearchAttributePair(RUN_STATUS, "accepted"),
             ]
         ),
+        request_eager_start=True,
         memo={LIMITS_MEMO: limits},
         static_summary=" · ".join(filter(None, (summary, link))),
     )

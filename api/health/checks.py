@@ -233,10 +233,11 @@ async def _check_lanes(site: Installation) -> str:
 
 
 async def _check_commands(site: Installation) -> str:
-    if not site.snapshot.has_relay:  # Commands need the lanes process, but no lane.
-        raise Inconclusive("Not checked until lanes works.")
     if site.snapshot.are_commands_delayed:
-        raise Unhealthy(f"Queued requests, such as starts of runs, do not reach Temporal. {_LANES_REMEDY}")
+        raise Unhealthy(
+            "Queued requests, such as starts of runs, do not reach Temporal. "
+            "Restart `runlane admin serve core`, and read its log."
+        )
     if error := site.snapshot.command_error:
         raise Unhealthy(
             f"Queued requests to Temporal keep failing: {error.rstrip('.')}. Read Temporal's log."
@@ -445,7 +446,7 @@ HEALTH_CHECKS: Final = (
     HealthCheck("core worker", _CORE, ("temporal",)),
     HealthCheck("results worker", _RESULTS, ("temporal",)),
     HealthCheck("lanes", _check_lanes, ("postgres", "redis")),
-    HealthCheck("queued commands", _check_commands, ("redis", "core worker")),
+    HealthCheck("queued commands", _check_commands, ("core worker",)),
     HealthCheck("gateway", _check_gateway, ("temporal",)),
     HealthCheck("scan workers", _check_scan_workers, ("api", "gateway")),
     HealthCheck("sweeps", partial(_unless_busy, _check_sweeps), ("core worker", "results worker", "s3")),

@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """The state of all workspaces that the health checks read from PostgreSQL, in one transaction."""
 
 from collections.abc import AsyncIterator
@@ -23,6 +24,7 @@ from runlane.maintenance import migrate, workflow_health
 from runlane.maintenance.db_health import probe_disk
 from runlane.maintenance.recovery import omit_open_runs
 from runlane.registry.automation.schedules import ScheduleRow, list_all_schedules
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql
 from runlane.work.queries import UnclaimedKind, find_unclaimed_kinds
 from runlane.work.states import is_held_sql
 from runlane.work.triggers import select_workspaces
@@ -53,7 +55,7 @@ SELECT statement_timestamp() AS now,
   (SELECT count(*) >= {MIN_BURST_RUNS} FROM job_histories
    WHERE closed_at IS NULL AND (owner IS NULL OR nudged_at IS NOT NULL)) AS has_burst,
   EXISTS (SELECT FROM workspaces w WHERE deleted_at IS NULL AND {is_held_sql("w.id")}) AS has_restore_pause
-"""  # noqa: S608  # Interpolates only constants.
+"""  # Interpolates only constants.
 
 OPERATED_WORKSPACES: Final = (
     select(members.c.workspace_id)
@@ -64,10 +66,10 @@ OPERATED_WORKSPACES: Final = (
     .distinct()
 )
 
-_RUNS_WITHOUT_WORKER: Final = """
+_RUNS_WITHOUT_WORKER: Final = f"""
 SELECT DISTINCT ON (s.id) 'run/' || h.id AS subject, h.blocked_reason, h.workspace_id, s.name AS workspace
 FROM job_histories h JOIN workspaces s ON s.id = h.workspace_id AND s.deleted_at IS NULL
-WHERE h.closed_at IS NULL AND h.blocked_reason ~ 'no live [a-z -]*worker for' ORDER BY s.id, h.id
+WHERE h.closed_at IS NULL AND {has_reason_sql("h", BlockCode.NO_WORKER)} ORDER BY s.id, h.id
 """
 
 _TASKS_WITHOUT_WORKSPACE: Final = """

@@ -22,7 +22,8 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.parking import MAX_ERROR_LENGTH
 from runlane.registry.automation.held_events import HELD_EVENTS
-from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL, REFUSED
+from runlane.registry.jobs.workflow_jobs import REFUSED
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql, is_only_paused_sql
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.registry.lifecycle.states import OUT_OF_SCOPE
 from runlane.registry.releases.queries import workers_sql
@@ -110,7 +111,7 @@ _HOLD_UP: Final = f"""coalesce(h.blocked_reason, (
 """Why the open run `h` gets nowhere."""
 
 _OVERLAP_SINCE: Final = (
-    f"CASE WHEN h.blocked_reason ~ '{AWAITS_APPROVAL}' THEN {_A_MINUTE_AGO} ELSE {_STALLED_SINCE} END"
+    f"CASE WHEN {has_reason_sql('h', BlockCode.APPROVAL)} THEN {_A_MINUTE_AGO} ELSE {_STALLED_SINCE} END"
 )
 
 _SCHEDULED_RUNS: Final = f"""FROM schedule_firings f, {lookup_sql("job_histories", "id = f.run_id")} h
@@ -124,7 +125,7 @@ SELECT s.workspace_id, 'schedule/' || s.id, s.name, coalesce(
   (SELECT format('Its run %s is still open (%s)', h.id, {_HOLD_UP})
    FROM job_histories h
    WHERE latest.outcome = '{FiringOutcome.SKIPPED}' AND h.workspace_id = s.workspace_id
-     AND h.closed_at IS NULL AND h.schedule_id = s.id AND h.blocked_reason IS DISTINCT FROM 'paused'
+     AND h.closed_at IS NULL AND h.schedule_id = s.id AND NOT {is_only_paused_sql("h")}
      AND {_is_stalled_sql("h", _OVERLAP_SINCE)}
    LIMIT 1),
   (SELECT coalesce({_run_error_sql("h")}, {_NOTHING_SCANNED}) FROM (
@@ -314,7 +315,8 @@ ORDER BY w.workspace_id, w.kind, w.id
 _HELD_RUNS: Final = f"""
 SELECT DISTINCT ON (h.workspace_id, h.name) h.workspace_id, 'run/' || h.id, h.name, h.blocked_reason, NULL
 FROM job_histories h
-WHERE h.closed_at IS NULL AND h.blocked_reason ~ '(^|; )((hosts )?paused|blackout until)'
+WHERE h.closed_at IS NULL
+  AND {has_reason_sql("h", BlockCode.PAUSED, BlockCode.HOSTS_PAUSED, BlockCode.BLACKOUT)}
   AND (SELECT coalesce(max(completed_at), h.created_at) FROM jobs WHERE run_id = h.id) < {_HELD_SINCE}
 ORDER BY h.workspace_id, h.name, h.id
 """
@@ -327,10 +329,10 @@ FROM job_histories WHERE cardinality(owed_undos) > 0 AND status = 'completed'
 ORDER BY workspace_id, name, id
 """
 
-_DISABLED_TOOLS: Final = """
+_DISABLED_TOOLS: Final = f"""
 SELECT DISTINCT ON (h.workspace_id, t.id) h.workspace_id, 'run/' || h.id, t.id, h.blocked_reason, NULL
 FROM job_histories h JOIN run_steps s ON s.run_id = h.id JOIN tools t ON t.id = s.tool_id
-WHERE h.closed_at IS NULL AND h.blocked_reason LIKE '% is disabled%'
+WHERE h.closed_at IS NULL AND {has_reason_sql("h", BlockCode.TOOL_DISABLED)}
   AND s.status = 'running' AND NOT t.enabled
 ORDER BY h.workspace_id, t.id, h.id
 """

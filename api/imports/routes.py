@@ -3,7 +3,7 @@
 from typing import Annotated, Final
 from uuid import UUID
 
-from fastapi import BackgroundTasks, Path, Query, Request, Response
+from fastapi import Path, Query, Request, Response
 
 from api.dependencies import (
     AppResources,
@@ -23,7 +23,6 @@ from runlane.registry.runs import imports
 from runlane.registry.runs.imports import ImportSummary
 from runlane.scanning.tools.scan_index import open_finding_index, open_scan_index
 from runlane.workspaces.api_keys import Permission, Principal
-from workflows.starters import RunToStart
 
 router = create_router("runs")
 
@@ -64,8 +63,6 @@ async def start_import(
             workspace_id, file, created_by=principal.name, actor=access.actor, **options
         )
         started = await imports.start_import(access.conn, scan)
-    run = RunToStart(started.run_id, workspace_id, names.IMPORT_KIND)
-    await get_resources(request).starter.start_soon(run)
     response.headers["Location"] = f"{names.IMPORTS_PATH}/{started.run_id}"
     return ImportStarted.model_validate(started)
 
@@ -75,7 +72,6 @@ async def add_finding(
     access: WriteInventory,
     body: NewFinding,
     response: Response,
-    background: BackgroundTasks,
     resources: AppResources,
 ) -> ImportStarted:
     """Add a finding by hand, such as one from a penetration test. No scan or retest resolves it.
@@ -98,8 +94,6 @@ async def add_finding(
             is_strict=True,
         )
         started = await imports.start_import(access.conn, scan)
-    run = RunToStart(started.run_id, access.workspace_id, names.IMPORT_KIND)
-    background.add_task(resources.starter.start_soon, run)
     response.headers["Location"] = f"{names.IMPORTS_PATH}/{started.run_id}"
     return ImportStarted.model_validate(started)
 

@@ -244,7 +244,7 @@ async def get_run_pending_reasons(
     """Explain why a run's jobs are pending, grouped by step and reason, and check its Temporal workflow."""
     async with resources.system_connection(access.workspace_id) as conn:
         found = await explain_run(conn, access.workspace_id, run_id, query.step)
-    problem = await explain_workflow(resources.temporal, run_id, found.status)
+    problem = await explain_workflow(resources.temporal, run_id, found.status, found.created_at)
     return RunDiagnosis.model_validate(found).model_copy(update={"workflow_problem": problem})
 
 

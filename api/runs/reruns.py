@@ -4,27 +4,20 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Annotated
 
-from fastapi import BackgroundTasks, Depends, Response
+from fastapi import Depends, Response
 
-from api.dependencies import AppResources
 from api.runs.schemas import Rerun
 from runlane.db import idempotency
 from runlane.db.connection import Connection
 from runlane.db.idempotency import IdempotentRequest, StoredResponse
 from runlane.registry.runs import rerun
-from workflows.starters import RunToStart
 
 
 @dataclass(frozen=True, slots=True)
 class RerunResponder:
-    """A FastAPI dependency that builds the response to a request to rerun a job or a run.
-
-    If the request creates a new run, this also starts that run's Temporal workflow.
-    """
+    """A FastAPI dependency that builds the response to a request to rerun a job or a run."""
 
     response: Response
-    background: BackgroundTasks
-    resources: AppResources
 
     async def respond(
         self,
@@ -40,9 +33,6 @@ class RerunResponder:
 
         async def perform() -> StoredResponse:
             result = await action()
-            if (started := result.started) is not None:
-                to_start = RunToStart(result.run_id, started.workspace_id, started.kind)
-                self.background.add_task(self.resources.starter.start_soon, to_start)  # runs after the commit
             body = Rerun(run_id=result.run_id, job_id=result.job_id, changed=result.is_new)
             return StoredResponse(202, body.model_dump(mode="json"))
 

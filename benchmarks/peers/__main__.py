@@ -57,7 +57,9 @@ def _parser() -> argparse.ArgumentParser:
         "or `--only runs`, also updates the docs.",
     )
     systems, workloads = list(map(str, JOBS)), list(map(str, Workload))
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to run")
+    parser.add_argument(
+        "--only", nargs="+", choices=PARTS, default=PARTS, help="the parts to run; runs includes chain"
+    )
     parser.add_argument("--systems", nargs="+", choices=systems, default=systems)
     parser.add_argument("--workloads", nargs="+", choices=workloads, default=workloads, help="of the peers")
     parser.add_argument("--rounds", type=int, choices=range(1, 10), default=3, metavar="N")
@@ -146,7 +148,12 @@ async def _measure_runs(contenders: Contenders, options: argparse.Namespace, res
             assert isinstance(contender, Registry | Peer)
             async with contender.running(workers=1):
                 await contender.run_many(runs.WARM_UP_RUNS)
-                cost = await contender.run_many(round(runs.RUNS[system] * options.scale))
+                count = round(runs.RUNS[system] * options.scale)
+                cost = await contender.run_many(count)
+                if isinstance(contender, Peer) and system is System.TEMPORAL:
+                    results.local_runs.append(await contender.run_many(count, "local_runs"))
+                if system is not System.DBOS:
+                    results.slow_runs.setdefault(system, []).append(await contender.run_slow(runs.SLOW_RUNS))
             results.runs.setdefault(system, []).append(cost)
             announce(f"Round {number} of {options.rounds}, runs of {runs.LABELS[system]}: {cost.line()}")
     print(runs.table(asdict(results)))
@@ -207,7 +214,7 @@ async def _compare(options: argparse.Namespace, results: Comparison) -> None:
             await _measure_throughput(contenders, options, results)
         if "latency" in options.only:
             await _measure_latency(contenders, options, results)
-        if "chain" in options.only:
+        if "chain" in options.only or "runs" in options.only:
             await _measure_chains(contenders, options, results)
         if "runs" in options.only:
             await _measure_runs(contenders, options, results)
@@ -220,8 +227,8 @@ def main() -> None:
     parser = _parser()
     options = parser.parse_args()
     has_defaults = options == parser.parse_args([])
-    has_chains = has_defaults or options == parser.parse_args(["--only", "chain"])
     has_runs = has_defaults or options == parser.parse_args(["--only", "runs"])
+    has_chains = has_runs or options == parser.parse_args(["--only", "chain"])
     if options.smoke:
         options.rounds, options.scale = 1, 0.1
     results, is_complete = Comparison(_versions()), False
@@ -234,9 +241,11 @@ def main() -> None:
         chains = {name: asdict(results)[name] for name in ("versions", "servers", "chains")}
         publishing.save("chain", chains, is_complete=True)
     if has_runs:
-        measured = {name: asdict(results)[name] for name in ("versions", "servers", "runs")}
+        measured = {
+            name: asdict(results)[name] for name in ("versions", "servers", "runs", "local_runs", "slow_runs")
+        }
         publishing.save("runs", measured, is_complete=True)
-    if has_chains or has_runs:
+    if has_chains:
         docs.regenerate()
 
 

@@ -13,10 +13,10 @@ LABELS: Final = {
     System.TEMPORAL: "Temporal activity",
     System.DBOS: "DBOS step",
 }
-CHAINS: Final = {System.REGISTRY: 5, System.TEMPORAL: 15, System.DBOS: 25}
+CHAINS: Final = {System.REGISTRY: 8, System.TEMPORAL: 15, System.DBOS: 25}
 """The chains of one turn, which run one after another. Each turn takes a few seconds."""
-MAX_RATIO: Final = 4
-"""The target for a task step's time and CPU, in multiples of an activity's."""
+MAX_RATIO: Final = 2.5
+"""The target for a task step's time, in multiples of an activity's."""
 
 
 def table(document: Document) -> str:
@@ -32,7 +32,7 @@ def table(document: Document) -> str:
         time, cpu = (a / b for a, b in zip(medians[System.REGISTRY], medians[System.TEMPORAL], strict=True))
         text += (
             f"\n\nA task step takes {time:.1f} times the time and {cpu:.1f} times the CPU of an activity. "
-            f"The target for both is at most {MAX_RATIO}."
+            f"The target for the time is at most {MAX_RATIO}."
         )
     return text
 

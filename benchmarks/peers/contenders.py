@@ -103,10 +103,14 @@ class Registry(_Runlane):
     async def run_many(self, count: int) -> Cost:
         return await self._run_workflows(count, application.RUN_STEPS, application.RUNS_AT_ONCE)
 
-    async def _run_workflows(self, count: int, length: int, at_once: int) -> Cost:
-        steps = {
-            f"s{n}": {"run": "task:bench.step", "needs": [f"s{n - 1}"] if n else []} for n in range(length)
-        }
+    async def run_slow(self, count: int) -> Cost:
+        at_once = application.SLOW_RUNS_AT_ONCE
+        return await self._run_workflows(count, application.RUN_STEPS, at_once, application.SLOW_STEP_S)
+
+    async def _run_workflows(self, count: int, length: int, at_once: int, step_s: float = 0) -> Cost:
+        sleep = {"run": "task:bench.sleep", "config": {"seconds": step_s}}
+        step = sleep if step_s else {"run": "task:bench.step"}
+        steps = {f"s{n}": {**step, "needs": [f"s{n - 1}"] if n else []} for n in range(length)}
 
         async def execute() -> None:
             body = {"definition": {"name": "chain", "jobs": steps}}
@@ -262,9 +266,12 @@ class Peer:
 
         return await measure_cost(self._pool, self._cpu, count * application.CHAIN_STEPS, load)
 
-    async def run_many(self, count: int) -> Cost:
-        load = partial(self._request, "runs", count, count + 1)
+    async def run_many(self, count: int, action: str = "runs") -> Cost:
+        load = partial(self._request, action, count, count + 1)
         return await measure_cost(self._pool, self._cpu, count, load)
+
+    async def run_slow(self, count: int) -> Cost:
+        return await self.run_many(count, "slow_runs")
 
     async def latencies_ms(self, jobs: int) -> list[float]:
         await self._pool.execute("TRUNCATE starts")

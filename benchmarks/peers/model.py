@@ -64,6 +64,9 @@ class Comparison:
     """By round. These are recorded separately, so that they can be measured alone."""
     runs: dict[System, list[Cost]] = field(default_factory=dict)
     """Likewise."""
+    local_runs: list[Cost] = field(default_factory=list)
+    """Those of Temporal alone, with local activities."""
+    slow_runs: dict[System, list[Cost]] = field(default_factory=dict)
 
     @classmethod
     def from_document(cls, document: Document) -> Self:

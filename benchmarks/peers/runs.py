@@ -6,15 +6,18 @@ from typing import Final
 
 from benchmarks.cost import Cost
 from benchmarks.peers.model import System
-from benchmarks.peers.queues.application import RUN_STEPS, RUNS_AT_ONCE
+from benchmarks.peers.queues.application import RUN_STEPS, RUNS_AT_ONCE, SLOW_STEP_S
 from benchmarks.publishing import Document, describe_origin, markdown_table
 
 LABELS: Final = {System.REGISTRY: "Runlane", System.TEMPORAL: "Temporal alone", System.DBOS: "DBOS"}
-RUNS: Final = {System.REGISTRY: 100, System.TEMPORAL: 150, System.DBOS: 300}
+RUNS: Final = {System.REGISTRY: 150, System.TEMPORAL: 150, System.DBOS: 300}
 """The runs of one turn."""
 WARM_UP_RUNS: Final = 16
-MAX_RATIO: Final = 3.3
-"""The target for a run's CPU, in multiples of a plain Temporal workflow's."""
+SLOW_RUNS: Final = 5
+LOCAL_LABEL: Final = "Temporal, local activities"
+MAX_CPU_RATIO: Final = 1.7
+MIN_RATE_RATIO: Final = 0.6
+"""The targets for a run's CPU and for the runs a second, in multiples of plain Temporal's."""
 
 MAX_CORES_PER_REPLICA: Final = 0.7
 FACTORS: Final = (10, 100)
@@ -22,8 +25,10 @@ _SERVERS: Final = {"postgres": "PostgreSQL", "temporal": "Temporal"}
 _PROCESSES: Final = {"core": "Core worker", "lanes": "Lanes process", "work": "Queue worker", "api": "API"}
 
 
-def _read_rounds(document: Document) -> dict[System, list[Cost]]:
-    return {System(system): [Cost(**cost) for cost in rounds] for system, rounds in document["runs"].items()}
+def _read_rounds(document: Document, part: str = "runs") -> dict[System, list[Cost]]:
+    return {
+        System(name): [Cost(**cost) for cost in rounds] for name, rounds in document.get(part, {}).items()
+    }
 
 
 def _get_rate(costs: list[Cost]) -> float:
@@ -35,12 +40,21 @@ def _get_cpu_ms(costs: list[Cost]) -> float:
 
 
 def _compare(document: Document, title: str) -> str:
-    rounds = _read_rounds(document)
+    columns = {}
+    for system, costs in _read_rounds(document).items():
+        columns[LABELS[system]] = costs
+        if system is System.TEMPORAL and document.get("local_runs"):
+            columns[LOCAL_LABEL] = [Cost(**cost) for cost in document["local_runs"]]
     rows = [
-        ["Runs per second", *(f"{_get_rate(costs):.1f}" for costs in rounds.values())],
-        ["CPU per run", *(f"{_get_cpu_ms(costs):.0f} ms" for costs in rounds.values())],
+        ["Runs per second", *(f"{_get_rate(costs):.1f}" for costs in columns.values())],
+        ["CPU per run", *(f"{_get_cpu_ms(costs):.0f} ms" for costs in columns.values())],
     ]
-    return markdown_table([title, *(LABELS[system] for system in rounds)], rows)
+    if slow := {LABELS[system]: costs for system, costs in _read_rounds(document, "slow_runs").items()}:
+        cells = (
+            f"{_get_cpu_ms(slow[label]):.0f} ms" if label in slow else "Not measured" for label in columns
+        )
+        rows.append([f"CPU per run if each step takes {SLOW_STEP_S} s", *cells])
+    return markdown_table([title, *columns], rows)
 
 
 def headline(document: Document) -> str:
@@ -58,9 +72,12 @@ def table(document: Document) -> str:
     rounds = _read_rounds(document)
     text = _compare(document, f"{RUN_STEPS} empty steps")
     if {System.REGISTRY, System.TEMPORAL} <= rounds.keys():
-        ratio = _get_cpu_ms(rounds[System.REGISTRY]) / _get_cpu_ms(rounds[System.TEMPORAL])
+        own, plain = rounds[System.REGISTRY], rounds[System.TEMPORAL]
         text += (
-            f"\n\nA run takes {ratio:.2f} times the CPU of Temporal alone. The target is at most {MAX_RATIO}."
+            f"\n\nA run takes {_get_cpu_ms(own) / _get_cpu_ms(plain):.2f} times the CPU of Temporal alone, "
+            f"and the target is at most {MAX_CPU_RATIO}. Runlane completes "
+            f"{_get_rate(own) / _get_rate(plain):.2f} times as many runs a second, and the target is at "
+            f"least {MIN_RATE_RATIO}."
         )
     return text
 

@@ -1,4 +1,4 @@
-"""The work kind of the recovery comparison and the task of the chain, imported by handler processes."""
+"""The work kind of the recovery comparison and the tasks of the runs, imported by handler processes."""
 
 import asyncio
 from typing import Final
@@ -16,3 +16,8 @@ async def hold(_context: HandlerContext[Payload]) -> None:
 @task(name="bench.step")
 async def step() -> None:
     pass
+
+
+@task(name="bench.sleep")
+async def sleep(seconds: float) -> None:
+    await asyncio.sleep(seconds)

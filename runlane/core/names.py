@@ -31,6 +31,7 @@ SWEEP_WORKFLOW: Final = "Sweep"
 SCHEDULE_FIRING_WORKFLOW: Final = "ScheduleFiring"
 DELIVER_WORKFLOW: Final = "Deliver"
 RUN_BATCH_ACTIVITY: Final = "run_batch"
+STEP_ACTIVITY_PREFIX: Final = "step "  # Followed by the ids of the steps that the local activity waits for.
 NUDGE_SIGNAL: Final = "nudge"
 
 REQUEST_SPAN: Final = "HTTP"

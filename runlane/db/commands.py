@@ -21,7 +21,7 @@ from enum import StrEnum
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import func, update
+from sqlalchemy import func
 from sqlalchemy.dialects.postgresql import insert
 
 from runlane.core import names, tracing
@@ -70,7 +70,7 @@ class RunLabel:
 
 @dataclass(frozen=True, slots=True)
 class OpenRun:
-    """An unfinished scan run, with the details needed to start its Temporal workflow."""
+    """An unfinished run, with the details needed to start its Temporal workflow."""
 
     run_id: UUID
     workspace_id: UUID
@@ -106,8 +106,6 @@ h.definition ->> 'name' AS definition, ARRAY(
   JOIN targets t ON t.id = r.target_id AND t.workspace_id = h.workspace_id ORDER BY t.id
 ) AS targets"""
 
-_READ_LABEL: Final = f"SELECT {_RUN_LABEL} FROM job_histories h WHERE h.workspace_id = $1 AND h.id = $2"
-
 # Unknown kinds are left for a newer version.
 _CLAIM_DUE: Final = f"""
 SELECT c.id, c.kind, c.workflow_id, c.payload, c.workspace_id, h.id AS run_id, h.kind AS run_kind,
@@ -140,15 +138,16 @@ WHERE commands.id = u.id
 """
 
 
-async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, delay_s: float = 0.0) -> int:
+async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, is_new: bool = False) -> int:
     """Queue a command to start or restart a run's Temporal workflow, and return the command's id.
 
-    The current trace context is stored with the command, so that the workflow continues the caller's trace.
+    For a run that `is_new`, the relay does not first look for a stuck workflow to replace. The current trace
+    context is stored with the command, so that the workflow continues the caller's trace.
     """
-    values: dict[str, object] = {"due_at": query.clock_timestamp() + timedelta(seconds=delay_s)}
-    if traceparent := tracing.current_traceparent():
-        values["payload"] = {"traceparent": traceparent}
-    return await _enqueue(conn, workspace_id, CommandKind.START_RUN, names.run_workflow_id(run_id), **values)
+    payload = {"traceparent": tracing.current_traceparent(), "is_new": is_new}
+    stored = {name: value for name, value in payload.items() if value}
+    workflow_id = names.run_workflow_id(run_id)
+    return await _enqueue(conn, workspace_id, CommandKind.START_RUN, workflow_id, payload=stored)
 
 
 async def enqueue_timeout(conn: Connection, workspace_id: UUID, run_id: UUID, timeout_s: int) -> None:
@@ -218,30 +217,11 @@ async def park(conn: Connection, errors: Mapping[int, str]) -> None:
         await conn.execute(_POSTPONE, list(errors), list(errors.values()), MAX_PARKED_DELAY_S, True)
 
 
-async def get_run_label(conn: Connection, workspace_id: UUID, run_id: UUID) -> RunLabel:
-    row = await conn.fetchrow(_READ_LABEL, workspace_id, run_id)
-    return _to_label(row) if row else RunLabel()
-
-
 def _to_label(row: Record) -> RunLabel:
     # Temporal refuses a keyword of more than 255 characters.
     definition, *targets = (scrub_text(text)[:255] for text in (row["definition"] or "", *row["targets"]))
     more = ["and more"] if targets[MAX_LABEL_TARGETS:] else []
     return RunLabel(definition, targets[:MAX_LABEL_TARGETS] + more)
-
-
-async def mark_started(conn: Connection, run_id: UUID) -> None:
-    """Record that a run's Temporal workflow has started, so that its queued start command is not sent.
-
-    The API calls this after it has started the workflow itself, which is faster than waiting for the queue.
-    Idempotent.
-    """
-    statement = update(commands).where(
-        commands.c.kind == query.inline(CommandKind.START_RUN),
-        commands.c.workflow_id == names.run_workflow_id(run_id),
-        commands.c.done_at.is_(None),
-    )
-    await query.execute(conn, statement.values(done_at=query.clock_timestamp()))
 
 
 def _to_command(row: Record) -> TemporalCommand:

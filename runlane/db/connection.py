@@ -46,6 +46,9 @@ It must exceed the longest gap between two statements of a large merge.
 SESSION_SETTINGS: Final = {"jit": "off", "idle_in_transaction_session_timeout": f"{IDLE_IN_TRANSACTION_S}s"}
 """PostgreSQL settings of every session. Behind a pooler they come from the role; see `postgres-init.sql`."""
 
+STALL_SETTINGS: Final = {"idle_in_transaction_session_timeout": "25s"}
+"""Session settings that release the locks of a frozen process, so that another one can take over."""
+
 
 _BEGIN_REQUEST: Final = (
     "SELECT set_config('runlane.workspace', $1, true), set_config('lock_timeout', $2, true)"

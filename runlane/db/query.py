@@ -111,7 +111,7 @@ def unnest_sql(alias: str, definition: str) -> str:
     return f"unnest({parameters}) AS {alias} ({', '.join(types)})"
 
 
-def to_fragment(expression: ColumnElement[Any]) -> str:
+def to_fragment(expression: ClauseElement) -> str:
     """Write a Core expression as text, so that raw SQL can use the same rule. It may hold only constants."""
     return str(expression.compile(dialect=_DIALECT, compile_kwargs={"literal_binds": True}))
 

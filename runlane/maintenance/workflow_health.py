@@ -140,7 +140,9 @@ async def find_problems(
     return results
 
 
-async def explain_workflow(client: Client, run_id: UUID, status: RunStatus) -> str | None:
+async def explain_workflow(
+    client: Client, run_id: UUID, status: RunStatus, created_at: datetime
+) -> str | None:
     """Return why a run's workflow cannot progress or could not be checked, or None if it is healthy."""
     if status in RUNS.terminal:
         return None
@@ -149,8 +151,9 @@ async def explain_workflow(client: Client, run_id: UUID, status: RunStatus) -> s
             problem = await find_problem(client, run_id)
     except (RPCError, RuntimeError, TimeoutError):  # A client that has never connected raises RuntimeError.
         return "Temporal did not respond, so the run's workflow was not checked. Run `runlane doctor`."
-    is_starting = problem is MISSING and status is RunStatus.ACCEPTED
-    return None if problem is None or is_starting else problem.describe(run_id)
+    if problem is MISSING and status is RunStatus.ACCEPTED:  # A core worker has yet to start it.
+        problem = WAITING if datetime.now(UTC) - created_at > MAX_TASK_WAIT else None
+    return problem.describe(run_id) if problem else None
 
 
 async def terminate_if_stuck(client: Client, run_id: UUID) -> None:

@@ -1,7 +1,7 @@
 """Entry points of two Temporal workers.
 
-The core worker runs workflows and light activities. The result worker merges results, runs sweeps and sends
-events to integrations.
+The core worker runs workflows and light activities, and relays commands to Temporal. The result worker merges
+results, runs sweeps and sends events to integrations.
 """
 
 import asyncio
@@ -40,6 +40,7 @@ from runlane.db.connection import Pool, open_pool
 from runlane.db.errors import is_transient
 from runlane.db.parking import report_loop_failure
 from runlane.maintenance.db_health import is_writable
+from runlane.processes import command_relay
 from runlane.registry.lifecycle.metrics import initialize_job_metrics, initialize_run_metrics
 from runlane.settings import Settings
 from runlane.telemetry import health
@@ -107,7 +108,10 @@ async def _retry_forever(server: str, connect: Callable[[], Awaitable[ConnectedT
 
 
 async def run_core(settings: Settings, stop: asyncio.Event) -> None:
-    """Run workflows and their activities until `stop` is set, then let running activities finish."""
+    """Run workflows, their activities and the command relay until `stop` is set.
+
+    Running activities are then given time to finish.
+    """
     client = await unless_stopped(connect_temporal(settings), stop)
     pool = await unless_stopped(connect_database(settings, "runlane-core"), stop)
     activities = RunActivities(pool, heartbeat_s=BATCH_HEARTBEAT_TIMEOUT_S)
@@ -124,7 +128,21 @@ async def run_core(settings: Settings, stop: asyncio.Event) -> None:
         build_id=BUILD_ID,
     )
     initialize_run_metrics()
-    await _serve(worker, pool, stop, "core")
+    listener_pool = await open_pool(settings.session_database_url, size=1, name="runlane-items", min_size=0)
+    async with listener_pool, activities.item_changes.listening(listener_pool):
+        await _serve(worker, pool, "core", _relay_commands(settings, client, pool, stop))
+
+
+async def _relay_commands(settings: Settings, client: Client, pool: Pool, stop: asyncio.Event) -> None:
+    with health.expect_progress(command_relay.LOOP_NAME):
+        await run_supervised(
+            command_relay.LOOP_NAME,
+            partial(command_relay.run_command_relay, settings, client, stop),
+            stop,
+            backoff=Backoff(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
+            is_transient=is_transient,
+            on_failure=partial(report_loop_failure, pool),
+        )
 
 
 async def maintain_schedules(settings: Settings) -> None:
@@ -179,7 +197,7 @@ async def _run_merge(settings: Settings, stop: asyncio.Event) -> None:
         build_id=BUILD_ID,
     )
     initialize_job_metrics()
-    await _serve(worker, pool, stop, "results")
+    await _serve(worker, pool, "results", stop.wait())
 
 
 async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
@@ -199,7 +217,7 @@ async def _run_sweeps(settings: Settings, stop: asyncio.Event) -> None:
         graceful_shutdown_timeout=SHUTDOWN_GRACE,
         build_id=BUILD_ID,
     )
-    await _serve(worker, pool, stop, "sweeps")
+    await _serve(worker, pool, "sweeps", stop.wait())
 
 
 async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
@@ -228,7 +246,7 @@ async def run_deliveries(settings: Settings, stop: asyncio.Event) -> None:
             graceful_shutdown_timeout=SHUTDOWN_GRACE,
             build_id=BUILD_ID,
         )
-        await _serve(worker, pool, stop, "deliveries")
+        await _serve(worker, pool, "deliveries", stop.wait())
 
 
 def monitor_database(pool: Pool) -> AbstractContextManager[None]:
@@ -263,10 +281,11 @@ def monitor_worker(worker: Worker, pool: Pool) -> Iterator[None]:
         yield
 
 
-async def _serve(worker: Worker, pool: Pool, stop: asyncio.Event, name: str) -> None:
+async def _serve(worker: Worker, pool: Pool, name: str, until: Awaitable[object]) -> None:
+    """Run a Temporal worker until `until` returns, and then close its pool."""
     log.info("worker_started", worker=name)
     async with worker:
         with monitor_worker(worker, pool):
-            await stop.wait()
+            await until
     await pool.close()
     log.info("worker_stopped", worker=name)

@@ -75,6 +75,8 @@ WITH moved AS (
 SELECT * FROM moved ORDER BY id
 """
 
+_NOTIFY_RUNS: Final = "SELECT pg_notify($1, left(label, 100)) FROM unnest((SELECT $2::text[])) label"
+
 _SATISFY_EDGES: Final = f"""
 UPDATE work_item_edges e SET satisfied_at = clock_timestamp()
 WHERE {_OPEN_EDGES}
@@ -138,9 +140,9 @@ def _is_of_run(item: Record) -> bool:
 
 
 async def notify_runs(conn: Connection, items: Sequence[Record]) -> None:
-    """Wake the task that copies items' outcomes to their jobs, if one of these items belongs to a run."""
-    if any(map(_is_of_run, items)):
-        await conn.execute("SELECT pg_notify($1, '')", names.TASK_STEPS_CHANNEL)
+    """Wake whatever copies the outcomes of these items to their jobs. The payload is an item's label."""
+    if labels := list({item["label"] for item in items if _is_of_run(item)}):
+        await conn.execute(_NOTIFY_RUNS, names.TASK_STEPS_CHANNEL, labels)
 
 
 async def _release_dependents(conn: Connection, done: Sequence[Record]) -> None:

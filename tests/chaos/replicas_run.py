@@ -35,6 +35,8 @@ RUN_LIMIT_S: Final = 300.0
 _POLL_S: Final = 0.5
 _TASK: Final = {"run": "task:chaos.record"}
 _STEPS: Final = {"a": _TASK, "b": _TASK | {"needs": ["a"]}, "c": _TASK | {"needs": ["b"]}}
+_HANDED_OVER: Final = _STEPS | {"pause": {"run": "wait", "config": {"duration": "3s"}}}
+"""While a run also waits for a timer, its task steps are left to the lanes processes."""
 
 _COMMITS: Final = """
 SELECT h.status, ARRAY(SELECT step_id FROM chaos.commits WHERE run_id = h.id::text ORDER BY at)
@@ -89,6 +91,7 @@ class _Scenario:
         self._http = http
         self._runs = runs
         self._api_ports = cycle([self._stack.port("api-1"), self._stack.port("api-2")])
+        self._shapes = cycle([_STEPS, _STEPS, _HANDED_OVER])
         self._ended = 0
         self._is_half_done = asyncio.Event()
 
@@ -155,7 +158,7 @@ class _Scenario:
 
     async def _start_run(self) -> UUID:
         """Ask the replicas of the API in turn, until one answers."""
-        body = {"definition": {"name": "replicas", "jobs": _STEPS}}
+        body = {"definition": {"name": "replicas", "jobs": next(self._shapes)}}
         headers = {"Idempotency-Key": uuid4().hex}
         while True:
             url = f"http://127.0.0.1:{next(self._api_ports)}/v1/runs"

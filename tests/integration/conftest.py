@@ -13,6 +13,7 @@ from temporalio.client import Client
 from api.worker_protocol import control
 from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
+from runlane.processes import command_relay
 from runlane.processes.temporal_workers import run_core, run_results
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
@@ -97,8 +98,14 @@ async def run_harness(idle_harness: RunHarness) -> AsyncIterator[RunHarness]:
 
 
 @pytest_asyncio.fixture
-async def deployed_harness(idle_harness: RunHarness, settings: Settings) -> AsyncIterator[RunHarness]:
-    """A workspace for runs, with the core and result workers configured as in production."""
+async def deployed_harness(
+    idle_harness: RunHarness, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[RunHarness]:
+    """A workspace for runs, with the core and result workers configured as in production.
+
+    Only the test relays commands, so that it decides when a workflow starts and with which limits.
+    """
+    monkeypatch.setattr(command_relay, "run_command_relay", lambda _settings, _client, stop: stop.wait())
     stop = asyncio.Event()
     workers = asyncio.gather(run_core(settings, stop), run_results(settings, stop))
     yield idle_harness

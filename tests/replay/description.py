@@ -11,6 +11,8 @@ from typing import Final
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import WorkflowHistory
 
+from runlane.core import names
+
 _VARIABLE: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|\d+")
 """Ids and numbers, which differ between recordings."""
 
@@ -52,7 +54,8 @@ def _marker(event: HistoryEvent) -> str:
     marker = event.marker_recorded_event_attributes
     if marker.marker_name == "core_local_activity":
         details = json.loads(marker.details["data"].payloads[0].data)
-        return f"local activity {details['activity_type']}"
+        is_step = details["activity_type"].startswith(names.STEP_ACTIVITY_PREFIX)
+        return f"local activity {'of a step' if is_step else details['activity_type']}"
     if marker.marker_name == "core_patch":
         details = json.loads(marker.details["patch-data"].payloads[0].data)
         return f"patch {details['id']}"

@@ -4,8 +4,9 @@ from temporalio import workflow
 
 with workflow.unsafe.imports_passed_through():
     from runlane.core import names
-    from workflows.run import RUN_STATUS, RunInput, RunOutcome, RunWorkflow
+    from workflows.run import RunInput, RunOutcome, RunWorkflow
     from workflows.shard import ShardInput, ShardResult, StepShard
+    from workflows.timeline import RUN_STATUS
 
 
 @workflow.defn(name=names.RUN_WORKFLOW)

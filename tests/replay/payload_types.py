@@ -15,6 +15,7 @@ from typing import Final, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
 from temporalio import activity, workflow
+from temporalio.common import RawValue
 
 from activities.deliveries import DeliveryActivities
 from activities.results import ResultActivities
@@ -91,7 +92,7 @@ def _hints() -> Iterator[object]:
 def _collect(hint: object, found: dict[str, type]) -> None:
     for inner in get_args(hint):
         _collect(inner, found)
-    if isinstance(hint, type) and is_dataclass(hint):
+    if isinstance(hint, type) and is_dataclass(hint) and hint is not RawValue:  # That is any payload.
         name = f"{hint.__module__}.{hint.__qualname__}"
         if name not in found:
             found[name] = hint

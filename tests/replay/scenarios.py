@@ -26,14 +26,16 @@ from runlane.processes.temporal_workers import RUNNER
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJobRow
-from runlane.registry.runs import approvals
+from runlane.registry.runs import approvals, received_values
 from runlane.scanning.tools.outcomes import Outcome
+from runlane.work.model import ClaimRef
 from tests.support.bus.receivers import LOOPBACK, sender
 from tests.support.registry.examples import EXAMPLES, Example, running_examples
 from tests.support.registry.run_harness import Gate, RunHarness, graph
 from tests.support.registry.task_steps import define, echo, fake_queue_worker, lanes
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import WAIT_S
+from tests.support.work.work_queue_harness import QueueHarness
 from workflows.schedule_firing import FiringInput, ScheduleFiringWorkflow
 from workflows.starters import start_deliveries
 from workflows.sweeps import SweepInput, SweepWorkflow
@@ -296,7 +298,7 @@ async def _steps_failed(harness: RunHarness) -> ScenarioResult:
         run_id = await harness.start(steps)
         async with lanes(harness):
             status = await harness.wait_for_result(run_id)
-    return _run_result(run_id, status, "run_failed_then_cleaned_up")
+    return _run_result(run_id, status, "run_failed_then_cleaned_up_attended")
 
 
 async def _steps_cancelled(harness: RunHarness) -> ScenarioResult:
@@ -308,7 +310,34 @@ async def _steps_cancelled(harness: RunHarness) -> ScenarioResult:
         await harness.handle(run_id).cancel()
         async with lanes(harness):
             status = await harness.wait_for_result(run_id)
-    return _run_result(run_id, status, "run_cancelled_then_cleaned_up")
+    return _run_result(run_id, status, "run_cancelled_then_cleaned_up_attended")
+
+
+async def _steps_attended(harness: RunHarness) -> ScenarioResult:
+    """Two quick tasks, a value that is received, and a task that outlasts its local activity."""
+    steps = define(
+        first=echo(),
+        second=echo("first"),
+        payment={"run": "receive", "needs": ["second"]},
+        slow=echo("payment", holds=True),
+        last=echo("slow"),
+    )
+    async with harness.workers(), fake_queue_worker(harness), lanes(harness):
+        run_id = await harness.start(steps)
+        await harness.until_timer(run_id)
+        async with harness.pool.acquire() as conn, conn.transaction():
+            payment = StepIdentity(harness.workspace_id, run_id, "payment")
+            await received_values.send_value(conn, payment, 5, AuditContext())
+        await harness.until(
+            "SELECT attended_until IS NULL FROM job_histories h JOIN jobs j ON j.run_id = h.id "
+            "WHERE h.id = $1 AND j.step_id = 'slow' AND j.status = 'in_progress'",
+            run_id,
+        )
+        held = "SELECT workspace_id, id, lease_token FROM work_items WHERE label = $1 AND status = 'running'"
+        (ref,) = await harness.pool.fetch(held, names.run_subject(run_id))
+        await QueueHarness(harness.pool, harness.workspace_id).complete(ClaimRef(*ref))
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_quick_received_slow")
 
 
 async def _sweep(harness: RunHarness) -> ScenarioResult:
@@ -387,12 +416,9 @@ async def _delivered(harness: RunHarness) -> ScenarioResult:
     )
 
 
-_CHANGED_EXAMPLES: Final = {"saga": "saga_with_skipped_undo"}
-"""New history names for the examples that take another path than when they were first recorded."""
-
-
 def _history_name(example: Example) -> str:
-    return f"run_example_{_CHANGED_EXAMPLES.get(example.name, example.name)}"
+    """Name an example's history. Those without the suffix are from before tasks had local activities."""
+    return f"run_example_{example.name}_attended"
 
 
 async def _example(example: Example, harness: RunHarness) -> ScenarioResult:
@@ -422,8 +448,9 @@ PATH_SCENARIOS: Final = (
     Scenario(_reset, ("run_reset",), "completed"),
     Scenario(_merge_failed, ("run_merge_failed_then_retried",), "completed"),
     Scenario(_steps_completed, ("run_task_wait_approval",), "completed"),
-    Scenario(_steps_failed, ("run_failed_then_cleaned_up",), "failed"),
-    Scenario(_steps_cancelled, ("run_cancelled_then_cleaned_up",), "cancelled"),
+    Scenario(_steps_failed, ("run_failed_then_cleaned_up_attended",), "failed"),
+    Scenario(_steps_cancelled, ("run_cancelled_then_cleaned_up_attended",), "cancelled"),
+    Scenario(_steps_attended, ("run_quick_received_slow",), "completed"),
     Scenario(_sweep, ("sweep_two_parts",), "completed"),
     Scenario(_buffered_firing, ("firing_buffered",), "ran"),
     Scenario(_delivered, ("deliver_once",), "completed"),

@@ -15,7 +15,7 @@ from workflows.registration import WORKFLOWS
 
 DISPATCH_MODULES = {"workflows.dispatcher", "workflows.progress", "workflows.policies"}
 SANDBOXED = {
-    "RunWorkflow": DISPATCH_MODULES,
+    "RunWorkflow": DISPATCH_MODULES | {"workflows.scan_steps", "workflows.timeline"},
     "StepShard": DISPATCH_MODULES,
     "SweepWorkflow": set[str](),
     "ScheduleFiringWorkflow": {"workflows.policies"},

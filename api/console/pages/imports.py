@@ -51,9 +51,7 @@ async def import_results(context: Context) -> Form:
 async def enter_finding(context: Context) -> Form:
     async def submit(body: NewFinding) -> Done:
         with blame("location"):
-            started = await add_finding(
-                context.access, body, Response(), context.background, context.resources
-            )
+            started = await add_finding(context.access, body, Response(), context.resources)
         return Done(
             "Finding submitted. It appears here in a moment.", f"/findings?run={started.run_id}&status=any"
         )

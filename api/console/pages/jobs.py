@@ -95,10 +95,6 @@ def redirect_to_step(job: Job) -> Response:
     return redirect(f"{link_step(job.run_id, job.step_id).path}?job={job.id}")
 
 
-def rerun_responder(context: Context) -> RerunResponder:
-    return RerunResponder(Response(), context.background, context.resources)
-
-
 @page("/jobs", Permission.JOBS_READ, "Jobs")
 async def list_jobs(context: Context) -> View:
     query = context.query(JobQuery)
@@ -221,7 +217,7 @@ async def rerun_job(context: Context, job_id: UUID) -> Form:
     job = await rest.get_job(context.access, job_id)
 
     async def submit(body: RerunJob) -> Done:
-        rerun = await rest.rerun_job(context.access, job_id, rerun_responder(context), body)
+        rerun = await rest.rerun_job(context.access, job_id, RerunResponder(Response()), body)
         return Done("Job queued." if rerun.changed else "A rerun is in progress.", f"/jobs/{rerun.job_id}")
 
     fields = [Field("follow", "Also run the dependent steps", ""), REASON]

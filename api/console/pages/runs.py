@@ -6,6 +6,8 @@ from dataclasses import replace
 from functools import partial
 from uuid import UUID
 
+from fastapi import Response
+
 from api.console.components import (
     SEVERITIES,
     Block,
@@ -28,7 +30,6 @@ from api.console.components import (
 )
 from api.console.formatting import duration, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, validate
-from api.console.pages.jobs import rerun_responder
 from api.console.pages.run_list import format_run_duration, get_run_status
 from api.console.pages.steps import (
     describe_suppliers,
@@ -42,6 +43,7 @@ from api.jobs.routes import get_run_pending_reasons
 from api.jobs.schemas import StepQuery
 from api.pauses.routes import list_pauses
 from api.runs import routes as rest
+from api.runs.reruns import RerunResponder
 from api.runs.schemas import RerunRun, RunDetail
 from api.schemas import ReasonRequest
 from runlane.core import names
@@ -49,7 +51,6 @@ from runlane.inventory import history
 from runlane.inventory.lists import counts
 from runlane.inventory.lists.finding_groups import count_findings
 from runlane.inventory.lists.queries import InventoryFilter
-from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
 from runlane.registry.lifecycle.step_graph import plan_rerun
 from runlane.registry.runs.imports import get_import
@@ -64,8 +65,7 @@ from runlane_sdk.step_graph import WORKFLOW_TOOLS, CancelOutcome, plan_cancellat
 
 def is_blocked(run: Run) -> bool:
     """Return whether a run is held up by a problem. Waiting for an approval is none."""
-    reasons = run.blocked_reason.split("; ") if run.blocked_reason and not run.closed_at else ()
-    return not all(reason.endswith(AWAITS_APPROVAL) for reason in reasons)
+    return not run.closed_at and any(reason.is_obstacle for reason in run.blocked_reasons)
 
 
 def _count_unfinished(run: RunDetail) -> int:
@@ -310,7 +310,7 @@ async def resume_run(context: Context, run_id: UUID) -> Form:
 
 
 async def _rerun(context: Context, run_id: UUID, body: RerunRun) -> Done:
-    rerun = await rest.rerun_run(context.access, run_id, rerun_responder(context), body)
+    rerun = await rest.rerun_run(context.access, run_id, RerunResponder(Response()), body)
     return Done("Run started." if rerun.changed else "A rerun is in progress.", f"/runs/{rerun.run_id}")
 
 

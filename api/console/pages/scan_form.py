@@ -158,9 +158,7 @@ def build_start_form(
         values = await resolve_scan(context, body) | {"name": name or None}
         values["input"] = body.input | read_input(inputs, context.value)
         run = validate(NewRunRequest, {key: value for key, value in values.items() if key not in declared})
-        started = await start_run(
-            context.access, run, StartQuery(), Response(), context.background, context.resources
-        )
+        started = await start_run(context.access, run, StartQuery(), Response(), context.resources)
         if isinstance(started, Response):
             return started
         message = (

@@ -28,6 +28,9 @@ HOLD_S: Final = 600
 CHAIN_STEPS: Final = 20
 RUN_STEPS: Final = 3
 RUNS_AT_ONCE: Final = 16
+SLOW_STEP_S: Final = 3
+SLOW_RUNS_AT_ONCE: Final = 5
+"""The slots that a default queue worker has for tasks."""
 
 SCHEMA: Final = """
 CREATE TABLE results (job bigint PRIMARY KEY, body jsonb NOT NULL);
@@ -64,7 +67,8 @@ class Job(TypedDict):
     """`action` is `empty`, `write`, `record` (the start time) or `hold` (record it, and hang once).
 
     DBOS and Temporal also have `chain`, a workflow of `CHAIN_STEPS` empty steps, and `runs`, which is
-    `number` workflows of `RUN_STEPS` empty steps, `RUNS_AT_ONCE` at a time.
+    `number` workflows of `RUN_STEPS` empty steps, `RUNS_AT_ONCE` at a time. Temporal also has `local_runs`,
+    whose steps are local activities, and `slow_runs`, whose steps sleep for `SLOW_STEP_S`.
     """
 
     action: str

@@ -6,6 +6,7 @@ Workflows and activities share a task queue, which lets a worker start activitie
 import asyncio
 import os
 from datetime import timedelta
+from functools import partial
 from typing import Final
 from uuid import uuid4
 
@@ -17,6 +18,8 @@ from benchmarks.peers.queues.application import (
     CHAIN_STEPS,
     RUN_STEPS,
     RUNS_AT_ONCE,
+    SLOW_RUNS_AT_ONCE,
+    SLOW_STEP_S,
     TEMPORAL_VARIABLE,
     Job,
     main,
@@ -53,9 +56,11 @@ class Jobs:
 @workflow.defn
 class Run:
     @workflow.run
-    async def run(self) -> None:
+    async def run(self, action: str) -> None:
+        execute = workflow.execute_local_activity if action == "local_runs" else workflow.execute_activity
+        name = "slow_step" if action == "slow_runs" else "step"
         for _ in range(RUN_STEPS):
-            await workflow.execute_activity("step", start_to_close_timeout=timedelta(hours=1))
+            await execute(name, start_to_close_timeout=timedelta(hours=1))
 
 
 class Producer:
@@ -64,8 +69,9 @@ class Producer:
         self._results: list[asyncio.Task[None]] = []
 
     async def enqueue(self, jobs: list[Job]) -> None:
-        if jobs and jobs[0]["action"] == "runs":
-            await repeat(self._execute_run, jobs[0]["number"], RUNS_AT_ONCE)
+        if jobs and (action := jobs[0]["action"]) in ("runs", "local_runs", "slow_runs"):
+            at_once = SLOW_RUNS_AT_ONCE if action == "slow_runs" else RUNS_AT_ONCE
+            await repeat(partial(self._execute_run, action), jobs[0]["number"], at_once)
             return
         for offset in range(0, len(jobs), JOBS_PER_WORKFLOW):
             handle = await self._client.start_workflow(
@@ -73,8 +79,8 @@ class Producer:
             )
             self._results.append(asyncio.create_task(handle.result()))
 
-    async def _execute_run(self) -> None:
-        await self._client.execute_workflow(Run.run, id=str(uuid4()), task_queue=TASK_QUEUE)
+    async def _execute_run(self, action: str) -> None:
+        await self._client.execute_workflow(Run.run, action, id=str(uuid4()), task_queue=TASK_QUEUE)
 
     async def is_idle(self) -> bool:
         await asyncio.gather(*self._results)
@@ -96,11 +102,15 @@ async def work(_name: str) -> None:
     async def run_step() -> None:
         pass
 
+    @activity.defn(name="slow_step")
+    async def run_slow_step() -> None:
+        await asyncio.sleep(SLOW_STEP_S)
+
     worker = Worker(
         await Client.connect(os.environ[TEMPORAL_VARIABLE]),
         task_queue=TASK_QUEUE,
         workflows=[Jobs, Run],
-        activities=[run_job, run_step],
+        activities=[run_job, run_step, run_slow_step],
         workflow_runner=UnsandboxedWorkflowRunner(),
     )
     report_ready()

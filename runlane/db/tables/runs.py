@@ -58,7 +58,9 @@ job_histories = table(
     required("overrides", JSONB, default="'{}'"),  # By step, the options that replaced the definition's.
     required("priority", sa.SmallInteger, default="2"),
     nullable("created_by", sa.Text),
-    nullable("blocked_reason", sa.Text),
+    nullable("blocked_reason", sa.Text),  # The texts of `blocked_reasons`, as one sentence.
+    required("blocked_reasons", JSONB, default="'[]'"),  # See `runlane.registry.lifecycle.blocked_reasons`.
+    nullable("attended_until", Timestamp),  # See `runlane.registry.jobs.attendance`.
     nullable("nudged_at", Timestamp),  # Set by a nudge; cleared when the workflow reads the run.
     nullable("owner", sa.Text),  # Temporal run ID of the current workflow; fences older ones.
     nullable("owner_started_at", Timestamp),

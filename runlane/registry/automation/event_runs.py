@@ -188,5 +188,5 @@ async def _record_refusal(conn: Connection, request: StartRun, reason: str) -> U
     await service.mark_running(conn, run_id)
     await service.set_failure(conn, run_id, f"The run could not start. {reason}")
     await cancel_open_steps(conn, run_id)
-    await service.close_run(conn, run_id, RunVerb.FAIL)
+    await service.close_runs(conn, [service.RunEnding(run_id, RunVerb.FAIL)])
     return run_id

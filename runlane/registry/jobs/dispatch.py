@@ -21,6 +21,13 @@ from runlane.db.connection import Connection, Record
 from runlane.registry.fleet import routing
 from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.fleet.routing import WORKSPACE_ONLY, ZONE_SQL, Routes, describe_unserved_zones
+from runlane.registry.lifecycle.blocked_reasons import (
+    BlockCode,
+    BlockedReason,
+    join_reasons,
+    load_reasons,
+    sort_reasons,
+)
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING, is_optional_sql
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.states import NO_WORKER
@@ -196,8 +203,6 @@ class DispatchRequest:
     """Maximum number of batches by step id. With 0, only the step's backlog is reported."""
     min_batch_size: int = 1
     max_batch_size: int = 100
-    other_reasons: list[str] = field(default_factory=list)
-    """Why the run's tasks, waits and approvals are blocked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,7 +236,8 @@ class DispatchResult:
     steps: list[StepBacklog] = field(default_factory=list)
     worker_slots: dict[str, int] = field(default_factory=dict)
     """The slots of the online workers of each step's toolset. Paused and closed steps are omitted."""
-    blocked_reason: str | None = None
+    blocked_reasons: list[BlockedReason] = field(default_factory=list)
+    """The reasons of all the run's steps, including those that were not requested."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,7 +285,7 @@ class BatchSelector:
     """Selects due jobs of one step and groups them into batches for scan workers."""
 
     def __init__(self, conn: Connection, call: DispatchRequest, step_id: str, step: Record) -> None:
-        self.wait_reasons: list[str] = []
+        self.wait_reasons: list[BlockedReason] = []
         self._conn = conn
         self._call = call
         self._step_id = step_id
@@ -338,11 +344,13 @@ class BatchSelector:
             return StepBacklog(step_id, is_live=True, has_more=True)
         return StepBacklog(step_id, is_live=True, next_due_s=next_due_s)
 
-    async def describe_missing_workers(self) -> list[str]:
-        """Describe each kind of worker that pending jobs need but that is not online."""
-        if not self._has_other_zones:
-            return [] if self._routes.is_served else [describe_no_worker(self._toolset)]
-        return await describe_unserved_zones(self._conn, self._call.run_id, self._step_id, self._routes)
+    async def find_missing_workers(self) -> list[BlockedReason]:
+        """Return a reason for each kind of worker that pending jobs need but that is not online."""
+        if self._has_other_zones:
+            texts = await describe_unserved_zones(self._conn, self._call.run_id, self._step_id, self._routes)
+        else:
+            texts = [] if self._routes.is_served else [describe_no_worker(self._toolset)]
+        return [BlockedReason(BlockCode.NO_WORKER, self._step_id, text) for text in texts]
 
     async def _skip_unserved_jobs(self) -> None:
         """Skip the jobs whose online workers all lack the tool. Jobs without any online worker still wait."""
@@ -366,7 +374,7 @@ class BatchSelector:
         if usage.capacity == 0:
             self._zones.remove(routing.NO_NETWORK)
             reason = f"{usage.dispatched} of {usage.max_slots} shared slots while others wait"
-            self._wait(SHARE_RECHECK_S, reason)
+            self._wait(SHARE_RECHECK_S, BlockCode.FAIR_SHARE, reason)
         return usage.capacity
 
     async def _apply_rate_limits(self) -> RateCapacity:
@@ -379,7 +387,8 @@ class BatchSelector:
         rates = await rate_limits.get_capacity(self._conn, workspace_id, tool_id, step, count_unclaimed=True)
         self._exhausted = rates.exhausted_keys()
         if workspace_id in self._exhausted or (self._exhausted and not await self._has_due()):
-            self._wait(rate_limits.RECHECK_S, await rate_limits.describe_wait(self._conn, rates))
+            reason = await rate_limits.describe_wait(self._conn, rates)
+            self._wait(rate_limits.RECHECK_S, BlockCode.RATE, reason)
         await self._register_rate_waiter()
         return rates
 
@@ -482,9 +491,9 @@ class BatchSelector:
     async def _count_due(self, limit: int) -> int:
         return int(await query.fetch_value(self._conn, _COUNT_DUE, **self._filter, limit=limit))
 
-    def _wait(self, recheck_s: float, reason: str) -> None:
+    def _wait(self, recheck_s: float, code: BlockCode, text: str) -> None:
         self._recheck_s = recheck_s
-        self.wait_reasons.append(reason)
+        self.wait_reasons.append(BlockedReason(code, self._step_id, text))
 
     @property
     def _filter(self) -> dict[str, object]:
@@ -551,7 +560,7 @@ SELECT s.tool_id, t.toolset, t.enabled, t.timeout_s, t.parallelism, t.max_batch,
             ELSE (SELECT greatest(count(*), s.jobs_total)
                   FROM (SELECT FROM run_targets WHERE run_id = $1 LIMIT {LARGE_STEP + 1}) r)
        END AS expected_jobs,
-       w.allow_shared, h.blocked_reason, {is_optional_sql("s")} AS is_optional,
+       w.allow_shared, h.blocked_reason, h.blocked_reasons, {is_optional_sql("s")} AS is_optional,
        ARRAY(SELECT DISTINCT d.task_queue FROM dispatches d
              WHERE d.run_id = s.run_id AND d.step_id = s.step_id AND d.workflow_id = $4
                AND d.closed_at IS NULL) AS queues,
@@ -592,14 +601,17 @@ _IDS = "SELECT uuidv7() FROM generate_series(1, $1)"
 
 # Jobs are already locked here, and a cancel holding the run's row may be waiting for them, so waiting could
 # deadlock. That transaction nudges the workflow, whose next call sets the reason.
-_SET_BLOCKED_REASON = """
+# Comparing the old value keeps a shard from restoring the reasons of other steps that it read earlier.
+_STORE_REASONS = """
 WITH free AS (
   SELECT id FROM job_histories WHERE id = $1 AND closed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED
 )
-UPDATE job_histories h SET blocked_reason = $2
+UPDATE job_histories h SET blocked_reason = $2, blocked_reasons = $3
 FROM free
-WHERE h.id = free.id AND h.blocked_reason IS DISTINCT FROM $2
+WHERE h.id = free.id AND h.blocked_reasons = $4
 """
+
+_READ_REASONS = "SELECT blocked_reason, blocked_reasons FROM job_histories WHERE id = $1"
 
 
 async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResult:
@@ -615,22 +627,21 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
     dispatches = [Dispatch(*row) for row in repeated]
     steps: list[StepBacklog] = []
     slots: dict[str, int] = {}
-    blocked = set(call.other_reasons)
-    stored_reason: str | None = ""
+    blocked: list[BlockedReason] = []
+    step = None
     for step_id, capacity in call.max_batches.items():
         step = await conn.fetchrow(_STEP, call.run_id, step_id, call.owner, call.workflow_id)
         if step is None or step["is_closed"]:
             return DispatchResult(is_closed=True)
         if step["is_superseded"]:
             return DispatchResult(is_closed=False, is_superseded=True)
-        stored_reason = step["blocked_reason"]
         if step["is_step_closed"]:  # Its remaining jobs are being cancelled.
             steps.append(StepBacklog(step_id, is_live=False))
             continue
         if step["is_paused"] or not step["enabled"]:
             is_live = await has_live_jobs(conn, call.run_id, step_id)
             backlog = StepBacklog(step_id, is_live=is_live, next_due_s=PAUSED_RECHECK_S if is_live else None)
-            reasons = ["paused" if step["is_paused"] else describe_disabled_tool(step["tool_id"])]
+            reasons = [_explain_stop(step_id, step)]
         else:
             reasons = []
             if step["has_windows"]:
@@ -641,26 +652,41 @@ async def next_batches(conn: Connection, call: DispatchRequest) -> DispatchResul
             slots[step_id] = selector.worker_slots
             dispatches += await _create_dispatches(conn, call, step_id, step, selected)
             backlog = await selector.get_backlog(selected, count)
-            reasons += await selector.describe_missing_workers()
+            reasons += await selector.find_missing_workers()
             if not selected and not step["queues"]:
                 reasons += selector.wait_reasons
         steps.append(backlog)
-        blocked.update(reasons if backlog.is_live else ())
-    reason = join_reasons(blocked)
-    if reason != stored_reason:
-        await set_blocked_reason(conn, call.run_id, reason)
+        if backlog.is_live:
+            blocked += reasons
+    if stored := step or await conn.fetchrow(_READ_REASONS, call.run_id):
+        blocked += [r for r in load_reasons(stored["blocked_reasons"]) if r.step_id not in call.max_batches]
+        await store_reasons(conn, call.run_id, stored, blocked)
     return DispatchResult(
-        is_closed=False, dispatches=dispatches, steps=steps, worker_slots=slots, blocked_reason=reason
+        is_closed=False,
+        dispatches=dispatches,
+        steps=steps,
+        worker_slots=slots,
+        blocked_reasons=sort_reasons(blocked),
     )
 
 
-def join_reasons(reasons: Iterable[str]) -> str | None:
-    """Return a run's `blocked_reason`."""
-    return "; ".join(sorted(set(reasons))) or None
+def _explain_stop(step_id: str, step: Record) -> BlockedReason:
+    if step["is_paused"]:
+        return BlockedReason(BlockCode.PAUSED, step_id, "paused")
+    return BlockedReason(BlockCode.TOOL_DISABLED, step_id, describe_disabled_tool(step["tool_id"]))
 
 
-async def set_blocked_reason(conn: Connection, run_id: UUID, reason: str | None) -> None:
-    await conn.execute(_SET_BLOCKED_REASON, run_id, reason)
+async def store_reasons(
+    conn: Connection, run_id: UUID, stored: Record, reasons: Iterable[BlockedReason]
+) -> None:
+    """Replace the reasons why a run is blocked, if they differ from those that the caller has read.
+
+    `stored` has the run's columns `blocked_reason` and `blocked_reasons`.
+    """
+    ordered = sort_reasons(reasons)
+    sentence = join_reasons(ordered) or None
+    if sentence != stored["blocked_reason"] or ordered != load_reasons(stored["blocked_reasons"]):
+        await conn.execute(_STORE_REASONS, run_id, sentence, ordered, stored["blocked_reasons"])
 
 
 async def _create_dispatches(

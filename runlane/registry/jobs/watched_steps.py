@@ -8,6 +8,8 @@ It looks at a step for one of three reasons:
   that it only waits. A review also stores the step's warning, which says why it cannot proceed.
 - The *circumstances* that all steps share have changed, such as the live workers. All are then reviewed.
 
+It leaves the jobs of a run alone while the run's workflow waits for them itself. See `attendance`.
+
 Source: `docs/adr/0043-run-tasks-as-steps.md`.
 """
 
@@ -39,6 +41,7 @@ from runlane.db import commands, parking, query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import jobs, parked_units, pauses, run_steps, work_items, work_kinds
+from runlane.registry.jobs.attendance import is_unattended_sql
 from runlane.registry.jobs.task_jobs import (
     AWAITS_STOP,
     CAN_ENQUEUE,
@@ -75,6 +78,7 @@ SELECT s.run_id, s.step_id, s.jobs_total, s.fail_fast FROM (
   SELECT s.run_id, s.step_id FROM {_WATCHED} AND {CAN_ENQUEUE}
 ) k, {lookup_sql("run_steps", "run_id = k.run_id AND step_id = k.step_id")} s
 WHERE {IS_RUNNING} AND {parking.is_due_sql(LOOP, "s.run_id || '/' || s.step_id")}
+  AND {is_unattended_sql("s.run_id")}
 ORDER BY random()
 """
 

@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """Prometheus metrics of runs, jobs and scan workers, across all workspaces."""
 
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ from prometheus_client.core import GaugeMetricFamily
 from runlane.core import names
 from runlane.db.connection import Connection
 from runlane.db.tables import job_histories
+from runlane.registry.lifecycle.blocked_reasons import OBSTACLES, has_reason_sql
 from runlane.registry.lifecycle.states import RUNS, JobStatus, RunStatus
 from runlane.scanning.catalog import TOOLSETS
 from runlane.scanning.tools import Category, Toolset
@@ -37,8 +39,9 @@ _TASK_JOBS: Final = Counter(
 )
 
 # Indexes: job_histories_open, jobs_live, workers_live.
-_OPEN_RUNS: Final = """
-SELECT CASE WHEN blocked_reason IS NULL THEN status ELSE 'blocked' END AS state, count(*) AS runs,
+_OPEN_RUNS: Final = f"""
+SELECT CASE WHEN {has_reason_sql("job_histories", *OBSTACLES)} THEN 'blocked' ELSE status END AS state,
+  count(*) AS runs,
   extract(epoch FROM statement_timestamp() - min(created_at))::float8 AS oldest_s
 FROM job_histories WHERE closed_at IS NULL GROUP BY 1
 """

@@ -21,6 +21,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.crud import Quota, require_found
 from runlane.db.tables import blackout_windows, pauses
 from runlane.inventory.scopes import Scope
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
 from runlane.registry.policies import coverage
 from runlane.registry.policies.blackout_windows import (
@@ -203,10 +204,12 @@ async def list_open_windows(
     return sorted(windows, key=lambda window: window.until, reverse=True)
 
 
-async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str) -> Sequence[str]:
+async def defer_step_jobs(
+    conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str
+) -> list[BlockedReason]:
     """Postpone the jobs of a step that fall under a blackout window, until it ends.
 
-    Returns one user-facing message for each window that is delaying the step's jobs.
+    Returns one reason for each window that is delaying the step's jobs.
     """
     # Uses the index jobs_live.
     reasons = []
@@ -214,7 +217,8 @@ async def defer_step_jobs(conn: Connection, workspace_id: UUID, run_id: UUID, st
         params = asdict(window) | {"run_id": run_id, "step_id": step_id}
         await query.execute(conn, _DEFER_STEP, **params)
         if await query.fetch_value(conn, _IS_DEFERRED, **params):
-            reasons.append(window.text)
+            code = BlockCode.HOSTS_PAUSED if window.is_pause else BlockCode.BLACKOUT
+            reasons.append(BlockedReason(code, step_id, window.text))
     return reasons
 
 

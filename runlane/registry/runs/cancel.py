@@ -208,7 +208,8 @@ async def cancel_run(
         conn,
         update(job_histories)
         .where(job_histories.c.id == run_id, status_allows(job_histories, RunVerb.CANCEL))
-        .values(status=RunStatus.CANCELLED, closed_at=query.clock_timestamp(), blocked_reason=None)
+        .values(status=RunStatus.CANCELLED, closed_at=query.clock_timestamp())
+        .values(blocked_reason=None, blocked_reasons=[])
         .values(cancellation=None, cancel_request=null())
         .values(asdict(find_loose_ends(await load_steps(conn, run_id))))
         .returning(RUN_DURATION),

@@ -204,6 +204,7 @@ class RunDiagnosis:
 
     run_id: UUID
     status: RunStatus
+    created_at: datetime
     steps: Sequence[StepDiagnosis]
 
 
@@ -238,8 +239,8 @@ async def explain_run(
     Pass `step_id` to limit the explanation to one step.
     """
     # Uses the index jobs_live.
-    lookup = select(job_histories.c.status).filter_by(workspace_id=workspace_id, id=run_id)
-    status = require_found(await query.fetch_value(conn, lookup), "run", run_id, RUN_HINT)
+    lookup = select(*job_histories.c["status", "created_at"]).filter_by(workspace_id=workspace_id, id=run_id)
+    status, created_at = require_found(await query.fetch_record(conn, lookup), "run", run_id, RUN_HINT)
     steps: dict[str, list[Record]] = {}
     exhausted_rates = await rate_limits.get_exhausted_rates(conn, workspace_id)
     for row in await query.fetch_records(
@@ -251,7 +252,7 @@ async def explain_run(
     policies = await _load_policies(conn, workspace_id, groups, exhausted_rates)
     order = order_by_needs({name: rows[0]["open_needs"] for name, rows in steps.items()})
     return RunDiagnosis(
-        run_id, RunStatus(status), [_explain_step(name, steps[name], policies) for name in order]
+        run_id, RunStatus(status), created_at, [_explain_step(name, steps[name], policies) for name in order]
     )
 
 

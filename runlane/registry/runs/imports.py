@@ -44,7 +44,7 @@ from runlane.registry.lifecycle.events import job_created_event
 from runlane.registry.lifecycle.guards import IN_PROGRESS
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
 from runlane.registry.runs.service import mark_running
-from runlane.registry.runs.start import RELAY_DELAY_S, check_scan_limit
+from runlane.registry.runs.start import check_scan_limit
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome, add_rejection, sum_rejections
@@ -181,7 +181,7 @@ async def start_import(conn: Connection, request: ScanImport) -> StartedImport:
     worker_id = await _ensure_worker(conn, request.workspace_id)
     for batch in batches:
         await _stage_batch(conn, request, run_id, worker_id, batch)
-    await enqueue_start(conn, request.workspace_id, run_id, delay_s=RELAY_DELAY_S)
+    await enqueue_start(conn, request.workspace_id, run_id, is_new=True)
     return StartedImport(run_id, request.file.format, created)
 
 

@@ -15,7 +15,7 @@ from runlane.db.connection import Connection, Record
 from runlane.db.lookups import lookup_sql
 from runlane.db.tables import work_items
 from runlane.registry.jobs.elements import element_sql, name_element
-from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, join_reasons, load_reasons
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, IN_PROGRESS, LIVE_JOB, is_rerun
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import JobState, RunState, StepState
@@ -50,7 +50,7 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
   s.is_cancelling, s.is_partial, s.jobs_total, s.jobs_failed, s.copied_from IS NOT NULL AS is_copied,
   s.opened_at, s.received IS NOT NULL AS has_value, {_IS_SCAN} AS is_scan,
   CASE s.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN s.config ->> 'message' END AS question,
-  h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reason,
+  h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reasons,
   h.held_undos, h.unknown_pivots, h.cancellation,
   ARRAY(SELECT needs FROM run_needs n WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id)) AS needs,
   s.status = '{StepStatus.RUNNING}'
@@ -154,6 +154,8 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
     if row["jobs_failed"]:
         counts.setdefault(JobStatus.FAILED, row["jobs_failed"])
     is_idle_scan = row["is_scan"] and counts.keys() == {JobStatus.PENDING}
+    reasons = [each for each in load_reasons(row["blocked_reasons"]) if each.step_id == row["step_id"]]
+    block = f"The scan is blocked: {join_reasons(reasons)}" if reasons else None
     return StepState(
         step_id=row["step_id"],
         tool_id=row["tool_id"],
@@ -163,10 +165,10 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
         for_each=row["for_each"],
         question=row["question"],
         settlement=row["settlement"],
-        warning=_describe_block(row["blocked_reason"]) if is_idle_scan else row["warning"],
+        warning=block if is_idle_scan else row["warning"],
         has_started=row["opened_at"] is not None or row["is_copied"],
         is_copied=row["is_copied"],
-        is_paused=row["is_paused"] or row["blocked_reason"] == "paused",
+        is_paused=row["is_paused"] or any(each.code is BlockCode.PAUSED for each in reasons),
         is_cancelling=row["is_cancelling"],
         is_partial=row["is_partial"],
         has_value=row["has_value"],
@@ -175,13 +177,6 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
         due_at=row["due_at"],
         job=job,
     )
-
-
-def _describe_block(blocked_reason: str | None) -> str | None:
-    """Return what holds up a run's scan steps, which is stored only for the whole run."""
-    reasons = blocked_reason.split("; ") if blocked_reason else []
-    problems = [each for each in reasons if not (each.endswith(AWAITS_APPROVAL) or each.startswith("task "))]
-    return f"The scan is blocked: {'; '.join(problems)}" if problems else None
 
 
 async def load_job_states(

@@ -10,7 +10,12 @@ from sqlalchemy import Boolean, literal_column
 from runlane.db import query
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import job_histories
-from runlane.registry.jobs.workflow_jobs import AWAITS_APPROVAL
+from runlane.registry.lifecycle.blocked_reasons import (
+    OBSTACLES,
+    BlockCode,
+    has_reason_sql,
+    is_only_paused_sql,
+)
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.policies.pauses import is_paused_sql
@@ -53,9 +58,7 @@ _IS_IDLE_SCAN: Final = f"{_TOOLSET} <> '{WORKFLOW_TOOLSET}' AND NOT {_has_job(f'
 _HAS_DUE_JOB: Final = _has_job("j.due_at <= statement_timestamp()")
 _IS_LATER: Final = "w.run_after > statement_timestamp()"
 _IS_PAUSED: Final = is_paused_sql("s.workspace_id", "s.run_id", _TOOLSET)
-_HAS_PROBLEM: Final = f"""EXISTS (
-  SELECT FROM unnest(string_to_array(job_histories.blocked_reason, '; ')) AS reason
-  WHERE reason !~ '^paused$|{AWAITS_APPROVAL}$')"""
+_HAS_PROBLEM: Final = has_reason_sql("job_histories", *(c for c in OBSTACLES if c is not BlockCode.PAUSED))
 
 _STEP_CONDITIONS: Final = {
     Wait.APPROVAL: f"s.tool_id = '{WorkflowTool.APPROVAL}' AND {_has_job('true')}",
@@ -65,7 +68,7 @@ _STEP_CONDITIONS: Final = {
       OR {_IS_IDLE_SCAN} AND {_has_job("true")} AND NOT {_HAS_DUE_JOB}""",
     Wait.RETRY: _has_unclaimed_task(f"{_IS_LATER} AND w.failures > 0"),
     Wait.WORKER: f"{_has_unclaimed_task(f'NOT {_IS_LATER}')} OR {_IS_IDLE_SCAN} AND {_HAS_DUE_JOB}",
-    Wait.RESUME: f"{_IS_PAUSED} OR job_histories.blocked_reason = 'paused'",
+    Wait.RESUME: f"{_IS_PAUSED} OR {is_only_paused_sql('job_histories')}",
     Wait.REPAIR: f"(s.warning IS NOT NULL OR {_HAS_PROBLEM}) AND NOT {_IS_PAUSED}",
 }
 

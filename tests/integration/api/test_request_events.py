@@ -25,10 +25,11 @@ from runlane.bridge.events.sizes import MAX_DATA_BYTES
 from runlane.core import names
 from runlane.core.errors import Defect, TooLarge
 from runlane.db.connection import Pool
-from runlane.registry.runs.service import RunOwner, adopt_run
+from runlane.registry.runs.service import RunOwner
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.databases import Database
 from tests.support.metrics import metric_value
+from tests.support.registry.run_changes import adopt_run
 
 pytestmark = pytest.mark.integration
 

@@ -6,7 +6,7 @@ import pytest
 
 from runlane.cli.client import Json, get_field
 from runlane.cli.errors import ExitCode
-from runlane.db.commands import get_run_label
+from runlane.db.commands import CommandKind, claim_due
 from runlane.db.connection import Pool
 from tests.support.api_harness import Caller
 from tests.support.cli import Terminal
@@ -185,9 +185,9 @@ async def test_temporal_summary_names_the_definition_and_targets(
     await terminal.run("run", "start", *(f"--target={host}.test" for host in hosts))
 
     async with pool.acquire() as conn:
-        [run] = await conn.fetch("SELECT workspace_id, id FROM job_histories")
-        label = await get_run_label(conn, run["workspace_id"], run["id"])
-        assert label.summary == f"domain_discovery: {expected}"
+        [command] = await claim_due(conn, 10, [CommandKind.START_RUN])
+    assert command.run
+    assert command.run.label.summary == f"domain_discovery: {expected}"
 
 
 TARGET_COMMANDS = (

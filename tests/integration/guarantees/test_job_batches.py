@@ -23,10 +23,9 @@ from runlane.maintenance.model import SweepPart
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.fleet.presence import handle_lost_workers
 from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
-from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.cancel import cancel_run
 from runlane.registry.runs.rerun import remerge_job
-from runlane.registry.runs.service import adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import Outcome
@@ -38,6 +37,7 @@ from runlane.work.states import SKIPPED
 from tests.support.factories import insert_workspace
 from tests.support.guards import commit, list_rows, list_subjects, race, sql, supposing
 from tests.support.registry.dispatched_run import OWNER, RunShape, dispatched_run
+from tests.support.registry.run_changes import adopt_run, advance_run
 from tests.support.registry.single_batch import SingleBatch
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.task_steps import CLAIM, KINDS, advance_changed_steps, echo
@@ -255,16 +255,15 @@ async def test_each_task_job_follows_its_own_item(
         run_id = (await start_run(conn, StartRun(workspace_id, definition, [], "test"))).run_id
         await adopt_run(conn, run_id, OWNER)
 
-    async def advance(*drained: str) -> list[ClaimRef]:
+    async def advance() -> list[ClaimRef]:
         """Do one pass of the workflow and of the loop for task steps, and claim the due items."""
         async with pool.acquire() as conn, conn.transaction():
-            await advance_run(conn, AdvanceRequest(run_id, OWNER.workflow_run_id, drained=list(drained)))
+            await advance_run(conn, AdvanceRequest(run_id, OWNER.workflow_run_id))
             await advance_changed_steps(conn)
             return [each.ref for each in await claim_items(conn, CLAIM)]
 
     await queue.complete(*await advance(), result=list(range(12)))
-    await advance()
-    refs = await advance("list")
+    refs = await advance()
     for ref in refs[:2]:
         await queue.complete(ref, result=str(ref.id))
     await queue.fail(*refs[2:4])

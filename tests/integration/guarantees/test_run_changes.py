@@ -24,7 +24,7 @@ from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs import admission
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import service, shards
-from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.cancel import cancel_open_steps
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.work.applications import register_kinds
@@ -43,6 +43,7 @@ from tests.support.guards import (
     unchanged,
 )
 from tests.support.registry.dispatched_run import OWNER
+from tests.support.registry.run_changes import adopt_run, advance_run, close_run, close_step
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.registry.single_batch import SingleBatch
 from tests.support.registry.sweep_harness import SweepHarness
@@ -64,7 +65,6 @@ async def test_changes_to_a_run_wait_for_its_lock(pool: Pool, batch: SingleBatch
     await commit(pool, partial(commands.nudge_runs, run_ids=[run_id]))
     operations: dict[str, Operation[object]] = {
         "admit": lambda conn: admission.admit_chunk(conn, run_id, "only"),
-        "close a step": lambda conn: service.close_step(conn, run_id, "only"),
         "open shards": lambda conn: shards.open_shards(conn, run_id, "only", 0),
         "pass hosts on": lambda conn: service.pass_hosts_on(conn, run_id),
         "advance": lambda conn: advance_run(conn, AdvanceRequest(run_id, OWNER.workflow_run_id)),
@@ -92,18 +92,18 @@ async def test_ended_run_or_step_keeps_its_status(pool: Pool, batch: SingleBatch
     async with supposing(pool, f"{END_JOBS}; {CLOSE_STEP}") as conn, unchanged(conn, *TABLES):
         await admission.open_step(conn, batch.run_id, "only")
         await service.skip_steps(conn, batch.run_id, ["only"])
-        await service.close_step(conn, batch.run_id, "only")
+        await close_step(conn, batch.run_id, "only")
         await cancel_open_steps(conn, batch.run_id)
     async with supposing(pool, f"{END_JOBS}; {CLOSE_RUN}") as conn, unchanged(conn, *TABLES):
         await service.mark_running(conn, batch.run_id)
-        await service.close_step(conn, batch.run_id, "only")
-        await service.close_run(conn, batch.run_id, RunVerb.COMPLETE)
+        await close_step(conn, batch.run_id, "only")
+        await close_run(conn, batch.run_id, RunVerb.COMPLETE)
 
 
 async def test_run_or_step_with_a_live_job_stays_open(pool: Pool, batch: SingleBatch) -> None:
     async with pool.acquire() as conn, unchanged(conn, *TABLES):
-        await service.close_step(conn, batch.run_id, "only")
-        await service.close_run(conn, batch.run_id, RunVerb.COMPLETE)
+        await close_step(conn, batch.run_id, "only")
+        await close_run(conn, batch.run_id, RunVerb.COMPLETE)
 
 
 async def test_concurrent_cancellations_end_a_run_once(pool: Pool, batch: SingleBatch) -> None:
@@ -127,7 +127,7 @@ async def test_new_owner_takes_over_running_batches(pool: Pool, batch: SingleBat
     successor = service.RunOwner("successor", OWNER.started_at + timedelta(seconds=1))
 
     async with pool.acquire() as conn, unchanged(conn, "jobs"):
-        assert await service.adopt_run(conn, batch.run_id, successor) == [batch.dispatch_id]
+        assert await adopt_run(conn, batch.run_id, successor) == [batch.dispatch_id]
 
 
 async def test_batch_of_a_lost_worker_is_recovered(pool: Pool, batch: SingleBatch) -> None:
@@ -188,8 +188,7 @@ async def task_run(pool: Pool, workspace_id: UUID) -> UUID:
         await register_kinds(conn, KINDS, "worker")
         definition = await read_definition(conn, workspace_id, {"name": "test", "jobs": {"only": echo()}})
         run = await start_run(conn, StartRun(workspace_id, definition, [], "test"))
-        await service.adopt_run(conn, run.run_id, OWNER)
-        await advance_run(conn, AdvanceRequest(run.run_id, OWNER.workflow_run_id))
+        await adopt_run(conn, run.run_id, OWNER)
     return run.run_id
 
 
@@ -214,7 +213,7 @@ async def test_task_job_ends_together_with_its_event(pool: Pool, workspace_id: U
 
 async def test_dispatch_waits_for_a_takeover_and_then_gets_nothing(pool: Pool, batch: SingleBatch) -> None:
     successor = service.RunOwner("successor", OWNER.started_at + timedelta(seconds=1))
-    adopt = partial(service.adopt_run, run_id=batch.run_id, owner=successor)
+    adopt = partial(adopt_run, run_id=batch.run_id, owner=successor)
 
     assert await race(pool, adopt, batch.dispatch) == Race([], has_waited=True)
 
@@ -235,7 +234,7 @@ async def test_command_is_locked_while_it_is_sent_and_kept_if_that_fails(
         unlocked.extend(await pool.fetch("SELECT id FROM commands FOR UPDATE SKIP LOCKED"))
         raise errors.pop()
 
-    monkeypatch.setattr("lanes.relays.commands._call_temporal", fail)
+    monkeypatch.setattr("runlane.processes.command_relay._call_temporal", fail)
     for _ in range(3):
         await pool.execute("UPDATE commands SET due_at = now()")
         await idle_harness.relay()

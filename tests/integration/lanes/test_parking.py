@@ -19,7 +19,6 @@ from redis.asyncio import Redis
 from api.streaming.feed_hub import CloseReason, FeedHub
 from lanes import outages
 from lanes.consumer.counters import LaneCounters
-from lanes.relays.commands import relay_once
 from lanes.relays.outbox import OutboxRelay
 from lanes.runner import supervise
 from lanes.tasks import backlogs, summaries
@@ -36,11 +35,12 @@ from runlane.db.errors import DRIVER_ERRORS
 from runlane.db.listener import listen_forever
 from runlane.inventory.statistics.summaries import rebuild_all
 from runlane.maintenance.model import SweepPart
+from runlane.processes.command_relay import relay_once
 from runlane.processes.gateway.worker_cache import WorkerCache
 from runlane.processes.queue_worker import _sweep_forever
 from runlane.registry.fleet.polls import WorkerPoll, record_polls
 from runlane.registry.fleet.presence import disconnect_silent
-from runlane.registry.jobs import watched_steps
+from runlane.registry.jobs import attendance, watched_steps
 from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import operations as run_operations
 from runlane.registry.runs.cancel import create_operation
@@ -97,7 +97,9 @@ class Site:
 
     async def start(self, step: object) -> str:
         await self.call(register_kinds, KINDS, "fake")
-        return str((await self.post("runs", definition={"name": "t", "jobs": {"a": step}}))["run_id"])
+        run_id: str = (await self.post("runs", definition={"name": "t", "jobs": {"a": step}}))["run_id"]
+        await self.call(attendance.hand_over, UUID(run_id))
+        return run_id
 
     async def add_runs(self) -> list[UUID]:
         return [await insert_pending_run(self.pool, self.workspace_id, jobs=1) for _ in range(3)]

@@ -1,6 +1,7 @@
 """The loop for task steps reads only the steps that have changed, and misses no change of one that waits."""
 
 from datetime import timedelta
+from typing import Any
 from unittest.mock import Mock
 from uuid import UUID
 
@@ -8,8 +9,8 @@ import pytest
 
 from lanes.tasks import backlogs
 from runlane.db import parking, query
-from runlane.registry.jobs import task_jobs, watched_steps
-from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.jobs import attendance, task_jobs, watched_steps
+from runlane.registry.runs.advance import AdvanceRequest
 from runlane.registry.runs.task_steps import advance_steps
 from runlane.work.applications import register_kinds
 from runlane.work.changes import UNSEEN_ITEMS, mark_seen
@@ -19,6 +20,7 @@ from runlane.work.model import ClaimRef
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.query_plans import count_rows_read, plan
 from tests.support.registry.manual_runs import Flow
+from tests.support.registry.run_changes import advance_run
 from tests.support.registry.task_steps import CLAIM, KINDS, Runs, echo
 
 EACH = {"run": "task:steps.echo", "for_each": "list"}
@@ -31,6 +33,11 @@ class Site(Flow):
         super().__init__(runs)
         self.pool = runs.api.pool
         self.loop = backlogs.TaskStepLoop(self.pool)
+
+    async def start(self, elements: list[int] | None = None, **steps: Any) -> None:
+        await super().start(elements, **steps)
+        async with self.pool.acquire() as conn:
+            await attendance.hand_over(conn, UUID(self.id))
 
     async def settle(self) -> None:
         """Poll until every step only waits."""
@@ -46,7 +53,7 @@ class Site(Flow):
 
     async def handle_nudge(self) -> None:
         async with self.pool.acquire() as conn, conn.transaction():
-            await advance_run(conn, AdvanceRequest(UUID(self.id), "test"), is_nudged=True)
+            await advance_run(conn, AdvanceRequest(UUID(self.id), "test", is_nudged=True))
 
     async def read(self, selection: str) -> object:
         await self.settle()
@@ -203,7 +210,7 @@ async def test_workflow_enqueues_the_first_items_of_the_step_that_it_starts(site
     assert len(await site.take()) == 1
 
 
-async def test_run_is_nudged_again_if_a_new_step_ends_without_an_item(site: Site) -> None:
+async def test_new_step_that_gets_no_item_ends_in_the_same_transaction(site: Site) -> None:
     await site.start(a=echo(), b=echo("a"))
     await site.complete()
     await site.settle()
@@ -212,7 +219,7 @@ async def test_run_is_nudged_again_if_a_new_step_ends_without_an_item(site: Site
     await site.handle_nudge()
 
     assert await site.pool.fetchval("SELECT status FROM jobs WHERE step_id = 'b'") == "failed"
-    assert await site.pool.fetchval("SELECT array_agg(kind) FROM commands") == ["nudge"]
+    assert await site.pool.fetchval("SELECT status FROM job_histories") == "failed"
 
 
 async def test_replica_takes_the_steps_of_a_batch_that_another_has_not_locked(site: Site) -> None:

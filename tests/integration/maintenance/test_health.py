@@ -126,8 +126,6 @@ async def test_stalled_process_is_named(
 async def test_old_command_is_no_fault_while_those_ahead_of_it_are_sent(
     settings: Settings, pool: Pool, sent_due_at: str, level: str
 ) -> None:
-    assert (await run_check(settings, "queued commands")).detail == "Not checked until lanes works."
-    await pool.execute("UPDATE bus_state SET leader_until = now() + interval '1 hour'")
     await pool.execute(
         """INSERT INTO commands (kind, workflow_id, due_at, done_at)
            VALUES ('nudge', 'x', '2020-01-01', NULL), ('nudge', 'y', $1::text::date, now())""",

@@ -13,8 +13,8 @@ from runlane.registry.jobs.finalization import MAX_MERGE_FAILURES, BatchEnding
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs.cancel import cancel_run, cancel_step
 from runlane.registry.runs.rerun import remerge_job
-from runlane.registry.runs.service import close_run, close_step
 from tests.support.registry.dispatched_run import DispatchedRun, RunShape, dispatched_run
+from tests.support.registry.run_changes import close_run, close_step
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.sweep_jobs import claim_all, completed, count_events

@@ -11,12 +11,13 @@ from runlane.maintenance import recovery, workflow_health
 from runlane.maintenance.model import SweepCounts, SweepPart
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet import routing
-from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.runs.advance import AdvanceRequest
 from runlane.settings import Settings
 from tests.support.api_harness import Caller
 from tests.support.factories import insert_pending_run
 from tests.support.guards import supposing
 from tests.support.health import run_check
+from tests.support.registry.run_changes import advance_run
 from tests.support.registry.run_harness import RunHarness
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.scanner.scan_host import enroll

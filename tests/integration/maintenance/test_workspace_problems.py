@@ -15,8 +15,9 @@ from lanes.tasks.triggers import start_triggered
 from runlane.db.connection import Pool
 from runlane.inventory.sources.model import SourceKind
 from runlane.processes.queue_worker import run_queue_worker
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool
-from runlane.registry.runs.advance import AdvanceRequest, advance_run
+from runlane.registry.runs.advance import AdvanceRequest
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.workspaces import api_keys
@@ -26,6 +27,7 @@ from tests.support.console.client import signed_in, text_of
 from tests.support.factories import INSERT_DEAD_LETTERS, insert_pending_run, insert_workspace
 from tests.support.guards import supposing
 from tests.support.health import run_check
+from tests.support.registry.run_changes import advance_run
 from tests.support.registry.triggers import save
 from tests.support.scanner.scan_host import enroll
 from tests.support.waiting import until
@@ -331,9 +333,14 @@ async def test_source_is_named_with_the_error_of_its_sync(queue: QueueHarness) -
     assert "The source dns does not sync: it broke" in await describe(queue.pool)
 
 
+async def block_runs(pool: Pool, code: BlockCode, text: str) -> None:
+    reasons = [BlockedReason(code, "only", text)]
+    await pool.execute("UPDATE job_histories SET blocked_reason = $1, blocked_reasons = $2", text, reasons)
+
+
 async def test_scan_that_waits_for_a_disabled_tool_is_named(pool: Pool, workspace_id: UUID) -> None:
     await insert_pending_run(pool, workspace_id, jobs=1)
-    await pool.execute("UPDATE job_histories SET blocked_reason = $1", describe_disabled_tool("noop"))
+    await block_runs(pool, BlockCode.TOOL_DISABLED, describe_disabled_tool("noop"))
     async with supposing(pool, "UPDATE tools SET enabled = false WHERE id = 'noop'") as conn:
         (problem,) = await find_workspace_problems(conn)
 
@@ -341,15 +348,23 @@ async def test_scan_that_waits_for_a_disabled_tool_is_named(pool: Pool, workspac
 
 
 @pytest.mark.parametrize(
-    "reason", ["paused", "hosts paused: audit", "blackout until 2099-01-01 00:00:00 UTC"]
+    ("code", "reason"),
+    [
+        (BlockCode.PAUSED, "paused"),
+        (BlockCode.HOSTS_PAUSED, "hosts paused: audit"),
+        (BlockCode.BLACKOUT, "blackout until 2099-01-01 00:00:00 UTC"),
+    ],
 )
-async def test_held_run_is_named_after_three_days(pool: Pool, workspace_id: UUID, reason: str) -> None:
+async def test_held_run_is_named_after_three_days(
+    pool: Pool, workspace_id: UUID, code: BlockCode, reason: str
+) -> None:
     await insert_pending_run(pool, workspace_id, jobs=1)
-    hold = "UPDATE job_histories SET blocked_reason = $1, created_at = created_at - interval '2 days'"
-    await pool.execute(hold, reason)
+    await block_runs(pool, code, reason)
+    hold = "UPDATE job_histories SET created_at = created_at - interval '2 days'"
+    await pool.execute(hold)
     assert not await describe(pool)
 
-    await pool.execute(hold, reason)
+    await pool.execute(hold)
     assert f"have been held for days: {reason}" in await describe(pool)
 
 

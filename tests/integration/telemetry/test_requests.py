@@ -4,10 +4,10 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from lanes.relays.commands import relay_once
 from runlane.clients import temporal
 from runlane.core import names
 from runlane.db.connection import Pool
+from runlane.processes.command_relay import relay_once
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.metrics import metric_value

@@ -11,8 +11,9 @@ from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.registry.definitions.service import read_definition
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
-from runlane.registry.runs.service import RunOwner, adopt_run
+from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.start import StartRun, start_run
+from tests.support.registry.run_changes import adopt_run
 
 _CALLS = count(1)
 """All runs here share an owner, so their call numbers must be unique."""

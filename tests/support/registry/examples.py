@@ -15,12 +15,14 @@ from lanes.tasks.triggers import start_triggered
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events.payloads.work import ApplicationEmitted
 from runlane.core import names
+from runlane.inventory.scopes import Scope
 from runlane.registry.automation.firings import DueFiring, process_firing
 from runlane.registry.automation.schedules import NewSchedule, create_schedule
 from runlane.registry.definitions.model import Definition, parse_definition
-from runlane.registry.definitions.service import save_definition
+from runlane.registry.lifecycle.states import Priority
+from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import task_functions
-from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.runs.start import RunRequest, resolve_request, start_run
 from runlane.work.application_events import publish
 from runlane.work.applications import register_kinds
 from runlane.work.functions import WorkerFunctions
@@ -44,24 +46,32 @@ def load_pattern(name: str) -> Workflow[Any]:
 
 
 async def start_with_input(harness: RunHarness, example: "Example") -> UUID:
-    request = StartRun(harness.workspace_id, example.definition, [], example.name, input=example.input)
+    request = RunRequest(
+        harness.workspace_id,
+        example.definition.name,
+        Scope(),
+        None,
+        Priority.NORMAL,
+        {},
+        "test",
+        input=example.input,
+    )
     async with harness.pool.acquire() as conn, conn.transaction():
-        run_id = (await start_run(conn, request)).run_id
-        await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
-    return run_id
+        return (await start_run(conn, await resolve_request(conn, request))).run_id
 
 
 async def start_by_schedule(harness: RunHarness, example: "Example") -> UUID:
     audit = AuditContext(may_enqueue=True)
-    run = {"definition": example.definition.as_json(), "config": {}, "scope": {}, "priority": "normal"}
+    run = {"definition": example.definition.name, "config": {}, "scope": {}, "priority": "normal"}
     spec = {"cron": "0 6 1 1 *", "time_zone": "UTC", "jitter_s": 0, "overlap": "skip", "catch_up_s": 60}
-    request = NewSchedule(harness.workspace_id, example.name, run | {"input": example.input}, spec)
+    request = NewSchedule(
+        harness.workspace_id, f"{example.name} by hand", run | {"input": example.input}, spec
+    )
     async with harness.pool.acquire() as conn, conn.transaction():
         schedule = await create_schedule(conn, request, audit)
         fired = await process_firing(
             conn, DueFiring(schedule.id, datetime(2030, 1, 1, 6, tzinfo=UTC), "test")
         )
-        await conn.execute("UPDATE commands SET due_at = clock_timestamp() WHERE kind = 'start_run'")
     assert fired.run_id, fired
     return fired.run_id
 
@@ -71,9 +81,6 @@ async def start_by_events(harness: RunHarness, example: "Example") -> UUID:
     workspace_id, definition = harness.workspace_id, example.definition
     event = ApplicationEmitted(name=definition.on[0].types[0].partition(":")[2], data=dict(example.input))
     async with harness.pool.acquire() as conn, conn.transaction():
-        await save_definition(
-            conn, workspace_id, definition, AuditContext(may_enqueue=True, may_read_events=True)
-        )
         await publish(conn, workspace_id, names.application_subject(uuid4()), [event, event])
 
     async def have_started() -> bool:
@@ -82,7 +89,9 @@ async def start_by_events(harness: RunHarness, example: "Example") -> UUID:
 
     await until(have_started)
     first, second = await harness.pool.fetch(
-        "SELECT * FROM job_histories WHERE name = $1 ORDER BY id", example.name
+        "SELECT * FROM job_histories WHERE (workspace_id, name) = ($1, $2) ORDER BY id",
+        workspace_id,
+        definition.name,
     )
     assert bool(definition.key) == bool(first["closed_at"] and first["closed_at"] < second["created_at"])
     await harness.until("SELECT closed_at IS NOT NULL FROM job_histories WHERE id = $1", first["id"])
@@ -170,6 +179,11 @@ async def running_examples(harness: RunHarness) -> AsyncIterator[None]:
     program = await load_application(modules, FOLDER, sys.executable, ProcessLimits())
     async with harness.pool.acquire() as conn, conn.transaction():
         await register_kinds(conn, program.kinds, "examples")
+        workspace = await conn.fetchval("SELECT name FROM workspaces WHERE id = $1", harness.workspace_id)
+        workflows = [each.model_copy(update={"workspace": workspace}) for each in program.workflows]
+        await Registrar(workspace, program.application, workspace, program.modules, workflows).renew(conn)
+        # Its cron schedule would stay in Temporal, and fire into later tests.
+        await conn.execute("DELETE FROM commands WHERE kind = 'schedule'")
     async with serving(harness, program), harness.workers(), lanes(harness):
         yield
 

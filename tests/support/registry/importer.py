@@ -9,8 +9,8 @@ from temporalio.testing import ActivityEnvironment
 
 from activities.results import EndedBatch, FinalizeInput, ResultActivities
 from runlane.registry.lifecycle.states import RunVerb
-from runlane.registry.runs.service import close_run, close_step
 from tests.support.api_harness import ApiHarness, Caller
+from tests.support.registry.run_changes import close_run, close_step
 
 PATH = "/v1/imports"
 

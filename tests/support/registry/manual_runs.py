@@ -10,7 +10,7 @@ from runlane.db.connection import Connection
 from runlane.maintenance import compaction
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.runs import service, task_functions
-from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult, advance_run
+from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.model import ClaimedItem
@@ -18,6 +18,7 @@ from runlane.work.runner.in_flight import build_request
 from runlane_sdk import task
 from runlane_sdk.step_payloads import read_step_payload
 from tests.support.api_harness import Caller
+from tests.support.registry.run_changes import adopt_run, advance_run
 from tests.support.registry.task_steps import CLAIM, Runs, advance_changed_steps, echo, read_key
 from tests.support.work.work_queue_harness import QueueHarness
 
@@ -71,11 +72,11 @@ class Flow:
                 "UPDATE jobs SET completed_at = now() - interval '1 min' WHERE status = 'cancelled'"
             )
             if run_id not in self._views:
-                await service.adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
+                await adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
                 self._views[run_id] = await advance_run(conn, request)
             while True:
                 if await self._is_woken(conn, run_id):
-                    self._views[run_id] = await advance_run(conn, request, is_nudged=True)
+                    self._views[run_id] = await advance_run(conn, replace(request, is_nudged=True))
                 elif not await advance_changed_steps(conn) and not await conn.fetchval(_IS_NUDGED, run_id):
                     return
 

@@ -1,6 +1,7 @@
 """A harness for testing the run workflow on real servers."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -18,13 +19,13 @@ from temporalio.worker import Worker
 from activities.failures import RUN_FAILED
 from activities.results import ResultActivities
 from activities.runs import RunActivities
-from lanes.relays.commands import relay_once
 from runlane.bridge.bus.audit import AuditContext
 from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.commands import enqueue_start, nudge
 from runlane.db.connection import Pool
+from runlane.processes.command_relay import relay_once
 from runlane.processes.temporal_workers import RUNNER
 from runlane.registry.definitions.model import Definition, parse_definition
 from runlane.registry.fleet.routing import recover_jobs
@@ -61,6 +62,13 @@ async def wait_for_workflow(client: Client, run_id: UUID) -> str:
             return "failed"
         raise
     return "completed"
+
+
+def drop_duration(text: str) -> str:
+    """Remove the duration from the description of an ended step, which must have one."""
+    without, count = re.subn(r" Duration: (\d+\.\d\d s|\d+:\d\d:\d\d)\.$", "", text)
+    assert count == 1, text
+    return without
 
 
 class Gate:
@@ -102,11 +110,12 @@ class RunHarness:
     @asynccontextmanager
     async def workers(self, *, heartbeat_s: float = 30.0) -> AsyncIterator[None]:
         """Run the core and result workers in this process."""
+        activities = RunActivities(self.pool, heartbeat_s=heartbeat_s)
         core = Worker(
             self.temporal,
             task_queue=names.CORE_QUEUE,
             workflows=self.workflows,
-            activities=RunActivities(self.pool, heartbeat_s=heartbeat_s).all(),
+            activities=activities.all(),
             workflow_runner=RUNNER,
             max_cached_workflows=self.cached_workflows,
             # A full replay can take 2 s on a busy machine, which the SDK would report as a deadlock.
@@ -119,7 +128,7 @@ class RunHarness:
             activities=[ResultActivities(self.pool, self.storage).finalize_batches],
             graceful_shutdown_timeout=timedelta(seconds=1),
         )
-        async with core, results:
+        async with activities.item_changes.listening(self.pool), core, results:
             yield
 
     @asynccontextmanager
@@ -151,7 +160,6 @@ class RunHarness:
         """Create a run over these targets without starting its workflow."""
         async with self.pool.acquire() as conn, conn.transaction():
             started = await start_run(conn, StartRun(self.workspace_id, definition, list(target_ids), "test"))
-            await conn.execute("UPDATE commands SET due_at = clock_timestamp()")
         return started.run_id
 
     async def relay(self) -> None:

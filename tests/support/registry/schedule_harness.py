@@ -11,10 +11,10 @@ from temporalio.service import RPCError
 from temporalio.worker import Worker
 
 from activities.schedules import ScheduleActivities
-from lanes.relays.commands import relay_once
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
+from runlane.processes.command_relay import relay_once
 from runlane.processes.temporal_workers import RUNNER
 from runlane.registry.automation import firings
 from runlane.settings import Settings

@@ -9,12 +9,12 @@ from temporalio.testing import ActivityEnvironment
 
 from activities.results import FinalizeInput, ResultActivities
 from activities.sweeps import SweepActivities, SweepBuckets, SweepPartInput
-from lanes.relays.commands import relay_once
 from runlane.clients.storage import Storage
 from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db.connection import Pool
 from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
+from runlane.processes.command_relay import relay_once
 from runlane.settings import Settings
 
 

@@ -4,13 +4,14 @@ from datetime import UTC, datetime
 
 from temporalio.client import Client
 
-from lanes.relays.commands import relay_once
 from lanes.tasks.triggers import start_triggered
 from runlane.core.config import DispatchLimits
+from runlane.processes.command_relay import relay_once
 from runlane.registry.lifecycle.states import RunVerb
-from runlane.registry.runs.service import RunOwner, adopt_run, close_run
+from runlane.registry.runs.service import RunOwner
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller
+from tests.support.registry.run_changes import adopt_run, close_run
 
 STEP = {"look": {"run": "dnsprobe"}}
 

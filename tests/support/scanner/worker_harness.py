@@ -12,8 +12,6 @@ from uuid import UUID
 
 import asyncpg
 
-from lanes.relays.commands import run_command_relay
-from lanes.runner import supervise
 from runlane.db.connection import Pool
 from runlane.processes.gateway.server import run_gateway
 from runlane.processes.temporal_workers import run_core, run_results
@@ -68,7 +66,6 @@ async def run_core_services(settings: Settings) -> AsyncIterator[None]:
     tasks = [
         asyncio.create_task(run_core(settings, stop)),
         asyncio.create_task(run_results(settings, stop)),
-        asyncio.create_task(supervise("commands", lambda event: run_command_relay(settings, event), stop)),
     ]
     try:
         yield

@@ -12,7 +12,6 @@ from standardwebhooks import Webhook
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from lanes.relays.commands import run_command_relay
 from lanes.sinks.integrations import IntegrationsSink
 from runlane.alerts.integrations import secrets
 from runlane.alerts.integrations.replay import BackfillFilter, backfill
@@ -21,6 +20,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.core.crypto import Keyring
 from runlane.db.connection import Pool
+from runlane.processes.command_relay import run_command_relay
 from runlane.processes.temporal_workers import RUNNER, run_deliveries
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, open_api, served
@@ -338,9 +338,9 @@ async def test_event_is_delivered_end_to_end_and_listed_by_the_cli(
         async with (
             core,
             running(lambda stop: run_deliveries(inside, stop)),
+            running(lambda stop: run_command_relay(inside, temporal, stop)),
             running(relay(inside)),
             running(lane(inside, IntegrationsSink())),
-            running(lambda stop: run_command_relay(inside, stop)),
             receiver(ok) as target,
         ):
             added = await terminal.run(

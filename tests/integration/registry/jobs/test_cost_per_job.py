@@ -18,11 +18,11 @@ from runlane.clients.storage import Storage
 from runlane.db.connection import Connection, Pool, open_connection
 from runlane.local.embedded.supervisor import Stack
 from runlane.registry.definitions.model import parse_definition
-from runlane.registry.runs.service import adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.settings import Settings
 from tests.support.bus import event_bus
 from tests.support.registry.dispatched_run import OWNER
+from tests.support.registry.run_changes import adopt_run
 from tests.support.registry.run_driver import RunDriver
 from tests.support.scanner.scan_host import enroll
 from tests.support.waiting import until

@@ -16,10 +16,11 @@ from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.runs.explain import explain_job
 from runlane.registry.runs.plan import build_plan, draft_run
-from runlane.registry.runs.service import RunOwner, adopt_run
+from runlane.registry.runs.service import RunOwner
 from runlane.registry.runs.start import RunRequest, StartRun, start_run
 from runlane_sdk import Scope
 from tests.support.factories import insert_target
+from tests.support.registry.run_changes import adopt_run
 from tests.support.scanner.scan_host import enroll
 
 pytestmark = pytest.mark.integration

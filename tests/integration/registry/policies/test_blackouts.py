@@ -141,7 +141,8 @@ async def test_pause_defers_only_its_scope_until_it_ends(
     again = await request_batches(pool, workspace_id, run, 1_000_002)
 
     assert [job.spec["host"] for job in response.jobs] == ["b.test"]
-    assert (held.dispatches, held.blocked_reason) == ([], "hosts paused: outage")
+    (reason,) = held.blocked_reasons
+    assert (held.dispatches, reason.code, reason.text) == ([], "hosts_paused", "hosts paused: outage")
     assert sum(batch.size for batch in again.dispatches) == 1
 
 

@@ -11,10 +11,11 @@ import pytest_asyncio
 from lanes.tasks.triggers import start_triggered
 from runlane.alerts.messages.model import EventSummary
 from runlane.alerts.messages.service import describe_events
-from runlane.registry.runs import service, start
+from runlane.registry.runs import start
 from runlane.registry.runs.approvals import MAX_VALUES
 from tests.support.api_harness import assert_problem
 from tests.support.console.client import signed_in, text_of
+from tests.support.registry.run_changes import close_step
 from tests.support.registry.task_steps import Runs, echo
 from tests.support.registry.triggers import save
 
@@ -47,7 +48,7 @@ async def emit(runs: Runs, **fields: object) -> str:
 async def proceed(runs: Runs, run_id: str, ended: str, following: str) -> None:
     await runs.claim()
     async with runs.api.pool.acquire() as conn, conn.transaction():
-        await service.close_step(conn, UUID(run_id), ended)
+        await close_step(conn, UUID(run_id), ended)
         await start.open_steps(conn, UUID(run_id), {following: None})
 
 

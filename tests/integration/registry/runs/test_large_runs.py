@@ -19,9 +19,9 @@ from runlane.db.connection import Pool
 from runlane.registry.jobs import dispatch
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
-from runlane.registry.runs.service import adopt_run
 from runlane.registry.runs.start import StartRun, start_run
 from tests.support.registry.dispatched_run import OWNER
+from tests.support.registry.run_changes import adopt_run
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, enroll
 

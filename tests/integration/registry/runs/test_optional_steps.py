@@ -12,7 +12,7 @@ from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.runs.lookups import load_steps
-from runlane.registry.runs.service import RunState, adopt_run, close_step, resync_run
+from runlane.registry.runs.service import RunState, resync_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.reports.model import Report, build_report
 from runlane.scanning.tools import Category
@@ -22,6 +22,7 @@ from runlane.settings import Settings
 from tests.support.factories import insert_target
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.merge_harness import MergeHarness
+from tests.support.registry.run_changes import adopt_run, close_step
 from tests.support.registry.run_driver import RunDriver
 from tests.support.scanner.program_jobs import OWN_TEMPLATE
 from tests.support.scanner.scan_host import FakeResult, enroll

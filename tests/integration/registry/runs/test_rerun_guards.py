@@ -52,6 +52,7 @@ async def test_owed_undo_runs_beside_a_newer_run_without_taking_its_key(flow: Fl
     await flow.crash()
     await flow.advance()
     second = await start_order(flow, reuse=True, refund=refund)
+    await flow.advance()
     flow.id = first
 
     await flow.rerun(from_step="refund")

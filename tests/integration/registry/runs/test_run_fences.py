@@ -16,7 +16,8 @@ from runlane.registry.jobs.dispatch import DispatchRequest, DispatchResult, next
 from runlane.registry.jobs.finalization import BatchEnding
 from runlane.registry.jobs.staging import StagingResult, stage_results
 from runlane.registry.runs.cancel import cancel_step
-from runlane.registry.runs.service import RunOwner, adopt_run
+from runlane.registry.runs.service import RunOwner
+from tests.support.registry.run_changes import adopt_run
 from tests.support.registry.run_harness import RunHarness, graph
 from tests.support.scanner.scan_host import FakeResult, FakeScanWorker, enroll
 from tests.support.waiting import until

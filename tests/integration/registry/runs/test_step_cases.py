@@ -1,3 +1,4 @@
+# ruff: noqa: S608  # SQL interpolates only constants.
 """A sample of the step graph's random cases, on Temporal, the work queue and the API."""
 
 import asyncio
@@ -36,14 +37,17 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 SEEDS = range(int(os.environ.get("STEP_CASES", "30")))
 
-_UNSTARTED = """
+# While a workflow attends to a task, the job shows its start only later.
+_IS_STARTED = """(j.status = 'in_progress' OR j.completed_at IS NULL AND EXISTS (
+  SELECT FROM work_items WHERE (workspace_id, id, status) = (j.workspace_id, j.work_item_id, 'running')))"""
+_UNSTARTED = f"""
 SELECT count(*) FROM run_steps s WHERE run_id = $1 AND status = 'running' AND (
-  SELECT bool_and(status = 'in_progress') FROM jobs j
+  SELECT bool_and({_IS_STARTED}) FROM jobs j
   WHERE (run_id, step_id) = ($1, s.step_id) AND completed_at IS NULL) IS NOT TRUE
 """
-_RUNNING = """
-SELECT id, work_item_id, step_id, tool_id, coalesce((spec ->> 'position')::int, 0) AS element FROM jobs
-WHERE run_id = $1 AND status = 'in_progress'
+_RUNNING = f"""
+SELECT id, work_item_id, step_id, tool_id, coalesce((spec ->> 'position')::int, 0) AS element FROM jobs j
+WHERE run_id = $1 AND {_IS_STARTED}
 """
 _HAS_ENDED = "SELECT completed_at IS NOT NULL FROM jobs WHERE id = $1"
 _UNKNOWN_JOB = """

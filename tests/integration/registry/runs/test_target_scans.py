@@ -12,13 +12,13 @@ from runlane.bridge.bus import outbox
 from runlane.db.connection import Pool
 from runlane.registry.lifecycle.states import RunVerb
 from runlane.registry.runs import events as run_events
-from runlane.registry.runs.service import adopt_run, close_run
 from runlane.settings import Settings
 from runlane.workspaces.service import WorkspacePolicy, allow_networks, update_policy
 from tests.support.bus import inboxes
 from tests.support.factories import insert_pending_run, insert_run_target
 from tests.support.registry.dispatched_run import OWNER
 from tests.support.registry.merge_harness import MergeHarness
+from tests.support.registry.run_changes import adopt_run, close_run
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]  # rows are written without their events

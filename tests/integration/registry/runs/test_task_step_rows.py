@@ -1,5 +1,6 @@
 """How task steps appear in Temporal's UI, and how they hear of their work items."""
 
+import asyncio
 import json
 from collections import Counter
 from dataclasses import replace
@@ -12,21 +13,24 @@ import pytest
 from temporalio.api.history.v1 import HistoryEvent
 
 from activities import runs as run_activities
-from lanes.relays.commands import relay_once
 from lanes.tasks import backlogs
+from runlane.processes.command_relay import relay_once
+from runlane.registry.jobs import attendance
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.model import ClaimRef, WorkClaimRequest
 from tests.support.bus.event_bus import running
-from tests.support.registry.run_harness import RunHarness
+from tests.support.registry.run_harness import RunHarness, drop_duration
 from tests.support.registry.task_steps import KINDS, define, echo, fake_queue_worker, lanes
 from tests.support.work.work_queue_harness import QueueHarness
-from workflows.run import JOB_RETRIES
+from workflows import run as run_workflow
+from workflows.timeline import JOB_RETRIES
 
 pytestmark = pytest.mark.integration
 
 STEPS = 20
 MAX_EVENTS_PER_STEP = 12
+MAX_EVENTS_PER_QUICK_RUN = 12
 MAX_OTHER_ROWS_PER_STEP = 3
 PAYLOAD = "a customer's address"
 _ROW_KINDS = ("activity_task_scheduled", "marker_recorded", "timer_started", "workflow_execution_signaled")
@@ -74,8 +78,78 @@ async def claim(harness: RunHarness) -> ClaimRef:
         return (await claim_items(conn, request))[0].ref
 
 
+def read_local_activities(events: list[HistoryEvent]) -> list[str]:
+    markers = (event.marker_recorded_event_attributes for event in events)
+    recorded = (marker.details["data"].payloads[0].data for marker in markers if marker.marker_name)
+    return [json.loads(data)["activity_type"] for data in recorded]
+
+
+@pytest.fixture
+def slow_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat every task as one that outlasts the wait of its local activity."""
+    monkeypatch.setattr(run_workflow, "MAX_STEP_WAIT_S", 0)
+
+
+@pytest.fixture
+def quick_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy machine from turning quick tasks into slow ones."""
+    monkeypatch.setattr(run_workflow, "MAX_STEP_WAIT_S", 7)
+    monkeypatch.setattr(run_workflow, "MAX_WORKFLOW_TASK_S", 7)
+
+
+@pytest.mark.core
+@pytest.mark.usefixtures("quick_tasks")
+async def test_quick_steps_are_named_local_activities_and_need_no_signal(run_harness: RunHarness) -> None:
+    async with fake_queue_worker(run_harness), lanes(run_harness):
+        run_id = await run_harness.start(define(**build_chain(3)))
+        outcome = await run_harness.handle(run_id).result()
+
+    events = await read_events(run_harness, run_id)
+    assert read_local_activities(events) == ["advance_run", "step s0", "step s1", "step s2"]
+    kinds = Counter(map(get_kind, events))
+    assert (kinds["workflow_execution_signaled"], kinds["activity_task_scheduled"]) == (0, 0)
+    assert len(events) <= MAX_EVENTS_PER_QUICK_RUN
+    assert drop_duration(outcome.steps[0]) == "Step s0 (task:steps.echo) completed. Jobs: 1 completed."
+    assert "customer" not in str(events)
+
+
+@pytest.mark.usefixtures("quick_tasks")
+async def test_quick_step_that_fails_gets_a_failed_row(run_harness: RunHarness) -> None:
+    async with fake_queue_worker(run_harness):
+        run_id = await run_harness.start(define(a=echo(), b=echo("a", fails=True)))
+        assert await run_harness.wait_for_result(run_id) == "failed"
+
+    ((label, ending, _),) = read_rows(await read_events(run_harness, run_id))
+    assert (drop_duration(label).startswith("Step b (task:steps.echo) failed."), ending) == (True, "failed")
+
+
 @pytest.mark.slow
-async def test_step_of_a_chain_is_one_row_and_few_events(run_harness: RunHarness) -> None:
+async def test_cancellation_in_temporal_stops_a_chain_of_quick_steps(run_harness: RunHarness) -> None:
+    """Each step takes at least 0.4 s, so 13 of them exceed the five seconds that the guide promises."""
+    queue = QueueHarness(run_harness.pool, run_harness.workspace_id)
+
+    async def work() -> None:
+        while True:
+            ref = await claim(run_harness)
+            await asyncio.sleep(0.4)
+            await queue.complete(ref)
+
+    await register_tasks(run_harness)
+    async with lanes(run_harness):
+        run_id = await run_harness.start(define(**build_chain(STEPS)))
+        working = asyncio.create_task(work())
+        await run_harness.handle(run_id).cancel()
+        try:
+            assert await run_harness.wait_for_result(run_id) == "cancelled"
+        finally:
+            working.cancel()
+
+    assert (await run_harness.count_jobs(run_id)).get("completed", 0) < 13
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("slow_tasks")
+async def test_slow_step_of_a_chain_is_one_row_and_few_events(run_harness: RunHarness) -> None:
     chain = build_chain(STEPS)
     async with fake_queue_worker(run_harness):
         run_id = await run_harness.start(define(**chain))
@@ -85,7 +159,7 @@ async def test_step_of_a_chain_is_one_row_and_few_events(run_harness: RunHarness
 
     events = await read_events(run_harness, run_id)
     kinds = Counter(map(get_kind, events))
-    assert read_rows(events) == [
+    assert [(label, ending, drop_duration(text)) for label, ending, text in read_rows(events)] == [
         (
             f"{step}: task:steps.echo",
             "completed",
@@ -108,12 +182,13 @@ async def test_approval_keeps_one_row_and_one_timer_while_other_steps_pass(run_h
 
     events = await read_events(run_harness, run_id)
     assert Counter(map(get_kind, events))["timer_started"] == 1
-    assert [row for row in read_rows(events) if "gate" in row[0]] == [
-        ("gate: approval", "failed", "Step gate (approval) cancelled. Jobs: 1 cancelled.")
-    ]
+    ((label, ending, text),) = (row for row in read_rows(events) if "gate" in row[0])
+    assert (label, ending) == ("gate: approval", "failed")
+    assert drop_duration(text) == "Step gate (approval) cancelled. Jobs: 1 cancelled."
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("slow_tasks")
 @pytest.mark.parametrize(("failures", "status"), [(2, "completed"), (3, "failed")])
 async def test_attempts_of_a_task_count_for_its_job_and_run(
     run_harness: RunHarness, failures: int, status: str
@@ -136,10 +211,11 @@ async def test_attempts_of_a_task_count_for_its_job_and_run(
     assert await run_harness.value(retried) == ["1", "2"]
     assert (await run_harness.handle(run_id).describe()).typed_search_attributes[JOB_RETRIES] == 2
     _, ending, text = read_rows(await read_events(run_harness, run_id))[-1]
-    assert (ending, text.endswith(", 2 retries.")) == (status, True)
+    assert (ending, drop_duration(text).endswith(", 2 retries.")) == (status, True)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("slow_tasks")
 async def test_outcome_gets_its_own_row_if_the_open_one_cannot_be_ended(
     run_harness: RunHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,6 +266,7 @@ async def test_job_gets_its_item_and_its_outcome_without_a_poll(
 ) -> None:
     for name in ("TASK_POLL_INTERVAL", "CHANGED_STEP_DELAY", "POLL_INTERVAL"):
         monkeypatch.setattr(backlogs, name, timedelta(hours=1))
+    monkeypatch.setattr(attendance, "LEASE", timedelta(0))  # No workflow is going to hand these runs over.
     queue = QueueHarness(idle_harness.pool, idle_harness.workspace_id)
     await register_tasks(idle_harness)
     async with running(partial(backlogs.run_task_steps, idle_harness.pool)):

@@ -16,13 +16,13 @@ from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs.cancel import cancel_run, cancel_step
 from runlane.registry.runs.job_counts import JobCount, sum_counts
 from runlane.scanning.tools.outcomes import Outcome
-from tests.support.registry.run_harness import RunHarness, graph
+from tests.support.registry.run_harness import RunHarness, drop_duration, graph
 from tests.support.registry.sweep_harness import SweepHarness
 from tests.support.registry.sweep_jobs import completed
 from tests.support.scanner.scan_host import FakeResult
 from tests.support.waiting import until
-from workflows.run import JOB_RETRIES, RUN_STATUS
 from workflows.starters import DEFINITION, TARGETS
+from workflows.timeline import JOB_RETRIES, RUN_STATUS
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -44,6 +44,10 @@ async def read_labels(harness: RunHarness, run_id: UUID) -> list[str]:
     return [json.loads(data) for event in events if (data := event.user_metadata.summary.data)]
 
 
+def describe_steps(labels: list[str]) -> list[str]:
+    return [drop_duration(label) for label in labels if label.startswith("Step ")]
+
+
 async def read_details(harness: RunHarness, run_id: UUID) -> str:
     found = await harness.handle(run_id).query("__temporal_workflow_metadata", result_type=WorkflowMetadata)
     return str(found.current_details)
@@ -62,7 +66,7 @@ async def test_failed_run_fails_its_workflow_with_the_step_and_reason(
     cause, jobs = failure.value.cause, "2 completed, 1 failed (the tool failed with a permanent error)"
     assert isinstance(cause, ApplicationError)
     assert cause.non_retryable
-    assert cause.message == f"Step a (noop) failed. Jobs: {jobs}."
+    assert drop_duration(cause.message) == f"Step a (noop) failed. Jobs: {jobs}."
     assert cause.message in await read_labels(harness, run_id)
     assert f"- {cause.message}\n- Skipped steps: b." == await read_details(harness, run_id)
     assert HOST_TEXT not in str(list((await harness.handle(run_id).fetch_history()).events))
@@ -79,7 +83,10 @@ async def test_failure_names_its_reason_but_quotes_nothing(run_harness: RunHarne
 
     cause, handle = failure.value.cause, run_harness.handle(run_id)
     assert isinstance(cause, ApplicationError)
-    assert cause.message == "Step a (noop) failed. Jobs: 6 failed (the tool failed with a permanent error)."
+    assert (
+        drop_duration(cause.message)
+        == "Step a (noop) failed. Jobs: 6 failed (the tool failed with a permanent error)."
+    )
     assert cause.details[0][:2] == [cause.message, "Skipped steps: b, c."]
     assert (await read_labels(run_harness, run_id))[-2:] == cause.details[0][:2]
     assert HOST_TEXT not in str(list((await handle.fetch_history()).events))
@@ -94,7 +101,7 @@ async def test_clean_run_completes_without_retries(run_harness: RunHarness) -> N
         handle = run_harness.handle(await run_harness.start(graph(a=[]), count=2))
         outcome = await handle.result()
 
-    assert outcome.steps == ["Step a (noop) completed. Jobs: 2 completed."]
+    assert describe_steps(outcome.steps) == ["Step a (noop) completed. Jobs: 2 completed."]
     assert (await handle.describe()).typed_search_attributes[JOB_RETRIES] == 0
 
 
@@ -110,7 +117,9 @@ async def test_retries_are_counted_with_their_reason(run_harness: RunHarness, is
         await run_harness.end_back_off(run_id)
         outcome = await handle.result()
 
-    assert outcome.steps == ["Step a (noop) completed. Jobs: 1 completed, 1 retry (the tool timed out)."]
+    assert describe_steps(outcome.steps) == [
+        "Step a (noop) completed. Jobs: 1 completed, 1 retry (the tool timed out)."
+    ]
     assert outcome.steps[0] in await read_labels(run_harness, run_id)
     assert (await handle.describe()).typed_search_attributes[JOB_RETRIES] == 1
 
@@ -134,7 +143,7 @@ async def test_cancelled_run_cancels_its_workflow_with_the_reason(
     assert described.status is WorkflowExecutionStatus.CANCELED
     assert described.typed_search_attributes[RUN_STATUS] == "cancelled"
     labels = await read_labels(run_harness, run_id)
-    assert labels.count("Step a (noop) cancelled. Jobs: 2 cancelled.") == 1
+    assert describe_steps(labels) == ["Step a (noop) cancelled. Jobs: 2 cancelled."]
     assert labels[-1] == "Run cancelled: enough"
 
 
@@ -161,7 +170,7 @@ async def test_large_cancellation_counts_all_jobs_and_shortens_its_reason(run_ha
 
     assert await run_harness.wait_for_result(run_id) == "cancelled"
     *labels, reason = await read_labels(run_harness, run_id)
-    assert "Step a (noop) cancelled. Jobs: 1,010 cancelled." in labels
+    assert describe_steps(labels) == ["Step a (noop) cancelled. Jobs: 1,010 cancelled."]
     assert reason.endswith("停止 ...")
 
 

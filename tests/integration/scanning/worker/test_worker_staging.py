@@ -8,7 +8,6 @@ from uuid import UUID
 
 import pytest
 
-from lanes.relays.commands import run_command_relay
 from runlane.clients.storage import Storage
 from runlane.db.connection import Pool
 from runlane.processes.temporal_workers import run_core, run_results
@@ -27,7 +26,7 @@ pytestmark = pytest.mark.integration
 async def core_without_results(settings: Settings) -> AsyncIterator[None]:
     """Run without the result worker, so that results stay staged."""
     stop = asyncio.Event()
-    tasks = [asyncio.create_task(run(settings, stop)) for run in (run_core, run_command_relay)]
+    tasks = [asyncio.create_task(run_core(settings, stop))]
     try:
         yield
     finally:

@@ -8,13 +8,15 @@ import pytest
 import structlog.testing
 from temporalio.client import Client
 
-from lanes.relays.commands import MAX_CONCURRENT_CALLS, relay_once, run_command_relay
-from lanes.runner import supervise
 from runlane.bridge.bus.checkpoints import get_bus_status
+from runlane.core import names
 from runlane.core.config import DispatchLimits
 from runlane.db import commands
 from runlane.db.connection import Pool
+from runlane.processes.command_relay import MAX_CONCURRENT_CALLS, relay_once, run_command_relay
 from runlane.settings import Settings
+from tests.support.api_harness import ApiHarness, Caller
+from tests.support.registry.run_harness import RunHarness
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.integration
@@ -29,7 +31,8 @@ async def test_relay_raises_when_its_listener_is_disconnected(settings: Settings
     async def is_listening() -> bool:
         return await pool.fetchval(LISTENING) is not None
 
-    relay = asyncio.create_task(run_command_relay(settings, asyncio.Event()))
+    client = await Client.connect(settings.temporal_address, lazy=True)
+    relay = asyncio.create_task(run_command_relay(settings, client, asyncio.Event()))
     await until(is_listening)
 
     await pool.execute("SELECT pg_terminate_backend($1)", await pool.fetchval(LISTENING))
@@ -37,22 +40,6 @@ async def test_relay_raises_when_its_listener_is_disconnected(settings: Settings
     with pytest.raises(ConnectionResetError):
         async with asyncio.timeout(WAIT_S):
             await relay
-
-
-async def test_temporal_outage_is_logged_without_tracebacks(settings: Settings) -> None:
-    unreachable = settings.model_copy(update={"temporal_address": "127.0.0.1:1"})
-    stop = asyncio.Event()
-
-    with structlog.testing.capture_logs() as lines:
-        relay = asyncio.create_task(
-            supervise("commands", lambda event: run_command_relay(unreachable, event), stop)
-        )
-        await until(lambda: len(lines) >= 2)
-        stop.set()
-        await relay
-
-    assert {(line["event"], line["log_level"]) for line in lines} == {("task_interrupted", "warning")}
-    assert all("exc_info" not in line and "Temporal" in line["error"] for line in lines)
 
 
 async def test_unexpected_error_parks_only_the_failing_command(
@@ -97,7 +84,7 @@ async def test_slow_calls_take_turns_and_leave_room_for_other_kinds(
         begun[command.kind] += 1
         await may_answer.wait()
 
-    monkeypatch.setattr("lanes.relays.commands._call_temporal", call_slowly)
+    monkeypatch.setattr("runlane.processes.command_relay._call_temporal", call_slowly)
     client = await Client.connect(settings.temporal_address, namespace=settings.temporal_namespace)
     relay = asyncio.create_task(relay_once(pool, client, DispatchLimits()))
     await until(lambda: begun)
@@ -106,3 +93,19 @@ async def test_slow_calls_take_turns_and_leave_room_for_other_kinds(
 
     assert (await relay).done == 51
     assert at_once == {"nudge": MAX_CONCURRENT_CALLS, "deliver": 1}
+
+
+async def test_repeated_request_starts_one_workflow_with_the_attributes_of_its_run(
+    api: ApiHarness, caller: Caller, idle_harness: RunHarness
+) -> None:
+    body = {"definition": "domain_discovery", "scope": {"targets": [await api.add_target(caller)]}}
+    headers = {"Idempotency-Key": "once"}
+    first, second = [await caller.http.post("/v1/runs", json=body, headers=headers) for _ in range(2)]
+
+    result = await relay_once(api.pool, idle_harness.temporal, DispatchLimits())
+
+    assert (first.json(), result.done, result.has_open) == (second.json(), 1, False)
+    description = await idle_harness.handle(UUID(first.json()["run_id"])).describe()
+    assert description.search_attributes[names.SA_WORKSPACE] == [str(caller.workspace_id)]
+    assert description.search_attributes[names.SA_RUN_STATUS] == ["accepted"]
+    assert description.task_queue == names.CORE_QUEUE

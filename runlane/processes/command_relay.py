@@ -3,6 +3,9 @@
 A command starts a workflow, signals one or changes a schedule. Several processes can run this task at once. A
 command may be sent twice after a crash, so every Temporal call here is idempotent. A failed command is
 retried with back-off and does not block the others.
+
+It runs in the core worker and uses that worker's client. Temporal can then return a new workflow's first task
+in its answer to the start, without going through a task queue. Temporal calls this an eager start.
 """
 
 import asyncio
@@ -16,15 +19,12 @@ import structlog
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from lanes.outages import STALL_SETTINGS
-from runlane.clients import temporal
 from runlane.core import names, tracing
 from runlane.core.config import DispatchLimits
 from runlane.core.redaction.scrub import scrub_text
-from runlane.core.tasks import StoppedDuringStartup, unless_stopped
 from runlane.db import commands, query
 from runlane.db.commands import CommandKind, TemporalCommand
-from runlane.db.connection import Pool, open_pool
+from runlane.db.connection import STALL_SETTINGS, Pool, open_pool
 from runlane.db.listener import run_on_notify
 from runlane.db.parking import describe_error
 from runlane.db.tables import commands as table
@@ -37,6 +37,7 @@ from workflows.starters import RunToStart, start_deliveries, start_run_workflow
 
 log = structlog.get_logger(__name__)
 
+LOOP_NAME: Final = "commands"
 BATCH_SIZE: Final = 100
 POLL_INTERVAL: Final = timedelta(seconds=1)
 IDLE_POLL_INTERVAL: Final = timedelta(seconds=10)
@@ -63,38 +64,23 @@ class RelayResult:
     has_open: bool = field(default=False, compare=False)
 
 
-async def run_command_relay(settings: Settings, stop: asyncio.Event) -> None:
+async def run_command_relay(settings: Settings, client: Client, stop: asyncio.Event) -> None:
     """Send commands to Temporal until `stop` is set.
 
     A database outage raises an exception, so that the caller can restart this task.
     """
-    try:
-        client = await unless_stopped(_connect(settings), stop)
-    except StoppedDuringStartup:
-        return
-    pool = await open_pool(
-        settings.session_database_url, size=3, name="runlane-commands", planner=STALL_SETTINGS
-    )
-    try:
-        await _relay(pool, client, settings, stop)
-    finally:
-        await pool.close()
 
-
-async def _connect(settings: Settings) -> Client:
-    try:
-        return await temporal.connect(settings.temporal)
-    except RuntimeError as error:  # The client raises nothing more specific when it cannot connect.
-        raise ConnectionError(f"Cannot connect to Temporal: {str(error)[:200]}") from error
-
-
-async def _relay(pool: Pool, client: Client, settings: Settings, stop: asyncio.Event) -> None:
     async def step() -> bool | timedelta:
         result = await relay_once(pool, client, settings.dispatch_limits, settings.browser_url)
-        health.report_progress("commands")
+        health.report_progress(LOOP_NAME)
         return result.has_open and (result.done > 0 or POLL_INTERVAL)
 
-    await run_on_notify(pool, names.COMMANDS_CHANNEL, step, IDLE_POLL_INTERVAL, stop)
+    url = settings.session_database_url
+    pool = await open_pool(url, size=2, name="runlane-commands", planner=STALL_SETTINGS)
+    try:
+        await run_on_notify(pool, names.COMMANDS_CHANNEL, step, IDLE_POLL_INTERVAL, stop)
+    finally:
+        await pool.close()
 
 
 async def relay_once(
@@ -166,7 +152,8 @@ async def _call_temporal(context: _SendContext, command: TemporalCommand) -> Non
     match command.kind:
         case CommandKind.START_RUN:
             if (run := command.run) is not None:
-                await terminate_if_stuck(client, run.run_id)
+                if not command.payload.get("is_new"):
+                    await terminate_if_stuck(client, run.run_id)
                 to_start = RunToStart(run.run_id, run.workspace_id, run.kind, run.label)
                 with tracing.resume_trace(str(command.payload.get("traceparent", ""))):
                     await start_run_workflow(client, to_start, context.limits, context.console_url)

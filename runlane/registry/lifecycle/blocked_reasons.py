@@ -1,0 +1,81 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The reasons why a run's steps cannot proceed.
+
+They are stored in `job_histories.blocked_reasons`. Code branches on a reason's `code` and `step_id`. The
+`text` is only for people, and so is the sentence in the column `blocked_reason`, which joins the texts.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+
+class BlockCode(StrEnum):
+    """What a blocked step is waiting for."""
+
+    APPROVAL = "approval"
+    PAUSED = "paused"  # its run, workspace or toolset, or the platform
+    HOSTS_PAUSED = "hosts_paused"
+    BLACKOUT = "blackout"
+    TASK = "task"  # its oldest work item has a warning, for example that no queue worker can run it
+    TOOL_DISABLED = "tool_disabled"
+    NO_WORKER = "no_worker"  # no suitable scan worker is online
+    RATE = "rate"
+    FAIR_SHARE = "fair_share"
+    OTHER = "other"  # another version of Runlane recorded the reason
+
+    @classmethod
+    def _missing_(cls, value: object) -> "BlockCode":
+        return cls.OTHER
+
+
+@dataclass(frozen=True, slots=True)
+class BlockedReason:
+    """One reason why a step of a run cannot proceed."""
+
+    code: BlockCode
+    step_id: str
+    text: str
+
+    @property
+    def is_obstacle(self) -> bool:
+        """Whether it makes the run count as blocked. Waiting for an approval is part of a normal run."""
+        return self.code is not BlockCode.APPROVAL
+
+
+OBSTACLES: Final = tuple(code for code in BlockCode if code is not BlockCode.APPROVAL)
+
+
+def load_reasons(stored: Iterable[Mapping[str, str]]) -> list[BlockedReason]:
+    """Convert the value of the column `blocked_reasons`."""
+    return [BlockedReason(BlockCode(each["code"]), each["step_id"], each["text"]) for each in stored]
+
+
+def sort_reasons(reasons: Iterable[BlockedReason]) -> list[BlockedReason]:
+    """Put reasons in the order in which they are stored and shown, without duplicates."""
+    return sorted(set(reasons), key=lambda reason: (reason.text, reason.step_id))
+
+
+def join_reasons(reasons: Iterable[BlockedReason]) -> str:
+    """Return one sentence for all reasons, or "" if there are none."""
+    return "; ".join(dict.fromkeys(reason.text for reason in reasons))
+
+
+def has_reason_sql(run: str, *codes: BlockCode) -> str:
+    """Build the condition that the run with this alias has a reason with one of the codes."""
+    is_wanted = " || ".join(f'@.code == "{code}"' for code in codes)
+    return f"jsonb_path_exists({run}.blocked_reasons, '$[*] ? ({is_wanted})')"
+
+
+def is_only_paused_sql(run: str) -> str:
+    """Build the condition that a pause is all that holds up the run with this alias."""
+    others = (code for code in BlockCode if code is not BlockCode.PAUSED)
+    return f"({has_reason_sql(run, BlockCode.PAUSED)} AND NOT {has_reason_sql(run, *others)})"
+
+
+def lacks_codes_sql(run: str) -> str:
+    """Build the condition that a run's sentence was written by Runlane 0.2.0, which stored no codes."""
+    return f"""{run}.blocked_reason IS DISTINCT FROM (
+  SELECT string_agg(DISTINCT reason.text COLLATE "C", '; ' ORDER BY reason.text COLLATE "C")
+  FROM jsonb_to_recordset({run}.blocked_reasons) AS reason (text text))"""
