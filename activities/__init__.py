@@ -1,3 +1,3 @@
-"""Temporal activities, such as those that manage scan runs and save their results."""
+"""Temporal activities, such as those that manage runs and save their results."""
 
 # Part of Runlane: runlane.cli.packages looks for this line.

@@ -37,7 +37,7 @@ class ScheduleActivities:
 
     @activity.defn
     async def decide_firing(self, request: DecideFiringInput) -> DecideFiringResult:
-        """Decide whether to start a scan run now that a schedule is due, and record the decision.
+        """Decide whether to start a run now that a schedule is due, and record the decision.
 
         Idempotent: a retry returns the recorded decision.
         """

@@ -42,7 +42,7 @@ from runlane.maintenance.model import SWEEPS, SweepConfig, SweepCounts, SweepPar
 from runlane.registry.automation import firings
 from runlane.registry.jobs import finalization, staging
 from runlane.registry.jobs.finalization import BatchEnding
-from runlane.registry.runs import rescans
+from runlane.registry.scans import rescans
 from runlane.work import sweeps, triggers
 
 PAGE_SIZE: Final = 1_000  # Rows per transaction.
@@ -310,7 +310,7 @@ class SweepActivities:
     async def _finalize(self, loop: Loop, dispatch_ids: Sequence[UUID]) -> SweepCounts:
         """Record the outcomes of scan jobs in batches that were abandoned by their Temporal workflow.
 
-        The scan runs that own these batches are then signaled to reload their state.
+        The runs that own these batches are then signaled to reload their state.
         """
         async with self._pool.acquire() as conn:
             run_ids = await recovery.find_dispatch_runs(conn, dispatch_ids)

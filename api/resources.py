@@ -33,7 +33,7 @@ from runlane.db.connection import (
     open_pool,
     workspace_transaction,
 )
-from runlane.registry.runs.progress import JobCountCache
+from runlane.registry.inspection.progress import JobCountCache
 from runlane.settings import Settings
 from runlane.workspaces.api_keys import Permission, check_pepper
 

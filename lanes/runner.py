@@ -73,7 +73,7 @@ async def run_lanes(settings: Settings, stop: asyncio.Event) -> None:
         "outage_monitor": partial(run_outage_monitor, settings),
         **{f"lane_{sink.lane}": partial(run_lane, sink, config) for sink in SINKS},
         "triggers": partial(run_triggers, pool),
-        "operations": partial(backlogs.run_operations, pool),
+        "operations": partial(backlogs.run_bulk_operations, pool),
         "task_steps": partial(backlogs.run_task_steps, pool),
         "project_membership": partial(backlogs.run_projects, pool),
         "scan_events": partial(backlogs.run_scan_events, pool),

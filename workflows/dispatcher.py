@@ -1,6 +1,6 @@
 """The loop in which a workflow sends scan jobs to workers in batches and records their results.
 
-A scan run's workflow and its shards all use it. Each batch is one activity. A workflow starts at most
+A run's workflow and its shards all use it. Each batch is one activity. A workflow starts at most
 `budget` batches, so its history stays small without continue-as-new. Only one activity records results at a
 time; batches that end meanwhile are recorded together by the next one. While batches end in quick succession,
 that activity waits briefly for more of them.
@@ -25,10 +25,10 @@ with workflow.unsafe.imports_passed_through():
     from activities.results import EndedBatch, FinalizeInput, FinalizeResult, ResultActivities
     from activities.runs import BatchView, NextBatchesResult, RunActivities
     from runlane.core import names
+    from runlane.registry.inspection.job_counts import describe_jobs
     from runlane.registry.jobs.dispatch import LOCKED_RECHECK_S, DispatchRequest, StepBacklog
     from runlane.registry.jobs.finalization import BatchEnding
     from runlane.registry.lifecycle import states
-    from runlane.registry.runs.job_counts import describe_jobs
     from runlane.scanning.protocol import BatchInput, BatchResult
 
 # Not passed through, so that the sandbox also checks this module for determinism.
@@ -58,10 +58,10 @@ class RunningBatch:
 
 @dataclass
 class RunIdentity:
-    """The ids of the scan run whose jobs a workflow sends to workers.
+    """The ids of the run whose jobs a workflow sends to workers.
 
-    `run_id` is Runlane's id of the scan run. `owner` is Temporal's id of the top-level workflow execution
-    that controls the scan run.
+    `run_id` is Runlane's id of the run. `owner` is Temporal's id of the top-level workflow execution
+    that controls the run.
     """
 
     run_id: str
@@ -251,7 +251,7 @@ class Dispatcher:
     def reset(self) -> None:
         """Cancel and forget all batches of scan jobs without recording their results.
 
-        The jobs are recovered when the workflow next reloads the scan run from the database.
+        The jobs are recovered when the workflow next reloads the run from the database.
         """
         for running in self._running.values():
             _cancel_and_detach(running)

@@ -7,9 +7,9 @@ from typing import Final
 from temporalio import workflow
 
 with workflow.unsafe.imports_passed_through():
+    from runlane.registry.inspection.job_counts import RETRIED, JobCount, describe_step, sum_counts
     from runlane.registry.lifecycle.blocked_reasons import BlockedReason, join_reasons
     from runlane.registry.lifecycle.states import StepStatus
-    from runlane.registry.runs.job_counts import RETRIED, JobCount, describe_step, sum_counts
     from runlane_sdk.step_graph import Step
 
 MAX_SUMMARY_CHARS: Final = 200

@@ -1,4 +1,4 @@
-"""The workflow that decides, each time a schedule fires, whether to start a scan run.
+"""The workflow that decides, each time a schedule fires, whether to start a run.
 
 If the new run has to wait for an earlier one to end, the workflow stays open until then.
 """
@@ -48,7 +48,7 @@ class ScheduleFiringWorkflow:
 
     @workflow.run
     async def run(self, request: FiringInput) -> DecideFiringResult:
-        """Start or skip the scheduled scan run, and return that decision.
+        """Start or skip the scheduled run, and return that decision.
 
         If the run has to wait for an earlier run to end, the workflow waits and then decides again.
         """
@@ -71,7 +71,7 @@ class ScheduleFiringWorkflow:
     def nudge(self) -> None:
         """Signal the workflow to check again whether its scheduled scan can start.
 
-        This is sent when the schedule changes, or when the scan run that the workflow is waiting for ends.
+        This is sent when the schedule changes, or when the run that the workflow is waiting for ends.
         """
         self._nudged = True
 

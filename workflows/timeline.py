@@ -10,9 +10,9 @@ from temporalio.common import SearchAttributeKey
 with workflow.unsafe.imports_passed_through():
     from activities.runs import ReportInput, RunActivities, RunView, StepRef, get_row_id
     from runlane.core import names
+    from runlane.registry.inspection.job_counts import describe_step
     from runlane.registry.lifecycle.blocked_reasons import join_reasons
     from runlane.registry.lifecycle.states import RUNS, STEPS, RunStatus, StepStatus
-    from runlane.registry.runs.job_counts import describe_step
     from runlane_sdk.step_graph import Step
 
 # Not passed through, so that the sandbox also checks these modules for determinism.

@@ -4,11 +4,11 @@ from dataclasses import dataclass
 from uuid import UUID
 
 from api.console.components import Block
-from api.console.step_graph import Graph, lay_out
+from api.console.graph_layout import Graph, lay_out
 from runlane.registry.definitions.model import Definition, StepDefinition
+from runlane.registry.inspection.queries import Step
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
-from runlane.registry.runs.queries import Step
 
 
 @dataclass(frozen=True)

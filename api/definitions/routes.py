@@ -19,9 +19,9 @@ from runlane.registry.automation.held_events import HeldEvents
 from runlane.registry.definitions import service as definition_service
 from runlane.registry.definitions.service import DefinitionDetail, DefinitionVersion, SavedDefinition
 from runlane.registry.definitions.warnings import list_warnings
+from runlane.registry.inspection.workflow_summaries import WorkflowSummary, list_summaries
 from runlane.registry.releases import activation, queries
 from runlane.registry.releases.queries import ReleaseSummary
-from runlane.registry.runs.workflow_summaries import WorkflowSummary, list_summaries
 from runlane.workspaces.api_keys import Permission
 
 router = create_router("definitions")

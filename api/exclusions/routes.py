@@ -11,7 +11,7 @@ from api.problems import problems
 from api.routers import create_router
 from api.schemas import ReasonQuery
 from runlane.core.errors import Conflict, NotFound
-from runlane.registry.runs import exclusions
+from runlane.registry.scans import exclusions
 
 router = create_router("exclusions")
 

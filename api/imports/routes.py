@@ -19,8 +19,8 @@ from api.problems import problems
 from api.routers import create_router
 from runlane.core import names
 from runlane.core.errors import Conflict, NotFound, TooLarge
-from runlane.registry.runs import imports
-from runlane.registry.runs.imports import ImportSummary
+from runlane.registry.scans import imports
+from runlane.registry.scans.imports import ImportSummary
 from runlane.scanning.tools.scan_index import open_finding_index, open_scan_index
 from runlane.workspaces.api_keys import Permission, Principal
 

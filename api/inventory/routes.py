@@ -42,7 +42,7 @@ from runlane.inventory.lists.finding_groups import FindingGroup
 from runlane.inventory.lists.queries import Finding, Host, Screenshot, Service, Url
 from runlane.knowledge.documents.queries import find_subjects
 from runlane.knowledge.exposures.coverage import describe_service, has_exploitation_data
-from runlane.registry.runs import rescans
+from runlane.registry.scans import rescans
 from runlane.workspaces.api_keys import Permission
 
 log = structlog.get_logger(__name__)

@@ -41,9 +41,10 @@ from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.db.pagination import Page
 from runlane.maintenance.workflow_health import explain_workflow
-from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.runs import bulk, cancel, queries, rerun
-from runlane.registry.runs.attempts import (
+from runlane.registry.bulk import job_operations
+from runlane.registry.bulk.job_operations import CancelFilter
+from runlane.registry.inspection import queries
+from runlane.registry.inspection.attempts import (
     AttemptDetail,
     JobError,
     StoredResult,
@@ -52,10 +53,17 @@ from runlane.registry.runs.attempts import (
     list_errors,
     result_gone,
 )
-from runlane.registry.runs.bulk import CancelFilter
-from runlane.registry.runs.enqueued_items import describe_continuing
-from runlane.registry.runs.explain import BacklogEntry, JobDiagnosis, explain_job, explain_run, list_backlog
-from runlane.registry.runs.queries import Job, JobDetail
+from runlane.registry.inspection.enqueued_items import describe_continuing
+from runlane.registry.inspection.explain import (
+    BacklogEntry,
+    JobDiagnosis,
+    explain_job,
+    explain_run,
+    list_backlog,
+)
+from runlane.registry.inspection.queries import Job, JobDetail
+from runlane.registry.lifecycle.states import JobStatus
+from runlane.registry.runs import cancel, rerun
 from runlane.scanning.tools.staged import TooManyBytes, filter_lines
 
 router = create_router("jobs")
@@ -85,7 +93,9 @@ async def cancel_jobs(
     filters = CancelFilter(body.run, body.step, body.tool, body.scope, body.status)
 
     async def begin() -> StoredResponse:
-        row = await bulk.begin_cancel(conn, access.workspace_id, filters, access.audit_context(body.reason))
+        row = await job_operations.begin_cancel(
+            conn, access.workspace_id, filters, access.audit_context(body.reason)
+        )
         return StoredResponse(202, Operation.model_validate(row).model_dump(mode="json"))
 
     stored = await idempotency.run_once(
@@ -251,14 +261,14 @@ async def get_run_pending_reasons(
 @router.get("/operations")
 async def list_operations(access: ReadJobs, query: Paging) -> Page[Operation]:
     """List bulk operations, such as cancelling all jobs that match a filter. Sort by `created_at`."""
-    page = await bulk.list_operations(access.conn, access.workspace_id, query.page)
+    page = await job_operations.list_operations(access.conn, access.workspace_id, query.page)
     return Page([Operation.model_validate(row) for row in page.items], page.next)
 
 
 @router.get("/operations/{operation_id}", responses=problems(NotFound))
 async def get_operation(access: ReadJobs, operation_id: OperationId) -> Operation:
     """Get the progress of a bulk operation, such as cancelling all jobs that match a filter."""
-    found = await bulk.get_operation(access.conn, access.workspace_id, operation_id)
+    found = await job_operations.get_operation(access.conn, access.workspace_id, operation_id)
     return Operation.model_validate(found)
 
 
@@ -268,5 +278,5 @@ async def abort_operation(
 ) -> Operation:
     """Stop a bulk cancellation of jobs. Jobs that it has already cancelled stay cancelled."""
     audit = access.audit_context(get_reason(body))
-    result = await bulk.abort(access.conn, access.workspace_id, operation_id, audit)
+    result = await job_operations.abort(access.conn, access.workspace_id, operation_id, audit)
     return Operation.model_validate(result)

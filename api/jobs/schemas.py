@@ -7,10 +7,10 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from api.dependencies import PageQuery
 from api.schemas import ReasonRequest, ResponseModel, ScopeField, ScopeParams, StepName, ToolId
+from runlane.registry.inspection.enqueued_items import CONTINUES
+from runlane.registry.inspection.explain import StepDiagnosis
+from runlane.registry.inspection.queries import JobFilter
 from runlane.registry.lifecycle.states import JobStatus, RunStatus, UnfinishedJobStatus
-from runlane.registry.runs.enqueued_items import CONTINUES
-from runlane.registry.runs.explain import StepDiagnosis
-from runlane.registry.runs.queries import JobFilter
 from runlane.scanning.tools import Category
 
 

@@ -11,7 +11,7 @@ from api.rescans.schemas import LatestRescan, LatestRetest
 from api.routers import create_router
 from api.runs.schemas import RunRef
 from runlane.core.errors import Conflict, NotFound
-from runlane.registry.runs import rescans
+from runlane.registry.scans import rescans
 
 router = create_router("inventory")
 

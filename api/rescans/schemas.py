@@ -1,7 +1,7 @@
 """Response models for rescans and retests."""
 
 from api.schemas import ResponseModel
-from runlane.registry.runs.rescans import Rescan, Retest
+from runlane.registry.scans.rescans import Rescan, Retest
 
 
 class LatestRescan(ResponseModel):

@@ -17,9 +17,9 @@ from runlane.core.read_models import to_json
 from runlane.db import idempotency
 from runlane.db.idempotency import StoredResponse
 from runlane.db.pagination import Page
-from runlane.registry.runs import operations
-from runlane.registry.runs.operations import RunOperation, RunOperationPlan, SkippedRun
-from runlane.registry.runs.queries import RunFilter
+from runlane.registry.bulk import run_operations
+from runlane.registry.bulk.run_operations import RunOperation, RunOperationPlan, SkippedRun
+from runlane.registry.inspection.queries import RunFilter
 from runlane.workspaces.api_keys import Permission
 
 router = create_router("runs")
@@ -52,11 +52,13 @@ async def create_run_operation(
     authorize_filter(access, body.filter.filters)
     selection = access.conn, access.workspace_id, body.action, body.filter.filters
     if query.plan:
-        return JSONResponse(to_json(await operations.plan(*selection)))
+        return JSONResponse(to_json(await run_operations.plan(*selection)))
 
     async def begin() -> StoredResponse:
         audit = access.audit_context(body.reason)
-        return StoredResponse(202, to_json(await operations.begin(*selection, audit, max_runs=body.max_runs)))
+        return StoredResponse(
+            202, to_json(await run_operations.begin(*selection, audit, max_runs=body.max_runs))
+        )
 
     request = idempotent_request(access, "POST /v1/run-operations", key, body)
     created = (await idempotency.run_once(access.conn, request, begin)).response
@@ -66,13 +68,13 @@ async def create_run_operation(
 @router.get("/run-operations")
 async def list_run_operations(access: ReadRuns, query: Paging) -> Page[RunOperation]:
     """List bulk operations on runs. Sort by `created_at`."""
-    return await operations.list_operations(access.conn, access.workspace_id, query.page)
+    return await run_operations.list_operations(access.conn, access.workspace_id, query.page)
 
 
 @router.get("/run-operations/{run_operation_id}", responses=problems(NotFound))
 async def get_run_operation(access: ReadRuns, run_operation_id: OperationId) -> RunOperation:
     """Get the progress of a bulk operation on runs."""
-    return await operations.get_operation(access.conn, access.workspace_id, run_operation_id)
+    return await run_operations.get_operation(access.conn, access.workspace_id, run_operation_id)
 
 
 @router.get("/run-operations/{run_operation_id}/skipped", responses=problems(NotFound))
@@ -80,7 +82,7 @@ async def list_skipped_runs(
     access: ReadRuns, run_operation_id: OperationId, query: Paging
 ) -> Page[SkippedRun]:
     """List the runs that a bulk operation has skipped, with the reasons. Sort by `created_at`."""
-    return await operations.list_skipped(access.conn, access.workspace_id, run_operation_id, query.page)
+    return await run_operations.list_skipped(access.conn, access.workspace_id, run_operation_id, query.page)
 
 
 @router.post("/run-operations/{run_operation_id}/abort", responses=problems(NotFound))
@@ -89,4 +91,4 @@ async def abort_run_operation(
 ) -> RunOperation:
     """Stop a bulk operation, unless it has finished. What it has done is not taken back."""
     audit = access.audit_context(get_reason(body))
-    return await operations.abort(access.conn, access.workspace_id, run_operation_id, audit)
+    return await run_operations.abort(access.conn, access.workspace_id, run_operation_id, audit)

@@ -4,7 +4,7 @@ from pydantic import Field
 
 from api.runs.schemas import RunFilters
 from api.schemas import ReasonRequest, RequestModel
-from runlane.registry.runs.operations import RunAction
+from runlane.registry.bulk.run_operations import RunAction
 
 
 class NewRunOperation(ReasonRequest):

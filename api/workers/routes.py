@@ -16,9 +16,9 @@ from runlane.registry.fleet import invitations
 from runlane.registry.fleet import service as fleet_service
 from runlane.registry.fleet.credentials import request_rotation
 from runlane.registry.fleet.invitations import WorkerInvitation
-from runlane.registry.runs import queries
-from runlane.registry.runs.queries import Worker, WorkerDetail
-from runlane.registry.runs.step_workers import StepWorkers, list_step_workers
+from runlane.registry.inspection import queries
+from runlane.registry.inspection.queries import Worker, WorkerDetail
+from runlane.registry.inspection.step_workers import StepWorkers, list_step_workers
 from runlane.work import workers as queue_workers
 from runlane.work.workers import QueueWorker
 

@@ -19,9 +19,10 @@ from runlane.core.backoff import pause
 from runlane.db.connection import Connection, Pool
 from runlane.db.listener import run_on_notify
 from runlane.inventory.projects import membership
+from runlane.registry.bulk import job_operations, run_operations
 from runlane.registry.jobs import watched_steps
-from runlane.registry.runs import bulk, operations, task_steps
 from runlane.registry.runs import events as run_events
+from runlane.registry.runs import task_steps
 
 log = structlog.get_logger(__name__)
 
@@ -42,7 +43,7 @@ REVIEW_INTERVAL: Final = timedelta(minutes=5)
 """Circumstances can change and change back between two polls, so all steps are also reviewed this often."""
 
 
-async def run_operations(pool: Pool, stop: asyncio.Event) -> None:
+async def run_bulk_operations(pool: Pool, stop: asyncio.Event) -> None:
     async def step() -> bool:
         if chunks := await advance_operations(pool, stop):
             log.info("bulk_operations_advanced", chunks=chunks)
@@ -59,7 +60,7 @@ async def advance_operations(pool: Pool, stop: asyncio.Event) -> int:
     chunks = 0
     while not stop.is_set():
         before = chunks
-        for advance in (bulk.advance, operations.advance):
+        for advance in (job_operations.advance, run_operations.advance):
             async with pool.acquire() as conn, conn.transaction():
                 chunks += await advance(conn)
         if chunks == before:

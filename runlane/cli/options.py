@@ -184,7 +184,7 @@ def scope_query(scope: Json) -> dict[str, list[str]]:
 
 
 def new_run(definition: str, options: list[str] | None) -> Json:
-    """Convert a scan definition and its `step.option=value` options into API fields for starting a run."""
+    """Convert a definition and its `step.option=value` options into API fields for starting a run."""
     return {"definition": read_definition(definition), "config": parse_options(options or [])}
 
 
@@ -269,7 +269,7 @@ def is_file_argument(text: str) -> bool:
 
 
 def read_definition(text: str) -> object:
-    """Resolve a scan definition argument: load a file, and return a plain name unchanged.
+    """Resolve a definition argument: load a file, and return a plain name unchanged.
 
     Raises:
         CommandError: The file cannot be read.

@@ -21,7 +21,7 @@ RunFilters = dict[str, Any]
 OneRun = Annotated[str | None, typer.Argument(help="Run ID, ID suffix, key or @last. Or use filters.")]
 Yes = Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")]
 
-_WAITS: Final = choices("runlane.registry.runs.waits:Wait")
+_WAITS: Final = choices("runlane.registry.inspection.waits:Wait")
 _OPTIONS: Final = {
     "search": Annotated[str | None, typer.Option("--search", help="Words in the key, ID, name or input.")],
     "workflow": Annotated[str | None, typer.Option("--workflow", help="Filter by workflow name.")],

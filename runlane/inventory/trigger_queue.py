@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""The queue of events that will trigger a run of a saved scan definition. `automation.triggers` consumes it.
+"""The queue of events that will trigger a run of a saved definition. `automation.triggers` consumes it.
 
 Events are queued in the transaction that emits them, with plain inserts that never block each other. Those of
 projects are queued by the projects lane, and those of applications by `runlane.work.application_events`.

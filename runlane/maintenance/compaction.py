@@ -12,9 +12,9 @@ from runlane.core.names import IMPORT_KIND, TASKS_KIND
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
+from runlane.registry.inspection.outcome import save_run_outcome
 from runlane.registry.lifecycle.guards import is_rerun
 from runlane.registry.lifecycle.states import JobStatus
-from runlane.registry.runs.outcome import save_run_outcome
 from runlane.scanning.tools import Category
 from runlane_sdk.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET
 

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Periodic recovery of stuck scan runs and jobs.
+"""Periodic recovery of stuck runs and jobs.
 
 It handles these problems:
 
@@ -103,7 +103,7 @@ async def rerun_failed_merges(conn: Connection, job_ids: Sequence[UUID]) -> list
     """Run jobs again if their results could not be merged. Return those jobs' ids.
 
     Each job is retried as a new job that keeps the original's failure count. The new job joins the same step
-    of the same scan run if that step is open and no dependent step has started. Otherwise it goes into a new
+    of the same run if that step is open and no dependent step has started. Otherwise it goes into a new
     run.
 
     Jobs of cancelled runs and steps are skipped. The original job is marked as not retryable, so a repeated
@@ -203,7 +203,7 @@ WHERE id IN (
 
 
 async def find_far_future_runs(conn: Connection, after: UUID, limit: int) -> list[UUID]:
-    """Find unfinished scan runs that have a job whose due time is implausibly far in the future.
+    """Find unfinished runs that have a job whose due time is implausibly far in the future.
 
     A jump of the database's clock can cause such a due time.
     """
@@ -400,7 +400,7 @@ async def omit_open_runs(conn: Connection, run_ids: set[UUID]) -> set[UUID]:
 
 
 async def restart_runs(conn: Connection, run_ids: Sequence[UUID]) -> list[UUID]:
-    """Make sure that each unfinished scan run has a Temporal workflow, by queuing a request to start one.
+    """Make sure that each unfinished run has a Temporal workflow, by queuing a request to start one.
 
     The request replaces a stuck workflow and leaves a healthy one alone. A run is skipped if it already has a
     queued start request. Returns the ids of the runs for which a request was queued.
@@ -426,13 +426,13 @@ async def find_orphaned(conn: Connection, after: UUID, limit: int) -> list[UUID]
 
 
 async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> list[UUID]:
-    """Return the ids of the scan runs that own the unfinished jobs of the batches `dispatch_ids`."""
+    """Return the ids of the runs that own the unfinished jobs of the batches `dispatch_ids`."""
     unfinished = query.any_of(jobs.c.dispatch_id, dispatch_ids), jobs.c.completed_at.is_(None)
     return await query.fetch_values(conn, select(jobs.c.run_id).where(*unfinished).distinct())
 
 
 async def find_stalled(conn: Connection) -> list[UUID]:
-    """Find recent scan runs that are still open although all of their jobs have finished.
+    """Find recent runs that are still open although all of their jobs have finished.
 
     Returns the ids of up to `MAX_STALLED_RUNS` such runs, chosen at random.
     """

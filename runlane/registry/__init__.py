@@ -1,4 +1,4 @@
-"""The scan job registry.
+"""The job registry: the engine for workflows and scans, and the records of their runs and jobs.
 
 Terms:
     asset: A host name or address that belongs to a target.

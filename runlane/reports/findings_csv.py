@@ -14,7 +14,7 @@ from runlane.db.project_limits import read_as_team
 from runlane.db.tables import vulnerabilities
 from runlane.inventory.findings.lifecycle import OPEN_STATUSES
 from runlane.inventory.lists.queries import Finding, InventoryFilter, resolve_filter, select_findings
-from runlane.registry.runs.queries import get_run_summary
+from runlane.registry.inspection.queries import get_run_summary
 from runlane.reports import model
 
 BATCH_SIZE: Final = 1_000

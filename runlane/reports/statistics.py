@@ -20,7 +20,7 @@ from runlane.inventory.statistics.daily import SeriesQuery, StatisticPoint
 from runlane.inventory.statistics.model import StatisticKind
 from runlane.inventory.statistics.summaries import WorkspaceSummary
 from runlane.inventory.targets.selection import hosts_in, targets_in
-from runlane.registry.runs.queries import jobs_in, runs_in
+from runlane.registry.inspection.queries import jobs_in, runs_in
 
 _COUNTERS: Final[Mapping[str, tuple[Column[Any], *tuple[query.Condition, ...]]]] = {
     "hosts.discovered": (assets.c.first_seen,),

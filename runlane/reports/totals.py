@@ -17,7 +17,7 @@ from runlane.inventory.findings.lifecycle import DISMISSED_STATUSES
 from runlane.inventory.findings.triage import is_counted
 from runlane.inventory.lists.queries import InventoryFilter, select_findings, select_services
 from runlane.knowledge.exposures.coverage import has_exploitation_data
-from runlane.registry.runs.queries import get_run_summary
+from runlane.registry.inspection.queries import get_run_summary
 from runlane.scanning.tools.records import SEVERITIES
 
 

@@ -73,7 +73,7 @@ def _to_ns(time: datetime) -> int:
 
 
 class _RootFilter(Sampler):
-    """A sampler that lets only HTTP requests and scan runs start a new trace.
+    """A sampler that lets only HTTP requests and runs start a new trace.
 
     Otherwise background polling would create about one trace per second.
     """

@@ -4,7 +4,7 @@ import os
 from typing import Final
 
 from runlane.db.connection import Connection
-from runlane.registry.runs.explain import explain_run
+from runlane.registry.inspection.explain import explain_run
 
 _OPEN_RUNS: Final = """
 SELECT h.id, h.workspace_id, h.name, h.status,

@@ -39,7 +39,7 @@ from runlane.alerts.messages.model import get_subject_path
 from runlane.bridge.bus.reactions import Reaction, ReactionKind
 from runlane.core import names
 from runlane.core.event_text import name_event, summarize_event
-from runlane.registry.runs.queries import get_run_keys, get_run_summary
+from runlane.registry.inspection.queries import get_run_keys, get_run_summary
 from runlane.workspaces import audit_trail
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.audit_trail import AuditFilter, ExportFormat

@@ -47,7 +47,7 @@ from runlane.inventory.lists.finding_groups import FindingCounts, FindingGroup, 
 from runlane.inventory.lists.queries import UNASSIGNED, Finding, InventoryFilter, resolve_filter
 from runlane.inventory.projects.service import list_projects, list_projects_of
 from runlane.knowledge.exposures.coverage import NO_CVE_DATA, has_cve_data
-from runlane.registry.runs.rescans import MANUAL_FINDING_NOTE
+from runlane.registry.scans.rescans import MANUAL_FINDING_NOTE
 from runlane.workspaces.api_keys import Permission
 
 _DUE_SOON_DAYS: Final = 3

@@ -54,7 +54,7 @@ from runlane.inventory.lists.queries import Host, Screenshot, Service
 from runlane.inventory.projects.service import list_projects_of
 from runlane.inventory.scopes import find_used_ranges
 from runlane.inventory.targets.overlaps import list_asset_targets
-from runlane.registry.runs.exclusions import find_excluded_assets
+from runlane.registry.scans.exclusions import find_excluded_assets
 from runlane.scanning.tools.certificate_expiry import is_expiring
 from runlane.scanning.tools.products import merge_labels, omit_binary
 from runlane.workspaces.api_keys import Permission

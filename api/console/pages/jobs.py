@@ -36,9 +36,9 @@ from api.console.filters import (
 )
 from api.console.formatting import as_text, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, parse, report_bulk
+from api.console.graph_layout import link_step
 from api.console.rendering import redirect
 from api.console.routing import Context, Deferred, action, page
-from api.console.step_graph import link_step
 from api.dependencies import JobReader
 from api.jobs import routes as rest
 from api.jobs.schemas import CancelJobs, JobQuery, RerunJob, ResultQuery
@@ -47,12 +47,13 @@ from api.schemas import ReasonRequest, ScopeParams
 from runlane.core.errors import NotFound
 from runlane.core.hosts import format_endpoint
 from runlane.core.read_models import get_values
+from runlane.registry.inspection import queries
+from runlane.registry.inspection.attempts import AttemptDetail
+from runlane.registry.inspection.explain import JobDiagnosis
+from runlane.registry.inspection.queries import Job
 from runlane.registry.jobs.elements import name_element
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, JobStatus, Priority
-from runlane.registry.runs import queries, rerun
-from runlane.registry.runs.attempts import AttemptDetail
-from runlane.registry.runs.explain import JobDiagnosis
-from runlane.registry.runs.queries import Job
+from runlane.registry.runs import rerun
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.step_graph import WORKFLOW_TOOLS
 

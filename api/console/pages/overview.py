@@ -56,8 +56,8 @@ from runlane.inventory.lists.queries import InventoryFilter
 from runlane.inventory.statistics.progress import read_days_and_standings
 from runlane.inventory.statistics.summaries import count_unscanned_targets
 from runlane.registry.definitions.service import list_definition_names
+from runlane.registry.inspection.listing import ListedRun, count_runs
 from runlane.registry.lifecycle.status_text import DisplayStatus
-from runlane.registry.runs.listing import ListedRun, count_runs
 from runlane.work.queries import count_items_by
 from runlane.workspaces.api_keys import Permission
 

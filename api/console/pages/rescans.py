@@ -9,9 +9,9 @@ from api.console.pages.reports import CHANGE_COLUMNS
 from api.console.routing import Context, action
 from runlane.db.project_limits import whole_workspace
 from runlane.registry.lifecycle.states import RUNS
-from runlane.registry.runs import rescans
-from runlane.registry.runs.rescans import RetestResult
 from runlane.registry.runs.start import StartRun
+from runlane.registry.scans import rescans
+from runlane.registry.scans.rescans import RetestResult
 from runlane.workspaces.api_keys import Permission
 
 _MAX_CHANGES: Final = 10

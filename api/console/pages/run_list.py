@@ -30,14 +30,15 @@ from api.runs import routes as rest
 from api.runs.schemas import RunFilters, RunQuery
 from api.schemas import RequestModel, ScopeParams
 from runlane.inventory.lists import counts
+from runlane.registry.bulk import run_operations
+from runlane.registry.bulk.run_operations import RunAction
 from runlane.registry.definitions.service import list_definition_names
+from runlane.registry.inspection import listing, queries
+from runlane.registry.inspection.listing import ListedRun
+from runlane.registry.inspection.queries import DescribedRun, Run, RunFilter
+from runlane.registry.inspection.waits import Wait
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
-from runlane.registry.runs import listing, operations, queries
-from runlane.registry.runs.listing import ListedRun
-from runlane.registry.runs.operations import RunAction
-from runlane.registry.runs.queries import DescribedRun, Run, RunFilter
-from runlane.registry.runs.waits import Wait
 from runlane.workspaces.api_keys import Permission
 
 CREATE_WORKFLOW: Final = Link("Create a workflow", "/workflows")
@@ -184,7 +185,10 @@ async def list_runs(context: Context) -> View:
             with_filters(context, RunFilters, *bulk),
         ),
         Alerts(
-            [(Status("running"), link_progress(each)) for each in await operations.list_unfinished(*args)],
+            [
+                (Status("running"), link_progress(each))
+                for each in await run_operations.list_unfinished(*args)
+            ],
             "In progress",
         ),
         table,

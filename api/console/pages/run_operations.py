@@ -13,9 +13,9 @@ from api.dependencies import PageQuery
 from api.run_operations import routes as rest
 from api.runs.schemas import RunFilters
 from api.schemas import ReasonRequest
-from runlane.registry.runs import operations
-from runlane.registry.runs.operations import RunAction, RunOperation, SkippedRun
-from runlane.registry.runs.queries import RunFilter
+from runlane.registry.bulk import run_operations
+from runlane.registry.bulk.run_operations import RunAction, RunOperation, SkippedRun
+from runlane.registry.inspection.queries import RunFilter
 from runlane.workspaces.api_keys import Permission
 
 
@@ -50,7 +50,7 @@ async def _begin(
     context: Context, what: RunAction, filters: RunFilter, reason: str | None, max_runs: int
 ) -> Done:
     access = context.access
-    operation = await operations.begin(
+    operation = await run_operations.begin(
         access.conn, access.workspace_id, what, filters, access.audit_context(reason), max_runs=max_runs
     )
     progress = link_progress(operation)
@@ -62,7 +62,7 @@ async def _confirm_matching(context: Context, what: RunAction) -> Form:
     given = get_filters(context, RunFilters)
     filters = parse(RunFilters, given).filters
     rest.authorize_filter(access, filters)
-    plan = await operations.plan(access.conn, access.workspace_id, what, filters)
+    plan = await run_operations.plan(access.conn, access.workspace_id, what, filters)
 
     async def submit(body: MatchingRuns) -> Done:
         # If more match than the user saw, the form returns to confirm their number.

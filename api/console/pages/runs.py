@@ -30,6 +30,7 @@ from api.console.components import (
 )
 from api.console.formatting import duration, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, validate
+from api.console.graph_layout import lay_out, link_step
 from api.console.pages.run_list import format_run_duration, get_run_status
 from api.console.pages.steps import (
     describe_suppliers,
@@ -38,7 +39,6 @@ from api.console.pages.steps import (
     select_step,
 )
 from api.console.routing import Context, action, page
-from api.console.step_graph import lay_out, link_step
 from api.jobs.routes import get_run_pending_reasons
 from api.jobs.schemas import StepQuery
 from api.pauses.routes import list_pauses
@@ -51,13 +51,13 @@ from runlane.inventory import history
 from runlane.inventory.lists import counts
 from runlane.inventory.lists.finding_groups import count_findings
 from runlane.inventory.lists.queries import InventoryFilter
+from runlane.registry.inspection.outcome import RunOutcome, get_run_outcome, summarize_error
+from runlane.registry.inspection.queries import Run
+from runlane.registry.lifecycle.rerun_plans import plan_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
-from runlane.registry.lifecycle.step_graph import plan_rerun
-from runlane.registry.runs.imports import get_import
 from runlane.registry.runs.lookups import load_steps
-from runlane.registry.runs.outcome import RunOutcome, get_run_outcome, summarize_error
-from runlane.registry.runs.queries import Run
 from runlane.registry.runs.reuse import find_newer_run
+from runlane.registry.scans.imports import get_import
 from runlane.scanning.tools.login_sites import describe_login_sites
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.step_graph import WORKFLOW_TOOLS, CancelOutcome, plan_cancellation

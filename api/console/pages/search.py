@@ -27,7 +27,7 @@ from runlane.inventory.lists import queries
 from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.service import list_definition_names
-from runlane.registry.runs.listing import ListedRun
+from runlane.registry.inspection.listing import ListedRun
 from runlane.registry.runs.search import quote_words
 from runlane.workspaces.api_keys import Permission
 

@@ -25,10 +25,10 @@ from api.console.components import (
 )
 from api.console.formatting import clip, elapsed, plural, with_query
 from api.console.forms import Done, Field, Form, invalid_fields, validate
+from api.console.graph_layout import describe_modifiers, get_step_status, link_step
 from api.console.pages.jobs import format_result
 from api.console.pages.work_items import list_attempts
 from api.console.routing import Context, action
-from api.console.step_graph import describe_modifiers, get_step_status, link_step
 from api.dependencies import Access
 from api.jobs.routes import list_jobs
 from api.jobs.schemas import JobQuery
@@ -37,10 +37,10 @@ from api.runs.schemas import RunDetail, SettleStep, StepCancelled, StepDetailQue
 from api.schemas import ReasonRequest
 from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
+from runlane.registry.inspection.queries import Step
+from runlane.registry.inspection.step_details import MAX_JOBS, StepJob, StepJobDetail, describe_jobs
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
-from runlane.registry.runs.queries import Step
-from runlane.registry.runs.step_details import MAX_JOBS, StepJob, StepJobDetail, describe_jobs
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
 

@@ -35,7 +35,7 @@ from runlane.inventory.lists import counts, surface
 from runlane.inventory.lists.check_states import load_checks
 from runlane.inventory.lists.queries import Host, InventoryFilter
 from runlane.inventory.targets.service import Target
-from runlane.registry.runs.exclusions import find_excluded_assets
+from runlane.registry.scans.exclusions import find_excluded_assets
 from runlane.workspaces.api_keys import Permission
 
 MAX_CHANGES: Final = 10

@@ -48,8 +48,8 @@ from api.work_items.schemas import (
     WorkQuery,
 )
 from runlane.core.errors import NotFound
-from runlane.registry.runs.outcome import summarize_error
-from runlane.registry.runs.queries import Job
+from runlane.registry.inspection.outcome import summarize_error
+from runlane.registry.inspection.queries import Job
 from runlane.work import queries
 from runlane.work.admin import CHUNK_SIZE
 from runlane.work.model import AttemptOutcome

@@ -35,9 +35,9 @@ from runlane.db.crud import require_found
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.inventory.targets.networks import list_networks
 from runlane.registry.fleet.invitations import NewWorkerInvitation
+from runlane.registry.inspection.queries import Worker, get_run_summary
+from runlane.registry.inspection.step_workers import StepWorkers
 from runlane.registry.policies.pauses import Pause
-from runlane.registry.runs.queries import Worker, get_run_summary
-from runlane.registry.runs.step_workers import StepWorkers
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.step_graph import TASK_PREFIX
 

@@ -46,8 +46,8 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
 from runlane.registry.definitions.service import MAX_VERSIONS, SavedDefinition, read_definition
 from runlane.registry.definitions.warnings import list_warnings
+from runlane.registry.inspection.workflow_summaries import PERIOD_DAYS, RunStatistics, WorkflowSummary
 from runlane.registry.releases.queries import list_release_warnings
-from runlane.registry.runs.workflow_summaries import PERIOD_DAYS, RunStatistics, WorkflowSummary
 from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Permission
 from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS

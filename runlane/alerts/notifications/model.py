@@ -165,7 +165,7 @@ def select_recipients(facts: EventFacts, audience: Audience) -> frozenset[str]:
 def digest_key(event: BusEvent) -> str:
     """Return the key that groups similar events, so that they can share one digest.
 
-    Events get the same key if they have the same type, scan run and cause, such as the cancellation of a run.
+    Events get the same key if they have the same type, run and cause, such as the cancellation of a run.
     An event that is never part of a digest gets "".
     """
     if is_always_individual(event.envelope.type, event.envelope.data):

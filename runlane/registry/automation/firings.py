@@ -137,7 +137,7 @@ SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 
 
 async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
-    """Start the scan run of a schedule that is due, and record the outcome in the schedule's history.
+    """Start the run of a schedule that is due, and record the outcome in the schedule's history.
 
     No run starts if the schedule is paused, or if its overlap policy forbids a second unfinished run.
 

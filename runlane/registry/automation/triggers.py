@@ -1,8 +1,8 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Starting of scan runs in response to events, such as the creation of a target.
+"""Starting of runs in response to events, such as the creation of a target.
 
 The events are first collected in a queue for a short time (see `inventory.trigger_queue`). Importing
-thousands of targets therefore starts one run per scan definition, not thousands. A background task then
+thousands of targets therefore starts one run per definition, not thousands. A background task then
 removes the events from the queue and starts the run in one transaction. If the workspace already has its
 maximum number of open scans, the task retries later. Events that concern no target are for `event_runs`.
 """
@@ -37,7 +37,7 @@ DEBOUNCE_S: Final = 30
 
 
 class _TriggerKey(NamedTuple):
-    """The values by which queued events are grouped. Each group of events starts one scan run."""
+    """The values by which queued events are grouped. Each group of events starts one run."""
 
     definition_id: UUID
     hops: int
@@ -129,7 +129,7 @@ async def create_trigger_commands(conn: Connection) -> None:
 
 
 async def start_triggered_run(conn: Connection, payload: Mapping[str, Any]) -> None:
-    """Start the scan run that a group of queued events has triggered, and remove the events from the queue.
+    """Start the run that a group of queued events has triggered, and remove the events from the queue.
 
     `payload` identifies the group. If the run can never start, or a chain of runs has become too long, this
     emits `workflow.trigger.stopped` instead. It does not if the definition or the targets are gone.

@@ -1,4 +1,4 @@
-"""Scan definitions and connectors.
+"""Definitions and connectors.
 
 Terms:
     definition: A graph of steps, each of which runs one tool.

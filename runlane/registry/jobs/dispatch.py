@@ -21,6 +21,13 @@ from runlane.db.connection import Connection, Record
 from runlane.registry.fleet import routing
 from runlane.registry.fleet.presence import send_control_message
 from runlane.registry.fleet.routing import WORKSPACE_ONLY, ZONE_SQL, Routes, describe_unserved_zones
+from runlane.registry.lifecycle.batch_sizes import (
+    BATCHES_PER_SLOT,
+    LARGE_STEP,
+    BatchLimits,
+    batch_size,
+    min_batch_size,
+)
 from runlane.registry.lifecycle.blocked_reasons import (
     BlockCode,
     BlockedReason,
@@ -31,13 +38,6 @@ from runlane.registry.lifecycle.blocked_reasons import (
 from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING, is_optional_sql
 from runlane.registry.lifecycle.pending_reason import describe_disabled_tool, describe_no_worker
 from runlane.registry.lifecycle.states import NO_WORKER
-from runlane.registry.lifecycle.step_graph import (
-    BATCHES_PER_SLOT,
-    LARGE_STEP,
-    BatchLimits,
-    batch_size,
-    min_batch_size,
-)
 from runlane.registry.policies import blackouts, exclusions, rate_limits
 from runlane.registry.policies.fair_share import SHARE_RECHECK_S, ShareKey, get_shared_usage
 from runlane.registry.policies.pauses import is_paused_sql

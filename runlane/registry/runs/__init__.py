@@ -1,1 +1,1 @@
-"""Starting, inspecting, cancelling and repeating runs."""
+"""The engine that changes runs: it starts, advances, cancels and repeats them."""

@@ -284,7 +284,7 @@ async def test_attribute_default_bomb_is_rejected(caller: Caller) -> None:
     ("limit", "value", "message"),
     [
         ("runlane.scanning.tools.scan_index.PARSE_CPU_LIMIT_S", 0.001, "more than 0.001 CPU seconds"),
-        ("runlane.registry.runs.imports.MAX_BATCH_BYTES", 1000, "1000 bytes per host"),
+        ("runlane.registry.scans.imports.MAX_BATCH_BYTES", 1000, "1000 bytes per host"),
     ],
 )
 async def test_costly_import_is_rejected(

@@ -238,7 +238,9 @@ async def test_sites_with_credentials_are_printed_once(
     end_with: Callable[[UUID], None],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("runlane.registry.runs.outcome.list_login_sites", AsyncMock(return_value=[ORIGIN]))
+    monkeypatch.setattr(
+        "runlane.registry.inspection.outcome.list_login_sites", AsyncMock(return_value=[ORIGIN])
+    )
     end_with(await scan(merge_harness, 1, EXPOSED_ENV))
 
     assert (await terminal.run("scan", "lab.test")).out.count("Credentials were sent") == 1

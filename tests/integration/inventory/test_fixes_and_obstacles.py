@@ -18,7 +18,7 @@ import pytest_asyncio
 from runlane.db.connection import Record
 from runlane.inventory.findings import transitions
 from runlane.inventory.findings.lifecycle import CauseKind, FixReported
-from runlane.registry.runs.rescans import plan_retest
+from runlane.registry.scans.rescans import plan_retest
 from tests.support.registry.real_estate import ZONE, Host, RealEstate, Server, build_definition, open_estate
 from tests.support.registry.run_harness import RunHarness
 from tests.support.servers.certificates import nginx_certificate

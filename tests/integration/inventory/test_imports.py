@@ -174,7 +174,7 @@ async def test_command_imports_files_without_a_scan_worker(
 
 @pytest.mark.core
 async def test_every_batch_of_hosts_is_imported(importer: Importer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("runlane.registry.runs.imports._HOSTS_PER_BATCH", 1)
+    monkeypatch.setattr("runlane.registry.scans.imports._HOSTS_PER_BATCH", 1)
 
     summary = await importer.run(json_lines(*({"ip": f"10.0.0.{n}", "port": 80} for n in (1, 2, 3))))
 

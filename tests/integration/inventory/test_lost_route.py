@@ -15,7 +15,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.inventory.findings.lifecycle import FindingStatus
 from runlane.inventory.findings.triage import update_findings
 from runlane.inventory.merging.origins import Listing, record_listing
-from runlane.registry.runs.outcome import get_run_outcome
+from runlane.registry.inspection.outcome import get_run_outcome
 from tests.support.registry.real_estate import ZONE, Host, RealEstate, build_definition, open_estate
 from tests.support.registry.run_harness import RunHarness
 from tests.support.servers.daemons import require_program

@@ -20,7 +20,7 @@ from uuid import UUID, uuid4
 import pytest
 import pytest_asyncio
 
-from runlane.registry.runs.rescans import get_retest
+from runlane.registry.scans.rescans import get_retest
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.probes import banners, dnscheck, netcheck, portprobe, udpcheck, webcheck, webprobe
 from runlane.scanning.probes.job import ProbeResult

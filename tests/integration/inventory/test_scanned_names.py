@@ -12,7 +12,7 @@ import pytest_asyncio
 from runlane.bridge.bus.audit import AuditContext
 from runlane.inventory.projects.membership import evaluate_next_chunk
 from runlane.registry.runs.rerun import rerun_job, rerun_run
-from runlane.registry.runs.rescans import plan_rescan, plan_retest
+from runlane.registry.scans.rescans import plan_rescan, plan_retest
 from runlane_sdk import Scope
 from tests.support.registry.real_estate import ZONE, Host, RealEstate, build_definition, open_estate
 from tests.support.registry.run_harness import RunHarness

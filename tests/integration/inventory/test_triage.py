@@ -14,7 +14,7 @@ from runlane.bridge.events import Envelope
 from runlane.db.connection import Pool
 from runlane.inventory.findings.lifecycle import FindingStatus
 from runlane.inventory.findings.triage import FindingChanges, update_findings
-from runlane.registry.runs import rescans
+from runlane.registry.scans import rescans
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.bus.projections import project_events, refresh_summaries

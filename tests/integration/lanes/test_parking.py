@@ -38,13 +38,13 @@ from runlane.maintenance.model import SweepPart
 from runlane.processes.command_relay import relay_once
 from runlane.processes.gateway.worker_cache import WorkerCache
 from runlane.processes.queue_worker import _sweep_forever
+from runlane.registry.bulk import run_operations
 from runlane.registry.fleet.polls import WorkerPoll, record_polls
 from runlane.registry.fleet.presence import disconnect_silent
+from runlane.registry.inspection.queries import RunFilter
 from runlane.registry.jobs import attendance, watched_steps
 from runlane.registry.releases.registrations import Registrar
-from runlane.registry.runs import operations as run_operations
 from runlane.registry.runs.cancel import create_operation
-from runlane.registry.runs.queries import RunFilter
 from runlane.settings import Settings
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items

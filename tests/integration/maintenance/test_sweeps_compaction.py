@@ -11,8 +11,8 @@ from runlane.db.connection import Pool
 from runlane.inventory.statistics import summaries
 from runlane.maintenance import compaction
 from runlane.maintenance.model import SWEEPS, SweepCounts, SweepPart
-from runlane.registry.runs.progress import JobCountCache
-from runlane.registry.runs.queries import get_run
+from runlane.registry.inspection.progress import JobCountCache
+from runlane.registry.inspection.queries import get_run
 from runlane.scanning.tools import Category
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.guards import commit

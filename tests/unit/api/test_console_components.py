@@ -6,10 +6,10 @@ from uuid import uuid4
 import pytest
 
 from api.console.formatting import mark_code
+from api.console.graph_layout import lay_out
 from api.console.schedule_presets import PRESETS, from_cron, to_cron
-from api.console.step_graph import lay_out
 from runlane.core.read_models import from_json
-from runlane.registry.runs.queries import Step
+from runlane.registry.inspection.queries import Step
 from runlane.scanning.tools.products import merge_labels, omit_binary
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from runlane.registry.runs.outcome import summarize_error
+from runlane.registry.inspection.outcome import summarize_error
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ COMPUTED = {
     "runlane/cli/help.py": help.EXAMPLES,
     "runlane/cli/scan.py": ["scan"],
     "api/health/checks.py": ["core", "results"],
-    "runlane/registry/runs/bulk.py": ["run", "target"],
+    "runlane/registry/bulk/job_operations.py": ["run", "target"],
 }
 """The values that a file inserts as a command's name. Any other computed name fails the test."""
 

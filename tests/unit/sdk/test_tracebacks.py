@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from runlane.registry.runs.outcome import summarize_error
+from runlane.registry.inspection.outcome import summarize_error
 from runlane.work.model import clean_error
 from runlane.work.runner.in_flight import describe_failure
 from runlane_sdk.protocol import build_failure

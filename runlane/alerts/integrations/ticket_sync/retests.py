@@ -26,8 +26,8 @@ from runlane.inventory.findings.lifecycle import CauseKind, FindingStatus, FixRe
 from runlane.inventory.findings.transitions import apply_causes
 from runlane.inventory.findings.triage import IS_OPEN
 from runlane.inventory.lists.queries import get_finding
-from runlane.registry.runs import rescans
-from runlane.registry.runs.rescans import RetestResult
+from runlane.registry.scans import rescans
+from runlane.registry.scans.rescans import RetestResult
 
 _UNVERIFIED: Final = "The finding stays open in Runlane until a scan no longer sees it."
 _WORDING: Final = {

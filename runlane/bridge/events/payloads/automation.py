@@ -22,7 +22,7 @@ class ProjectAssets(ProjectPayload):
 class ProjectTriggerMatched(ProjectPayload):
     """New assets in a project matched a trigger.
 
-    `definition_id` identifies the scan definition that contains the trigger. `cause` is the type of the event
+    `definition_id` identifies the definition that contains the trigger. `cause` is the type of the event
     that matched.
     """
 
@@ -61,7 +61,7 @@ class StatisticSnapshotCreated(Payload):
 
 
 class RunPayload(Payload):
-    """A scan run changed state.
+    """A run changed state.
 
     `kind` says how the run was started, and `reason` explains a failure or cancellation.
     """
@@ -73,7 +73,7 @@ class RunPayload(Payload):
 
 
 class StepPayload(Payload):
-    """A step of a scan run completed, failed, was cancelled, or was skipped for lack of a step it needs."""
+    """A step of a run completed, failed, was cancelled, or was skipped for lack of a step it needs."""
 
     run_id: UUID
     step_id: Text

@@ -16,7 +16,7 @@ from runlane.alerts.integrations.ticket_sync.sync import TicketSyncer
 from runlane.maintenance import restore
 from runlane.maintenance.model import SweepPart
 from runlane.processes.queue_worker import run_queue_worker
-from runlane.registry.runs import rescans
+from runlane.registry.scans import rescans
 from runlane.settings import Settings
 from runlane.work.functions import CallContext, WorkerFunctions
 from tests.support.api_harness import ApiHarness, Caller, assert_problem

@@ -22,9 +22,9 @@ from runlane.registry.definitions.connectors import (
     set_connector_enabled,
 )
 from runlane.registry.definitions.service import read_definition
+from runlane.registry.inspection.explain import explain_job, explain_run
 from runlane.registry.lifecycle.metrics import registry_metrics
 from runlane.registry.lifecycle.pending_reason import PendingReason
-from runlane.registry.runs.explain import explain_job, explain_run
 from runlane.scanning.tools.connectors import ImageManifest, Manifest, read_manifest
 from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, assert_problem, served

@@ -19,7 +19,7 @@ from runlane.maintenance.model import SweepConfig, SweepCounts, SweepPart
 from runlane.processes.gateway import poll_recorder
 from runlane.registry.fleet import polls
 from runlane.registry.fleet.polls import WorkerPoll
-from runlane.registry.runs.explain import explain_run
+from runlane.registry.inspection.explain import explain_run
 from runlane.scanning.worker import poller
 from runlane.scanning.worker.worker import run_scan_worker
 from runlane.settings import Settings

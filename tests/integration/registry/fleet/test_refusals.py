@@ -11,7 +11,7 @@ from api.worker_protocol import routes
 from runlane.db.pagination import PageRequest
 from runlane.local.doctor.host import check_worker_host
 from runlane.registry.fleet import service
-from runlane.registry.runs.queries import list_workers
+from runlane.registry.inspection.queries import list_workers
 from runlane.scanning.protocol import HeartbeatRequest
 from runlane.scanning.tools.checks import get_release
 from runlane.scanning.worker import client

@@ -8,7 +8,7 @@ import pytest
 from runlane.db.connection import Pool
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.jobs.dispatch import DispatchRequest, next_batches
-from runlane.registry.lifecycle.step_graph import LARGE_STEP
+from runlane.registry.lifecycle.batch_sizes import LARGE_STEP
 from runlane.registry.runs.start import StartRun, start_run
 
 pytestmark = pytest.mark.integration

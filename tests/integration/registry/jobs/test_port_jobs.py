@@ -13,11 +13,11 @@ from runlane.inventory.lists.queries import InventoryFilter
 from runlane.inventory.merging import ports as port_merge
 from runlane.registry.definitions.connectors import NewConnector, save_connector
 from runlane.registry.definitions.service import read_definition
+from runlane.registry.inspection.outcome import get_run_outcome
 from runlane.registry.jobs import admission, port_jobs
 from runlane.registry.jobs.web_context import get_web_context
-from runlane.registry.runs.outcome import get_run_outcome
-from runlane.registry.runs.rescans import plan_rescan, plan_retest
 from runlane.registry.runs.start import StartRun, start_run
+from runlane.registry.scans.rescans import plan_rescan, plan_retest
 from runlane.reports.model import build_report
 from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from runlane.registry.definitions.service import read_definition
+from runlane.registry.inspection.outcome import get_run_outcome
 from runlane.registry.jobs import admission, rotation
-from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanning.tools import Category
 from runlane.scanning.tools.outcomes import JobReason

@@ -15,10 +15,10 @@ from runlane.local.embedded.supervisor import Stack
 from runlane.registry.automation import firings, triggers
 from runlane.registry.definitions.model import parse_definition
 from runlane.registry.fleet import routing
+from runlane.registry.inspection import explain, queries
 from runlane.registry.jobs import admission, claims, dispatch, finalization, staging
 from runlane.registry.lifecycle import wakeups
 from runlane.registry.policies import blackouts, fair_share
-from runlane.registry.runs import explain, queries
 from tests.support.databases import DatabaseRecycler, populated_recycler
 from tests.support.factories import insert_workspace
 from tests.support.query_plans import plan

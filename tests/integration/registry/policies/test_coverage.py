@@ -6,7 +6,7 @@ import pytest
 
 from runlane.db.connection import Pool
 from runlane.inventory.projects.membership import evaluate_next_chunk
-from runlane.registry.runs.explain import explain_run
+from runlane.registry.inspection.explain import explain_run
 from runlane.scanning.tools.exclusions import parse_denied, read_denied
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.policy_claims import claim_all_hosts

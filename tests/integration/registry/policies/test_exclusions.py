@@ -11,7 +11,7 @@ from runlane.cli.client import Json, get_field
 from runlane.core.errors import Conflict
 from runlane.db.connection import Pool
 from runlane.registry.policies import exclusions as policy_exclusions
-from runlane.registry.runs.exclusions import MAX_EXCLUSIONS, NewExclusion, create_exclusion
+from runlane.registry.scans.exclusions import MAX_EXCLUSIONS, NewExclusion, create_exclusion
 from runlane.scanning.tools.exclusions import infer_exclusion, parse_denied
 from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from runlane_sdk import Scope as HostScope

@@ -10,8 +10,8 @@ import pytest
 import pytest_asyncio
 
 from runlane.db.connection import Pool
-from runlane.registry.runs.outcome import get_run_outcome
-from runlane.registry.runs.rescans import plan_rescan
+from runlane.registry.inspection.outcome import get_run_outcome
+from runlane.registry.scans.rescans import plan_rescan
 from runlane.settings import Settings
 from tests.support.registry.real_estate import ZONE, Host, build_definition, open_estate
 from tests.support.registry.run_harness import RunHarness

@@ -9,7 +9,7 @@ from runlane.bridge.bus.audit import AuditContext
 from runlane.db.connection import Pool
 from runlane.registry.policies.blackout_windows import OneOffPeriod
 from runlane.registry.policies.blackouts import NewWindow, create_window
-from runlane.registry.runs.exclusions import NewExclusion, create_exclusion
+from runlane.registry.scans.exclusions import NewExclusion, create_exclusion
 from runlane_sdk import Scope
 from tests.support.registry.dispatched_run import RunShape, dispatched_run
 from tests.support.registry.rate_limits import claim_shares, create_batches, set_rate

@@ -11,9 +11,9 @@ from runlane.db.connection import Pool
 from runlane.maintenance import retention
 from runlane.maintenance.model import Retention
 from runlane.registry.definitions.model import parse_definition
+from runlane.registry.inspection.explain import explain_run
 from runlane.registry.lifecycle.pending_reason import PendingReason
 from runlane.registry.policies import rate_limits
-from runlane.registry.runs.explain import explain_run
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.workspaces.api_keys import NewKey, Permission, check_pepper, create_key
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served

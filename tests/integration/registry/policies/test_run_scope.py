@@ -5,7 +5,7 @@ from uuid import UUID
 import pytest
 
 from runlane.db.connection import Pool
-from runlane.registry.runs.explain import explain_run
+from runlane.registry.inspection.explain import explain_run
 from tests.support.api_harness import ApiHarness, assert_problem
 from tests.support.registry.rate_limits import claim_shares, create_batches, request_batches
 from tests.support.scanner.scan_host import enroll

@@ -8,7 +8,7 @@ import pytest
 from runlane.core import names
 from runlane.db.connection import Pool
 from runlane.db.query import to_sql
-from runlane.registry.runs import explain
+from runlane.registry.inspection import explain
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.dispatched_run import RunShape, dispatched_run

@@ -10,10 +10,10 @@ from sqlalchemy import desc
 
 from runlane.db.connection import Pool
 from runlane.db.query import explain
+from runlane.registry.inspection import progress
+from runlane.registry.inspection.progress import JobCountCache
+from runlane.registry.inspection.queries import RunFilter, select_runs
 from runlane.registry.lifecycle.states import JobStatus, RunStatus
-from runlane.registry.runs import progress
-from runlane.registry.runs.progress import JobCountCache
-from runlane.registry.runs.queries import RunFilter, select_runs
 from runlane.settings import Settings
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 

@@ -9,17 +9,18 @@ import asyncpg
 import pytest
 
 from activities.job_events import build_job_events
-from lanes.tasks.backlogs import advance_operations, run_operations
+from lanes.tasks.backlogs import advance_operations, run_bulk_operations
 from runlane.bridge.bus import outbox
 from runlane.bridge.bus.audit import AuditContext
 from runlane.bridge.events import Actor
 from runlane.core.errors import Conflict, Invalid, NotFound
 from runlane.db.connection import Pool
 from runlane.local.embedded.supervisor import Stack
+from runlane.registry.bulk import job_operations
+from runlane.registry.bulk.job_operations import CancelFilter, abort, advance, begin_cancel
 from runlane.registry.jobs import finalization
-from runlane.registry.runs import bulk, cancel
+from runlane.registry.runs import cancel
 from runlane.registry.runs import service as run_service
-from runlane.registry.runs.bulk import CancelFilter, abort, advance, begin_cancel
 from runlane.registry.runs.cancel import cancel_job
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.settings import Settings
@@ -111,7 +112,7 @@ async def test_background_task_picks_up_a_new_operation(
 ) -> None:
     monkeypatch.setattr(cancel, "CHUNK_SIZE", 2)
     stop = asyncio.Event()
-    lane = asyncio.create_task(run_operations(pool, stop))
+    lane = asyncio.create_task(run_bulk_operations(pool, stop))
     await until(lambda: pool.fetchval(_IS_LISTENING))
     run_id = await insert_pending_run(pool, workspace_id, 7)
 
@@ -217,9 +218,9 @@ async def test_cancel_queries_do_not_read_finished_jobs(pool: Pool, workspace_id
     await pool.execute("VACUUM ANALYZE jobs")
 
     for sql, arguments in (
-        (bulk._MATCHING_JOBS, [workspace_id, *[None] * 5, datetime.now(UTC), 1000]),
+        (job_operations._MATCHING_JOBS, [workspace_id, *[None] * 5, datetime.now(UTC), 1000]),
         (cancel._FIRST_CHUNK, [run_id, "a", 1000]),
-        (bulk._REMAINING_JOBS, [run_id, None, 1000]),
+        (job_operations._REMAINING_JOBS, [run_id, None, 1000]),
         (run_service._EMPTY_DISPATCHES, [run_id, "run/x"]),
     ):
         found = await plan(pool, sql, *arguments)

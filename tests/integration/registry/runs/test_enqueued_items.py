@@ -2,7 +2,7 @@
 
 import pytest
 
-from runlane.registry.runs import enqueued_items
+from runlane.registry.inspection import enqueued_items
 from runlane.work.chains import Chain
 from tests.support.registry.task_steps import Runs, echo
 from tests.support.work.work_queue_harness import item

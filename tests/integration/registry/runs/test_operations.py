@@ -8,7 +8,7 @@ import pytest
 
 from lanes.tasks.backlogs import advance_operations
 from runlane.cli.errors import ExitCode
-from runlane.registry.runs import operations
+from runlane.registry.bulk import run_operations
 from tests.support.api_harness import ApiHarness, Caller, assert_problem, served
 from tests.support.cli import Terminal
 from tests.support.registry.manual_runs import Flow
@@ -21,7 +21,7 @@ PATH = "/v1/run-operations"
 
 @pytest.fixture
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operations, "CHUNK_SIZE", 1)
+    monkeypatch.setattr(run_operations, "CHUNK_SIZE", 1)
 
 
 async def begin(caller: Caller, action: str, **filters: object) -> str:
@@ -73,7 +73,7 @@ async def test_each_run_is_repeated_once_despite_a_crash(api: ApiHarness, caller
     path = await begin(caller, "rerun", workflow="checkout")
     async with api.pool.acquire() as conn:
         await (transaction := conn.transaction()).start()
-        assert await operations.advance(conn)
+        assert await run_operations.advance(conn)
         await transaction.rollback()
 
     assert await finish(api, caller, path) == (4, 3, {last: "run.key_taken"})

@@ -5,8 +5,8 @@ from typing import Any, Final
 
 import pytest
 
+from runlane.registry.inspection.waits import Wait
 from runlane.registry.jobs.watched_steps import review_all
-from runlane.registry.runs.waits import Wait
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.orders import list_runs, place_order

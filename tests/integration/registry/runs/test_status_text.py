@@ -7,8 +7,8 @@ from uuid import UUID
 import pytest
 
 from lanes.tasks.triggers import start_triggered
+from runlane.registry.inspection.step_states import load_run_states
 from runlane.registry.lifecycle.pending_reason import format_time
-from runlane.registry.runs.step_states import load_run_states
 from runlane.work.states import SKIPPED
 from runlane_sdk.models import Run
 from tests.support.console.client import signed_in, text_of

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from runlane.registry.runs import step_details
+from runlane.registry.inspection import step_details
 from tests.support.api_harness import served
 from tests.support.cli import Terminal
 from tests.support.console.client import links_of, signed_in, text_of

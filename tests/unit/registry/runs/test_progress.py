@@ -4,8 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from runlane.registry.inspection.progress import Estimate, StepSnapshot, estimate_run, estimate_step
 from runlane.registry.lifecycle.states import JobStatus, StepStatus
-from runlane.registry.runs.progress import Estimate, StepSnapshot, estimate_run, estimate_step
 
 NOW = datetime(2026, 12, 1, 10, 0, tzinfo=UTC)
 PENDING, COMPLETED = JobStatus.PENDING, JobStatus.COMPLETED

@@ -7,16 +7,9 @@ from uuid import UUID
 import pytest
 
 from runlane.core.errors import Conflict
+from runlane.registry.lifecycle.batch_sizes import BatchLimits, batch_size, min_batch_size, start_to_close
+from runlane.registry.lifecycle.rerun_plans import plan_job_rerun, plan_rerun, update_undos
 from runlane.registry.lifecycle.states import RunVerb, StepStatus, StepVerb
-from runlane.registry.lifecycle.step_graph import (
-    BatchLimits,
-    batch_size,
-    min_batch_size,
-    plan_job_rerun,
-    plan_rerun,
-    start_to_close,
-    update_undos,
-)
 from runlane_sdk.step_graph import (
     Condition,
     Step,

@@ -10,8 +10,8 @@ from uuid import UUID
 
 from api.console.components import Block, Link, Mono, Status
 from api.console.formatting import elapsed
+from runlane.registry.inspection.queries import Step
 from runlane.registry.lifecycle.states import JOBS, JobStatus
-from runlane.registry.runs.queries import Step
 from runlane_sdk.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLS, Condition
 
 NODE_WIDTH: Final = 184

@@ -23,10 +23,10 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.pagination import Orders, Page, PageRequest, Statement, fetch_page
 from runlane.db.tables import job_histories, run_operation_items, run_operations
+from runlane.registry.inspection.queries import RunFilter, resolve_filter, select_runs
 from runlane.registry.lifecycle.states import RUNS, RunStatus
 from runlane.registry.runs import cancel, rerun
 from runlane.registry.runs.lookups import lock_run
-from runlane.registry.runs.queries import RunFilter, resolve_filter, select_runs
 
 CHUNK_SIZE: Final = 10
 """The runs of a chunk stay locked until its last one is done."""

@@ -12,8 +12,7 @@ from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.pagination import Page, PageRequest, fetch_page
 from runlane.db.tables import job_histories
-from runlane.registry.lifecycle.status_text import RunState
-from runlane.registry.runs.queries import (
+from runlane.registry.inspection.queries import (
     RUN_ORDERS,
     DescribedRun,
     Run,
@@ -22,9 +21,10 @@ from runlane.registry.runs.queries import (
     resolve_filter,
     select_runs,
 )
+from runlane.registry.inspection.step_states import load_run_states
+from runlane.registry.inspection.waits import Wait
+from runlane.registry.lifecycle.status_text import RunState
 from runlane.registry.runs.search import summarize_input
-from runlane.registry.runs.step_states import load_run_states
-from runlane.registry.runs.waits import Wait
 from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 
 

@@ -1,15 +1,13 @@
-"""Pure rules for a run's step graph that only the server needs: what a rerun repeats, and batch sizes.
+"""Pure rules for which steps a rerun repeats.
 
-The others are in `runlane_sdk.step_graph`.
+The rules for the steps of one run are in `runlane_sdk.step_graph`.
 
 Source: the decision records 0048, 0054 and 0059 in `docs/adr/`.
 """
 
-import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
-from typing import Any, Final
+from typing import Any
 
 from runlane.core.errors import Conflict, Invalid
 from runlane.registry.lifecycle.states import StepStatus
@@ -25,14 +23,6 @@ from runlane_sdk.step_graph import (
     list_undone,
     map_upstream,
 )
-
-LARGE_STEP: Final = 5_000
-"""Steps with more jobs use the tool's large batch size, favoring throughput over time to first result."""
-
-BATCHES_PER_SLOT: Final = 4
-"""The target number of batches per worker slot, so that slots finish at about the same time."""
-
-_TIMEOUT_MARGIN: Final = timedelta(minutes=10)
 
 
 @dataclass(frozen=True, slots=True)
@@ -324,60 +314,3 @@ def plan_job_rerun(steps: Sequence[Step], step_id: str, *, follow: bool) -> dict
     passed = {key for key in needed if by_id[key].status in (StepStatus.COMPLETED, StepStatus.RUNNING)}
     left = by_id.keys() - _add_approvals(steps, repeated)
     return {key: StepStatus.COMPLETED if key in passed else StepStatus.SKIPPED for key in left}
-
-
-@dataclass(frozen=True, slots=True)
-class BatchLimits:
-    """The maximum number of a tool's jobs per batch, for ordinary steps and for steps with many jobs."""
-
-    max_batch: int
-    large_max_batch: int
-
-    def max_size(self, step_jobs: int) -> int:
-        """Return the maximum batch size for a step with `step_jobs` jobs."""
-        return self.large_max_batch if step_jobs > LARGE_STEP else self.max_batch
-
-
-def min_batch_size(step_jobs: int, live_slots: int, parallelism: int) -> int:
-    """Return the smallest useful batch size for a step with `step_jobs` jobs.
-
-    A small step is spread over the worker slots one job at a time. In a larger step, jobs have to share
-    batches. A batch runs `parallelism` jobs at once, so one with fewer would not finish sooner, although it
-    occupies a slot and has the same fixed cost.
-    """
-    return parallelism if step_jobs > BATCHES_PER_SLOT * max(1, live_slots) else 1
-
-
-def batch_size(due: int, live_slots: int, max_size: int, min_size: int = 1) -> int:
-    """Return how many jobs to put in each batch, so that the jobs spread evenly over the workers.
-
-    `due` is the number of jobs that are ready to start. `live_slots` is the number of batches that the
-    workers can run at once. The aim is `BATCHES_PER_SLOT * live_slots` batches. The size is at least
-    `min_size`, but never more than `max_size`.
-    """
-    even = math.ceil(due / (BATCHES_PER_SLOT * max(1, live_slots)))
-    return max(1, min(max(even, min_size), max_size))
-
-
-def start_to_close(size: int, *, timeout_s: float, parallelism: int) -> timedelta:
-    """Return the Temporal start-to-close timeout for a batch of `size` jobs.
-
-    It allows `timeout_s` for each job, with `parallelism` jobs running at a time, plus a margin. The margin
-    lets the tool's own timeout expire first, which gives partial output instead of a lost batch.
-    """
-    rounds = math.ceil(size / max(1, parallelism))
-    return timedelta(seconds=rounds * timeout_s) + _TIMEOUT_MARGIN
-
-
-def order_by_needs(needs: Mapping[str, Sequence[str]]) -> list[str]:
-    """Return the step ids in their order, except that each comes after those that it needs.
-
-    A step's `position` is not enough, because `jsonb` does not keep the order of a saved definition's steps.
-    """
-    left = dict(needs)
-    ordered = []
-    while left:
-        ready = next(step_id for step_id, needed in left.items() if left.keys().isdisjoint(needed))
-        ordered.append(ready)
-        del left[ready]
-    return ordered

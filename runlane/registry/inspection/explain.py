@@ -37,12 +37,11 @@ from runlane.registry.lifecycle.pending_reason import (
     format_time,
 )
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus, StepStatus
-from runlane.registry.lifecycle.step_graph import order_by_needs
 from runlane.registry.policies import pauses, rate_limits
 from runlane.registry.policies.blackouts import OpenWindow, list_open_windows
 from runlane.registry.policies.fair_share import ShareKey, get_shared_usage
 from runlane.registry.runs.lookups import JOB_HINT, RUN_HINT
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET, order_by_needs
 
 _BACKLOG: Final = f"""
 WITH steps AS (

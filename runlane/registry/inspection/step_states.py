@@ -14,13 +14,13 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import lookup_sql
 from runlane.db.tables import work_items
+from runlane.registry.inspection.outcome import REASON_DESCRIPTIONS, summarize_error
 from runlane.registry.jobs.elements import element_sql, name_element
 from runlane.registry.lifecycle.blocked_reasons import BlockCode, join_reasons, load_reasons
 from runlane.registry.lifecycle.guards import COMPLETED, FAILED, IN_PROGRESS, LIVE_JOB, is_rerun
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 from runlane.registry.lifecycle.status_text import JobState, RunState, StepState
 from runlane.registry.policies.pauses import is_paused_sql
-from runlane.registry.runs.outcome import REASON_DESCRIPTIONS, summarize_error
 from runlane.work.kinds import AnyKind
 from runlane.work.model import AttemptOutcome
 from runlane.work.queries import ITEM_WARNING

@@ -17,14 +17,14 @@ from runlane.db.connection import Connection
 from runlane.db.crud import require_found
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import run_steps
+from runlane.registry.inspection.queries import get_job, get_run_summary
+from runlane.registry.inspection.step_states import BY_ATTENTION, JOB_ATTEMPTS, JOB_HOST, load_job_states
 from runlane.registry.jobs.elements import element_sql, is_placeholder_sql, name_element
 from runlane.registry.lifecycle.guards import COMPLETED, LIVE_JOB, is_rerun
 from runlane.registry.lifecycle.states import JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus, describe_job, describe_progress
 from runlane.registry.policies.pauses import covers_sql
 from runlane.registry.runs.lookups import EXECUTED_IN, LockedStep, is_step, lock_run, lock_step
-from runlane.registry.runs.queries import get_job, get_run_summary
-from runlane.registry.runs.step_states import BY_ATTENTION, JOB_ATTEMPTS, JOB_HOST, load_job_states
 from runlane.work.admin import end_backoffs
 from runlane.work.queries import WorkAttempt, get_item
 from runlane.work.registry import load_kinds

@@ -5,7 +5,7 @@ from uuid import UUID
 
 from runlane.core.read_models import described, read_model
 from runlane.db.connection import Connection, Record
-from runlane.registry.runs.queries import get_run_summary
+from runlane.registry.inspection.queries import get_run_summary
 from runlane.work.workers import list_queue_workers
 from runlane_sdk.step_graph import TASK_PREFIX, WORKFLOW_TOOLSET
 

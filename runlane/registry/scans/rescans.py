@@ -33,8 +33,8 @@ from runlane.inventory.targets.selection import selection_from_hosts
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import Definition, StepDefinition
 from runlane.registry.definitions.service import read_definition
+from runlane.registry.inspection.outcome import get_run_outcome
 from runlane.registry.lifecycle.states import JobStatus, Priority, RunStatus
-from runlane.registry.runs.outcome import get_run_outcome
 from runlane.registry.runs.start import StartRun, start_run
 from runlane.scanning.catalog import LIBRARY_TOOL, TOOLS
 from runlane.scanning.tools import Category, FanOut

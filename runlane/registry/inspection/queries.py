@@ -33,17 +33,8 @@ from runlane.db.tables import (
 from runlane.inventory.scopes import Scope, resolve_scope
 from runlane.inventory.targets.selection import has_host_in, hosts_in, is_in_scope, targets_in
 from runlane.registry.fleet.service import SHOWN_STATUS
-from runlane.registry.jobs.elements import element_sql
-from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
-from runlane.registry.lifecycle.blocked_reasons import BlockedReason
-from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
-from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
-from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
-from runlane.registry.lifecycle.step_graph import order_by_needs
-from runlane.registry.runs.attempts import Attempt, JobError, list_attempts, list_errors
-from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
-from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
-from runlane.registry.runs.progress import (
+from runlane.registry.inspection.attempts import Attempt, JobError, list_attempts, list_errors
+from runlane.registry.inspection.progress import (
     Estimate,
     JobCountCache,
     JobCounts,
@@ -51,10 +42,25 @@ from runlane.registry.runs.progress import (
     estimate_run,
     estimate_step,
 )
+from runlane.registry.inspection.step_states import load_run_states
+from runlane.registry.inspection.waits import Wait, waits_for
+from runlane.registry.jobs.elements import element_sql
+from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
+from runlane.registry.lifecycle.blocked_reasons import BlockedReason
+from runlane.registry.lifecycle.guards import IN_PROGRESS, is_rerun
+from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, StepStatus
+from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
+from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
+from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
 from runlane.registry.runs.search import matches_text
-from runlane.registry.runs.step_states import load_run_states
-from runlane.registry.runs.waits import Wait, waits_for
-from runlane_sdk.step_graph import TASK_PREFIX, WORKFLOW_TOOLSET, CancelOutcome, Condition, WorkflowTool
+from runlane_sdk.step_graph import (
+    TASK_PREFIX,
+    WORKFLOW_TOOLSET,
+    CancelOutcome,
+    Condition,
+    WorkflowTool,
+    order_by_needs,
+)
 
 MAX_LISTED_TARGETS: Final = 1_000
 MAX_LISTED_TARGET_VALUES: Final = 10

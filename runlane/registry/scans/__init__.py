@@ -1,0 +1,1 @@
+"""Operations that exist only for scans: imports, rescans and retests, and exclusions."""
