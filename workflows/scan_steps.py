@@ -42,7 +42,7 @@ FLOWING_SHARDS: Final = 2
 
 
 class ScanSteps:
-    """Sends the jobs of a run's scan steps to workers. In a run without scans, it only does the waiting.
+    """Sends the jobs of a run's scan steps to workers.
 
     `steps` is the workflow's own view of the run's steps. Passing hosts on can start a step, and updates it.
     """
@@ -66,6 +66,11 @@ class ScanSteps:
     def is_idle(self) -> bool:
         """Whether no batch or shard is left."""
         return self._dispatcher.is_idle and not self._shards
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a scan step is running, or has left batches or shards behind."""
+        return not self.is_idle or any(step.is_scan for step in self._running)
 
     @property
     def _running(self) -> list[Step]:

@@ -69,7 +69,7 @@ class ScheduleFiringWorkflow:
 
     @workflow.signal(name=names.NUDGE_SIGNAL)
     def nudge(self) -> None:
-        """Signal the workflow to check again whether its scheduled scan can start.
+        """Signal the workflow to check again whether its scheduled run can start.
 
         This is sent when the schedule changes, or when the run that the workflow is waiting for ends.
         """

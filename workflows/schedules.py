@@ -66,7 +66,7 @@ async def sync_schedule(client: Client, desired: DesiredSchedule) -> None:
 
 
 async def start_firing_workflow(client: Client, workflow_id: str, payload: Mapping[str, object]) -> None:
-    """Start the workflow that holds back a scheduled scan until an earlier run has ended. Idempotent."""
+    """Start the workflow that holds back a scheduled run until an earlier run has ended. Idempotent."""
     due_at = datetime.fromisoformat(str(payload["due_at"]))
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(

@@ -165,9 +165,9 @@ async def enqueue_schedule_sync(conn: Connection, workspace_id: UUID, schedule_i
 async def enqueue_firing(
     conn: Connection, workspace_id: UUID, workflow_id: str, payload: Mapping[str, object]
 ) -> int:
-    """Queue a command to start a Temporal workflow that launches a postponed scheduled scan.
+    """Queue a command to start a Temporal workflow that launches a postponed scheduled run.
 
-    The workflow waits for the schedule's previous scan to end, and then starts the new one. Returns the
+    The workflow waits for the schedule's previous run to end, and then starts the new one. Returns the
     command's id.
     """
     return await _enqueue(conn, workspace_id, CommandKind.FIRE, workflow_id, payload=dict(payload))

@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Starting of scheduled scans, and the history of each schedule.
+"""Starting of scheduled runs, and the history of each schedule.
 
 A "firing" is one time at which a schedule is due, such as today at 02:00. Each firing adds a history row and
 starts at most one run. The history is keyed by schedule and scheduled time, so a firing that Temporal

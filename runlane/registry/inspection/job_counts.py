@@ -38,7 +38,8 @@ MAX_CAUSES: Final = 5
 """The most that `count_jobs` returns for a run. Jobs with a rarer cause show their reason."""
 
 
-_EXCEPTION_CLASS: Final = r"^(?:[\w.<>]+\.)?([A-Z][A-Za-z]{2,60})(?::|\n|$)"
+# One short group of digits allows `Http404` and `S3Error`, but hardly a token.
+_EXCEPTION_CLASS: Final = r"^(?:[\w.<>]+\.)?((?=\w{3})[A-Z][A-Za-z]{0,40}\d{0,3}[A-Za-z]{0,40})(?::|\n|$)"
 
 _CAUSE: Final = """(
   SELECT substring(e.message FROM $pattern::text) FROM job_error_logs e

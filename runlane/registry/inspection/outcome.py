@@ -50,6 +50,8 @@ from runlane_sdk.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
 MAX_SUBJECTS: Final = 20
 MAX_SAVED_SUBJECTS: Final = 50_000
 MAX_CAUSE_CHARS: Final = 400
+# Earlier versions stored a frame as "  shop.py:3 in pay".
+_TRACEBACK_START: Final = re.compile(r'[ +]*(?:Exception Group )?Traceback \(|  (?:File "|\S{1,500}:\d+ in )')
 _OWN_PREFIX: Final = re.compile(r"\A(runlane_sdk\.errors\.\w+|work\.[a-z_]+): ")
 _FOUND_LATE: Final = "found_late"
 _DEFERRED: Final = "deferred"
@@ -431,7 +433,13 @@ def _describe_cause(gap: CoverageGap) -> Cause:
 
 def summarize_error(error: str) -> str:
     """Return an error as one line of at most `MAX_CAUSE_CHARS`, without a traceback or Runlane's code."""
-    lines = (line for line in error.strip().splitlines() if not line.startswith(("  ", "Traceback (")))
+    lines = []
+    is_traceback = False
+    for line in error.strip().splitlines():
+        # A message may have indented lines of its own, which are kept.
+        is_traceback = bool(_TRACEBACK_START.match(line)) or (is_traceback and line.startswith("  "))
+        if not is_traceback:
+            lines.append(line)
     text = _OWN_PREFIX.sub("", " ".join(" ".join(lines).split()))
     return text if len(text) <= MAX_CAUSE_CHARS else f"{text[: MAX_CAUSE_CHARS - 1]}…"
 

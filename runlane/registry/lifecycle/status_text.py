@@ -1,6 +1,7 @@
 """Pure rules for the sentence that says what a run, a step or one of its jobs is doing, why and until when.
 
-The API, the console, the CLI and the SDK all show these sentences. `runs.step_states` loads their input.
+The API, the console, the CLI and the SDK all show these sentences. `inspection.step_states` loads their
+input.
 Times are absolute, so that a sentence changes only when the state does.
 """
 

@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Signals that wake delayed scheduled scans.
+"""Signals that wake delayed scheduled runs.
 
-A scheduled scan may have to wait, in a Temporal workflow, until the schedule's previous run ends. Each signal
+A scheduled run may have to wait, in a Temporal workflow, until the schedule's previous run ends. Each signal
 to that workflow is stored in the caller's transaction and sent after the commit.
 """
 
@@ -32,15 +32,15 @@ _NUDGE_BY_SCHEDULE: Final = _nudge_sql("$schedule_id")
 
 
 async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:
-    """Wake the workflows of scheduled scans that were waiting for this run, which has just ended."""
+    """Wake the workflows of scheduled runs that were waiting for this run, which has just ended."""
     # No signal can be missed: both a workflow that starts to wait and the transaction that ends the run lock
     # the run's row. Uses the index schedule_firings_waiting.
     await query.execute(conn, _NUDGE_AFTER_RUN, run_id=run_id)
 
 
 async def nudge_firings(conn: Connection, schedule_id: UUID) -> None:
-    """Tell the workflows of a schedule's delayed scans that the schedule has changed.
+    """Tell the workflows of a schedule's delayed runs that the schedule has changed.
 
-    A scan is delayed while it waits for the schedule's previous run to end.
+    A run is delayed while it waits for the schedule's previous run to end.
     """
     await query.execute(conn, _NUDGE_BY_SCHEDULE, schedule_id=schedule_id)

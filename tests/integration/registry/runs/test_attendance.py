@@ -12,16 +12,21 @@ import asyncpg
 import pytest
 
 from activities import item_changes
+from activities import runs as run_activities
 from activities.item_changes import ItemChanges
 from activities.runs import AdvanceInput, RunActivities, RunView
+from runlane.bridge.bus.audit import AuditContext
 from runlane.core import names
 from runlane.registry.jobs import attendance, watched_steps
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.runs.advance import AdvanceRequest
+from runlane.registry.runs.start import resume_run
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.databases import Database
+from tests.support.guards import race
+from tests.support.registry.run_changes import advance_run
 from tests.support.registry.task_steps import CLAIM, KINDS, Runs, echo
 from tests.support.waiting import WAIT_S, until
 from tests.support.work.work_queue_harness import QueueHarness
@@ -169,6 +174,38 @@ async def test_run_is_not_attended_while_it_needs_signals_or_timers(
 
     assert [view.is_attended for view in views] == [False] * 4
     assert await core.pool.fetchval("SELECT count(attended_until) FROM job_histories") == 0
+
+
+async def test_further_runs_are_handed_over_while_too_many_calls_wait(
+    core: Core, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run_activities, "MAX_WAITING_CALLS", 1)
+    first, second = [await core.runs.start(CHAIN) for _ in range(2)]
+    await asyncio.gather(core.advance(first), core.advance(second))
+    waiting = asyncio.create_task(core.advance(first, "a"))
+    await until(lambda: core.activities._waiting)
+
+    assert not (await core.advance(second, "a")).is_attended
+
+    await core.work()
+    assert (await waiting).is_attended
+    assert (await core.advance(second, is_nudged=True)).is_attended
+
+
+async def test_run_sees_the_end_of_a_pause_for_whose_lock_it_waited(core: Core) -> None:
+    run_id = await core.runs.start({"nap": {"run": "wait", "config": {"duration": "1h"}}})
+    await core.advance(run_id)
+    await core.runs.post(f"runs/{run_id}/pause")  # Its nudge is still pending, so the resume sends none.
+    ids = core.runs.caller.workspace_id, UUID(run_id)
+
+    outcome = await race(
+        core.pool,
+        lambda conn: resume_run(conn, *ids, AuditContext()),
+        lambda conn: advance_run(conn, AdvanceRequest(UUID(run_id), "test", is_nudged=True)),
+    )
+
+    assert outcome.has_waited
+    assert [deadline.label for deadline in outcome.result.deadlines] == ["End of step nap"]
 
 
 async def test_runs_that_advance_together_end_as_they_do_alone(core: Core) -> None:
