@@ -58,7 +58,7 @@ INSERTIONS = {
         """    required("colour", sa.Text, default="'red'"),\n""",
     ),
     "workflows/run.py": (
-        "        self._dispatcher.start_task(self._dispatcher.finalize_forever())\n",
+        "        self._scans.start()\n",
         '        if workflow.patched("next"):\n            await workflow.sleep(0.01, summary="next")\n',
     ),
 }

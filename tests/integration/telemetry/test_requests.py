@@ -59,14 +59,13 @@ async def test_request_span_joins_the_callers_trace_without_path_or_query(caller
 async def test_nothing_is_stored_when_tracing_is_off(caller: Caller, pool: Pool) -> None:
     await start_run(caller, {})
 
-    assert await pool.fetchval("SELECT payload FROM commands WHERE kind = 'start_run'") == {}
+    assert await pool.fetchval("SELECT payload FROM commands WHERE kind = 'start_run'") == {"is_new": True}
     assert not await pool.fetchval("SELECT count(*) FROM outbox WHERE attributes ? 'traceparent'")
 
 
 async def test_workflow_started_later_from_its_command_keeps_the_trace(
     api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
 ) -> None:
-    """This API has no Temporal server, so the start is left to the relay."""
     async with traced():
         run_id = await start_run(caller, {"traceparent": TRACEPARENT})
     await pool.execute("UPDATE commands SET due_at = now()")
