@@ -19,7 +19,7 @@ from pydantic import BaseModel
 Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
 
 _STATUSES: dict[Tone, str] = {
-    "busy": "queued waiting running in_progress redrive_requested unread new processing syncing",
+    "busy": "queued waiting running in_progress redrive_requested unread new processing syncing snoozed",
     "good": "completed done online ok active resolved delivered redriven ran passed agreed current ingested "
     "synced loaded checked no_findings recovered",
     "warn": "paused draining lagging timed_out lost missed blocking retry stale returned disputed open "

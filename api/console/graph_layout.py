@@ -71,7 +71,7 @@ class Node:
             return "Copied"
         if step.waits_until:
             left = elapsed(datetime.now(UTC), step.waits_until)
-            texts = {"retrying": f"in {left}", "waiting": f"{left} left"}
+            texts = {"retrying": f"in {left}", "snoozed": f"in {left}", "waiting": f"{left} left"}
             return texts.get(step.display_status, "")
         if not self.has_bar:
             return elapsed(step.opened_at, step.closed_at) or ""

@@ -220,13 +220,15 @@ _LAST_DONE: Final = f"(SELECT done.ended_at {_DONE_ITEMS} ORDER BY done.id DESC 
 # A periodic task has no input, so one failed item is enough.
 _FAILING_TASKS: Final = f"""
 WITH troubled AS (
-  SELECT w.workspace_id, w.id, w.kind, w.ended_at AS at, w.label ^@ 'cron/' AS is_conclusive
+  SELECT w.workspace_id, w.id, w.kind, w.snoozed_attempt, w.ended_at AS at,
+    w.label ^@ 'cron/' AS is_conclusive
   FROM workspaces s,
     {lookup_sql("work_dead_letters", f"workspace_id = s.id AND created_at > {_FORGOTTEN_BEFORE}")} l,
     {lookup_sql("work_items", "workspace_id = l.workspace_id AND id = l.item_id")} w
   WHERE w.status = 'failed' AND w.epoch = l.epoch
   UNION ALL
-  SELECT w.workspace_id, w.id, w.kind, w.run_after, w.created_at < {_HELD_SINCE} FROM work_items w
+  SELECT w.workspace_id, w.id, w.kind, w.snoozed_attempt, w.run_after, w.created_at < {_HELD_SINCE}
+  FROM work_items w
   WHERE ({runnable_sql("w")} OR {running_sql("w")}) AND w.failures + w.losses > 0
 ), attempts AS (
   SELECT w.workspace_id, w.id, w.kind, w.is_conclusive, a.ended_at,
@@ -236,7 +238,7 @@ WITH troubled AS (
         FROM troubled) w,
     {lookup_sql("work_attempts", "workspace_id = w.workspace_id AND item_id = w.id")} a
   WHERE w.age <= {MIN_FAILURES} AND a.outcome IN ('failed', 'retried', 'expired')
-    AND w.kind <> '{SYNC_SOURCE.name}'
+    AND a.attempt > coalesce(w.snoozed_attempt, 0) AND w.kind <> '{SYNC_SOURCE.name}'
 ), tasks AS (
   SELECT latest.workspace_id, latest.kind, latest.id AS item_id, latest.error, first.ended_at AS since
   FROM attempts latest JOIN attempts first USING (workspace_id, kind)

@@ -104,7 +104,7 @@ class TaskStepLoop:
         if not overview.has_changes and not needs_review:
             return TASK_POLL_INTERVAL if overview.has_steps else POLL_INTERVAL
         delay = await self._advance(conn, with_starts=True)
-        await watched_steps.review_changed(conn)
+        await task_steps.review_changed(conn)
         return delay
 
     async def _advance(self, conn: Connection, *, with_starts: bool) -> timedelta:

@@ -23,7 +23,7 @@ from runlane.work.enqueue import NOTIFY_WORKERS
 from runlane.work.leases import expire_leases
 from runlane.work.model import AttemptOutcome, ItemSelector
 from runlane.work.queries import IS_STALLED
-from runlane.work.states import WorkStatus, WorkVerb, allows_sql, is_step_item_sql
+from runlane.work.states import WorkStatus, WorkVerb, allows_sql, is_snoozed_sql, is_step_item_sql
 
 CHUNK_SIZE: Final = 1_000
 """Maximum number of items changed in one transaction."""
@@ -120,7 +120,7 @@ WITH chosen AS MATERIALIZED (
 )
 UPDATE work_items w
 SET status = '{WorkStatus.RUNNABLE}', run_after = clock_timestamp(), failures = 0, losses = 0,
-    is_unrepeatable = false,
+    is_unrepeatable = false, snoozes = 0, snoozed_attempt = NULL, snoozed_since = NULL,
     priority = w.priority - w.aged, aged = 0, earlier_attempts = w.attempt,
     epoch = w.epoch + 1, lease_token = NULL, worker = NULL, reason = NULL, ended_at = NULL, archived_at = NULL
 FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
@@ -141,7 +141,7 @@ SELECT d.* FROM taken t, jsonb_populate_record(NULL::work_item_details, t.detail
 
 
 async def retry_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit: AuditContext) -> None:
-    """Make one failed item runnable again, or end the back-off of one that waits for its next attempt.
+    """Make one failed item runnable again, or end the back-off or snooze of a waiting one.
 
     Raises:
         NotFound: `work_item.not_found`.
@@ -158,7 +158,8 @@ async def retry_item(conn: Connection, workspace_id: UUID, item_id: UUID, audit:
         detail = f"Work item {item_id} is a step of the run in its label. Use `runlane run rerun --failed`."
         raise Conflict(detail, code="work.step_item")
     raise Conflict(
-        f"Work item {item_id} is {status}. Only failed items and those in back-off can be retried.",
+        f"Work item {item_id} is {status}. "
+        "Only failed items and those in back-off or snoozed can be retried.",
         code="work.not_failed",
     )
 
@@ -194,7 +195,7 @@ _END_BACKOFFS: Final = f"""
 WITH chosen AS MATERIALIZED (
   SELECT w.workspace_id, w.id FROM work_items w
   WHERE w.workspace_id = $1 AND w.id = ANY ($2::uuid[]) AND {allows_sql(WorkVerb.CLAIM, "w")}
-    AND w.failures > 0 AND w.run_after > clock_timestamp()
+    AND (w.failures > 0 OR {is_snoozed_sql("w")}) AND w.run_after > clock_timestamp()
   ORDER BY w.id FOR NO KEY UPDATE
 )
 UPDATE work_items w SET run_after = clock_timestamp()
@@ -203,7 +204,7 @@ FROM chosen c WHERE w.workspace_id = c.workspace_id AND w.id = c.id
 
 
 async def end_backoffs(conn: Connection, workspace_id: UUID, item_ids: Sequence[UUID]) -> int:
-    """Make those of the items due that wait after a failure, and return their number. The failures count."""
+    """Make those of the items due that wait after a failure or a snooze, and return their number."""
     if count := await query.execute(conn, _END_BACKOFFS, workspace_id, item_ids):
         await conn.execute(NOTIFY_WORKERS)
     return count

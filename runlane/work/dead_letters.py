@@ -5,6 +5,9 @@ A work item is retried after a transient error, until it has used all its attemp
 a permanent error, the item fails and the items that depend on it stay blocked. The failure is stored as a
 dead letter, which is kept even if an operator retries the item. An item that raised `Skip` is cancelled
 instead, and gets no dead letter.
+
+A `Snooze` is a retry that counts no failure and emits no event. Once its limit has passed, it is a permanent
+error.
 """
 
 from collections.abc import Sequence
@@ -36,6 +39,7 @@ from runlane.work.model import (
     clean_usage,
 )
 from runlane.work.skips import skip_dependents
+from runlane.work.snoozes import prune_snoozes
 from runlane.work.states import SKIPPED, WorkStatus, WorkVerb, row_allows_sql
 from runlane.work.usage import sum_usage
 
@@ -46,13 +50,17 @@ ATTEMPTS_EXHAUSTED: Final = "budget"
 _FAIL: Final = f"""
 WITH held AS MATERIALIZED (
   SELECT w.workspace_id, w.id, f.token, f.error, f.usage, f.delay, f.is_transient, f.had_no_effect,
-    f.is_transient AND w.failures + 1 < f.max_attempts AS is_repeated,
+    s.is_snoozed, s.deadline,
+    s.is_snoozed OR f.is_transient AND w.failures + 1 < f.max_attempts AS is_repeated,
     f.reason = '{SKIPPED}' AS is_skipped,
     CASE WHEN f.is_transient THEN '{ATTEMPTS_EXHAUSTED}' ELSE f.reason END AS reason
   FROM unnest($1::uuid[], $2::uuid[], $3::uuid[], $4::text[], $5::bool[], $6::int[], $7::interval[],
-              $8::text[], $9::jsonb[], $10::bool[])
-    AS f (workspace_id, id, token, error, is_transient, max_attempts, delay, reason, usage, had_no_effect)
-  JOIN work_items w ON w.workspace_id = f.workspace_id AND w.id = f.id
+              $8::text[], $9::jsonb[], $10::bool[], $11::interval[])
+    AS f (workspace_id, id, token, error, is_transient, max_attempts, delay, reason, usage, had_no_effect,
+          snooze_limit)
+  JOIN work_items w ON w.workspace_id = f.workspace_id AND w.id = f.id, LATERAL (
+    SELECT deadline, (deadline > statement_timestamp()) IS TRUE AS is_snoozed
+    FROM (SELECT coalesce(w.snoozed_since, statement_timestamp()) + f.snooze_limit AS deadline) d) s
   WHERE w.lease_token = f.token AND {row_allows_sql(WorkVerb.FAIL)}
   ORDER BY w.id FOR NO KEY UPDATE OF w
 ), moved AS (
@@ -62,16 +70,23 @@ WITH held AS MATERIALIZED (
       failures = w.failures + h.is_transient::int, losses = 0, lease_expires_at = NULL,
       attempts_without_effect = w.attempts_without_effect + (h.had_no_effect OR h.is_skipped)::int,
       lease_token = CASE WHEN NOT h.is_repeated THEN w.lease_token END,
-      run_after = CASE WHEN h.is_repeated THEN clock_timestamp() + h.delay ELSE w.run_after END,
+      run_after = CASE WHEN h.is_repeated THEN least(clock_timestamp() + h.delay, h.deadline)
+                       ELSE w.run_after END,
+      snoozes = w.snoozes + h.is_snoozed::int, is_unrepeatable = w.is_unrepeatable AND NOT h.is_snoozed,
+      snoozed_attempt = CASE WHEN h.is_snoozed THEN w.attempt ELSE w.snoozed_attempt END,
+      snoozed_since = coalesce(w.snoozed_since, CASE WHEN h.is_snoozed THEN statement_timestamp() END),
       reason = CASE WHEN NOT h.is_repeated THEN h.reason END,
       ended_at = CASE WHEN NOT h.is_repeated THEN clock_timestamp() END
   FROM held h WHERE w.workspace_id = h.workspace_id AND w.id = h.id
   RETURNING w.workspace_id, w.id, w.kind, w.attempt, w.failures, w.epoch, w.run_after, w.reason, w.label,
-    h.token, h.error, h.usage, h.is_repeated, h.is_skipped
+    h.token, h.error, h.usage, h.is_repeated, h.is_skipped, h.is_snoozed
 ), noted AS (
   UPDATE work_attempts a
-  SET ended_at = clock_timestamp(), lease_until = clock_timestamp(), error = m.error, usage = m.usage,
-      outcome = CASE WHEN m.is_repeated THEN '{AttemptOutcome.RETRIED}'
+  SET ended_at = clock_timestamp(), lease_until = clock_timestamp(), usage = m.usage,
+      error = CASE WHEN NOT m.is_snoozed THEN m.error END,
+      snoozed_until = CASE WHEN m.is_snoozed THEN m.run_after END,
+      outcome = CASE WHEN m.is_snoozed THEN '{AttemptOutcome.RELEASED}'
+                     WHEN m.is_repeated THEN '{AttemptOutcome.RETRIED}'
                      WHEN m.is_skipped THEN '{AttemptOutcome.CANCELLED}' ELSE '{AttemptOutcome.FAILED}' END
   FROM moved m WHERE a.workspace_id = m.workspace_id AND a.item_id = m.id AND a.attempt = m.attempt
 ), letters AS (
@@ -80,7 +95,7 @@ WITH held AS MATERIALIZED (
   WHERE NOT (is_repeated OR is_skipped)
 ), errors AS (
   UPDATE work_item_details d SET last_error = m.error
-  FROM moved m WHERE d.workspace_id = m.workspace_id AND d.item_id = m.id
+  FROM moved m WHERE d.workspace_id = m.workspace_id AND d.item_id = m.id AND NOT m.is_snoozed
 )
 SELECT * FROM moved ORDER BY id
 """
@@ -105,14 +120,19 @@ async def fail_attempts(conn: Connection, failures: Sequence[AttemptFailure]) ->
         [report.reason for report in failures],
         [clean_usage(report.usage) for report in failures],
         [report.had_no_effect for report in failures],
+        [report.snooze_limit for report in failures],
     )
+    await prune_snoozes(conn, [row for row in rows if row["is_snoozed"]])
     await sum_usage(conn, rows)
     await notify_runs(conn, rows)
     by_token = {report.ref.token: report for report in failures}
-    await outbox.insert(conn, [_failure_event(row, by_token[row["token"]]) for row in rows])
+    failed = [row for row in rows if not row["is_snoozed"]]
+    await outbox.insert(conn, [_failure_event(row, by_token[row["token"]]) for row in failed])
     results = {}
     for row in rows:
         outcome = ReportOutcome.RETRIED if row["is_repeated"] else ReportOutcome.FAILED
+        if row["is_snoozed"]:
+            outcome = ReportOutcome.SNOOZED
         if row["is_skipped"]:
             outcome = ReportOutcome.SKIPPED
             await skip_dependents(conn, row["workspace_id"], [row["id"]])

@@ -32,7 +32,7 @@ _STRING_OR_LARGE_FLOAT: Final = re.compile(r'"(?>[^"\\]|\\.)*+"|(\d(?:\.\d+)?e\+
 
 
 class AttemptOutcome(StrEnum):
-    """How an attempt ended, as stored in `work_attempts.outcome`."""
+    """How an attempt ended."""
 
     DONE = "done"
     LATE_DONE = "late_done"  # Completed after the lease ended, but before another claim.
@@ -40,6 +40,7 @@ class AttemptOutcome(StrEnum):
     RETRIED = "retried"  # A transient failure with attempts left.
     EXPIRED = "expired"  # The lease expired without a report.
     RELEASED = "released"  # The worker gave up the lease.
+    SNOOZED = "snoozed"  # Stored as `released` with a `snoozed_until`, which older processes can read.
     CANCELLED = "cancelled"
 
 
@@ -115,6 +116,7 @@ class ClaimedItem:
     failures: int
     epoch: int
     lease_expires_at: datetime
+    snoozes: int = 0
 
     @property
     def ref(self) -> ClaimRef:
@@ -149,6 +151,8 @@ class AttemptFailure:
 
     A transient failure is retried after `delay`, until `max_attempts` is reached. For a permanent failure,
     `reason` is the short code that is stored with it.
+
+    With `snooze_limit`, the item is snoozed for `delay`. The failure applies only once the limit has passed.
     """
 
     ref: ClaimRef
@@ -160,7 +164,8 @@ class AttemptFailure:
     usage: Mapping[str, float] = field(default_factory=dict)
     error_code: str = "work.permanent"
     error_type: str | None = None  # The class of the handler's exception.
-    had_no_effect: bool = False  # The handler raised `Skip` or `PermanentError`.
+    had_no_effect: bool = False  # The handler raised `Skip`, `Snooze` or `PermanentError`.
+    snooze_limit: timedelta | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +189,7 @@ class ReportOutcome(StrEnum):
     DONE = "done"
     LATE_DONE = "late_done"
     RETRIED = "retried"
+    SNOOZED = "snoozed"
     FAILED = "failed"
     SKIPPED = "skipped"
     REJECTED = "rejected"

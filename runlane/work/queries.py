@@ -9,7 +9,8 @@ from uuid import UUID
 
 from sqlalchemy import ColumnElement, FromClause, ScalarSelect, Table, Text, any_, case, exists, func, select
 from sqlalchemy.dialects.postgresql import array
-from sqlalchemy.sql import text
+from sqlalchemy.sql import literal_column, text
+from sqlalchemy.types import Integer
 
 from runlane.core.names import RUN_PREFIX
 from runlane.core.read_models import described, get_values, read_model
@@ -32,8 +33,10 @@ from runlane.work.registry import BUILT_IN, IS_LIVE
 from runlane.work.states import (
     ENDED,
     WorkStatus,
+    count_attempts_sql,
     has_paused_run_sql,
     is_held_sql,
+    is_snoozed_sql,
     is_step_item_sql,
     runnable_sql,
     running_sql,
@@ -88,7 +91,9 @@ class WorkItem:
     open_deps: int = described("Number of dependencies that are not done.")
     run_after: datetime
     attempt: int = described("Identifies the latest attempt in logs and events. Never reset.")
-    attempts: int = described("Number of attempts since the item was enqueued or retried manually.")
+    attempts: int = described("Attempts since the item was enqueued or retried manually. Snoozes add none.")
+    snoozes: int = described("Snoozes since the item was enqueued or retried manually.")
+    snoozed_until: datetime | None = described("When the task is called again, while it is snoozed.")
     failures: int = described("Transient failures that count toward the attempt limit.")
     epoch: int = described("Number of manual retries so far.")
     worker: str | None = described("The worker that claimed the item last.")
@@ -151,7 +156,7 @@ class WorkItemDetail(WorkItem):
     provenance: object
     usage: object = described("Usage totals over all attempts, by counter name.")
     progress: object
-    attempt_history: list[WorkAttempt] = described("The latest 1,000 attempts, oldest first.")
+    attempt_history: list[WorkAttempt] = described("The latest 1,000, with 20 snoozes at most, oldest first.")
     dead_letters: Sequence[WorkDeadLetterSummary]
     dependencies: list[RelatedWorkItem] = described("The first 1,000 items that this one depends on.")
     dependents: list[RelatedWorkItem] = described("The first 1,000 items that depend on this one.")
@@ -212,7 +217,14 @@ _LAST_ERROR: Final = func.coalesce(
     _lookup(work_item_details, work_item_details.c.last_error),
     _lookup(work_item_archive, work_item_archive.c.details["last_error"].astext),
 )
-_ATTEMPTS: Final = work_items.c.attempt - work_items.c.earlier_attempts
+_ATTEMPTS: Final = literal_column(
+    f"({count_attempts_sql('work_items')} - work_items.earlier_attempts)", Integer
+)
+_SNOOZED_UNTIL: Final = case(
+    (work_items.c.status != WorkStatus.RUNNABLE, None),
+    (work_items.c.run_after <= func.statement_timestamp(), None),
+    (text(is_snoozed_sql("work_items")), work_items.c.run_after),
+)
 _HAS_WORKER: Final = exists().where(
     work_kinds.c.name == work_items.c.kind,
     IS_LIVE,
@@ -276,6 +288,7 @@ _SELECT: Final = select(
         WorkItem,
         queue=work_items.c.lane,
         attempts=_ATTEMPTS,
+        snoozed_until=_SNOOZED_UNTIL,
         last_error=_LAST_ERROR,
         warning=ITEM_WARNING,
     )
@@ -385,6 +398,8 @@ async def _fetch_details(conn: Connection, workspace_id: UUID, item_id: UUID) ->
     attempts = row["attempts"][-MAX_LIST_LENGTH:]
     for attempt in attempts:
         del attempt["token"]
+        if attempt.get("snoozed_until"):
+            attempt["outcome"] = AttemptOutcome.SNOOZED
     return details | {"attempt_history": attempts}
 
 

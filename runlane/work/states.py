@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from runlane.core.names import RUN_PREFIX
 from runlane.core.state_machine import StateMachine
-from runlane_sdk.errors import Skip
+from runlane_sdk.errors import Skip, SnoozeLimitReached
 
 
 class WorkStatus(StrEnum):
@@ -35,7 +35,7 @@ class WorkVerb(StrEnum):
     COMPLETE = "complete"  # Also allowed from runnable, if the worker finishes after losing its lease.
     FAIL = "fail"
     RELEASE = "release"  # The lease expired or was given up. Does not count as a failure.
-    RETRY = "retry"  # A transient failure with attempts left.
+    RETRY = "retry"  # A transient failure with attempts left, or a snooze.
     RESET = "reset"  # A manual retry.
     CANCEL = "cancel"
 
@@ -74,6 +74,9 @@ QUARANTINED: Final = "quarantined"
 SKIPPED: Final = Skip.default_code
 """The reason of an item that is cancelled because it, or an item that it waits for, raised `Skip`."""
 
+SNOOZE_LIMIT: Final = SnoozeLimitReached.default_code
+"""Failure reason of an item that snoozed again when its limit had passed."""
+
 INTERRUPTED: Final = "interrupted"
 """Failure reason of an item that may run at most once, and whose worker stopped or died while it ran."""
 INTERRUPTED_ERROR: Final = (
@@ -95,6 +98,19 @@ def row_allows_sql(verb: WorkVerb) -> str:
     """
     # coalesce() keeps PostgreSQL from choosing a status index, which could scan the whole backlog.
     return f"coalesce({allows_sql(verb, 'w')}, false)"
+
+
+def is_snoozed_sql(item: str) -> str:
+    """Build the condition that the latest claim of the item with this alias ended with a snooze."""
+    return f"({item}.snoozed_attempt IS NOT DISTINCT FROM {item}.attempt)"
+
+
+def count_attempts_sql(item: str) -> str:
+    """Build the number of attempts that an item has begun. The claim after a snooze continues an attempt.
+
+    The column `attempt` counts every claim instead, because it is a fencing token.
+    """
+    return f"({item}.attempt - {item}.snoozes + {is_snoozed_sql(item)}::int)"
 
 
 def has_no_predecessor_sql(item: str) -> str:

@@ -24,8 +24,10 @@ UPDATE work_item_details d
 SET usage = (
   SELECT jsonb_object_agg(t.key, t.total) FROM (
     SELECT u.key, sum(u.value::numeric) AS total
-    FROM work_attempts a, jsonb_each(CASE jsonb_typeof(a.usage) WHEN 'object' THEN a.usage END) AS u
-    WHERE a.workspace_id = d.workspace_id AND a.item_id = d.item_id AND jsonb_typeof(u.value) = 'number'
+    FROM (SELECT usage FROM work_attempts WHERE workspace_id = d.workspace_id AND item_id = d.item_id
+          UNION ALL SELECT d.pruned_usage) AS a,
+      jsonb_each(CASE jsonb_typeof(a.usage) WHEN 'object' THEN a.usage END) AS u
+    WHERE jsonb_typeof(u.value) = 'number'
     GROUP BY u.key) AS t)
 FROM unnest($1::uuid[], $2::uuid[]) AS i (workspace_id, id)
 WHERE d.workspace_id = i.workspace_id AND d.item_id = i.id

@@ -35,6 +35,7 @@ __all__ = [
     "Scope",
     "Service",
     "Skip",
+    "Snooze",
     "Statement",
     "Step",
     "StepRef",
@@ -64,6 +65,7 @@ if TYPE_CHECKING:
         PermanentError,
         RunFailed,
         Skip,
+        Snooze,
         TransientError,
         WorkFailed,
     )

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime, timedelta
+from itertools import count
 from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
 
@@ -24,6 +25,7 @@ from runlane_sdk.durations import parse_duration, parse_end_time
 from runlane_sdk.effects import ArgsT, Function, ResultT
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError
 from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.inline_snoozes import InlineSnoozes
 from runlane_sdk.input_types import InputValidation
 from runlane_sdk.json_schemas import list_schema_errors
 from runlane_sdk.protocol import WRONG_ARGUMENTS, AttemptRequest, build_failure
@@ -465,9 +467,11 @@ class InlineRun:
         """Return a job's status and error. Retries and scans take no time."""
         handler = self._handlers.get(step.task or "")
         max_attempts = (handler and handler.kind.max_attempts) or DEFAULT_MAX_ATTEMPTS
+        snoozes = InlineSnoozes()
+        claims = count(1)
         for attempt in range(1, max_attempts + 1):
             try:
-                job.value = self._attempt(step, job, attempt)
+                job.value = snoozes.run(lambda: self._attempt(step, job, next(claims)))
             except _STEP_ERRORS as error:
                 job.exception = error
                 failure = build_failure(error, retry_on=handler.retry_on if handler else ())

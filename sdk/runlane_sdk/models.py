@@ -24,6 +24,8 @@ class WorkItemSummary(Resource):
 class WorkItem(WorkItemSummary):
     attempt: int
     attempts: int
+    snoozes: int = 0
+    snoozed_until: datetime | None = None
     payload: Any
     result: Any
     usage: Any

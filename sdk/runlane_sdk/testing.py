@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Unpack
@@ -24,6 +24,7 @@ from runlane_sdk.handlers import GET_RESULTS, CurrentItem, HandlerContext, WorkH
 from runlane_sdk.hooks import attempt_hooks, run_hooks
 from runlane_sdk.inline_api import InlineApi, read_definition
 from runlane_sdk.inline_runs import Fault, StepKey, get_handler
+from runlane_sdk.inline_snoozes import InlineSnoozes
 from runlane_sdk.kinds import Payload, WorkKind, split_defaults
 from runlane_sdk.models import Finding, Host, Run, Service, WorkItem
 from runlane_sdk.protocol import (
@@ -103,8 +104,9 @@ class InlineQueue:
     """A work queue for tests that runs each task immediately when it is enqueued.
 
     Payloads and results are converted to JSON and back, as in production. If the task raises an exception,
-    `enqueue` raises it too, except for `Skip`, which ends the item as in production. Follow-ups wait for
-    `run_follow_ups`. Events and database writes are recorded.
+    `enqueue` raises it too, except for `Skip`, which ends the item as in production. A `Snooze` takes no
+    time, but counts toward its `limit`. Follow-ups wait for `run_follow_ups`. Events and database writes are
+    recorded.
 
     A run executes as soon as it is started, until it ends or needs an approval or a value:
 
@@ -329,14 +331,21 @@ class InlineQueue:
         payload = store(dump_plain(_parse_payload(text), "payload"))
         item = self._add_item(kind, kind.kind.parse(json.dumps(payload)), payload, 1)
         ending: dict[str, object] = {"status": "cancelled", "reason": Skip.default_code}
+        snoozes = InlineSnoozes()
+
+        def call() -> Any:
+            link = _Link(self.call, [(each.kind, each.result) for each in after])
+            parsed = kind.kind.parse(json.dumps(payload)) if snoozes.count else item.payload
+            return self._record(kind, replace(item, payload=parsed, attempt=snoozes.count + 1), link, options)
+
         try:
             if not any(each.reason == Skip.default_code for each in after):
-                link = _Link(self.call, [(each.kind, each.result) for each in after])
-                ending = {"status": "done", "result": self._record(kind, item, link, options)}
+                ending = {"status": "done", "result": snoozes.run(call)}
         except Exception as error:
             if not is_skip(error):
                 raise
             ending["last_error"] = str(error)
+        ending |= {"attempt": snoozes.count + 1, "snoozes": snoozes.count}
         self._items[item.id] = self._items[item.id].model_copy(update=ending)
         self._keys |= {key: item.id} if key else {}
         return ItemHandle(item.id, self, is_new=True)
@@ -348,7 +357,7 @@ class InlineQueue:
         self._items[item.id] = WorkItem.model_validate(
             dict.fromkeys(WorkItem.model_fields)
             | {"id": item.id, "kind": item.kind, "payload": payload, "status": "running"}
-            | {"attempt": attempt, "attempts": attempt, "blocked_by": []}
+            | {"attempt": attempt, "attempts": attempt, "snoozes": 0, "blocked_by": []}
         )
         return item
 

@@ -60,6 +60,7 @@ _OPEN_STATUSES: Final = frozenset(
         DisplayStatus.NEEDS_APPROVAL,
         DisplayStatus.PAUSED,
         DisplayStatus.QUEUED,
+        DisplayStatus.SNOOZED,
         DisplayStatus.WAITING,
     }
 )

@@ -53,7 +53,7 @@ from runlane.registry.inspection.queries import Job
 from runlane.work import queries
 from runlane.work.admin import CHUNK_SIZE
 from runlane.work.model import AttemptOutcome
-from runlane.work.queries import WorkAttempt, WorkItemDetail
+from runlane.work.queries import WorkAttempt, WorkItem, WorkItemDetail
 from runlane.work.states import ENDED, SKIPPED, WorkStatus
 from runlane.workspaces.api_keys import Permission
 
@@ -77,7 +77,7 @@ class MatchingItems(WorkQuery, ReasonRequest):
 async def list_items(context: Context) -> View:
     found = await rest.list_work_items(context.access, context.query(WorkQuery))
     columns = [
-        STATUS,
+        replace(STATUS, value=_get_status),
         _KIND,
         Column("Label", "label"),
         Column("Last error", lambda item: item.warning or summarize_error(item.last_error or "")),
@@ -107,6 +107,7 @@ async def show_item(context: Context, item_id: UUID) -> View | Response:
         and Link(str(item.predecessor_id), f"/work-items/{item.predecessor_id}"),
         "Created": item.created_at,
         "Due": None if item.ended_at else item.run_after,
+        "Snoozes": item.snoozes or None,
         "Lease expires": item.lease_expires_at,
         "Finished": item.ended_at,
         "ID": Mono(item.id),
@@ -124,11 +125,16 @@ async def show_item(context: Context, item_id: UUID) -> View | Response:
         Text("Payload", item.payload),
     ]
     is_retrying = item.status is WorkStatus.RUNNABLE and item.failures and item.run_after > datetime.now(UTC)
-    retry = f"/work-items/{item_id}/retry" if item.status is WorkStatus.FAILED or is_retrying else None
+    can_retry = item.status is WorkStatus.FAILED or is_retrying or item.snoozed_until
+    retry = f"/work-items/{item_id}/retry" if can_retry else None
     cancel = None if item.status in ENDED else f"/work-items/{item_id}/cancel"
     is_stalled = item.status is WorkStatus.RUNNING and item.warning
     release = f"/work-items/{item_id}/release" if is_stalled else None
-    return View(item.kind, blocks, badges=[Status(item.status)], actions=[retry, release, cancel])
+    return View(item.kind, blocks, badges=[_get_status(item)], actions=[retry, release, cancel])
+
+
+def _get_status(item: WorkItem) -> Status:
+    return Status("snoozed" if item.snoozed_until else item.status)
 
 
 async def _find_job(context: Context, item: WorkItemDetail) -> Job | None:

@@ -300,7 +300,7 @@ def _load_current_step(client: ApiClient, run: Json) -> tuple[Json, Json] | None
 
 
 def _suggest_for_step(run_id: object, step: Json) -> None:
-    if step["display_status"] == "retrying" and step["task"]:
+    if step["display_status"] in ("retrying", "snoozed") and step["task"]:
         note(f"Retry now: runlane run step retry {run_id} {step['step_id']}")
     if step["task"] and step["opened_at"]:
         note(f"Its log: runlane run logs {run_id} --step {step['step_id']}")

@@ -49,13 +49,13 @@ COLUMNS = (
     Column("ID", "id"), Column("KIND", "kind"), Column("QUEUE", "queue"), Column("STATUS", "status"),
     Column("PRIORITY", "priority"), Column("ATTEMPTS", "attempts"), Column("LABEL", "label"),
     Column("REASON", "reason"), Column("CREATED", "created_at"), Column("ENDED", "ended_at"),
-    Column("ERROR", "last_error", first_line_only=True),
+    Column("ERROR", "last_error", first_line_only=True), Column("SNOOZED UNTIL", "snoozed_until"),
 )  # fmt: skip
 MORE_COLUMNS = (
     Column("KEY", "key"), Column("RUN AFTER", "run_after"), Column("FAILURES", "failures"),
     Column("MANUAL RETRIES", "epoch"), Column("WORKER", "worker"), Column("LEASE UNTIL", "lease_expires_at"),
     Column("PREDECESSOR", "predecessor_id"), Column("AGED", "aged"), Column("ARCHIVED", "archived_at"),
-    Column("WARNING", "warning"),
+    Column("SNOOZES", "snoozes"), Column("WARNING", "warning"),
 )  # fmt: skip
 RELATED_COLUMNS = (Column("ID", "id"), Column("KIND", "kind"), Column("STATUS", "status"))
 SECTIONS = {
@@ -207,7 +207,7 @@ def retry(
 ) -> None:
     """Retry failed work items, selected by ID or filter.
 
-    One call retries at most 1,000 items, oldest first. With a single ID, it also ends that item's back-off.
+    One call retries at most 1,000 items, oldest first. With a single ID, it also ends a back-off or snooze.
     """
     filters = without_none(kind=kind, queue=queue, label=label)
     _require_selection(items, filters)

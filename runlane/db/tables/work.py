@@ -53,10 +53,13 @@ work_items = table(
     nullable("limit_key", sa.BigInteger),  # Hash of the payload field that the kind's `per` names.
     nullable("predecessor_id", sa.Uuid),  # Previous holder of the key, which must end first.
     required("is_unrepeatable", sa.Boolean, default="false"),  # An at-most-once attempt has started.
-    # Attempts that did not start, or whose handler raised `Skip` or `PermanentError`.
+    # Attempts that did not start, or whose handler raised `Skip`, `Snooze` or `PermanentError`.
     required("attempts_without_effect", sa.Integer, default="0"),
     nullable("held_limits", ARRAY(sa.Text)),  # The limits toward which the latest claim counts while it runs.
     nullable("seen_version", sa.Integer, default="0"),  # See `runlane.work.changes`.
+    required("snoozes", sa.Integer, default="0"),  # Since the enqueue or manual retry.
+    nullable("snoozed_attempt", sa.Integer),  # The claim that ended with the latest of those snoozes.
+    nullable("snoozed_since", Timestamp),  # The time of the first of those snoozes.
     sa.PrimaryKeyConstraint("workspace_id", "id"),
     index("work_items_unseen", "id", where=IS_UNSEEN),
     index("work_items_key", "workspace_id, key", where="key IS NOT NULL", unique=True),
@@ -103,6 +106,7 @@ work_item_details = table(
     nullable("progress", JSONB),
     nullable("result", JSONB),  # The value that the handler returned.
     nullable("last_error", sa.Text),
+    nullable("pruned_usage", JSONB),  # The part of `usage` whose snoozes have left the history.
     sa.PrimaryKeyConstraint("workspace_id", "item_id"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
 )
@@ -124,6 +128,7 @@ work_attempts = table(
     nullable("usage", JSONB),
     nullable("may_be_unstarted", sa.Boolean),  # True if the item was prefetched and no start was recorded.
     nullable("log", sa.Text),  # The end of the handler's output.
+    nullable("snoozed_until", Timestamp),  # Set for a snooze, whose stored outcome is `released`.
     sa.PrimaryKeyConstraint("workspace_id", "item_id", "attempt"),
     tenant_fk("item_id", "work_items", ondelete="CASCADE"),
 )

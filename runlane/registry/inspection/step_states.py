@@ -25,7 +25,7 @@ from runlane.work.kinds import AnyKind
 from runlane.work.model import AttemptOutcome
 from runlane.work.queries import ITEM_WARNING
 from runlane.work.registry import load_kinds
-from runlane.work.states import WorkStatus
+from runlane.work.states import WorkStatus, count_attempts_sql, is_snoozed_sql
 from runlane_sdk.step_graph import WORKFLOW_TOOLSET, Condition, WorkflowTool
 
 BY_ATTENTION: Final = f"""
@@ -81,10 +81,11 @@ JOB_HOST: Final = "coalesce(j.spec -> 'undone', j.spec) ->> 'host'"
 """The host of the job `j`, or of the job that it undoes."""
 
 JOB_ATTEMPTS: Final = f"""
-  SELECT attempt, outcome, ended_at, log, error FROM work_attempts WHERE {_OF_ITEM}
+  SELECT attempt, outcome, ended_at, log, error, snoozed_until FROM work_attempts WHERE {_OF_ITEM}
   UNION ALL
   SELECT t.* FROM work_item_archive,
-    jsonb_to_recordset(attempts) AS t (attempt int, outcome text, ended_at timestamptz, log text, error text)
+    jsonb_to_recordset(attempts)
+      AS t (attempt int, outcome text, ended_at timestamptz, log text, error text, snoozed_until timestamptz)
   WHERE {_OF_ITEM}"""
 """Selects the attempts of the task of the job `j`, whether or not they are archived."""
 
@@ -97,9 +98,12 @@ SELECT j.id, j.status, j.reason, j.attempt, j.failures, j.picked_at, j.due_at, s
    WHERE (e.workspace_id, e.job_id) = (j.workspace_id, j.id) AND j.status NOT IN ({COMPLETED}, 'cancelled')
    ORDER BY last_occurred_at DESC LIMIT 1) AS error,
   CASE WHEN coalesce(w.attempt, j.attempt - 1) > 0 THEN (
-    SELECT max(attempt) FROM ({JOB_ATTEMPTS}) attempts
+    SELECT max(attempt) FROM (
+      SELECT row_number() OVER (ORDER BY attempt) AS attempt, outcome FROM ({JOB_ATTEMPTS}) attempts
+      WHERE snoozed_until IS NULL) numbered
     WHERE outcome = '{AttemptOutcome.EXPIRED}') END AS lost_attempt,
-  w.kind, w.status AS item_status, w.attempt AS item_attempt, w.failures AS item_failures, w.run_after,
+  w.kind, w.status AS item_status, {count_attempts_sql("w")} AS item_attempt, w.failures AS item_failures,
+  w.run_after, w.snoozes, {is_snoozed_sql("w")} AS is_snoozed,
   w.id AS item_id, d.last_error, d.progress,
   (SELECT claimed_at FROM work_attempts WHERE {_OF_ITEM} AND attempt = w.attempt) AS claimed_at
 FROM unnest($job_ids::uuid[]) AS wanted (id)
@@ -230,6 +234,8 @@ def _build_job(row: Record, kinds: Mapping[str, AnyKind], warning: str | None) -
         attempt=row["item_attempt"],
         last_attempt=limit and row["item_attempt"] + max(limit - row["item_failures"], 1),
         failures=row["item_failures"],
+        snoozes=row["snoozes"],
+        is_snoozed=row["is_snoozed"],
         error=summarize_error(row["last_error"] or ""),
         warning=warning,
         limits=_name_limits(kind) if kind else (),

@@ -19,7 +19,7 @@ from runlane.registry.lifecycle.blocked_reasons import (
 from runlane.registry.lifecycle.guards import IN_PROGRESS, LIVE_JOB
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.policies.pauses import is_paused_sql
-from runlane.work.states import WorkStatus
+from runlane.work.states import WorkStatus, is_snoozed_sql
 from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 
@@ -57,6 +57,7 @@ def _has_unclaimed_task(condition: str) -> str:
 _IS_IDLE_SCAN: Final = f"{_TOOLSET} <> '{WORKFLOW_TOOLSET}' AND NOT {_has_job(f'j.status = {IN_PROGRESS}')}"
 _HAS_DUE_JOB: Final = _has_job("j.due_at <= statement_timestamp()")
 _IS_LATER: Final = "w.run_after > statement_timestamp()"
+_HAS_FAILED: Final = f"(w.failures > 0 AND NOT {is_snoozed_sql('w')})"
 _IS_PAUSED: Final = is_paused_sql("s.workspace_id", "s.run_id", _TOOLSET)
 _HAS_PROBLEM: Final = has_reason_sql("job_histories", *(c for c in OBSTACLES if c is not BlockCode.PAUSED))
 
@@ -64,9 +65,9 @@ _STEP_CONDITIONS: Final = {
     Wait.APPROVAL: f"s.tool_id = '{WorkflowTool.APPROVAL}' AND {_has_job('true')}",
     Wait.VALUE: f"s.tool_id = '{WorkflowTool.RECEIVE}' AND s.received IS NULL",
     Wait.TIME: f"""s.tool_id = '{WorkflowTool.WAIT}'
-      OR {_has_unclaimed_task(f"{_IS_LATER} AND w.failures = 0")}
+      OR {_has_unclaimed_task(f"{_IS_LATER} AND NOT {_HAS_FAILED}")}
       OR {_IS_IDLE_SCAN} AND {_has_job("true")} AND NOT {_HAS_DUE_JOB}""",
-    Wait.RETRY: _has_unclaimed_task(f"{_IS_LATER} AND w.failures > 0"),
+    Wait.RETRY: _has_unclaimed_task(f"{_IS_LATER} AND {_HAS_FAILED}"),
     Wait.WORKER: f"{_has_unclaimed_task(f'NOT {_IS_LATER}')} OR {_IS_IDLE_SCAN} AND {_HAS_DUE_JOB}",
     Wait.RESUME: f"{_IS_PAUSED} OR {is_only_paused_sql('job_histories')}",
     Wait.REPAIR: f"(s.warning IS NOT NULL OR {_HAS_PROBLEM}) AND NOT {_IS_PAUSED}",

@@ -38,7 +38,7 @@ from sqlalchemy.types import TypeEngine
 
 from runlane.core import names
 from runlane.db import commands, parking, query
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.tables import jobs, parked_units, pauses, run_steps, work_items, work_kinds
 from runlane.registry.jobs.attendance import is_unattended_sql
@@ -56,6 +56,7 @@ from runlane.registry.lifecycle.guards import LIVE_JOB
 from runlane.work.changes import UNSEEN_ITEMS, mark_seen
 from runlane.work.queries import IS_STALLED, ITEM_WARNING
 from runlane.work.registry import IS_LIVE
+from runlane.work.states import is_snoozed_sql
 
 BATCH_JOBS: Final = 32
 """Steps share a transaction as long as they have at most this many jobs together."""
@@ -87,7 +88,8 @@ SELECT s.run_id, s.step_id, s.opened_at > statement_timestamp() - $1::interval A
 """
 
 _COPIED_ITEMS: Final = f"""
-SELECT w.*, j.run_id, j.step_id FROM {UNSEEN_ITEMS} w LEFT JOIN {_JOB} j ON true
+SELECT w.*, {is_snoozed_sql("w")} AS is_snoozed, j.run_id, j.step_id
+FROM {UNSEEN_ITEMS} w LEFT JOIN {_JOB} j ON true
 WHERE j.id IS NULL OR NOT ({HAS_NEW_OUTCOME} OR {HAS_NEW_START})
 """
 
@@ -197,9 +199,13 @@ async def find_batches(conn: Connection, *, with_starts: bool = True) -> list[li
     return batches
 
 
-async def review_changed(conn: Connection) -> None:
-    """Review the watched steps and those whose items have changed. A locked one is left for the next call."""
-    items = await conn.fetch(_COPIED_ITEMS)
+async def list_changed_items(conn: Connection) -> list[Record]:
+    """Return the changed items that their jobs are not behind, with their steps and `is_snoozed`."""
+    return await conn.fetch(_COPIED_ITEMS)
+
+
+async def review_changed(conn: Connection, items: Sequence[Record]) -> None:
+    """Review the watched steps and those of the changed `items`. A locked one is left for the next call."""
     watched = await conn.fetch(_WATCHED_STEPS, MIN_REVIEW_AGE)
     changed = {StepKey.of(row) for row in (*items, *watched) if row["run_id"]}
     locked = await _review(conn, changed - {StepKey.of(row) for row in watched if row["is_new"]})

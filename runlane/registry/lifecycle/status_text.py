@@ -46,6 +46,7 @@ class DisplayStatus(StrEnum):
     FAILED = "failed"
     RUNNING = "running"
     QUEUED = "queued"
+    SNOOZED = "snoozed"  # its task has asked to be called again later
     WAITING = "waiting"  # for a time or a value
     NOT_STARTED = "not_started"
     UNDO_HELD = "undo_held"  # a pivot has kept it from running
@@ -83,6 +84,9 @@ class JobState:
     lost_attempt: int | None = None
     """The latest attempt whose worker died."""
     failures: int = 0
+    snoozes: int = 0
+    is_snoozed: bool = False
+    """Whether its task has not been called since its latest snooze."""
     error: str = ""
     """One line: the latest error, or why it was skipped or cancelled."""
     warning: str | None = None
@@ -418,6 +422,10 @@ def _describe_open_job(job: JobState) -> StatusLine:
         if job.started_at:
             text += f" since {format_time(job.started_at)}"
         line = StatusLine(DisplayStatus.RUNNING, _explain(text, describe_progress(job.progress)))
+    elif job.due_at and job.is_snoozed:
+        times = "once" if job.snoozes == 1 else f"{job.snoozes:,} times"
+        text = f"Snoozed until {format_time(job.due_at)}. It has snoozed {times}."
+        return StatusLine(DisplayStatus.SNOOZED, text, job.due_at)
     elif job.due_at and job.failures:
         limit = f" of {job.last_attempt}" if job.last_attempt else ""
         text = _explain(f"Attempt {job.attempt}{limit} failed", job.error)
@@ -427,7 +435,8 @@ def _describe_open_job(job: JobState) -> StatusLine:
     elif job.due_at:
         line = StatusLine(DisplayStatus.WAITING, f"Postponed until {format_time(job.due_at)}.", job.due_at)
     else:
-        text = f"Attempt {job.attempt + 1} is queued" if job.attempt else "Queued"
+        attempt = job.attempt if job.is_snoozed else job.attempt + 1
+        text = f"Attempt {attempt} is queued" if attempt > 1 else "Queued"
         if job.limits and not job.warning:
             text += f" until a worker is free and its limits allow it: {'; '.join(job.limits)}"
         elif not job.warning:

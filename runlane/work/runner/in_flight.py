@@ -27,8 +27,8 @@ from runlane.work.model import (
 from runlane.work.registry import build_payload_validator, require_kind
 from runlane.work.retry_backoff import retry_delay
 from runlane.work.runner.process import HandlerProcess
-from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR, SKIPPED
-from runlane_sdk.errors import TransientError
+from runlane.work.states import INTERRUPTED, INTERRUPTED_ERROR, SKIPPED, SNOOZE_LIMIT
+from runlane_sdk.errors import SnoozeLimitReached, TransientError
 from runlane_sdk.json_limits import find_unstorable
 from runlane_sdk.protocol import AttemptRequest, FailureMessage, FollowUpSpec, ReadyMessage, SuccessMessage
 
@@ -103,7 +103,8 @@ class InFlightItem:
         """
         if self.is_stopped or claimed.attempt != self.claimed.attempt + 1:
             return False
-        if (claimed.failures, claimed.epoch) != (self.claimed.failures, self.claimed.epoch):
+        held = self.claimed
+        if (claimed.failures, claimed.snoozes, claimed.epoch) != (held.failures, held.snoozes, held.epoch):
             return False  # The failure was committed, though not confirmed to us. This claim is its retry.
         self.claimed, self._earlier_usage = claimed, self.saved_usage
         if self.result is not None:
@@ -212,6 +213,10 @@ def failure_result(item: InFlightItem, failure: FailureMessage) -> AttemptReport
         message = scrub_excerpt(failure.message, _MAX_MESSAGE)
         reason = message.partition(": ")[2] or message  # Without the class.
         return replace(_permanent_failure(item, SKIPPED, ""), error=reason, reason=SKIPPED)
+    if failure.snooze_limit_s:
+        limit = timedelta(seconds=failure.snooze_limit_s)
+        report = _permanent_failure(item, SNOOZE_LIMIT, SnoozeLimitReached.after(limit).detail)
+        return replace(report, reason=SNOOZE_LIMIT, delay=min_delay, snooze_limit=limit, had_no_effect=True)
     return AttemptFailure(
         claimed.ref,
         describe_failure(failure),

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from runlane_sdk.errors import TransientError, is_skip
+from runlane_sdk.errors import TransientError, find_snooze, is_skip
 from runlane_sdk.handlers import CurrentItem
 
 
@@ -23,7 +23,7 @@ def report_errors(item: CurrentItem[Any]) -> Iterator[None]:
         try:
             yield
         except Exception as error:
-            if not (isinstance(error, TransientError) or is_skip(error)):
+            if not (isinstance(error, TransientError) or is_skip(error) or find_snooze(error)):
                 sentry.capture_exception(error)
             raise
         finally:

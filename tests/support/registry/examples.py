@@ -171,11 +171,14 @@ EXAMPLES = (
     ),
 )
 
+POLL = Example("poll", "completed", {"request": None, "ready": None, "download": "Downloaded 200 pages"})
+"""It is not among the others, because it is only quick if a test ends its snoozes."""
+
 
 @asynccontextmanager
 async def running_examples(harness: RunHarness) -> AsyncIterator[None]:
     """Run the workflows' workers, the lanes, and a queue worker that has the tasks of all examples."""
-    modules = [each.name for each in EXAMPLES]
+    modules = [each.name for each in (*EXAMPLES, POLL)]
     program = await load_application(modules, FOLDER, sys.executable, ProcessLimits())
     async with harness.pool.acquire() as conn, conn.transaction():
         await register_kinds(conn, program.kinds, "examples")

@@ -15,7 +15,7 @@ from runlane.registry.definitions.model import Definition, parse_definition
 from runlane.registry.jobs import watched_steps
 from runlane.registry.jobs.task_jobs import StepKey
 from runlane.registry.runs import task_functions
-from runlane.registry.runs.task_steps import advance_steps
+from runlane.registry.runs.task_steps import advance_steps, review_changed
 from runlane.work.applications import register_kinds
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext
@@ -103,7 +103,7 @@ async def advance_changed_steps(conn: Connection) -> bool:
     batches = await watched_steps.find_batches(conn)
     for batch in batches:
         assert await advance_steps(conn, batch)
-    await watched_steps.review_changed(conn)
+    await review_changed(conn)
     return bool(batches)
 
 

@@ -26,7 +26,7 @@ from runlane.work.model import (
     ReportResult,
     WorkClaimRequest,
 )
-from runlane.work.states import GRACE
+from runlane.work.states import GRACE, SNOOZE_LIMIT
 from runlane.work.sweeps import archive_items, find_archivable
 from runlane_sdk.kinds import DEFAULT_LEASE
 from tests.support.factories import insert_workspace
@@ -82,6 +82,10 @@ class QueueHarness:
         fields: dict[str, Any] = {"error": "it broke", "is_transient": transient, "max_attempts": 3} | changes
         async with self.pool.acquire() as conn, conn.transaction():
             return await fail_attempts(conn, [AttemptFailure(ref, **fields) for ref in refs])
+
+    async def snooze(self, *refs: ClaimRef, **changes: Any) -> list[ReportResult]:
+        times = {"delay": timedelta(hours=1), "snooze_limit": timedelta(days=1)}
+        return await self.fail(*refs, reason=SNOOZE_LIMIT, had_no_effect=True, **(times | changes))
 
     async def renew(self, *refs: ClaimRef, lease: timedelta = DEFAULT_LEASE, **changes: Any) -> set[UUID]:
         async with self.pool.acquire() as conn, conn.transaction():

@@ -41,6 +41,10 @@ def test_pattern_ends_as_on_real_servers(example: Example) -> None:
     assert (run.status, run.statuses | single) == (example.status, expected)
 
 
+def test_export_is_polled_200_times() -> None:
+    assert start("poll").wait().results["download"] == "Downloaded 200 pages"
+
+
 def test_large_refund_is_paid_only_if_approved() -> None:
     approved = start("branch", amount=400)
     refused = start("branch", amount=400)
