@@ -26,9 +26,9 @@ from api.console.formatting import elapsed
 from api.console.forms import Done, Field, Form
 from api.console.pages.run_operations import link_progress
 from api.console.routing import Context, action, page
-from api.runs import routes as rest
 from api.runs.schemas import RunFilters, RunQuery
 from api.schemas import RequestModel, ScopeParams
+from runlane.db.pagination import PageRequest
 from runlane.inventory.lists import counts
 from runlane.registry.bulk import run_operations
 from runlane.registry.bulk.run_operations import RunAction
@@ -73,8 +73,8 @@ _BULK_PATHS: Final = {
 
 
 def format_run_duration(run: Run) -> str | None:
-    """Count from the run's creation, because its first steps begin before its workflow does."""
-    return elapsed(run.created_at, run.closed_at) if run.started_at else None
+    """Format `RUN_DURATION_S`."""
+    return elapsed(run.created_at, run.closed_at)
 
 
 def get_run_status(run: DescribedRun) -> Status:
@@ -148,17 +148,21 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
         Column("Status", get_run_status, "s"),
         *middle,
         Column("Created", "created_at", "xs", sort="created_at"),
-        Column("Duration", format_run_duration, "xs"),
+        Column("Duration", format_run_duration, "xs", sort="duration"),
     ]
 
 
 @page("/runs", Permission.RUNS_READ, "Runs")
 async def list_runs(context: Context) -> View:
     args, asked = (context.access.conn, context.access.workspace_id), context.query(RunQuery)
-    found = await rest.list_runs(context.access, asked)
+    filters = await queries.resolve_filter(*args, asked.filters)
+    found = await listing.list_runs(*args, filters, asked.page)
+    runs = found.items
+    if filters.search and not (asked.sort or filters.key or context.is_export):
+        runs = await _put_exact_key_first(context, filters, asked, runs)
     table = Table(
-        found.items,
-        await load_run_columns(context, found.items),
+        runs,
+        await load_run_columns(context, runs),
         empty="No runs yet. Each run of a workflow appears here, with what it is doing.",
         bulk=["/runs/rerun-failed", "/runs/rerun", "/runs/cancel"],
     )
@@ -166,7 +170,7 @@ async def list_runs(context: Context) -> View:
         return View("Runs", [None, None, None, table, Pager(found.next)])
 
     workflows, has_scans = await list_definition_names(*args), await listing.uses_scans(*args)
-    totals = await listing.count_by_status(*args, replace(asked.filters, status=()))
+    totals = await listing.count_by_status(*args, replace(filters, status=()))
     bulk = [path for what, path in _BULK_PATHS.items() if totals.keys() & what.select_statuses(asked.filters)]
     actions = [get_start_path(workflows)]
     if has_scans:  # The last one is the main button.
@@ -180,7 +184,7 @@ async def list_runs(context: Context) -> View:
         ]
         return View("Runs", [table, None if any(actions) else Notice(first_steps)], actions=actions)
     blocks = [
-        await _load_filters(context, asked.filters, list(workflows.values()), has_scans=has_scans),
+        await _load_filters(context, filters, list(workflows.values()), has_scans=has_scans),
         StatusCounts(
             {Status(status): totals[status] for status in RunStatus if status in totals},
             with_filters(context, RunFilters, *bulk),
@@ -195,7 +199,18 @@ async def list_runs(context: Context) -> View:
         table,
         Pager(found.next),
     ]
-    return View("Runs", blocks, actions=actions)
+    return View("Runs", blocks, actions=actions, is_live=not filters.search)  # A search reads every run.
+
+
+async def _put_exact_key_first(
+    context: Context, filters: RunFilter, asked: RunQuery, runs: list[ListedRun]
+) -> list[ListedRun]:
+    """Move the latest runs whose key is the search text to the top of the first page."""
+    with_key = replace(filters, key=filters.search)
+    args = context.access.conn, context.access.workspace_id, with_key, PageRequest(asked.limit)
+    exact = {run.id: run for run in (await listing.list_runs(*args)).items}
+    others = [run for run in runs if run.id not in exact]
+    return others if asked.after else [*exact.values(), *others]
 
 
 async def _load_filters(

@@ -235,7 +235,7 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
         else run.created_by or run.trigger,
         "Supplied by": describe_suppliers(run),
         "Created": run.created_at,
-        "Duration": format_run_duration(run) or "Not started",
+        "Duration": format_run_duration(run),
         "Priority": humanize(list(Priority)[run.priority]),
         "Timeout": run.timeout_s and duration(run.timeout_s),
         "Scheduled for": run.scheduled_at,

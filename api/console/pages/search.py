@@ -16,7 +16,6 @@ from api.console.pages.run_list import load_run_columns
 from api.console.pages.targets import load_target_columns
 from api.console.routing import Context, find_route, page
 from api.dependencies import Access
-from api.runs.routes import list_runs
 from api.runs.schemas import RunQuery
 from api.schemas import Name, RequestModel
 from api.targets.routes import list_targets
@@ -27,19 +26,12 @@ from runlane.inventory.lists import queries
 from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.service import list_definition_names
-from runlane.registry.inspection.listing import ListedRun
-from runlane.registry.runs.search import quote_words
+from runlane.registry.inspection.listing import ListedRun, list_best_matches
 from runlane.workspaces.api_keys import Permission
 
 
 async def _find_runs(access: Access, asked: RunQuery) -> Page[ListedRun]:
-    """Return the first matches. Those of whole words come first, so that 11007 does not hide 1007."""
-    found = await list_runs(access, asked)
-    runs = list(found.items)
-    if asked.search and len(runs) > 1:
-        whole = await list_runs(access, asked.model_copy(update={"search": quote_words(asked.search)}))
-        runs = list({run.id: run for run in (*whole.items, *runs)}.values())
-    return Page(runs[: asked.limit], found.next)
+    return await list_best_matches(access.conn, access.workspace_id, str(asked.search), asked.limit)
 
 
 async def _find_workflows(access: Access, text: str) -> list[Link]:

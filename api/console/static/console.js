@@ -72,7 +72,7 @@ function showStatus(status = live.status) {
 
 async function refresh() {
   live.isDirty = true;
-  if (live.isLoading || live.isPaused || document.hidden) return;
+  if (live.isLoading || live.isPaused || document.hidden || indicator?.hidden) return;
   Object.assign(live, { isLoading: true, isDirty: false });
   const [startedAt, url] = [performance.now(), location.href];
   const { status, response } = await load(url, { isLive: true });
@@ -180,9 +180,13 @@ function updateSelection() {
 async function applyFilters(form) {
   const getUrl = () => `${location.pathname}?${new URLSearchParams([...new FormData(form)].filter(([, value]) => value))}`;
   const url = getUrl();
+  if (url === live.requestedFilters) return; // Enter both changes and submits a search box.
+  live.requestedFilters = url;
   const { status, response } = await load(url);
+  live.requestedFilters = null;
   if (url !== getUrl()) return; // The filters have changed again.
-  if (status !== 200) return location.assign(url);
+  if (status !== 200 || (find("#live", response) && !indicator)) return location.assign(url);
+  if (indicator) indicator.hidden = !find("#live", response); // A search is too costly to repeat.
   find(".fold", response).ariaExpanded = find(".fold").ariaExpanded;
   findAll(".filters, #bulk").forEach((each) => delete each.dataset.static);
   panel.earlierPages = [];

@@ -23,9 +23,10 @@ from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
 from runlane.db.crud import not_found
-from runlane.db.lookups import lookup_sql
+from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.db.pagination import PageRequest
 from runlane.db.tables import bus_state, run_triggers
+from runlane.db.tables.bus import IS_NOT_ROUTINE
 
 _NO_CURSOR: Final = 2**63 - 1
 
@@ -84,10 +85,21 @@ _HAS_TEXT: Final = """
 CASE WHEN event_id::text = lower($text::text) OR concat_ws(' ', type, subject, data) ~* $pattern::text
   THEN true ELSE false END"""
 
-_BY_ACTOR: Final = """
-string_to_array(concat_ws(' ', attributes ->> 'actorid', attributes ->> 'actorissuers'), ' ') && ARRAY(
+_ACTOR_IDS: Final = """
   SELECT id::text FROM members WHERE workspace_id = $workspace_id AND subject = $actor::text
-  UNION ALL SELECT id::text FROM api_keys WHERE workspace_id = $workspace_id AND name = $actor)"""
+  UNION ALL SELECT id::text FROM api_keys WHERE workspace_id = $workspace_id AND name = $actor"""
+
+_BY_ACTOR: Final = f"""
+string_to_array(concat_ws(' ', attributes ->> 'actorid', attributes ->> 'actorissuers'), ' ')
+  && ARRAY({_ACTOR_IDS})"""
+
+_BATCHES_BY_ACTOR: Final = f"batch_text LIKE ANY (ARRAY(SELECT '%' || id || '%' FROM ({_ACTOR_IDS}) AS a))"
+
+_WORD: Final = re.compile(r"[\w.@-]+")
+"""Text that JSON writes the same way in a stored batch and in a decoded event, but for two exceptions."""
+_MAX_TESTED_WORDS: Final = 4
+_HAS_UNICODE_ESCAPE: Final = r"strpos(batch_text, E'\\u') > 0"
+_HAS_EXPONENT: Final = r"batch_text ~ E'[0-9][eE][-+]?[0-9]+[],}[:space:]]'"
 
 _OF_RUN: Final = f"""(data ->> 'run_id' = $run_id::uuid::text
   OR event_id IN (SELECT event_id FROM run_triggers WHERE workspace_id = $workspace_id AND run_id = $run_id)
@@ -99,18 +111,29 @@ _MARGIN: Final = "interval '1 minute'"
 
 # Decoding a row's events costs far more than searching its text, so first find the rows that may have any:
 # those that name the run, those from the time of its triggers, and those of work items while it was open.
+# Routine events end with the run and its last job. Index for the later ones: outbox_not_routine.
+_NAMES_RUN: Final = "(strpos(b.events::text, h.id::text) > 0 OR h.id = ANY (b.template_ids))"
 _BATCHES_OF_RUN: Final = f"""batch_last_seq = ANY (ARRAY(
   SELECT b.last_seq FROM job_histories h,
     LATERAL (SELECT min(queued_at) AS first_at, max(queued_at) AS last_at,
                     CASE count(*) WHEN 1 THEN min(event_id::text) ELSE '' END AS only_id
              FROM run_triggers WHERE run_id = h.id) t,
-    outbox_batches b
-  WHERE h.workspace_id = $workspace_id AND h.id = $run_id AND b.workspace_id = $workspace_id
-    AND b.created_at >= least(h.created_at, t.first_at) - {_MARGIN}
-    AND (strpos(b.events::text, h.id::text) > 0 OR h.id = ANY (b.template_ids)
-      OR b.created_at <= t.last_at + {_MARGIN} AND strpos(b.events::text, t.only_id) > 0
-      OR b.created_at BETWEEN h.created_at AND coalesce(h.closed_at + {_MARGIN}, 'infinity')
-        AND strpos(b.events::text, '"{names.WORK_PREFIX}') > 0)))"""
+    LATERAL (SELECT {_MARGIN} + greatest(coalesce(h.closed_at, 'infinity'), t.last_at,
+                                         max(created_at), max(coalesce(completed_at, 'infinity'))) AS quiet_at
+             FROM jobs WHERE run_id = h.id) j,
+    LATERAL (
+      SELECT b.last_seq FROM outbox_batches b
+      WHERE b.workspace_id = h.workspace_id
+        AND b.created_at BETWEEN least(h.created_at, t.first_at) - {_MARGIN} AND j.quiet_at
+        AND ({_NAMES_RUN}
+          OR b.created_at <= t.last_at + {_MARGIN} AND strpos(b.events::text, t.only_id) > 0
+          OR b.created_at >= h.created_at AND strpos(b.events::text, '"{names.WORK_PREFIX}') > 0)
+      UNION ALL
+      SELECT b.last_seq FROM outbox_batches b
+      WHERE b.workspace_id = h.workspace_id AND b.created_at > j.quiet_at AND {IS_NOT_ROUTINE}
+        AND {_NAMES_RUN}
+      {AS_LOOKUP}) b
+  WHERE h.workspace_id = $workspace_id AND h.id = $run_id))"""
 
 # The outbox has no index on IDs. Search it backwards, from the event's time if it has started a run.
 _FIND_SEQUENCE: Final = f"""
@@ -202,17 +225,36 @@ async def list_events(
         raise Invalid(detail, code="sort.unknown", fields={"sort": detail})
     page.reject_id_suffix()
     params = {"workspace_id": workspace_id, "before": _parse_cursor(page.after), "limit": page.limit + 1}
-    statement = LIST_ALL_EVENTS if workspace_id is None else _build_search_query(filters)
+    words = _list_words(filters.text) + _list_words(filters.subject)
+    statement = LIST_ALL_EVENTS if workspace_id is None else _build_search_query(filters, words)
     pattern = filters.text and f"(?<![[:alnum:]]){re.escape(filters.text)}"
-    rows = await query.fetch_all(conn, statement, Event, **asdict(filters), **params, pattern=pattern)
+    texts = {f"word_{n}": word.lower() if word.isascii() else re.escape(word) for n, word in enumerate(words)}
+    rows = await query.fetch_all(
+        conn, statement, Event, **asdict(filters), **params, **texts, pattern=pattern
+    )
     items = rows[: page.limit]
     cursor = str(items[-1].sequence) if len(rows) > page.limit else None
     return EventPage(items, cursor, await query.fetch_value(conn, select(bus_state.c.pruned_seq)))
 
 
-def _build_search_query(filters: EventSearch) -> str:
+def _list_words(text: str | None) -> list[str]:
+    """Return the longest words that a batch's text must have if one of its events has `text`."""
+    return sorted(_WORD.findall(text or ""), key=len, reverse=True)[:_MAX_TESTED_WORDS]
+
+
+def _may_have_word_sql(word: str, parameter: str) -> str:
+    """Build a condition on a batch's undecoded text. It admits every batch whose events have the word."""
+    tests = [f"batch_text ~* ${parameter}::text", _HAS_UNICODE_ESCAPE]
+    if word.isascii():  # Several times faster.
+        tests[0] = f'strpos(lower(batch_text COLLATE "C"), ${parameter}::text) > 0'
+    if re.fullmatch(r"[\d.-]+", word):  # Decoding turns 1e-07 into 0.0000001.
+        tests.append(_HAS_EXPONENT)
+    return f"CASE WHEN {' OR '.join(tests)} THEN true ELSE false END"
+
+
+def _build_search_query(filters: EventSearch, words: Sequence[str]) -> str:
     conditions = ["workspace_id = $workspace_id"]
-    batches = ["true"]
+    batches = ["true", *(_may_have_word_sql(word, f"word_{n}") for n, word in enumerate(words))]
     if filters.run_id:
         conditions.append(_OF_RUN)
         batches.append(_BATCHES_OF_RUN)
@@ -220,6 +262,7 @@ def _build_search_query(filters: EventSearch) -> str:
         conditions.append(_HAS_TEXT)
     if filters.actor:
         conditions.append(_BY_ACTOR)
+        batches.append(f"CASE WHEN {_BATCHES_BY_ACTOR} THEN true ELSE false END")
     if filters.newer_than is not None:
         conditions.append("bus_seq > $newer_than::bigint")
         batches.append("batch_last_seq > $newer_than")

@@ -114,6 +114,7 @@ from runlane.db.tables.runs import (
     run_needs,
     run_operation_items,
     run_operations,
+    run_search_texts,
     run_shards,
     run_steps,
     run_targets,

@@ -1,5 +1,7 @@
 """Tables for the event outbox, lanes, dead letters and the audit log."""
 
+from typing import Final
+
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY, JSON, JSONB
 
@@ -17,6 +19,12 @@ from runlane.db.tables.base import (
 )
 
 # Events of one workspace, written together in the transaction that caused them. Partitioned by day.
+IS_NOT_ROUTINE: Final = (
+    "NOT types <@ '{job.created,job.started,job.completed,job.retried,work_item.done,work_item.retried,"
+    "workflow.step.completed,workflow.step.skipped,workflow.run.started,workflow.run.completed}'::text[]"
+)
+"""Selects the batches with an event that may be about a run that has long ended, such as a settled undo."""
+
 # The view `outbox` shows one row per event.
 outbox_batches = table(
     "outbox_batches",
@@ -38,6 +46,7 @@ outbox_batches = table(
     index("outbox_unsequenced_by_workspace", "workspace_id, id", where="last_seq IS NULL"),
     index("outbox_by_sequence", "last_seq", where="last_seq IS NOT NULL"),
     index("outbox_by_workspace", "workspace_id, last_seq", where="last_seq IS NOT NULL"),
+    index("outbox_not_routine", "workspace_id, created_at", where=IS_NOT_ROUTINE),
     postgresql_partition_by="RANGE (created_at)",
 )
 

@@ -96,6 +96,16 @@ job_histories = table(
     index("job_histories_open_by_workspace", "workspace_id", where="closed_at IS NULL"),
 )
 
+# The key, name and redacted input of a run, as lines of lower-case JSON. A trigger writes it.
+run_search_texts = table(
+    "run_search_texts",
+    required("run_id", sa.Uuid),
+    required("workspace_id", sa.Uuid),
+    required("text", sa.Text),
+    sa.PrimaryKeyConstraint("run_id"),
+    tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+)
+
 # A target of a run.
 run_targets = table(
     "run_targets",

@@ -24,7 +24,7 @@ from runlane.registry.inspection.queries import (
 from runlane.registry.inspection.step_states import load_run_states
 from runlane.registry.inspection.waits import Wait
 from runlane.registry.lifecycle.status_text import RunState
-from runlane.registry.runs.search import summarize_input
+from runlane.registry.runs.search import quote_words, summarize_input
 from runlane_sdk.step_graph import WORKFLOW_TOOLSET
 
 
@@ -54,6 +54,24 @@ async def list_runs(
         for run in found.items
     ]
     return Page(runs, found.next)
+
+
+async def list_best_matches(conn: Connection, workspace_id: UUID, text: str, limit: int) -> Page[ListedRun]:
+    """Return the first runs that a search finds. `next` only tells whether there are more.
+
+    Runs with exactly that key come first, or else those that have whole words, so 11007 does not hide 1007.
+    """
+    page = PageRequest(limit)
+    filters = await resolve_filter(conn, workspace_id, RunFilter(search=text))
+    found = await list_runs(conn, workspace_id, filters, page)
+    if not found.items[1:]:
+        return found
+    best = await list_runs(conn, workspace_id, RunFilter(key=text), page)
+    if not best.items:
+        whole_words = RunFilter(search=quote_words(text), ids=filters.matches or ())
+        best = await list_runs(conn, workspace_id, whole_words, page)
+    runs = {run.id: run for run in (*best.items, *found.items)}
+    return Page(list(runs.values())[:limit], found.next)
 
 
 def _describe(run: Run, state: RunState, input_summary: str | None) -> ListedRun:

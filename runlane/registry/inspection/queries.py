@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import case, func, literal_column, select, text
+from sqlalchemy import BigInteger, Float, case, func, literal_column, select, text
 from sqlalchemy.dialects.postgresql import JSONB
 
 from runlane.core import names
@@ -52,7 +52,7 @@ from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, 
 from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
-from runlane.registry.runs.search import matches_text
+from runlane.registry.runs.search import find_matches, matches_text
 from runlane_sdk.step_graph import (
     TASK_PREFIX,
     WORKFLOW_TOOLSET,
@@ -64,6 +64,13 @@ from runlane_sdk.step_graph import (
 
 MAX_LISTED_TARGETS: Final = 1_000
 MAX_LISTED_TARGET_VALUES: Final = 10
+
+RUN_DURATION_S: Final = func.date_part(
+    "epoch",
+    func.coalesce(job_histories.c.closed_at, func.statement_timestamp()) - job_histories.c.created_at,
+    type_=Float,
+)
+"""A run lasts from its creation until its end, or until now. Its first steps begin before `started_at`."""
 
 # Ids are time-ordered, so sorting by id sorts by creation time.
 JOB_ORDERS: Final[Orders] = {
@@ -77,6 +84,7 @@ RUN_ORDERS: Final[Orders] = {
     "name": (job_histories.c.name, job_histories.c.id),
     "status": (job_histories.c.status, job_histories.c.created_at, job_histories.c.id),
     "started_by": (func.coalesce(job_histories.c.created_by, ""), *job_histories.c["created_at", "id"]),
+    "duration": ((RUN_DURATION_S * 1_000_000).cast(BigInteger), job_histories.c.id),
 }
 
 
@@ -274,17 +282,20 @@ class RunFilter:
     owes_undo: bool = False
     key: str | None = None
     search: str | None = None
-    """See `search.matches_text`."""
+    """See `search.find_matches`."""
+    matches: Sequence[UUID] | None = None
+    """The runs that match `search`, if `resolve_filter` has listed them."""
     workflow: str | None = None
     """The name of the run's definition."""
     waits_for: Sequence[Wait] = ()
     ids: Sequence[UUID] = ()
     was_rerun: bool | None = None
     """Whether a rerun has taken over the run's failures."""
+    is_resolved: bool = False
 
     @property
     def is_empty(self) -> bool:
-        return self.was_rerun is None and not any(get_values(self).values())
+        return self.was_rerun is None and not any(get_values(replace(self, is_resolved=False)).values())
 
 
 @read_model
@@ -406,8 +417,17 @@ _RUNS: Final = select(*query.columns(job_histories, Run, kind=_KIND))
 
 
 async def resolve_filter(conn: Connection, workspace_id: UUID, filters: RunFilter) -> RunFilter:
-    """Resolve the names in a filter's scope, or raise `NotFound`."""
-    return replace(filters, scope=await resolve_scope(conn, workspace_id, filters.scope, discovered=True))
+    """Resolve the names in a filter's scope, or raise `NotFound`, and carry out its search.
+
+    A search reads a line of text for each run, so resolve a filter once if several queries use it.
+    """
+    if filters.is_resolved:
+        return filters
+    scope = await resolve_scope(conn, workspace_id, filters.scope, discovered=True)
+    matches = None
+    if filters.search is not None:
+        matches = await find_matches(conn, workspace_id, filters.search, filters.ids)
+    return replace(filters, scope=scope, matches=matches, is_resolved=True)
 
 
 def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
@@ -441,8 +461,10 @@ def _match_identity(workspace_id: UUID, filters: RunFilter) -> Iterator[query.Co
         yield runs.created_by == filters.started_by
     if filters.scope:
         yield runs_in(workspace_id, filters.scope)
-    if filters.search is not None:
-        yield matches_text(filters.search)
+    if filters.matches is not None:
+        yield query.any_of(runs.id, filters.matches)
+    elif filters.search is not None:
+        yield matches_text(workspace_id, filters.search)
 
 
 def _match_state(filters: RunFilter) -> Iterator[query.Condition]:

@@ -24,7 +24,9 @@ class RunStatistics:
     failure_rate: float | None = described(
         "Failed runs among those that failed or completed, from 0 to 1.", default=None
     )
-    median_s: float | None = described("The median duration of the completed runs.", default=None)
+    median_s: float | None = described(
+        "The median duration of the completed runs, from their creation to their end.", default=None
+    )
     p95_s: float | None = described("The 95th percentile of their durations.", default=None)
     last_run_at: datetime | None = None
 
@@ -64,7 +66,7 @@ SELECT name, count(*) AS runs, count(*) FILTER (WHERE closed_at IS NULL) AS open
   max(created_at) AS last_run_at
 FROM (
   SELECT coalesce(d.name, h.definition ->> 'name') AS name, h.status, h.created_at, h.closed_at,
-    CASE WHEN h.status = 'completed' THEN date_part('epoch', h.closed_at - h.started_at) END AS duration_s
+    CASE WHEN h.status = 'completed' THEN date_part('epoch', h.closed_at - h.created_at) END AS duration_s
   FROM job_histories h LEFT JOIN workflow_definitions d ON d.id = h.definition_id
   WHERE h.workspace_id = $1
     AND (h.created_at >= statement_timestamp() - make_interval(days => $2) OR h.closed_at IS NULL)

@@ -2,18 +2,20 @@
 
 import json
 import re
-from collections.abc import Iterator, Mapping
-from typing import Final
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+from uuid import UUID
 
-from sqlalchemy import Text, and_, func
+from sqlalchemy import Select, Text, case, func, select
 
 from runlane.core.redaction.scrub import scrub, scrub_with_paths
 from runlane.db import query
-from runlane.db.tables import job_histories
+from runlane.db.connection import Connection
+from runlane.db.tables import job_histories, run_search_texts
 
 MAX_SUMMARY_CHARS: Final = 150
-
-SEARCHED_INPUT: Final = func.coalesce(job_histories.c.redacted_input, job_histories.c.input)
+MAX_LISTED_MATCHES: Final = 10_000
+"""Up to this many matches are looked up by their IDs. For more, a join is cheaper. The answer is the same."""
 
 _TERM: Final = re.compile(r'"(?P<phrase>[^"]+)"|[^\s=]+')
 _PUNCTUATION: Final = ",:#…"
@@ -28,13 +30,32 @@ def redact_input(values: Mapping[str, object]) -> object:
     return result.value if result.dropped or result.masked else None
 
 
-def matches_text(text: str) -> query.Condition:
-    """Build a condition on `job_histories` for the runs that have every word of a text that is not blank.
+async def find_matches(
+    conn: Connection, workspace_id: UUID, text: str, among: Sequence[UUID] = ()
+) -> list[UUID] | None:
+    """Return the IDs of the runs that have every word of a text that is not blank.
 
     A word can be any part of the name, the key, the ID or the redacted input, in any case. Text in double
-    quotes matches only whole words.
+    quotes matches only whole words. If `among` has IDs, only those runs are searched.
+
+    Returns:
+        None if more than `MAX_LISTED_MATCHES` runs match. Filter with `matches_text` then.
     """
-    return and_(*map(_matches_term, _TERM.finditer(text))) if _TERM.search(text) else _contains(text)
+    matches = _select_matches(workspace_id, text)
+    if among:
+        matches = matches.where(query.any_of(run_search_texts.c.run_id, among))
+    ids = await query.fetch_values(conn, matches.limit(MAX_LISTED_MATCHES + 1))
+    return ids if len(ids) <= MAX_LISTED_MATCHES else None
+
+
+def matches_text(workspace_id: UUID, text: str) -> query.Condition:
+    """Build a condition on `job_histories` for the runs that `find_matches` describes."""
+    return job_histories.c.id.in_(_select_matches(workspace_id, text))
+
+
+def _select_matches(workspace_id: UUID, text: str) -> Select[Any]:
+    terms = [_matches_term(term) for term in _TERM.finditer(text)] or [_contains(text)]
+    return select(run_search_texts.c.run_id).where(run_search_texts.c.workspace_id == workspace_id, *terms)
 
 
 def quote_words(text: str) -> str:
@@ -50,19 +71,15 @@ def _matches_term(term: re.Match[str]) -> query.Condition:
 
 
 def _contains(word: str, *, is_whole: bool = False) -> query.Condition:
-    def to_pattern(literal: str) -> str:
-        escaped = re.escape(literal)
-        return f"(^|[^[:alnum:]]){escaped}($|[^[:alnum:]])" if is_whole else escaped
-
-    run = job_histories.c
+    stored = run_search_texts.c
     in_json = json.dumps(word, ensure_ascii=False)[1:-1]
-    condition = (
-        run.key.regexp_match(to_pattern(word), "i")
-        | run.name.regexp_match(to_pattern(word), "i")
-        | SEARCHED_INPUT.cast(Text).regexp_match(to_pattern(in_json), "i")
-    )
+    # The database lowers both sides by the same rules. In a subquery it does so once, not for each row.
+    condition: query.Condition = func.strpos(stored.text, select(func.lower(in_json)).scalar_subquery()) > 0
+    if is_whole:  # CASE keeps the costly test last.
+        pattern = f"(^|[^[:alnum:]]){re.escape(in_json)}($|[^[:alnum:]])"
+        condition = case((condition, stored.text.regexp_match(pattern, "i")), else_=False)
     if _PART_OF_ID.fullmatch(word):
-        return condition | run.id.cast(Text).contains(word.lower())
+        return condition | stored.run_id.cast(Text).contains(word.lower())
     return condition
 
 

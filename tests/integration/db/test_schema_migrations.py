@@ -59,6 +59,24 @@ async def test_one_process_can_upgrade_two_databases_concurrently(stack: Stack, 
         assert [await is_at_head(database.owner) for database in (unmigrated, other)] == [True, True]
 
 
+async def test_upgrade_makes_the_existing_runs_searchable(unmigrated: Database) -> None:
+    await asyncio.to_thread(command.upgrade, _config(unmigrated.owner), "attended_runs")
+    await execute(
+        unmigrated.system,
+        """WITH created AS (INSERT INTO workspaces (name) VALUES ('ours'), ('theirs') RETURNING id)
+           INSERT INTO job_histories (workspace_id, name, definition, input, redacted_input)
+           SELECT id, 'Order', '{}', '{"password": "x"}', '{"n": "A"}'
+           FROM created, generate_series(1, 1001)""",
+    )
+
+    await upgrade(unmigrated.owner)
+
+    async with open_connection(unmigrated.system) as conn:
+        texts = await conn.fetch("SELECT text, count(*) FROM run_search_texts GROUP BY text")
+        assert list(map(tuple, texts)) == [('"order"\n{"n": "a"}', 2002)]
+        assert await conn.fetchval("SELECT bool_and(indisvalid) FROM pg_index")
+
+
 async def test_alembic_check_finds_no_differences(database: Database) -> None:
     await asyncio.to_thread(command.check, _config(database.owner))
 

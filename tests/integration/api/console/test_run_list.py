@@ -42,6 +42,20 @@ async def page(api: ApiHarness, caller: Caller, order: str) -> AsyncIterator[Pag
         yield tab
 
 
+async def test_search_shows_an_exact_key_first_and_is_not_repeated(
+    caller: Caller, console: ConsoleClient
+) -> None:
+    exact, older, newer = [f"/runs/{await place_order(caller, number)}" for number in (7, 70, 71)]
+
+    first = await console.open("/runs?search=checkout/7&limit=2")
+    second = await console.open(links_of(first, "[rel=next]")[0])
+
+    assert links_of(first, "tbody a") + links_of(second, "tbody a") == [exact, newer, older]
+    assert links_of(await console.open("/search?q=checkout/7"), "tbody a") == [exact, newer, older]
+    assert links_of(await console.open("/search?q=7"), "tbody a") == [exact, newer, older]
+    assert not select(first, "#live")
+
+
 async def test_words_of_scans_appear_only_with_scans(
     api: ApiHarness, caller: Caller, console: ConsoleClient, order: str
 ) -> None:

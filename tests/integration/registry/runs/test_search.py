@@ -2,11 +2,14 @@
 
 from datetime import timedelta
 from typing import Any, Final
+from uuid import UUID
 
 import pytest
 
+from runlane.maintenance.thin_runs import thin_runs
 from runlane.registry.inspection.waits import Wait
 from runlane.registry.jobs.watched_steps import review_all
+from runlane.registry.runs import search
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.orders import list_runs, place_order
@@ -126,3 +129,45 @@ async def test_task_without_a_worker_waits_for_a_repair(flow: Flow) -> None:
         await conn.execute("UPDATE work_kinds SET live_until = now() - interval '1 hour'")
         await review_all(conn)
     assert await read_waits(flow) == {"worker", "repair"}
+
+
+@pytest.mark.parametrize("max_listed", [1, 100])
+async def test_many_and_few_matches_give_the_same_pages(
+    caller: Caller, monkeypatch: pytest.MonkeyPatch, max_listed: int
+) -> None:
+    monkeypatch.setattr(search, "MAX_LISTED_MATCHES", max_listed)
+    ids = [await place_order(caller, number) for number in (17, 170, 171, 28)]
+
+    first = (await caller.http.get("/v1/runs", params={"search": "checkout/17", "limit": 2})).json()
+    rest = await find(caller, search="checkout/17", after=first["next"])
+
+    assert [run["id"] for run in first["items"]] + rest == ids[2::-1]
+    assert await find(caller, search="checkout/17", id=[ids[0], ids[1], ids[3]]) == ids[1::-1]
+
+
+async def test_retention_removes_an_input_from_the_search(api: ApiHarness, caller: Caller) -> None:
+    run_id = await place_order(caller, 7, customer="zoe@example.test")
+    await caller.http.post(f"/v1/runs/{run_id}/cancel")
+    await api.pool.execute("DELETE FROM jobs; UPDATE job_histories SET jobs_pruned_at = now()")
+    assert await find(caller, search="zoe") == [run_id]
+
+    async with api.pool.acquire() as conn, conn.transaction():
+        assert await thin_runs(conn, [UUID(run_id)])
+
+    assert await api.pool.fetchval("SELECT text FROM run_search_texts") == '"checkout/7"\n"checkout"\n{}'
+    assert await find(caller, search="checkout/7") == [run_id]
+
+
+async def test_runs_sort_by_their_time_from_creation_to_end(api: ApiHarness, caller: Caller) -> None:
+    short, long, still_open = [await place_order(caller, number) for number in (1, 2, 3)]
+    age = """UPDATE job_histories SET created_at = coalesce(closed_at, now()) - $2::int * interval '1 hour'
+             WHERE id = $1"""
+    for run_id in (short, long):
+        await caller.http.post(f"/v1/runs/{run_id}/cancel")
+    for run_id, hours in ((short, 1), (long, 3), (still_open, 2)):
+        await api.pool.execute(age, run_id, hours)
+
+    first = (await caller.http.get("/v1/runs", params={"sort": "-duration", "limit": 1})).json()
+    rest = await find(caller, sort="-duration", after=first["next"])
+
+    assert [first["items"][0]["id"], *rest] == [long, still_open, short]
