@@ -279,6 +279,7 @@ services:
       RUNLANE_API_PORT: "8300"
       RUNLANE_API_TRUSTED_PROXIES: ${RUNLANE_API_TRUSTED_PROXIES:-${PROXY_SUBNET:-10.213.47.0/28}}
       RUNLANE_PUBLIC_CA_FILE: /run/secrets/ca.pem
+      RUNLANE_TEMPORAL_UI_URL: ${RUNLANE_TEMPORAL_UI_URL:-http://localhost:${OPERATOR_PORT:-8233}}
       # The metrics port does not authenticate. This name binds it to a network that scan workers cannot reach.
       RUNLANE_METRICS_HOST: api-metrics
     secrets:

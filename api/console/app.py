@@ -18,7 +18,7 @@ from starlette.types import ASGIApp
 
 from api import cookies
 from api.authentication import suggesting_for
-from api.console import export, forms, pages, reauthentication, security
+from api.console import export, forms, pages, reauthentication, security, time_zones
 from api.console.components import Link, View
 from api.console.forms import Done, Form
 from api.console.project_routes import PERSONAL_ROUTES
@@ -86,7 +86,8 @@ async def _dispatch(route: ConsoleRoute, request: Request) -> Response:
             return await ask_to_sign_in(request)
         return redirect(_WITHOUT_SECOND_FACTOR[0])
     values = await read_values(request)
-    with suggesting_for(session.principal):
+    zone = request.cookies.get(time_zones.COOKIE, "")
+    with suggesting_for(session.principal), time_zones.reading_in(zone):
         async with _transaction(route, request) as conn:
             context = Context(request, session, Access(conn, session.workspace_id, session.principal), values)
             result = await _handle(route, context)

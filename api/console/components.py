@@ -16,7 +16,7 @@ from typing import Any, Literal, TypeAlias
 from markupsafe import Markup
 from pydantic import BaseModel
 
-Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off"]
+Tone: TypeAlias = Literal["idle", "busy", "good", "warn", "bad", "off", "undone"]
 
 _STATUSES: dict[Tone, str] = {
     "busy": "queued waiting running in_progress redrive_requested unread new processing syncing snoozed",
@@ -27,8 +27,8 @@ _STATUSES: dict[Tone, str] = {
     "no_response retrying warning undo_held",
     "bad": "failed failing down fatal tool_failed merge_failed offline blocked confirmed affected overdue "
     "expired exploited outdated wrong_clock undo_owed outcome_unknown",
-    "off": "undone settled "
-    "cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
+    "undone": "undone",
+    "off": "settled cancelled skipped revoked disabled false_positive gone closed deleted excluded released",
 }
 _TONES = {status: tone for tone, statuses in _STATUSES.items() for status in statuses.split()}
 _SYMBOLS = {
@@ -225,7 +225,8 @@ class Table(Block):
     has_export: bool = True
     actions: Callable[[Any], Sequence[str]] | None = None
     wrap: bool = False
-    is_on_phones: bool = True
+    anchor: str = ""
+    """The fragment of a URL that scrolls to the table."""
 
     @property
     def is_long(self) -> bool:
@@ -406,10 +407,14 @@ class Chart(Block):
 
     @property
     def top(self) -> int:
-        """The end of the y axis: a round number whose half is whole."""
-        half = math.ceil(max(self.shared_peak, 1, *(sum(each.values()) for each in self.points.values())) / 2)
-        step = 10 ** (len(str(half)) - 1) // 2 or 1
-        return 2 * step * math.ceil(half / step)
+        return round_axis(max(self.shared_peak, 0, *(sum(each.values()) for each in self.points.values())))
+
+
+def round_axis(peak: int) -> int:
+    """Return the end of a y axis that reaches `peak`: a round number whose half is whole."""
+    half = math.ceil(max(peak, 1) / 2)
+    step: int = 10 ** (len(str(half)) - 1) // 2 or 1
+    return 2 * step * math.ceil(half / step)
 
 
 class ScanPrompt(Block):

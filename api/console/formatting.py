@@ -44,9 +44,19 @@ def duration(seconds: float) -> str:
     return f"{seconds / size:.0f} {unit}"
 
 
+def precise_duration(seconds: float) -> str:
+    """Format how long something took, to at least two digits."""
+    if seconds < 0.9995:
+        return f"{1000 * seconds:.0f} ms"
+    return f"{seconds:.1f} s" if seconds < 9.95 else duration(seconds)
+
+
 def elapsed(start: datetime | None, end: datetime | None) -> str | None:
     """Format the time from `start` until `end`, or until now. Return None if `start` is None."""
-    return duration(max(0, ((end or datetime.now(UTC)) - start).total_seconds())) if start else None
+    if start is None:
+        return None
+    seconds = max(0, ((end or datetime.now(UTC)) - start).total_seconds())
+    return precise_duration(seconds) if end else duration(seconds)
 
 
 def relative_time(moment: datetime) -> str:
@@ -54,10 +64,6 @@ def relative_time(moment: datetime) -> str:
     if -1 < age_s < 10:
         return "just now"
     return f"{duration(age_s)} ago" if age_s > 0 else f"in {duration(-age_s)}"
-
-
-def absolute_time(moment: datetime) -> str:
-    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def as_text(value: object) -> str:

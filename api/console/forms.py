@@ -146,7 +146,7 @@ def describe(model: type[BaseModel], field: Field) -> Field:
         kind = "checks" if schema.get("type") == "array" else "select"
     return replace(
         field,
-        label=field.label or humanize(field.name) + (" (UTC)" if kind == "datetime-local" else ""),
+        label=field.label or humanize(field.name),
         help=schema.get("description", "").replace("`", "") if field.help is None else field.help,
         kind=field.kind or kind,
         choices=choices,
@@ -175,6 +175,7 @@ def parse(model: type[ModelT], values: Values) -> ModelT:
     """Convert submitted form or query values to an instance of `model`.
 
     Blank values count as not set, lists may be comma-separated, and times without a zone are UTC.
+    The console's script converts a time that was entered in the reader's zone.
 
     Raises:
         Invalid: With a message for each invalid or unknown field.

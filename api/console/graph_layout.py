@@ -1,24 +1,35 @@
 """The layout of a run's steps as a left-to-right graph. Coordinates are CSS pixels."""
 
+import math
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from graphlib import TopologicalSorter
 from typing import Final
 from uuid import UUID
 
 from api.console.components import Block, Link, Mono, Status
-from api.console.formatting import elapsed
+from api.console.formatting import duration, elapsed, humanize
 from runlane.registry.inspection.queries import Step
 from runlane.registry.lifecycle.states import JOBS, JobStatus
 from runlane_sdk.step_graph import INVENTORY_SUBJECTS, WORKFLOW_TOOLS, Condition
 
-NODE_WIDTH: Final = 184
-NODE_HEIGHT: Final = 80
+MAX_FITTED_WIDTH: Final = 1_150
+"""A graph up to this width shrinks to fit a laptop's screen, and stays readable. A wider one scrolls."""
+
+_MIN_WIDTH: Final = 120
+"""Holds the longest common status, so that boxes do not move as a run goes on."""
+_MIN_COUNTED_WIDTH: Final = 176
+"""Also holds the count of a step's jobs."""
+_MAX_CHARS: Final = 28
+_NAME_CHAR_WIDTH: Final = 7.9
+_CHAR_WIDTH: Final = 6.2
+_PADDING: Final = 20
+_HEIGHT: Final = 50
 _LINE_HEIGHT: Final = 16
-_GAP_X: Final = 32
-_GAP_Y: Final = 16
+_GAP_X: Final = 24
+_GAP_Y: Final = 14
 
 
 def link_step(run_id: UUID, step_id: str) -> Link:
@@ -42,14 +53,53 @@ def describe_modifiers(step: Step) -> str:
     return ", ".join(parts)
 
 
+def _shorten(text: str) -> str:
+    return text if len(text) <= _MAX_CHARS else f"{text[: _MAX_CHARS - 1]}…"
+
+
 @dataclass(frozen=True)
 class Node:
     run_id: UUID
     step: Step
     x: int
     y: int
+    width: int
     height: int
-    width: int = NODE_WIDTH
+    is_outline: bool = False
+    """Whether it shows a workflow's step, which has no status."""
+
+    @property
+    def name(self) -> str:
+        return _shorten(self.step.step_id)
+
+    @property
+    def action(self) -> str:
+        """The task or tool, unless that only repeats the step's name."""
+        action = self.step.task or self.step.run
+        return "" if action.rpartition(".")[2] == self.step.step_id else action
+
+    @property
+    def detail(self) -> str:
+        action = self.action if self.is_outline and not self.step.task else ""
+        return _shorten(", ".join(filter(None, [action, self.modifiers])))
+
+    @property
+    def state(self) -> str:
+        return humanize(self.status.value)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the `progress` fits beside the `state`."""
+        return len(f"{self.state} {self.progress}") * _CHAR_WIDTH + _PADDING <= self.width
+
+    @property
+    def min_width(self) -> int:
+        name = (len(self.name) + (0 if self.is_outline else 2)) * _NAME_CHAR_WIDTH
+        is_counted = self.step.for_each or self.step.tool_id not in WORKFLOW_TOOLS
+        least = _MIN_COUNTED_WIDTH if is_counted else _MIN_WIDTH
+        texts = (self.detail, "" if self.is_outline else self.state)
+        width = max(name, *(len(text) * _CHAR_WIDTH for text in texts)) + _PADDING
+        return math.ceil(max(width, 0 if self.is_outline else least))
 
     @property
     def status(self) -> Status:
@@ -70,7 +120,7 @@ class Node:
         if step.copied_from:
             return "Copied"
         if step.waits_until:
-            left = elapsed(datetime.now(UTC), step.waits_until)
+            left = duration(max(0, (step.waits_until - datetime.now(UTC)).total_seconds()))
             texts = {"retrying": f"in {left}", "snoozed": f"in {left}", "waiting": f"{left} left"}
             return texts.get(step.display_status, "")
         if not self.has_bar:
@@ -106,37 +156,50 @@ class Graph(Block):
     height: int
     selected: str | None = None
 
+    @property
+    def svg_attributes(self) -> dict[str, object]:
+        size = {"width": self.width, "height": self.height, "viewBox": f"0 0 {self.width} {self.height}"}
+        return {**size, "class": "fitted" if self.width <= MAX_FITTED_WIDTH else None}
 
-def lay_out(steps: Sequence[Step], run_id: UUID) -> Graph:
-    """Compute the diagram of a run's steps, placing each step to the right of its dependencies."""
+
+def lay_out(steps: Sequence[Step], run_id: UUID, *, is_outline: bool = False) -> Graph:
+    """Compute the diagram of a run's steps, placing each step to the right of its dependencies.
+
+    Each column is as wide as its longest text needs.
+    """
     by_id = {step.step_id: step for step in steps}
-    nodes: dict[str, Node] = {}
-    occupied: defaultdict[int, set[int]] = defaultdict(set)
-    edges = []
-    node_height = NODE_HEIGHT + (_LINE_HEIGHT if any(map(describe_modifiers, steps)) else 0)
+    height = _HEIGHT + (_LINE_HEIGHT if not is_outline and any(map(describe_modifiers, steps)) else 0)
     order = TopologicalSorter({step.step_id: step.needs for step in steps}).static_order()
     needed = {need for step in steps for need in step.needs}
     undos = {step.step_id for step in steps if step.condition is Condition.UNDO} - needed
+    nodes: dict[str, Node] = {}
+    column_of: dict[str, int] = {}
+    columns: defaultdict[int, list[Node]] = defaultdict(list)
     for step_id in sorted(order, key=lambda each: each in undos):  # Undos stay out of the main row.
-        needs = [nodes[name] for name in by_id[step_id].needs]
-        x = max((need.x + NODE_WIDTH + _GAP_X for need in needs), default=1)
-        y = min((need.y for need in needs), default=1)
-        while y in occupied[x]:
-            y += node_height + _GAP_Y
-        occupied[x].add(y)
-        nodes[step_id] = Node(run_id, by_id[step_id], x, y, node_height)
-        edges += [_route_edge(need, nodes[step_id]) for need in needs]
-    width = max((node.x for node in nodes.values()), default=0) + NODE_WIDTH + 1
-    height = max((node.y for node in nodes.values()), default=0) + node_height + _GAP_Y
-    return Graph(list(nodes.values()), edges, width, height)
+        needs = by_id[step_id].needs
+        column = column_of[step_id] = max((column_of[need] + 1 for need in needs), default=0)
+        y = min((nodes[need].y for need in needs), default=1)
+        occupied = {node.y for node in columns[column]}
+        while y in occupied:
+            y += height + _GAP_Y
+        nodes[step_id] = Node(run_id, by_id[step_id], 0, y, 0, height, is_outline)
+        columns[column].append(nodes[step_id])
+    x = 1
+    for _, members in sorted(columns.items()):
+        width = max(node.min_width for node in members)
+        nodes |= {node.step.step_id: replace(node, x=x, width=width) for node in members}
+        x += width + _GAP_X
+    edges = [_route_edge(nodes[need], node) for node in nodes.values() for need in node.step.needs]
+    bottom = max((node.y for node in nodes.values()), default=0) + height + _GAP_Y
+    return Graph(list(nodes.values()), edges, max(x - _GAP_X, 0) + 1, bottom)
 
 
 def _route_edge(source: Node, target: Node) -> str:
     def curve(drop: int) -> str:
         return f"c{_GAP_X // 2} 0 {_GAP_X // 2} {drop} {_GAP_X} {drop}"
 
-    start, drop = f"M{source.x + NODE_WIDTH} {source.y + source.height // 2}", target.y - source.y
-    if target.x - source.x == NODE_WIDTH + _GAP_X:
+    start, drop = f"M{source.x + source.width} {source.y + source.height // 2}", target.y - source.y
+    if target.x - source.x == source.width + _GAP_X:
         return start + curve(drop)
     # A longer edge runs between two rows, so that it passes behind no node.
     detour = (source.height + _GAP_Y) // 2

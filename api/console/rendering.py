@@ -11,12 +11,13 @@ from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from api import cookies
-from api.console import formatting, forms
+from api.console import formatting, forms, time_zones
 from api.console.components import SEVERITIES
 from api.console.routing import MENU_GROUPS, NAVIGATION, ConsoleRoute, find_menu_entry, find_route
 from api.console.uploads import read_upload
 from api.middleware import is_console_upload
 from runlane.core.errors import NotFound, Refused
+from runlane.core.escape_codes import strip_escape_codes
 from runlane.core.names import CONSOLE_PATH
 from runlane.workspaces.sessions import Session
 
@@ -37,13 +38,16 @@ _templates = Environment(
     auto_reload=False,
 )
 _templates.filters.update(
-    absolute_time=formatting.absolute_time,
+    absolute_time=time_zones.absolute_time,
     as_text=formatting.as_text,
     clip=formatting.clip,
     humanize=formatting.humanize,
+    input_time=time_zones.to_input_value,
+    localize_times=time_zones.localize_times,
     mark_code=formatting.mark_code,
     omit_commands=formatting.omit_commands,
     relative_time=formatting.relative_time,
+    strip_escape_codes=strip_escape_codes,
     type_name=lambda value: type(value).__name__,
 )
 _templates.tests.update(shown=formatting.is_shown)
@@ -51,6 +55,7 @@ _templates.globals.update(
     root=CONSOLE_PATH,
     static_version=hashlib.sha256(b"".join(_STATIC.values())).hexdigest()[:12],
     describe_filter=forms.describe_filter,
+    get_zone=time_zones.get_zone,
     menu_groups=MENU_GROUPS,
     severities=SEVERITIES,
 )

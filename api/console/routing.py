@@ -210,7 +210,7 @@ def action(
 
 def find_route(url: str) -> ConsoleRoute | None:
     """Return the route that matches a URL relative to the console's root, or None."""
-    path = url.partition("?")[0]
+    path = url.partition("?")[0].partition("#")[0]
     candidates = _ROUTES_BY_SECTION.get(_get_section(path), ())
     return next((route for route in candidates if route.pattern.fullmatch(path)), None)
 

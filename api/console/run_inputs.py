@@ -6,7 +6,7 @@ A field that is left empty is not sent. A default is filled in, so a field that 
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from api.console.formatting import humanize
@@ -136,6 +136,24 @@ def list_input_fields(definition: Definition) -> list[RunInputField] | None:
         )
         for name in dict.fromkeys([*required, *sorted(properties)])
     ]
+
+
+def fill_input_fields(
+    fields: Sequence[RunInputField] | None, values: Mapping[str, object]
+) -> list[RunInputField] | None:
+    """Fill the fields with an earlier input. Return None unless submitting them would give the same input."""
+    if fields is None:
+        return None
+    filled = [replace(each, schema={**each.schema, "default": values.get(each.name)}) for each in fields]
+    for field in filled:
+        if field.name in values:
+            try:
+                read = field.read(str(field.describe().default or ""))
+            except ValueError:
+                return None
+            if read != {field.name: values[field.name]}:
+                return None
+    return filled if values.keys() <= {each.name for each in fields} else None
 
 
 def read_input(fields: Sequence[RunInputField], get_text: Callable[[str], str]) -> dict[str, object]:

@@ -19,7 +19,8 @@ class WorkflowGraph(Block):
 
 
 def lay_out_workflow(definition: Definition) -> WorkflowGraph:
-    return WorkflowGraph(lay_out([_as_waiting(step) for step in definition.steps], UUID(int=0)))
+    steps = [_as_waiting(step) for step in definition.steps]
+    return WorkflowGraph(lay_out(steps, UUID(int=0), is_outline=True))
 
 
 def _as_waiting(step: StepDefinition) -> Step:

@@ -1,6 +1,6 @@
 """Routes for statistics and for the summaries of targets and workspaces."""
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Annotated
 from uuid import UUID
 
@@ -16,7 +16,9 @@ from runlane.inventory.statistics import daily, progress, summaries
 from runlane.inventory.statistics.daily import StatisticPoint
 from runlane.inventory.statistics.model import select_metrics
 from runlane.inventory.statistics.summaries import TargetSummary, WorkspaceSummary
+from runlane.registry.inspection.run_counts import count_needing_attention
 from runlane.reports.statistics import count_series, count_summary
+from runlane.workspaces.api_keys import Permission
 
 router = create_router("statistics")
 
@@ -47,11 +49,14 @@ async def get_progress(access: ReadInventory, query: Annotated[ProgressQuery, Qu
 async def get_workspace_summary(
     access: ReadInventory, query: Annotated[ScopeParams, Query()]
 ) -> WorkspaceSummary:
-    """Get the counts of current hosts, open findings and today's jobs, of the workspace or of a scope."""
+    """Get the counts of hosts, open findings, runs and today's jobs, of the workspace or of a scope."""
     if query.scope:
         row = await count_summary(access.conn, access.workspace_id, query.scope)
     else:
         row = await summaries.get_workspace_summary(access.conn, access.workspace_id)
+    if access.principal.has(Permission.RUNS_READ):
+        runs = await count_needing_attention(access.conn, access.workspace_id, query.scope)
+        row = replace(row, runs_needing_attention=asdict(runs))
     points = await get_statistics(access, StatisticQuery(**dict(query), metric=["jobs"], days=1))
     counted = {each.metric: each.value for each in points.items}
     return replace(row, today=dict.fromkeys(select_metrics(["jobs"]), 0) | counted)

@@ -22,6 +22,8 @@ s3ServiceAccount: ""
 # Environment of all processes except scan workers. .env.example lists the settings.
 env:
   RUNLANE_TEMPORAL_ADDRESS: ""
+  # The chart does not serve Temporal's UI. If you do, operators get a link to it on each run's page.
+  # RUNLANE_TEMPORAL_UI_URL: https://temporal.example.com
   RUNLANE_S3_ENDPOINT: ""
 envFrom: []
 

@@ -21,8 +21,10 @@ SECTIONS: Final = {
 }
 
 EXAMPLES: Final = """\
-scan 127.0.0.1 --allow 127.0.0.1/32 --report report.html
 demo
+up --app shop --reload
+run start checkout --input order_id=1007 --watch
+scan 127.0.0.1 --allow 127.0.0.1/32 --report report.html
 up --allow 127.0.0.0/8
 target create 127.0.0.1
 run start --target 127.0.0.1 --watch

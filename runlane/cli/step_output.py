@@ -16,6 +16,7 @@ from runlane.cli.output import (
     print_json,
     print_rows,
 )
+from runlane.core.escape_codes import strip_escape_codes
 
 POLL_S: Final = 1.0
 _LATE_WRITES: Final = timedelta(seconds=15)
@@ -122,5 +123,5 @@ class LogPrinter:
             print_json(source | {"text": entry})
             return
         element = f"[{escape_controls(attempt['subject'])}]" if attempt["subject"] else ""
-        for line in escape_lines(entry, indent=0).split("\n"):
+        for line in escape_lines(strip_escape_codes(entry), indent=0).split("\n"):
             print(f"{attempt['step_id']}{element} #{attempt['attempt']} | {line}", flush=True)

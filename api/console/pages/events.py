@@ -1,7 +1,7 @@
 """Console pages for events and what they caused, and the export of the audit log."""
 
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Final
 from uuid import UUID
@@ -28,18 +28,23 @@ from api.console.components import (
     run_tabs,
 )
 from api.console.export import spool
-from api.console.formatting import absolute_time, humanize, with_query
+from api.console.formatting import humanize, with_query
 from api.console.forms import Field, Form
 from api.console.pages.lanes import load_lane_alerts
+from api.console.pages.run_list import link_run
 from api.console.routing import Context, action, page
+from api.console.time_zones import absolute_time
 from api.events import routes as rest
 from api.events.schemas import EventDetail, EventsQuery, Subject, TracedEvent
 from api.schemas import Name, RequestModel, Timestamp
 from runlane.alerts.messages.model import get_subject_path
+from runlane.bridge.bus.queries import EventSearch
 from runlane.bridge.bus.reactions import Reaction, ReactionKind
+from runlane.bridge.events.catalog import LEAVES
 from runlane.core import names
 from runlane.core.event_text import name_event, summarize_event
-from runlane.registry.inspection.queries import get_run_keys, get_run_summary
+from runlane.registry.inspection.event_subjects import find_runs_of_items, name_hosts
+from runlane.registry.inspection.queries import get_run_summary, get_runs
 from runlane.workspaces import audit_trail
 from runlane.workspaces.api_keys import Permission
 from runlane.workspaces.audit_trail import AuditFilter, ExportFormat
@@ -67,6 +72,27 @@ _TYPE_CHOICES: Final = {
     "asset.*": "Hosts",
     "vulnerability.*": "Findings",
 }
+_HOST_FIELDS: Final = {
+    "target_id": Permission.TARGETS_READ,
+    "job_id": Permission.JOBS_READ,
+    "asset_id": Permission.INVENTORY_READ,
+}
+"""The fields of an event that lead to a host. A later one is more exact."""
+_JOB_TYPES: Final = [name for name in LEAVES if name.startswith(("job.", "work_item."))]
+
+
+class EventListQuery(EventsQuery):
+    jobs: bool = pydantic.Field(False, description="Also list the many events of single jobs and work items.")
+
+    @property
+    def can_hide_jobs(self) -> bool:
+        """Whether the list is for browsing. The answer to a question includes every matching event."""
+        return not (self.filter or self.search or self.subject or self.run or self.actor or self.audited)
+
+    @property
+    def conditions(self) -> EventSearch:
+        is_hidden = self.can_hide_jobs and not self.jobs
+        return replace(super().conditions, except_types=_JOB_TYPES if is_hidden else None)
 
 
 class ExportForm(RequestModel):
@@ -126,28 +152,53 @@ async def _describe_actors(context: Context, events: Sequence[TracedEvent]) -> d
     return described
 
 
+async def _link_runs(context: Context, events: Sequence[TracedEvent]) -> dict[int, Link]:
+    """Link the run of each event that has one, by sequence number."""
+    if not context.can(Permission.RUNS_READ):
+        return {}
+    args = context.access.conn, context.access.workspace_id
+    item_ids = _collect_ids(events, "item_id")
+    of_items = await find_runs_of_items(*args, list(item_ids.values()))
+    run_ids = {sequence: of_items[key] for sequence, key in item_ids.items() if key in of_items}
+    run_ids |= _collect_ids(events, "run_id")
+    runs = await get_runs(*args, list(run_ids.values()))
+    return {sequence: link_run(runs[key]) for sequence, key in run_ids.items() if key in runs}
+
+
+async def _link_hosts(context: Context, events: Sequence[TracedEvent]) -> dict[int, Link]:
+    """Name the host or target of each event that has one, by sequence number. It links to the subject."""
+    args = context.access.conn, context.access.workspace_id
+    values: dict[int, str] = {}
+    for field, permission in _HOST_FIELDS.items():
+        if context.can(permission) and (ids := _collect_ids(events, field)):
+            found = await name_hosts(*args, field, list(ids.values()))
+            values |= {sequence: found[key] for sequence, key in ids.items() if key in found}
+    return {
+        each.sequence: Link(values[each.sequence], get_subject_path(each.subject))
+        for each in events
+        if each.sequence in values
+    }
+
+
+def _collect_ids(events: Sequence[TracedEvent], field: str) -> dict[int, UUID]:
+    texts = {event.sequence: str(event.data.get(field)) for event in events}
+    return {sequence: UUID(text) for sequence, text in texts.items() if names.is_uuid(text)}
+
+
 async def _load_columns(
     context: Context, events: Sequence[TracedEvent], *, is_audit_log: bool
 ) -> list[Column]:
     actors = await _describe_actors(context, events)
-    run_ids = {
-        event.sequence: UUID(str(event.data["run_id"])) for event in events if event.data.get("run_id")
-    }
-    keys = {}
-    if run_ids and context.can(Permission.RUNS_READ):
-        keys = await get_run_keys(context.access.conn, context.access.workspace_id, list(run_ids.values()))
+    runs = await _link_runs(context, events)
+    hosts = await _link_hosts(context, events)
 
     def describe_subject(event: TracedEvent) -> Lines:
-        """Name a run by its key, which tells one order from the next."""
-        run_id = run_ids.get(event.sequence)
-        subject = Link(keys[run_id], f"/runs/{run_id}") if run_id in keys else _link_subject(event)
+        links = [link for link in (hosts.get(event.sequence), runs.get(event.sequence)) if link]
+        subject = links[0] if links else _link_subject(event) or "Your application"
         actor = actors.get(event.sequence)
-        return Lines(subject or "Your application", actor and f"by {actor}")
+        return Lines(subject, [*links[1:], *([f"by {actor}"] if actor else [])])
 
-    columns = [
-        Column("Event", _link_event),
-        Column("About", describe_subject, "auto" if is_audit_log else "m"),
-    ]
+    columns = [Column("Event", _link_event), Column("About", describe_subject)]
     if any(event.reactions for event in events):
         columns.append(Column("Caused", _list_reactions, "m"))
     if is_audit_log:
@@ -158,15 +209,16 @@ async def _load_columns(
 @page("/events", Permission.EVENTS_READ, "Events")
 async def list_events(context: Context) -> View:
     access = context.access
-    query = context.query(EventsQuery)
+    query = context.query(EventListQuery)
     found = await rest.list_events(access, query)
     run = query.run and await get_run_summary(access.conn, access.workspace_id, query.run)
     columns = await _load_columns(context, found.items, is_audit_log=query.audited)
     empty = "No events yet. Each change publishes one, and so does `runlane event emit NAME`."
+    rare = ["since", "until", "actor"] if query.can_hide_jobs else ["until", "actor"]
     filters = Filters(
-        EventsQuery,
-        ["search", "type", "since", "audited", "until", "actor"],
-        {"audited": "Audit log"},
+        EventListQuery,
+        ["search", "type", "jobs" if query.can_hide_jobs else "since", "audited", *rare],
+        {"audited": "Audit log", "jobs": "Job events"},
         choices={"type": _TYPE_CHOICES},
     )
     blocks = [
@@ -198,14 +250,14 @@ async def show_event_by_id(context: Context, event_id: UUID) -> View:
 async def _show(context: Context, event: EventDetail) -> View:
     name = name_event(event.type, event.data)
     pattern = name if is_emitted(name) else event.type
-    subject = _link_subject(event)
+    run = (await _link_runs(context, [event])).get(event.sequence)
+    subject = (await _link_hosts(context, [event])).get(event.sequence) or _link_subject(event)
+    is_about_run = event.subject.startswith(names.RUN_PREFIX)
     facts = {
         "Time": event.occurred_at,
         "Type": Link(pattern, with_query("/events", type=pattern)),
-        "Subject": subject,
-        "Run": None
-        if event.subject.startswith(names.RUN_PREFIX)
-        else id_link("/runs", event.data.get("run_id")),
+        "Subject": None if run and is_about_run else subject,
+        "Run": run or (None if is_about_run else id_link("/runs", event.data.get("run_id"))),
         "Actor": (await _describe_actors(context, [event])).get(event.sequence),
         "History": subject
         and Link("All events of this subject", with_query("/events", subject=event.subject)),

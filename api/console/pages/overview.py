@@ -1,7 +1,7 @@
-"""The web console's home page: what to fix first, what was checked, and the runs that need a person."""
+"""The web console's home page: recent runs, those that need a person, what to fix and what was checked."""
 
-from collections.abc import AsyncIterator
-from datetime import UTC, datetime, timedelta
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
@@ -21,7 +21,7 @@ from api.console.components import (
     Table,
     View,
 )
-from api.console.formatting import plural, relative_time, with_query
+from api.console.formatting import plural, relative_time, sentence, with_query
 from api.console.forms import parse, validate
 from api.console.pages import findings
 from api.console.pages.progress import chart_open_findings, count_severities
@@ -31,9 +31,11 @@ from api.console.pages.run_list import (
     get_run_status,
     get_start_path,
     link_run,
+    load_recent_chart,
     load_run_columns,
 )
 from api.console.routing import Context, page
+from api.console.time_zones import to_parameter
 from api.health.model import list_failures
 from api.pauses.routes import list_pauses
 from api.runs.routes import list_runs
@@ -53,10 +55,14 @@ from runlane.inventory.lists.finding_groups import (
 )
 from runlane.inventory.lists.host_summaries import count_states
 from runlane.inventory.lists.queries import InventoryFilter
+from runlane.inventory.scopes import Scope
 from runlane.inventory.statistics.progress import read_days_and_standings
 from runlane.inventory.statistics.summaries import count_unscanned_targets
 from runlane.registry.definitions.service import list_definition_names
-from runlane.registry.inspection.listing import ListedRun, count_runs
+from runlane.registry.inspection.listing import ListedRun, count_runs, has_match
+from runlane.registry.inspection.queries import RunFilter
+from runlane.registry.inspection.run_counts import count_needing_attention, get_recent_start
+from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.work.queries import count_items_by
 from runlane.workspaces.api_keys import Permission
@@ -74,7 +80,11 @@ async def show_overview(context: Context) -> View:
     blocks: list[Block | None] = [Alerts([problem async for problem in _find_problems(context) if problem])]
     has_runs = context.can(Permission.RUNS_READ)
     runs = (await list_runs(access, validate(RunQuery, {"limit": _ROWS}))).items if has_runs else []
-    tasks = await _load_tasks(context) if runs else None
+    tasks = None
+    if runs:
+        reasons = await _count_reasons(context)
+        tasks = await _load_tasks(context, reasons)
+        blocks.append(await _load_run_figures(context, reasons))
     surface_blocks = await _load_surface(context, tasks) if context.can(Permission.INVENTORY_READ) else []
     if runs and not any(isinstance(each, Stats) for each in surface_blocks):
         columns = await load_run_columns(context, runs)
@@ -162,23 +172,59 @@ async def _load_coverage(context: Context) -> tuple[Stat, Table]:
     return stat, Table(rows, columns, title="What was checked", more=more, wrap=True)
 
 
-async def _load_tasks(context: Context) -> Table:
-    """Count the runs that need a person, for each reason, and list the first of each."""
-    access, week_ago = context.access, f"{datetime.now(UTC) - timedelta(days=7):%Y-%m-%dT%H:%M}"
-    reasons = {
-        "with an owed undo": {"owes_undo": "true"},
-        "waiting for approval": {"waits_for": "approval", "sort": "created_at"},
-        "blocked": {"waits_for": "repair"},
-        "failed this week": {"status": "failed", "since": week_ago, "was_rerun": "false"},
-    }
+@dataclass(frozen=True)
+class _Reason:
+    """Why runs need a person, their number, and the filters that list them."""
+
+    text: str
+    count: int
+    filters: dict[str, str]
+
+    @property
+    def path(self) -> str:
+        return with_query("/runs", **self.filters)
+
+
+async def _count_reasons(context: Context) -> list[_Reason]:
+    counts = await count_needing_attention(context.access.conn, context.access.workspace_id, Scope())
+    failed = {"status": "failed", "since": to_parameter(get_recent_start()), "was_rerun": "false"}
+    return [
+        _Reason("with an owed undo", counts.owing_undo, {"owes_undo": "true"}),
+        _Reason(
+            "waiting for approval", counts.awaiting_approval, {"waits_for": "approval", "sort": "created_at"}
+        ),
+        _Reason("blocked", counts.blocked, {"waits_for": "repair"}),
+        _Reason("failed this week", counts.failed, failed),
+    ]
+
+
+async def _load_run_figures(context: Context, reasons: Sequence[_Reason]) -> Row | None:
+    """Return the tiles and the chart of runs, unless the recent and the open runs are only scans."""
+    args = context.access.conn, context.access.workspace_id
+    is_open = [RunStatus.ACCEPTED, RunStatus.RUNNING]
+    if not (
+        await has_match(*args, RunFilter(kind="workflow", since=get_recent_start()))
+        or await has_match(*args, RunFilter(kind="workflow", status=is_open))
+    ):
+        return None
+    owing, *others = reasons
+    tiles = [
+        Stat(
+            "Open runs", await count_runs(*args, RunFilter(status=is_open)), "/runs?status=accepted,running"
+        ),
+        *(Stat(sentence(each.text), each.count, each.path) for each in (reasons if owing.count else others)),
+    ]
+    return Row([Stats(tiles), await load_recent_chart(context)])
+
+
+async def _load_tasks(context: Context, reasons: Sequence[_Reason]) -> Table:
+    """List the first runs that need a person, for each reason."""
     totals, runs = [], dict[UUID, ListedRun]()
-    for reason, filters in reasons.items():
-        asked = parse(
-            RunQuery, {name: [value] for name, value in filters.items()} | {"limit": [str(_RUNS_PER_REASON)]}
-        )
-        if count := await count_runs(access.conn, access.workspace_id, asked.filters):
-            totals.append(Link(f"{count:,} {reason}", with_query("/runs", **filters)))
-            runs |= {run.id: run for run in (await list_runs(access, asked)).items}
+    for reason in (each for each in reasons if each.count):
+        values = reason.filters | {"limit": str(_RUNS_PER_REASON)}
+        asked = parse(RunQuery, {name: [value] for name, value in values.items()})
+        totals.append(Link(f"{reason.count:,} {reason.text}", reason.path))
+        runs |= {run.id: run for run in (await list_runs(context.access, asked)).items}
 
     def describe(run: ListedRun) -> Lines:
         link = link_run(run)

@@ -12,9 +12,10 @@ from fastapi import Response
 from api.blackouts import routes as blackouts
 from api.blackouts.schemas import Blackout, BlackoutOptions, NewBlackout
 from api.console.components import Chips, Column, Link, Mono, Pager, Table, View
-from api.console.formatting import absolute_time, plural, with_query
+from api.console.formatting import plural, with_query
 from api.console.forms import REASON, Done, Field, Form, Versioned, blame, scope_fields, validate
 from api.console.routing import Context, action, page
+from api.console.time_zones import absolute_time
 from api.dependencies import PageQuery
 from api.exclusions import routes as exclusions
 from api.exclusions.schemas import Exclusion, ExclusionOptions, NewExclusion

@@ -21,11 +21,13 @@ from api.console.components import (
     Table,
     View,
 )
-from api.console.filters import with_filters
+from api.console.filters import get_filters, with_filters
 from api.console.formatting import elapsed
 from api.console.forms import Done, Field, Form
 from api.console.pages.run_operations import link_progress
 from api.console.routing import Context, action, page
+from api.console.run_charts import RunChart
+from api.console.time_zones import get_zone
 from api.runs.schemas import RunFilters, RunQuery
 from api.schemas import RequestModel, ScopeParams
 from runlane.db.pagination import PageRequest
@@ -36,6 +38,13 @@ from runlane.registry.definitions.service import list_definition_names
 from runlane.registry.inspection import listing, queries
 from runlane.registry.inspection.listing import ListedRun
 from runlane.registry.inspection.queries import DescribedRun, Run, RunFilter
+from runlane.registry.inspection.run_counts import (
+    RECENT_DAYS,
+    Interval,
+    add_up,
+    count_over_time,
+    get_recent_start,
+)
 from runlane.registry.inspection.waits import Wait
 from runlane.registry.lifecycle.states import RunStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
@@ -110,7 +119,8 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
     seen = await counts.count_seen(*args, scan_ids) if scan_ids else {}
 
     def identify(run: ListedRun) -> Lines:
-        details = (_name_targets(targets[run.id]), run.input_summary, f"by {run.created_by or run.trigger}")
+        starter = f"by {run.created_by or run.trigger}"
+        details = (_name_targets(targets[run.id]), run.input_summary, run.release, starter)
         return Lines(link_run(run), " · ".join(each for each in details if each and each != run.name))
 
     def link_findings(run: ListedRun) -> SeverityCounts | None:
@@ -170,7 +180,8 @@ async def list_runs(context: Context) -> View:
         return View("Runs", [None, None, None, table, Pager(found.next)])
 
     workflows, has_scans = await list_definition_names(*args), await listing.uses_scans(*args)
-    totals = await listing.count_by_status(*args, replace(filters, status=()))
+    intervals = await count_over_time(*args, replace(filters, status=()), get_zone())
+    totals = add_up(intervals)
     bulk = [path for what, path in _BULK_PATHS.items() if totals.keys() & what.select_statuses(asked.filters)]
     actions = [get_start_path(workflows)]
     if has_scans:  # The last one is the main button.
@@ -185,6 +196,9 @@ async def list_runs(context: Context) -> View:
         return View("Runs", [table, None if any(actions) else Notice(first_steps)], actions=actions)
     blocks = [
         await _load_filters(context, filters, list(workflows.values()), has_scans=has_scans),
+        RunChart(
+            _select_statuses(intervals, filters), {**get_filters(context, RunFilters), "sort": asked.sort}
+        ),
         StatusCounts(
             {Status(status): totals[status] for status in RunStatus if status in totals},
             with_filters(context, RunFilters, *bulk),
@@ -200,6 +214,23 @@ async def list_runs(context: Context) -> View:
         Pager(found.next),
     ]
     return View("Runs", blocks, actions=actions, is_live=not filters.search)  # A search reads every run.
+
+
+def _select_statuses(intervals: list[Interval], filters: RunFilter) -> list[Interval]:
+    if not filters.status:
+        return intervals
+    selected = [
+        replace(each, counts={status: n for status, n in each.counts.items() if status in filters.status})
+        for each in intervals
+    ]
+    return selected if add_up(selected) else []
+
+
+async def load_recent_chart(context: Context, workflow: str | None = None) -> RunChart:
+    """Chart the runs of the last days, of one workflow or of all."""
+    filters = RunFilter(workflow=workflow, since=get_recent_start())
+    intervals = await count_over_time(context.access.conn, context.access.workspace_id, filters, get_zone())
+    return RunChart(intervals, {"workflow": workflow}, f"Runs of the last {RECENT_DAYS} days")
 
 
 async def _put_exact_key_first(

@@ -28,17 +28,21 @@ from api.console.components import (
     id_link,
     run_tabs,
 )
-from api.console.formatting import duration, humanize, plural, sentence
-from api.console.forms import REASON, Done, Field, Form, validate
+from api.console.formatting import as_text, duration, humanize, plural, precise_duration, sentence
+from api.console.forms import REASON, Done, Field, Form, scope_fields, validate
 from api.console.graph_layout import lay_out, link_step
 from api.console.pages.run_list import format_run_duration, get_run_status
+from api.console.pages.scan_form import INPUT, build_start_form
 from api.console.pages.steps import (
     describe_suppliers,
     list_steps,
     load_step,
+    load_time_bars,
     select_step,
 )
 from api.console.routing import Context, action, page
+from api.console.run_charts import TimeBar, describe_phase
+from api.console.run_inputs import fill_input_fields, list_input_fields
 from api.jobs.routes import get_run_pending_reasons
 from api.jobs.schemas import StepQuery
 from api.pauses.routes import list_pauses
@@ -51,8 +55,10 @@ from runlane.inventory import history
 from runlane.inventory.lists import counts
 from runlane.inventory.lists.finding_groups import count_findings
 from runlane.inventory.lists.queries import InventoryFilter
+from runlane.registry.definitions.service import find_definition
 from runlane.registry.inspection.outcome import RunOutcome, get_run_outcome, summarize_error
-from runlane.registry.inspection.queries import Run
+from runlane.registry.inspection.queries import Run, get_definition_source
+from runlane.registry.inspection.timeline import Phase
 from runlane.registry.lifecycle.rerun_plans import plan_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
 from runlane.registry.runs.lookups import load_steps
@@ -94,14 +100,15 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     if run.thinned_at and not run.steps:
         notice = Notice(run.status_text, get_run_status(run).tone)
         key = run.key and Chips([run.key])
-        return View(run.name, [notice, _describe_run(context, run)], badges=[get_run_status(run), key])
+        return View(run.name, [notice, _describe_run(context, run, {})], badges=[get_run_status(run), key])
     is_open = run.status not in RUNS.terminal
     is_paused = is_open and any(pause.run_id == run_id for pause in (await list_pauses(access)).items)
     outcome = None if is_open else await get_run_outcome(access.conn, access.workspace_id, run_id, 5)
     exposures = await _count_exposures(context, run)
     step = select_step(run, step_id)
+    bars = await load_time_bars(context, run)
     details: list[Block | None] = [
-        _describe_run(context, run),
+        _describe_run(context, run, bars),
         Text("Input", run.input),
         Text("Overrides", run.overrides),
     ]
@@ -112,7 +119,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         *await _summarize(context, run, outcome, exposures),
         replace(lay_out(run.steps, run_id), selected=step.step_id if step else None),
         *([Split(await load_step(context, run, step), details)] if step else details),
-        list_steps(run),
+        list_steps(run, bars, step),
         pending,
     ]
     if outcome is None:
@@ -129,6 +136,8 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
+    if run.input and not (run.is_scan or run.targets_total):
+        actions.append(f"{path}/edit")
     badges: list[object] = [
         Status("paused") if is_paused else get_run_status(run),
         run.key and Chips([run.key]),
@@ -219,7 +228,17 @@ def _explain_gaps(run: RunDetail, outcome: RunOutcome) -> Table:
     return Table(gaps, columns, title="Not fully scanned", wrap=True)
 
 
-def _describe_run(context: Context, run: RunDetail) -> Facts:
+def _name_longest_phase(run: RunDetail, bars: Mapping[str, TimeBar]) -> Link | None:
+    """Link to the timeline with its largest part, such as "payment: waiting 41 s"."""
+    parts = [(total, step_id, phase) for step_id, bar in bars.items() for phase, total in bar.seconds.items()]
+    if not parts:
+        return None
+    seconds, step_id, phase = max(parts)
+    text = precise_duration(seconds) if phase is Phase.UNKNOWN else describe_phase(phase, seconds).lower()
+    return Link(f"{step_id}: {text}", f"/runs/{run.id}#steps")
+
+
+def _describe_run(context: Context, run: RunDetail, bars: Mapping[str, TimeBar]) -> Facts:
     targets: list[object] = [
         Link(value, f"/targets/{key}") for key, value in zip(run.targets, run.target_values, strict=False)
     ]
@@ -236,6 +255,7 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
         "Supplied by": describe_suppliers(run),
         "Created": run.created_at,
         "Duration": format_run_duration(run),
+        "Most time in": _name_longest_phase(run, bars),
         "Priority": humanize(list(Priority)[run.priority]),
         "Timeout": run.timeout_s and duration(run.timeout_s),
         "Scheduled for": run.scheduled_at,
@@ -250,7 +270,7 @@ def _describe_run(context: Context, run: RunDetail) -> Facts:
         Permission.PLATFORM_ADMIN
     ):  # Temporal's UI shows all tenants.
         url = names.run_workflow_url(settings.temporal_ui_url, settings.temporal_namespace, run.id)
-        facts["Timeline"] = ExternalLink(url, "Open in Temporal")
+        facts["History"] = ExternalLink(url, "Open in Temporal")
     return Facts(facts, "Run")
 
 
@@ -321,6 +341,28 @@ async def rerun_run(context: Context, run_id: UUID) -> Form:
     targets = f" on {plural(run.targets_total, 'target')}" if run.targets_total else ""
     text = f"Repeat “{run.name}”{targets}{' with the same input' if run.input else ''}."
     return await _build_rerun_form(context, run, text, steps)
+
+
+@action("/runs/{run_id:uuid}/edit", Permission.RUNS_WRITE, "Edit input and run")
+async def edit_input(context: Context, run_id: UUID) -> Form:
+    args = context.access.conn, context.access.workspace_id
+    run = await rest.get_run(context.access, context.resources, run_id)
+    source = await get_definition_source(*args, run_id)
+    definition = (await find_definition(*args, source)).definition
+    inputs = fill_input_fields(list_input_fields(definition), run.input)
+    version = "the current version of" if isinstance(source, str) else "the steps of"
+    text = (
+        f"Start a new run with {version} “{definition.name}”. Every step runs, and this run stays as it is."
+    )
+    if run.overrides:
+        text += " The new run has none of its overrides."
+    fields = [
+        *([replace(INPUT, default=as_text(run.input), kind="code")] if inputs is None else ()),
+        *([Field("key", default=run.key)] if run.key and not definition.key else ()),
+        *(scope_fields() if definition.needs_targets else ()),
+        Field("priority", default=list(Priority)[run.priority]),
+    ]
+    return replace(build_start_form(context, text, fields, inputs or (), source), button="Start run")
 
 
 async def _build_rerun_form(context: Context, run: RunDetail, text: str, choice: Field) -> Form:

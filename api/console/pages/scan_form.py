@@ -1,6 +1,6 @@
 """The console form that starts a run. The form for schedules uses the same fields."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Annotated, Any, Final, cast
 
@@ -15,7 +15,7 @@ from api.definitions.routes import list_definitions
 from api.dependencies import PageQuery
 from api.runs.routes import start_run
 from api.runs.schemas import NewRunRequest, RunOptions, StartQuery
-from api.schemas import Name, NetworkRef, Printable, RunInput, ScopeParams
+from api.schemas import DefinitionRef, Name, NetworkRef, Printable, RunInput, ScopeParams
 from api.workers.routes import list_workers
 from runlane.core.addresses import parse_address
 from runlane.core.hosts import format_endpoint
@@ -147,10 +147,18 @@ async def _add_screenshot_step(context: Context, body: ScanForm) -> object:
 
 
 def build_start_form(
-    context: Context, text: str, fields: Sequence[Field], inputs: Sequence[RunInputField] = ()
+    context: Context,
+    text: str,
+    fields: Sequence[Field],
+    inputs: Sequence[RunInputField] = (),
+    definition: str | Mapping[str, object] | None = None,
 ) -> Form:
-    """Build a form that starts a run. The `inputs` come before the other `fields`."""
+    """Build a form that starts a run. The `inputs` come before the other `fields`.
+
+    Without a `definition`, one of the `fields` must name it.
+    """
     declared: dict[str, Any] = {each.field_name: (str | None, None) for each in inputs}
+    fixed: dict[str, Any] = {"definition": (DefinitionRef, definition)} if definition else {}
 
     async def submit(body: ScanForm) -> object:
         first, *others = (*body.target, *body.host, *body.tag, *body.project) or ("",)
@@ -166,7 +174,9 @@ def build_start_form(
         )
         return Done(f"{message} {started.warning or ''}".strip(), f"/runs/{started.run_id}")
 
-    model = pydantic.create_model("StartForm", __base__=ScanForm, **declared) if declared else ScanForm
+    model = ScanForm
+    if declared or fixed:
+        model = pydantic.create_model("StartForm", __base__=ScanForm, **declared, **fixed)
     return Form(text, submit, model=model, fields=[*(each.describe() for each in inputs), *fields])
 
 

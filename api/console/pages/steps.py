@@ -1,7 +1,8 @@
 """The selected step on a run's page, with its arguments, attempts and logs, and the actions on a step."""
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import UTC, datetime
 from typing import Final, Literal
 from uuid import UUID
 
@@ -29,6 +30,7 @@ from api.console.graph_layout import describe_modifiers, get_step_status, link_s
 from api.console.pages.jobs import format_result
 from api.console.pages.work_items import list_attempts
 from api.console.routing import Context, action
+from api.console.run_charts import TimeBar
 from api.dependencies import Access
 from api.jobs.routes import list_jobs
 from api.jobs.schemas import JobQuery
@@ -39,6 +41,7 @@ from runlane.db.connection import encode_json
 from runlane.db.crud import require_found
 from runlane.registry.inspection.queries import Step
 from runlane.registry.inspection.step_details import MAX_JOBS, StepJob, StepJobDetail, describe_jobs
+from runlane.registry.inspection.timeline import load_timeline
 from runlane.registry.lifecycle.states import JOBS, JobStatus, StepStatus
 from runlane.registry.lifecycle.status_text import DisplayStatus
 from runlane.workspaces.api_keys import Permission
@@ -47,23 +50,36 @@ from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
 _MAX_RESULT_CHARS: Final = 120
 
 
-def list_steps(run: RunDetail) -> Table:
-    """Return a row for each task, wait and approval. On a phone, the graph is such a list already."""
+async def load_time_bars(context: Context, run: RunDetail) -> dict[str, TimeBar]:
+    """Return a bar for each step that the run has started, by step ID."""
+    timeline = await load_timeline(context.access.conn, context.access.workspace_id, run.id)
+    ends = [spans[-1].end for spans in timeline.values() if spans]
+    end = max([run.closed_at or datetime.now(UTC), *ends])
+    return {step_id: TimeBar(spans, run.created_at, end) for step_id, spans in timeline.items() if spans}
+
+
+def list_steps(run: RunDetail, bars: Mapping[str, TimeBar], selected: Step | None) -> Table:
+    """Return a row for each step, with its place in the run's time."""
+
+    def describe(step: Step) -> Lines:
+        is_shown_above = step is selected or is_in_summary(run, step)
+        text = None if is_shown_above else _omit_obvious(step)
+        result = _summarize_result(step)
+        return Lines(link_step(run.id, step.step_id), Lines(text, result) if text else result)
+
     columns = [
         Column("Status", get_step_status, "s"),
-        Column("Step", lambda step: link_step(run.id, step.step_id), "m"),
-        Column("Progress or result", lambda step: Lines(_omit_obvious(step), _summarize_result(step))),
+        Column("Step", describe),
+        Column("Timeline", lambda step: bars.get(step.step_id)),
         Column("Duration", lambda step: elapsed(step.opened_at, step.closed_at), "xs"),
     ]
-    steps = [step for step in run.steps if step.tool_id in WORKFLOW_TOOLS]
-    return Table(
-        steps if run.steps[1:] else [],
-        columns,
-        title="All steps",
-        key="step_id",
-        wrap=True,
-        is_on_phones=False,
-    )
+    note = f"The timeline spans the run's {elapsed(run.created_at, run.closed_at)}." if bars else ""
+    return Table(run.steps, columns, title="All steps", note=note, key="step_id", wrap=True, anchor="steps")
+
+
+def is_in_summary(run: RunDetail, step: Step) -> bool:
+    """Return whether the sentence at the top of the run's page includes that of a step."""
+    return not run.is_scan and step.step_id == run.current_step and step.status_text in run.status_text
 
 
 def _omit_obvious(subject: Step | StepJob) -> str | None:
@@ -128,7 +144,8 @@ async def load_step(context: Context, run: RunDetail, step: Step) -> list[Block 
             blocks += _describe_job(context, step, job)
         if job and job.call and (job.status, job.display_status) == (JobStatus.IN_PROGRESS, "blocked"):
             actions.append(f"/work-items/{job.call.work_item_id}/release")
-    return [Heading(step.name, get_step_status(step), _omit_obvious(step), notes, actions), *blocks]
+    text = None if is_in_summary(run, step) else _omit_obvious(step)
+    return [Heading(step.name, get_step_status(step), text, notes, actions), *blocks]
 
 
 def _list_step_actions(context: Context, run: RunDetail, step: Step) -> list[str]:
@@ -155,18 +172,18 @@ def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Bloc
             f". {prefix}{job.subject} {job.status}" in step.status_text for prefix in ("", "Element ")
         )
         if actions or not is_in_sentence:
-            blocks.append(
-                Heading(job.subject, Status(job.display_status), _omit_obvious(job), actions=actions)
-            )
-    blocks.append(Log("Error", job.error if step.task and job.status is not JobStatus.SKIPPED else None))
+            text = None if is_in_sentence else _omit_obvious(job)
+            blocks.append(Heading(job.subject, Status(job.display_status), text, actions=actions))
+    error = job.error if step.task and job.status is not JobStatus.SKIPPED else None
+    if error and error.strip() not in job.status_text:  # It has a traceback, or is longer than the sentence.
+        blocks.append(Log("Error", error))
     if job.call:
         blocks.append(Text("Arguments", job.call.arguments))
     blocks.append(Text("Result", format_result(job.result)))
     if job.call:
         blocks.append(Text("Last progress report", job.call.progress, is_prose=True))
-        blocks += list_attempts(
-            job.call.work_item_id, job.call.attempts, is_skipped=job.status is JobStatus.SKIPPED
-        )
+        is_skipped = job.status is JobStatus.SKIPPED
+        blocks += list_attempts(job.call.work_item_id, job.call.attempts, error, is_skipped=is_skipped)
     elif step.task and not context.can(Permission.WORK_ITEMS_READ):
         blocks.append(
             Notice(f"Arguments, attempts and logs need the permission '{Permission.WORK_ITEMS_READ}'.")

@@ -118,7 +118,7 @@ async def show_item(context: Context, item_id: UUID) -> View | Response:
         Text("Warning", item.warning),
         Log("Last error", item.last_error),
         Table(item.blocked_by, related, title="Blocked by"),
-        *list_attempts(item.id, item.attempt_history, is_skipped=item.reason == SKIPPED),
+        *list_attempts(item.id, item.attempt_history, item.last_error, is_skipped=item.reason == SKIPPED),
         Table(item.dependencies, related, title="Depends on"),
         Table(item.dependents, related, title="Needed by"),
         Text("Progress", item.progress),
@@ -147,8 +147,13 @@ async def _find_job(context: Context, item: WorkItemDetail) -> Job | None:
     return None
 
 
-def list_attempts(item_id: UUID, attempts: Sequence[WorkAttempt], *, is_skipped: bool) -> list[Block]:
-    """Return the latest log, a table of all attempts, and the logs and tracebacks of the earlier ones."""
+def list_attempts(
+    item_id: UUID, attempts: Sequence[WorkAttempt], shown_error: str | None, *, is_skipped: bool
+) -> list[Block]:
+    """Return the latest log, a table of all attempts, and the logs and tracebacks of the earlier ones.
+
+    The table does not repeat `shown_error`, which the page has above it.
+    """
     if not attempts:
         return []
     latest, *earlier = newest_first = attempts[::-1]
@@ -156,8 +161,11 @@ def list_attempts(item_id: UUID, attempts: Sequence[WorkAttempt], *, is_skipped:
 
     def describe(attempt: WorkAttempt) -> Lines:
         outcome = _OUTCOMES.get(attempt.outcome, str(attempt.outcome))
+        text = _explain(attempt)
+        if text and text == summarize_error(shown_error or ""):
+            text = "With the error above."
         # A `Skip` is stored as a cancellation.
-        return Lines(Status("skipped" if is_skipped and attempt is latest else outcome), _explain(attempt))
+        return Lines(Status("skipped" if is_skipped and attempt is latest else outcome), text)
 
     columns = [
         Column("Attempt", "attempt", "xs"),

@@ -26,10 +26,10 @@ from api.console.components import (
     Toned,
     View,
 )
-from api.console.formatting import duration, plural, with_query
+from api.console.formatting import plural, precise_duration, with_query
 from api.console.forms import Done, Field, Form, blame, invalid_fields, scope_fields, validate
 from api.console.pages.releases import load_release_blocks
-from api.console.pages.run_list import load_run_columns
+from api.console.pages.run_list import load_recent_chart, load_run_columns
 from api.console.pages.scan_form import INPUT, SCAN_TYPES, build_start_form, describe_missing_programs
 from api.console.routing import Context, action, page
 from api.console.run_inputs import list_input_fields
@@ -115,11 +115,7 @@ def _format_rate(statistics: RunStatistics) -> str | None:
 
 
 def _format_duration(seconds: float | None) -> str | None:
-    if seconds is None:
-        return None
-    if seconds < 1:
-        return f"{1000 * seconds:.0f} ms"
-    return f"{seconds:.1f} s" if seconds < 10 else duration(seconds)
+    return None if seconds is None else precise_duration(seconds)
 
 
 def _get_runs_path(workflow: WorkflowSummary, status: str | None = None) -> str:
@@ -263,7 +259,9 @@ async def _load_blocks(
     )
     return [
         *await _load_notices(context, workflow.name),
-        _build_stats(workflow) if workflow.statistics.runs else None,
+        Row([_build_stats(workflow), await load_recent_chart(context, workflow.name)])
+        if workflow.statistics.runs
+        else None,
         *await _load_graph(context, workflow),
         recent,
         Row([triggers, *beside_triggers]),
@@ -287,7 +285,7 @@ def _build_stats(workflow: WorkflowSummary) -> Stats:
             Stat(
                 "Median duration",
                 _format_duration(numbers.median_s) or "",
-                _get_runs_path(workflow, "completed"),
+                _get_runs_path(workflow, "completed") + "&sort=-duration",
                 slowest,
             ),
         ]

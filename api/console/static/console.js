@@ -4,6 +4,7 @@ const SETTLE_MS = 1500; // Summaries and notifications are written shortly after
 const MIN_REFRESH_GAP_MS = 400;
 const STREAM_TIMEOUT_MS = 4000; // The server sends a message at least every two seconds.
 const MAX_OUTPUT_LINES = 2000;
+const ESCAPE_CODE = /\x1b\[[0-?]*[ -/]*[@-~]/g; // Such as a color.
 
 const root = document.documentElement.dataset.root;
 const find = (selector, parent = document) => parent.querySelector(selector);
@@ -11,6 +12,10 @@ const findAll = (selector) => [...document.querySelectorAll(selector)];
 const dialog = find("#dialog");
 const indicator = find("#live");
 const side = find("#side");
+const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
+
+// The server shows times in this zone from the next request on.
+document.cookie = `runlane-zone=${zone}; path=${root}; max-age=31536000; samesite=lax${location.protocol === "https:" ? "; secure" : ""}`;
 
 // XMLHttpRequest parses HTML itself, so the page needs no Trusted Types policy. Status 0 is a network error.
 function load(url, { isLive = false, body = null } = {}) {
@@ -150,7 +155,7 @@ function followOutput(output) {
     const isAtEnd = output.scrollHeight - output.scrollTop - output.clientHeight < 8;
     const reveal = (character) => `⟦U+${character.codePointAt(0).toString(16).toUpperCase().padStart(4, "0")}⟧`;
     if (skipped) output.append(`… ${skipped} lines skipped\n`);
-    output.append(`${line.text.replace(/(?!\t)[\p{Cc}\p{Cf}]/gu, reveal)}\n`);
+    output.append(`${line.text.replace(ESCAPE_CODE, "").replace(/(?!\t)[\p{Cc}\p{Cf}]/gu, reveal)}\n`);
     while (output.childNodes.length > MAX_OUTPUT_LINES) output.firstChild.remove();
     if (isAtEnd) output.scrollTop = output.scrollHeight;
   };
@@ -403,6 +408,14 @@ document.addEventListener("submit", (event) => {
     // Ignore a double click. A download does not leave the page, so the button is enabled again.
     setTimeout(() => (submitter.disabled = true)); // Later, or the form would omit the button's value.
     setTimeout(() => (submitter.disabled = false), 5000);
+  }
+});
+
+// Times travel in UTC, so that a link to a filtered list means the same to every reader.
+document.addEventListener("formdata", ({ target, formData }) => {
+  for (const input of target.querySelectorAll("[data-zone]")) {
+    if (!input.value || input.dataset.zone === "UTC") continue;
+    formData.set(input.name, new Date(input.value).toISOString().replace(".000Z", "Z"));
   }
 });
 

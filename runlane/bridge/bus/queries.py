@@ -170,6 +170,7 @@ class EventSearch:
     is_audit_log: bool = False
     newer_than: int | None = None
     """A sequence number."""
+    except_types: list[str] | None = None
 
 
 @read_model
@@ -263,6 +264,9 @@ def _build_search_query(filters: EventSearch, words: Sequence[str]) -> str:
     if filters.actor:
         conditions.append(_BY_ACTOR)
         batches.append(f"CASE WHEN {_BATCHES_BY_ACTOR} THEN true ELSE false END")
+    if filters.except_types:
+        conditions.append("type <> ALL ($except_types::text[])")
+        batches.append("CASE WHEN batch_types <@ $except_types THEN false ELSE true END")
     if filters.newer_than is not None:
         conditions.append("bus_seq > $newer_than::bigint")
         batches.append("batch_last_seq > $newer_than")

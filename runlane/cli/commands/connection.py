@@ -4,7 +4,7 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -24,6 +24,14 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, scope_query, with_scope
 from runlane.cli.output import note, print_resource
 from runlane.core.names import CONSOLE_PATH
+
+_ATTENTION: Final = {
+    "owing_undo": ("OWING AN UNDO", "--owes-undo"),
+    "awaiting_approval": ("AWAITING APPROVAL", "--waits-for approval"),
+    "blocked": ("BLOCKED RUNS", "--waits-for repair"),
+    "failed": ("FAILED THIS WEEK", "--status failed --since 7d"),
+}
+"""The heading for each reason why runs need a person, and the options that list them."""
 
 
 def connect(url: Annotated[str, typer.Argument(help="The address of the installation.")]) -> None:
@@ -54,7 +62,7 @@ def connect(url: Annotated[str, typer.Argument(help="The address of the installa
 
 @with_scope
 def status(scope: Json, as_json: JsonFlag = False) -> None:
-    """Show the open runs and open findings, and any pauses or failing health checks."""
+    """Show the runs that are open, failed or need a person, the open findings, and any other problems."""
     with open_client() as client:
         found = client.get("/v1/workspace/summary", scope_query(scope)) | {"console_url": console_url("/")}
         with suppress(CommandError):  # The key may not be allowed to read pauses.
@@ -64,10 +72,18 @@ def status(scope: Json, as_json: JsonFlag = False) -> None:
                 note(f"Paused ({pause['level']}). {pause['reason'] or 'See `runlane policy pause list`.'}")
     totals = get_field(found, "findings", dict[str, int])
     counts = [f"{count} {name}" for name, count in totals.items() if count]
+    runs = {}
+    if found.get("runs_needing_attention"):
+        runs = get_field(found, "runs_needing_attention", dict[str, int])
     fields = [
         ("CONSOLE", found["console_url"]),
         *((name.upper(), found[name]) for name in ("targets", "hosts", "services")),
         ("OPEN RUNS", found["runs_open"]),
+        *(
+            (heading, f"{runs[reason]} (runlane run list {options})")
+            for reason, (heading, options) in _ATTENTION.items()
+            if runs.get(reason)
+        ),
         ("LAST RUN", found["scanned_at"] or "never"),
         ("OPEN FINDINGS", ", ".join(reversed(counts)) or "none known"),
     ]

@@ -38,6 +38,7 @@ from runlane.cli.output import (
     print_rows,
 )
 from runlane.core import names
+from runlane.core.escape_codes import strip_escape_codes
 
 app = typer.Typer(no_args_is_help=True, help="Enqueue and manage background work items.")
 
@@ -128,9 +129,8 @@ def show(item: ItemId, as_json: JsonFlag = False) -> None:
             print(f"\nerror of attempt {attempt}\n  {escape_lines(error, indent=2)}")
     for each in get_field(found, "attempt_history", list[Json]):
         if each["log"]:
-            print(
-                f"\nlog of attempt {each['attempt']}\n  {escape_lines(str(each['log']).rstrip(), indent=2)}"
-            )
+            log = strip_escape_codes(str(each["log"])).rstrip()
+            print(f"\nlog of attempt {each['attempt']}\n  {escape_lines(log, indent=2)}")
 
 
 @app.command("wait")

@@ -78,6 +78,11 @@ class WorkspaceSummary(_Summary):
     today: dict[str, int] = described(
         "Job counters since midnight UTC, by metric name.", default_factory=dict
     )
+    runs_needing_attention: dict[str, int] | None = described(
+        "Runs that are `owing_undo`, `awaiting_approval` or `blocked`, or `failed` in the last 7 days and "
+        "were not rerun. Null without `runs:read`.",
+        default=None,
+    )
 
 
 # A run that is already queued restarts from its first target.

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from pydantic import TypeAdapter
 
+from runlane.core.escape_codes import strip_escape_codes
 from runlane.core.hosts import format_endpoint
 from runlane.core.names import IMPORT_KIND, TASKS_KIND
 from runlane.core.read_models import described, read_model
@@ -435,7 +436,7 @@ def summarize_error(error: str) -> str:
     """Return an error as one line of at most `MAX_CAUSE_CHARS`, without a traceback or Runlane's code."""
     lines = []
     is_traceback = False
-    for line in error.strip().splitlines():
+    for line in strip_escape_codes(error).strip().splitlines():
         # A message may have indented lines of its own, which are kept.
         is_traceback = bool(_TRACEBACK_START.match(line)) or (is_traceback and line.startswith("  "))
         if not is_traceback:

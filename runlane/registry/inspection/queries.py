@@ -653,11 +653,22 @@ async def list_step_results(
     return await fetch_page(conn, statement, _RESULT_ORDERS, page, StepResult)
 
 
-async def get_run_keys(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> dict[UUID, str]:
-    """Return the keys of those runs that have one, by run id."""
-    run = job_histories.c
-    statement = select(run.id, run.key).where(run.workspace_id == workspace_id, query.any_of(run.id, run_ids))
-    return {run_id: key for run_id, key in await query.fetch_records(conn, statement) if key}
+async def get_runs(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]) -> dict[UUID, Run]:
+    """Return those of the runs that exist, by run id."""
+    statement = _RUNS.filter_by(workspace_id=workspace_id).where(query.any_of(job_histories.c.id, run_ids))
+    return {run.id: run for run in await query.fetch_all(conn, statement, Run)}
+
+
+async def get_definition_source(
+    conn: Connection, workspace_id: UUID, run_id: UUID
+) -> str | dict[str, object]:
+    """Return the name of a run's saved definition, or else its inline one. Raises `run.not_found`."""
+    run, saved = job_histories.c, workflow_definitions.c
+    name = select(saved.name).where(saved.id == run.definition_id).scalar_subquery()
+    statement = select(name, run.definition).where(run.workspace_id == workspace_id, run.id == run_id)
+    row = require_found(await query.fetch_record(conn, statement), "run", run_id, RUN_HINT)
+    source: str | dict[str, object] = row[0] or row[1]
+    return source
 
 
 _FIRST_TARGETS: Final = """

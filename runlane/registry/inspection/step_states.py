@@ -81,11 +81,11 @@ JOB_HOST: Final = "coalesce(j.spec -> 'undone', j.spec) ->> 'host'"
 """The host of the job `j`, or of the job that it undoes."""
 
 JOB_ATTEMPTS: Final = f"""
-  SELECT attempt, outcome, ended_at, log, error, snoozed_until FROM work_attempts WHERE {_OF_ITEM}
+  SELECT attempt, outcome, claimed_at, ended_at, log, error, snoozed_until FROM work_attempts WHERE {_OF_ITEM}
   UNION ALL
-  SELECT t.* FROM work_item_archive,
-    jsonb_to_recordset(attempts)
-      AS t (attempt int, outcome text, ended_at timestamptz, log text, error text, snoozed_until timestamptz)
+  SELECT t.* FROM work_item_archive, jsonb_to_recordset(attempts) AS t (
+    attempt int, outcome text, claimed_at timestamptz, ended_at timestamptz, log text, error text,
+    snoozed_until timestamptz)
   WHERE {_OF_ITEM}"""
 """Selects the attempts of the task of the job `j`, whether or not they are archived."""
 

@@ -43,7 +43,9 @@ async def launch_browser() -> AsyncIterator[Browser]:
 
 
 @asynccontextmanager
-async def open_tab(browser: Browser, *, has_scripts: bool = True) -> AsyncIterator[Page]:
+async def open_tab(
+    browser: Browser, *, has_scripts: bool = True, time_zone: str = "UTC"
+) -> AsyncIterator[Page]:
     """Open a tab with its own cookies. Fails on script errors, alerts and CSP violations."""
     problems: list[str] = []
 
@@ -52,7 +54,7 @@ async def open_tab(browser: Browser, *, has_scripts: bool = True) -> AsyncIterat
         if message.type == "error" and not message.text.startswith("Failed to load resource"):
             problems.append(message.text)
 
-    async with await browser.new_context(java_script_enabled=has_scripts) as context:
+    async with await browser.new_context(java_script_enabled=has_scripts, timezone_id=time_zone) as context:
         context.set_default_timeout(1000 * WAIT_S)
         page = await context.new_page()
         page.on("console", record)

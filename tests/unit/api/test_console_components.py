@@ -40,7 +40,7 @@ def test_steps_follow_their_dependencies_without_overlapping() -> None:
     nodes = {node.step.step_id: node for node in graph.nodes}
     assert len({(node.x // node.width, node.y // node.height) for node in graph.nodes}) == 60
     for node in graph.nodes:
-        assert all(nodes[need].x + node.width < node.x for need in node.step.needs)
+        assert all(nodes[need].x + nodes[need].width < node.x for need in node.step.needs)
         assert node.x + node.width <= graph.width
         assert node.y + node.height <= graph.height
 

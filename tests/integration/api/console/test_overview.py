@@ -32,9 +32,9 @@ async def test_workspace_of_workflows_shows_no_scan_sections(api: ApiHarness, ca
     (await caller.http.post("/v1/runs", json={"definition": definition})).raise_for_status()
     async with signed_in(api, caller.workspace_id) as console:
         overview = await console.open("/")
-    assert text_of(overview, "main h2") == "Runs that need you Recent runs"
+    assert text_of(overview, "main h2") == "Runs of the last 7 days Runs that need you Recent runs"
     assert "Findings" not in text_of(overview, "th")
-    assert not select(overview, ".stats")
+    assert text_of(overview, ".stats span") == "Open runs Waiting for approval Blocked Failed this week"
 
 
 async def test_unscanned_target_does_not_hide_the_runs(api: ApiHarness, caller: Caller) -> None:
@@ -43,7 +43,7 @@ async def test_unscanned_target_does_not_hide_the_runs(api: ApiHarness, caller: 
     await caller.http.post("/v1/targets", json={"value": "acme.test"})
     async with signed_in(api, caller.workspace_id) as console:
         overview = await console.open("/")
-    assert text_of(overview, "main h2") == "Runs that need you Recent runs What was checked"
+    assert text_of(overview, "main h2").endswith("Runs that need you Recent runs What was checked")
 
 
 async def test_targets_and_projects_without_findings_show_no_zeros(

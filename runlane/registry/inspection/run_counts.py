@@ -1,0 +1,127 @@
+"""Counts of a workspace's runs: over time by status, and those that need a person."""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import case, func, select
+
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
+from runlane.db.tables import job_histories
+from runlane.inventory.scopes import Scope
+from runlane.registry.inspection.listing import count_runs
+from runlane.registry.inspection.queries import RunFilter, resolve_filter, select_runs
+from runlane.registry.inspection.waits import Wait
+from runlane.registry.lifecycle.states import RunStatus
+
+RECENT_DAYS: Final = 7
+MIN_INTERVALS: Final = 24
+MAX_INTERVALS: Final = 60
+
+_WIDTHS: Final = (
+    *(timedelta(minutes=each) for each in (1, 5, 15)),
+    *(timedelta(hours=each) for each in (1, 3, 6, 12)),
+    *(timedelta(days=each) for each in (1, 7, 28, 364)),
+)
+"""Each divides all later ones, so counts for narrow intervals add up to those for wide ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class Interval:
+    """The runs that were created from `since` until just before `until`, by their present status."""
+
+    since: datetime
+    until: datetime
+    counts: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class AttentionCounts:
+    """The numbers of runs that need a person. A run can need one for several reasons."""
+
+    owing_undo: int
+    awaiting_approval: int
+    blocked: int
+    failed: int
+    """Those of the last `RECENT_DAYS` days that were not rerun."""
+
+
+def get_recent_start() -> datetime:
+    """Return the start of the last `RECENT_DAYS` days. It is a whole minute, as a filter shows it."""
+    return datetime.now(UTC).replace(second=0, microsecond=0) - timedelta(days=RECENT_DAYS)
+
+
+async def count_needing_attention(conn: Connection, workspace_id: UUID, scope: Scope) -> AttentionCounts:
+    runs = await resolve_filter(conn, workspace_id, RunFilter(scope=scope))
+    failed = replace(runs, status=[RunStatus.FAILED], since=get_recent_start(), was_rerun=False)
+    return AttentionCounts(
+        owing_undo=await count_runs(conn, workspace_id, replace(runs, owes_undo=True)),
+        awaiting_approval=await count_runs(conn, workspace_id, replace(runs, waits_for=[Wait.APPROVAL])),
+        blocked=await count_runs(conn, workspace_id, replace(runs, waits_for=[Wait.REPAIR])),
+        failed=await count_runs(conn, workspace_id, failed),
+    )
+
+
+async def count_over_time(
+    conn: Connection, workspace_id: UUID, filters: RunFilter, zone: tzinfo = UTC
+) -> list[Interval]:
+    """Count all matching runs in consecutive intervals of equal width, oldest first.
+
+    The intervals reach from the first match until the filter's `until`, or until now. Their width is chosen
+    so that there are about `MAX_INTERVALS` at most. Days begin at midnight, by the present offset of `zone`.
+
+    Returns:
+        An empty list if no run matches.
+    """
+    now = datetime.now(UTC)
+    end = min(filters.until or now, now)
+    origin = datetime(2001, 1, 1, tzinfo=UTC) - (now.astimezone(zone).utcoffset() or timedelta())  # A Monday.
+    rows = await _count_by_age(conn, workspace_id, filters, end, origin)
+    if not rows:
+        return []
+    first = min(start for start, _, _ in rows)
+    width = next((each for each in _WIDTHS if first >= _get_limit(each, end, origin)), _WIDTHS[-1])
+    counts: defaultdict[int, Counter[str]] = defaultdict(Counter)
+    for start, status, count in rows:
+        counts[(start - origin) // width][status] += count
+    last = max((end - timedelta.resolution - origin) // width, *counts)
+    padded = last - MIN_INTERVALS + 1
+    if filters.since:
+        padded = max(padded, (filters.since - origin) // width)
+    intervals = []
+    for number in range(min(padded, *counts), last + 1):
+        since, until = origin + number * width, origin + (number + 1) * width
+        since, until = max(since, filters.since or since), min(until, filters.until or until)
+        intervals.append(Interval(since, until, counts[number]))
+    return intervals
+
+
+def add_up(intervals: Sequence[Interval]) -> Counter[str]:
+    """Return the number of runs in each status."""
+    return sum((Counter(each.counts) for each in intervals), Counter())
+
+
+def _get_limit(width: timedelta, end: datetime, origin: datetime) -> datetime:
+    """Return the earliest time that intervals of this width can show."""
+    return origin + ((end - origin) // width - MAX_INTERVALS) * width
+
+
+async def _count_by_age(
+    conn: Connection, workspace_id: UUID, filters: RunFilter, end: datetime, origin: datetime
+) -> list[tuple[datetime, str, int]]:
+    """Count in intervals that are wider for older runs, so one pass suffices whichever run is the oldest."""
+    run = job_histories.c
+    if filters.until and end < origin:  # No run is that old, and the limits below could precede year 1.
+        return []
+    widths = [(run.created_at >= _get_limit(each, end, origin), each) for each in _WIDTHS[:-1]]
+    start = func.date_bin(case(*widths, else_=_WIDTHS[-1]), run.created_at, origin)
+    matches = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    # The hint hides the statistics of `created_at`. The planner would expect a group for each run, and sort.
+    runs = matches.with_only_columns(start.label("start"), run.status).suffix_with(AS_LOOKUP).subquery()
+    rows = await query.fetch_records(conn, select(*runs.c, func.count()).group_by(*runs.c))
+    return [(row[0], row[1], row[2]) for row in rows]
