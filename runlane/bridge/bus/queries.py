@@ -98,7 +98,7 @@ _BATCHES_BY_ACTOR: Final = f"batch_text LIKE ANY (ARRAY(SELECT '%' || id || '%' 
 _WORD: Final = re.compile(r"[\w.@-]+")
 """Text that JSON writes the same way in a stored batch and in a decoded event, but for two exceptions."""
 _MAX_TESTED_WORDS: Final = 4
-_HAS_UNICODE_ESCAPE: Final = r"strpos(batch_text, E'\\u') > 0"
+_HAS_UNICODE_ESCAPE: Final = r"batch_text LIKE E'%\\u%' ESCAPE ''"
 _HAS_EXPONENT: Final = r"batch_text ~ E'[0-9][eE][-+]?[0-9]+[],}[:space:]]'"
 
 _OF_RUN: Final = f"""(data ->> 'run_id' = $run_id::uuid::text
@@ -246,8 +246,8 @@ def _list_words(text: str | None) -> list[str]:
 def _may_have_word_sql(word: str, parameter: str) -> str:
     """Build a condition on a batch's undecoded text. It admits every batch whose events have the word."""
     tests = [f"batch_text ~* ${parameter}::text", _HAS_UNICODE_ESCAPE]
-    if word.isascii():  # Several times faster.
-        tests[0] = f'strpos(lower(batch_text COLLATE "C"), ${parameter}::text) > 0'
+    if word.isascii():  # Several times faster. No writer of the outbox escapes these characters.
+        tests = [f'strpos(lower(batch_text COLLATE "C"), ${parameter}::text) > 0']
     if re.fullmatch(r"[\d.-]+", word):  # Decoding turns 1e-07 into 0.0000001.
         tests.append(_HAS_EXPONENT)
     return f"CASE WHEN {' OR '.join(tests)} THEN true ELSE false END"

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]
 JOB_ID: Final = uuid4()
 DATA: Final = [
     '{"city":"Köln","note":"ДОСТАВКА"}',
-    r'{"city":"K\u00f6ln","path":"\u0061\/b"}',
+    r'{"city":"K\u00f6ln","path":"a\/b"}',
     r'{"note":"two\nlines \"quoted\" C:\\new"}',
     '{"small":1e-07,"large":1E+16,"order":1007}',
     '{"Order":"A-1007","b":1,"a":null}',
