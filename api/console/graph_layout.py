@@ -26,8 +26,8 @@ _MAX_CHARS: Final = 28
 _NAME_CHAR_WIDTH: Final = 7.9
 _CHAR_WIDTH: Final = 6.2
 _PADDING: Final = 20
-_HEIGHT: Final = 50
-_LINE_HEIGHT: Final = 16
+_HEIGHT: Final = 32
+_LINE_HEIGHT: Final = 17
 _GAP_X: Final = 24
 _GAP_Y: Final = 14
 
@@ -80,7 +80,7 @@ class Node:
 
     @property
     def detail(self) -> str:
-        action = self.action if self.is_outline and not self.step.task else ""
+        action = self.action if self.is_outline else ""
         return _shorten(", ".join(filter(None, [action, self.modifiers])))
 
     @property
@@ -168,7 +168,8 @@ def lay_out(steps: Sequence[Step], run_id: UUID, *, is_outline: bool = False) ->
     Each column is as wide as its longest text needs.
     """
     by_id = {step.step_id: step for step in steps}
-    height = _HEIGHT + (_LINE_HEIGHT if not is_outline and any(map(describe_modifiers, steps)) else 0)
+    has_detail = any(Node(run_id, step, 0, 0, 0, 0, is_outline).detail for step in steps)
+    height = _HEIGHT + _LINE_HEIGHT * (has_detail + (not is_outline))
     order = TopologicalSorter({step.step_id: step.needs for step in steps}).static_order()
     needed = {need for step in steps for need in step.needs}
     undos = {step.step_id for step in steps if step.condition is Condition.UNDO} - needed

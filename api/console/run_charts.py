@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import datetime, time, timedelta
 from typing import Final
 
 from api.console.components import Block, round_axis
@@ -100,6 +100,8 @@ def _count_outcomes(interval: Interval) -> Counter[str]:
 
 def _format_interval(interval: Interval) -> str:
     since, until = to_local(interval.since), to_local(interval.until)
+    if since.time() == time.min and until - since == timedelta(days=1):
+        return f"{since:%b %d}"
     end = f"{until:%H:%M}" if since.date() == until.date() else f"{until:%b %d, %H:%M}"
     return f"{since:%b %d, %H:%M} to {end}"
 

@@ -119,8 +119,7 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
     seen = await counts.count_seen(*args, scan_ids) if scan_ids else {}
 
     def identify(run: ListedRun) -> Lines:
-        starter = f"by {run.created_by or run.trigger}"
-        details = (_name_targets(targets[run.id]), run.input_summary, run.release, starter)
+        details = (_name_targets(targets[run.id]), run.input_summary, f"by {run.created_by or run.trigger}")
         return Lines(link_run(run), " · ".join(each for each in details if each and each != run.name))
 
     def link_findings(run: ListedRun) -> SeverityCounts | None:
@@ -131,6 +130,8 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
     def summarize(run: ListedRun) -> object:
         if run.id in scan_ids and any(seen[run.id].values()):
             return Lines(link_findings(run), _describe_activity(run))
+        if run.release and run.status is RunStatus.FAILED:
+            return Lines(_describe_activity(run), f"Release {run.release}")
         return _describe_activity(run)
 
     if context.is_export:

@@ -46,7 +46,8 @@ from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.model import MAX_SOURCE_BYTES
 from runlane.registry.definitions.service import MAX_VERSIONS, SavedDefinition, read_definition
 from runlane.registry.definitions.warnings import list_warnings
-from runlane.registry.inspection.workflow_summaries import PERIOD_DAYS, RunStatistics, WorkflowSummary
+from runlane.registry.inspection.run_counts import RECENT_DAYS
+from runlane.registry.inspection.workflow_summaries import RunStatistics, WorkflowSummary
 from runlane.registry.releases.queries import list_release_warnings
 from runlane.scanning.catalog import TOOLS
 from runlane.workspaces.api_keys import Permission
@@ -161,7 +162,7 @@ async def list_workflows(context: Context) -> View:
     saved = replace(
         _build_table(own),
         title="Your workflows",
-        note=f"Runs, failure rate and median duration cover the last {PERIOD_DAYS} days." if own else "",
+        note=f"Runs, failure rate and median duration cover the last {RECENT_DAYS} days." if own else "",
         empty="None yet. Load one from Python with `runlane up --app MODULE`, or create one in YAML.",
     )
     builtin = replace(
@@ -274,7 +275,7 @@ def _build_stats(workflow: WorkflowSummary) -> Stats:
     slowest = numbers.p95_s and f"95% within {_format_duration(numbers.p95_s)}"
     return Stats(
         [
-            Stat("Runs", numbers.runs, _get_runs_path(workflow), f"Last {PERIOD_DAYS} days"),
+            Stat("Runs", numbers.runs, _get_runs_path(workflow), f"Last {RECENT_DAYS} days"),
             Stat("Open", numbers.open, _get_runs_path(workflow, "accepted,running")),
             Stat(
                 "Failure rate",

@@ -10,8 +10,7 @@ from runlane.db.connection import Connection
 from runlane.db.pagination import MAX_LIMIT, PageRequest
 from runlane.registry.definitions.builtin import BUILTIN
 from runlane.registry.definitions.service import DefinitionDetail, list_definitions
-
-PERIOD_DAYS: Final = 7
+from runlane.registry.inspection.run_counts import get_recent_start
 
 
 @read_model
@@ -69,7 +68,7 @@ FROM (
     CASE WHEN h.status = 'completed' THEN date_part('epoch', h.closed_at - h.created_at) END AS duration_s
   FROM job_histories h LEFT JOIN workflow_definitions d ON d.id = h.definition_id
   WHERE h.workspace_id = $1
-    AND (h.created_at >= statement_timestamp() - make_interval(days => $2) OR h.closed_at IS NULL)
+    AND (h.created_at >= $2 OR h.closed_at IS NULL)
 ) AS recent
 GROUP BY name
 """
@@ -82,7 +81,7 @@ WHERE workspace_id = $1 AND deleted_at IS NULL AND jsonb_typeof(run -> 'definiti
 
 async def list_summaries(conn: Connection, workspace_id: UUID) -> list[WorkflowSummary]:
     """Return all saved workflows by name, and then the built-in ones."""
-    rows = await conn.fetch(_STATISTICS, workspace_id, PERIOD_DAYS)
+    rows = await conn.fetch(_STATISTICS, workspace_id, get_recent_start())
     statistics = {name: RunStatistics(*values) for name, *values in rows}
     schedules = await conn.fetch(_SCHEDULES, workspace_id)
 
