@@ -20,7 +20,7 @@ class Phase(StrEnum):
 
     RUNNING = "running"
     BACK_OFF = "back_off"  # after a failed attempt
-    WAITING = "waiting"  # for a time, a value or a person
+    WAITING = "waiting"  # for a time, a value or a person, or snoozed
     QUEUED = "queued"  # for a worker, a limit or the end of a pause
     UNKNOWN = "unknown"  # retention has deleted its attempts
 
@@ -33,6 +33,7 @@ class Span:
 
 
 # An item keeps only its latest due time. An earlier delay therefore counts until the next attempt began.
+# The time of the oldest snoozes, whose attempts are `pruned`, counts as waiting.
 _STEPS: Final = f"""
 SELECT s.step_id, s.tool_id, s.opened_at, s.closed_at, o.end_at, t.items > 0 AS has_items,
   t.running * o.open AS running,
@@ -45,14 +46,17 @@ FROM run_steps s,
     SELECT count(*) AS items,
       coalesce(range_agg(a.attempt), '{{}}') AS running,
       coalesce(range_agg(a.delay) FILTER (WHERE a.outcome = '{AttemptOutcome.RETRIED}'), '{{}}') AS back_off,
-      coalesce(range_agg(a.delay) FILTER (WHERE a.outcome = '{AttemptOutcome.RELEASED}'), '{{}}') AS waiting
+      coalesce(range_agg(a.delay) FILTER (WHERE a.outcome = '{AttemptOutcome.RELEASED}'), '{{}}')
+        + coalesce(range_agg(a.pruned), '{{}}') AS waiting
     FROM {lookup_sql("jobs", "(run_id, step_id) = (s.run_id, s.step_id) AND s.task IS NOT NULL")} j
     CROSS JOIN {lookup_sql("work_items", "(workspace_id, id) = (j.workspace_id, j.work_item_id)")} w
     LEFT JOIN LATERAL (
       SELECT outcome, tstzrange(least(claimed_at, ended_at), ended_at) AS attempt,
-        tstzrange(ended_at, greatest(ended_at, least(w.run_after, lead(claimed_at) OVER (ORDER BY attempt))))
-          AS delay
-      FROM ({JOB_ATTEMPTS}) attempts {AS_LOOKUP}) a ON true) t
+        tstzrange(ended_at, greatest(ended_at, least(w.run_after, snoozed_until, lead(claimed_at) OVER seq)))
+          AS delay,
+        CASE WHEN attempt > 1 AND lag(attempt) OVER seq IS NULL THEN tstzrange(NULL, claimed_at) END
+          AS pruned
+      FROM ({JOB_ATTEMPTS}) attempts WINDOW seq AS (ORDER BY attempt) {AS_LOOKUP}) a ON true) t
 WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.opened_at IS NOT NULL AND s.copied_from IS NULL
 """  # noqa: S608  # It interpolates only constants.
 

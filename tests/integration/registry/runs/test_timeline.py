@@ -62,3 +62,16 @@ async def test_step_without_its_attempts_does_not_look_queued(flow: Flow) -> Non
     await flow.runs.api.pool.execute("DELETE FROM jobs; UPDATE job_histories SET jobs_pruned_at = now()")
 
     assert await read_phases(flow) == {"charge": ["unknown"]}
+
+
+async def test_snoozes_count_as_waiting_even_if_their_attempts_are_pruned(flow: Flow) -> None:
+    await flow.start(poll=echo())
+    for _ in range(2):
+        await flow.queue.make_due()
+        (item,) = await flow.claim()
+        await flow.queue.fail(item.ref, delay=timedelta(minutes=20), snooze_limit=timedelta(days=1))
+    assert await read_phases(flow) == {"poll": ["queued", "running", "waiting", "running", "waiting"]}
+
+    await flow.runs.api.pool.execute("DELETE FROM work_attempts WHERE attempt = 1")
+
+    assert await read_phases(flow) == {"poll": ["waiting", "running", "waiting"]}

@@ -3,7 +3,7 @@
 from migrations.sql import execute
 
 revision = "search_texts"
-down_revision = "attended_runs"
+down_revision = "snoozes"
 
 
 def upgrade() -> None:
