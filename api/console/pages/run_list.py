@@ -178,7 +178,7 @@ async def list_runs(context: Context) -> View:
         bulk=["/runs/rerun-failed", "/runs/rerun", "/runs/cancel"],
     )
     if context.is_export:  # It finds the table by its position.
-        return View("Runs", [None, None, None, table, Pager(found.next)])
+        return View("Runs", [None, None, None, None, table, Pager(found.next)])
 
     workflows, has_scans = await list_definition_names(*args), await listing.uses_scans(*args)
     intervals = await count_over_time(*args, replace(filters, status=()), get_zone())

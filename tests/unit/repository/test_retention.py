@@ -65,6 +65,7 @@ KEPT_BECAUSE = {
         advisories advisory_ranges knowledge_subjects knowledge_names knowledge_slots knowledge_claims
         knowledge_articles""",
     "The specification keeps runs, because findings refer to them.": "job_histories",
+    "A thin run is still found by its key. Thinning removes its input from this text.": "run_search_texts",
     "A worker of a forgotten release would deploy it again.": "releases",
     "A trigger deletes them when their step ends.": "step_hosts",
     "They name the archived objects.": "audit_archives",

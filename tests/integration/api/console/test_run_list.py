@@ -79,8 +79,8 @@ async def test_counts_are_exact_and_lead_to_their_runs(
     await console.submit(f"/runs/cancel?ids={order}")
 
     overview = await console.open("/")
-    assert text_of(overview, "main header small") == "400 waiting for approval"
-    (path,) = links_of(overview, "main header small a")
+    assert text_of(overview, ".card:not(.chart) > header small") == "400 waiting for approval"
+    (path,) = links_of(overview, ".card:not(.chart) > header small a")
     assert text_of(await console.open(path), ".totals nav") == "All 400 ◐ Running 400"
     runs = await console.open("/runs")
     assert text_of(runs, ".totals nav") == "All 401 ◐ Running 400 – Cancelled 1"
