@@ -10,7 +10,8 @@ from typing import Final, Literal
 
 from runlane.core.names import RUN_PREFIX
 from runlane.core.state_machine import StateMachine
-from runlane_sdk.errors import Skip, SnoozeLimitReached
+from runlane_sdk.errors import Skip
+from runlane_sdk.snoozes import SnoozeLimitReached
 
 
 class WorkStatus(StrEnum):

@@ -65,7 +65,6 @@ if TYPE_CHECKING:
         PermanentError,
         RunFailed,
         Skip,
-        Snooze,
         TransientError,
         WorkFailed,
     )
@@ -76,6 +75,7 @@ if TYPE_CHECKING:
     from runlane_sdk.models import Finding, Host, Service
     from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef
     from runlane_sdk.scope import Scope
+    from runlane_sdk.snoozes import Snooze
     from runlane_sdk.step_graph import CancelOutcome
     from runlane_sdk.steps import JobResult, Step, current_step
     from runlane_sdk.tasks import Task, task
@@ -86,6 +86,7 @@ else:
         if name in __all__:
             for module in (
                 "errors",
+                "snoozes",
                 "kinds",
                 "effects",
                 "handlers",

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import TypeVar
 
-from runlane_sdk.errors import SnoozeLimitReached, find_snooze
+from runlane_sdk.snoozes import SnoozeLimitReached, find_snooze
 
 ResultT = TypeVar("ResultT")
 

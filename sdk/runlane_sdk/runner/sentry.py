@@ -5,8 +5,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from runlane_sdk.errors import TransientError, find_snooze, is_skip
+from runlane_sdk.errors import TransientError, is_skip
 from runlane_sdk.handlers import CurrentItem
+from runlane_sdk.snoozes import find_snooze
 
 
 @contextmanager

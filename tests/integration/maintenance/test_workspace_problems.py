@@ -227,6 +227,17 @@ async def test_periodic_task_is_named_after_one_failed_item(queue: QueueHarness)
     assert "it broke" in await describe(queue.pool)
 
 
+async def test_task_that_has_snoozed_since_its_failure_is_not_named(queue: QueueHarness) -> None:
+    await queue.add(item())
+    await queue.fail(await queue.claim_one(), transient=True)
+    await queue.pool.execute("UPDATE work_items SET created_at = now() - interval '4 days'")
+    assert "keeps failing" in await describe(queue.pool)
+
+    await queue.snooze(await queue.claim_one())
+
+    assert not await describe(queue.pool)
+
+
 async def test_backlog_is_a_problem_only_while_nothing_ends(queue: QueueHarness) -> None:
     await queue.pool.execute(ADD_WORKER, KIND, "w1")
     await queue.add(*map(item, range(3)))
