@@ -23,7 +23,7 @@ create_namespace() {
 retry create_namespace
 present=$(retry temporal operator search-attribute list --namespace "$namespace")
 for attribute in WorkspaceId:Keyword ProjectId:Keyword RunKind:Keyword RunStatus:Keyword \
-    Definition:Keyword Targets:KeywordList Tools:KeywordList JobRetries:Int; do
+    Definition:Keyword ParentRun:Keyword Chain:Keyword Targets:KeywordList Tools:KeywordList JobRetries:Int; do
     name=${attribute%%:*}
     if ! printf '%s\n' "$present" | grep -qw "$name"; then
         retry temporal operator search-attribute create --namespace "$namespace" --name "$name" --type "${attribute##*:}"

@@ -26,6 +26,8 @@ from workflows.timeline import RUN_STATUS
 
 WORKSPACE = SearchAttributeKey.for_keyword(names.SA_WORKSPACE)
 DEFINITION = SearchAttributeKey.for_keyword(names.SA_DEFINITION)
+PARENT_RUN = SearchAttributeKey.for_keyword(names.SA_PARENT_RUN)
+CHAIN = SearchAttributeKey.for_keyword(names.SA_CHAIN)
 TARGETS = SearchAttributeKey.for_keyword_list(names.SA_TARGETS)
 
 
@@ -49,6 +51,7 @@ async def start_run_workflow(
     """
     summary = re.sub(r"[\\`*\[\]<>]", r"\\\g<0>", run.label.summary)  # Temporal's UI renders Markdown.
     link = f"[Open in Runlane]({console_url}{names.CONSOLE_PATH}/runs/{run.run_id})" if console_url else ""
+    linked = {PARENT_RUN: run.label.parent_id, CHAIN: run.label.chain_id}
     await client.start_workflow(
         RunWorkflow.run,
         RunInput(str(run.run_id), str(run.workspace_id), run.label.summary),
@@ -63,6 +66,7 @@ async def start_run_workflow(
                 SearchAttributePair(DEFINITION, run.label.definition),
                 SearchAttributePair(TARGETS, run.label.targets),
                 SearchAttributePair(RUN_STATUS, "accepted"),
+                *(SearchAttributePair(key, str(run_id)) for key, run_id in linked.items() if run_id),
             ]
         ),
         request_eager_start=True,

@@ -31,6 +31,10 @@ _OPTIONS: Final = {
     "name": Annotated[str | None, typer.Option("--name", help="Filter by part of the name.")],
     "started_by": Annotated[str | None, typer.Option("--by", help="Filter by creator name.")],
     "key": Annotated[str | None, typer.Option("--key", help="Filter by key, such as checkout/7.")],
+    "parent": Annotated[str | None, typer.Option("--parent", help="Only the children of this run ID.")],
+    "chain": Annotated[
+        str | None, typer.Option("--chain", help="All runs of the chain with this first run.")
+    ],
     "owes_undo": Annotated[bool | None, typer.Option("--owes-undo", help="Only runs with an owed undo.")],
     "since": Since,
     "until": Until,

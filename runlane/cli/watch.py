@@ -69,12 +69,18 @@ def watch_run(client: ApiClient, run_id: str, *, timeout_s: float | None, is_jso
 
 
 def changes(client: ApiClient, run_id: str, timeout_s: float | None) -> Iterator[Json]:
-    """Yield the run's state whenever it changes, until it finishes or the timeout expires."""
+    """Yield the run's state whenever it changes, until it finishes or the timeout expires.
+
+    If its workflow repeats, this follows the chain to its last run.
+    """
     deadline = time.monotonic() + timeout_s if timeout_s is not None else None
     before: Json | None = None
     delays = grow_poll_delays()
     while True:
         state = client.get(f"/v1/runs/{run_id}")
+        while state.get("next_id"):
+            state = client.get(f"/v1/runs/{state['id']}/latest")
+        run_id = str(state["id"])
         if state != before:
             yield state
         before = state

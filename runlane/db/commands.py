@@ -16,7 +16,7 @@ workflow could reload just before the commit and miss the change.
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
 from uuid import UUID
@@ -60,6 +60,8 @@ class RunLabel:
     definition: str = ""
     targets: Sequence[str] = ()
     """The first `MAX_LABEL_TARGETS`, followed by "and more" if the run has more."""
+    parent_id: UUID | None = None
+    chain_id: UUID | None = None
 
     @property
     def summary(self) -> str:
@@ -99,7 +101,7 @@ MAX_PARKED_DELAY_S: Final = 600.0
 
 
 _RUN_LABEL: Final = f"""
-h.definition ->> 'name' AS definition, ARRAY(
+h.parent_id, h.chain_id, h.definition ->> 'name' AS definition, ARRAY(
   SELECT t.value
   FROM (SELECT target_id FROM run_targets WHERE run_id = h.id
         ORDER BY target_id LIMIT {MAX_LABEL_TARGETS + 1}) r
@@ -150,8 +152,11 @@ async def enqueue_start(conn: Connection, workspace_id: UUID, run_id: UUID, *, i
     return await _enqueue(conn, workspace_id, CommandKind.START_RUN, workflow_id, payload=stored)
 
 
-async def enqueue_timeout(conn: Connection, workspace_id: UUID, run_id: UUID, timeout_s: int) -> None:
-    values = {"due_at": query.clock_timestamp() + timedelta(seconds=timeout_s)}
+async def enqueue_timeout(conn: Connection, workspace_id: UUID, run_id: UUID, limit: int | datetime) -> None:
+    """Queue a command that fails the run at the time `limit`, or after that many seconds."""
+    values = {
+        "due_at": limit if isinstance(limit, datetime) else query.clock_timestamp() + timedelta(seconds=limit)
+    }
     payload = {"workspace": str(workspace_id), "run": str(run_id)}
     workflow_id = names.run_workflow_id(run_id)
     await _enqueue(conn, workspace_id, CommandKind.TIMEOUT, workflow_id, payload=payload, **values)
@@ -221,7 +226,7 @@ def _to_label(row: Record) -> RunLabel:
     # Temporal refuses a keyword of more than 255 characters.
     definition, *targets = (scrub_text(text)[:255] for text in (row["definition"] or "", *row["targets"]))
     more = ["and more"] if targets[MAX_LABEL_TARGETS:] else []
-    return RunLabel(definition, targets[:MAX_LABEL_TARGETS] + more)
+    return RunLabel(definition, targets[:MAX_LABEL_TARGETS] + more, row["parent_id"], row["chain_id"])
 
 
 def _to_command(row: Record) -> TemporalCommand:

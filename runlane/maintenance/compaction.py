@@ -14,6 +14,7 @@ from runlane.db.connection import Connection
 from runlane.db.lookups import AS_LOOKUP
 from runlane.registry.inspection.outcome import save_run_outcome
 from runlane.registry.lifecycle.guards import is_rerun
+from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JobStatus
 from runlane.scanning.tools import Category
 from runlane_sdk.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET
@@ -109,9 +110,11 @@ async def delete_responses(conn: Connection, ids: Sequence[UUID]) -> list[UUID]:
 
 
 # A rerun reads the results of the runs before it. So these expire only after it, and in the same transaction.
+# A parent's rerun resumes its children, so those expire after it too.
 _HAS_EXPIRED: Final = f"""
   h.closed_at < clock_timestamp() - make_interval(days => $days) AND h.jobs_pruned_at IS NULL
   AND h.owed_undos = '{{}}' AND h.unknown_pivots = '{{}}'
+  AND (h.parent_id IS NULL OR (SELECT jobs_pruned_at IS NOT NULL FROM job_histories WHERE id = h.parent_id))
   AND NOT EXISTS (SELECT FROM jobs WHERE run_id = h.id AND toolset <> '{WORKFLOW_TOOLSET}' {AS_LOOKUP})
   AND NOT (EXISTS (SELECT FROM job_histories WHERE rerun_of = h.id AND jobs_pruned_at IS NULL {AS_LOOKUP})
            AND EXISTS (SELECT FROM run_steps WHERE run_id = h.id AND tool_id = ANY ($tools) {AS_LOOKUP}))"""
@@ -123,6 +126,11 @@ _LOCK_RUN: Final = "SELECT FROM job_histories WHERE id = $1 FOR NO KEY UPDATE"
 _MARK_PRUNED: Final = f"""
 UPDATE job_histories h SET jobs_pruned_at = clock_timestamp() WHERE id = $run_id AND {_HAS_EXPIRED}
 RETURNING rerun_of
+"""
+# The values that no run has received go with the chain's last run.
+_DELETE_VALUES: Final = f"""
+DELETE FROM sent_values WHERE run_id = $1
+  OR run_id IS NULL AND chain_id = (SELECT chain_id FROM job_histories WHERE id = $1 AND {IS_LAST})
 """
 _DELETE_JOBS: Final = f"""
 DELETE FROM jobs WHERE id = ANY (ARRAY(SELECT id FROM jobs WHERE run_id = $1 LIMIT {ROWS_PER_STATEMENT}))
@@ -185,6 +193,7 @@ async def prune_runs(conn: Connection, run_ids: Sequence[UUID], days: int) -> li
 
 async def _delete_details(conn: Connection, run_id: UUID) -> None:
     await conn.execute("DELETE FROM run_outcomes WHERE run_id = $1", run_id)
+    await conn.execute(_DELETE_VALUES, run_id)
     while await query.execute(conn, _DELETE_JOBS, run_id):
         pass
     for table, (key, is_repetition) in _REPETITIONS.items():

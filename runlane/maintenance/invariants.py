@@ -22,6 +22,7 @@ from runlane.inventory.findings.triage import IS_OPEN
 from runlane.maintenance.retention import OUTBOX_DAYS
 from runlane.registry.jobs.workflow_jobs import RECORDED, without_snapshot_sql
 from runlane.registry.lifecycle.guards import COMPLETED, IN_PROGRESS
+from runlane.registry.lifecycle.run_links import IS_LAST
 from runlane.registry.lifecycle.states import JOBS, MAX_FAILURES, RUNS, STEPS
 from runlane.registry.runs.rerun import REMERGE_KEY
 from runlane.scanning.tools.outcomes import Outcome
@@ -198,6 +199,28 @@ INVARIANTS: Final = (
         SELECT s.run_id || '/' || s.step_id AS offender
         FROM job_histories h JOIN run_steps s ON s.run_id = h.id
         WHERE h.status IN ({_FINAL_RUN}) AND s.status NOT IN ({_FINAL_STEP})
+        """,
+    ),
+    Invariant(
+        "I5.one_child",
+        "The started job of a child step has one last run, which ends before that job does.",
+        f"""
+        SELECT j.id AS offender FROM jobs j, LATERAL (
+          SELECT count(*) AS runs, count(*) FILTER (WHERE closed_at IS NULL AND rerun_of IS NULL) AS open_runs
+          FROM job_histories WHERE parent_id = j.run_id AND parent_job_id = j.id AND {IS_LAST}) c
+        WHERE j.tool_id = '{WorkflowTool.CHILD}' AND CASE j.status
+          WHEN {IN_PROGRESS} THEN c.runs <> 1 ELSE c.runs > 1 OR c.open_runs > 0 END
+        """,
+    ),
+    Invariant(
+        "I5.chains_are_linked",
+        "Only a completed run has a next run, and the two refer to each other.",
+        f"""
+        SELECT h.id AS offender FROM job_histories h LEFT JOIN job_histories later ON later.id = h.next_id
+        WHERE h.next_id IS NOT NULL AND (h.status <> {COMPLETED} OR later.previous_id IS DISTINCT FROM h.id)
+        UNION ALL
+        SELECT h.id FROM job_histories h LEFT JOIN job_histories earlier ON earlier.id = h.previous_id
+        WHERE h.previous_id IS NOT NULL AND h.rerun_of IS NULL AND earlier.next_id IS DISTINCT FROM h.id
         """,
     ),
     Invariant(

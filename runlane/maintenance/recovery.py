@@ -35,7 +35,7 @@ from runlane.registry.lifecycle.states import MAX_FAILURES, RunStatus, StepStatu
 from runlane.registry.policies import blackouts
 from runlane.registry.runs.rerun import CopyOptions, copy_jobs
 from runlane.scanning.tools import FanOut
-from runlane_sdk.step_graph import WORKFLOW_TOOLSET
+from runlane_sdk.step_graph import WORKFLOW_TOOLSET, WorkflowTool
 
 CAUSE: Final = "sweep"
 """The `jobs.cause` and `job_histories.trigger` of reruns that a sweep creates."""
@@ -296,13 +296,14 @@ WHERE h.id > $1 AND h.created_at < clock_timestamp() - interval '{START_GRACE_S}
 ORDER BY h.id LIMIT $2
 """
 
-# A wait, approval or receive step ends at its job's `due_at`. The end of a task causes a nudge.
+# A wait, approval or receive step ends at its job's `due_at`. The end of a task or child nudges.
 # A scan waits if all its jobs are postponed, as by a blackout window.
 _FIND_WAITING: Final = f"""
 SELECT h.id FROM job_histories h
 WHERE h.closed_at IS NULL AND h.owner IS NOT NULL AND h.nudged_at IS NULL AND ((
   SELECT bool_and(s.admitted_at IS NOT NULL AND coalesce((
-    SELECT j.toolset = '{WORKFLOW_TOOLSET}' AND (s.task IS NOT NULL OR j.due_at > statement_timestamp())
+    SELECT j.toolset = '{WORKFLOW_TOOLSET}' AND (s.task IS NOT NULL OR s.tool_id = '{WorkflowTool.CHILD}'
+      OR j.due_at > statement_timestamp())
     FROM jobs j WHERE j.run_id = s.run_id AND j.step_id = s.step_id AND j.{LIVE_JOB} LIMIT 1), false))
   FROM run_steps s WHERE s.run_id = h.id AND s.status = '{StepStatus.RUNNING}')
   OR h.blocked_reason IS NOT NULL AND (
@@ -365,6 +366,7 @@ SELECT h.id FROM job_histories h
 WHERE h.closed_at IS NULL AND h.created_at > clock_timestamp() - interval '{LOOKBACK_DAYS} days'
   AND h.created_at < clock_timestamp() - interval '{STALLED_S} s'
   AND NOT EXISTS (SELECT FROM jobs j WHERE j.run_id = h.id AND j.completed_at IS NULL)
+  AND NOT (h.chain_id IS NOT NULL AND h.blocked_reason IS NOT NULL)
 ORDER BY random() LIMIT {MAX_STALLED_RUNS}
 """
 
@@ -433,6 +435,8 @@ async def find_dispatch_runs(conn: Connection, dispatch_ids: Sequence[UUID]) -> 
 
 async def find_stalled(conn: Connection) -> list[UUID]:
     """Find recent runs that are still open although all of their jobs have finished.
+
+    A run that is held before the next run of its chain does not count.
 
     Returns the ids of up to `MAX_STALLED_RUNS` such runs, chosen at random.
     """

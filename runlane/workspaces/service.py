@@ -34,6 +34,9 @@ class WorkspacePolicy:
     shared_slot_share: float | None = None
     """The fraction of shared worker slots that it may hold while other workspaces wait."""
     max_open_runs: int | None = None
+    """How many scans may be open at once."""
+    max_open_workflows: int | None = None
+    """How many runs may be open at once, without counting children."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +48,7 @@ class WorkspaceRow:
     allow_shared: bool
     shared_slot_share: float | None
     max_open_runs: int | None
+    max_open_workflows: int
     requires_second_factor: bool
     deleted_at: datetime | None
     purged_at: datetime | None
@@ -177,18 +181,19 @@ async def update_policy(conn: Connection, workspace_id: UUID, policy: WorkspaceP
     Raises:
         Invalid: A value is out of range (`workspace.share`, `workspace.open_runs`).
     """
-    share, max_runs = policy.shared_slot_share, policy.max_open_runs
+    share = policy.shared_slot_share
     if share is not None and not 0 < share <= 1:
         raise Invalid(
             "The fraction of shared worker capacity that a workspace may use must be above 0 and at most 1, "
             f"not {share}.",
             code="workspace.share",
         )
-    if max_runs is not None and max_runs < 1:
-        raise Invalid(
-            f"The maximum number of concurrent runs must be at least 1, not {max_runs}.",
-            code="workspace.open_runs",
-        )
+    for limit in (policy.max_open_runs, policy.max_open_workflows):
+        if limit is not None and limit < 1:
+            raise Invalid(
+                f"The maximum number of concurrent runs must be at least 1, not {limit}.",
+                code="workspace.open_runs",
+            )
     fields = asdict(policy)
     statement = (
         update(workspaces)

@@ -16,6 +16,7 @@ __all__ = [
     "Error",
     "EventFilter",
     "EventsMissed",
+    "Failure",
     "Finding",
     "FollowUp",
     "FollowUpOptions",
@@ -73,6 +74,7 @@ if TYPE_CHECKING:
     from runlane_sdk.hooks import hook
     from runlane_sdk.kinds import ClaimLane, Limit, Payload, WorkKind
     from runlane_sdk.models import Finding, Host, Service
+    from runlane_sdk.outcomes import Failure
     from runlane_sdk.runs import Decision, ReceiveRef, RunHandle, StepRef
     from runlane_sdk.scope import Scope
     from runlane_sdk.snoozes import Snooze
@@ -91,6 +93,7 @@ else:
                 "effects",
                 "handlers",
                 "hooks",
+                "outcomes",
                 "scope",
                 "event_filter",
                 "models",

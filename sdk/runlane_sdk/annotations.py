@@ -13,6 +13,8 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 from typing_extensions import is_typeddict
 
+from runlane_sdk.outcomes import Failure
+
 _LISTS: Final = (list, tuple, set, frozenset, Sequence, Collection, Iterable)
 _DATETIMES: Final = (AwareDatetime, NaiveDatetime, PastDatetime, FutureDatetime)
 _CONTAINERS: Final = (list, tuple, set, frozenset, dict)
@@ -87,11 +89,13 @@ def find_element_type(annotation: Any) -> Any | None:
     return members[0] if len(members) == 1 else Any
 
 
-def keeps_places(annotation: Any) -> bool:
-    """Return whether a fan-out's reader, such as `list[T | None]`, gets None for a job without a result."""
-    lists = [each for each in list_alternatives(annotation) if each is not NoneType]
-    elements = [find_element_type(each) or Any for each in lists]
-    return any(NoneType in list_alternatives(each) for each in elements)
+def list_stand_ins(annotation: Any, *, is_fan_out: bool) -> set[type]:
+    """Return which of `NoneType` and `Failure` a parameter accepts for a job without a result."""
+    accepted = list_alternatives(annotation)
+    if is_fan_out:
+        elements = [find_element_type(each) or Any for each in accepted if each is not NoneType]
+        accepted = [each for element in elements for each in list_alternatives(element)]
+    return {each for each in (NoneType, Failure) if each in accepted}
 
 
 def remove_shared_rules(wanted: Any, given: Any) -> Any:

@@ -109,6 +109,8 @@ class RunArguments:
         return values | {name: offered[name] for name in parameters if name in offered}
 
     def _bind_undone(self, step_id: str, element: object, subject_id: UUID | None) -> dict[str, object]:
+        if self.definition["jobs"][step_id]["run"] == WorkflowTool.CHILD:
+            return {RESULT_PARAMETER: self._refer_to(step_id, subject_id)}
         parameters = self._get_kind(self.definition["jobs"][step_id]).payload_schema.get("properties", {})
         values = {name: each["default"] for name, each in parameters.items() if "default" in each}
         values |= self.bind(step_id, element)

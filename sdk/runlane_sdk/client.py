@@ -479,6 +479,15 @@ class Client(RestClient):
         """Cancel the run `run_id`. If it is too late, raise `ApiError` (`run.closed` or `run.finishing`)."""
         self.post(f"/v1/runs/{run_id}/cancel")
 
+    def get_latest_run(self, run_id: UUID | str) -> Run:
+        """Return the run `run_id` or, if its workflow repeats, the latest run of its chain."""
+        run = self.get_run(run_id)
+        if run.chain_id and run.closed_at:
+            run = Run.model_validate(self.get(f"/v1/runs/{run.id}/latest"))
+        while run.next_id:  # It has completed while it was being read.
+            run = Run.model_validate(self.get(f"/v1/runs/{run.id}/latest"))
+        return run
+
     def wait_for_run(
         self,
         run_id: UUID | str,
@@ -490,6 +499,7 @@ class Client(RestClient):
         """Wait until the run `run_id` has ended, successfully or not, and return it.
 
         With `step_id`, wait only `until` that step has started or ended, or can no longer start.
+        If the workflow repeats, this follows the chain and returns its latest run.
 
         Raises:
             TimeoutError: `timeout` seconds have passed. Under `runlane_queue`, where nothing would happen in
@@ -518,7 +528,7 @@ class Client(RestClient):
         timeout = 0 if self._uses_worker else timeout
         running = []
         too_early = ("waiting",) if until == "started" else ("waiting", "running")
-        for run in _poll(lambda: self.get_run(run_id), timeout):
+        for run in _poll(lambda: self.get_latest_run(run_id), timeout):
             if (
                 isinstance(run, timedelta)
                 or run.closed_at

@@ -39,6 +39,10 @@ class HandlerGroup(ABC):
     def list_handlers(self) -> list[WorkHandler[Any]]:
         """Return the tasks of its steps."""
 
+    @abstractmethod
+    def list_descendants(self) -> Sequence["HandlerGroup"]:
+        """Return the workflows that it calls, directly or not."""
+
     @property
     @abstractmethod
     def spec(self) -> WorkflowSpec: ...
@@ -53,7 +57,7 @@ def find_workflows(modules: Iterable[str]) -> tuple[WorkflowSpec, ...]:
     modules = list(modules)
     served = list_served(modules)
     for each in _list_only_started(modules, _list_candidates(modules)):
-        if _is_same_project(each.module, *modules):
+        if each not in served and _is_same_project(each.module, *modules):
             _warn_once(each.name, each.module)
     return tuple(each.spec for each in served)
 
@@ -73,7 +77,9 @@ def list_served(modules: Sequence[str]) -> list[HandlerGroup]:
     candidates = _list_candidates(modules)
     foreign = _list_only_started(modules, candidates)
     found: dict[str, HandlerGroup] = {}
-    for each in (each for each in candidates if each not in foreign):
+    own = [each for each in candidates if each not in foreign]
+    # A run's children belong to its release, wherever they are defined.
+    for each in (*own, *(child for parent in own for child in parent.list_descendants())):
         if (first := found.setdefault(each.name, each)).spec != each.spec:
             detail = (
                 f"Two workflows are named {each.name!r}, in {first.module} and {each.module}. Rename one."

@@ -600,6 +600,13 @@ class WorkflowRunFailed(EventPayload):
     reason: str | None = None
 
 
+class WorkflowRunHeld(EventPayload):
+    run_id: UUID
+    name: str
+    kind: str
+    reason: str | None = None
+
+
 class WorkflowRunStarted(EventPayload):
     run_id: UUID
     name: str

@@ -2,6 +2,7 @@
 
 All jobs of a step count as started as soon as the step is. Their tasks are then called one by one, in the
 order of the definition, until only approvals, `receive` steps and, if time is frozen, waits are left.
+Children and the next runs of a chain are runs of their own, which `inline_api` advances in turn.
 """
 
 import asyncio
@@ -16,18 +17,20 @@ from itertools import count
 from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
 
-from runlane_sdk import step_graph
+from runlane_sdk import linked_runs, step_graph
 from runlane_sdk.arguments import INPUT, RunArguments, get_input_key, split_results
-from runlane_sdk.definitions.control_options import CONTROL_OPTIONS, DEFAULT_TIMEOUT
+from runlane_sdk.definitions.control_options import CONTROL_OPTIONS, DEFAULT_TIMEOUT, ChildOptions
 from runlane_sdk.definitions.model import Definition, StepDefinition
 from runlane_sdk.definitions.task_fit import STEPS_DO_NOT_MATCH, list_argument_errors
 from runlane_sdk.durations import parse_duration, parse_end_time
 from runlane_sdk.effects import ArgsT, Function, ResultT
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError
 from runlane_sdk.handlers import WorkHandler
+from runlane_sdk.inline_chains import InlineChain
 from runlane_sdk.inline_snoozes import InlineSnoozes
 from runlane_sdk.input_types import InputValidation
 from runlane_sdk.json_schemas import list_schema_errors
+from runlane_sdk.linked_runs import ChildOutcome, PassedInput
 from runlane_sdk.protocol import WRONG_ARGUMENTS, AttemptRequest, build_failure
 from runlane_sdk.round_trip import store
 from runlane_sdk.snapshots import describe_elements, detach_snapshot
@@ -35,6 +38,7 @@ from runlane_sdk.step_graph import (
     INVENTORY_SUBJECTS,
     CancelOutcome,
     RunVerb,
+    StartedTasks,
     StepCounts,
     StepStatus,
     StepVerb,
@@ -64,7 +68,8 @@ _STEP_ENDS: Final = {
     StepVerb.CANCEL: StepStatus.CANCELLED,
 }
 _RUN_ENDS: Final = {RunVerb.COMPLETE: "completed", RunVerb.FAIL: "failed", RunVerb.CANCEL: "cancelled"}
-_NO_LIST: Final = "`for_each` needs a list."
+_NO_LIST: Final = "no_list"
+_TIMED_OUT: Final = "The run timed out."
 _STEP_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 """These fail an attempt, as in a worker. Ctrl-C and `pytest.fail` end the test instead."""
 
@@ -102,6 +107,10 @@ class RunHost(Protocol):
     ) -> Any: ...
 
 
+StartChild = Callable[[str, PassedInput], "InlineRun"]
+"""Starts a run of the workflow with this name, or raises `ApiError`."""
+
+
 @dataclass
 class _Job:
     spec: dict[str, Any] = field(default_factory=dict)
@@ -114,10 +123,13 @@ class _Job:
     may_have_effect: bool = False
     is_placeholder: bool = False
     exception: BaseException | None = None
+    reason: str | None = None
+    child: "InlineRun | None" = None
 
-    def end(self, status: str, error: str | None = None) -> None:
+    def end(self, status: str, error: str | None = None, reason: str | None = None) -> None:
         self.status = status
         self.error = error
+        self.reason = reason or {"failed": "task_failed", "skipped": "task_skipped"}.get(status)
 
     def as_result(self) -> JobResult:
         return JobResult(
@@ -125,6 +137,7 @@ class _Job:
             status=self.status,
             value=self.value,
             snapshot=self.snapshot,
+            reason=self.reason,
             error=self.error,
             is_placeholder=self.is_placeholder,
         )
@@ -148,6 +161,7 @@ def _build_step(step: StepDefinition) -> step_graph.Step:
         for_each=step.for_each,
         handles_unknown=step.handles_unknown,
         is_pivot=step.pivot,
+        unless=step.unless,
     )
 
 
@@ -155,9 +169,26 @@ class InlineRun:
     """One run. After each change from outside, `advance` executes it as far as it can go."""
 
     def __init__(
-        self, queue: RunHost, definition: Definition, values: dict[str, Any], key: str | None
+        self,
+        queue: RunHost,
+        definition: Definition,
+        values: dict[str, Any],
+        key: str | None,
+        start_child: StartChild,
     ) -> None:
         self.id = uuid4()
+        self.definition = definition
+        self.parent: InlineRun | None = None
+        self.chain = InlineChain[InlineRun]([self]) if definition.repeat else None
+        self.iteration = 1
+        self.expires_at: datetime | None = None
+        """When the timeout of its parent's step passes."""
+        self.has_waited = False
+        self.is_advancing = False
+        self.has_ended = False
+        """Set once its end has been handled, so that no parent sees a chain between two of its runs."""
+        self._start_child = start_child
+        self._opened_at: dict[str, datetime] = {}
         self.name = definition.name
         self.key = key
         self._queue = queue
@@ -178,6 +209,7 @@ class InlineRun:
         self._arguments = RunArguments(self._definition, values, lambda name: self._handlers[name].kind.spec)
         self._jobs: dict[str, list[_Job]] = {step_id: [] for step_id in self._steps}
         self._causes: list[str] = []
+        self._timeout: str | None = None
         self.exception: BaseException | None = None
         """What the first step that failed has raised."""
         self._deadlines: dict[str | None, datetime] = {}  # By step, and under None the run's own.
@@ -211,6 +243,24 @@ class InlineRun:
         verb = step_graph.decide_run_end(self._graph)
         return _RUN_ENDS[verb] if verb else "running"
 
+    @property
+    def latest(self) -> "InlineRun":
+        return self.chain.runs[-1] if self.chain else self
+
+    def set_expiry(self, time: datetime | None) -> None:
+        """Let a child time out at the `time` that its parent's step gives it."""
+        self.expires_at = time
+        if time:
+            self._deadlines[None] = min(time, self._deadlines.get(None, time))
+
+    def read_next_input(self) -> PassedInput | None:
+        """Return the result of the `repeat` step, if it has one."""
+        repeat = self.definition.repeat
+        for job in self._jobs[repeat.step] if repeat else ():
+            if job.status == "completed" and job.value is not None:
+                return PassedInput.for_next_run(self.definition, job.value, job.snapshot)
+        return None
+
     def as_json(self) -> dict[str, Any]:
         """Return the fields of `GET /v1/runs/{run_id}` that a test can use."""
         has_ended = self.status != "running"
@@ -230,6 +280,8 @@ class InlineRun:
             "status": self.status,
             "key": self.key,
             "input": self.input,
+            "parent_id": self.parent and self.parent.id,
+            **(self.chain.describe(self.iteration) if self.chain else {}),
             **asdict(step_graph.find_loose_ends(self._graph if has_ended else [])),
             "created_at": self._created_at,
             "closed_at": self._queue.now if has_ended else None,
@@ -243,30 +295,74 @@ class InlineRun:
     def list_results(self, step_id: str) -> list[JobResult]:
         return [job.as_result() for job in self._jobs[self._get_step(step_id).step_id]]
 
-    def cancel(self, reason: str | None) -> None:
+    def list_jobs(self, step_id: str) -> list[dict[str, Any]]:
+        """Return the items of `GET /v1/runs/{run_id}/steps/{step_id}/results`."""
+        jobs = self._jobs[self._get_step(step_id).step_id]
+        return [{**dict(job.as_result()), "child_id": job.child and job.child.id} for job in jobs]
+
+    def cancel(self, reason: str | None, *, is_timeout: bool = False) -> CancelOutcome:
         if self.status in ("completed", "failed"):
             raise _conflict(f"Run '{self.id}' has already ended ({self.status}).", "run.closed")
-        plan = step_graph.plan_cancellation(self._graph)
-        if plan.outcome is CancelOutcome.TOO_LATE:
-            raise _conflict(f"It is too late to cancel run '{self.id}'.", "run.finishing")
+        plan = step_graph.plan_cancellation(*self._describe_progress())
+        if plan.outcome is not CancelOutcome.CANCELLED:
+            return self._stop_chain(reason, is_timeout=is_timeout)
         for step_id in plan.cancelled:
             self._cancel_step(step_id)
         if reason:
             self._causes.append(reason)
+        return plan.outcome
+
+    def _describe_progress(self) -> tuple[list[step_graph.Step], StartedTasks]:
+        children = {
+            step.step_id: [child._describe_progress() for child in self._list_open_children(step.step_id)]
+            for step in self._graph
+            if step.is_child
+        }
+        return step_graph.add_children(self._graph, StartedTasks(), children)
+
+    def _stop_chain(self, reason: str | None, *, is_timeout: bool) -> CancelOutcome:
+        """Keep a run that it is too late to cancel from repeating, or else raise `run.finishing`."""
+        repeat = self.definition.repeat
+        has_next_input = self.read_next_input() is not None
+        if is_timeout or not (self.chain and repeat and (has_next_input or self._steps[repeat.step].is_open)):
+            raise _conflict(f"It is too late to cancel run '{self.id}'.", "run.finishing")
+        self.chain.cancel_reason = reason or ""
+        return CancelOutcome.CANCELLED if has_next_input else CancelOutcome.PENDING
+
+    def cancel_unstarted(self, reason: str, *, is_timeout: bool) -> None:
+        """End the next run of a chain that was stopped while its previous run completed."""
+        for step in self._graph:
+            self._set(step.step_id, status=StepStatus.CANCELLED)
+        self._causes += [reason] if reason else []
+        self._timeout = reason if is_timeout else None
 
     def time_out(self, step_id: str | None) -> None:
         """Let a wait, an approval or a `receive` step expire, or else the run."""
-        if step_id:
-            job = self._get_waiting_job(step_id)
-            is_wait = self._steps[step_id].tool_id == WorkflowTool.WAIT
-            if is_wait or self._definition["jobs"][step_id].get("config", {}).get("optional"):
-                self._end(step_id, job, "completed")
-            else:
-                self._end(step_id, job, "failed", "It timed out.")
+        if not step_id:
+            self.cancel(_TIMED_OUT, is_timeout=True)
+            self._timeout = _TIMED_OUT
+            for step in self._graph:
+                self._set(step.step_id, is_overdue=True)
             return
-        self.cancel("The run timed out.")
-        for step in self._graph:
-            self._set(step.step_id, is_overdue=True)
+        step = self._get_step(step_id)
+        if step.is_child:
+            for child in self._list_open_children(step_id):
+                child.expire(None)
+            return
+        job = self._get_waiting_job(step_id)
+        self._note_wait(step_id, self._deadlines.get(step_id, self._queue.now))
+        if step.tool_id == WorkflowTool.WAIT or self._get_config(step_id).get("optional"):
+            self._end(step_id, job, "completed")
+        else:
+            reason = "not_approved" if step.is_approval else "not_received"
+            self._end(step_id, job, "failed", "It timed out.", reason)
+
+    def _note_wait(self, step_id: str, end: datetime) -> None:
+        self.has_waited |= end - self._opened_at[step_id] >= linked_runs.MIN_WAIT
+
+    def _get_config(self, step_id: str) -> dict[str, Any]:
+        config: dict[str, Any] = self._definition["jobs"][step_id].get("config", {})
+        return config
 
     def find_deadline(self) -> tuple[datetime, str | None] | None:
         """Return the next time at which a step or the run expires, and that step."""
@@ -279,21 +375,30 @@ class InlineRun:
 
     def expire(self, step_id: str | None) -> None:
         """Let the deadline that `find_deadline` has returned pass."""
-        del self._deadlines[step_id]
         with suppress(ApiError):  # It is too late to stop a run that is past a pivot, or only cleaning up.
             self.time_out(step_id)
+        self._deadlines.pop(step_id, None)
 
     def _start_timer(self, step: step_graph.Step) -> None:
-        if step.tool_id not in CONTROL_OPTIONS:
+        step_id = step.step_id
+        now = self._opened_at[step_id] = self._queue.now
+        if step.tool_id not in CONTROL_OPTIONS or step.is_child or not self._list_running(step_id):
             return
-        config = self._definition["jobs"][step.step_id].get("config", {})
-        if step.tool_id != WorkflowTool.WAIT:
+        config = self._get_config(step_id)
+        is_wait = step.tool_id == WorkflowTool.WAIT
+        if not (is_wait or "until" in config):
             duration = parse_duration(config["timeout"]) if "timeout" in config else DEFAULT_TIMEOUT
-            self._deadlines[step.step_id] = self._queue.now + duration
-        elif self._queue.is_time_frozen:
-            with suppress(ValueError):  # The job then fails with it.
-                if duration := self._measure_wait(step):
-                    self._deadlines[step.step_id] = self._queue.now + duration
+            self._deadlines[step_id] = now + duration
+            return
+        try:
+            duration = self._measure_wait(step)
+        except ValueError as error:
+            if not is_wait:  # A wait fails when its job runs.
+                self._end(step_id, self._jobs[step_id][0], "failed", str(error), "no_time")
+            return
+        # An instant wait would make a subscription loop for ever, and could never be called off.
+        if not is_wait or (duration and (self._queue.is_time_frozen or self.chain or step.unless)):
+            self._deadlines[step_id] = now + duration
 
     def _measure_wait(self, step: step_graph.Step) -> timedelta:
         config = self._definition["jobs"][step.step_id]["config"]
@@ -312,12 +417,15 @@ class InlineRun:
             raise _conflict(f"Step '{step_id}' is not an approval.", "step.not_approval")
         job = self._get_waiting_job(step_id)
         job.value = {"approved": is_approved, "by": "test", "reason": reason}
+        self.has_waited = True
         if is_approved:
             self._end(step_id, job, "completed")
         else:
-            self._end(step_id, job, "failed", f"test refused: {reason}" if reason else "test refused.")
+            self._end(
+                step_id, job, "failed", f"test refused: {reason}" if reason else "test refused.", "refused"
+            )
 
-    def send(self, step_id: str, value: object, snapshot: str | None) -> None:
+    def send(self, step_id: str, value: object, snapshot: str | None, key: str | None = None) -> None:
         step = self._get_step(step_id)
         if step.tool_id != WorkflowTool.RECEIVE:
             raise _conflict(f"Step '{step_id}' receives no value.", "step.not_receive")
@@ -326,19 +434,168 @@ class InlineRun:
             detail = f"The value does not fit step '{step_id}'. Correct the listed fields."
             raise ApiError(detail, status=422, code="step.value", fields=errors)
         value = store(add_tags(value))
+        if self.chain:
+            self.chain.add_value(step_id, key, value, snapshot, has_ended=self.status != "running")
+            return
         if step.has_results:
             if self._jobs[step_id][0].value != value:
                 raise _conflict(f"Step '{step_id}' has already received another value.", "step.received")
             return
         if not step.is_open:
             raise _conflict(f"Step '{step_id}' has already ended ({step.status}).", "step.closed")
+        self._receive(step_id, value, snapshot)
+
+    def _receive(self, step_id: str, value: object, snapshot: str | None) -> None:
         self._jobs[step_id] = [_Job(status="completed", value=value, snapshot=snapshot, may_have_effect=True)]
+        self.has_waited = True
         self._set(step_id, has_results=True)
         self._count(step_id)
 
-    def advance(self) -> None:
-        while self._change_steps() or self._run_next_job():
-            pass
+    def advance(self) -> bool:
+        """Execute the run as far as it can go by itself, and return whether anything has changed."""
+        has_changed = False
+        self.is_advancing = True
+        try:
+            while self._change_steps() or self._end_waits() or self._run_next_job():
+                has_changed = True
+        finally:
+            self.is_advancing = False
+        return has_changed
+
+    def _end_waits(self) -> bool:
+        """Make one change to a running wait, `receive` step or child step, if there is one to make."""
+        running = [step for step in self._graph if step.status is StepStatus.RUNNING]
+        for step in sorted(running, key=lambda each: bool(each.unless)):
+            step_id = step.step_id
+            is_called_off = step_graph.is_called_off(step, self._graph)
+            if step.is_child:
+                if self._advance_children(step, is_called_off=is_called_off):
+                    return True
+            elif is_called_off:
+                error = linked_runs.describe_call_off(step)
+                self._end(step_id, self._jobs[step_id][0], "skipped", error, linked_runs.CALLED_OFF)
+                return True
+            elif step.is_receive and self.chain and (sent := self.chain.take_value(step_id)):
+                self._receive(step_id, *sent)
+                return True
+            elif step.is_receive and self._deadlines[step_id] == self._opened_at[step_id]:
+                self.time_out(step_id)  # Its time had already passed.
+                return True
+        return False
+
+    def _list_open_children(self, step_id: str) -> list["InlineRun"]:
+        latest = (job.child.latest for job in self._list_running(step_id) if job.child)
+        return [child for child in latest if child.status == "running"]
+
+    def _cancel_children(self, step_id: str, status: str, reason: str | None) -> None:
+        """End a step's jobs that have no child yet, and cancel the children unless it is too late."""
+        for job in self._list_running(step_id):
+            if not job.child:
+                job.end(status, None, reason)
+        for child in self._list_open_children(step_id):
+            with suppress(ApiError):
+                child.cancel(None)
+
+    def _advance_children(self, step: step_graph.Step, *, is_called_off: bool) -> bool:
+        step_id = step.step_id
+        options = ChildOptions.model_validate(self._get_config(step_id))
+        if is_called_off:
+            self._cancel_children(step_id, "skipped", linked_runs.CALLED_OFF)
+        has_changed = False
+        for job in self._list_running(step_id):
+            if job.child and job.child.latest.has_ended:
+                self._copy_outcome(step, job, job.child.latest, options, is_called_off=is_called_off)
+                has_changed = True
+        running = self._list_running(step_id)
+        waiting = [job for job in running if not job.child]
+        fails_fast = self._definition["jobs"][step_id].get("fail_fast")
+        if fails_fast and step_graph.exceeds_tolerance(step, _count_jobs(self._jobs[step_id])):
+            for job in waiting:
+                job.end("cancelled")
+        else:
+            for job in waiting[: options.concurrency - len(running) + len(waiting)]:
+                self._start_job(step, job, options)
+                has_changed = True
+        self._count(step_id)
+        return has_changed or not self._steps[step_id].is_open
+
+    def _start_job(self, step: step_graph.Step, job: _Job, options: ChildOptions) -> None:
+        try:
+            job.child = self._start_child(options.workflow, self._read_child_input(step, job, options))
+        except (ApiError, InvalidInput) as error:
+            job.exception = error
+            job.end("failed", linked_runs.describe_refusal(str(error)), linked_runs.CHILD_NOT_STARTED)
+            return
+        job.child.parent = self
+        job.child.set_expiry(self._queue.now + options.timeout if options.timeout else None)
+
+    def _read_child_input(self, step: step_graph.Step, job: _Job, options: ChildOptions) -> PassedInput:
+        source = step.for_each or options.input
+        is_typed = options.is_typed
+        if source is None:
+            return PassedInput({}, InputValidation())
+        if source.startswith(INPUT):
+            index = job.subject_id.int - 1 if step.for_each else None
+            return PassedInput(self.input, self.validation).select(source, index, is_typed=is_typed)
+        if step.for_each:
+            return PassedInput.from_result(job.spec["element"], job.spec.get("snapshot"), is_typed=is_typed)
+        return PassedInput.from_result(*self._read_result(source), is_typed=is_typed)
+
+    def _read_result(self, step_id: str | None) -> tuple[Any, str | None]:
+        completed = (job for job in self._jobs.get(step_id or "", ()) if job.status == "completed")
+        return next(((job.value, job.snapshot) for job in completed), (None, None))
+
+    def _copy_outcome(
+        self,
+        step: step_graph.Step,
+        job: _Job,
+        child: "InlineRun",
+        options: ChildOptions,
+        *,
+        is_called_off: bool,
+    ) -> None:
+        self._note_wait(step.step_id, self._queue.now)
+        if any(
+            step_graph.is_past_pivot(run._graph) for run in (child.chain.runs if child.chain else [child])
+        ):
+            self._set(step.step_id, is_pivot=True)
+        if child.status == "completed":
+            job.value, job.snapshot = child._read_result(options.result)
+            job.may_have_effect = True
+            job.end("completed")
+            self._set(step.step_id, has_results=True)
+            return
+        outcome = child._describe_outcome()
+        reason, error = outcome.describe(is_called_off=is_called_off)
+        job.may_have_effect = outcome.may_have_effect
+        job.exception = child.exception
+        if step.is_cancelling and reason == linked_runs.CHILD_CANCELLED:
+            job.end("cancelled")
+        else:
+            job.end("skipped" if reason == linked_runs.CALLED_OFF else "failed", error, reason)
+
+    def _describe_outcome(self) -> ChildOutcome:
+        steps = self._graph
+        failures = [
+            (step.step_id, job.reason, job.error)
+            for step in steps
+            for job in self._jobs[step.step_id]
+            if step.status is StepStatus.FAILED and job.status == "failed"
+        ]
+        failures.sort(key=lambda each: each[1] != linked_runs.CHILD_UNSETTLED)
+        has_effect = any(job.may_have_effect for s in steps if s.runs_code for job in self._jobs[s.step_id])
+        failed_step, reason, error = failures[0] if failures else (None, None, None)
+        return ChildOutcome(
+            run_id=self.id,
+            is_cancelled=self.status == "cancelled",
+            timeout=self._timeout,
+            failed_step=failed_step,
+            reason=reason,
+            error=error,
+            owed_undos=step_graph.find_loose_ends(steps).owed_undos,
+            is_past_pivot=step_graph.is_past_pivot(steps),
+            has_standing_effect=self.iteration > 1 or (has_effect and not step_graph.is_saga(steps)),
+        )
 
     def _get_step(self, step_id: str) -> step_graph.Step:
         if step_id not in self._steps:
@@ -382,6 +639,11 @@ class InlineRun:
         return self._graph != before
 
     def _cancel_step(self, step_id: str) -> None:
+        step = self._steps[step_id]
+        if step.is_child and step.status is StepStatus.RUNNING:
+            self._set(step_id, is_cancelling=True)
+            self._cancel_children(step_id, "cancelled", None)
+            return
         self._set(step_id, status=StepStatus.CANCELLED)
         for job in self._list_running(step_id):
             job.end("cancelled")
@@ -400,6 +662,7 @@ class InlineRun:
                 _Job(
                     {"element": job.value, "snapshot": job.snapshot},
                     status=_RUNNING if job.status == "completed" else "skipped",
+                    reason=None if job.status == "completed" else "no_element",
                     is_placeholder=job.is_placeholder,
                 )
                 for job in earlier
@@ -411,7 +674,7 @@ class InlineRun:
     def _list_undo_jobs(self, undo: step_graph.Step) -> list[_Job]:
         step = self._steps[undo.needs[0]]
         effects = [job for job in self._jobs[step.step_id] if job.may_have_effect]
-        if undo.is_partial and step.task:
+        if undo.is_partial and step.runs_code:
             effects = [job for job in effects if job.status != "completed"]
         handled = [job for job in effects if undo.handles_unknown or job.status == "completed"]
         jobs = []
@@ -426,8 +689,10 @@ class InlineRun:
             jobs.append(_Job(status="failed", error=error))
         return jobs
 
-    def _end(self, step_id: str, job: _Job, status: str, error: str | None = None) -> None:
-        job.end(status, error)
+    def _end(
+        self, step_id: str, job: _Job, status: str, error: str | None = None, reason: str | None = None
+    ) -> None:
+        job.end(status, error, reason)
         fails_fast = self._definition["jobs"][step_id].get("fail_fast")
         if fails_fast and step_graph.exceeds_tolerance(
             self._steps[step_id], _count_jobs(self._jobs[step_id])
@@ -457,7 +722,9 @@ class InlineRun:
     def _run_next_job(self) -> bool:
         for step in self._graph:
             is_waiting = step.tool_id == WorkflowTool.WAIT and step.step_id in self._deadlines
-            if step.status is StepStatus.RUNNING and not (step.is_approval or step.is_receive or is_waiting):
+            if step.status is StepStatus.RUNNING and not (
+                step.is_approval or step.is_receive or step.is_child or is_waiting
+            ):
                 job = self._list_running(step.step_id)[0]
                 self._end(step.step_id, job, *self._run_job(step, job))
                 return True
@@ -585,16 +852,16 @@ def _with_result(handler: WorkHandler[Any], result: object) -> WorkHandler[Any]:
 
 def _list_element_jobs(stored: object, snapshot: str | None = None) -> list[_Job]:
     if (elements := list_members(stored)) is None:
-        return [_Job(status="failed", error=_NO_LIST, is_placeholder=True)]
+        return [_Job(status="failed", error="`for_each` needs a list.", reason=_NO_LIST, is_placeholder=True)]
     specs = describe_elements(elements, snapshot)
     return [_Job(spec, UUID(int=position)) for position, spec in enumerate(specs, 1)]
 
 
 def _count_jobs(jobs: Sequence[_Job]) -> StepCounts:
     found = Counter(job.status for job in jobs)
-    has_no_list = bool(jobs) and jobs[0].error == _NO_LIST
+    is_intolerable = any(job.reason in (_NO_LIST, linked_runs.CHILD_UNSETTLED) for job in jobs)
     return StepCounts(
-        len(jobs), found[_RUNNING], found["failed"], found["cancelled"], found["skipped"], has_no_list
+        len(jobs), found[_RUNNING], found["failed"], found["cancelled"], found["skipped"], is_intolerable
     )
 
 

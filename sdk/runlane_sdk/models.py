@@ -72,6 +72,17 @@ class Run(Resource):
     """The pivots that may or may not have taken effect."""
     cancellation: str | None = None
     """`pending` while started tasks decide a cancellation or timeout, and `too_late` if the run went on."""
+    parent_id: UUID | None = None
+    """For a child workflow, the run that started it."""
+    chain_id: UUID | None = None
+    """If its workflow repeats, the first run of its chain."""
+    iteration: int = 1
+    """Its number within the chain, from 1."""
+    previous_id: UUID | None = None
+    next_id: UUID | None = None
+    """The runs before and after it in the chain."""
+    unread_values: dict[str, int] = {}
+    """By `receive` step, how many values were sent to the chain and have not been received."""
     created_at: datetime
     closed_at: datetime | None
     thinned_at: datetime | None = None

@@ -1,10 +1,11 @@
 """The handle of a run, and the typed references to its steps."""
 
 import asyncio
+import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from uuid import UUID
 
 from pydantic import BaseModel, ValidationError
@@ -12,11 +13,14 @@ from pydantic import BaseModel, ValidationError
 from runlane_sdk.client import QUEUE_OVERRIDES, Client
 from runlane_sdk.errors import ApiError, InvalidInput, PermanentError, RunFailed
 from runlane_sdk.models import Run
-from runlane_sdk.snapshots import take_snapshot
+from runlane_sdk.snapshots import FindModule, take_snapshot
 from runlane_sdk.step_graph import UNSUCCESSFUL, CancelOutcome, Condition
 from runlane_sdk.tasks import FUNCTION_ATTRIBUTES, Task
 from runlane_sdk.untyped import as_plain_json
 from runlane_sdk.values import ValueType, dump_undeclared
+
+if TYPE_CHECKING:
+    from runlane_sdk.workflows import Workflow
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -85,6 +89,31 @@ class ReceiveRef(StepRef[T]):
     """A step that waits for a value of the given type. Pass it to `RunHandle.send`."""
 
 
+@dataclass(frozen=True, eq=False)
+class ChildRef(StepRef[T_co]):
+    """A step that runs a child workflow, once or for each element. Pass it to `RunHandle.children`."""
+
+    child: "Workflow[Any] | None" = field(default=None, repr=False)
+    """The workflow that it calls."""
+    result: StepRef[object] | None = field(default=None, repr=False)
+    """The child's step that gives each job its result."""
+
+    @cached_property
+    def job_type(self) -> ValueType:
+        return _ChildResultType(self.result.job_type.annotation if self.result else None)
+
+
+class _ChildResultType(ValueType):
+    """A child that completes without running its `result` step gives None."""
+
+    def restore_result(
+        self, stored: object, snapshot: str | None, find_module: FindModule = sys.modules.get
+    ) -> Any:
+        if stored is None and not snapshot:
+            return None
+        return super().restore_result(stored, snapshot, find_module)
+
+
 def get_step_id(step: StepRef[object] | str, workflow: str | None) -> str:
     """Return a step's name, or raise `InvalidInput` (`step.not_found`) if it is not of this `workflow`."""
     if isinstance(step, str):
@@ -107,6 +136,9 @@ class RunHandle:
 
     `id` is the run's, and `client` defaults to `Client()`. A step is given by its typed reference, or by its
     name. A failed request raises `ApiError`.
+
+    If the workflow repeats, the handle follows the chain, and its results are those of the last run. Only
+    `approve` and `refuse` concern the one run `id`, so call them on `latest()`.
     """
 
     id: UUID
@@ -116,12 +148,25 @@ class RunHandle:
 
     def status(self) -> str:
         """Return `accepted`, `running`, `completed`, `failed` or `cancelled`."""
-        return self.client.get_run(self.id).status
+        return self.client.get_latest_run(self.id).status
+
+    def latest(self) -> "RunHandle":
+        """Return the handle of the chain's current run, or of its last run once it has ended."""
+        return replace(self, id=self.client.get_latest_run(self.id).id)
+
+    def children(self, step: StepRef[object] | str) -> list["RunHandle"]:
+        """Return the handles of the children that a `step` has started, in the order of its elements."""
+        jobs: Any = self.client.items(self.latest()._path(step, "results"), {"sort": "position"})
+        name = step.child.name if isinstance(step, ChildRef) and step.child else None
+        return [
+            RunHandle(UUID(str(job["child_id"])), self.client, name) for job in jobs if job.get("child_id")
+        ]
 
     def cancel(self, reason: str | None = None) -> CancelOutcome:
         """Ask to cancel the run, which then cleans up and is undone. This returns at once.
 
-        `reason` is recorded with the cancellation.
+        `reason` is recorded with the cancellation. Its children are cancelled too. A chain starts no further
+        run, even if it is too late to cancel the current one.
 
         Returns:
             `CANCELLED`; `TOO_LATE` if the run has ended or has passed a pivot; or `PENDING` if a task that
@@ -135,8 +180,11 @@ class RunHandle:
             return CancelOutcome.TOO_LATE
         return CancelOutcome(str(answer["outcome"]))
 
-    def send(self, step: ReceiveRef[T] | str, value: T) -> None:
+    def send(self, step: ReceiveRef[T] | str, value: T, *, key: str | None = None) -> None:
         """Give a receiving `step` its `value`, even before it has started. Repeating that has no effect.
+
+        If the workflow repeats, the values form a queue, from which each run receives the oldest. A `key` of
+        up to 200 characters is then required, and a value whose key has been sent before is ignored.
 
         Raises:
             InvalidInput: The value does not have the step's type (`step.value`), or it exceeds 256 KiB or
@@ -144,6 +192,7 @@ class RunHandle:
             ApiError: The step has another value (`step.received`), or can no longer get one (`step.closed`).
                 An earlier run has received this value and undone it (`step.undone`). The caller has given an
                 approval with `prevent_self_approval` for a step that uses the value (`step.own_run`).
+                A chain needs a key (`step.key`), or has 1,000 unread values (`step.queue_full`).
         """
         if isinstance(step, str):
             plain = dump_undeclared(value, "value")
@@ -151,6 +200,8 @@ class RunHandle:
         else:
             plain, snapshot = ValueType(step.result_type).dump_sent(value)
         body = {"value": plain, "snapshot": snapshot} if snapshot else {"value": plain}
+        if key is not None:
+            body["key"] = key
         self.client.post(self._path(step, "send"), body, idempotent=True)
 
     def approve(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
@@ -204,9 +255,17 @@ class RunHandle:
         """The async form of `cancel`."""
         return await asyncio.to_thread(self.cancel, reason)
 
-    async def asend(self, step: ReceiveRef[T] | str, value: T) -> None:
+    async def asend(self, step: ReceiveRef[T] | str, value: T, *, key: str | None = None) -> None:
         """The async form of `send`."""
-        await asyncio.to_thread(self.send, step, value)
+        await asyncio.to_thread(self.send, step, value, key=key)
+
+    async def alatest(self) -> "RunHandle":
+        """The async form of `latest`."""
+        return await asyncio.to_thread(self.latest)
+
+    async def achildren(self, step: StepRef[object] | str) -> list["RunHandle"]:
+        """The async form of `children`."""
+        return await asyncio.to_thread(self.children, step)
 
     async def aapprove(self, step: StepRef[Decision] | str, reason: str | None = None) -> None:
         """The async form of `approve`."""
@@ -235,7 +294,7 @@ class RunHandle:
         if not UNSUCCESSFUL.isdisjoint([run.status] if run.closed_at else statuses):
             raise RunFailed(run) from QUEUE_OVERRIDES[-1].find_cause(run.id) if QUEUE_OVERRIDES else None
         found = run.get_step(get_step_id(step, self.workflow))
-        jobs = self.client.items(self._path(step, "results"), {"sort": "position"})
+        jobs = self.client.items(f"/v1/runs/{run.id}/steps/{found.step_id}/results", {"sort": "position"})
         completed: list[Any] = [job for job in jobs if job["status"] == "completed"]
         if not (completed or found.for_each):
             detail = f"Step {found.step_id!r} of run {run.id} is {found.status} and has no result."

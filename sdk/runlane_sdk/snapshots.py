@@ -93,6 +93,25 @@ def describe_elements(elements: list[Any], snapshot: str | None) -> list[dict[st
     return [{"element": each} for each in elements]
 
 
+def is_object_snapshot(snapshot: str | None) -> bool:
+    """Return whether a snapshot is that of a model or a dataclass."""
+    return _read_fields(snapshot) is not None
+
+
+def find_field_snapshot(snapshot: str | None, name: str) -> str | None:
+    """Return the snapshot of one field, given that of its model or dataclass."""
+    fields = _read_fields(snapshot) or {}
+    return json.dumps(fields[name]) if name in fields else None
+
+
+def _read_fields(snapshot: str | None) -> dict[str, Any] | None:
+    with suppress(ValueError, RecursionError):
+        match json.loads(snapshot or "null"):
+            case {"$": ["model" | "dataclass", _, dict(fields), *_]}:
+                return fields
+    return None
+
+
 def attach_snapshot(stored: Any, snapshot: str | None) -> Any:
     """Join JSON values and their snapshot for the way to their job, where `detach_snapshot` parts them."""
     looks_attached = isinstance(stored, dict) and SNAPSHOT_KEY in stored  # Data from outside can imitate it.

@@ -12,12 +12,14 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from importlib import import_module
+from types import NoneType
 from typing import Any, Final, NoReturn
 from uuid import UUID
 
 from pydantic import ValidationError
+from pydantic_core import to_jsonable_python
 
-from runlane_sdk.annotations import is_instance, is_open, keeps_places, remove_shared_rules
+from runlane_sdk.annotations import is_instance, is_open, list_stand_ins, remove_shared_rules
 from runlane_sdk.arguments import ELEMENT, INPUT, ResultRef, get_input_key, takes_element_first
 from runlane_sdk.codec import Codec, to_json
 from runlane_sdk.effects import ArgsT, Function, ResultT
@@ -26,6 +28,7 @@ from runlane_sdk.failures import classify
 from runlane_sdk.handlers import WorkHandler
 from runlane_sdk.input_types import InputType, InputValidation
 from runlane_sdk.kinds import Payload
+from runlane_sdk.outcomes import Failure
 from runlane_sdk.protocol import UNREADABLE, WRONG_ARGUMENTS, AttemptRequest
 from runlane_sdk.run_keys import format_run_key
 from runlane_sdk.snapshots import JSON_SCALARS
@@ -201,14 +204,17 @@ class _Arguments:
 
     def _read_result(self, name: str, ref: ResultRef) -> None:
         jobs = fetch_jobs(ref, self._call)
-        if not keeps_places(self._get_annotation(name)):
+        stand_ins = list_stand_ins(self._get_annotation(name), is_fan_out=ref.is_fan_out)
+        if not stand_ins:
             jobs = [job for job in jobs if job.status == "completed"]
 
         def collect(restore: Callable[[JobResult], Any]) -> object:
-            values = [restore(job) if job.status == "completed" else None for job in jobs]
+            values = [
+                restore(job) if job.status == "completed" else _stand_in(job, stand_ins) for job in jobs
+            ]
             return values if ref.is_fan_out else next(iter(values), None)
 
-        self.plain[name] = collect(lambda job: as_plain_json(job.value))
+        self.plain[name] = to_jsonable_python(collect(lambda job: as_plain_json(job.value)))
         try:
             writer = self._find_writer(ref.step_id)
             value = collect(lambda job: self._restore(writer, ref.step_id, job.value, job.snapshot))
@@ -223,6 +229,8 @@ class _Arguments:
             self._offer(name, value, writer.annotation)
 
     def _restore(self, writer: ValueType, step_id: str, stored: object, snapshot: str | None) -> Any:
+        if self._steps[step_id]["run"] == WorkflowTool.CHILD:  # One of the child's tasks has written it.
+            return writer.restore_result(stored, snapshot, import_module)
         if not (signature := self._steps[step_id].get("signature")):
             return writer.refine(writer.restore(stored), snapshot)  # Any caller can send a value.
         value = writer.restore_result(stored, snapshot, import_module)
@@ -304,6 +312,15 @@ class _Arguments:
             self._restored[name] = None if is_left_out else _convert(name, value, wanted)
         elif self._is_typed(self._job.definition.get("input_schema", {}).get("properties", {}).get(key)):
             self._require_annotation(name, "the workflow's input")
+
+
+def _stand_in(job: JobResult, accepted: set[type]) -> Failure | None:
+    """Return what a parameter gets for a job without a result. One that was skipped has not failed."""
+    if Failure not in accepted or (job.status == "skipped" and NoneType in accepted):
+        return None
+    return Failure(
+        code="cancelled" if job.status == "cancelled" else job.reason or "", message=job.error or ""
+    )
 
 
 def _convert(name: str, value: object, wanted: Any) -> object:

@@ -37,6 +37,8 @@ class JobResult(BaseModel, frozen=True):
     """`completed`, `failed`, `cancelled` or `skipped`."""
     value: Any = None
     """The task's return value, or the decision on an approval."""
+    reason: str | None = None
+    """For a job that failed or was skipped, a code such as `task_failed` or `refused`."""
     error: str | None = None
     """The error of a failed job, or the reason for a skipped one. Like a log, it has credentials masked."""
     is_placeholder: bool = Field(default=False, repr=False)

@@ -37,7 +37,7 @@ from runlane_sdk.protocol import (
     build_success,
 )
 from runlane_sdk.round_trip import as_stored, store
-from runlane_sdk.runs import RunHandle, StepRef, get_step_id
+from runlane_sdk.runs import ChildRef, RunHandle, StepRef, get_step_id
 from runlane_sdk.snapshots import detach_snapshot
 from runlane_sdk.step_payloads import read_step_payload
 from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTask
@@ -119,7 +119,8 @@ class InlineQueue:
     ```
 
     Its tasks are retried as in production. Delays, waits and scan steps take no time, and nothing times out,
-    unless the test calls `freeze_time`, `advance_time` or `time_out`.
+    unless the test calls `freeze_time`, `advance_time` or `time_out`. A wait with `unless`, or in a workflow
+    that repeats, lasts until one of the last two. A chain that exceeds its `burst` raises `PermanentError`.
     Put the `Host`, `Service` and `Finding` objects for its fan-outs in `inventory`.
     """
 
@@ -177,6 +178,11 @@ class InlineQueue:
             after_effect: Whether its function is called first, as if its worker died before reporting.
             times: How many attempts fail, over all its jobs. By default, all do.
         """
+        if isinstance(step, ChildRef):
+            detail = (
+                f"Step {step.step_id!r} runs a child workflow. Pass one of that workflow's steps instead."
+            )
+            raise InvalidInput(detail, code="step.not_task")
         self.faults[_get_key(step)] = Fault(error, after_effect, times)
 
     def stub_result(self, step: StepRef[object] | str, result: object) -> None:
@@ -185,7 +191,9 @@ class InlineQueue:
         The result must fit the step's annotation. The test fails at its end if no run had that step.
         """
         if isinstance(step, StepRef) and not step.task:
-            detail = f"Step {step.step_id!r} has no function. Use the run's send() or approve() instead."
+            detail = (
+                f"Step {step.step_id!r} has no function. Use send() or approve(), or stub a child's step."
+            )
             raise InvalidInput(detail, code="step.not_task")
         self.stubbed_results[_get_key(step)] = result
 
@@ -210,22 +218,23 @@ class InlineQueue:
         end = self.now + (parse_duration(duration) if isinstance(duration, str) else duration)
         if end < self.now:
             raise InvalidInput(f"The clock cannot go back by {duration}. Pass a positive duration.")
-        while deadlines := [
-            (*found, run) for run in self.api.runs.values() if (found := run.find_deadline())
-        ]:
+        while deadlines := [(*found, run) for run in self.api.open_runs if (found := run.find_deadline())]:
             time, step_id, run = min(deadlines, key=lambda each: each[0])
             if time > end:
                 break
             self._frozen_at = max(time, self.now)
             run.expire(step_id)
-            run.advance()
+            self.api.advance()
         self._frozen_at = end
 
     def time_out(self, run: RunHandle | Run, step: StepRef[object] | str | None = None) -> None:
-        """Let a wait, an approval or a `receive` step reach its deadline, or else the whole run."""
-        found = self.api.get_run(run.id)
+        """Let a wait, an approval or a `receive` step reach its deadline, or else the whole run.
+
+        For a child step, its open children time out. In a chain, this applies to the latest run.
+        """
+        found = self.api.get_run(run.id).latest
         found.time_out(get_step_id(step, found.name) if step else None)
-        found.advance()
+        self.api.advance()
 
     def list_inventory(self, name: str) -> list[dict[str, Any]]:
         """Return each `host`, `service` or `finding` in `inventory` as JSON values."""

@@ -7,9 +7,10 @@ import json
 import re
 import traceback
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from datetime import datetime
 from difflib import get_close_matches
 from functools import cache
 from inspect import currentframe, formatannotation, signature
@@ -19,7 +20,7 @@ from typing import Any, Final, Literal, NoReturn, TypedDict, TypeVar
 
 from pydantic import BaseModel, PydanticUserError, SecretBytes, SecretStr, ValidationError
 
-from runlane_sdk.annotations import find_element_type, keeps_places, list_alternatives, may_fit
+from runlane_sdk.annotations import find_element_type, list_alternatives, list_stand_ins, may_fit
 from runlane_sdk.arguments import ELEMENT, INPUT, RESULT, RESULT_PARAMETER
 from runlane_sdk.definitions.credentials import find_credentials, may_be_credential
 from runlane_sdk.definitions.environment import Environment
@@ -29,7 +30,8 @@ from runlane_sdk.errors import InvalidInput
 from runlane_sdk.input_types import InputType
 from runlane_sdk.kinds import is_same_default
 from runlane_sdk.models import Finding, Host, Service
-from runlane_sdk.runs import ReceiveRef, StepRef
+from runlane_sdk.outcomes import Failure
+from runlane_sdk.runs import ChildRef, ReceiveRef, StepRef
 from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, Condition, WorkflowTool, find_upstream
 from runlane_sdk.tasks import Task
 from runlane_sdk.values import ValueType, dump_plain, dump_undeclared
@@ -48,6 +50,13 @@ class Links(TypedDict, total=False):
     """Makes it a join: one of these must complete, and the others may be skipped."""
     when: Literal["failure", "always"]
     """Makes it a clean-up step, which runs after a failure of the steps above it, or whatever happened."""
+
+
+class WaitLinks(Links, total=False):
+    """The `Links` of a wait, a receive step or a child, which can also be called off."""
+
+    unless: StepRef[object]
+    """When this other step ends, the step is skipped, even if it has started."""
 
 
 class StepBuilder:
@@ -72,9 +81,9 @@ class StepBuilder:
         for earlier in steps.values():
             if step_id in earlier.defaulted:
                 self.refuse(f"comes after {earlier.step_id!r}, which takes its result. Define it above that.")
-        if unknown := links.keys() - Links.__annotations__.keys():
+        if unknown := links.keys() - WaitLinks.__annotations__.keys():
             self.refuse(f"has no option {min(unknown)}=. See the documentation of `Workflow.step`.")
-        if "any_of" in links and len(links) > 1:
+        if "any_of" in links and links.keys() & {"needs", "when"}:
             self.refuse("has any_of=, which takes no needs= or when=. Remove them.")
         if links.get("when", "always") not in ("failure", "always"):
             self.refuse(f"has when={links['when']!r}. Use 'failure' or 'always'.")
@@ -84,6 +93,8 @@ class StepBuilder:
             self.refuse(f"needs {needs!r}. Pass a list of steps.")
         self._needs = [self._require_own(each).step_id for each in needs]
         self._document: dict[str, Any] = {}
+        if "unless" in links:
+            self._document["unless"] = self._require_own(links["unless"]).step_id
         self._defaulted: list[str] = []
         self._fixed: dict[str, object] = {}
 
@@ -91,7 +102,11 @@ class StepBuilder:
         raise InvalidInput(f"Step {self._step_id!r} {problem}", code="workflow.invalid")
 
     def finish(
-        self, ref_type: type[RefT], result_type: Any, task: Task[..., Any] | None = None, **document: object
+        self,
+        ref_type: Callable[..., RefT],
+        result_type: Any,
+        task: Task[..., Any] | None = None,
+        **document: object,
     ) -> RefT:
         """Add the step to its workflow."""
         document |= self._document
@@ -170,17 +185,21 @@ class StepBuilder:
         """Make it a fan-out, and return what that offers to its task."""
         if not task.parameters:
             self.refuse("is a fan-out. Give it a first parameter, which gets the element.")
+        return {next(iter(task.parameters)): (ELEMENT, self.run_for_each(source))}
+
+    def run_for_each(self, source: object) -> Any:
+        """Make it a fan-out, and return the type of its elements."""
         if isinstance(source, type) and source in INVENTORY_TYPES.values():
             self._document["for_each"] = source.__name__.lower()
-            return {next(iter(task.parameters)): (ELEMENT, source)}
+            return source
         if isinstance(source, str):
             self._document["for_each"], field_type = self.read_input(source)
             if (element_type := find_element_type(field_type)) is None:
                 self.refuse(f"runs for each element of the input {source!r}. Annotate that field as a list.")
-            return {next(iter(task.parameters)): (ELEMENT, element_type)}
+            return element_type
         step = self._require_own(source)
         element_type = find_element_type(step.result_type)
-        if element_type is None or not step.task:
+        if element_type is None or not (step.task or isinstance(step, ChildRef)):
             self.refuse(
                 f"runs for each element of {step.step_id!r}. Make that a function that returns a list."
             )
@@ -188,27 +207,29 @@ class StepBuilder:
             self.refuse("is both a fan-out and a join. Join the branches in the step that returns its list.")
         self._document["for_each"] = step.step_id
         self._needs.append(step.step_id)
-        return {next(iter(task.parameters)): (ELEMENT, element_type)}
+        return element_type
 
     def undo(self, target: object, task: Task[..., Any]) -> dict[str, tuple[str, Any]]:
         """Make it an undo, and return what the undone step offers to its task."""
         step = self._require_own(target)
         has_undo = any(each.document.get("undoes") == step.step_id for each in self._steps.values())
-        if has_undo or not (step.task or isinstance(step, ReceiveRef)):
+        if has_undo or not (step.task or isinstance(step, ReceiveRef | ChildRef)):
             self.refuse(
-                f"cannot undo {step.step_id!r}. Pass a function or receive step that has no undo yet."
+                f"cannot undo {step.step_id!r}. Pass a function, child or receive step without an undo."
             )
         if self._needs or self._condition is not Condition.SUCCESS:
             self.refuse("is an undo, which takes no needs=, any_of= or when=. Remove it.")
         self._condition = Condition.UNDO
         self._needs = [step.step_id]
         self._document["undoes"] = step.step_id
-        if not step.task:
+        if isinstance(step, ReceiveRef):
             return {RESULT_PARAMETER: (RESULT, step.result_type)}
         if NoneType in list_alternatives(task.parameters.get(RESULT_PARAMETER, Any)):
             self._document["handles_unknown"] = True
         elif "for_each" in step.document:
             self._document["for_each"] = step.step_id
+        if not step.task:
+            return _offer_child(step, task)
         sources = step.document.get("arguments", {})
         offered = {name: (source, step.task.parameters[name]) for name, source in sources.items()}
         return offered | {RESULT_PARAMETER: (RESULT, step.task.return_type)}
@@ -221,12 +242,20 @@ class StepBuilder:
                 self.refuse(f"takes the result of {step.step_id!r}, which is not above it. Remove that.")
             self._needs.append(step.step_id)
         is_certain = step.step_id in self._list_completed()
-        may_lack_result = not is_certain or "tolerance" in step.document
+        takes_failure = Failure in list_stand_ins(wanted, is_fan_out=False)
+        may_lack_result = not is_certain or ("tolerance" in step.document and not takes_failure)
         if may_lack_result and "for_each" not in step.document and not may_fit(None, wanted):
-            self.refuse(f"can run although {step.step_id!r} has no result. Add `| None` to that parameter.")
-        if not keeps_places(wanted):
+            remedy = "Add `| None` or `| Failure`" if is_certain else "Add `| None`"
+            self.refuse(f"can run although {step.step_id!r} has no result. {remedy} to that parameter.")
+        if not list_stand_ins(wanted, is_fan_out=True):
             self._warn_of_shift(step)
         return step.step_id, step.result_type
+
+    def read_time(self, until: object) -> str:
+        """Return the source of a time, which is a step or the name of one of the input's fields."""
+        source, given = self.read_input(until) if isinstance(until, str) else self.read_step(until, datetime)
+        self.require_fit("waits until a", given, datetime)
+        return source
 
     def read_input(self, name: str) -> tuple[str, Any]:
         """Return the source and the type of one of the input's fields."""
@@ -278,6 +307,16 @@ class StepBuilder:
                 )
                 return
             source = self._steps.get(source.document["for_each"])
+
+
+def _offer_child(step: Any, undo: Task[..., Any]) -> dict[str, tuple[str, Any]]:
+    """Offer the undo of a `ChildRef` the job's result, and the child's input by its annotation."""
+    offered = {RESULT_PARAMETER: (RESULT, step.result.result_type if step.result else None)}
+    source = ELEMENT if "for_each" in step.document else step.document["config"].get("input")
+    for name, annotation in undo.parameters.items():
+        if source and annotation is step.child.input_type:
+            offered.setdefault(name, (source, annotation))
+    return offered
 
 
 def list_completed(jobs: Mapping[str, Mapping[str, Any]], step: Mapping[str, Any]) -> set[str]:

@@ -24,6 +24,7 @@ from runlane.core.crypto import Keyring
 from runlane.maintenance.model import SweepConfig, SweepPart
 from runlane.processes.temporal_workers import RUNNER
 from runlane.registry.definitions.model import parse_definition
+from runlane.registry.definitions.service import save_definition
 from runlane.registry.jobs import admission
 from runlane.registry.jobs.claims import ClaimedJobRow
 from runlane.registry.runs import approvals, received_values
@@ -340,6 +341,26 @@ async def _steps_attended(harness: RunHarness) -> ScenarioResult:
     return _run_result(run_id, status, "run_quick_received_slow")
 
 
+async def _linked(harness: RunHarness) -> ScenarioResult:
+    """A child whose end calls off a wait, in the first run of a chain."""
+    jobs = {
+        "called": {"run": "child", "config": {"workflow": "test"}},
+        "later": {"run": "wait", "config": {"duration": "1d"}, "unless": "called"},
+        "again": echo("called", value={}),
+    }
+    chain = parse_definition({"name": "chain", "jobs": jobs, "repeat": {"step": "again", "burst": 2}})
+    async with harness.workers(), fake_queue_worker(harness), lanes(harness):
+        async with harness.pool.acquire() as conn, conn.transaction():
+            await save_definition(
+                conn, harness.workspace_id, define(only=echo()), AuditContext(may_enqueue=True)
+            )
+        run_id = await harness.start(chain)
+        status = await harness.wait_for_result(run_id)
+        await harness.until("SELECT count(*) > 0 FROM pauses WHERE workspace_id = $1", harness.workspace_id)
+        await harness.cancel(run_id)
+    return _run_result(run_id, status, "run_child_then_next_run")
+
+
 async def _sweep(harness: RunHarness) -> ScenarioResult:
     """A sweep has two parts, and the second takes several iterations."""
     buckets = SweepBuckets(harness.storage, harness.storage)
@@ -451,6 +472,7 @@ PATH_SCENARIOS: Final = (
     Scenario(_steps_failed, ("run_failed_then_cleaned_up_attended",), "failed"),
     Scenario(_steps_cancelled, ("run_cancelled_then_cleaned_up_attended",), "cancelled"),
     Scenario(_steps_attended, ("run_quick_received_slow",), "completed"),
+    Scenario(_linked, ("run_child_then_next_run",), "completed"),
     Scenario(_sweep, ("sweep_two_parts",), "completed"),
     Scenario(_buffered_firing, ("firing_buffered",), "ran"),
     Scenario(_delivered, ("deliver_once",), "completed"),

@@ -128,6 +128,7 @@ def list_presets(kind: IntegrationKind) -> dict[Preset, PresetFilter]:
     new = ("vulnerability.detected", "vulnerability.reopened", *closing)
     failures = (
         "workflow.run.failed",
+        "workflow.run.held",
         "workflow.trigger.stopped",
         "scan.schedule.missed",
         "scan.unanswered",

@@ -45,6 +45,7 @@ KEY_COLUMNS: Final = (
 _WORKSPACE_COLUMNS: Final = (
     Column("ID", "id", full_id=True), Column("NAME", "name"), Column("ALLOWED NETWORKS", "allowed_networks"),
     Column("SHARED WORKERS", "allow_shared"), Column("MAX OPEN SCANS", "max_open_runs"),
+    Column("MAX OPEN WORKFLOWS", "max_open_workflows"),
 )  # fmt: skip
 _DELETED_COLUMNS: Final = (
     *_WORKSPACE_COLUMNS[:2],
@@ -190,6 +191,15 @@ def update_workspace(
     max_open_runs: Annotated[
         int | None, typer.Option("--max-open-runs", min=1, help="Maximum number of open scans.")
     ] = None,
+    max_open_workflows: Annotated[
+        int | None,
+        typer.Option(
+            "--max-open-workflows",
+            min=1,
+            max=10_000_000,
+            help="Maximum number of open workflow runs. Children do not count. The default is 10,000.",
+        ),
+    ] = None,
     require_second_factor: Annotated[
         bool | None,
         typer.Option("--require-2fa/--no-require-2fa", help="Require every member to have a second factor."),
@@ -204,7 +214,7 @@ def update_workspace(
     from runlane.workspaces import service as workspace_service
 
     pem = read_authority_files(authorities or ())
-    changes = workspace_service.WorkspacePolicy(allow_shared, shared_share, max_open_runs)
+    changes = workspace_service.WorkspacePolicy(allow_shared, shared_share, max_open_runs, max_open_workflows)
 
     async def change(conn: "Connection") -> list[workspace_service.WorkspaceRow]:
         workspace_id = await workspace_service.find_workspace(conn, name)

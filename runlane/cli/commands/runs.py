@@ -241,6 +241,16 @@ def show(run: RunId = "@last", as_json: JsonFlag = False) -> None:
         fields.append(("EVENT", f"runlane event show {found['event_id']}"))
     fields.append(("DELIVERIES", f"runlane event list --run {found['id']}"))
     fields.append(("WORKERS", f"runlane worker list --run {found['id']}"))
+    if found.get("parent_id"):
+        fields.append(("PARENT", found["parent_id"]))
+    if any(step["tool_id"] == "child" for step in get_field(found, "steps", list[Json])):
+        fields.append(("CHILDREN", f"runlane run list --parent {found['id']}"))
+    if found.get("chain_id"):
+        fields.append(("CHAIN", f"run {found['iteration']} of: runlane run list --chain {found['chain_id']}"))
+    if found.get("next_id"):
+        fields.append(("NEXT RUN", found["next_id"]))
+    if found.get("unread_values"):
+        fields.append(("UNREAD VALUES", f"runlane api GET runs/{found['id']}/unread-values"))
     if found["successor_id"]:
         fields.append(("RERUN AS", found["successor_id"]))
     fields += [(name.upper(), found[name]) for name in ("key", "timeout_s", "scheduled_at") if found[name]]
@@ -572,10 +582,14 @@ def send_value(
     step: StepId,
     value: Annotated[str, typer.Argument(help="The value, as JSON.")],
     by_key: Annotated[bool, typer.Option("--by-key", help="RUN is a key, even if it is a UUID.")] = False,
+    message_key: Annotated[
+        str | None,
+        typer.Option("--message-key", help="Identifies the message. A workflow that repeats requires it."),
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Give a receive step its value, even before it has started. Repeating that value has no effect."""
-    body = {"value": _parse_json(value)}
+    body = {"value": _parse_json(value)} | ({} if message_key is None else {"key": message_key})
     with open_client() as client:
         if by_key:
             if not (found := client.find_run_by_key(run)):

@@ -118,6 +118,7 @@ from runlane.db.tables.runs import (
     run_shards,
     run_steps,
     run_targets,
+    sent_values,
     step_hosts,
 )
 from runlane.db.tables.scope import (

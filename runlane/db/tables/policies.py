@@ -31,6 +31,7 @@ pauses = table(
     created_at(),
     nullable("resumed_at", Timestamp),
     nullable("resumed_by", sa.Text),
+    nullable("inherited_from", sa.Uuid),  # For a child, the pause of its ancestor, with which this one ends.
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
     index("pauses_active", "workspace_id, run_id, toolset", where="resumed_at IS NULL"),
 )

@@ -70,8 +70,18 @@ job_histories = table(
     nullable("jobs_pruned_at", Timestamp),  # Pruned runs are not listed but stay readable by ID.
     nullable("thinned_at", Timestamp),  # See `runlane.maintenance.thin_runs`.
     nullable("validation", JSONB),  # An `InputValidation` of the SDK. A run of 0.2.0 has none.
-    nullable("input_digest", sa.LargeBinary),  # Replaces the input of a thin run that has a key.
+    nullable("input_digest", sa.LargeBinary),  # Of a thin run's input, or of the first in a chain or child.
     nullable("target_ids", ARRAY(sa.Uuid)),  # The targets that a thin run no longer has in run_targets.
+    nullable("parent_id", sa.Uuid),  # See `runlane.registry.runs.start.RunLinks` for these columns.
+    nullable("parent_job_id", sa.Uuid),
+    required("depth", sa.SmallInteger, default="0"),
+    nullable("expires_at", Timestamp),
+    nullable("chain_id", sa.Uuid),
+    nullable("previous_id", sa.Uuid),
+    required("iteration", sa.BigInteger, default="1"),
+    required("burst_length", sa.Integer, default="1"),
+    nullable("next_id", sa.Uuid),  # The run that its completion has started.
+    nullable("chain_cancel_request", JSONB),  # Who has cancelled the chain when it was too late for this run.
     unique("workspace_id", "id"),
     tenant_fk("definition_id", "workflow_definitions", ondelete="SET NULL"),
     tenant_fk("project_id", "projects", ondelete="SET NULL"),
@@ -91,6 +101,20 @@ job_histories = table(
         "job_histories_triggered",
         "definition_id, closed_at",
         where="trigger = 'event' AND closed_at IS NOT NULL",
+    ),
+    index("job_histories_children", "parent_id, parent_job_id, id", where="parent_id IS NOT NULL"),
+    index(
+        "job_histories_open_child",
+        "parent_id, parent_job_id",
+        where="parent_id IS NOT NULL AND closed_at IS NULL",
+        unique=True,
+    ),
+    index("job_histories_chain", "chain_id, id", where="chain_id IS NOT NULL"),
+    index(
+        "job_histories_open_chain",
+        "chain_id",
+        where="chain_id IS NOT NULL AND closed_at IS NULL",
+        unique=True,
     ),
     index("job_histories_open", "created_at", where="closed_at IS NULL"),
     index("job_histories_open_by_workspace", "workspace_id", where="closed_at IS NULL"),
@@ -174,11 +198,29 @@ run_steps = table(
     nullable("received", JSONB),  # The value that was sent to a `receive` step.
     nullable("settlement", sa.Text),  # Who settled an owed undo or a pivot's unknown outcome, and why.
     required("is_watched", sa.Boolean, default="true"),  # See `runlane.registry.jobs.watched_steps`.
+    nullable("unless", sa.Text),  # The step whose end calls this one off.
     sa.PrimaryKeyConstraint("run_id", "step_id"),
     index("run_steps_watched", "run_id", where="task IS NOT NULL AND status = 'running' AND is_watched"),
     unique("workspace_id", "run_id", "step_id"),
     index("run_steps_tasks", "run_id", where="task IS NOT NULL AND status = 'running'"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
+)
+
+# A value that was sent to a `receive` step of a chain.
+sent_values = table(
+    "sent_values",
+    uuid_pk(),
+    workspace_id(),
+    required("chain_id", sa.Uuid),
+    required("step_id", sa.Text),
+    required("key", sa.Text),
+    required("value", JSONB),
+    nullable("sent_by", sa.Text),
+    created_at(),
+    nullable("run_id", sa.Uuid),  # The run that has received it.
+    unique("workspace_id", "chain_id", "step_id", "key"),
+    index("sent_values_unread", "chain_id, step_id, id", where="run_id IS NULL"),
+    index("sent_values_received", "run_id", where="run_id IS NOT NULL"),
 )
 
 # A host whose jobs a step created while it was flowing. A trigger deletes the rows when the step ends.
@@ -204,7 +246,7 @@ run_needs = table(
     step_fk("needs"),
 )
 
-# A child workflow that dispatches part of a large step.
+# A Temporal child workflow that dispatches part of a large step.
 run_shards = table(
     "run_shards",
     required("workspace_id", sa.Uuid),

@@ -25,7 +25,8 @@ workspaces = table(
     required("allow_shared", sa.Boolean, default="false"),  # Whether shared scan workers may run its jobs.
     required("allowed_networks", ARRAY(CIDR), default="'{}'"),  # Non-public networks that targets may be in.
     required("authorities", sa.Text, default="''"),  # PEM certificates of the authorities that scans trust.
-    required("max_open_runs", sa.Integer, default="100"),
+    required("max_open_runs", sa.Integer, default="100"),  # Counts only scans.
+    required("max_open_workflows", sa.Integer, default="10000"),
     required("shared_slot_share", sa.REAL, default="0.5"),
     required("requires_second_factor", sa.Boolean, default="false"),
     created_at(),

@@ -37,6 +37,7 @@ from runlane.registry.automation.schedules import (
     set_expected_firing,
 )
 from runlane.registry.definitions.service import configure_definition
+from runlane.registry.lifecycle.run_links import lock_open_runs
 from runlane.registry.lifecycle.states import Priority
 from runlane.registry.policies.logins import add_login_sites
 from runlane.registry.runs.cancel import cancel_run
@@ -320,13 +321,7 @@ async def _fire(
 
 async def _execute(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -> FiringResult:
     """Start a run for a due schedule, unless a pause, an overlapping run or invalid settings prevent it."""
-    open_runs = await query.fetch_values(
-        conn,
-        select(job_histories.c.id)
-        .filter_by(workspace_id=schedule.workspace_id, schedule_id=schedule.id, closed_at=None)
-        .order_by(job_histories.c.id)
-        .with_for_update(key_share=True),
-    )
+    open_runs = await lock_open_runs(conn, schedule.workspace_id, job_histories.c.schedule_id == schedule.id)
     is_other = (schedule_firings.c.schedule_id == schedule.id, schedule_firings.c.due_at != firing.due_at)
     decision = decide_firing(
         schedule.timing.overlap,

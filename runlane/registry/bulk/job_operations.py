@@ -56,6 +56,7 @@ class CancelFilter:
 
 
 # Only open runs have live jobs. There is no ORDER BY, because sorting would dominate the cost of each chunk.
+# A child that has started is a run, so it ends when its own jobs are cancelled.
 _MATCHING_JOBS: Final = """
 SELECT j.*, h.id AS run_id
 FROM job_histories h
@@ -64,7 +65,7 @@ CROSS JOIN LATERAL (
   WHERE run_id = h.id AND completed_at IS NULL
     AND ($3::text IS NULL OR step_id = $3) AND ($4::text IS NULL OR tool_id = $4)
     AND ($5::jsonb IS NULL OR runlane_in_scope($5, workspace_id, network_id, spec ->> 'host'))
-    AND ($6::text IS NULL OR status = $6) AND created_at <= $7
+    AND ($6::text IS NULL OR status = $6) AND created_at <= $7 AND child_id IS NULL
   LIMIT $8
 ) j
 WHERE h.workspace_id = $1 AND h.closed_at IS NULL AND ($2::uuid IS NULL OR h.id = $2)

@@ -85,7 +85,7 @@ async def check_key_permission(
 
     `key` is the one that the caller has chosen, and `definition_id` identifies a saved `definition`.
     """
-    is_authors_choice = definition.key and any(step.task for step in definition.steps)
+    is_authors_choice = definition.key and any(step.runs_code for step in definition.steps)
     if may_enqueue or is_authors_choice:
         return
     for use in await find_key_uses(conn, workspace_id, definition, key):

@@ -103,6 +103,12 @@ def check_arguments_kept(
     """
     for step in steps:
         for name in overrides.get(step.step_id, {}):
+            if step.child_workflow and name not in ("concurrency", "timeout"):
+                detail = (
+                    f"A run cannot override `{name}` of the child step '{step.step_id}'. Change the workflow."
+                )
+                fields = {f"config.{step.step_id}.{name[:64]}": detail}
+                raise Invalid(detail, code="definition.invalid", fields=fields)
             if step.signature and (source := step.arguments.get(name)):
                 detail = (
                     f"A run cannot override `{name}` of step '{step.step_id}', which comes from '{source}'. "

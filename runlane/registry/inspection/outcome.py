@@ -46,6 +46,7 @@ from runlane.scanning.catalog import TOOLS
 from runlane.scanning.tools import Category, FanOut
 from runlane.scanning.tools.outcomes import INTERRUPTED, JobReason
 from runlane.scanning.tools.portlists import MAX_PORT, MalformedPorts, parse_ports
+from runlane_sdk import linked_runs
 from runlane_sdk.step_graph import WORKFLOW_TOOLS, WORKFLOW_TOOLSET, Condition
 
 MAX_SUBJECTS: Final = 20
@@ -94,6 +95,12 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     NOT_APPROVED: "The approval timed out",
     NOT_RECEIVED: "No value was sent in time",
     NO_TIME: "The wait got no valid time",
+    linked_runs.CALLED_OFF: "Another step called it off",
+    linked_runs.CHILD_FAILED: "The child workflow failed",
+    linked_runs.CHILD_CANCELLED: "The child workflow was cancelled",
+    linked_runs.CHILD_TIMED_OUT: "The child workflow timed out",
+    linked_runs.CHILD_NOT_STARTED: "The child workflow could not start",
+    linked_runs.CHILD_UNSETTLED: "The child workflow owes an undo, or stopped past a pivot",
     "upstream_failed": "An earlier step did not complete",
     _FOUND_LATE: "Found too late for this run",
     _DEFERRED: f"A site is checked on {MAX_SITE_ADDRESSES} addresses per run. Later runs check these in turn",

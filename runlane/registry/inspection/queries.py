@@ -53,6 +53,7 @@ from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, desc
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
 from runlane.registry.runs.search import find_matches, matches_text
+from runlane.registry.runs.sent_values import count_unread
 from runlane_sdk.step_graph import (
     TASK_PREFIX,
     WORKFLOW_TOOLSET,
@@ -132,6 +133,7 @@ class Job:
     picked_at: datetime | None
     completed_at: datetime | None
     work_item_id: UUID | None = described("For a task, the work item with its attempts and log.")
+    child_id: UUID | None = described("For a child step, the run that it has started.")
 
 
 @read_model
@@ -292,6 +294,9 @@ class RunFilter:
     was_rerun: bool | None = None
     """Whether a rerun has taken over the run's failures."""
     is_resolved: bool = False
+    parent_id: UUID | None = None
+    chain_id: UUID | None = None
+    """Lists all runs of this chain. Otherwise its latest run stands for it."""
 
     @property
     def is_empty(self) -> bool:
@@ -310,6 +315,11 @@ class Run:
     priority: int
     rerun_of: UUID | None
     successor_id: UUID | None = described("The one rerun that continues this run.")
+    parent_id: UUID | None = described("For a child workflow, the run that started it.")
+    chain_id: UUID | None = described("If its workflow repeats, the first run of its chain.")
+    iteration: int = described("Its number within the chain, from 1.")
+    previous_id: UUID | None = described("The run before it in the chain.")
+    next_id: UUID | None = described("The run that its completion has started.")
     definition_id: UUID | None = described("The saved definition that the run was started from.")
     definition_version: int | None
     release: str | None = described("The application's release whose workflow it runs, such as `shop@1.4`.")
@@ -363,6 +373,8 @@ class Step:
     condition: Condition = described("The step's `if`, or `undo` if it undoes the step that it needs.")
     copied_from: UUID | None = described("In a rerun, the earlier run whose outcome the step keeps.")
     task: str | None = described("The task's name, if `tool_id` is `task`.")
+    workflow: str | None = described("The name of the workflow that it calls, if `tool_id` is `child`.")
+    unless: str | None = described("The step whose end calls this one off.")
     for_each: str | None = described("`host`, `service`, `finding`, `$input.NAME` or the step with the list.")
     is_pivot: bool = described("Whether it is the saga's point of no return.")
     settlement: str | None = described("Who settled this owed undo or this pivot's unknown outcome, and why.")
@@ -391,6 +403,7 @@ class RunDetails(DescribedRun):
     jobs: dict[JobStatus, int]
     compacted_jobs: int = described("Completed jobs that found nothing new and are no longer listed.")
     steps: list[Step]
+    unread_values: dict[str, int] = described("By step, the values that its chain has not received yet.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -433,11 +446,14 @@ async def resolve_filter(conn: Connection, workspace_id: UUID, filters: RunFilte
 def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     """Build the unordered query for the runs that match a resolved filter.
 
-    Only a key, an ID or a search finds old runs whose jobs have been deleted.
+    Only a key, an ID or a search finds old runs whose jobs have been deleted. A chain is listed as its latest
+    run, unless an earlier one is asked for by its ID, by the chain, or because it owes an undo.
     """
     conditions = [*_match_identity(workspace_id, filters), *_match_state(filters)]
     if not (filters.key or filters.ids or filters.search):
         conditions.append(job_histories.c.jobs_pruned_at.is_(None))
+    if not (filters.ids or filters.chain_id or filters.owes_undo):
+        conditions.append(job_histories.c.next_id.is_(None))
     return _RUNS.where(job_histories.c.workspace_id == workspace_id, *conditions)
 
 
@@ -447,6 +463,10 @@ def _match_identity(workspace_id: UUID, filters: RunFilter) -> Iterator[query.Co
         yield query.any_of(runs.id, filters.ids)
     if filters.key is not None:
         yield runs.key == filters.key
+    if filters.parent_id:
+        yield runs.parent_id == filters.parent_id
+    if filters.chain_id:
+        yield runs.chain_id == filters.chain_id
     if filters.kind is not None:
         stored = _STORED_KINDS.get(filters.kind)
         yield runs.kind == stored if stored else runs.kind.not_in(list(_STORED_KINDS.values()))
@@ -541,6 +561,7 @@ async def get_run(conn: Connection, workspace_id: UUID, run_id: UUID, cache: Job
         jobs=counts.by_status(),
         compacted_jobs=await query.fetch_value(conn, compacted) or 0,
         steps=await _list_steps(conn, workspace_id, run_id, counts, state),
+        unread_values=await count_unread(conn, workspace_id, run_id) if run.chain_id else {},
         targets=target_ids,
         target_values=await query.fetch_values(conn, values.order_by(targets.c.id)),
         targets_total=await query.count(conn, in_run),
@@ -599,6 +620,8 @@ async def _list_steps(
         step.copied_from,
         step.settlement,
         step.is_pivot,
+        step.unless,
+        case((step.tool_id == WorkflowTool.CHILD, step.config["workflow"].astext)).label("workflow"),
         STEP_NEEDS.label("needs"),
         case((step.tool_id == WorkflowTool.APPROVAL, step.config["message"].astext)).label("message"),
         func.coalesce(received, result).label("result"),
@@ -626,6 +649,7 @@ class StepResult:
     status: JobStatus
     value: object = described("The task's return value, the received value or the decision.")
     snapshot: str | None = described("For the Python SDK: what the value's JSON lacks, such as its classes.")
+    child_id: UUID | None = described("For a child step, the run that the job has started.")
 
 
 _RESULT_ORDERS: Final[Orders] = {"position": (jobs.c.subject_id, jobs.c.id)}
@@ -648,7 +672,9 @@ async def list_step_results(
     in_step = (jobs.c.workspace_id == workspace_id, jobs.c.run_id == source_id, jobs.c.step_id == step_id)
     if await lacks_jobs(conn, source_id, step_id):
         raise pruned
-    statement = select(jobs.c.id, jobs.c.status, jobs.c.result.label("value"), jobs.c.snapshot)
+    statement = select(
+        jobs.c.id, jobs.c.status, jobs.c.result.label("value"), jobs.c.snapshot, jobs.c.child_id
+    )
     statement = statement.where(*in_step, jobs.c.toolset == WORKFLOW_TOOLSET, text(f"NOT {is_rerun('jobs')}"))
     return await fetch_page(conn, statement, _RESULT_ORDERS, page, StepResult)
 

@@ -51,7 +51,8 @@ SELECT s.run_id, s.step_id, s.tool_id, s.status, s.condition, s.for_each, s.sett
   s.opened_at, s.received IS NOT NULL AS has_value, {_IS_SCAN} AS is_scan,
   CASE s.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN s.config ->> 'message' END AS question,
   h.status AS run_status, h.owed_undos, h.failure, h.successor_id, h.blocked_reasons,
-  h.held_undos, h.unknown_pivots, h.cancellation,
+  h.held_undos, h.unknown_pivots, h.cancellation, h.next_id, s.unless,
+  h.chain_cancel_request IS NOT NULL AS is_chain_cancelled,
   ARRAY(SELECT needs FROM run_needs n WHERE (n.run_id, n.step_id) = (s.run_id, s.step_id)) AS needs,
   s.status = '{StepStatus.RUNNING}'
     AND {is_paused_sql("s.workspace_id", "s.run_id", "t.toolset")} AS is_paused,
@@ -91,6 +92,7 @@ JOB_ATTEMPTS: Final = f"""
 
 _JOBS: Final = f"""
 SELECT j.id, j.status, j.reason, j.attempt, j.failures, j.picked_at, j.due_at, statement_timestamp() AS as_of,
+  j.child_id,
   {element_sql("j")} AS element, j.spec -> 'position' AS position,
   {JOB_HOST} AS host, coalesce(j.spec -> 'undone', j.spec) -> 'port' AS port,
   CASE j.tool_id WHEN '{WorkflowTool.APPROVAL}' THEN j.result END AS decision,
@@ -143,6 +145,9 @@ async def load_run_states(
             held_undos=row["held_undos"],
             unknown_pivots=row["unknown_pivots"],
             cancellation=row["cancellation"],
+            has_next=row["next_id"] is not None,
+            is_chain_cancelled=row["is_chain_cancelled"],
+            blocked_reasons=load_reasons(row["blocked_reasons"]),
         )
         for run_id, row in {row["run_id"]: row for row in rows}.items()
     }
@@ -160,6 +165,7 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
     is_idle_scan = row["is_scan"] and counts.keys() == {JobStatus.PENDING}
     reasons = [each for each in load_reasons(row["blocked_reasons"]) if each.step_id == row["step_id"]]
     block = f"The scan is blocked: {join_reasons(reasons)}" if reasons else None
+    limit = next((each.text for each in reasons if each.code is BlockCode.LIMIT), None)
     return StepState(
         step_id=row["step_id"],
         tool_id=row["tool_id"],
@@ -169,7 +175,8 @@ def _build_step(row: Record, job: JobState | None) -> StepState:
         for_each=row["for_each"],
         question=row["question"],
         settlement=row["settlement"],
-        warning=block if is_idle_scan else row["warning"],
+        unless=row["unless"],
+        warning=block if is_idle_scan else row["warning"] or limit,
         has_started=row["opened_at"] is not None or row["is_copied"],
         is_copied=row["is_copied"],
         is_paused=row["is_paused"] or any(each.code is BlockCode.PAUSED for each in reasons),
@@ -221,6 +228,7 @@ def _build_job(row: Record, kinds: Mapping[str, AnyKind], warning: str | None) -
         failures=row["failures"],
         error=summarize_error(row["error"] or reason or ""),
         decision=row["decision"],
+        child_id=row["child_id"],
         started_at=row["picked_at"],
         due_at=row["due_at"] if row["due_at"] > row["as_of"] else None,
     )

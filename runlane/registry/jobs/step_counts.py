@@ -11,8 +11,10 @@ from runlane.db.lookups import STEP_KEYS
 from runlane.registry.lifecycle.events import CAUSE_EXCLUSION
 from runlane.registry.lifecycle.guards import FAILED, is_rerun
 from runlane.registry.lifecycle.states import JOBS, NO_ELEMENT, NO_LIST, TASK_SKIPPED, JobStatus, JobVerb
+from runlane_sdk.linked_runs import CALLED_OFF, CHILD_UNSETTLED
 from runlane_sdk.step_graph import StepCounts
 
+_DECLINED: Final = f"'{TASK_SKIPPED}', '{NO_ELEMENT}', '{CALLED_OFF}'"
 _COUNTS: Final = f"""
 SELECT k.*, c.* FROM {STEP_KEYS}, LATERAL (
 SELECT count(*) FILTER (WHERE generation = 0) AS total, count(*) FILTER (WHERE completed_at IS NULL) AS live,
@@ -20,9 +22,10 @@ SELECT count(*) FILTER (WHERE generation = 0) AS total, count(*) FILTER (WHERE c
        count(*) FILTER (WHERE status = '{JOBS.target_status(JobVerb.CANCEL)}'
                               AND (cause IS DISTINCT FROM '{CAUSE_EXCLUSION}' OR work_item_id IS NOT NULL)
                               AND NOT {is_rerun("j")}) AS cancelled,
-       count(*) FILTER (WHERE status = '{JobStatus.SKIPPED}' AND reason IN ('{TASK_SKIPPED}', '{NO_ELEMENT}')
+       count(*) FILTER (WHERE status = '{JobStatus.SKIPPED}' AND reason IN ({_DECLINED})
                               AND NOT {is_rerun("j")}) AS declined,
-       count(*) FILTER (WHERE status = {FAILED} AND reason = '{NO_LIST}') > 0 AS has_no_list
+       count(*) FILTER (WHERE status = {FAILED} AND (reason = '{NO_LIST}'
+                              OR reason = '{CHILD_UNSETTLED}' AND NOT {is_rerun("j")})) > 0 AS is_intolerable
 FROM jobs j WHERE run_id = k.run_id AND step_id = k.step_id) c
 """
 

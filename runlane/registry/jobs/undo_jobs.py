@@ -32,11 +32,12 @@ JOIN job_histories h ON h.id = coalesce(s.copied_from, s.run_id)
 WHERE n.workspace_id = $1 AND n.run_id = $2 AND n.step_id = $3
 """
 
-# A partial undo ($4) leaves the completed jobs of a task alone.
+# A partial undo ($4) leaves the completed jobs of a task or child alone.
 _EFFECTS: Final = f"""
 SELECT run_id, step_id, subject_id, spec, result, status = {COMPLETED} AS is_known FROM jobs j
 WHERE workspace_id = $1 AND run_id = $2 AND step_id = $3 AND copied_from IS NULL AND NOT {is_rerun("j")}
-  AND (status = {COMPLETED} AND NOT ($4 AND tool_id = '{WorkflowTool.TASK}') OR {is_outcome_unknown_sql("j")})
+  AND (status = {COMPLETED} AND NOT ($4 AND tool_id <> '{WorkflowTool.RECEIVE}')
+       OR {is_outcome_unknown_sql("j")})
 """
 _NEXT_EFFECTS: Final = f"{_EFFECTS} AND subject_id > $5 ORDER BY subject_id LIMIT $6"
 _COUNT_EFFECTS: Final = f"""

@@ -23,6 +23,8 @@ class BlockCode(StrEnum):
     NO_WORKER = "no_worker"  # no suitable scan worker is online
     RATE = "rate"
     FAIR_SHARE = "fair_share"
+    LIMIT = "limit"  # its next child would exceed the workspace's limit on open scans
+    NEXT_RUN = "next_run"  # the next run of its chain cannot start with the current version of the workflow
     OTHER = "other"  # another version of Runlane recorded the reason
 
     @classmethod

@@ -76,7 +76,7 @@ def plan_rerun(
         plan = RerunPlan(set(by_id), renewed=_find_renewed(steps, by_id, ()))
     for key, undo in standing.items():
         # Repeating a `receive` step only reads its value again.
-        if key == from_step or (key in plan.repeated and by_id[key].task):
+        if key == from_step or (key in plan.repeated and by_id[key].runs_code):
             detail = (
                 f"This rerun would repeat step '{key}', whose effect still stands. Go on from the failure "
                 f"with `runlane run rerun --failed`, or compensate first with `--from {undo}`."
@@ -96,7 +96,7 @@ def _protect_pivots(steps: Sequence[Step], plan: RerunPlan, named: Collection[st
     above = map_upstream(steps, pivots)
     undone = list_undone(steps) - list_reactions(steps)
     compensated = {step.step_id for step in steps if step.step_id in undone & plan.repeated and step.is_done}
-    tasks = {step.step_id for step in steps if step.task and not _is_unused_clean_up(step)}
+    tasks = {step.step_id for step in steps if step.runs_code and not _is_unused_clean_up(step)}
     restarted = (tasks & plan.repeated) - plan.resumed
     resumed = set(plan.resumed)
     for pivot in pivots:
@@ -212,9 +212,11 @@ def _find_resumed(
     steps: Sequence[Step], repeated: set[str], incomplete: set[str], from_step: str | None
 ) -> set[str]:
     """Return the unfinished task steps whose finished jobs stand, because their input stays the same."""
-    tasks = [step for step in steps if step.task and step.step_id in repeated and not step.undoes]
+    tasks = [step for step in steps if step.runs_code and step.step_id in repeated and not step.undoes]
     above = map_upstream(steps, tasks)
-    executed = {s.step_id for s in steps if s.step_id in repeated and (s.task or s.is_scan or s.is_receive)}
+    executed = {
+        s.step_id for s in steps if s.step_id in repeated and (s.runs_code or s.is_scan or s.is_receive)
+    }
     undone = list_undone(steps) - {step.step_id for step in steps if step.is_resumed}
     has_undo = {step.undoes for step in steps}
     resumed = set()

@@ -14,6 +14,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from runlane.core.redaction.scrub import scrub_text
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason
 from runlane.registry.lifecycle.pending_reason import format_time
 from runlane.registry.lifecycle.states import JOBS, JobStatus, RunStatus, StepStatus
 from runlane_sdk.step_graph import (
@@ -94,6 +95,7 @@ class JobState:
     """The limits of a queued task, such as `concurrency=1`."""
     progress: object = None
     decision: Mapping[str, Any] | None = None
+    child_id: UUID | None = None
     started_at: datetime | None = None
     due_at: datetime | None = None
     """None unless it is in the future."""
@@ -109,6 +111,7 @@ class StepState:
     for_each: str | None = None
     question: str | None = None
     settlement: str | None = None
+    unless: str | None = None
     warning: str | None = None
     has_started: bool = True
     is_copied: bool = False
@@ -153,6 +156,10 @@ class RunState:
     held_undos: Sequence[str] = ()
     unknown_pivots: Sequence[str] = ()
     cancellation: CancelOutcome | None = None
+    has_next: bool = False
+    """Whether it has started the next run of its chain."""
+    is_chain_cancelled: bool = False
+    blocked_reasons: Sequence[BlockedReason] = ()
 
     def find_undo(self, step_id: str) -> StepState | None:
         return next((step for step in self.steps if step.undoes == step_id), None)
@@ -164,11 +171,16 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     if run.status is RunStatus.ACCEPTED:
         first = next((step.step_id for step in notable), None)
         return first, "The run has been accepted, and has not started yet."
+    is_done = all(step.status in (StepStatus.COMPLETED, StepStatus.SKIPPED) for step in run.steps)
+    if run.blocked_reasons and is_done:
+        return None, _describe_hold(run.blocked_reasons[0])
     could_not_start = run.failure and not any(step.has_started for step in run.steps)
     if could_not_start or not notable:
         text = run.failure or f"{run.status.capitalize()}."
         if run.cancellation:
             text += f" {_CANCELLATIONS[run.cancellation]}"
+        if run.has_next:
+            text += " The workflow has repeated."
         if run.is_thin:
             text += " Its steps, input and results are past their retention period."
         return None, text
@@ -198,9 +210,18 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
         )
     if run.cancellation:
         parts.append(_CANCELLATIONS[run.cancellation])
+    if run.is_chain_cancelled and run.status is RunStatus.RUNNING:
+        parts.append("The workflow was cancelled, so it will not repeat after this run.")
     if run.has_successor:
         parts.append("A rerun has taken over.")
     return step_id, " ".join(filter(None, parts))
+
+
+def _describe_hold(reason: BlockedReason) -> str:
+    """Say why a run of a chain stays open, although its steps have ended."""
+    if reason.code is BlockCode.PAUSED:
+        return "Paused. The next run starts when this one is resumed."
+    return _end(reason.text)
 
 
 def _is_notable(step: StepState) -> bool:
@@ -283,6 +304,8 @@ def _describe_start(step: StepState, run: RunState) -> str:
 def _describe_open_step(step: StepState) -> StatusLine:
     if step.is_scan:
         line = _describe_open_scan(step)
+    elif step.tool_id == WorkflowTool.CHILD:
+        line = _describe_children(step)
     elif step.tool_id != WorkflowTool.TASK:
         line = _describe_timer(step)
     elif step.job is None:
@@ -310,6 +333,16 @@ def _describe_open_scan(step: StepState) -> StatusLine:
         text += f" The rest is postponed until {format_time(step.due_at)}."
         return StatusLine(DisplayStatus.WAITING, text, step.due_at)
     return StatusLine(DisplayStatus.RUNNING, text)
+
+
+def _describe_children(step: StepState) -> StatusLine:
+    job = step.job
+    if not step.for_each:
+        text = f"Waits for the child workflow {job.child_id}." if job and job.child_id else "Starting."
+        return StatusLine(DisplayStatus.RUNNING, text)
+    running = step.counts.get(JobStatus.IN_PROGRESS, 0)
+    line = StatusLine(DisplayStatus.RUNNING, f"{_count_jobs(step)} Children in progress: {running:,}.")
+    return line.add(_with_subject(job)) if job and job.status is JobStatus.FAILED else line
 
 
 def _describe_timer(step: StepState) -> StatusLine:
@@ -378,7 +411,7 @@ def _explain_skip(step: StepState, run: RunState) -> str:
             if each.step_id in upstream and each.status is status:
                 verb = "failed" if status is StepStatus.FAILED else f"was {status}"
                 return f"Skipped, because {each.step_id} {verb}."
-    return "Skipped."
+    return f"Called off, because {step.unless} has ended." if step.unless else "Skipped."
 
 
 def _count_jobs(step: StepState) -> str:

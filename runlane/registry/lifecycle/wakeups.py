@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Signals that wake delayed scheduled runs.
+"""Signals that wake delayed scheduled runs, and chains that wait for a new version of their workflow.
 
 A scheduled run may have to wait, in a Temporal workflow, until the schedule's previous run ends. Each signal
 to that workflow is stored in the caller's transaction and sent after the commit.
@@ -9,9 +9,10 @@ from typing import Final
 from uuid import UUID
 
 from runlane.core import names
-from runlane.db import query
+from runlane.db import commands, query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, has_reason_sql
 
 
 def _nudge_sql(schedule_id_sql: str) -> str:
@@ -29,6 +30,18 @@ SELECT pg_notify('{names.COMMANDS_CHANNEL}', '') FROM written
 
 _NUDGE_AFTER_RUN: Final = _nudge_sql("(SELECT schedule_id FROM job_histories WHERE id = $run_id)")
 _NUDGE_BY_SCHEDULE: Final = _nudge_sql("$schedule_id")
+
+_HELD_CHAINS: Final = f"""
+SELECT id FROM job_histories h WHERE workspace_id = $1 AND closed_at IS NULL AND chain_id IS NOT NULL
+  AND definition_id = $2 AND {has_reason_sql("h", BlockCode.NEXT_RUN)}
+"""
+
+
+async def nudge_held_chains(conn: Connection, workspace_id: UUID, definition_id: UUID) -> None:
+    """Wake the runs whose next run could not start, because their definition has just got a new version."""
+    if run_ids := await query.fetch_values(conn, _HELD_CHAINS, workspace_id, definition_id):
+        # Such a run can be waiting for the definition's lock while it holds its own.
+        await commands.nudge_nowait(conn, [names.run_workflow_id(run_id) for run_id in run_ids])
 
 
 async def nudge_firings_after_run(conn: Connection, run_id: UUID) -> None:

@@ -8,10 +8,11 @@ affected runs, so that it takes effect at once.
 A pause with a scope covers single jobs instead of whole steps, so `blackouts` applies it like a window.
 Tasks, waits and approvals scan nothing, so only a pause of their run or of their toolset holds them back.
 The work queue then claims none of their items (see `runlane.work.states.has_paused_run_sql`).
+The pause of a run is copied to its open descendants, so that no query has to walk up to their ancestors.
 The pause after a restore holds them and intrusive scans. The work queue and the deliveries obey it too.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Final
 from uuid import UUID
@@ -35,6 +36,7 @@ from runlane.db.connection import Connection
 from runlane.db.crud import Quota, require_found
 from runlane.db.tables import job_histories, pauses, tools
 from runlane.inventory.scopes import Scope
+from runlane.registry.lifecycle import run_links
 from runlane.registry.lifecycle.pending_reason import PauseLevel
 from runlane.registry.policies import blackouts
 from runlane.registry.policies.coverage import resolve_coverage
@@ -142,7 +144,17 @@ def exists_sql(workspace: str) -> str:
 
 
 _IS_ACTIVE: Final = pauses.c.resumed_at.is_(None)
-_ACTIVE: Final = select(pauses).where(_IS_ACTIVE)
+_IS_OWN: Final = pauses.c.inherited_from.is_(None)
+_ACTIVE: Final = select(pauses).where(_IS_ACTIVE, _IS_OWN)
+
+_INHERIT: Final = """
+INSERT INTO pauses (level, workspace_id, run_id, reason, created_by, inherited_from)
+SELECT level, workspace_id, unnest($2::uuid[]), reason, created_by, id FROM pauses WHERE id = $1
+"""
+_PAUSED_ANCESTOR: Final = """
+SELECT origin.run_id FROM pauses p JOIN pauses origin ON origin.id = p.inherited_from
+WHERE p.workspace_id = $1 AND p.run_id = $2 AND p.resumed_at IS NULL LIMIT 1
+"""
 
 _AFFECTED_RUNS: Final = f"""
 SELECT h.id FROM job_histories h
@@ -168,7 +180,9 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
             f"A pause of {request.scope} applies to all tools. Leave out the {request.level} or the scope."
         )
         raise Invalid(detail, code="pause.scope", fields={"toolset": detail})
-    if (run_id := request.run_id) is not None:
+    if request.run_id and request.workspace_id:
+        run_id = await run_links.lock_latest(conn, request.workspace_id, request.run_id)
+        request = replace(request, run_id=run_id)
         run = select(job_histories.c.closed_at.is_(None)).with_for_update(key_share=True)
         run = run.where(job_histories.c.workspace_id == request.workspace_id, job_histories.c.id == run_id)
         if not require_found(await query.fetch_value(conn, run), "run", run_id):
@@ -181,6 +195,9 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
     scope, _ = await resolve_coverage(conn, request.workspace_id, request.scope, None)
     key = {name: getattr(request, name) for name in ("level", "workspace_id", "run_id", "toolset")}
     key["scope"] = scope.as_json()
+    descendants = []
+    if request.run_id and request.workspace_id:
+        descendants = await run_links.lock_descendants(conn, request.workspace_id, request.run_id)
     await QUOTA.lock(conn, request.workspace_id)
     if row := await query.fetch_optional(conn, _ACTIVE.filter_by(**key), Pause):
         return PauseResult(row, is_changed=False)
@@ -189,6 +206,10 @@ async def create_pause(conn: Connection, request: NewPause, audit: AuditContext)
     statement = insert(pauses).values(**key, reason=audit.clean_reason, created_by=audit.name)
     row = await query.fetch_one(conn, statement.returning(pauses), Pause)
     await _announce_change(conn, row, audit, AuditAction.PAUSE)
+    # A paused run starts no child and no next run, so it gains no descendant that lacks a copy.
+    if descendants:
+        await conn.execute(_INHERIT, row.id, descendants)
+        await commands.nudge_runs(conn, descendants)
     if request.run_id or request.toolset == WORKFLOW_TOOLSET:
         await query.execute(conn, select(func.pg_notify(names.WORK_PAUSES_CHANNEL, "")))
     return PauseResult(row, is_changed=True)
@@ -204,10 +225,13 @@ async def end_pause(
     """
     is_pause = (pauses.c.id == pause_id) & (pauses.c.workspace_id == workspace_id)
     resume = (
-        update(pauses).values(resumed_at=query.clock_timestamp(), resumed_by=audit.name).returning(pauses)
+        update(pauses).values(resumed_at=query.clock_timestamp(), resumed_by=audit.name).where(_IS_ACTIVE)
     )
-    if row := await query.fetch_optional(conn, resume.where(is_pause, _IS_ACTIVE), Pause):
+    if row := await query.fetch_optional(conn, resume.where(is_pause, _IS_OWN).returning(pauses), Pause):
         await _announce_change(conn, row, audit, AuditAction.PAUSE_LIFT)
+        copies = resume.filter_by(workspace_id=workspace_id, inherited_from=row.id).returning(pauses.c.run_id)
+        if descendants := await query.fetch_values(conn, copies):
+            await commands.nudge_runs(conn, descendants)
         await conn.execute(NOTIFY_WORKERS)
         if row.scope and workspace_id:
             await blackouts.release_paused_jobs(conn, workspace_id, row.created_at)
@@ -221,6 +245,13 @@ async def end_run_pause(conn: Connection, workspace_id: UUID, run_id: UUID, audi
     statement = _ACTIVE.filter_by(workspace_id=workspace_id, run_id=run_id, toolset=None)
     row = await query.fetch_optional(conn, statement, Pause)
     return row is not None and (await end_pause(conn, workspace_id, row.id, audit)).is_changed
+
+
+async def refuse_inherited_pause(conn: Connection, workspace_id: UUID, run_id: UUID) -> None:
+    """Raise `run.parent_paused` if a child is held by the pause of an ancestor."""
+    if ancestor_id := await conn.fetchval(_PAUSED_ANCESTOR, workspace_id, run_id):
+        detail = f"Run '{run_id}' is paused together with its ancestor '{ancestor_id}'. Resume that run."
+        raise Conflict(detail, code="run.parent_paused")
 
 
 async def list_active_pauses(conn: Connection, workspace_id: UUID | None) -> list[Pause]:

@@ -8,6 +8,8 @@ rest. Lock order: run, step, then jobs by id.
 The started tasks of a saga are not interrupted, because nobody would know what they have done. If they may
 yet make it too late to cancel the run, the cancellation is *pending*, and `advance_run` decides it later.
 
+A run's children are cancelled in the same transaction. Its step then waits until they have undone themselves.
+
 Source: job registry specification, "When something goes wrong".
 """
 
@@ -36,11 +38,11 @@ from runlane.core import names
 from runlane.core.errors import Conflict
 from runlane.db import commands, query
 from runlane.db.connection import Connection, Record
-from runlane.db.tables import job_attempts, job_histories, operations, run_steps
+from runlane.db.tables import job_attempts, job_histories, jobs, operations, run_steps
 from runlane.registry.definitions.permission import check_cancel_permission
 from runlane.registry.fleet.presence import notify_workers, send_control_message
-from runlane.registry.jobs import dispatch, task_jobs
-from runlane.registry.lifecycle import wakeups
+from runlane.registry.jobs import child_jobs, dispatch, task_jobs
+from runlane.registry.lifecycle import run_links, wakeups
 from runlane.registry.lifecycle.events import CAUSE_RUN, CAUSE_STEP
 from runlane.registry.lifecycle.guards import (
     FAILED,
@@ -64,7 +66,15 @@ from runlane.registry.lifecycle.states import (
 from runlane.registry.policies import pauses
 from runlane.registry.runs import events as run_events
 from runlane.registry.runs import service, shards
-from runlane.registry.runs.lookups import LockedRun, is_step, load_steps, lock_run, lock_step, read_job
+from runlane.registry.runs.lookups import (
+    LockedRun,
+    is_step,
+    load_steps,
+    lock_run,
+    lock_step,
+    read_job,
+    read_result,
+)
 from runlane.scanning.tools.outcomes import Outcome
 from runlane.work.admin import cancel_items
 from runlane.work.model import ItemSelector
@@ -72,7 +82,11 @@ from runlane_sdk.step_graph import (
     CancelOutcome,
     StartedTasks,
     Step,
+    WorkflowTool,
+    add_children,
+    decide_run_end,
     find_loose_ends,
+    is_called_off,
     is_saga,
     plan_cancellation,
     spares_tasks,
@@ -83,6 +97,7 @@ CHUNK_SIZE: Final = 1_000
 
 _NO_ACTOR: Final = AuditContext()
 _WITHDRAWAL: Final = AuditContext(reason="Another step of the saga failed or was cancelled.")
+_WITH_CHILD: Final = AuditContext(reason="The child was cancelled together with its step.")
 _HOLD: Final = AuditContext(reason="The saga has passed a pivot, so only a person can compensate it.")
 
 
@@ -189,17 +204,23 @@ async def cancel_run(
     `plan_cancellation` decides: nothing is cancelled if it is or may be too late, clean-up steps are spared,
     and the run stays open until they have ended. With `is_timeout`, the run then fails.
 
+    For a run of a chain, this cancels the chain's latest run. If it is too late for that, no next run starts.
+
     Raises:
         NotFound: `run.not_found`.
         Conflict: `run.closed` if the run has completed or failed.
     """
+    run_id = await run_links.lock_latest(conn, workspace_id, run_id)
     run = await lock_run(conn, workspace_id, run_id)
     if run.status is RunStatus.CANCELLED:
         return CancelResult(run_id, 0)
     run.require_open()
-    steps = await load_steps(conn, run_id)
-    if not force and (result := await _cancel_by_plan(conn, run, steps, audit, is_timeout=is_timeout)):
-        return result
+    if force:
+        is_child = job_histories.c.parent_id == run_id
+        for child_id in await run_links.lock_open_runs(conn, workspace_id, is_child):
+            await cancel_run(conn, workspace_id, child_id, audit, force=True)
+    elif result := await _cancel_by_plan(conn, run, audit, is_timeout=is_timeout):
+        return await _stop_chain(conn, run, result, audit) if run.chain_id and not is_timeout else result
     await commands.nudge_runs(conn, [run_id])
     _, total = await _cancel_first_chunk(conn, run, None, audit)
     await cancel_open_steps(conn, run_id)
@@ -221,17 +242,39 @@ async def cancel_run(
     await outbox.insert(conn, [event, build_audit_event(audit, entry)])
     await run_events.emit_project_run_event(conn, run_id, RunVerb.CANCEL, "cancelled")
     await wakeups.nudge_firings_after_run(conn, run_id)
+    await run_links.nudge_parents(conn, [run.parent_id])
     await send_control_message(conn, {"kind": "cancel_run", "run": str(run_id)})
     record_run_end(RunStatus.CANCELLED, duration)
     return CancelResult(run_id, total)
 
 
+async def _stop_chain(
+    conn: Connection, run: LockedRun, result: CancelResult, audit: AuditContext
+) -> CancelResult:
+    """Keep a run that may yet complete from starting the next one. Return the answer for the whole chain."""
+    repeat: Any = run.definition.get("repeat")
+    if result.outcome is CancelOutcome.CANCELLED or not repeat:
+        return result
+    step = next(step for step in await load_steps(conn, run.id) if step.step_id == repeat["step"])
+    has_next_input = (await read_result(conn, run.id, step.step_id))[0] is not None
+    if not (step.is_open or has_next_input):  # This is the chain's last run anyway.
+        return result
+    if run.chain_cancel_request is None:
+        marked = update(job_histories).filter_by(id=run.id).values(chain_cancel_request=audit.as_json())
+        await query.execute(conn, marked)
+        await commands.nudge_runs(conn, [run.id])
+    outcome = CancelOutcome.CANCELLED if has_next_input else CancelOutcome.PENDING
+    return replace(result, outcome=outcome, pivot=None)
+
+
 async def _cancel_by_plan(
-    conn: Connection, run: LockedRun, steps: Sequence[Step], audit: AuditContext, *, is_timeout: bool
+    conn: Connection, run: LockedRun, audit: AuditContext, *, is_timeout: bool
 ) -> CancelResult | None:
     """Cancel a run that stays open for now. Return None, and change nothing, if it can end at once."""
-    started = await _lock_started_tasks(conn, run, steps)
+    steps, started = await _lock_started_work(conn, run.workspace_id, run.id)
     plan = plan_cancellation(steps, started)
+    if run.chain_id and decide_run_end(steps) is RunVerb.COMPLETE:  # It is only waiting for its next run.
+        plan = replace(plan, outcome=CancelOutcome.TOO_LATE)
     if plan.outcome is CancelOutcome.PENDING:
         if run.cancel_request is None:
             await _store_request(conn, run, audit, is_timeout=is_timeout)
@@ -244,13 +287,14 @@ async def _cancel_by_plan(
     if is_too_late:
         return CancelResult(run.id, 0, True, (), plan.clean_up, plan.outcome, plan.pivot)
     has_clean_up = any(step.is_overdue or (step.is_open and step.is_clean_up) for step in steps)
-    if not (is_timeout or has_clean_up or is_saga(steps)):
+    has_children = any(step.is_child and step.status is StepStatus.RUNNING for step in steps)
+    if not (is_timeout or has_clean_up or has_children or is_saga(steps)):
         return None
     if is_timeout and not plan.cancelled:
         return CancelResult(run.id, 0, is_open=True)
     if is_timeout:
-        timeout = timedelta(seconds=run.timeout_s or 0)
-        failure = f"The run timed out after {timeout}, before the end of {', '.join(plan.cancelled)}."
+        after = "" if run.expires_at else f" after {timedelta(seconds=run.timeout_s or 0)},"
+        failure = f"The run timed out{after} before the end of {', '.join(plan.cancelled)}."
         await service.set_failure(conn, run.id, failure)
     await commands.nudge_runs(conn, [run.id])
     total = await _cancel_steps(conn, run, plan.cancelled, audit)
@@ -259,7 +303,28 @@ async def _cancel_by_plan(
     return CancelResult(run.id, total, True, finishing, plan_cancellation(steps, started).clean_up)
 
 
-async def _lock_started_tasks(conn: Connection, run: LockedRun, steps: Sequence[Step]) -> StartedTasks:
+async def _lock_started_work(
+    conn: Connection, workspace_id: UUID, run_id: UUID
+) -> tuple[list[Step], StartedTasks]:
+    """Return a locked run's steps, and how far their tasks and children have got.
+
+    The children and their descendants are locked too, so that none can pass a pivot unnoticed meanwhile.
+    """
+    steps = await load_steps(conn, run_id)
+    calling = [step for step in steps if step.is_child and step.status is StepStatus.RUNNING]
+    children = {}
+    for step in calling:
+        child_ids = await _lock_children(conn, workspace_id, run_id, step.step_id)
+        await copy_child_outcomes(conn, workspace_id, run_id, step, steps)
+        children[step.step_id] = [await _lock_started_work(conn, workspace_id, each) for each in child_ids]
+    if calling:
+        steps = await load_steps(conn, run_id)
+    return add_children(steps, await _lock_started_tasks(conn, workspace_id, run_id, steps), children)
+
+
+async def _lock_started_tasks(
+    conn: Connection, workspace_id: UUID, run_id: UUID, steps: Sequence[Step]
+) -> StartedTasks:
     """Find out how far a saga's running steps have got, and keep their other tasks from starting meanwhile.
 
     This reads the work items, because their outcomes reach the jobs and the steps only later.
@@ -271,15 +336,49 @@ async def _lock_started_tasks(conn: Connection, run: LockedRun, steps: Sequence[
             continue
         if step.task:
             started, waiting = await task_jobs.lock_live_jobs(
-                conn, run.workspace_id, run.id, step.step_id, counts_retries=True
+                conn, workspace_id, run_id, step.step_id, counts_retries=True
             )
             if started:
                 some.append(step.step_id)
             if step.is_admitted and not waiting:
                 whole.append(step.step_id)
-        elif step.is_admitted and not await dispatch.has_live_jobs(conn, run.id, step.step_id):
+        elif step.is_child:
+            _, pending = await child_jobs.count_live_jobs(conn, run_id, step.step_id)
+            if step.is_admitted and not pending:
+                whole.append(step.step_id)
+        elif step.is_admitted and not await dispatch.has_live_jobs(conn, run_id, step.step_id):
             whole.append(step.step_id)
     return StartedTasks(some, whole)
+
+
+async def _lock_children(conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str) -> list[UUID]:
+    """Lock and return the open children for which a step of a locked run is waiting."""
+    live = select(jobs.c.id).filter_by(run_id=run_id, step_id=step_id, completed_at=None)
+    run = job_histories.c
+    return await run_links.lock_open_runs(
+        conn, workspace_id, run.parent_id == run_id, run.parent_job_id.in_(live)
+    )
+
+
+async def cancel_children(
+    conn: Connection, workspace_id: UUID, run_id: UUID, step_id: str, audit: AuditContext
+) -> None:
+    """Cancel the open children of a step of a locked run. A child for which it is too late goes on."""
+    for child_id in await _lock_children(conn, workspace_id, run_id, step_id):
+        await cancel_run(conn, workspace_id, child_id, audit)
+
+
+async def copy_child_outcomes(
+    conn: Connection, workspace_id: UUID, run_id: UUID, step: Step, steps: Sequence[Step]
+) -> bool:
+    """End the jobs of a step's ended children. Return True if one must wait for an interrupted task."""
+    has_clean_up = any(each.is_clean_up and each.is_open for each in steps)
+    copied = await child_jobs.copy_outcomes(
+        conn, run_id, step, is_called_off=is_called_off(step, steps), awaits_stop=has_clean_up
+    )
+    if copied.to_cancel:
+        await cancel_jobs(conn, workspace_id, copied.to_cancel, _WITH_CHILD, CAUSE_STEP)
+    return copied.is_stopping
 
 
 async def _store_request(conn: Connection, run: LockedRun, audit: AuditContext, *, is_timeout: bool) -> None:
@@ -366,9 +465,14 @@ async def _cancel_step(conn: Connection, run: LockedRun, step_id: str, audit: Au
     run.require_open()
     step.require_open()
     await commands.nudge_runs(conn, [run.id])
-    is_gentle = spares_tasks(await load_steps(conn, run.id), step_id)
-    if is_gentle and (result := await _let_tasks_finish(conn, ref, audit)):
-        return result
+    started: list[UUID] = []
+    if step.tool_id == WorkflowTool.CHILD:
+        await cancel_children(conn, run.workspace_id, run.id, step_id, audit)
+        started, waiting = await child_jobs.lock_live_jobs(conn, run.id, step_id)
+    elif spares_tasks(await load_steps(conn, run.id), step_id):
+        started, waiting = await task_jobs.lock_live_jobs(conn, run.workspace_id, run.id, step_id)
+    if started:
+        return await _let_started_jobs_finish(conn, ref, waiting, audit)
     rows, total = await _cancel_first_chunk(conn, run, ref.step_id, audit)
     (counts,) = await conn.fetch(_CLOSE_STEP, run.id, ref.step_id)
     leaf = EVENT_CATALOG.workflow.step.cancelled
@@ -381,11 +485,10 @@ async def _cancel_step(conn: Connection, run: LockedRun, step_id: str, audit: Au
     return CancelResult(run.id, total)
 
 
-async def _let_tasks_finish(conn: Connection, ref: StepIdentity, audit: AuditContext) -> CancelResult | None:
-    """Cancel a locked step apart from the jobs whose tasks have started. Return None if there are none."""
-    started, waiting = await task_jobs.lock_live_jobs(conn, ref.workspace_id, ref.run_id, ref.step_id)
-    if not started:
-        return None
+async def _let_started_jobs_finish(
+    conn: Connection, ref: StepIdentity, waiting: list[UUID], audit: AuditContext
+) -> CancelResult:
+    """Cancel the `waiting` jobs of a locked step. The step ends when its started tasks or children have."""
     total = await cancel_jobs(conn, ref.workspace_id, waiting, audit, CAUSE_STEP)
     admitted_at = func.coalesce(run_steps.c.admitted_at, query.clock_timestamp())
     mark = update(run_steps).where(is_step(ref.run_id, ref.step_id))
@@ -419,6 +522,12 @@ async def cancel_job(
     check_cancel_permission(job.step_id, job.tool_id, may_enqueue=audit.may_enqueue)
     if job.status not in JOBS.terminal:
         await commands.nudge_runs(conn, [job.run_id])
+        has_job = (job_histories.c.parent_id == job.run_id, job_histories.c.parent_job_id == job_id)
+        if await query.exists(conn, job_histories, *has_job):  # The job ends when its child has.
+            child_ids = await run_links.lock_open_runs(conn, workspace_id, *has_job)
+            for child_id in child_ids:
+                (await cancel_run(conn, workspace_id, child_id, audit)).require_in_time()
+            return bool(child_ids)
         if await cancel_jobs(conn, workspace_id, [job_id], audit):
             subject = names.job_subject(job_id)
             entry = AuditEntry(

@@ -1,4 +1,4 @@
-"""The options of the steps `wait`, `receive` and `approval`."""
+"""The options of the steps `wait`, `receive`, `approval` and `child`."""
 
 from datetime import timedelta
 from typing import Annotated, Any, Final
@@ -11,6 +11,8 @@ from runlane_sdk.step_graph import WorkflowTool
 from runlane_sdk.validation import StrictModel
 
 DEFAULT_TIMEOUT: Final = timedelta(days=7)
+DEFAULT_CONCURRENCY: Final = 20
+MAX_CONCURRENCY: Final = 200
 
 _Duration = Annotated[timedelta, BeforeValidator(parse_duration)]
 
@@ -37,6 +39,8 @@ class WaitOptions(StrictModel):
 
 
 class ReceiveOptions(StrictModel):
+    until: str | None = Field(None, max_length=100)
+    """As for a wait. It replaces `timeout`."""
     timeout: _Duration = DEFAULT_TIMEOUT
     value_schema: JsonSchema = Field({}, alias="schema")
     optional: bool = False
@@ -51,8 +55,24 @@ class ApprovalOptions(StrictModel):
     """Whether those who started the run, or supplied its input or overrides, are barred from approving."""
 
 
+class ChildOptions(StrictModel):
+    workflow: str = Field(min_length=1, max_length=100)
+    """The name of the definition to run."""
+    input: str | None = Field(None, max_length=100)
+    """`$input`, `$input.NAME` or a step above. With `for_each`, each child gets its element instead."""
+    is_typed: bool = False
+    """Set by the SDK if the input was written as the class that the child takes. See `PassedInput`."""
+    result: str | None = Field(None, max_length=64)
+    """The child's step whose result becomes that of the job."""
+    concurrency: int = Field(DEFAULT_CONCURRENCY, ge=1, le=MAX_CONCURRENCY)
+    """How many of the step's children are open at once."""
+    timeout: _Duration | None = None
+    """How long each child may take, including all its repetitions."""
+
+
 CONTROL_OPTIONS: Final[dict[str, type[StrictModel]]] = {
     WorkflowTool.WAIT: WaitOptions,
     WorkflowTool.RECEIVE: ReceiveOptions,
     WorkflowTool.APPROVAL: ApprovalOptions,
+    WorkflowTool.CHILD: ChildOptions,
 }

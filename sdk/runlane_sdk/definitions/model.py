@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
+from pydantic import Field, model_validator
 from pydantic_core import to_json
 
 from runlane_sdk.definitions.inputs import (
@@ -18,13 +19,21 @@ from runlane_sdk.definitions.triggers import Trigger
 from runlane_sdk.durations import parse_duration
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.run_keys import format_run_key
-from runlane_sdk.step_graph import INVENTORY_SUBJECTS, TASK_PREFIX, WORKFLOW_TOOLS, Condition, find_upstream
+from runlane_sdk.step_graph import (
+    INVENTORY_SUBJECTS,
+    TASK_PREFIX,
+    WORKFLOW_TOOLS,
+    Condition,
+    WorkflowTool,
+    find_upstream,
+)
 from runlane_sdk.validation import StrictModel
 
 MAX_OPTIONS_BYTES: Final = 256 * 1024
 """The maximum JSON size of all options of a run, which are stored with it and sent with each claim."""
 
 MAX_KEY_CHARS: Final = 200
+DEFAULT_BURST: Final = 100
 
 
 def check_key(key: object) -> None:
@@ -39,9 +48,22 @@ class InputKey(StrictModel):
     input: InputName
 
 
+class Repeat(StrictModel):
+    """Makes a workflow repeat: when a run completes, the result of `step` is the input of the next run."""
+
+    step: str = Field(max_length=64)
+    burst: int = Field(DEFAULT_BURST, ge=1, le=1_000_000_000)
+    """How many runs may follow each other without waiting, before the chain is paused."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_step(cls, raw: object) -> object:
+        return {"step": raw} if isinstance(raw, str) else raw
+
+
 @dataclass(frozen=True)
 class StepDefinition:
-    """One step of a definition: a task, a wait, a receive step, an approval or a scan tool."""
+    """One step of a definition: a task, a child workflow, a wait, a receive step, an approval or a scan."""
 
     step_id: str
     name: str
@@ -66,6 +88,22 @@ class StepDefinition:
     """By parameter, the step whose result it gets, or another source in `runlane_sdk.arguments`."""
     signature: str | None = None
     """If set, only a worker whose task has this `Task.signature` runs it."""
+    unless: str | None = None
+    """The step whose end calls off this wait, receive step or child."""
+
+    @property
+    def child_workflow(self) -> str | None:
+        """The name of the workflow that a child step calls."""
+        return str(self.config["workflow"]) if self.tool_id == WorkflowTool.CHILD else None
+
+    @property
+    def runs_code(self) -> bool:
+        """Whether it is a task or a child workflow."""
+        return self.tool_id in (WorkflowTool.TASK, WorkflowTool.CHILD)
+
+    @property
+    def is_clean_up(self) -> bool:
+        return self.condition not in (Condition.SUCCESS, Condition.ANY)
 
     @property
     def is_scan(self) -> bool:
@@ -113,6 +151,7 @@ class Definition:
     """A JSON Schema, for an input that `inputs` cannot describe."""
     reuse: bool | None = None
     """Whether a start gets the latest run with its key, even an ended one, instead of a new run."""
+    repeat: Repeat | None = None
 
     @property
     def timeout_s(self) -> int | None:
@@ -138,6 +177,7 @@ class Definition:
             "key": self.key.model_dump() if isinstance(self.key, InputKey) else self.key,
             "reuse": self.reuse,
             "timeout": self.timeout,
+            "repeat": self.repeat and self.repeat.model_dump(),
             "jobs": {step.step_id: step.as_json() for step in self.steps},
         }
         return {name: value for name, value in document.items() if value is not None}

@@ -1,10 +1,11 @@
 """Validates a definition, which lists a workflow's steps and the events that start it.
 
 A definition is a JSON or YAML document, where `?` marks an optional key: `{name, on?, inputs?, input_schema?,
-key?, reuse?, timeout?, jobs: {id: {name?, run, needs?, if?, undoes?, handles_unknown?, for_each?, arguments?,
-signature?, config?, tolerance?, fail_fast?, optional?, pivot?}}}`. `steps` can stand for `jobs`.
+key?, reuse?, timeout?, repeat?, jobs: {id: {name?, run, needs?, if?, unless?, undoes?, handles_unknown?,
+for_each?, arguments?, signature?, config?, tolerance?, fail_fast?, optional?, pivot?}}}`. `steps` can stand
+for `jobs`.
 
-`run` is a scan tool, a connector, `task:NAME`, `wait`, `receive` or `approval`.
+`run` is a scan tool, a connector, `task:NAME`, `child`, `wait`, `receive` or `approval`.
 
 Validation reports all errors at once, each with its path in the document.
 """
@@ -34,7 +35,7 @@ from runlane_sdk.definitions.credentials import (
 )
 from runlane_sdk.definitions.environment import Environment
 from runlane_sdk.definitions.inputs import MAX_INPUTS, InputName, InputSpec, get_defaults
-from runlane_sdk.definitions.model import MAX_KEY_CHARS, Definition, InputKey, StepDefinition
+from runlane_sdk.definitions.model import MAX_KEY_CHARS, Definition, InputKey, Repeat, StepDefinition
 from runlane_sdk.definitions.triggers import Triggers
 from runlane_sdk.durations import parse_duration
 from runlane_sdk.errors import InvalidInput
@@ -57,6 +58,10 @@ def _names_step(for_each: object) -> bool:
     return for_each not in INVENTORY_SUBJECTS and not get_input_key(for_each)
 
 
+def _runs_code(run: object) -> bool:
+    return str(run).startswith(TASK_PREFIX) or run == WorkflowTool.CHILD
+
+
 class _StepDocument(StrictModel):
     name: str = Field("", max_length=200)
     run: str
@@ -72,6 +77,7 @@ class _StepDocument(StrictModel):
     pivot: bool = False
     arguments: dict[_Name, _Name] = Field({}, max_length=MAX_ARGUMENTS)
     signature: _Name | None = None
+    unless: str | None = Field(None, max_length=64)
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
@@ -94,22 +100,48 @@ class _StepDocument(StrictModel):
             self.needs.append(self.for_each)
         if self.condition != "success" and not self.needs:
             raise ValueError(f"`if: {self.condition}` needs `needs`. List the steps that this one follows")
-        if self.for_each and not self.run.startswith(TASK_PREFIX):
-            raise ValueError(f"Only a task takes `for_each`, and {self.run[:64]!r} is none. Remove it")
+        if self.for_each and not _runs_code(self.run):
+            raise ValueError(
+                f"Only a task or a child takes `for_each`, and {self.run[:64]!r} is none. Remove it"
+            )
         if (self.arguments or self.signature) and not self.run.startswith(TASK_PREFIX):
             raise ValueError("Only a task takes `arguments` and `signature`. Put options in `config`")
         if self.run == WorkflowTool.RECEIVE and (self.optional or self.tolerance):
             raise ValueError("To go on without a value, set `optional: true` in the step's `config`")
-        if self.run in CONTROL_OPTIONS and (self.optional or self.tolerance):
+        if self.run in CONTROL_OPTIONS and not _runs_code(self.run) and (self.optional or self.tolerance):
             raise ValueError(f"A step that runs {self.run!r} takes no `optional` or `tolerance`. Remove it")
         return self
 
     @model_validator(mode="after")
     def _check_pivot(self) -> Self:
-        if self.pivot and not self.run.startswith(TASK_PREFIX):
-            raise ValueError(f"Only a task can be a pivot, and {self.run[:64]!r} is none. Remove `pivot`")
+        if self.pivot and not _runs_code(self.run):
+            raise ValueError(
+                f"Only a task or a child can be a pivot, and {self.run[:64]!r} is none. Remove `pivot`"
+            )
         if self.pivot and (self.undoes or self.condition in ("failure", "always")):
             raise ValueError("An undo or a clean-up step cannot be a pivot. Remove `pivot`")
+        return self
+
+    @model_validator(mode="after")
+    def _check_unless(self) -> Self:
+        if self.unless and self.run == WorkflowTool.APPROVAL:
+            raise ValueError(
+                "An approval cannot be called off, or a later join could pass it. Remove `unless`"
+            )
+        if self.unless and self.run not in (WorkflowTool.WAIT, WorkflowTool.RECEIVE, WorkflowTool.CHILD):
+            raise ValueError(f"Only wait, receive and child take `unless`, not {self.run[:64]!r}. Remove it")
+        return self
+
+    @model_validator(mode="after")
+    def _check_child(self) -> Self:
+        if self.run != WorkflowTool.CHILD:
+            return self
+        if self.for_each and "input" in self.config:
+            raise ValueError("With `for_each`, each child gets its element. Remove `input` from `config`")
+        if self.for_each in INVENTORY_SUBJECTS:
+            raise ValueError(f"A child cannot run for each {self.for_each}. Return its inputs from a task")
+        if self.optional:
+            raise ValueError("A child takes no `optional`. To go on after its failure, set `tolerance: 100%`")
         return self
 
     @field_validator("tolerance", mode="before")
@@ -128,6 +160,7 @@ class _DefinitionDocument(StrictModel):
     key: Annotated[str, Field(min_length=1, max_length=MAX_KEY_CHARS)] | InputKey | None = None
     reuse: bool | None = None
     timeout: str | None = None
+    repeat: Repeat | None = None
     jobs: dict[Annotated[str, Field(pattern=STEP_ID)], _StepDocument] = Field(
         min_length=1, max_length=MAX_STEPS
     )
@@ -151,8 +184,8 @@ class _DefinitionDocument(StrictModel):
 
 
 def list_task_steps(document: Mapping[str, object]) -> list[str]:
-    """Return the ids of the task steps in a raw definition."""
-    return [key for key, step in get_raw_steps(document).items() if _TASK.match(str(step.get("run")))]
+    """Return the ids of the steps in a raw definition that run a task or a child workflow."""
+    return [key for key, step in get_raw_steps(document).items() if _runs_code(step.get("run"))]
 
 
 def rename_steps(document: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -190,6 +223,8 @@ def parse_definition(source: Mapping[str, object], environment: Environment) -> 
     if (
         errors := dict(_schema_errors(definition))
         or dict(_source_errors(definition))
+        or dict(_unless_errors(definition))
+        or dict(_repeat_errors(definition))
         or dict(_trigger_errors(definition))
     ):
         raise InvalidInput(next(iter(errors.values())), code="definition.invalid", fields=errors)
@@ -220,8 +255,15 @@ def _source_errors(definition: Definition) -> Iterator[tuple[str, str]]:
     """Yield the path and the problem of each argument, `until` and `for_each` that nothing can fill."""
     for step in definition.steps:
         sources = {f"arguments.{name}": source for name, source in step.arguments.items()}
-        if step.tool_id == WorkflowTool.WAIT and step.config.get("until"):
+        if step.tool_id in (WorkflowTool.WAIT, WorkflowTool.RECEIVE) and step.config.get("until"):
             sources["config.until"] = str(step.config["until"])
+        if step.child_workflow and (given := step.config.get("input")):
+            sources["config.input"] = str(given)
+            if any(each.step_id == given and each.for_each for each in definition.steps):
+                problem = (
+                    f"Step {given!r} has several results. To run a child for each, put it in `for_each`."
+                )
+                yield f"jobs.{step.step_id}.config.input", problem
         if key := get_input_key(step.for_each):
             sources["for_each"] = str(step.for_each)
             rules = (definition.declared_input or {}).get("properties", {}).get(key)
@@ -252,6 +294,37 @@ def _list_sources(definition: Definition, step: StepDefinition) -> list[str]:
             sources.append(RESULT)
             has_element = is_fan_out
     return [*sources, ELEMENT] if has_element else sources
+
+
+def _unless_errors(definition: Definition) -> Iterator[tuple[str, str]]:
+    ordinary = {step.step_id for step in definition.steps if step.condition is not Condition.UNDO}
+    for step in definition.steps:
+        if not (other := step.unless):
+            continue
+        path = f"jobs.{step.step_id}.unless"
+        if other not in ordinary - {step.step_id}:
+            yield path, f"Cannot be called off by {other!r}. Name another step that is no undo."
+        elif other in definition.upstream(step.step_id):
+            yield path, f"Step {other!r} ends before this one starts, so it would never run. Do not need it."
+        elif step.step_id in definition.upstream(other):
+            yield path, f"Step {other!r} waits for this one, so it could not call it off. Name another step."
+        readers = [
+            each for each in definition.steps if step.step_id in each.needs and each.step_id in ordinary
+        ]
+        if step.child_workflow and readers:
+            problem = (
+                f"Step {readers[0].step_id!r} needs a child that can be called off, and could thereby pass "
+                "the child's approvals. Move that step into the child."
+            )
+            yield path, problem
+
+
+def _repeat_errors(definition: Definition) -> Iterator[tuple[str, str]]:
+    choices = [s.step_id for s in definition.steps if s.runs_code and not (s.for_each or s.is_clean_up)]
+    if definition.repeat and definition.repeat.step not in choices:
+        problem = f"Step {definition.repeat.step!r} gives no next input."
+        remedy = "Name a task or child that runs once and is no clean-up step"
+        yield "repeat", f"{problem} {remedy}: {', '.join(choices) or 'there is none'}."
 
 
 def _trigger_errors(definition: Definition) -> Iterator[tuple[str, str]]:
@@ -298,7 +371,7 @@ def _tool_errors(steps: Mapping[str, Mapping[str, object]], environment: Environ
             tool = WorkflowTool.TASK
         elif tool not in CONTROL_OPTIONS and not environment.has_scan_tool(tool):
             errors[f"jobs.{step_id}.run"] = (
-                f"Unknown tool {tool[:64]!r}; use a built-in tool, a connector, task:NAME, wait, "
+                f"Unknown tool {tool[:64]!r}; use a built-in tool, a connector, task:NAME, child, wait, "
                 "receive or approval"
             )
         if isinstance(config, dict) and ("config" in step or tool in CONTROL_OPTIONS):
@@ -362,8 +435,9 @@ def _find_for_each_error(steps: Mapping[str, Mapping[str, object]], step_id: str
         )
     if other is None:
         return f"Unknown step {source!r:.64}; use another step, $input.NAME, host, service or finding"
-    is_task = str(other.get("run")).startswith(TASK_PREFIX)
-    return None if is_task else f"Step {source!r} runs no task, so it returns no list; use a task's step"
+    if _runs_code(other.get("run")):
+        return None
+    return f"Step {source!r} runs no task, so it returns no list; use a task's step"
 
 
 def _undo_errors(document: Mapping[str, object]) -> dict[str, str]:
@@ -376,11 +450,11 @@ def _undo_errors(document: Mapping[str, object]) -> dict[str, str]:
             for need in undos.keys() & map(str, as_list(step.get(key) or [])):
                 errors[f"jobs.{step_id}.{key}"] = f"The undo step {need!r} runs last; remove it from `{key}`"
     for step_id, target in undos.items():
-        if step_id not in tasks:
+        if not _TASK.match(str(steps[step_id].get("run"))):
             errors[f"jobs.{step_id}.run"] = "Only a task can undo a step; use task:NAME"
         if target not in (tasks | receiving) - undos.keys():
             errors[f"jobs.{step_id}.undoes"] = (
-                f"Cannot undo {target[:64]!r}; name a `receive` step, or a task step without `undoes`"
+                f"Cannot undo {target[:64]!r}; name a task without `undoes`, a child or a `receive`"
             )
         elif steps[target].get("pivot"):
             errors[f"jobs.{step_id}.undoes"] = (

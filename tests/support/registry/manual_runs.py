@@ -23,6 +23,11 @@ from tests.support.registry.task_steps import CLAIM, Runs, advance_changed_steps
 from tests.support.work.work_queue_harness import QueueHarness
 
 _IS_NUDGED = "SELECT nudged_at IS NOT NULL FROM job_histories WHERE id = $1"
+_HAS_NUDGE = "SELECT bool_or(nudged_at IS NOT NULL) FROM job_histories WHERE id = ANY ($1)"
+_LINKED_RUNS = """
+SELECT id FROM job_histories
+WHERE closed_at IS NULL AND (parent_id IS NOT NULL OR chain_id IS NOT NULL) ORDER BY id
+"""
 _DUE_STEPS = "SELECT step_id FROM jobs WHERE run_id = $1 AND due_at <= now() AND completed_at IS NULL"
 
 
@@ -55,6 +60,20 @@ class Flow:
         if elements:
             await self.complete(result=elements)
 
+    async def save(self, name: str, jobs: dict[str, Any], **fields: object) -> None:
+        definition = {"name": name, "jobs": jobs, **fields}
+        response = await self.runs.caller.http.put("/v1/definitions", json={"definition": definition})
+        assert response.is_success, response.text
+
+    async def start_saved(self, name: str, **values: object) -> None:
+        self.id = (await self.runs.post("runs", definition=name, input=values))["run_id"]
+
+    async def list_runs(self, **filters: str) -> list[Any]:
+        """Advance, and return the details of the matching runs, oldest first."""
+        await self.advance()
+        page = (await self.runs.caller.http.get("/v1/runs", params=filters | {"limit": "200"})).json()
+        return [await self.runs.get(run["id"]) for run in reversed(page["items"])]
+
     async def post(self, verb: str, caller: Caller | None = None, **body: object) -> Any:
         return await (caller or self.runs.caller).http.post(f"/v1/runs/{self.id}/{verb}", json=body)
 
@@ -63,32 +82,46 @@ class Flow:
         self.id = (await self.runs.post(f"runs/{self.id}/rerun", **body))["run_id"]
 
     async def advance(self) -> None:
-        """Let the lanes and the run's workflow work until both would wait."""
+        """Let the lanes and the workflows of the run and its linked runs work until all would wait."""
         run_id = UUID(self.id)
-        request = AdvanceRequest(run_id, "test")
         async with self.runs.api.pool.acquire() as conn, conn.transaction():
             # Cancelled tasks have had their time to stop.
             await conn.execute(
                 "UPDATE jobs SET completed_at = now() - interval '1 min' WHERE status = 'cancelled'"
             )
-            if run_id not in self._views:
-                await adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
-                self._views[run_id] = await advance_run(conn, request)
             while True:
-                if await self._is_woken(conn, run_id):
-                    self._views[run_id] = await advance_run(conn, replace(request, is_nudged=True))
-                elif not await advance_changed_steps(conn) and not await conn.fetchval(_IS_NUDGED, run_id):
+                linked = [row["id"] for row in await conn.fetch(_LINKED_RUNS) if row["id"] != run_id]
+                woken = [await self._wake(conn, each) for each in (run_id, *linked)]
+                if not (
+                    any(woken)
+                    or await advance_changed_steps(conn)
+                    or await conn.fetchval(_HAS_NUDGE, [run_id, *linked])
+                ):
                     return
+
+    async def _wake(self, conn: Connection, run_id: UUID) -> bool:
+        """Advance a run if its workflow would, and return whether it did."""
+        request = AdvanceRequest(run_id, "test")
+        if run_id not in self._views:
+            await adopt_run(conn, run_id, service.RunOwner("test", datetime.now(UTC)))
+        elif await self._is_woken(conn, run_id):
+            request = replace(request, is_nudged=True)
+        else:
+            return False
+        self._views[run_id] = await advance_run(conn, request)
+        return True
 
     async def _is_woken(self, conn: Connection, run_id: UUID) -> bool:
         """Return whether the workflow has a nudge, a timer that has fired, or more jobs to create."""
         view = self._views[run_id]
-        if any(s.task and s.status is StepStatus.RUNNING and not s.is_admitted for s in view.steps):
+        if any(s.runs_code and s.status is StepStatus.RUNNING and not s.is_admitted for s in view.steps):
             return True
         if await conn.fetchval(_IS_NUDGED, run_id):
             return True
         if not view.deadlines:
             return False
+        if any(deadline.seconds <= 0 for deadline in view.deadlines):
+            return True
         due = tuple(f" of step {row['step_id']}" for row in await conn.fetch(_DUE_STEPS, run_id))
         return any(deadline.label.endswith(due) for deadline in view.deadlines)
 

@@ -187,3 +187,9 @@ def test_gap_names_hosts_and_errors_instead_of_jobs(
     summary = {"warning": None, "gaps": [gap], "rejected_records": 0, "programs": []}
 
     assert list(describe_summary({"id": "x", "summary": summary}))[1:-1] == expected
+
+
+def test_watch_follows_a_chain_to_the_outcome_of_its_last_run() -> None:
+    api = ScriptedApi(_state("completed") | {"next_id": "next"}, _state("failed"))
+
+    assert watch_run(api, "first", timeout_s=None, is_json=True) is ExitCode.RUN_FAILED

@@ -13,7 +13,8 @@ from runlane.maintenance.retention import build_prune_rules
 
 PRUNED_BY = {
     "maintenance/retention.py": "jobs job_results audit_events outbox_batches",
-    "maintenance/compaction.py": "run_outcomes http_responses run_observations url_observations screenshots",
+    "maintenance/compaction.py": "run_outcomes http_responses run_observations url_observations screenshots "
+    "sent_values",
     "maintenance/thin_runs.py": "run_targets run_hosts run_triggers run_steps",
     "bridge/bus/checkpoints.py": "lane_inbox",
     "bridge/bus/dead_letters.py": "dead_letters",

@@ -407,14 +407,15 @@ steps:
 
 
 @pytest.mark.ci
-def test_order_example_passes_its_stories_with_only_the_sdk() -> None:
+@pytest.mark.parametrize(("example", "count"), [("orders", 12), ("composition", 8)])
+def test_example_passes_its_stories_with_only_the_sdk(example: str, count: int) -> None:
     script = "import sys, pytest; sys.modules['runlane'] = None; sys.exit(pytest.main(sys.argv[1:]))"
     options = ["-c", os.devnull, "--rootdir", ".", "-p", "runlane_sdk.testing", "-p", "no:cacheprovider"]
     command = [sys.executable, "-c", script, "--disable-plugin-autoload", *options]
 
-    done = subprocess.run(command, cwd=ROOT / "examples/orders", capture_output=True, text=True)
+    done = subprocess.run(command, cwd=ROOT / "examples" / example, capture_output=True, text=True)
 
-    assert " 12 passed" in done.stdout, done.stdout + done.stderr
+    assert f" {count} passed" in done.stdout, done.stdout + done.stderr
 
 
 @pytest.mark.slow

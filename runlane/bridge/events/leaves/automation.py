@@ -23,6 +23,13 @@ class _WorkflowRun(Branch):
     failed: Final = transient(
         "workflow.run.failed", automation.RunPayload, Severity.MEDIUM, _RUNS, outbound=True
     )
+    held: Final = transient(
+        "workflow.run.held",
+        automation.RunPayload,
+        Severity.MEDIUM,
+        "runlane.registry.runs.chains",
+        outbound=True,
+    )
     cancelled: Final = transient(
         "workflow.run.cancelled", automation.RunPayload, Severity.INFO, _CANCEL, outbound=True
     )

@@ -63,7 +63,8 @@ class StatisticSnapshotCreated(Payload):
 class RunPayload(Payload):
     """A run changed state.
 
-    `kind` says how the run was started, and `reason` explains a failure or cancellation.
+    `kind` says how the run was started, and `reason` explains a failure or cancellation, or why the next run
+    of a workflow that repeats is held.
     """
 
     run_id: UUID

@@ -12,7 +12,6 @@ import pytest
 from lanes.tasks.triggers import start_triggered
 from runlane.bridge.events.payloads.work import ApplicationEmitted
 from runlane.core import names
-from runlane.registry.runs import start
 from runlane.settings import Settings
 from runlane.work import application_events
 from runlane.work.applications import register_kinds
@@ -181,8 +180,8 @@ async def test_command_schedule_and_target_event_obey_reuse(shop: Shop, terminal
     assert await shop.start_runs() == [{}]
 
 
-async def test_events_wait_at_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(start, "MAX_OPEN_RUNS", 2)
+async def test_events_wait_at_the_limit(shop: Shop) -> None:
+    await shop.api.pool.execute("UPDATE workspaces SET max_open_workflows = 2")
     await shop.save()
     await shop.emit(*({"n": n} for n in range(3)))
 

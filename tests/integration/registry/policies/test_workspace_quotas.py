@@ -67,6 +67,7 @@ async def test_shares_are_set_on_the_command_line(api: ApiHarness, caller: Calle
         "allow_shared": True,
         "shared_slot_share": 0.25,
         "max_open_runs": 100,
+        "max_open_workflows": 10_000,
         "requires_second_factor": False,
     }
 

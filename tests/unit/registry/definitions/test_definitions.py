@@ -89,7 +89,7 @@ def test_undo_step_needs_its_target_and_is_stored_as_written() -> None:
         ({"undoes": "nothing"}, ".undoes", "'nothing'"),
         ({"undoes": ""}, ".undoes", "''"),
         ({"undoes": "x"}, ".undoes", "'x'"),
-        ({"undoes": "gate"}, ".undoes", "name a `receive` step, or a task step"),
+        ({"undoes": "gate"}, ".undoes", "name a task without `undoes`, a child or a `receive`"),
         ({"undoes": "refund"}, ".undoes", "without `undoes`"),
         ({"undoes": "pay"}, ".undoes", "several"),
         ({"undoes": "book", "run": "portprobe"}, ".run", "Only a task"),

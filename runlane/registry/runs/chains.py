@@ -1,0 +1,229 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Completes a run of a workflow that repeats, and starts the next run of its chain in the same transaction.
+
+A chain has no row of its own. Its one open run holds its key, and takes its pause and its cancellation. So
+while the next run cannot start, the current one stays open, although all its steps have ended.
+
+Source: `docs/adr/0061-link-runs-as-children-and-chains.md`.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Any, Final, cast
+from uuid import UUID
+
+from sqlalchemy import select, update
+
+from runlane.bridge.bus import outbox
+from runlane.bridge.bus.audit import AuditContext
+from runlane.bridge.events import EVENT_CATALOG, envelope
+from runlane.bridge.events.payloads.automation import RunPayload
+from runlane.core import names
+from runlane.core.errors import Invalid, Refused
+from runlane.core.redaction.scrub import scrub_text
+from runlane.core.validation import raising_invalid
+from runlane.db import parking, query
+from runlane.db.connection import Connection
+from runlane.db.tables import job_histories, workflow_definitions
+from runlane.registry.definitions.model import Definition
+from runlane.registry.definitions.permission import check_permission
+from runlane.registry.definitions.service import ResolvedDefinition, read_definition
+from runlane.registry.jobs.dispatch import PAUSED_RECHECK_S
+from runlane.registry.lifecycle.blocked_reasons import BlockCode, BlockedReason, load_reasons
+from runlane.registry.policies import pauses
+from runlane.registry.runs import cancel, sent_values, service, start
+from runlane.registry.runs.lookups import LockedRun, lock_run, read_result
+from runlane.registry.runs.start import RunLinks, StartRun
+from runlane_sdk import linked_runs
+from runlane_sdk.input_types import InputValidation
+from runlane_sdk.linked_runs import PassedInput
+from runlane_sdk.run_keys import digest_input
+from runlane_sdk.step_graph import WorkflowTool
+
+_STATE: Final = f"""
+SELECT uuidv7() AS next_id, blocked_reasons,
+  extract(epoch FROM expires_at - clock_timestamp())::float8 AS seconds_left,
+  EXISTS (SELECT FROM pauses p
+          WHERE p.workspace_id = h.workspace_id AND p.run_id = h.id AND p.resumed_at IS NULL) AS is_paused,
+  EXISTS (SELECT FROM run_steps s WHERE s.run_id = h.id AND s.task IS NULL AND (
+    s.closed_at - s.opened_at >= $2 OR s.received IS NOT NULL
+    OR s.tool_id = '{WorkflowTool.APPROVAL}' AND s.opened_at IS NOT NULL)) AS has_waited
+FROM job_histories h WHERE id = $1
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ChainOutcome:
+    """The result of `continue_chain`."""
+
+    has_next: bool
+    """False if the run has given no input. The caller then has yet to complete it."""
+    hold: BlockedReason | None = None
+    """Why the run stays open."""
+    retry_s: float = 0
+    """When to try again if nothing nudges it before."""
+
+
+async def continue_chain(conn: Connection, workspace_id: UUID, ending: service.RunEnding) -> ChainOutcome:
+    """Complete a locked run and start the next one, if its `repeat` step has returned an input."""
+    run = await lock_run(conn, workspace_id, ending.run_id)
+    repeat = cast("dict[str, Any]", run.definition.get("repeat"))
+    stored, snapshot = await read_result(conn, run.id, repeat["step"]) if repeat else (None, None)
+    if stored is None:
+        return ChainOutcome(has_next=False)
+    (state,) = await conn.fetch(_STATE, run.id, linked_runs.MIN_WAIT)
+    seconds_left = PAUSED_RECHECK_S if state["seconds_left"] is None else state["seconds_left"]
+    links = replace(
+        start.get_links(run),
+        id=state["next_id"],
+        previous_id=run.id,
+        iteration=run.iteration + 1,
+        burst_length=linked_runs.count_burst(run.burst_length, has_waited=state["has_waited"]),
+        input_digest=run.input_digest or digest_input(run.definition, run.input),
+    )
+    successor = _Successor(conn, run, ending, links, stored, snapshot)
+
+    def hold(code: BlockCode, text: str) -> ChainOutcome:
+        reason = BlockedReason(code, repeat["step"], text)
+        return ChainOutcome(has_next=True, hold=reason, retry_s=min(seconds_left, PAUSED_RECHECK_S))
+
+    if run.chain_cancel_request is not None or seconds_left <= 0:
+        await successor.store_as_cancelled()
+    elif state["is_paused"]:
+        return hold(BlockCode.PAUSED, "paused")
+    elif linked_runs.is_runaway(repeat, run.burst_length, has_waited=state["has_waited"]):
+        await _pause_runaway(conn, run, linked_runs.describe_runaway(repeat), links)
+        return hold(BlockCode.PAUSED, "paused")
+    elif problem := await successor.try_start():
+        if all(each.text != problem for each in load_reasons(state["blocked_reasons"])):
+            await _alert(conn, run, problem, links)
+        return hold(BlockCode.NEXT_RUN, problem)
+    return ChainOutcome(has_next=True)
+
+
+async def _pause_runaway(conn: Connection, run: LockedRun, reason: str, links: RunLinks) -> None:
+    await pauses.create_pause(conn, pauses.NewPause(run.workspace_id, run.id), AuditContext(reason=reason))
+    # Resuming then allows another burst.
+    await query.execute(conn, update(job_histories).filter_by(id=run.id).values(burst_length=0))
+    await _alert(conn, run, f"{reason} To go on, use `runlane run resume {run.id}`.", links)
+
+
+async def _alert(conn: Connection, run: LockedRun, reason: str, links: RunLinks) -> None:
+    event = envelope(
+        EVENT_CATALOG.workflow.run.held,
+        RunPayload(run_id=run.id, name=run.name, kind=run.kind, reason=reason),
+        workspace_id=run.workspace_id,
+        subject=names.run_subject(run.id),
+        ordinal=str(links.id),
+        hops=run.hops,
+    )
+    await outbox.insert(conn, [event])
+
+
+@dataclass(frozen=True, slots=True)
+class _Successor:
+    """The next run of a chain, before it is stored."""
+
+    conn: Connection
+    run: LockedRun
+    ending: service.RunEnding
+    links: RunLinks
+    stored_input: object
+    snapshot: str | None
+
+    async def try_start(self) -> str | None:
+        """Complete the run and start this one. If that is refused, change nothing and return the reason."""
+        own = await self._read_own_workflow()
+        try:
+            found = await self._find_current_workflow(own)
+            request = self._build_request(found, own.definition, self._read_input(own.definition))
+            found.definition.prepare_start(request.input)
+            if found.definition is not own.definition:
+                await sent_values.check_unread(self.conn, self.run, found.definition)
+            async with self.conn.transaction():
+                await self._complete_run()
+                await start.start_run(self.conn, request)
+        except Exception as error:
+            if not parking.is_permanent(error):
+                raise
+            text = error.describe() if isinstance(error, Refused) else parking.summarize_error(error)
+            problem = scrub_text(text)[: service.MAX_FAILURE_CHARS // 2]
+            return (
+                f"The next run cannot start. {problem} It is tried again with each new version of the "
+                "workflow. To give up, cancel the run."
+            )
+        return None
+
+    async def store_as_cancelled(self) -> None:
+        """Complete the run, and store this one as cancelled, so that a rerun can still take up its input."""
+        conn = self.conn
+        run = self.run
+        own = await self._read_own_workflow()
+        try:
+            given = self._read_input(own.definition)
+        except Invalid:
+            given = PassedInput({}, InputValidation())
+        is_timeout = run.chain_cancel_request is None
+        audit = (
+            AuditContext.from_json(run.chain_cancel_request) if run.chain_cancel_request else AuditContext()
+        )
+        await pauses.end_run_pause(conn, run.workspace_id, run.id, audit)
+        await self._complete_run()
+        request = self._build_request(own, own.definition, given)
+        next_id = await start.insert_run(conn, request)
+        await start.write_targets(
+            conn, next_id, replace(request, definition=replace(own.definition, steps=()))
+        )
+        if is_timeout:
+            await service.set_failure(conn, next_id, linked_runs.CHAIN_TIMED_OUT)
+        await cancel.cancel_run(conn, run.workspace_id, next_id, audit, force=True)
+
+    async def _complete_run(self) -> None:
+        # Only a cancelled step can keep unfinished jobs, and a run with such a step does not complete.
+        await service.close_runs(self.conn, [replace(self.ending, next_id=self.links.id)])
+
+    def _read_input(self, definition: Definition) -> PassedInput:
+        with raising_invalid():
+            return PassedInput.for_next_run(definition, self.stored_input, self.snapshot)
+
+    def _build_request(self, found: ResolvedDefinition, own: Definition, given: PassedInput) -> StartRun:
+        run = self.run
+        if found.definition.input_schema != own.input_schema:  # The class has changed, so it validates anew.
+            given = replace(given, validation=InputValidation())
+        return replace(
+            start.build_linked_request(run, found, given, self.links),
+            trigger="repeat",
+            schedule_id=run.schedule_id,
+            overrides=run.overrides,
+            key=run.key,
+            reuse=False,
+            timeout_s=None if run.timeout_s == own.timeout_s else run.timeout_s,
+            # Whoever started an intrusive chain had the permission. A new version does not grant it.
+            may_intrude=check_permission(own.steps, may_intrude=True),
+        )
+
+    async def _read_own_workflow(self) -> ResolvedDefinition:
+        run = self.run
+        definition = await read_definition(self.conn, run.workspace_id, run.definition)
+        return ResolvedDefinition(definition, run.definition_id, run.definition_version, run.release)
+
+    async def _find_current_workflow(self, own: ResolvedDefinition) -> ResolvedDefinition:
+        """Return the saved version, unless the run is a child, which keeps the release of its parent."""
+        run = self.run
+        if run.parent_id or not run.definition_id:
+            return own
+        # The lock makes a new version wait until the reason for a hold is stored, so that it nudges the run.
+        statement = select(workflow_definitions).filter_by(
+            workspace_id=run.workspace_id, id=run.definition_id
+        )
+        saved = await query.fetch_record(self.conn, statement.with_for_update(read=True))
+        if not saved or (saved["deleted_at"] and not run.release):
+            return own
+        if saved["deleted_at"]:
+            detail = f"The current release no longer has the workflow {own.definition.name!r}."
+            raise Invalid(detail, code="definition.unknown")
+        if saved["version"] == run.definition_version:
+            return replace(own, release=saved["release"])
+        definition = await read_definition(self.conn, run.workspace_id, saved["body"])
+        return ResolvedDefinition(
+            definition.with_config(run.overrides), saved["id"], saved["version"], saved["release"]
+        )

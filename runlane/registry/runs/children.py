@@ -1,0 +1,272 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""Advances a child step: it copies the outcomes of the children that have ended, and starts the next ones.
+
+A child is stored in the transaction that marks its job as in progress, while the parent is locked. So a job
+never has two children, and a cancellation of the parent sees all of them.
+
+Source: `docs/adr/0061-link-runs-as-children-and-chains.md`.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import select
+
+from runlane.bridge.bus.audit import AuditContext
+from runlane.core.errors import Invalid, Refused
+from runlane.core.validation import raising_invalid
+from runlane.db import parking, query
+from runlane.db.connection import Connection, Record
+from runlane.db.tables import job_histories, releases, workflow_definitions
+from runlane.registry.definitions.service import (
+    LIVE_DEFINITIONS,
+    ResolvedDefinition,
+    SavedDefinition,
+    find_definition,
+    read_definition,
+)
+from runlane.registry.jobs import child_jobs
+from runlane.registry.jobs.step_counts import count_step_jobs
+from runlane.registry.jobs.task_jobs import STOP_WAIT_S
+from runlane.registry.jobs.workflow_jobs import JobEnding, end_jobs, start_jobs
+from runlane.registry.lifecycle.guards import LIVE_JOB, PENDING
+from runlane.registry.lifecycle.run_links import IS_LAST
+from runlane.registry.lifecycle.states import JobStatus
+from runlane.registry.runs import cancel, rerun, start
+from runlane.registry.runs.lookups import LockedRun, lock_run, read_result
+from runlane.registry.runs.start import RunLinks
+from runlane_sdk import linked_runs
+from runlane_sdk.arguments import INPUT, get_input_key
+from runlane_sdk.definitions.children import MAX_DEPTH
+from runlane_sdk.definitions.control_options import ChildOptions
+from runlane_sdk.input_types import InputValidation
+from runlane_sdk.linked_runs import PassedInput
+from runlane_sdk.run_keys import digest_input
+from runlane_sdk.step_graph import Step, exceeds_tolerance, is_called_off
+
+MAX_STARTS: Final = 50
+"""Children per transaction. It bounds how long a cancellation waits for the parent's lock."""
+
+LIMIT_RETRY_S: Final = 30.0
+"""How long a child that scans waits when the workspace has too many open scans."""
+
+_CALL_OFF: Final = AuditContext(reason="Its parent has called it off.")
+_FAIL_FAST: Final = AuditContext(reason="The step exceeded its tolerance.")
+
+_STEP: Final = "SELECT config, fail_fast FROM run_steps WHERE run_id = $1 AND step_id = $2"
+
+_NEXT_JOBS: Final = f"""
+SELECT id, subject_id, spec, generation, coalesce(spec ->> 'identity', '') AS identity,
+  clock_timestamp() AS now
+FROM jobs WHERE run_id = $1 AND step_id = $2 AND {LIVE_JOB} AND dispatch_id IS NULL AND status = {PENDING}
+ORDER BY priority, created_at, id LIMIT $3 FOR UPDATE
+"""
+
+# Index: job_histories_open_child.
+_IS_CROWDED: Final = """
+SELECT (SELECT count(*) FROM job_histories
+        WHERE workspace_id = $1 AND parent_id IS NOT NULL AND closed_at IS NULL) >= max_open_workflows
+FROM workspaces WHERE id = $1
+"""
+
+# By element, the latest job that has had a child, unless the step's effect is to be repeated with new keys.
+_EARLIER_JOBS: Final = f"""
+SELECT DISTINCT ON (1) coalesce(e.spec ->> 'identity', '') AS identity, e.status, e.reason, e.result::text,
+  e.snapshot, e.child_id, e.is_outcome_unknown,
+  CASE WHEN e.run_id = ANY (s.resumes) THEN e.run_id END AS copied_from,
+  (SELECT input_digest FROM job_histories WHERE id = e.child_id) AS input_digest,
+  (SELECT id FROM job_histories WHERE parent_id = e.run_id AND parent_job_id = e.id AND {IS_LAST}) AS last_id
+FROM run_steps s
+JOIN run_steps earlier ON earlier.run_id = ANY ($3::uuid[]) AND earlier.step_id = s.step_id
+JOIN jobs e ON e.run_id = earlier.run_id AND e.step_id = earlier.step_id
+WHERE s.run_id = $1 AND s.step_id = $2 AND e.child_id IS NOT NULL AND e.completed_at IS NOT NULL
+  AND coalesce(e.spec ->> 'identity', '') = ANY ($4::text[])
+  AND (coalesce(earlier.key_seed, earlier.run_id) = coalesce(s.key_seed, s.run_id)
+       OR e.run_id = ANY (s.resumes) AND e.status = '{JobStatus.COMPLETED}')
+ORDER BY 1, e.id DESC
+"""
+
+_LINK: Final = "UPDATE jobs SET child_id = $2, copied_from = $3 WHERE id = $1"
+
+
+@dataclass(frozen=True, slots=True)
+class StepProgress:
+    """What a child step waits for after `advance_step`."""
+
+    is_over: bool = False
+    retry_s: float | None = None
+    """When to advance it again, even if no child has ended by then."""
+    obstacle: str | None = None
+
+
+async def advance_step(
+    conn: Connection, workspace_id: UUID, run_id: UUID, step: Step, steps: list[Step], *, is_paused: bool
+) -> StepProgress:
+    """Bring a running child step of a locked run up to date. `steps` is the run's graph. Idempotent."""
+    if is_called_off(step, steps):
+        await _call_off(conn, workspace_id, run_id, step)
+    is_stopping = await cancel.copy_child_outcomes(conn, workspace_id, run_id, step, steps)
+    started, pending = await child_jobs.count_live_jobs(conn, run_id, step.step_id)
+    progress = StepProgress(retry_s=STOP_WAIT_S if is_stopping else None)
+    if pending and not (is_paused or step.is_cancel_pending):
+        parent = await lock_run(conn, workspace_id, run_id)
+        progress = await _start_children(conn, parent, step, started, pending) or progress
+        started, pending = await child_jobs.count_live_jobs(conn, run_id, step.step_id)
+    return progress if started or pending else StepProgress(is_over=True)
+
+
+async def _call_off(conn: Connection, workspace_id: UUID, run_id: UUID, step: Step) -> None:
+    _, pending = await child_jobs.lock_live_jobs(conn, run_id, step.step_id)
+    error = linked_runs.describe_call_off(step)
+    await end_jobs(conn, [JobEnding(job_id, linked_runs.CALLED_OFF, error) for job_id in pending])
+    await cancel.cancel_children(conn, workspace_id, run_id, step.step_id, _CALL_OFF)
+
+
+async def _start_children(
+    conn: Connection, parent: LockedRun, step: Step, started: int, pending: int
+) -> StepProgress | None:
+    """Start as many children as the step's concurrency allows. Return None if only they are to be awaited."""
+    ((config, fail_fast),) = await conn.fetch(_STEP, parent.id, step.step_id)
+    if fail_fast and exceeds_tolerance(step, await count_step_jobs(conn, parent.id, step.step_id)):
+        _, waiting = await child_jobs.lock_live_jobs(conn, parent.id, step.step_id)
+        await cancel.cancel_jobs(conn, parent.workspace_id, waiting, _FAIL_FAST)
+        return None
+    options = ChildOptions.model_validate(config)
+    concurrency = options.concurrency
+    # One child is always allowed. Otherwise the workspace could fill up with parents that wait for a place.
+    if step.for_each and concurrency > started and await conn.fetchval(_IS_CROWDED, parent.workspace_id):
+        concurrency = 1
+    if (free := min(concurrency - started, pending)) <= 0:
+        return None
+    jobs = await conn.fetch(_NEXT_JOBS, parent.id, step.step_id, min(free, MAX_STARTS))
+    starter = _Starter(conn, parent, step, options)
+    earlier = await starter.find_earlier_jobs(jobs)
+    running = 0
+    for job in jobs:
+        try:
+            async with conn.transaction():
+                running += await starter.start(job, earlier.get(job["identity"]))
+        except Exception as error:
+            if isinstance(error, Refused) and error.code == start.TOO_MANY_OPEN:
+                return StepProgress(retry_s=LIMIT_RETRY_S, obstacle=error.detail)
+            if not parking.is_permanent(error):
+                raise
+            await _fail_job(conn, job["id"], error, earlier.get(job["identity"]))
+    has_more = pending > len(jobs) and started + running < concurrency
+    return StepProgress(retry_s=0) if has_more else None
+
+
+async def _fail_job(conn: Connection, job_id: UUID, error: Exception, earlier: Record | None) -> None:
+    """Fail the job of a child that cannot start. What an earlier child has left behind still counts."""
+    reason = linked_runs.CHILD_NOT_STARTED
+    if earlier and earlier["is_outcome_unknown"]:
+        await child_jobs.mark_unknown_outcome(conn, job_id)
+    if earlier and earlier["reason"] == linked_runs.CHILD_UNSETTLED:
+        reason = linked_runs.CHILD_UNSETTLED
+    text = error.describe() if isinstance(error, Refused) else parking.summarize_error(error)
+    await end_jobs(conn, [JobEnding(job_id, reason, linked_runs.describe_refusal(text))])
+
+
+class _Starter:
+    """Starts the children of one step."""
+
+    def __init__(self, conn: Connection, parent: LockedRun, step: Step, options: ChildOptions) -> None:
+        self._conn = conn
+        self._parent = parent
+        self._step = step
+        self._options = options
+        self._workflow: ResolvedDefinition | None = None
+
+    async def find_earlier_jobs(self, jobs: list[Record]) -> dict[str, Record]:
+        """Return, by element, the jobs whose children a rerun keeps or resumes."""
+        parent = self._parent
+        if not (parent.earlier_runs or any(job["generation"] for job in jobs)):
+            return {}
+        runs = [*parent.earlier_runs, parent.id]
+        identities = [job["identity"] for job in jobs]
+        rows = await self._conn.fetch(_EARLIER_JOBS, parent.id, self._step.step_id, runs, identities)
+        return {row["identity"]: row for row in rows}
+
+    async def start(self, job: Record, earlier: Record | None) -> bool:
+        """Give a job its child. Return False if it has ended instead, and raise `Refused` if it must fail."""
+        conn = self._conn
+        if "reason" in job["spec"]:  # It has no element.
+            await end_jobs(conn, [JobEnding(job["id"], job["spec"]["reason"], job["spec"]["error"])])
+            return False
+        given = await self._read_input(job)
+        timeout = self._options.timeout
+        links = RunLinks(
+            parent_id=self._parent.id,
+            parent_job_id=job["id"],
+            depth=self._parent.depth + 1,
+            expires_at=timeout and job["now"] + timeout,
+            input_digest=digest_input((await self._find_workflow()).definition.as_json(), given.values),
+        )
+        if not earlier or earlier["input_digest"] != links.input_digest:
+            child_id = await self._start_run(given, links)
+        elif earlier["status"] == JobStatus.COMPLETED:
+            await conn.execute(_LINK, job["id"], earlier["child_id"], earlier["copied_from"])
+            await end_jobs(
+                conn, [JobEnding(job["id"], result=earlier["result"], snapshot=earlier["snapshot"])]
+            )
+            return False
+        else:
+            child_id = await rerun.resume_child(conn, self._parent, earlier["last_id"], links)
+        await conn.execute(_LINK, job["id"], child_id, None)
+        await start_jobs(conn, [job["id"]])
+        return True
+
+    async def _start_run(self, given: PassedInput, links: RunLinks) -> UUID:
+        found = await self._find_workflow()
+        if links.depth > MAX_DEPTH:  # A saved definition has changed since the root started.
+            detail = f"Children can be nested {MAX_DEPTH} levels deep. Use `repeat` instead of recursion."
+            raise Invalid(detail, code="definition.invalid")
+        request = replace(
+            start.build_linked_request(self._parent, found, given, links),
+            name=found.definition.name,
+            trigger="parent",
+        )
+        return (await start.start_run(self._conn, request)).run_id
+
+    async def _read_input(self, job: Record) -> PassedInput:
+        parent = self._parent
+        source = self._step.for_each or self._options.input
+        is_typed = self._options.is_typed
+        if source is None:
+            return PassedInput({}, InputValidation())
+        with raising_invalid():
+            if source == INPUT or get_input_key(source):
+                stored = select(job_histories.c.validation).filter_by(id=parent.id)
+                validation = InputValidation(**await query.fetch_value(self._conn, stored) or {})
+                index = job["subject_id"].int - 1 if self._step.for_each else None
+                return PassedInput(parent.input, validation).select(source, index, is_typed=is_typed)
+            if self._step.for_each:
+                spec = job["spec"]
+                return PassedInput.from_result(spec["element"], spec.get("snapshot"), is_typed=is_typed)
+            return PassedInput.from_result(
+                *await read_result(self._conn, parent.id, source), is_typed=is_typed
+            )
+
+    async def _find_workflow(self) -> ResolvedDefinition:
+        if self._workflow is None:
+            found = await self._find_in_release() or await find_definition(
+                self._conn, self._parent.workspace_id, self._options.workflow
+            )
+            self._workflow = replace(found, definition=replace(found.definition, on=()))
+        return self._workflow
+
+    async def _find_in_release(self) -> ResolvedDefinition | None:
+        """Return the child as the parent's release declares it, which may no longer be the current one."""
+        parent = self._parent
+        name = self._options.workflow
+        declared = select(releases.c.workflows[name]["spec"]["definition"]).filter_by(name=parent.release)
+        if not (parent.release and (document := await query.fetch_value(self._conn, declared))):
+            return None
+        definition = await read_definition(self._conn, parent.workspace_id, document)
+        statement = LIVE_DEFINITIONS.filter_by(workspace_id=parent.workspace_id, name=name)
+        statement = statement.where(workflow_definitions.c.release.is_not(None))
+        if not (saved := await query.fetch_optional(self._conn, statement, SavedDefinition)):
+            return ResolvedDefinition(definition, release=parent.release)
+        version = saved.version if saved.release == parent.release else None
+        return ResolvedDefinition(definition, saved.id, version, parent.release)

@@ -1,0 +1,126 @@
+# ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
+"""The queue of values that have been sent to a `receive` step of a chain.
+
+A value leaves the queue in the transaction that completes the step with it. So each value is either received
+by exactly one run, or still listed as unread. All changes are made while the chain's latest run is locked.
+
+Source: `docs/guides/workflows/repeat.md`, "Send values to a chain".
+"""
+
+from datetime import datetime
+from typing import Final
+from uuid import UUID
+
+from sqlalchemy import func, literal_column, select
+from sqlalchemy.dialects.postgresql import JSONB
+
+from runlane.core.errors import Conflict, Invalid
+from runlane.core.offload import run_in_thread
+from runlane.core.read_models import described, read_model
+from runlane.db import query
+from runlane.db.connection import Connection
+from runlane.db.pagination import Orders, Page, PageRequest, fetch_page
+from runlane.db.tables import job_histories, sent_values
+from runlane.registry.definitions.model import Definition
+from runlane.registry.jobs.workflow_jobs import without_snapshot_sql
+from runlane.registry.runs.lookups import LockedRun
+from runlane_sdk.json_schemas import list_schema_errors
+from runlane_sdk.linked_runs import MAX_UNREAD_VALUES, describe_full_queue, describe_other_value
+from runlane_sdk.step_graph import WorkflowTool
+from runlane_sdk.untyped import as_plain_json
+
+_ORDERS: Final[Orders] = {"created_at": (sent_values.c.id,)}
+_VALUE: Final = literal_column(without_snapshot_sql("sent_values.value"), JSONB)
+
+_IS_SAME: Final = f"""
+SELECT {without_snapshot_sql("value")} = $5::text::jsonb FROM sent_values
+WHERE workspace_id = $1 AND chain_id = $2 AND step_id = $3 AND key = $4
+"""
+_INSERT: Final = """
+INSERT INTO sent_values (workspace_id, chain_id, step_id, key, value, sent_by)
+VALUES ($1, $2, $3, $4, $5::text::jsonb, $6)
+"""
+_TAKE: Final = """
+WITH taken AS (
+  UPDATE sent_values SET run_id = $1
+  WHERE id = (SELECT id FROM sent_values WHERE chain_id = $3 AND step_id = $2 AND run_id IS NULL
+              ORDER BY id LIMIT 1)
+    AND (SELECT received IS NULL FROM run_steps WHERE run_id = $1 AND step_id = $2)
+  RETURNING value
+)
+UPDATE run_steps SET received = taken.value FROM taken WHERE run_id = $1 AND step_id = $2
+"""
+
+
+@read_model
+class UnreadValue:
+    """A value that was sent to a chain, and that none of its runs has received."""
+
+    id: UUID
+    step_id: str
+    key: str = described("The sender's name for this message.")
+    value: object
+    sent_by: str | None
+    created_at: datetime
+
+
+def _is_unread(workspace_id: UUID, run_id: UUID) -> query.Condition:
+    chain_id = select(job_histories.c.chain_id).filter_by(workspace_id=workspace_id, id=run_id)
+    is_in_chain = sent_values.c.chain_id == chain_id.scalar_subquery()
+    return (sent_values.c.workspace_id == workspace_id) & is_in_chain & sent_values.c.run_id.is_(None)
+
+
+async def has_key(conn: Connection, run: LockedRun, step_id: str, key: str, text: str) -> bool:
+    """Return whether this message was sent before, or raise `step.received` if its key had another value."""
+    is_same = await conn.fetchval(_IS_SAME, run.workspace_id, run.chain_id, step_id, key, text)
+    if is_same is False:
+        raise Conflict(describe_other_value(step_id, key), code="step.received")
+    return bool(is_same)
+
+
+async def add(
+    conn: Connection, run: LockedRun, step_id: str, key: str, text: str, sender: str | None
+) -> None:
+    """Queue a value, given as JSON text with its snapshot attached, or raise `step.queue_full`."""
+    if (await count_unread(conn, run.workspace_id, run.id)).get(step_id, 0) >= MAX_UNREAD_VALUES:
+        raise Conflict(describe_full_queue(step_id), code="step.queue_full")
+    await conn.execute(_INSERT, run.workspace_id, run.chain_id, step_id, key, text, sender)
+
+
+async def take(conn: Connection, run_id: UUID, step_id: str, chain_id: UUID) -> None:
+    """Give a running `receive` step the oldest unread value, unless it already has one."""
+    await conn.execute(_TAKE, run_id, step_id, chain_id)
+
+
+async def count_unread(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, int]:
+    """Return the number of unread values in a run's chain, by step."""
+    statement = select(sent_values.c.step_id, func.count()).where(_is_unread(workspace_id, run_id))
+    rows = await query.fetch_records(conn, statement.group_by(sent_values.c.step_id))
+    return {row[0]: row[1] for row in rows}
+
+
+async def list_unread(
+    conn: Connection, workspace_id: UUID, run_id: UUID, page: PageRequest
+) -> Page[UnreadValue]:
+    """Return one page of the unread values in a run's chain."""
+    statement = select(*query.columns(sent_values, UnreadValue, value=_VALUE))
+    return await fetch_page(
+        conn, statement.where(_is_unread(workspace_id, run_id)), _ORDERS, page, UnreadValue
+    )
+
+
+async def check_unread(conn: Connection, run: LockedRun, definition: Definition) -> None:
+    """Raise `step.value` unless a new version of the chain's workflow can receive all unread values."""
+    receiving = (step for step in definition.steps if step.tool_id == WorkflowTool.RECEIVE)
+    schemas = {step.step_id: step.config.get("schema", {}) for step in receiving}
+    statement = select(*sent_values.c["step_id", "key"], _VALUE).where(_is_unread(run.workspace_id, run.id))
+    rows = await query.fetch_records(conn, statement.order_by(sent_values.c.id))
+
+    def check() -> None:
+        for step_id, key, value in rows:
+            schema = schemas.get(step_id)
+            if not isinstance(schema, dict) or list_schema_errors(schema, as_plain_json(value), "value"):
+                detail = f"The new version cannot receive the unread value {key!r} of step '{step_id}'."
+                raise Invalid(detail, code="step.value")
+
+    await run_in_thread(run.workspace_id, check)
