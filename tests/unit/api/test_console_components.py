@@ -29,6 +29,7 @@ def test_steps_follow_their_dependencies_without_overlapping() -> None:
         "condition": "always",
         "is_pivot": False,
         **dict.fromkeys(("task", "for_each", "message", "result", "copied_from", "settlement")),
+        **dict.fromkeys(("workflow", "unless")),
         "opened_at": None,
         "closed_at": None,
     }

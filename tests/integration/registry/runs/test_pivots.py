@@ -209,7 +209,7 @@ async def test_fan_out_pivot_repeats_only_the_elements_that_are_not_known_to_hav
     ("steps", "remedy"),
     [
         ({"ship": SHIP, "back": echo() | {"undoes": "ship"}}, "cannot be undone"),
-        ({"ship": {"run": "approval", "pivot": True}}, "Only a task can be a pivot"),
+        ({"ship": {"run": "approval", "pivot": True}}, "Only a task or a child can be a pivot"),
         ({"ship": SHIP | {"if": "always"}}, "clean-up step cannot be a pivot"),
     ],
 )

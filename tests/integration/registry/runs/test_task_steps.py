@@ -1,6 +1,7 @@
 """Runs with tasks, waits, approvals and clean-up steps."""
 
 import asyncio
+import re
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -212,7 +213,7 @@ async def test_refusal_runs_only_the_clean_up_and_no_rerun_gets_past_it(runs: Ru
     history = await runs.harness.handle(UUID(first)).fetch_history()
     scheduled = (e for e in history.events if e.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED)
     assert "step/gate" in {e.activity_task_scheduled_event_attributes.activity_id for e in scheduled}
-    assert "step unlock" in str((await runs.harness.handle(UUID(first)).fetch_history()).events)
+    assert re.search("step[ /]unlock", str(history.events))  # A point, or a bar if the machine was slow.
 
 
 @pytest.mark.slow
