@@ -1,6 +1,6 @@
 """The lane that queues events for delivery to integrations.
 
-A Temporal workflow sends the queued events later. Tasks that subscribe to them are enqueued here too.
+A Temporal workflow sends the queued events later. Tasks and runs that take an event are queued here too.
 """
 
 from collections.abc import Sequence
@@ -12,6 +12,7 @@ from runlane.bridge.events import BusEvent, Lane
 from runlane.bridge.events.policy import is_deliverable
 from runlane.db.connection import Connection
 from runlane.inventory.event_filters import locate_events
+from runlane.registry.automation import event_inputs
 from runlane.work import triggers
 
 _locate = partial(locate_events, has_names=True)
@@ -27,17 +28,19 @@ class IntegrationsSink(Sink):
         return await deliveries.choose_batch_size(conn, events)
 
     async def select_relevant(self, conn: Connection, events: Sequence[BusEvent]) -> Sequence[BusEvent]:
-        """Return only the events for which there was already an integration or a task when they occurred."""
+        """Return only the events that already had an integration, a task or a workflow when they occurred."""
         since = await deliveries.get_subscription_starts(conn, {e.envelope.workspace_id for e in events})
         pairs = await triggers.match_events(conn, triggers.from_bus(events), _locate)
-        for_tasks = {event.envelope.id for event, _ in pairs}
+        inputs = await event_inputs.match_events(conn, triggers.from_bus(events))
+        subscribed = {event.envelope.id for event, _ in (*pairs, *inputs)}
         return [
             e
             for e in events
-            if e.envelope.id in for_tasks
+            if e.envelope.id in subscribed
             or ((start := since.get(e.envelope.workspace_id)) and e.time >= start)
         ]
 
     async def handle(self, conn: Connection, events: Sequence[BusEvent]) -> None:
         await deliveries.enqueue_deliveries(conn, [deliveries.OutboundEvent(event) for event in events])
         await triggers.enqueue_for_events(conn, triggers.from_bus(events), _locate)
+        await event_inputs.queue_events(conn, triggers.from_bus(events))

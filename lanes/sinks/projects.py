@@ -12,8 +12,6 @@ from runlane.inventory.projects import membership
 from runlane.inventory.projects.membership import AffectedAsset
 from runlane.inventory.sources import marks
 
-_DETECTED: Final = EVENT_CATALOG.vulnerability.detected.name
-
 _ASSET_EVENTS: Final = frozenset(
     {
         EVENT_CATALOG.asset.discovered.name,
@@ -24,7 +22,7 @@ _ASSET_EVENTS: Final = frozenset(
         EVENT_CATALOG.asset.technology.detected.name,
         EVENT_CATALOG.asset.technology.removed.name,
         EVENT_CATALOG.asset.stale.name,
-        _DETECTED,
+        EVENT_CATALOG.vulnerability.detected.name,
         EVENT_CATALOG.vulnerability.reopened.name,
         EVENT_CATALOG.vulnerability.resolved.name,
         EVENT_CATALOG.vulnerability.closed.name,
@@ -67,4 +65,4 @@ async def _handle(conn: Connection, workspace_id: UUID, events: Sequence[Envelop
 def _to_asset_change(event: Envelope) -> AffectedAsset:
     ids = (event.data.get(name) for name in ("asset_id", "service_id", "vulnerability_id", "run_id"))
     asset_id, service_id, finding_id, run_id = (UUID(str(value)) if value else None for value in ids)
-    return AffectedAsset(asset_id, service_id, finding_id, run_id, is_new_finding=event.type == _DETECTED)
+    return AffectedAsset(asset_id, service_id, finding_id, run_id, event.type)

@@ -1,7 +1,7 @@
 """The background task that starts runs in response to events, and fails those that exceed their timeout.
 
 Both are stored as commands. A command waits while its workspace has too many open runs, and is retried after
-an unexpected error.
+an unexpected error. The task also starts and follows the retests of `retest` steps.
 """
 
 import asyncio
@@ -17,6 +17,7 @@ from runlane.db.commands import CommandKind, TemporalCommand
 from runlane.db.connection import Connection, Pool
 from runlane.db.parking import describe_error, is_outage
 from runlane.registry.automation import event_runs, timeouts, triggers
+from runlane.registry.scans import retest_steps
 
 log = structlog.get_logger(__name__)
 
@@ -24,8 +25,8 @@ BATCH_SIZE: Final = 100
 MAX_BACKOFF_S: Final = 60.0
 POLL_INTERVAL: Final = timedelta(seconds=1)
 
-_HAS_WORK: Final = """SELECT EXISTS (SELECT FROM pending_triggers)
-  OR EXISTS (SELECT FROM commands WHERE done_at IS NULL AND due_at <= statement_timestamp())"""
+_HAS_WORK: Final = f"""SELECT EXISTS (SELECT FROM pending_triggers) OR {retest_steps.HAS_STEPS}
+  OR EXISTS (SELECT FROM commands WHERE done_at IS NULL AND due_at <= statement_timestamp())"""  # noqa: S608
 
 _HANDLERS: Final = {
     CommandKind.TRIGGER: triggers.start_triggered_run,
@@ -47,6 +48,7 @@ async def start_triggered(pool: Pool) -> int:
     """
     # Starting a run takes many queries, so this is not left to the relay that sends commands to Temporal.
     async with pool.acquire() as conn:
+        await retest_steps.advance_steps(conn)
         await triggers.create_trigger_commands(conn)
         await event_runs.create_commands(conn)
         for processed in range(BATCH_SIZE):

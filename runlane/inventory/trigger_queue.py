@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass
 from typing import Final
 from uuid import UUID
 
-from runlane.bridge.events import EVENT_CATALOG, Envelope
-from runlane.bridge.events.digests import minimums_met_sql
+from runlane.bridge.events import Envelope
+from runlane.bridge.events.digests import ANNOUNCEMENTS, minimums_met_sql
 from runlane.core.names import IMPORT_KIND, event_id, run_subject, target_subject
 from runlane.db import query
 from runlane.db.connection import Connection
@@ -25,7 +25,10 @@ MAX_HOPS: Final = 3
 HOPS_EXCEEDED: Final = MAX_HOPS + 1
 """The hop count that marks a trigger chain as too long. It emits `workflow.trigger.stopped`."""
 
-FINDING_EVENT: Final = EVENT_CATALOG.vulnerability.detected.name
+
+def is_finding_event_sql(event: str) -> str:
+    """Build the condition that an event type says that a finding needs attention."""
+    return f"{event} IN {ANNOUNCEMENTS}"
 
 
 def triggers_sql(definition: str) -> str:
@@ -39,6 +42,11 @@ def triggers_sql(definition: str) -> str:
 def event_types_sql(trigger: str) -> str:
     """Build the JSON array of a trigger's event types."""
     return f"coalesce({trigger} -> 'types', jsonb_build_array({trigger}))"
+
+
+def collects_sql(trigger: str, event: str) -> str:
+    """Build the condition that a trigger collects the events of a type into one scan."""
+    return f"{event_types_sql(trigger)} ? {event} AND NOT {trigger} ? 'per_event'"
 
 
 def is_held_event_sql(event: str) -> str:
@@ -89,9 +97,9 @@ JOIN targets t ON t.workspace_id = $workspace_id AND t.id = coalesce(scanned.id,
 LEFT JOIN job_histories h ON h.workspace_id = $workspace_id AND h.id = $run_id
 JOIN workflow_definitions d ON d.workspace_id = $workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN {triggers_sql("d")} o (entry, rule)
-WHERE {event_types_sql("o.entry")} ? e.event
+WHERE {collects_sql("o.entry", "e.event")}
   AND {finding_matches_sql("o.entry", "e.severity", "$tool_id::text")}
-  AND (e.event <> '{FINDING_EVENT}' OR (o.entry -> 'scope') - 'projects' IS DISTINCT FROM '{{}}')
+  AND (NOT {is_finding_event_sql("e.event")} OR (o.entry -> 'scope') - 'projects' IS DISTINCT FROM '{{}}')
   AND h.kind IS DISTINCT FROM '{IMPORT_KIND}'
 """
 
@@ -103,7 +111,7 @@ WITH matching AS MATERIALIZED (
   FROM job_histories h
   JOIN workflow_definitions d ON d.workspace_id = h.workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
   CROSS JOIN {triggers_sql("d")} o (entry, rule)
-  WHERE h.id = $run_id AND h.kind <> '{IMPORT_KIND}' AND {event_types_sql("o.entry")} ? $event
+  WHERE h.id = $run_id AND h.kind <> '{IMPORT_KIND}' AND {collects_sql("o.entry", "$event")}
     AND {_accepts_sql("o.entry", "definitions", "(h.definition ->> 'name')")}
 ), without_targets AS (
   INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, run_id, input, event_id)

@@ -61,15 +61,19 @@ def render_event_classes() -> str:
     """Render `runlane_sdk.events`, which has a class for each event type that tasks can subscribe to."""
     parts = [
         "# Generated from the event catalog by `runlane admin docs`. Do not edit.\n"
-        '"""The arguments of tasks with `on=`. docs/generated/events.md describes the fields."""\n\n'
+        '"""The payloads that `on=` passes. docs/generated/events.md describes the fields."""\n\n'
         "from typing import Any\nfrom uuid import UUID\n\nfrom runlane_sdk.models import EventPayload"
     ]
-    for name in sorted(filter(starts_tasks, LEAVES)):
-        lines = [f"class {name.title().replace('.', '').replace('_', '')}(EventPayload):"]
+    names = sorted(filter(starts_tasks, LEAVES))
+    classes = {name: name.title().replace(".", "").replace("_", "") for name in names}
+    for name in names:
+        lines = [f"class {classes[name]}(EventPayload):"]
         for field, schema in LEAVES[name].payload.model_json_schema()["properties"].items():
             hint = _python_type(schema)
             lines.append(f"    {field}: {hint}{' = None' if hint.endswith('None') else ''}")
         parts.append("\n".join(lines))
+    entries = "".join(f'    "{name}": {classes[name]},\n' for name in names)
+    parts.append(f"EVENT_CLASSES: dict[str, type[EventPayload]] = {{\n{entries}}}")
     return "\n\n\n".join(parts) + "\n"
 
 

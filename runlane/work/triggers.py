@@ -77,11 +77,21 @@ class _TriggerRow:
 
 @dataclass(frozen=True, slots=True)
 class TaskEvent:
-    """An event as tasks receive it."""
+    """An event as tasks and workflows receive it."""
 
     envelope: Envelope
     time: datetime
     facts: EventFacts
+
+    @property
+    def payload(self) -> dict[str, object]:
+        """The JSON values of its class in `runlane_sdk.events`."""
+        common = {
+            "event_id": str(self.envelope.id),
+            "event_type": self.envelope.type,
+            "occurred_at": self.time.isoformat(),
+        }
+        return {**self.envelope.data, **common}
 
 
 Locator: TypeAlias = Callable[
@@ -224,12 +234,7 @@ async def enqueue_for_events(
     by_workspace = defaultdict(list)
     for event, version in pairs:
         envelope = event.envelope
-        common = {
-            "event_id": str(envelope.id),
-            "event_type": envelope.type,
-            "occurred_at": event.time.isoformat(),
-        }
-        payload = {version.payload_schema["required"][0]: envelope.data | common}
+        payload = {version.payload_schema["required"][0]: event.payload}
         kind, label = kinds.get(version.name, version), f"event/{envelope.id}"
         item = build_item(
             kind,

@@ -19,7 +19,13 @@ from uuid import UUID, uuid4
 
 from runlane_sdk import linked_runs, step_graph
 from runlane_sdk.arguments import INPUT, RunArguments, get_input_key, split_results
-from runlane_sdk.definitions.control_options import CONTROL_OPTIONS, DEFAULT_TIMEOUT, ChildOptions
+from runlane_sdk.definitions.control_options import (
+    CONTROL_OPTIONS,
+    DEFAULT_TIMEOUT,
+    ChildOptions,
+    RetestOptions,
+    parse_finding_id,
+)
 from runlane_sdk.definitions.model import Definition, StepDefinition
 from runlane_sdk.definitions.task_fit import STEPS_DO_NOT_MATCH, list_argument_errors
 from runlane_sdk.durations import parse_duration, parse_end_time
@@ -68,6 +74,10 @@ _STEP_ENDS: Final = {
     StepVerb.CANCEL: StepStatus.CANCELLED,
 }
 _RUN_ENDS: Final = {RunVerb.COMPLETE: "completed", RunVerb.FAIL: "failed", RunVerb.CANCEL: "cancelled"}
+_TIMEOUT_REASONS: Final = {
+    WorkflowTool.APPROVAL: "not_approved",
+    WorkflowTool.RETEST: "not_fixed",
+}
 _NO_LIST: Final = "no_list"
 _TIMED_OUT: Final = "The run timed out."
 _STEP_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
@@ -354,7 +364,7 @@ class InlineRun:
         if step.tool_id == WorkflowTool.WAIT or self._get_config(step_id).get("optional"):
             self._end(step_id, job, "completed")
         else:
-            reason = "not_approved" if step.is_approval else "not_received"
+            reason = _TIMEOUT_REASONS.get(WorkflowTool(step.tool_id), "not_received")
             self._end(step_id, job, "failed", "It timed out.", reason)
 
     def _note_wait(self, step_id: str, end: datetime) -> None:
@@ -385,6 +395,9 @@ class InlineRun:
         if step.tool_id not in CONTROL_OPTIONS or step.is_child or not self._list_running(step_id):
             return
         config = self._get_config(step_id)
+        if step.tool_id == WorkflowTool.RETEST:
+            self._start_retest(step_id, RetestOptions.model_validate(config))
+            return
         is_wait = step.tool_id == WorkflowTool.WAIT
         if not (is_wait or "until" in config):
             duration = parse_duration(config["timeout"]) if "timeout" in config else DEFAULT_TIMEOUT
@@ -404,13 +417,30 @@ class InlineRun:
         config = self._definition["jobs"][step.step_id]["config"]
         if not (until := config.get("until")):
             return parse_duration(config["duration"])
-        is_input = until.startswith(INPUT)
-        time = (
-            self._validated_input.get(until.partition(".")[2])
-            if is_input
-            else self._get_value(self._steps[until])
-        )
-        return parse_end_time(as_plain_json(time), self._queue.now)
+        return parse_end_time(self._read_source(until), self._queue.now)
+
+    def _read_source(self, source: str) -> object:
+        """Return the JSON value of `$input.NAME` or of a step's result."""
+        if source.startswith(INPUT):
+            return as_plain_json(self._validated_input.get(source.partition(".")[2]))
+        return as_plain_json(self._get_value(self._steps[source]))
+
+    def _start_retest(self, step_id: str, options: RetestOptions) -> None:
+        self._deadlines[step_id] = self._queue.now + options.timeout
+        try:
+            parse_finding_id(self._read_source(options.finding), options.finding)
+        except ValueError as error:
+            self._end(step_id, self._jobs[step_id][0], "failed", str(error), "not_fixed")
+
+    def end_retest(self, step_id: str, result: str) -> None:
+        if self._get_step(step_id).tool_id != WorkflowTool.RETEST:
+            raise _conflict(f"Step '{step_id}' is not a retest.", "step.not_retest")
+        job = self._get_waiting_job(step_id)
+        if result == "fixed":
+            job.value = "The test has declared it fixed."
+            self._end(step_id, job, "completed")
+        else:
+            self._end(step_id, job, "failed", f"The retest's result is {result}.", "not_fixed")
 
     def decide(self, step_id: str, reason: str | None, *, is_approved: bool) -> None:
         if not self._get_step(step_id).is_approval:
@@ -721,7 +751,9 @@ class InlineRun:
 
     def _run_next_job(self) -> bool:
         for step in self._graph:
-            is_waiting = step.tool_id == WorkflowTool.WAIT and step.step_id in self._deadlines
+            is_waiting = (
+                step.tool_id in (WorkflowTool.WAIT, WorkflowTool.RETEST) and step.step_id in self._deadlines
+            )
             if step.status is StepStatus.RUNNING and not (
                 step.is_approval or step.is_receive or step.is_child or is_waiting
             ):

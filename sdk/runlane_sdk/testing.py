@@ -10,7 +10,7 @@ from contextvars import copy_context
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, Unpack
+from typing import Any, Literal, Unpack, get_args
 from uuid import UUID, uuid4
 
 import pytest
@@ -44,6 +44,8 @@ from runlane_sdk.steps import GET_JOB_RESULTS, GET_STEP, JobResult, Step, StepTa
 from runlane_sdk.untyped import add_tags
 from runlane_sdk.values import dump_plain
 from runlane_sdk.workflows import Workflow
+
+RetestResult = Literal["fixed", "present", "not_seen", "not_checked"]
 
 
 @dataclass
@@ -108,7 +110,7 @@ class InlineQueue:
     time, but counts toward its `limit`. Follow-ups wait for `run_follow_ups`. Events and database writes are
     recorded.
 
-    A run executes as soon as it is started, until it ends or needs an approval or a value:
+    A run executes as soon as it is started, until it ends or needs an approval, a value or a retest:
 
     ```python
     def test_failed_shipping_is_refunded(runlane_queue):
@@ -235,6 +237,14 @@ class InlineQueue:
         found = self.api.get_run(run.id).latest
         found.time_out(get_step_id(step, found.name) if step else None)
         self.api.advance()
+
+    def end_retest(self, run: RunHandle | Run, step: StepRef[object] | str, result: RetestResult) -> None:
+        """End the retest that a `step` of a `run` waits for. Any `result` but `fixed` fails the step."""
+        if result not in get_args(RetestResult):
+            raise InvalidInput(f"Unknown result {result!r}. Use one of: {', '.join(get_args(RetestResult))}.")
+        found = self.api.get_run(run.id)
+        found.end_retest(get_step_id(step, found.name), result)
+        found.advance()
 
     def list_inventory(self, name: str) -> list[dict[str, Any]]:
         """Return each `host`, `service` or `finding` in `inventory` as JSON values."""

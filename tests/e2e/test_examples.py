@@ -134,6 +134,10 @@ def test_fastapi_and_workflow_examples(tmp_path: Path) -> None:
     assert list(tmp_path.glob("*.draft")) == []
 
 
+def test_finding_is_fixed_and_retested_and_then_returns(tmp_path: Path) -> None:
+    assert "5 passed" in run_readme("retest", tmp_path)
+
+
 def test_django_example_with_sentry_lost_connections_and_tasks_backend(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "tests/e2e/django_tasks_project", tmp_path, dirs_exist_ok=True)
     for name, source in {"probes": PROBES, "probe_settings": PROBE_SETTINGS, "driver": DRIVER}.items():

@@ -202,6 +202,7 @@ run_steps = table(
     sa.PrimaryKeyConstraint("run_id", "step_id"),
     index("run_steps_watched", "run_id", where="task IS NOT NULL AND status = 'running' AND is_watched"),
     unique("workspace_id", "run_id", "step_id"),
+    index("run_steps_retests", "run_id", where="tool_id = 'retest' AND status = 'running'"),
     index("run_steps_tasks", "run_id", where="task IS NOT NULL AND status = 'running'"),
     tenant_fk("run_id", "job_histories", ondelete="CASCADE"),
 )

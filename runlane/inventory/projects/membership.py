@@ -16,7 +16,7 @@ from sqlalchemy import select
 
 from runlane.bridge.bus import outbox
 from runlane.bridge.events import EVENT_CATALOG, envelope
-from runlane.bridge.events.digests import minimums_met_sql
+from runlane.bridge.events.digests import ANNOUNCEMENTS, minimums_met_sql
 from runlane.bridge.events.payloads.automation import ProjectAssets, ProjectTriggerMatched
 from runlane.core import names
 from runlane.db import parking, query
@@ -30,7 +30,7 @@ from runlane.inventory.projects.assignment import assign_findings_of_hosts
 from runlane.inventory.trigger_queue import (
     HOPS_EXCEEDED,
     MAX_HOPS,
-    event_types_sql,
+    collects_sql,
     finding_matches_sql,
     triggers_sql,
 )
@@ -53,7 +53,7 @@ class AffectedAsset:
     service_id: UUID | None = None
     finding_id: UUID | None = None
     run_id: UUID | None = None
-    is_new_finding: bool = False
+    event_type: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,7 +220,7 @@ JOIN {lookup_sql("assets", "id = m.asset_id")} a ON a.workspace_id = $workspace_
 CROSS JOIN LATERAL (SELECT o.id FROM {containing_sql("a")} o ORDER BY o.path DESC LIMIT 1) t
 JOIN workflow_definitions d ON d.workspace_id = $workspace_id AND d.deleted_at IS NULL AND d.body ? 'on'
 CROSS JOIN {triggers_sql("d")} o (entry, rule)
-WHERE {event_types_sql("o.entry")} ? $event
+WHERE {collects_sql("o.entry", "$event")}
   AND coalesce(o.entry -> 'scope' -> 'projects' ? p.id::text, true) {condition}
   AND NOT EXISTS (SELECT FROM {lookup_sql("job_histories", "id = m.run_id")} i
                   WHERE i.workspace_id = $workspace_id AND i.kind = '{names.IMPORT_KIND}')
@@ -243,11 +243,12 @@ _QUEUE_FINDING_TRIGGERS: Final = _queue_triggers_sql(
     f"""(
   SELECT DISTINCT m.project_id, m.asset_id, h.id AS run_id, coalesce(h.hops, 0) AS hops, v.tool_id,
     v.effective_severity AS severity
-  FROM unnest($ids::uuid[]) AS wanted (id)
+  FROM unnest($ids::uuid[], $run_ids::uuid[]) AS wanted (id, run_id)
   CROSS JOIN {lookup_sql("vulnerabilities", "id = wanted.id")} v
   CROSS JOIN {lookup_sql("finding_locations", "finding_id = v.id")} at
   CROSS JOIN {lookup_sql("project_assets", "workspace_id = v.workspace_id AND asset_id = at.asset_id")} m
-  LEFT JOIN {lookup_sql("job_histories", "id = v.run_id")} h ON h.workspace_id = $workspace_id
+  LEFT JOIN {lookup_sql("job_histories", "id = (SELECT coalesce(wanted.run_id, v.run_id))")} h
+    ON h.workspace_id = $workspace_id
   WHERE v.workspace_id = $workspace_id) m""",
     f"""AND o.entry -> 'scope' ? 'projects'
   AND {finding_matches_sql("o.entry", "m.severity", "m.tool_id")}""",
@@ -266,12 +267,13 @@ async def apply_asset_changes(conn: Connection, workspace_id: UUID, changes: Seq
     assets = await query.fetch_all(conn, _ASSET_ORIGINS, _AssetOrigin, workspace_id, *zip(*ids, strict=True))
     await _sync_membership(conn, workspace_id, project_names, assets)
     await assign_findings_of_hosts(conn, workspace_id, [asset.asset_id for asset in assets])
-    if findings := [change.finding_id for change in changes if change.is_new_finding and change.finding_id]:
-        cause = EVENT_CATALOG.vulnerability.detected.name
-        triggers = await query.fetch_records(
-            conn, _QUEUE_FINDING_TRIGGERS, workspace_id=workspace_id, event=cause, ids=findings
-        )
-        await _emit_trigger_matches(conn, workspace_id, project_names, cause, triggers)
+    for cause in ANNOUNCEMENTS:
+        if findings := [(each.finding_id, each.run_id) for each in changes if each.event_type == cause]:
+            arrays = query.arrays(findings, "ids", "run_ids")
+            triggers = await query.fetch_records(
+                conn, _QUEUE_FINDING_TRIGGERS, workspace_id=workspace_id, event=cause, **arrays
+            )
+            await _emit_trigger_matches(conn, workspace_id, project_names, cause, triggers)
 
 
 async def reevaluate_hosts(

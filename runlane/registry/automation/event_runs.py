@@ -1,5 +1,5 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
-"""Starting one run for each event that concerns no target, such as an application's own.
+"""Starting one run for each of an application's own events, and for those that `event_inputs` queues.
 
 The event waits in `pending_triggers`, and is deleted in the transaction that stores its run, so it is neither
 lost nor doubled. A definition has one open command, whose lock makes its events start in order.
@@ -32,7 +32,12 @@ from runlane.db import parking, query
 from runlane.db.commands import CommandKind
 from runlane.db.connection import Connection
 from runlane.db.tables import pending_triggers
-from runlane.inventory.targets.selection import selection_from_scope
+from runlane.inventory.targets.selection import (
+    TargetSelection,
+    selection_from_hosts,
+    selection_from_ids,
+    selection_from_scope,
+)
 from runlane.inventory.trigger_queue import is_held_event_sql
 from runlane.registry.automation.triggers import build_request, discard_triggers, lock_definition, must_wait
 from runlane.registry.definitions.service import read_definition
@@ -43,6 +48,7 @@ from runlane.registry.runs.reuse import AlreadyStarted
 from runlane.registry.runs.start import KEY_TAKEN, StartRun, insert_run, start_run, write_targets
 from runlane.work.chains import HOP_LIMIT, MAX_EVENT_HOPS
 from runlane.work.states import is_held_sql
+from runlane_sdk.event_filter import is_emitted
 from runlane_sdk.scope import Scope
 
 BATCH_SIZE: Final = 25
@@ -62,6 +68,11 @@ class _Event:
     input: dict[str, object]
     key: str | None
     supplied_by: list[str]
+
+    @property
+    def is_own_input(self) -> bool:
+        """Whether it is one of Runlane's events with its data. Its trigger's scope is then only a filter."""
+        return bool(self.input) and not is_emitted(self.event)
 
 
 # An event does not wait for the end of a run that it would reuse.
@@ -127,7 +138,8 @@ async def start_runs(conn: Connection, payload: Mapping[str, Any]) -> None:
         )
         if not (request and scopes):
             await discard_triggers(conn, definition_id, UNSUBSCRIBED, is_own & (row.event == event.event))
-        elif request.definition.needs_targets and not any(scopes):  # The end of a run that scanned nothing.
+        elif request.definition.needs_targets and not (any(scopes) or event.is_own_input):
+            # It is the end of a run that scanned nothing.
             await discard_triggers(conn, definition_id, None, is_own & (row.id == event.id))
         elif event.hops > MAX_EVENT_HOPS:
             await discard_triggers(conn, definition_id, HOP_LIMIT, is_own & (row.id == event.id))
@@ -144,15 +156,29 @@ async def start_runs(conn: Connection, payload: Mapping[str, Any]) -> None:
 
 
 def _for_event(request: StartRun, event: _Event, scopes: Sequence[Scope]) -> StartRun:
-    union = {kind: [entry for each in scopes for entry in getattr(each, kind)] for kind in Scope.model_fields}
     return replace(
         request,
         created_by=f"event {event.event}",
         hops=event.hops,
-        input=event.input,
+        input=request.definition.select_event_fields(event.input) if event.is_own_input else event.input,
         supplied_by=event.supplied_by,
-        selection=selection_from_scope(Scope().model_copy(update=union)),
+        selection=_select_subject(request, event) if event.is_own_input else _select_scopes(scopes),
     )
+
+
+def _select_scopes(scopes: Sequence[Scope]) -> TargetSelection:
+    union = {kind: [entry for each in scopes for entry in getattr(each, kind)] for kind in Scope.model_fields}
+    return selection_from_scope(Scope().model_copy(update=union))
+
+
+def _select_subject(request: StartRun, event: _Event) -> TargetSelection | None:
+    """Select the event's host or target, if the run has a step that needs one."""
+    if not request.definition.needs_targets:
+        return None
+    if asset_id := event.input.get("asset_id"):
+        return selection_from_hosts([UUID(str(asset_id))])
+    target_id = event.input.get("target_id")
+    return selection_from_ids([UUID(str(target_id))]) if target_id else None
 
 
 async def _start_run(conn: Connection, request: StartRun, event: _Event) -> Refused | None:

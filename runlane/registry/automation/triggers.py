@@ -24,7 +24,12 @@ from runlane.db.containment import contained_sql, containing_sql
 from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import pending_triggers, workflow_definitions
 from runlane.inventory.targets.selection import TargetSelection
-from runlane.inventory.trigger_queue import FINDING_EVENT, HOPS_EXCEEDED, event_types_sql, is_held_event_sql
+from runlane.inventory.trigger_queue import (
+    HOPS_EXCEEDED,
+    event_types_sql,
+    is_finding_event_sql,
+    is_held_event_sql,
+)
 from runlane.registry.definitions.model import Definition
 from runlane.registry.definitions.service import LIVE_DEFINITIONS, SavedDefinition, read_definition
 from runlane.registry.runs.reuse import ALREADY_STARTED
@@ -84,7 +89,7 @@ JOIN workflow_definitions d ON d.id = $definition_id
 CROSS JOIN LATERAL (SELECT d.body -> 'on' -> (q.rule - 1) AS entry) o
 CROSS JOIN LATERAL (
   SELECT CASE WHEN NOT o.entry ? 'scope' THEN '{{}}'
-              WHEN q.event = '{FINDING_EVENT}' AND q.project_id IS NULL
+              WHEN {is_finding_event_sql("q.event")} AND q.project_id IS NULL
                 THEN nullif((o.entry -> 'scope') - 'projects', '{{}}')
               ELSE o.entry -> 'scope' END AS scope {AS_LOOKUP}) s
 CROSS JOIN LATERAL (

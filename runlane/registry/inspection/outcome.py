@@ -23,7 +23,14 @@ from runlane.db.lookups import lookup_sql
 from runlane.inventory.findings.silence import describe_silence, list_silent_targets
 from runlane.registry.jobs.check_jobs import MAX_SITE_ADDRESSES
 from runlane.registry.jobs.elements import element_sql, name_element
-from runlane.registry.jobs.workflow_jobs import NO_TIME, NOT_APPROVED, NOT_RECEIVED, REFUSED, TASK_FAILED
+from runlane.registry.jobs.workflow_jobs import (
+    NO_TIME,
+    NOT_APPROVED,
+    NOT_FIXED,
+    NOT_RECEIVED,
+    REFUSED,
+    TASK_FAILED,
+)
 from runlane.registry.lifecycle.guards import is_optional_sql, is_rerun
 from runlane.registry.lifecycle.states import (
     NO_ELEMENT,
@@ -94,6 +101,7 @@ REASON_DESCRIPTIONS: Final[dict[str, str]] = {
     REFUSED: "The approval was refused",
     NOT_APPROVED: "The approval timed out",
     NOT_RECEIVED: "No value was sent in time",
+    NOT_FIXED: "No retest has verified the fix",
     NO_TIME: "The wait got no valid time",
     linked_runs.CALLED_OFF: "Another step called it off",
     linked_runs.CHILD_FAILED: "The child workflow failed",

@@ -351,6 +351,9 @@ def _describe_timer(step: StepState) -> StatusLine:
     if step.tool_id == WorkflowTool.APPROVAL:
         text = _explain(f"Waits for approval{until}", step.question)
         return StatusLine(DisplayStatus.NEEDS_APPROVAL, text, end)
+    if step.tool_id == WorkflowTool.RETEST:
+        limit = f", at most{until}" if end else ""
+        return StatusLine(DisplayStatus.WAITING, f"Waits for the retest of its finding{limit}.", end)
     if step.tool_id == WorkflowTool.RECEIVE:
         text = "Its value has arrived." if step.has_value else f"Waits to be sent a value{until}."
         return StatusLine(DisplayStatus.WAITING, text, end)

@@ -50,7 +50,7 @@ MANUAL_FINDING_NOTE: Final = (
 )
 
 MAX_AUTOMATIC_RETESTS: Final = 20
-"""Retests of reported fixes that run at once, which leaves room for a workspace's other runs."""
+"""Retests of reported fixes and of steps that run at once, which leaves room for a workspace's other runs."""
 
 _MAX_CONTROL_PORTS: Final = 3
 """Other open ports that a retest probes, to tell a closed port from a host that is down."""
@@ -67,7 +67,7 @@ class RetestResult(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class _LatestRun:
+class LatestRun:
     run_id: UUID
     status: RunStatus
     created_at: datetime
@@ -249,7 +249,7 @@ async def _plan_retest(conn: Connection, workspace_id: UUID, finding: Finding) -
 async def start_once(conn: Connection, run: StartRun, audit: AuditContext) -> tuple[UUID, RunStatus]:
     """Start a planned rescan or retest unless one is unfinished. Raises the errors of `start_run`."""
     await locks.lock(conn, f"rescan/{run.rescan_of}")
-    latest = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, run.workspace_id, run.rescan_of)
+    latest = run.rescan_of and await find_latest_run(conn, run.workspace_id, run.rescan_of)
     if latest and latest.closed_at is None:
         return latest.run_id, latest.status
     run = replace(run, name=run.name[:_MAX_NAME_LENGTH], created_by=audit.name, may_intrude=audit.may_intrude)
@@ -327,10 +327,22 @@ async def _accept_reports(conn: Connection, finding_ids: list[UUID]) -> list[UUI
     return finding_ids
 
 
+async def has_room_for_retest(conn: Connection, workspace_id: UUID) -> bool:
+    """Return whether a workspace has fewer open rescans and retests than `MAX_AUTOMATIC_RETESTS`."""
+    statement = """SELECT count(*) FROM job_histories
+                   WHERE workspace_id = $1 AND rescan_of IS NOT NULL AND closed_at IS NULL"""
+    return bool(await conn.fetchval(statement, workspace_id) < MAX_AUTOMATIC_RETESTS)
+
+
+async def find_latest_run(conn: Connection, workspace_id: UUID, entry_id: UUID) -> LatestRun | None:
+    """Return the latest rescan of an asset, or the latest retest of a finding."""
+    return await query.fetch_optional(conn, _LATEST_RUN, LatestRun, workspace_id, entry_id)
+
+
 async def get_rescan(conn: Connection, workspace_id: UUID, asset_id: UUID) -> Rescan | None:
     """Return the outcome of an asset's latest rescan, if any. Raises `host.not_found`."""
     await _get_asset(conn, workspace_id, asset_id)
-    run = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, workspace_id, asset_id)
+    run = await find_latest_run(conn, workspace_id, asset_id)
     if run is None:
         return None
     problems = await _list_problems(conn, workspace_id, run.run_id) if run.closed_at else []
@@ -347,7 +359,7 @@ async def get_retest(conn: Connection, workspace_id: UUID, finding_id: UUID) -> 
     """
     finding = await get_finding(conn, workspace_id, finding_id)
     async with whole_workspace(conn):
-        run = await query.fetch_optional(conn, _LATEST_RUN, _LatestRun, workspace_id, finding_id)
+        run = await find_latest_run(conn, workspace_id, finding_id)
         if run is None:
             return None
         [evidence] = await conn.fetch(_EVIDENCE, workspace_id, finding_id, run.run_id)

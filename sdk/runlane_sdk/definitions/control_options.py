@@ -1,7 +1,8 @@
-"""The options of the steps `wait`, `receive`, `approval` and `child`."""
+"""The options of the steps `wait`, `receive`, `retest`, `approval` and `child`."""
 
 from datetime import timedelta
 from typing import Annotated, Any, Final
+from uuid import UUID
 
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo, field_validator
 
@@ -13,6 +14,8 @@ from runlane_sdk.validation import StrictModel
 DEFAULT_TIMEOUT: Final = timedelta(days=7)
 DEFAULT_CONCURRENCY: Final = 20
 MAX_CONCURRENCY: Final = 200
+DEFAULT_RETEST_TIMEOUT: Final = timedelta(days=1)
+DEFAULT_FINDING: Final = "$input.vulnerability_id"
 
 _Duration = Annotated[timedelta, BeforeValidator(parse_duration)]
 
@@ -47,6 +50,12 @@ class ReceiveOptions(StrictModel):
     """Whether the step completes with None, instead of failing, if no value comes in time."""
 
 
+class RetestOptions(StrictModel):
+    finding: str = Field(DEFAULT_FINDING, max_length=100)
+    """`$input.NAME`, or a step above whose result is the finding's ID."""
+    timeout: _Duration = DEFAULT_RETEST_TIMEOUT
+
+
 class ApprovalOptions(StrictModel):
     timeout: _Duration = DEFAULT_TIMEOUT
     message: str = Field("", max_length=1_000)
@@ -70,9 +79,18 @@ class ChildOptions(StrictModel):
     """How long each child may take, including all its repetitions."""
 
 
+def parse_finding_id(value: object, source: str) -> UUID:
+    """Return the ID that a `retest` step has read from `source`, or raise `ValueError`."""
+    try:
+        return UUID(str(value))
+    except ValueError:
+        raise ValueError(f"Cannot retest {value!r:.64}. Put a finding's ID in {source}.") from None
+
+
 CONTROL_OPTIONS: Final[dict[str, type[StrictModel]]] = {
     WorkflowTool.WAIT: WaitOptions,
     WorkflowTool.RECEIVE: ReceiveOptions,
+    WorkflowTool.RETEST: RetestOptions,
     WorkflowTool.APPROVAL: ApprovalOptions,
     WorkflowTool.CHILD: ChildOptions,
 }

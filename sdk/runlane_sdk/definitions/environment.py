@@ -1,10 +1,9 @@
 """What the validation of a definition needs to know about an installation."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from runlane_sdk.definitions.credentials import is_password
-from runlane_sdk.definitions.triggers import TRIGGER_EVENTS
 from runlane_sdk.event_filter import EventFilter, is_emitted
 from runlane_sdk.step_graph import (
     WORKFLOW_TOOLS,
@@ -33,15 +32,13 @@ class Environment:
         """Return whether an option of `tool` holds a credential in plain text."""
         return is_password(name, value)
 
-    def list_trigger_types(self, event_filter: EventFilter) -> list[str]:
-        """Return the `TRIGGER_EVENTS` that a filter selects, or raise `ValueError` for an unknown type."""
+    def list_trigger_types(self, event_filter: EventFilter, available: Collection[str]) -> list[str]:
+        """Return the `available` types that a filter selects, or raise `ValueError` for an unknown type."""
         found = set()
         for entry in event_filter.types:
             is_pattern = entry.endswith(".*")
             names = {
-                each
-                for each in TRIGGER_EVENTS
-                if each == entry or (is_pattern and each.startswith(entry[:-1]))
+                each for each in available if each == entry or (is_pattern and each.startswith(entry[:-1]))
             }
             if not (names or is_emitted(entry)):
                 raise ValueError(
@@ -49,4 +46,4 @@ class Environment:
                     "lower-case letters, digits, _ and dots. Otherwise use an event such as target.created."
                 )
             found |= names
-        return [name for name in TRIGGER_EVENTS if name in found]
+        return [name for name in available if name in found]

@@ -199,6 +199,15 @@ class Definition:
             raise InvalidInput(detail, code="run.key", fields={"key": detail})
         return values, key or self.build_key(values)
 
+    def select_event_fields(self, event: Mapping[str, object]) -> dict[str, object]:
+        """Return the input for one of Runlane's events, without the fields that the input would refuse."""
+        if self.inputs is not None:
+            return {name: event[name] for name in self.inputs if event.get(name) is not None}
+        schema = self.input_schema or {}
+        if schema.get("additionalProperties") is False:
+            return {name: event[name] for name in schema.get("properties", ()) if name in event}
+        return dict(event)
+
     def build_key(self, values: Mapping[str, object]) -> str | None:
         """Return the key that the definition gives a run with this input, or raise `run.input`."""
         if not isinstance(self.key, InputKey):

@@ -5,7 +5,7 @@ key?, reuse?, timeout?, repeat?, jobs: {id: {name?, run, needs?, if?, unless?, u
 for_each?, arguments?, signature?, config?, tolerance?, fail_fast?, optional?, pivot?}}}`. `steps` can stand
 for `jobs`.
 
-`run` is a scan tool, a connector, `task:NAME`, `child`, `wait`, `receive` or `approval`.
+`run` is a scan tool, a connector, `task:NAME`, `child`, `wait`, `receive`, `retest` or `approval`.
 
 Validation reports all errors at once, each with its path in the document.
 """
@@ -26,7 +26,7 @@ from pydantic import (
 )
 
 from runlane_sdk.arguments import ELEMENT, INPUT, RESULT, get_input_key
-from runlane_sdk.definitions.control_options import CONTROL_OPTIONS, JsonSchema
+from runlane_sdk.definitions.control_options import CONTROL_OPTIONS, DEFAULT_FINDING, JsonSchema
 from runlane_sdk.definitions.credentials import (
     INLINE_CREDENTIAL_ERROR,
     TASK_CREDENTIAL_ERROR,
@@ -34,9 +34,9 @@ from runlane_sdk.definitions.credentials import (
     refuse_credentials,
 )
 from runlane_sdk.definitions.environment import Environment
-from runlane_sdk.definitions.inputs import MAX_INPUTS, InputName, InputSpec, get_defaults
+from runlane_sdk.definitions.inputs import MAX_INPUTS, InputName, InputSpec, build_input_schema, get_defaults
 from runlane_sdk.definitions.model import MAX_KEY_CHARS, Definition, InputKey, Repeat, StepDefinition
-from runlane_sdk.definitions.triggers import Triggers
+from runlane_sdk.definitions.triggers import Triggers, list_input_events, mark_per_event
 from runlane_sdk.durations import parse_duration
 from runlane_sdk.errors import InvalidInput
 from runlane_sdk.event_filter import is_emitted
@@ -154,9 +154,9 @@ class _StepDocument(StrictModel):
 
 class _DefinitionDocument(StrictModel):
     name: str = Field(min_length=1, max_length=100)
-    on: Triggers = Field([])
     inputs: Annotated[dict[InputName, InputSpec], Field(max_length=MAX_INPUTS)] | None = None
     input_schema: Annotated[JsonSchema, AfterValidator(inline_root)] | None = None
+    on: Triggers = Field([])
     key: Annotated[str, Field(min_length=1, max_length=MAX_KEY_CHARS)] | InputKey | None = None
     reuse: bool | None = None
     timeout: str | None = None
@@ -164,6 +164,13 @@ class _DefinitionDocument(StrictModel):
     jobs: dict[Annotated[str, Field(pattern=STEP_ID)], _StepDocument] = Field(
         min_length=1, max_length=MAX_STEPS
     )
+
+    @field_validator("on", mode="before")
+    @classmethod
+    def _take_events_as_input(cls, entries: object, info: ValidationInfo) -> object:
+        inputs = info.data.get("inputs")
+        schema = build_input_schema(inputs) if inputs else info.data.get("input_schema") or {}
+        return list(map(mark_per_event, as_list(entries))) if schema.get("required") else entries
 
     @field_validator("timeout", mode="before")
     @classmethod
@@ -264,6 +271,8 @@ def _source_errors(definition: Definition) -> Iterator[tuple[str, str]]:
                     f"Step {given!r} has several results. To run a child for each, put it in `for_each`."
                 )
                 yield f"jobs.{step.step_id}.config.input", problem
+        if step.tool_id == WorkflowTool.RETEST:
+            sources["config.finding"] = str(step.config.get("finding", DEFAULT_FINDING))
         if key := get_input_key(step.for_each):
             sources["for_each"] = str(step.for_each)
             rules = (definition.declared_input or {}).get("properties", {}).get(key)
@@ -331,7 +340,10 @@ def _trigger_errors(definition: Definition) -> Iterator[tuple[str, str]]:
     """Yield the path and the problem of each trigger that could never start a run."""
     for number, trigger in enumerate(definition.on):
         for entry in trigger.types:
-            if not is_emitted(entry):
+            if trigger.per_event and not is_emitted(entry):
+                if problem := _find_event_input_error(definition, entry):
+                    yield f"on.{number}", problem
+            elif not is_emitted(entry):
                 if needed := ", ".join(_list_needed_inputs(definition)):
                     yield f"on.{number}", f"Event {entry!r} passes no input. Declare a default for {needed}."
             elif definition.needs_targets and not trigger.scope:
@@ -341,12 +353,19 @@ def _trigger_errors(definition: Definition) -> Iterator[tuple[str, str]]:
                 )
 
 
+def _find_event_input_error(definition: Definition, event: str) -> str | None:
+    fields = list_input_events()[event]
+    required = (definition.declared_input or {}).get("required", ())
+    if missing := ", ".join(f"input.{name}" for name in required if name not in fields):
+        return f"Event {event!r} passes only {', '.join(fields)}. Declare a default for {missing}."
+    if definition.needs_targets and not {"asset_id", "target_id"}.intersection(fields):
+        return f"Event {event!r} names no host or target to scan. Use another event, or take no input."
+    return None
+
+
 def _list_needed_inputs(definition: Definition) -> list[str]:
-    schema = definition.declared_input or {}
-    if required := schema.get("required"):
-        return [f"input.{name}" for name in required]
     try:
-        definition.build_key(get_defaults(schema))
+        definition.build_key(get_defaults(definition.declared_input or {}))
     except InvalidInput as error:
         return list(error.fields)
     return []
@@ -372,7 +391,7 @@ def _tool_errors(steps: Mapping[str, Mapping[str, object]], environment: Environ
         elif tool not in CONTROL_OPTIONS and not environment.has_scan_tool(tool):
             errors[f"jobs.{step_id}.run"] = (
                 f"Unknown tool {tool[:64]!r}; use a built-in tool, a connector, task:NAME, child, wait, "
-                "receive or approval"
+                "receive, retest or approval"
             )
         if isinstance(config, dict) and ("config" in step or tool in CONTROL_OPTIONS):
             path = f"jobs.{step_id}.config"

@@ -2,9 +2,12 @@
 
 Each entry is an event's name, or an object with `types` and filters such as `tools`. A filter is a list of
 values, and an event must match one value of every filter.
+
+Events about targets and hosts are collected into one scan, unless the definition takes the event as input.
 """
 
 from collections.abc import Mapping
+from functools import cache
 from types import MappingProxyType
 from typing import Annotated, Final
 
@@ -30,6 +33,7 @@ TRIGGER_EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "asset.url.discovered": ("tools",),
         "asset.technology.detected": ("tools",),
         "vulnerability.detected": ("tools",),
+        "vulnerability.reopened": ("tools",),
         "project.assets.added": (),
         "workflow.run.completed": ("definitions",),
         "workflow.run.failed": ("definitions",),
@@ -38,7 +42,33 @@ TRIGGER_EVENTS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
 """The filters of each event that can start a run, besides those of an event filter."""
 
 
+@cache
+def list_input_events() -> Mapping[str, tuple[str, ...]]:
+    """Return the names of the fields of each event that can become a run's input.
+
+    Most events of runs and jobs are left out, because each run would cause several more.
+    """
+    from runlane_sdk.events import EVENT_CLASSES  # Slow to import.
+
+    return {
+        name: tuple(payload.model_fields)
+        for name, payload in EVENT_CLASSES.items()
+        if name in TRIGGER_EVENTS or name.startswith(("target.", "asset.", "vulnerability."))
+    }
+
+
+def mark_per_event(entry: object) -> object:
+    """Set `per_event` in a raw entry of `on`, if it names any of Runlane's own events."""
+    fields = {"types": [entry]} if isinstance(entry, str) else entry
+    if not isinstance(fields, dict):
+        return entry
+    has_own = any(each != REQUEST and not is_emitted(str(each)) for each in as_list(fields.get("types")))
+    return fields | {"per_event": True} if has_own else entry
+
+
 def _check_filter(values: list[str], info: ValidationInfo) -> list[str]:
+    if info.field_name == "tools" and info.data.get("per_event"):
+        raise ValueError("An event that becomes a run's input names no tool. Remove `tools`.")
     for event in info.data.get("types", ()):
         if info.field_name not in TRIGGER_EVENTS.get(event, ()):
             raise ValueError(
@@ -58,6 +88,8 @@ _Filter = Annotated[
 class Trigger(StrictModel):
     """An event filter that starts a run. Validation replaces the patterns in `types` with their types."""
 
+    per_event: bool = False
+    """Whether each event gets a run of its own, as its input. Set for a definition with required inputs."""
     min_severity: MinSeverity | None = None
     types: Annotated[list[TypePattern], Field(min_length=1, max_length=MAX_TYPES), BeforeValidator(as_list)]
     scope: Scope = Field(default_factory=Scope)
@@ -75,7 +107,8 @@ class Trigger(StrictModel):
         if types == [REQUEST]:
             return types
         event_filter = EventFilter(types=tuple(types), min_severity=info.data.get("min_severity"))
-        return [*info.context.list_trigger_types(event_filter), *filter(is_emitted, types)]  # type: ignore[union-attr]
+        available = list_input_events() if info.data.get("per_event") else TRIGGER_EVENTS
+        return [*info.context.list_trigger_types(event_filter, available), *filter(is_emitted, types)]  # type: ignore[union-attr]
 
     def as_json(self) -> object:
         """Return this trigger as stored JSON: an object, or a string if it has nothing but one type."""

@@ -121,7 +121,7 @@ async def test_import_fires_no_trigger_and_cannot_be_rerun(
     run_id = (await importer.run(NMAP_XML))["run_id"]
     job_id, asset_id = min(await importer.rows("SELECT id, asset_id FROM jobs WHERE category ^@ 'vuln'"))
     async with pool.acquire() as conn, conn.transaction():
-        change = AffectedAsset(asset_id, None, None, None, is_new_finding=False)
+        change = AffectedAsset(asset_id, None, None, None)
         await apply_asset_changes(conn, caller.workspace_id, [change])
 
     assert await importer.rows("SELECT asset_id FROM project_assets") == {(asset_id,)}

@@ -314,10 +314,10 @@ async def test_rule_change_resets_the_hop_count_only_for_existing_assets(
     assert [row["hops"] for row in rows] == [1, 4]
 
 
+@pytest.mark.parametrize("event", ["vulnerability.detected", "vulnerability.reopened"])
 async def test_finding_triggers_only_definitions_whose_filters_match(
-    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings
+    api: ApiHarness, caller: Caller, pool: Pool, settings: Settings, event: str
 ) -> None:
-    event = "vulnerability.detected"
     created = await create_project(caller)
     await save(
         caller, "inside", on=[{"types": [event], "scope": {"projects": ["shop"]}, "min_severity": "high"}]
@@ -349,7 +349,7 @@ async def test_finding_triggers_only_definitions_whose_filters_match(
 
     (row,) = await pool.fetch("SELECT id, name, project_id, created_by FROM job_histories")
     assert (row["name"], str(row["project_id"])) == ("inside", created["id"])
-    assert row["created_by"] == "event vulnerability.detected"
+    assert row["created_by"] == f"event {event}"
     shown = (await caller.http.get(f"/v1/runs/{row['id']}")).json()
     assert shown["project_id"] == created["id"]
     matched = await pool.fetch("SELECT data FROM outbox WHERE type = 'project.trigger.matched'")
