@@ -14,6 +14,7 @@ from benchmarks import (
     idle,
     large,
     large_report,
+    linked_runs,
     lists,
     merges,
     publishing,
@@ -91,6 +92,10 @@ async def _task_step(session: Session) -> list[Bound]:
     return await task_step.measure(session.platform, session.pool, session.client)
 
 
+async def _linked_runs(session: Session) -> list[Bound]:
+    return await linked_runs.measure(session.platform, session.pool, session.client)
+
+
 async def _unchanged(session: Session) -> list[Bound]:
     return await unchanged.measure(session.platform, session.pool)
 
@@ -108,6 +113,7 @@ PARTS: Final[Mapping[str, Callable[[Session], Awaitable[list[Bound]]]]] = {
     "slow-lane": _slow_lane,
     "large": _large,
     "task-step": _task_step,
+    "linked-runs": _linked_runs,
     "unchanged": _unchanged,
     "waiting-runs": _waiting_runs,
 }
@@ -117,7 +123,7 @@ async def _measure(
     options: argparse.Namespace, bounds: dict[str, list[Bound]], details: dict[str, object]
 ) -> None:
     """Run the selected parts, and add their results to `bounds` and `details` as they arrive."""
-    settings = task_step.SETTINGS if {"large", "task-step"} & set(options.only) else {}
+    settings = task_step.SETTINGS if {"large", "task-step", "linked-runs"} & set(options.only) else {}
     async with (
         open_installation(settings) as platform,
         await open_pool(platform.settings.database_system_url, size=4, name="bench") as pool,

@@ -1,4 +1,4 @@
-"""The tasks of `task_step`, imported by handler processes."""
+"""The tasks of `task_step` and `linked_runs`, imported by handler processes."""
 
 from runlane_sdk import Host, current_step, task
 
@@ -11,6 +11,16 @@ def name_host(host: Host) -> str:
 @task(name="bench.list_numbers")
 def list_numbers(count: int) -> list[int]:
     return list(range(count))
+
+
+@task(name="bench.list_inputs")
+def list_inputs(count: int) -> list[dict[str, int]]:
+    return [{"number": number} for number in range(count)]
+
+
+@task(name="bench.count_down")
+def count_down(left: int) -> dict[str, int] | None:
+    return {"left": left - 1} if left > 1 else None
 
 
 @task(name="bench.repeat_number")

@@ -43,6 +43,7 @@ ALTER TABLE pauses ADD COLUMN IF NOT EXISTS inherited_from uuid;
 ALTER TABLE workspaces ADD COLUMN IF NOT EXISTS max_open_workflows integer NOT NULL DEFAULT 10000;
 """)
     with op.get_context().autocommit_block():
+        execute("ALTER TABLE job_histories VALIDATE CONSTRAINT job_histories_trigger_check")
         for name, (kind, columns) in _INDEXES.items():
             execute(
                 f"DROP INDEX CONCURRENTLY IF EXISTS {name} "

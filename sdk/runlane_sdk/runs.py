@@ -5,7 +5,7 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import Any, Generic, Protocol, TypeVar, cast
 from uuid import UUID
 
 from pydantic import BaseModel, ValidationError
@@ -18,9 +18,6 @@ from runlane_sdk.step_graph import UNSUCCESSFUL, CancelOutcome, Condition
 from runlane_sdk.tasks import FUNCTION_ATTRIBUTES, Task
 from runlane_sdk.untyped import as_plain_json
 from runlane_sdk.values import ValueType, dump_undeclared
-
-if TYPE_CHECKING:
-    from runlane_sdk.workflows import Workflow
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -89,11 +86,16 @@ class ReceiveRef(StepRef[T]):
     """A step that waits for a value of the given type. Pass it to `RunHandle.send`."""
 
 
+class _CalledWorkflow(Protocol):
+    name: str
+    input_type: type[Any]
+
+
 @dataclass(frozen=True, eq=False)
 class ChildRef(StepRef[T_co]):
     """A step that runs a child workflow, once or for each element. Pass it to `RunHandle.children`."""
 
-    child: "Workflow[Any] | None" = field(default=None, repr=False)
+    child: _CalledWorkflow | None = field(default=None, repr=False)
     """The workflow that it calls."""
     result: StepRef[object] | None = field(default=None, repr=False)
     """The child's step that gives each job its result."""
