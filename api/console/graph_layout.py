@@ -20,14 +20,14 @@ MAX_FITTED_WIDTH: Final = 1_150
 
 _MIN_WIDTH: Final = 120
 """Holds the longest common status, so that boxes do not move as a run goes on."""
-_MIN_COUNTED_WIDTH: Final = 176
+_MIN_COUNTED_WIDTH: Final = 160
 """Also holds the count of a step's jobs."""
 _MAX_CHARS: Final = 28
 _NAME_CHAR_WIDTH: Final = 7.9
-_CHAR_WIDTH: Final = 6.2
+_CHAR_WIDTH: Final = 7
 _PADDING: Final = 20
 _HEIGHT: Final = 32
-_LINE_HEIGHT: Final = 17
+_LINE_HEIGHT: Final = 19
 _GAP_X: Final = 24
 _GAP_Y: Final = 14
 
@@ -85,19 +85,26 @@ class Node:
 
     @property
     def state(self) -> str:
+        """The status in words. For a plain success, the symbol and the figure are enough."""
+        if self.status.value == "completed" and not self.has_bar and self.progress:
+            return self.progress
         return humanize(self.status.value)
 
     @property
     def has_room(self) -> bool:
         """Whether the `progress` fits beside the `state`."""
-        return len(f"{self.state} {self.progress}") * _CHAR_WIDTH + _PADDING <= self.width
+        width = len(f"{self.state} {self.progress}") * _CHAR_WIDTH + _PADDING
+        return self.state != self.progress and width <= self.width
 
     @property
     def min_width(self) -> int:
         name = (len(self.name) + (0 if self.is_outline else 2)) * _NAME_CHAR_WIDTH
         is_counted = self.step.for_each or self.step.tool_id not in WORKFLOW_TOOLS
         least = _MIN_COUNTED_WIDTH if is_counted else _MIN_WIDTH
-        texts = (self.detail, "" if self.is_outline else self.state)
+        state = (
+            f"{self.state} {self.progress}".strip() if self.step.waits_until or self.has_bar else self.state
+        )
+        texts = (self.detail, "" if self.is_outline else state)
         width = max(name, *(len(text) * _CHAR_WIDTH for text in texts)) + _PADDING
         return math.ceil(max(width, 0 if self.is_outline else least))
 

@@ -133,7 +133,12 @@ def _link_event(event: TracedEvent) -> Lines:
 
 def _link_subject(event: TracedEvent) -> Link | None:
     """Link to an event's subject. That of an event from an application is only a random ID."""
-    return None if event.subject.startswith(names.application_subject("")) else subject_link(event.subject)
+    if event.subject.startswith(names.application_subject("")):
+        return None
+    kind, name = event.subject.partition("/")[0], event.data.get("name")
+    if name and event.type.startswith(f"{kind}."):
+        return Link(f"{humanize(kind)} {name}", get_subject_path(event.subject))
+    return subject_link(event.subject)
 
 
 async def _describe_actors(context: Context, events: Sequence[TracedEvent]) -> dict[int, str]:

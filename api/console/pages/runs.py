@@ -32,7 +32,7 @@ from api.console.formatting import as_text, duration, humanize, plural, precise_
 from api.console.forms import REASON, Done, Field, Form, scope_fields, validate
 from api.console.graph_layout import lay_out, link_step
 from api.console.pages.run_list import format_run_duration, get_run_status
-from api.console.pages.scan_form import INPUT, build_start_form
+from api.console.pages.scan_form import INPUT, NO_REUSE, build_start_form
 from api.console.pages.steps import (
     describe_suppliers,
     list_steps,
@@ -112,6 +112,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         Text("Input", run.input),
         Text("Overrides", run.overrides),
     ]
+    steps = list_steps(run, bars, step)
     problem, pending = await _explain_waiting(context, run) if is_open else (None, None)
     # Blocks whose height changes come last, so that live updates do not move the others.
     blocks: list[Block | None] = [
@@ -119,7 +120,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         *await _summarize(context, run, outcome, exposures),
         replace(lay_out(run.steps, run_id), selected=step.step_id if step else None),
         *([Split(await load_step(context, run, step), details)] if step else details),
-        list_steps(run, bars, step),
+        None if run.is_scan else steps,
         pending,
     ]
     if outcome is None:
@@ -136,6 +137,7 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
                 actions.append(f"{path}/rerun-failed")
+    blocks.append(steps if run.is_scan else None)  # What a scan has missed matters more.
     if run.input and not (run.is_scan or run.targets_total):
         actions.append(f"{path}/edit")
     badges: list[object] = [
@@ -231,7 +233,7 @@ def _explain_gaps(run: RunDetail, outcome: RunOutcome) -> Table:
 def _name_longest_phase(run: RunDetail, bars: Mapping[str, TimeBar]) -> Link | None:
     """Link to the timeline with its largest part, such as "payment: waiting 41 s"."""
     parts = [(total, step_id, phase) for step_id, bar in bars.items() for phase, total in bar.seconds.items()]
-    if not parts:
+    if not parts or run.is_scan:  # The steps of a scan overlap, and stay open for late hosts.
         return None
     seconds, step_id, phase = max(parts)
     text = precise_duration(seconds) if phase is Phase.UNKNOWN else describe_phase(phase, seconds).lower()
@@ -359,6 +361,7 @@ async def edit_input(context: Context, run_id: UUID) -> Form:
     fields = [
         *([replace(INPUT, default=as_text(run.input), kind="code")] if inputs is None else ()),
         *([Field("key", default=run.key)] if run.key and not definition.key else ()),
+        *([NO_REUSE] if definition.reuse else ()),
         *(scope_fields() if definition.needs_targets else ()),
         Field("priority", default=list(Priority)[run.priority]),
     ]

@@ -56,8 +56,14 @@ class ScanOptions(ScopeParams):
 
 class ScanForm(RunOptions, ScanOptions):
     input: pydantic.Json[RunInput] = pydantic.Field(default_factory=dict)
+    no_reuse: bool = pydantic.Field(False, exclude=True)
 
 
+NO_REUSE: Final = Field(
+    "no_reuse",
+    "Run its key again",
+    "This workflow runs once per key. Check first that a second run would not repeat an effect.",
+)
 INPUT: Final = Field(
     "input", help='For the run’s tasks: a JSON object such as {"version": "1.4"}.', kind="textarea"
 )
@@ -166,7 +172,8 @@ def build_start_form(
         values = await resolve_scan(context, body) | {"name": name or None}
         values["input"] = body.input | read_input(inputs, context.value)
         run = validate(NewRunRequest, {key: value for key, value in values.items() if key not in declared})
-        started = await start_run(context.access, run, StartQuery(), Response(), context.resources)
+        query = StartQuery(reuse=False if body.no_reuse else None)
+        started = await start_run(context.access, run, query, Response(), context.resources)
         if isinstance(started, Response):
             return started
         message = (

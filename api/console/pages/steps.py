@@ -3,6 +3,7 @@
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
+from textwrap import dedent
 from typing import Final, Literal
 from uuid import UUID
 
@@ -59,7 +60,7 @@ async def load_time_bars(context: Context, run: RunDetail) -> dict[str, TimeBar]
 
 
 def list_steps(run: RunDetail, bars: Mapping[str, TimeBar], selected: Step | None) -> Table:
-    """Return a row for each step, with its place in the run's time."""
+    """Return a row for each step with its place in the run's time, in the order in which they started."""
 
     def describe(step: Step) -> Lines:
         is_shown_above = step is selected or is_in_summary(run, step)
@@ -74,7 +75,21 @@ def list_steps(run: RunDetail, bars: Mapping[str, TimeBar], selected: Step | Non
         Column("Duration", lambda step: elapsed(step.opened_at, step.closed_at), "xs"),
     ]
     note = f"The timeline spans the run's {elapsed(run.created_at, run.closed_at)}." if bars else ""
-    return Table(run.steps, columns, title="All steps", note=note, key="step_id", wrap=True, anchor="steps")
+    started = sorted(
+        (step for step in run.steps if step.step_id in bars),
+        key=lambda step: bars[step.step_id].spans[0].start,
+    )
+    copied = [step for step in run.steps if step.copied_from]
+    others = [step for step in run.steps if not (step.step_id in bars or step.copied_from)]
+    return Table(
+        [*copied, *started, *others],
+        columns,
+        title="All steps",
+        note=note,
+        key="step_id",
+        wrap=True,
+        anchor="steps",
+    )
 
 
 def is_in_summary(run: RunDetail, step: Step) -> bool:
@@ -176,7 +191,7 @@ def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Bloc
             blocks.append(Heading(job.subject, Status(job.display_status), text, actions=actions))
     error = job.error if step.task and job.status is not JobStatus.SKIPPED else None
     if error and error.strip() not in job.status_text:  # It has a traceback, or is longer than the sentence.
-        blocks.append(Log("Error", error))
+        blocks.append(Log("Error", _omit_repeated_message(error)))
     if job.call:
         blocks.append(Text("Arguments", job.call.arguments))
     blocks.append(Text("Result", format_result(job.result)))
@@ -189,6 +204,12 @@ def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Bloc
             Notice(f"Arguments, attempts and logs need the permission '{Permission.WORK_ITEMS_READ}'.")
         )
     return blocks
+
+
+def _omit_repeated_message(error: str) -> str:
+    """Drop an error's first line if its traceback ends with the same."""
+    message, _, traceback = error.partition("\n")
+    return dedent(traceback) if message and traceback.rstrip().endswith(message) else error
 
 
 async def _list_scan_jobs(context: Context, run_id: UUID, step: Step) -> Table:

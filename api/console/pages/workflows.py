@@ -12,6 +12,7 @@ import yaml
 
 from api.console.components import (
     Block,
+    Chips,
     Column,
     Facts,
     Lines,
@@ -204,7 +205,7 @@ async def show_workflow(context: Context, definition_id: UUID) -> View:
     return View(
         workflow.name,
         [*await _load_blocks(context, workflow, versions), Pager(found.next)],
-        badges=[f"Version {workflow.version}", *filter(None, [workflow.release])],
+        badges=[f"Version {workflow.version}", workflow.release and Chips([workflow.release])],
         actions=[
             f"{path}/delete",
             *([] if workflow.release else [f"{path}/edit"]),

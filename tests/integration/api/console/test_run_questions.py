@@ -46,11 +46,11 @@ async def open_order(page: Page, terminal: Terminal, number: str) -> str:
 async def ask_why_it_is_not_moving(page: Page, terminal: Terminal) -> None:
     answer = "Attempt 1 of 10 failed: ConnectionError: warehouse is down. Next attempt at "
     assert answer in await open_order(page, terminal, "1007")
-    await expect(page.locator("#content .notice")).to_contain_text(answer)
+    await expect(page.locator("#content .notice").last).to_contain_text(answer)
     assert not await browser.find_accessibility_violations(page)
     await page.get_by_role("link", name="Retry now").click()
     await page.get_by_role("button", name="Retry now").click()
-    await expect(page.locator("#content .notice")).to_contain_text("Attempt 2 of 10 failed")
+    await expect(page.locator("#content .notice").last).to_contain_text("Attempt 2 of 10 failed")
 
 
 async def ask_which_line_failed(page: Page, shown: str) -> None:

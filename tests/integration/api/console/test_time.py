@@ -152,6 +152,21 @@ async def test_edited_input_of_an_inline_definition_keeps_its_steps_and_key(
     assert (run["key"], run["input"], run["steps"][0]["step_id"]) == ("k", {"n": 2}, "gate")
 
 
+async def test_edited_input_runs_a_reused_key_again_only_if_confirmed(
+    caller: Caller, console: ConsoleClient
+) -> None:
+    await save(caller, "pay", jobs={"gate": {"run": "approval"}}, key={"input": "order"}, reuse=True)
+    body = {"definition": "pay", "input": {"order": "7", "postcode": "none"}}
+    run_id = (await caller.http.post("/v1/runs", json=body)).json()["run_id"]
+    await caller.http.post(f"/v1/runs/{run_id}/cancel")
+    edited = {"input": '{"order": "7", "postcode": "10115"}'}
+
+    refused = await console.submit(f"/runs/{run_id}/edit", edited)
+    started = await console.submit(f"/runs/{run_id}/edit", edited | {"no_reuse": "true"})
+
+    assert (refused.status_code, text_of(started, "#flash")) == (409, "Run started.")
+
+
 @pytest.mark.slow
 @pytest.mark.breaks_invariants
 async def test_member_finds_when_failures_began_their_release_and_a_runs_time(
