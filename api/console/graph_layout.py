@@ -46,6 +46,8 @@ def describe_modifiers(step: Step) -> str:
     parts = [f"{each} {step.for_each}"] if step.for_each else []
     if step.is_pivot:
         parts.append("pivot")
+    if step.unless:
+        parts.append(f"unless {step.unless}")
     if step.condition is not Condition.SUCCESS:
         parts.append(
             f"undoes {step.needs[0]}" if step.condition is Condition.UNDO else f"if: {step.condition}"
@@ -67,6 +69,8 @@ class Node:
     height: int
     is_outline: bool = False
     """Whether it shows a workflow's step, which has no status."""
+    repeats: bool = False
+    """Whether its result starts the next run."""
 
     @property
     def name(self) -> str:
@@ -75,12 +79,15 @@ class Node:
     @property
     def action(self) -> str:
         """The task or tool, unless that only repeats the step's name."""
+        if self.step.workflow:
+            return f"calls {self.step.workflow}"
         action = self.step.task or self.step.run
         return "" if action.rpartition(".")[2] == self.step.step_id else action
 
     @property
     def detail(self) -> str:
-        action = self.action if self.is_outline else ""
+        is_control = self.step.tool_id in WORKFLOW_TOOLS and not self.step.task
+        action = self.action if self.is_outline or is_control else ""
         return _shorten(", ".join(filter(None, [action, self.modifiers])))
 
     @property
@@ -118,7 +125,9 @@ class Node:
 
     @property
     def modifiers(self) -> str:
-        return describe_modifiers(self.step)
+        return ", ".join(
+            filter(None, [describe_modifiers(self.step), "then repeats" if self.repeats else ""])
+        )
 
     @property
     def progress(self) -> str:
@@ -169,13 +178,18 @@ class Graph(Block):
         return {**size, "class": "fitted" if self.width <= MAX_FITTED_WIDTH else None}
 
 
-def lay_out(steps: Sequence[Step], run_id: UUID, *, is_outline: bool = False) -> Graph:
+def lay_out(
+    steps: Sequence[Step], run_id: UUID, repeating_step: str | None = None, *, is_outline: bool = False
+) -> Graph:
     """Compute the diagram of a run's steps, placing each step to the right of its dependencies.
 
     Each column is as wide as its longest text needs.
     """
     by_id = {step.step_id: step for step in steps}
-    has_detail = any(Node(run_id, step, 0, 0, 0, 0, is_outline).detail for step in steps)
+    unplaced = {
+        key: Node(run_id, step, 0, 0, 0, 0, is_outline, key == repeating_step) for key, step in by_id.items()
+    }
+    has_detail = any(node.detail for node in unplaced.values())
     height = _HEIGHT + _LINE_HEIGHT * (has_detail + (not is_outline))
     order = TopologicalSorter({step.step_id: step.needs for step in steps}).static_order()
     needed = {need for step in steps for need in step.needs}
@@ -190,7 +204,7 @@ def lay_out(steps: Sequence[Step], run_id: UUID, *, is_outline: bool = False) ->
         occupied = {node.y for node in columns[column]}
         while y in occupied:
             y += height + _GAP_Y
-        nodes[step_id] = Node(run_id, by_id[step_id], 0, y, 0, height, is_outline)
+        nodes[step_id] = replace(unplaced[step_id], y=y, height=height)
         columns[column].append(nodes[step_id])
     x = 1
     for _, members in sorted(columns.items()):

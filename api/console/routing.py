@@ -186,8 +186,8 @@ def action(
     """Return a decorator that registers a console action, such as cancelling a run.
 
     The decorated function only builds and returns a `Form`. A GET request shows that form, and a POST request
-    calls the form's `submit`, which makes the change. `style` is `primary`, `secondary` or `danger`.
-    Actions that need `workspace:admin` also need reauthentication by default.
+    calls the form's `submit`, which makes the change. `style` is `primary`, `secondary`, `minor` or
+    `danger`. Actions that need `workspace:admin` also need reauthentication by default.
     """
     default = Reauthentication.STANDARD if permission is Permission.WORKSPACE_ADMIN else Reauthentication.NONE
 

@@ -20,7 +20,8 @@ class WorkflowGraph(Block):
 
 def lay_out_workflow(definition: Definition) -> WorkflowGraph:
     steps = [_as_waiting(step) for step in definition.steps]
-    return WorkflowGraph(lay_out(steps, UUID(int=0), is_outline=True))
+    repeating_step = definition.repeat.step if definition.repeat else None
+    return WorkflowGraph(lay_out(steps, UUID(int=0), repeating_step, is_outline=True))
 
 
 def _as_waiting(step: StepDefinition) -> Step:
@@ -38,6 +39,8 @@ def _as_waiting(step: StepDefinition) -> Step:
         task=step.task,
         for_each=step.for_each,
         is_pivot=step.pivot,
+        workflow=step.child_workflow,
+        unless=step.unless,
         settlement=None,
         message=None,
         result=None,

@@ -244,7 +244,8 @@ async def _load_tasks(context: Context, reasons: Sequence[_Reason]) -> Table:
 def _list_actions(run: ListedRun) -> list[str]:
     if run.current_step_status is DisplayStatus.NEEDS_APPROVAL:
         return [f"/runs/{run.id}/steps/{run.current_step}/{verb}" for verb in ("refuse", "approve")]
-    return [f"/runs/{run.id}/rerun-failed"] if run.closed_at and run.owed_undos == run.held_undos else []
+    can_rerun = run.closed_at and run.owed_undos == run.held_undos and not run.parent_id
+    return [f"/runs/{run.id}/rerun-failed"] if can_rerun else []
 
 
 async def _find_problems(context: Context) -> AsyncIterator[tuple[Status, Link] | None]:

@@ -119,7 +119,13 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
     seen = await counts.count_seen(*args, scan_ids) if scan_ids else {}
 
     def identify(run: ListedRun) -> Lines:
-        details = (_name_targets(targets[run.id]), run.input_summary, f"by {run.created_by or run.trigger}")
+        details = (
+            f"Run {run.iteration:,}" if run.chain_id else None,
+            "Child" if run.parent_id else None,
+            _name_targets(targets[run.id]),
+            run.input_summary,
+            f"by {run.created_by or run.trigger}",
+        )
         return Lines(link_run(run), " · ".join(each for each in details if each and each != run.name))
 
     def link_findings(run: ListedRun) -> SeverityCounts | None:

@@ -31,6 +31,7 @@ from api.console.components import (
 from api.console.formatting import as_text, duration, humanize, plural, precise_duration, sentence
 from api.console.forms import REASON, Done, Field, Form, scope_fields, validate
 from api.console.graph_layout import lay_out, link_step
+from api.console.pages.linked_runs import load_children, load_position, load_unread_values
 from api.console.pages.run_list import format_run_duration, get_run_status
 from api.console.pages.scan_form import INPUT, NO_REUSE, build_start_form
 from api.console.pages.steps import (
@@ -57,7 +58,7 @@ from runlane.inventory.lists.finding_groups import count_findings
 from runlane.inventory.lists.queries import InventoryFilter
 from runlane.registry.definitions.service import find_definition
 from runlane.registry.inspection.outcome import RunOutcome, get_run_outcome, summarize_error
-from runlane.registry.inspection.queries import Run, get_definition_source
+from runlane.registry.inspection.queries import Run, find_repeating_step, get_definition_source
 from runlane.registry.inspection.timeline import Phase
 from runlane.registry.lifecycle.rerun_plans import plan_rerun
 from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, Priority, RunStatus
@@ -100,7 +101,11 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     if run.thinned_at and not run.steps:
         notice = Notice(run.status_text, get_run_status(run).tone)
         key = run.key and Chips([run.key])
-        return View(run.name, [notice, _describe_run(context, run, {})], badges=[get_run_status(run), key])
+        return View(
+            run.name,
+            [*await load_position(context, run), notice, _describe_run(context, run, {})],
+            badges=[get_run_status(run), key],
+        )
     is_open = run.status not in RUNS.terminal
     is_paused = is_open and any(pause.run_id == run_id for pause in (await list_pauses(access)).items)
     outcome = None if is_open else await get_run_outcome(access.conn, access.workspace_id, run_id, 5)
@@ -112,13 +117,19 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         Text("Input", run.input),
         Text("Overrides", run.overrides),
     ]
+    repeating_step = None
+    if run.chain_id:
+        repeating_step = await find_repeating_step(access.conn, access.workspace_id, run_id)
     steps = list_steps(run, bars, step)
     problem, pending = await _explain_waiting(context, run) if is_open else (None, None)
     # Blocks whose height changes come last, so that live updates do not move the others.
     blocks: list[Block | None] = [
+        *await load_position(context, run),
         problem,
         *await _summarize(context, run, outcome, exposures),
-        replace(lay_out(run.steps, run_id), selected=step.step_id if step else None),
+        replace(lay_out(run.steps, run_id, repeating_step), selected=step.step_id if step else None),
+        await load_children(context, run),
+        await load_unread_values(context, run),
         *([Split(await load_step(context, run, step), details)] if step else details),
         None if run.is_scan else steps,
         pending,
@@ -132,7 +143,10 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
             columns = [Column("Reason", lambda row: row[0]), Column("Records", lambda row: row[1], "xs")]
             blocks.insert(0, Table(list(reasons.items()), columns, title="Not imported", wrap=True))
         actions = [f"/report?run={run_id}"] if run.is_scan else []
-        if not (run.successor_id or run.thinned_at) and run.owed_undos == run.held_undos:
+        is_continued = (
+            run.successor_id or run.next_id or run.parent_id
+        )  # A parent's rerun resumes its children.
+        if not (is_continued or run.thinned_at) and run.owed_undos == run.held_undos:
             actions += [] if run.held_undos else [f"{path}/rerun"]
             has_failed_task = any(step.task and step.jobs.get(JobStatus.FAILED) for step in run.steps)
             if run.status is RunStatus.FAILED or has_failed_task:
@@ -345,7 +359,7 @@ async def rerun_run(context: Context, run_id: UUID) -> Form:
     return await _build_rerun_form(context, run, text, steps)
 
 
-@action("/runs/{run_id:uuid}/edit", Permission.RUNS_WRITE, "Edit input and run")
+@action("/runs/{run_id:uuid}/edit", Permission.RUNS_WRITE, "Edit input and run", "minor")
 async def edit_input(context: Context, run_id: UUID) -> Form:
     args = context.access.conn, context.access.workspace_id
     run = await rest.get_run(context.access, context.resources, run_id)

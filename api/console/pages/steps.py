@@ -130,7 +130,7 @@ async def load_step(context: Context, run: RunDetail, step: Step) -> list[Block 
     """Return everything about a step that the member may read."""
     query = context.query(StepDetailQuery)
     notes = [
-        Mono(step.task or step.tool_id),
+        Mono(step.task or step.workflow or step.tool_id),
         describe_modifiers(step),
         step.opened_at,
         elapsed(step.opened_at, step.closed_at),
@@ -189,6 +189,8 @@ def _describe_job(context: Context, step: Step, job: StepJobDetail) -> list[Bloc
         if actions or not is_in_sentence:
             text = None if is_in_sentence else _omit_obvious(job)
             blocks.append(Heading(job.subject, Status(job.display_status), text, actions=actions))
+    if job.child_id:
+        blocks.append(Facts({"Child": Link("Open its run", f"/runs/{job.child_id}")}, ""))
     error = job.error if step.task and job.status is not JobStatus.SKIPPED else None
     if error and error.strip() not in job.status_text:  # It has a traceback, or is longer than the sentence.
         blocks.append(Log("Error", _omit_repeated_message(error)))

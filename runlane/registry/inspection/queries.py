@@ -52,7 +52,7 @@ from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, 
 from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
-from runlane.registry.runs.search import find_matches, matches_text
+from runlane.registry.runs.search import find_matches, matches_text, next_run_matches
 from runlane.registry.runs.sent_values import count_unread
 from runlane_sdk.step_graph import (
     TASK_PREFIX,
@@ -447,13 +447,17 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
     """Build the unordered query for the runs that match a resolved filter.
 
     Only a key, an ID or a search finds old runs whose jobs have been deleted. A chain is listed as its latest
-    run, unless an earlier one is asked for by its ID, by the chain, or because it owes an undo.
+    run, unless an earlier one is asked for by its ID, by the chain, or because it owes an undo. A search
+    also finds an earlier run that matches although its next run does not.
     """
     conditions = [*_match_identity(workspace_id, filters), *_match_state(filters)]
     if not (filters.key or filters.ids or filters.search):
         conditions.append(job_histories.c.jobs_pruned_at.is_(None))
-    if not (filters.ids or filters.chain_id or filters.owes_undo):
-        conditions.append(job_histories.c.next_id.is_(None))
+    is_latest = job_histories.c.next_id.is_(None)
+    if filters.search is not None and not (filters.chain_id or filters.owes_undo):
+        conditions.append(is_latest | ~next_run_matches(workspace_id, filters.search))
+    elif not (filters.ids or filters.chain_id or filters.owes_undo):
+        conditions.append(is_latest)
     return _RUNS.where(job_histories.c.workspace_id == workspace_id, *conditions)
 
 
@@ -683,6 +687,28 @@ async def get_runs(conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]
     """Return those of the runs that exist, by run id."""
     statement = _RUNS.filter_by(workspace_id=workspace_id).where(query.any_of(job_histories.c.id, run_ids))
     return {run.id: run for run in await query.fetch_all(conn, statement, Run)}
+
+
+async def list_chain_neighbors(
+    conn: Connection, workspace_id: UUID, chain_id: UUID, run_id: UUID, earlier: int
+) -> list[Run]:
+    """Return a run of a chain with some `earlier` ones, the next two and the latest, oldest first."""
+    run = job_histories.c
+    chain = _RUNS.filter_by(workspace_id=workspace_id, chain_id=chain_id)  # Index: job_histories_chain.
+    parts = (
+        chain.where(run.id <= run_id).order_by(run.id.desc()).limit(earlier + 1),
+        chain.where(run.id > run_id).order_by(run.id).limit(2),
+        chain.order_by(run.id.desc()).limit(1),
+    )
+    runs = {each.id: each for part in parts for each in await query.fetch_all(conn, part, Run)}
+    return [runs[key] for key in sorted(runs)]
+
+
+async def find_repeating_step(conn: Connection, workspace_id: UUID, run_id: UUID) -> str | None:
+    """Return the step whose result is the input of the next run, if a run's workflow repeats."""
+    step = select(job_histories.c.definition["repeat"]["step"].as_string())
+    found: str | None = await query.fetch_value(conn, step.filter_by(workspace_id=workspace_id, id=run_id))
+    return found
 
 
 async def get_definition_source(

@@ -65,6 +65,7 @@ class StepJobDetail(StepJob):
     result: object
     error: str | None = described("The latest error with its traceback, unless the job has completed.")
     call: TaskCall | None = described("Null without `work_items:read`, or if no task was enqueued.")
+    child_id: UUID | None = described("For a child step, the run that the job has started.")
 
 
 @read_model
@@ -218,7 +219,13 @@ async def _get_job_detail(
             if item.last_error:
                 errors.insert(0, item.last_error)
     error = errors[-1] if errors and job.status is not JobStatus.COMPLETED else None
-    return StepJobDetail(**get_values(found[0]), result=_without_tags(job.result), error=error, call=call)
+    return StepJobDetail(
+        **get_values(found[0]),
+        result=_without_tags(job.result),
+        error=error,
+        call=call,
+        child_id=job.child_id,
+    )
 
 
 async def _load_arguments(

@@ -64,7 +64,8 @@ WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.opened_at IS NOT NULL AND s.co
 async def load_timeline(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, list[Span]]:
     """Divide the time of each step that a run has started into consecutive spans, by step ID.
 
-    A scan step is one `RUNNING` span, because it can have too many jobs to read.
+    A scan step is one `RUNNING` span, because it can have too many jobs to read. So is a child step,
+    whose children have their own timelines.
     """
     rows = await query.fetch_records(conn, _STEPS, workspace_id, run_id)
     return {row["step_id"]: _list_spans(row) for row in rows}
@@ -72,7 +73,7 @@ async def load_timeline(conn: Connection, workspace_id: UUID, run_id: UUID) -> d
 
 def _list_spans(step: Record) -> list[Span]:
     start, end = step["opened_at"], step["end_at"]
-    if step["tool_id"] not in WORKFLOW_TOOLS:
+    if step["tool_id"] not in WORKFLOW_TOOLS or step["tool_id"] == WorkflowTool.CHILD:
         return [Span(Phase.RUNNING, start, end)]
     if step["tool_id"] != WorkflowTool.TASK:
         return [Span(Phase.WAITING, start, end)]

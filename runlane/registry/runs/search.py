@@ -11,6 +11,7 @@ from sqlalchemy import Select, Text, case, func, select
 from runlane.core.redaction.scrub import scrub, scrub_with_paths
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.lookups import AS_LOOKUP
 from runlane.db.tables import job_histories, run_search_texts
 
 MAX_SUMMARY_CHARS: Final = 150
@@ -51,6 +52,12 @@ async def find_matches(
 def matches_text(workspace_id: UUID, text: str) -> query.Condition:
     """Build a condition on `job_histories` for the runs that `find_matches` describes."""
     return job_histories.c.id.in_(_select_matches(workspace_id, text))
+
+
+def next_run_matches(workspace_id: UUID, text: str) -> query.Condition:
+    """Build a condition on `job_histories` for the runs whose next run in their chain matches."""
+    next_run = _select_matches(workspace_id, text).where(run_search_texts.c.run_id == job_histories.c.next_id)
+    return next_run.suffix_with(AS_LOOKUP).exists()
 
 
 def _select_matches(workspace_id: UUID, text: str) -> Select[Any]:

@@ -1,0 +1,85 @@
+"""The sections of a run's page about its parent, its children and its chain."""
+
+from dataclasses import replace
+from typing import Final
+
+from api.console.components import Block, ChainLinks, Column, Link, Mono, Notice, Status, Table
+from api.console.formatting import clip, with_query
+from api.console.forms import validate
+from api.console.pages.jobs import format_result
+from api.console.pages.run_list import link_run, load_run_columns
+from api.console.routing import Context
+from api.dependencies import PageQuery
+from api.runs import routes as rest
+from api.runs.schemas import RunDetail
+from runlane.db.pagination import PageRequest
+from runlane.registry.inspection import listing
+from runlane.registry.inspection.listing import ListedRun
+from runlane.registry.inspection.queries import Run, RunFilter, get_runs, list_chain_neighbors
+from runlane.registry.lifecycle.states import RunStatus
+from runlane_sdk.step_graph import WorkflowTool
+
+MAX_CHILDREN: Final = 5
+MAX_UNREAD_VALUES: Final = 10
+_EARLIER_RUNS: Final = 6
+_MAX_VALUE_CHARS: Final = 200
+_BY_ATTENTION: Final = (
+    RunStatus.FAILED,
+    RunStatus.RUNNING,
+    RunStatus.ACCEPTED,
+    RunStatus.CANCELLED,
+    RunStatus.COMPLETED,
+)
+
+
+async def load_position(context: Context, run: Run) -> list[Block | None]:
+    """Return the links to a run's parent, and to the other runs of its chain."""
+    args = context.access.conn, context.access.workspace_id
+    parent = chain = None
+    if run.parent_id and (found := (await get_runs(*args, [run.parent_id])).get(run.parent_id)):
+        parent = Notice(Link(f"This run is a child of {link_run(found).text}.", f"/runs/{found.id}"))
+    if run.chain_id:
+        runs = await list_chain_neighbors(*args, run.chain_id, run.id, _EARLIER_RUNS)
+        entries = [(each, Status(each.status)) for each in runs]
+        chain = ChainLinks(entries, run.id, with_query("/runs", chain=run.chain_id))
+    return [parent, chain]
+
+
+async def load_children(context: Context, run: RunDetail) -> Table | None:
+    """Count a run's children by status, and list the first, failures first."""
+    if not any(step.tool_id == WorkflowTool.CHILD for step in run.steps):
+        return None
+    args, children = (context.access.conn, context.access.workspace_id), RunFilter(parent_id=run.id)
+    totals = await listing.count_by_status(*args, children)
+    statuses = [status for status in _BY_ATTENTION if status in totals]
+    rows: list[ListedRun] = []
+    for status in statuses:
+        if len(rows) < MAX_CHILDREN:
+            page = PageRequest(MAX_CHILDREN - len(rows), sort="created_at")
+            rows += (await listing.list_runs(*args, replace(children, status=[status]), page)).items
+    counts = [
+        Link(f"{totals[status]:,} {status}", with_query("/runs", parent=run.id, status=status))
+        for status in statuses
+    ]
+    more = Link("All children", with_query("/runs", parent=run.id))
+    return Table(rows, await load_run_columns(context, rows), title="Children", note=counts, more=more)
+
+
+async def load_unread_values(context: Context, run: RunDetail) -> Table | None:
+    """List the oldest values that were sent to a run's chain, and that no run has received yet."""
+    total = sum(run.unread_values.values())
+    if not total:
+        return None
+    page = validate(PageQuery, {"limit": MAX_UNREAD_VALUES})
+    values = (await rest.list_unread_values(context.access, run.id, page)).items
+    columns = [
+        Column("Step", lambda each: Mono(each.step_id), "s"),
+        Column("Key", "key", "m"),
+        Column("Value", lambda each: Mono(clip(format_result(each.value) or "None", _MAX_VALUE_CHARS))),
+        Column("Sent by", "sent_by", "s"),
+        Column("Sent", "created_at", "xs"),
+    ]
+    note = "Each run receives the oldest value of each step."
+    if total > len(values):
+        note += f" These are the first {len(values)} of {total:,}."
+    return Table(values, columns, title="Unread values", note=note)
