@@ -121,7 +121,7 @@ async def _load_surface(context: Context, tasks: Table | None) -> list[Block | N
     return [
         await findings.warn_without_cve_data(context),
         Stats([*count_severities(totals, days), checked]),
-        Row([worst, tasks, projects, coverage] if tasks and tasks.rows else [worst, projects, coverage]),
+        Row([tasks, projects, worst, coverage] if tasks and tasks.rows else [worst, projects, coverage]),
         chart_open_findings(days),
     ]
 

@@ -203,3 +203,12 @@ async def test_member_finds_when_failures_began_their_release_and_a_runs_time(
             await expect(page.locator("#steps rect.phase-waiting")).to_be_visible()
             assert not await browser.scrolls_sideways(page)
         assert not await browser.find_accessibility_violations(page)
+
+
+async def test_graph_of_the_demos_order_fits_a_laptop(flow: Flow, console: ConsoleClient) -> None:
+    names = ["lines", "reserve", "is_large", "review", "invoice", "payment", "ship"]
+    steps = {name: echo(*names[:number][-1:]) for number, name in enumerate(names)}
+    steps["reserve"] |= {"for_each": "lines"}
+    await flow.start(None, **steps, void_invoice=echo() | {"undoes": "invoice"})
+
+    assert select(await console.open(f"/runs/{flow.id}"), ".graph svg.fitted")
