@@ -119,8 +119,12 @@ class ChildOutcome:
 
     @property
     def may_have_effect(self) -> bool:
-        """Whether the outcome of its job counts as unknown. Otherwise the child has undone itself."""
-        return self.is_unsettled or self.has_standing_effect
+        """Whether the outcome of its job counts as unknown. Otherwise the child undoes itself.
+
+        An owed undo does not count. It stays the child's debt, so its parent's undo would take the same
+        effect back a second time.
+        """
+        return self.is_past_pivot or self.has_standing_effect
 
     def describe(self, *, is_called_off: bool) -> tuple[str, str]:
         """Return the reason and the error with which its job ends."""

@@ -262,6 +262,21 @@ async def test_parent_undoes_a_failed_child_only_if_that_has_not_undone_itself(
     assert await flow.state() == ("failed", [])
 
 
+@pytest.mark.parametrize("handles_unknown", [True, False])
+async def test_parent_neither_runs_nor_owes_the_undo_that_its_child_owes(
+    flow: Flow, *, handles_unknown: bool
+) -> None:
+    await flow.save("kid", SAGA)
+    await flow.start(kid=call(), back=echo() | {"undoes": "kid", "handles_unknown": handles_unknown})
+    await flow.complete()
+    await _decide(flow, (await _children(flow))[0], "refuse")
+    await flow.crash()
+
+    assert not await flow.claim()
+    assert await flow.state() == ("failed", [])
+    assert [child["owed_undos"] for child in await _children(flow)] == [["refund"]]
+
+
 async def test_rerun_keeps_completed_children_and_resumes_failed_ones_with_their_keys(flow: Flow) -> None:
     await flow.save("kid", {"work": echo()})
     await flow.start(numbered(2), kids=call_each(result="work"))
