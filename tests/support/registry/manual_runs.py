@@ -1,6 +1,7 @@
 """Runs that a test advances one transaction at a time, without Temporal."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -8,9 +9,10 @@ from uuid import UUID
 
 from runlane.db.connection import Connection
 from runlane.maintenance import compaction
+from runlane.registry.jobs.task_jobs import STOP_WAIT_S
 from runlane.registry.lifecycle.states import StepStatus
 from runlane.registry.runs import service, task_functions
-from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult
+from runlane.registry.runs.advance import AdvanceRequest, AdvanceResult, Deadline
 from runlane.work.claims import claim_items
 from runlane.work.functions import CallContext, WorkerFunctions
 from runlane.work.model import ClaimedItem
@@ -28,6 +30,10 @@ _LINKED_RUNS = """
 SELECT id FROM job_histories
 WHERE closed_at IS NULL AND (parent_id IS NOT NULL OR chain_id IS NOT NULL) ORDER BY id
 """
+_IS_BLOCKING = """
+SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)))
+"""
+_AGE_CANCELLED_JOBS = "UPDATE jobs SET completed_at = now() - interval '1 min' WHERE status = 'cancelled'"
 _DUE_STEPS = "SELECT step_id FROM jobs WHERE run_id = $1 AND due_at <= now() AND completed_at IS NULL"
 
 
@@ -38,6 +44,10 @@ def _take_anything(**arguments: Any) -> None: ...
 async def expire_runs(conn: Connection, days: int) -> None:
     """Apply the retention of runs that ended more than `days` days ago."""
     await compaction.prune_runs(conn, await compaction.find_expired_runs(conn, UUID(int=0), 100, days), days)
+
+
+def _awaits_stop(view: AdvanceResult) -> bool:
+    return any(deadline.seconds == STOP_WAIT_S for deadline in view.deadlines)
 
 
 class Flow:
@@ -83,21 +93,43 @@ class Flow:
 
     async def advance(self) -> None:
         """Let the lanes and the workflows of the run and its linked runs work until all would wait."""
-        run_id = UUID(self.id)
         async with self.runs.api.pool.acquire() as conn, conn.transaction():
-            # Cancelled tasks have had their time to stop.
-            await conn.execute(
-                "UPDATE jobs SET completed_at = now() - interval '1 min' WHERE status = 'cancelled'"
-            )
-            while True:
-                linked = [row["id"] for row in await conn.fetch(_LINKED_RUNS) if row["id"] != run_id]
-                woken = [await self._wake(conn, each) for each in (run_id, *linked)]
-                if not (
-                    any(woken)
-                    or await advance_changed_steps(conn)
-                    or await conn.fetchval(_HAS_NUDGE, [run_id, *linked])
-                ):
-                    return
+            await self._advance(conn)
+
+    async def race(self, request: Callable[[], Awaitable[None]]) -> None:
+        """Advance, but commit only when `request` is waiting for one of the locks, or has ended."""
+        async with self.runs.api.pool.acquire() as conn, conn.transaction():
+            await self._advance(conn)
+            racing = asyncio.ensure_future(request())
+            while not (racing.done() or await conn.fetchval(_IS_BLOCKING)):
+                await asyncio.wait([racing], timeout=0.02)
+        await racing
+
+    def replace_workflow(self, run_id: UUID) -> None:
+        """Let a new workflow adopt the run, which knows nothing that the old one has seen."""
+        self._views.pop(run_id, None)
+
+    async def _advance(self, conn: Connection) -> None:
+        run_id = UUID(self.id)
+        await self._let_tasks_stop(conn)
+        while True:
+            linked = [row["id"] for row in await conn.fetch(_LINKED_RUNS) if row["id"] != run_id]
+            woken = [await self._wake(conn, each) for each in (run_id, *linked)]
+            if not (
+                any(woken)
+                or await advance_changed_steps(conn)
+                or await conn.fetchval(_HAS_NUDGE, [run_id, *linked])
+                or (any(map(_awaits_stop, self._views.values())) and await self._let_tasks_stop(conn))
+            ):
+                return
+
+    async def _let_tasks_stop(self, conn: Connection) -> bool:
+        """Give cancelled tasks their time to stop, and return whether a parent's timer has then fired."""
+        await conn.execute(_AGE_CANCELLED_JOBS)
+        waiting = list(filter(_awaits_stop, self._views.values()))
+        for view in waiting:
+            view.deadlines = [Deadline("Its children have stopped", 0)]
+        return bool(waiting)
 
     async def _wake(self, conn: Connection, run_id: UUID) -> bool:
         """Advance a run if its workflow would, and return whether it did."""
