@@ -3,6 +3,7 @@
 import re
 from datetime import UTC, datetime, timedelta
 from typing import Final
+from uuid import uuid4
 
 import pytest
 from playwright.async_api import expect
@@ -212,3 +213,13 @@ async def test_graph_of_the_demos_order_fits_a_laptop(flow: Flow, console: Conso
     await flow.start(None, **steps, void_invoice=echo() | {"undoes": "invoice"})
 
     assert select(await console.open(f"/runs/{flow.id}"), ".graph svg.fitted")
+
+
+async def test_retest_step_shows_as_waiting(flow: Flow, console: ConsoleClient) -> None:
+    flow.id = await flow.runs.start({"verify": {"run": "retest"}}, input={"vulnerability_id": str(uuid4())})
+    await flow.advance()
+
+    page = await console.open(f"/runs/{flow.id}")
+
+    assert re.fullmatch(r". verify Waiting .*retest", text_of(page, "#step-verify text"))
+    assert select(page, "#steps rect.phase-waiting")
