@@ -53,3 +53,5 @@ ALTER TABLE workspaces ADD COLUMN IF NOT EXISTS max_open_workflows integer NOT N
                 f"CREATE {kind} INDEX CONCURRENTLY {name} ON job_histories {columns} "
                 "-- expand-only: it covers no row that the previous version writes"
             )
+        # Lists select `next_id IS NULL`. Without statistics, the planner expects that of one run in 200.
+        execute("ANALYZE job_histories (next_id, parent_id, chain_id)")
