@@ -86,9 +86,10 @@ def run_inline(queue: InlineQueue, seed: int) -> tuple[str, list[str]]:
     root = RunHandle(Client().start_run("root", input={"path": "", "round": 1}).id)
     while not (last := Client().get_latest_run(root.id)).closed_at:
         run, step_id = next(find_waiting(root))
+        shown: Any = Client().get(f"/v1/runs/{run.id}")
         if step_id == "inbox":
             run.send(step_id, "value", key=str(run.id))
-        elif script(Place(**Client().get(f"/v1/runs/{run.id}")["input"]), step_id) == "complete":
+        elif script(Place(**shown["input"]), step_id) == "complete":
             run.approve(step_id)
         else:
             run.refuse(step_id)
