@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from runlane.telemetry.logs import configure
-from tests.chaos import bus_report, ledger, neighbours_run, recovery_run, replicas_run, work_run
+from tests.chaos import bus_report, ledger, linked_runs, neighbours_run, recovery_run, replicas_run, work_run
 from tests.chaos.bus_run import BusOutcome, BusPlan, open_bus_run
 from tests.chaos.containers import open_engine
 from tests.chaos.registry_run import Outcome, Plan, RegistryChaosRun
@@ -25,6 +25,7 @@ from tests.support.servers.sources import WHEELS
 
 INJECTIONS: Final = 100
 SAGAS_PER_INJECTION: Final = 2
+INJECTIONS_PER_FAMILY: Final = 4
 MODEL_STEPS: Final = 10_000
 
 LIMIT_S: Final = 900.0
@@ -35,7 +36,8 @@ LAB_DELAY_MS: Final = 15
 
 
 async def _run_registry(seed: int, count: int, *, has_cluster: bool) -> Outcome:
-    plan = Plan(seed, count, sagas=SAGAS_PER_INJECTION * count)
+    families = max(count // INJECTIONS_PER_FAMILY, len(linked_runs.KINDS))
+    plan = Plan(seed, count, sagas=SAGAS_PER_INJECTION * count, families=families)
     with (
         tempfile.TemporaryDirectory(prefix="runlane-chaos-", ignore_cleanup_errors=True) as folder,
         open_engine() as engine,
@@ -61,6 +63,7 @@ def _record(seed: int, outcome: Outcome) -> None:
         "runs": outcome.runs,
         "step_runs": dict(sorted(outcome.step_runs.items())),
         "sagas": outcome.sagas,
+        "families": outcome.families,
         "jobs": outcome.jobs,
         "checks": outcome.checks,
         "seconds": round(outcome.seconds),
@@ -81,6 +84,7 @@ def _report(seed: int, outcome: Outcome, bound_s: float) -> bool:
         print(f"  {times:4d} × {name}")
     print("  runs of tasks: " + ", ".join(f"{n} × {name}" for name, n in sorted(outcome.step_runs.items())))
     print("  sagas: " + ", ".join(f"{n} {name}" for name, n in outcome.sagas.items()))
+    print("  linked runs: " + ", ".join(f"{n} {name}" for name, n in outcome.families.items()))
     print(f"  container engine: {outcome.engine}; {outcome.containers} containers")
     print(
         f"  {outcome.actions.total()} actions: "

@@ -26,12 +26,15 @@ log = structlog.get_logger(__name__)
 RETRY_S: Final = 0.3
 
 # One request can cause two actions: resuming a run also removes its pause. Cancelling a run that has
-# clean-up steps cancels each of the others.
+# clean-up steps cancels each of the others. Cancelling or pausing a parent does the same to each child.
 _AUDITED: Final = """
 SELECT reason, max(events) AS events
 FROM (SELECT data ->> 'reason' AS reason, coalesce(data ->> 'action', type) AS action, count(*)::int AS events
-      FROM audit_events WHERE data ? 'action' OR data ? 'changes'
-      GROUP BY 1, 2, data ->> 'step_id') AS acts
+      FROM audit_events
+      LEFT JOIN (SELECT id::text AS child_id FROM job_histories WHERE parent_id IS NOT NULL) AS children
+        ON child_id = data ->> 'run_id'
+      WHERE data ? 'action' OR data ? 'changes'
+      GROUP BY 1, 2, data ->> 'step_id', child_id) AS acts
 WHERE reason IS NOT NULL GROUP BY 1
 """
 

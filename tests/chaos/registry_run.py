@@ -23,11 +23,13 @@ from runlane.maintenance.invariants import check
 from runlane.registry.lifecycle.states import MAX_LOSSES
 from runlane.work import states as work_states
 from runlane.workspaces.service import allow_networks
-from tests.chaos import saga_tasks, step_runs, step_tasks
+from tests.chaos import linked_tasks, saga_tasks, step_runs, step_tasks
 from tests.chaos.audit_checks import Operator
 from tests.chaos.container_checks import check_containers
 from tests.chaos.containers import TOOLSET, Engine, homes
 from tests.chaos.fault_injector import RECOVERY_LIMIT_S, FaultInjector
+from tests.chaos.linked_checks import check_families, count_families, read_linked_runs
+from tests.chaos.linked_runs import LinkedLoad
 from tests.chaos.load import ACTED, Load
 from tests.chaos.open_runs import describe_open_runs
 from tests.chaos.operators import RandomOperator
@@ -46,7 +48,7 @@ _SETTINGS: Final = {
     "TEST_HEARTBEAT_TIMEOUT_S": "3",
     "RUNLANE_WORKER_TOOLSETS": "probe=6",
     "TEST_MAX_BATCH_SIZE": "2",  # Many batches give the faults more hand-overs to hit.
-    "RUNLANE_WORK_APPS": f"{step_tasks.__name__},{saga_tasks.__name__}",
+    "RUNLANE_WORK_APPS": f"{step_tasks.__name__},{saga_tasks.__name__},{linked_tasks.__name__}",
     "RUNLANE_WORK_APP_DIR": str(ROOT),
 }
 _LARGER_BATCHES: Final = LARGER_BATCHES | {"TEST_MAX_BATCH_SIZE": "5"}
@@ -93,6 +95,7 @@ class Plan:
     seed: int
     count: int
     sagas: int
+    families: int
     gap_s: float = MEAN_GAP_S
 
     def injections(self, engine: Engine) -> list[Injection]:
@@ -125,6 +128,7 @@ class Outcome:
     actions: Counter[str] = field(default_factory=Counter)
     step_runs: Counter[str] = field(default_factory=Counter)
     sagas: dict[str, int] = field(default_factory=dict)
+    families: dict[str, int] = field(default_factory=dict)
     containers: int = 0
     runs: int = 0
     jobs: int = 0
@@ -163,7 +167,9 @@ class RegistryChaosRun:
             await steps.prepare()
             sagas = SagaLoad(operator, self._plan.seed, self._plan.sagas, self._kill_queue_worker)
             await sagas.prepare()
-            await self._inject_under_load(operators, steps, sagas)
+            linked = LinkedLoad(operator, self._plan.seed, self._plan.families)
+            await linked.prepare()
+            await self._inject_under_load(operators, steps, sagas, linked)
             self._outcome.actions = operator.accepted
             self._outcome.step_runs.update(scenario.name for scenario in steps.runs.values())
             self._outcome.problems += check_step_runs(
@@ -173,20 +179,25 @@ class RegistryChaosRun:
             self._outcome.sagas = count_sagas(saga_runs, sagas.payments)
             self._outcome.problems += check_sagas(saga_runs, sagas.orders, sagas.payments)
             self._outcome.problems += check_shipping(saga_runs, sagas.orders, sagas.payments)
+            linked_runs = await read_linked_runs(self._installation.pool)
+            self._outcome.families = count_families(linked_runs, linked.families)
+            self._outcome.problems += check_families(linked_runs, linked.families, linked.payments)
             await self._verify(operator)
         self._outcome.injections = self._injector.counts
         self._outcome.seconds = time.monotonic() - began
         return self._outcome
 
     async def _inject_under_load(
-        self, operators: RandomOperator, steps: step_runs.StepLoad, sagas: SagaLoad
+        self, operators: RandomOperator, steps: step_runs.StepLoad, sagas: SagaLoad, linked: LinkedLoad
     ) -> None:
         injections = self._plan.injections(self._engine)
         stop = asyncio.Event()
         watching = asyncio.create_task(self._watch())
         loading = asyncio.create_task(self._load.run())
         stepping = asyncio.create_task(steps.run(stop))
-        ordering = asyncio.create_task(sagas.run(sum(injection.gap_s for injection in injections)))
+        duration_s = sum(injection.gap_s for injection in injections)
+        ordering = asyncio.create_task(sagas.run(duration_s))
+        linking = asyncio.create_task(linked.run(duration_s))
         acting = asyncio.create_task(operators.run(self._plan.gap_s, stop))
         try:
             for index, injection in enumerate(injections):
@@ -203,6 +214,7 @@ class RegistryChaosRun:
                 await loading
                 await stepping
                 await ordering
+                await linking
                 await self._injector.wait_for_all()
                 await until(self._has_no_open_run, None)
         except TimeoutError:
@@ -213,9 +225,9 @@ class RegistryChaosRun:
                 lines += await describe_open_runs(conn)
             self._outcome.problems.append("\n    ".join(lines))
         finally:
-            for task in (watching, loading, stepping, ordering, acting):
+            for task in (watching, loading, stepping, ordering, linking, acting):
                 task.cancel()
-            await asyncio.wait([watching, loading, stepping, ordering, acting])
+            await asyncio.wait([watching, loading, stepping, ordering, linking, acting])
 
     async def _has_no_open_run(self) -> bool:
         return not await self._installation.pool.fetchval(

@@ -76,7 +76,7 @@ def send_receipt() -> None:
 
 @task(name="chaos.refund_if_charged", max_attempts=20, backoff=_BACKOFF)
 def refund_if_charged(line: str, order: str, result: str | None) -> None:
-    if not (result or _call("/void", line, order)):
+    if not (result or call_server("/void", line, order)):
         raise Skip("Nothing was charged.")
     _refund(line, order)
 
@@ -96,13 +96,13 @@ def _list_faults() -> list[str]:
 def _charge(line: str, order: str) -> str:
     faults = [] if line in current_step().result("place")[1:] else _list_faults()
     if Fault.LOST_RESPONSE in faults and current_context().item.attempt == 1:
-        _call("/charge", line, order)
+        call_server("/charge", line, order)
         raise TransientError("The response is lost as planned.")
     if Fault.DECLINE in faults:
         raise PermanentError("The card is declined as planned.")
     if Fault.CRASH_BEFORE_CHARGE in faults:
         os.kill(os.getpid(), signal.SIGKILL)
-    receipt = _call("/charge", line, order)
+    receipt = call_server("/charge", line, order)
     if Fault.CRASH_AFTER_CHARGE in faults:
         os.kill(os.getpid(), signal.SIGKILL)
     if Fault.SLOW_RESPONSE in faults:
@@ -118,20 +118,20 @@ def _ship(order: str) -> None:
         raise PermanentError("The goods are sold out as planned.")
     if Fault.CRASH_BEFORE_SHIPPING in faults:
         os.kill(os.getpid(), signal.SIGKILL)
-    _call("/ship", "all", order)
+    call_server("/ship", "all", order)
     if Fault.CRASH_AFTER_SHIPPING in faults:
         os.kill(os.getpid(), signal.SIGKILL)
-    while Fault.SLOW_SHIPPING in faults and not _call("/is-released", "all", order):
+    while Fault.SLOW_SHIPPING in faults and not call_server("/is-released", "all", order):
         time.sleep(SLOW_S / 4)
 
 
 def _refund(line: str, order: str) -> None:
     if Fault.REFUSED_REFUND in _list_faults():
         raise PermanentError("The refund is refused as planned.")
-    _call("/refund", line, order)
+    call_server("/refund", line, order)
 
 
-def _call(path: str, line: str, order: str) -> str:
+def call_server(path: str, line: str, order: str) -> str:
     step = current_step()
     entry = {
         "key": step.idempotency_key,

@@ -27,7 +27,7 @@ _TASKS_ABOVE: Final[dict[str, tuple[str, ...]]] = {
 _RUNS: Final = """
 SELECT h.id, h.rerun_of, h.status, jsonb_object_agg(s.step_id, s.status) AS steps
 FROM job_histories h JOIN run_steps s ON s.run_id = h.id
-WHERE h.kind = $1 AND NOT h.input ? 'order' AND s.copied_from IS NULL GROUP BY h.id
+WHERE h.kind = $1 AND NOT h.input ?| '{order,family}' AND s.copied_from IS NULL GROUP BY h.id
 """
 _JOBS: Final = """
 SELECT step_id, coalesce(spec ->> 'host', spec ->> 'element'), status, result FROM jobs

@@ -7,6 +7,7 @@ import pytest
 from runlane.local.embedded.fork_server import ForkServer
 from tests.chaos.bounds import NEVER_S
 from tests.chaos.containers import open_engine
+from tests.chaos.linked_runs import KINDS
 from tests.chaos.plan import plan
 from tests.chaos.registry_run import KILL_AFTER_CHARGE, Plan, RegistryChaosRun
 from tests.chaos.saga_runs import SAGAS
@@ -26,7 +27,7 @@ def test_plan_is_deterministic() -> None:
 
 
 async def test_invariants_hold_under_random_kills(tmp_path: Path, fork_server: ForkServer | None) -> None:
-    planned = Plan(SEED, INJECTIONS, sagas=len(SAGAS), gap_s=1.5)
+    planned = Plan(SEED, INJECTIONS, sagas=len(SAGAS), families=len(KINDS), gap_s=1.5)
 
     with open_engine() as engine:
         async with open_installation(
@@ -41,6 +42,7 @@ async def test_invariants_hold_under_random_kills(tmp_path: Path, fork_server: F
     assert engine.containers is None or outcome.containers > 0
     assert outcome.sagas["started"] == len(SAGAS)
     assert outcome.sagas["refunded"] > 0
+    assert outcome.families["parents"] + outcome.families["chains"] == len(KINDS)
     injected = outcome.injections.total() - outcome.injections[KILL_AFTER_CHARGE]
     assert injected >= INJECTIONS - 2  # Restarting processes are skipped.
 
