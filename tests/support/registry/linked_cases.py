@@ -145,6 +145,8 @@ def _draw_workflow(rng: Random, name: str, depth: int, *, is_serial: bool) -> Dr
             jobs[step_id]["pivot"] = True
         elif is_saga and (kind == "act" or (kind == "call" and not drawn.children[step_id].has_pivot)):
             undo = {"run": echo()["run"], "undoes": step_id, "handles_unknown": rng.random() < 0.7}
+            if "for_each" in jobs[step_id] and not undo["handles_unknown"]:  # Otherwise it would run once.
+                undo["for_each"] = step_id
             jobs[f"undo_{step_id}"] = undo
         if "unless" not in jobs[step_id]:
             main.append(step_id)
