@@ -56,7 +56,7 @@ _INLINE_SCRIPTS: dict[int, Script] = {}
 
 
 @task(name="linked_cases.act")
-def act(seed: int, value: Any = None) -> Any:
+def act(value: Any = None, seed: int = 0) -> Any:
     step = current_step()
     script = _INLINE_SCRIPTS[seed]
     place = Place(**step.input)
