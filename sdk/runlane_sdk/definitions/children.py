@@ -45,7 +45,7 @@ def _check_calls(
             checked.add((name, len(callers)))
             _check_calls([*callers, known[name]], known, checked)
         _check_result(parent, step, known[name])
-        _check_compensation(parent, step, known[name])
+        _check_compensation(parent, step, known[name], has_pivot=_has_pivot(name, known))
 
 
 def _check_result(parent: Definition, step: StepDefinition, child: Definition) -> None:
@@ -57,10 +57,21 @@ def _check_result(parent: Definition, step: StepDefinition, child: Definition) -
         _refuse(parent, step, f"{problem} once. Use one of: {', '.join(choices) or 'there is none'}.")
 
 
-def _check_compensation(parent: Definition, step: StepDefinition, child: Definition) -> None:
+def _has_pivot(name: str, known: Mapping[str, Definition]) -> bool:
+    """Return whether a workflow or one of its descendants has a pivot, which is then that of its callers."""
+    level = {name}
+    while level:
+        if any(step.pivot for each in level for step in known[each].steps):
+            return True
+        level = {called for each in level for called in list_called(known[each])}
+    return False
+
+
+def _check_compensation(
+    parent: Definition, step: StepDefinition, child: Definition, *, has_pivot: bool
+) -> None:
     """A run that has completed is never undone, so a child's own undos do not protect its parent's saga."""
     undone = _list_undone(parent)
-    has_pivot = any(each.pivot for each in child.steps)
     if step.step_id in undone and has_pivot:
         _refuse(parent, step, f"has an undo, but {child.name!r} has a pivot, which is final. Remove either.")
     is_covered = step.step_id in undone or step.pivot or step.is_clean_up or has_pivot

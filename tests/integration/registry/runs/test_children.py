@@ -414,6 +414,17 @@ async def test_parent_that_cannot_call_its_child_does_not_start(
     assert problem in response.json()["detail"]
 
 
+@pytest.mark.parametrize(("undone", "status"), [("kid", 422), ("book", 202)])
+async def test_pivot_of_a_grandchild_counts_as_the_childs(flow: Flow, undone: str, status: int) -> None:
+    await flow.save("grandchild", SHIPMENT)
+    await flow.save("kid", SAGA | {"down": call("gate", workflow="grandchild")})
+    jobs = {"book": echo(), "kid": call("book"), "last": echo("kid"), "back": echo() | {"undoes": undone}}
+
+    response = await flow.runs.caller.http.post("/v1/runs", json={"definition": {"name": "t", "jobs": jobs}})
+
+    assert response.status_code == status, response.text
+
+
 async def test_writing_a_child_step_needs_the_permission_for_tasks(
     flow: Flow, api: ApiHarness, caller: Caller
 ) -> None:
