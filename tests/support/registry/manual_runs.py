@@ -117,7 +117,7 @@ class Flow:
             woken = [await self._wake(conn, each) for each in (run_id, *linked)]
             if not (
                 any(woken)
-                or await advance_changed_steps(conn)
+                or await advance_changed_steps(conn, may_be_locked=True)
                 or await conn.fetchval(_HAS_NUDGE, [run_id, *linked])
                 or (any(map(_awaits_stop, self._views.values())) and await self._let_tasks_stop(conn))
             ):

@@ -98,11 +98,14 @@ async def advance_step(conn: Connection, run_id: UUID, step_id: str) -> None:
     await advance_steps(conn, [StepKey(run_id, step_id)])
 
 
-async def advance_changed_steps(conn: Connection) -> bool:
-    """Do one pass of the loop for task steps, and return whether a step had changed."""
+async def advance_changed_steps(conn: Connection, *, may_be_locked: bool = False) -> bool:
+    """Do one pass of the loop for task steps, and return whether a step had changed.
+
+    Pass `may_be_locked` if a real worker may be running. It locks a run while it stores the validated input.
+    """
     batches = await watched_steps.find_batches(conn)
     for batch in batches:
-        assert await advance_steps(conn, batch)
+        assert await advance_steps(conn, batch) or may_be_locked
     await review_changed(conn)
     return bool(batches)
 
