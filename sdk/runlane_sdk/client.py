@@ -202,7 +202,7 @@ class Client(RestClient):
 
     ```python
     with Client() as client:
-        for finding in client.findings(min_severity="high"):
+        for finding in client.findings(severity=["high", "critical"]):
             print(finding.host, finding.name)
     ```
 

@@ -89,7 +89,7 @@ async def test_run_is_started_listed_and_cancelled(client: Client) -> None:
 
     assert (await to_thread(client.wait_for_run, run.id, 60)).status == "cancelled"
     assert await to_thread(lambda: [each.name for each in client.runs(since=run.created_at)]) == ["ours"]
-    assert await to_thread(lambda: list(client.findings(run=run.id, severity="high"))) == []
+    assert await to_thread(lambda: list(client.findings(run=run.id, severity=["high", "critical"]))) == []
     assert Finding.model_fields.keys() <= {field.name for field in fields(inventory.Finding)}
 
 

@@ -61,6 +61,13 @@ def test_definition_that_could_not_work_is_refused(keys: dict[str, Any], expecte
     assert expected in str(caught.value)
 
 
+def test_trigger_can_have_the_filters_of_yaml() -> None:
+    flow = Workflow("after", on={"types": ["workflow.run.completed"], "definitions": "checkout"})
+    flow.approval("gate")
+
+    assert [each.definitions for each in read_definition(flow.definition).on] == [["checkout"]]
+
+
 def test_own_model_gets_only_its_fields_of_an_event() -> None:
     flow = Workflow("partial", Case, on="vulnerability.resolved")
     flow.retest("verify")
