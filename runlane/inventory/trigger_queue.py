@@ -113,6 +113,7 @@ WITH matching AS MATERIALIZED (
   CROSS JOIN {triggers_sql("d")} o (entry, rule)
   WHERE h.id = $run_id AND h.kind <> '{IMPORT_KIND}' AND {collects_sql("o.entry", "$event")}
     AND {_accepts_sql("o.entry", "definitions", "(h.definition ->> 'name')")}
+    AND h.next_id IS NULL AND (h.parent_id IS NULL OR o.entry ? 'definitions')
 ), without_targets AS (
   INSERT INTO pending_triggers (workspace_id, definition_id, hops, event, run_id, input, event_id)
   SELECT DISTINCT workspace_id, id, hops + 1, $event::text, run_id, '{{}}'::jsonb, $event_id::uuid
@@ -180,7 +181,8 @@ async def queue_run_triggers(conn: Connection, run_id: UUID, event: str) -> None
     """Queue `event`, which reports the end of a run, for each saved scan that this event triggers.
 
     The event is queued once for each whole target and each single host of the ended run, or once if it has
-    none.
+    none. A chain counts when its last run ends, and a child only for a trigger that names its definition.
+    Otherwise a workflow that its own end triggers would multiply with each hop.
     """
     await query.execute(
         conn, _QUEUE_RUN_END, run_id=run_id, event=event, event_id=event_id(event, run_subject(run_id))

@@ -27,6 +27,7 @@ __all__ = [
     "ItemHandle",
     "JobResult",
     "Limit",
+    "NoInput",
     "NotConfigured",
     "Payload",
     "PermanentError",
@@ -81,7 +82,7 @@ if TYPE_CHECKING:
     from runlane_sdk.step_graph import CancelOutcome
     from runlane_sdk.steps import JobResult, Step, current_step
     from runlane_sdk.tasks import Task, task
-    from runlane_sdk.workflows import Workflow
+    from runlane_sdk.workflows import NoInput, Workflow
 else:
 
     def __getattr__(name):

@@ -324,7 +324,10 @@ class InlineRun:
 
     def _describe_progress(self) -> tuple[list[step_graph.Step], StartedTasks]:
         children = {
-            step.step_id: [child._describe_progress() for child in self._list_open_children(step.step_id)]
+            step.step_id: [
+                ([], StartedTasks()) if child._may_repeat else child._describe_progress()
+                for child in self._list_open_children(step.step_id)
+            ]
             for step in self._graph
             if step.is_child
         }
@@ -332,12 +335,15 @@ class InlineRun:
 
     def _stop_chain(self, reason: str | None, *, is_timeout: bool) -> CancelOutcome:
         """Keep a run that it is too late to cancel from repeating, or else raise `run.finishing`."""
-        repeat = self.definition.repeat
-        has_next_input = self.read_next_input() is not None
-        if is_timeout or not (self.chain and repeat and (has_next_input or self._steps[repeat.step].is_open)):
+        if is_timeout or not (self.chain and self._may_repeat):
             raise _conflict(f"It is too late to cancel run '{self.id}'.", "run.finishing")
         self.chain.cancel_reason = reason or ""
-        return CancelOutcome.CANCELLED if has_next_input else CancelOutcome.PENDING
+        return CancelOutcome.PENDING if self.read_next_input() is None else CancelOutcome.CANCELLED
+
+    @property
+    def _may_repeat(self) -> bool:
+        repeat = self.definition.repeat
+        return bool(repeat and (self._steps[repeat.step].is_open or self.read_next_input() is not None))
 
     def cancel_unstarted(self, reason: str, *, is_timeout: bool) -> None:
         """End the next run of a chain that was stopped while its previous run completed."""

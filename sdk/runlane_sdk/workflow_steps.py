@@ -239,7 +239,8 @@ class StepBuilder:
         step = self._require_own(source)
         if step.step_id not in self._list_upstream():
             if self._condition in (Condition.ANY, Condition.UNDO):
-                self.refuse(f"takes the result of {step.step_id!r}, which is not above it. Remove that.")
+                remedy = "Add it to any_of=." if self._condition is Condition.ANY else "Remove that."
+                self.refuse(f"takes the result of {step.step_id!r}, which is not above it. {remedy}")
             self._needs.append(step.step_id)
         is_certain = step.step_id in self._list_completed()
         takes_failure = Failure in list_stand_ins(wanted, is_fan_out=False)

@@ -14,15 +14,18 @@ from datetime import datetime
 from typing import Any, Final
 from uuid import UUID
 
+from runlane.bridge.events import EVENT_CATALOG
 from runlane.bridge.events.filters import matches
 from runlane.db import query
-from runlane.db.connection import Connection, encode_json
+from runlane.db.connection import Connection, Record, encode_json
 from runlane.inventory.event_filters import locate_events
 from runlane.inventory.trigger_queue import triggers_sql
 from runlane.work.chains import find_event_hops
 from runlane.work.triggers import TaskEvent
 from runlane_sdk.definitions.triggers import list_input_events
 from runlane_sdk.event_filter import EventFilter
+
+_RUN_ENDS: Final = (EVENT_CATALOG.workflow.run.completed.name, EVENT_CATALOG.workflow.run.failed.name)
 
 # A subscription counts from its first version, so that a deploy loses no event that the lane has yet to read.
 _SUBSCRIPTIONS: Final = f"""
@@ -33,8 +36,9 @@ FROM workflow_definitions d CROSS JOIN {triggers_sql("d")} o (entry, rule)
 WHERE d.workspace_id = ANY ($1::uuid[]) AND d.deleted_at IS NULL AND d.body ? 'on' AND o.entry ? 'per_event'
 """
 
-_DEFINITION_NAMES: Final = """
-SELECT id::text, definition ->> 'name' FROM job_histories WHERE workspace_id = $1 AND id = ANY ($2::uuid[])
+_ENDED_RUNS: Final = """
+SELECT id::text, definition ->> 'name' AS name, next_id, parent_id
+FROM job_histories WHERE workspace_id = $1 AND id = ANY ($2::uuid[])
 """
 
 _QUEUE: Final = """
@@ -60,6 +64,13 @@ class _Subscription:
             **{name: self.entry[name] for name in self.entry.keys() & EventFilter.model_fields}
         )
 
+    def accepts_end(self, run: Record | None) -> bool:
+        """Apply the rules of `queue_run_triggers` to the run whose end an event reports, if any."""
+        if run is None:
+            return "definitions" not in self.entry
+        names = self.entry.get("definitions", [] if run["parent_id"] else [run["name"]])
+        return not run["next_id"] and run["name"] in names
+
 
 async def match_events(conn: Connection, events: Sequence[TaskEvent]) -> list[tuple[TaskEvent, UUID]]:
     """Pair events, in the order of each workspace, with the ids of the definitions that take them."""
@@ -82,19 +93,16 @@ async def _match_workspace(
 ) -> list[tuple[TaskEvent, UUID]]:
     filters = [each.build_filter() for each in subscriptions]
     await locate_events(conn, workspace_id, filters, [event.facts for event in events])
-    names: dict[object, str] = {}
-    if any("definitions" in each.entry for each in subscriptions):
-        run_ids = [event.facts.data.get("run_id") for event in events]
-        names = {row[0]: row[1] for row in await conn.fetch(_DEFINITION_NAMES, workspace_id, run_ids)}
+    ends = {each.envelope.id: each.facts.data["run_id"] for each in events if each.facts.type in _RUN_ENDS}
+    rows = await conn.fetch(_ENDED_RUNS, workspace_id, list(ends.values())) if ends else []
+    runs = {row["id"]: row for row in rows}
     pairs = []
     for event in events:
-        name = names.get(event.facts.data.get("run_id"))
+        run = runs.get(ends.get(event.envelope.id))
         definition_ids = {
             each.definition_id
             for each, event_filter in zip(subscriptions, filters, strict=True)
-            if event.time >= each.since
-            and matches(event_filter, event.facts)
-            and name in each.entry.get("definitions", [name])
+            if event.time >= each.since and matches(event_filter, event.facts) and each.accepts_end(run)
         }
         pairs += [(event, definition_id) for definition_id in definition_ids]
     return pairs

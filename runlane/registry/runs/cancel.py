@@ -252,19 +252,24 @@ async def _stop_chain(
     conn: Connection, run: LockedRun, result: CancelResult, audit: AuditContext
 ) -> CancelResult:
     """Keep a run that may yet complete from starting the next one. Return the answer for the whole chain."""
-    repeat: Any = run.definition.get("repeat")
-    if result.outcome is CancelOutcome.CANCELLED or not repeat:
-        return result
-    step = next(step for step in await load_steps(conn, run.id) if step.step_id == repeat["step"])
-    has_next_input = (await read_result(conn, run.id, step.step_id))[0] is not None
-    if not (step.is_open or has_next_input):  # This is the chain's last run anyway.
+    if result.outcome is CancelOutcome.CANCELLED or (outcome := await _predict_chain_stop(conn, run)) is None:
         return result
     if run.chain_cancel_request is None:
         marked = update(job_histories).filter_by(id=run.id).values(chain_cancel_request=audit.as_json())
         await query.execute(conn, marked)
         await commands.nudge_runs(conn, [run.id])
-    outcome = CancelOutcome.CANCELLED if has_next_input else CancelOutcome.PENDING
     return replace(result, outcome=outcome, pivot=None)
+
+
+async def _predict_chain_stop(conn: Connection, run: LockedRun) -> CancelOutcome | None:
+    """Return whether a next run will or may be cancelled, or None if this run will have none anyway."""
+    repeat: Any = run.definition.get("repeat")
+    if not (run.chain_id and repeat):
+        return None
+    if (await read_result(conn, run.id, repeat["step"]))[0] is not None:
+        return CancelOutcome.CANCELLED
+    is_open = any(step.step_id == repeat["step"] and step.is_open for step in await load_steps(conn, run.id))
+    return CancelOutcome.PENDING if is_open else None
 
 
 async def _cancel_by_plan(
@@ -316,10 +321,21 @@ async def _lock_started_work(
     for step in calling:
         child_ids = await _lock_children(conn, workspace_id, run_id, step.step_id)
         await copy_child_outcomes(conn, workspace_id, run_id, step, steps)
-        children[step.step_id] = [await _lock_started_work(conn, workspace_id, each) for each in child_ids]
+        children[step.step_id] = [await _lock_child_work(conn, workspace_id, each) for each in child_ids]
     if calling:
         steps = await load_steps(conn, run_id)
     return add_children(steps, await _lock_started_tasks(conn, workspace_id, run_id, steps), children)
+
+
+async def _lock_child_work(
+    conn: Connection, workspace_id: UUID, child_id: UUID
+) -> tuple[list[Step], StartedTasks]:
+    """Like `_lock_started_work`. A child that may repeat can always be stopped, so it reports no work."""
+    work = await _lock_started_work(conn, workspace_id, child_id)
+    if plan_cancellation(*work).outcome is CancelOutcome.CANCELLED:
+        return work
+    stop = await _predict_chain_stop(conn, await lock_run(conn, workspace_id, child_id))
+    return work if stop is None else ([], StartedTasks())
 
 
 async def _lock_started_tasks(

@@ -200,6 +200,21 @@ def test_chain_that_waits_passes_its_burst_and_can_be_cancelled(queue: InlineQue
     assert (run.status(), run.wait().iteration) == ("cancelled", 21)
 
 
+def test_cancelling_a_parent_stops_a_chain_that_is_past_its_pivot(queue: InlineQueue) -> None:
+    kid = Workflow("kid", Price)
+    kid.repeat(needs=[kid.wait("month", "30d", needs=[kid.step(double, pivot=True)])])(forever)
+    flow = Workflow("flow", Price)
+    billed = flow.child("billed", kid)
+    queue.freeze_time()
+    run = flow.start(Price())
+
+    assert run.cancel() is CancelOutcome.CANCELLED
+    queue.advance_time("100d")
+
+    assert run.wait().unknown_pivots == ["billed"]
+    assert run.children(billed)[0].wait().iteration == 2
+
+
 @pytest.mark.usefixtures("queue")
 def test_approval_of_an_earlier_run_does_not_pass_the_next_one() -> None:
     flow = Workflow("flow", Price)

@@ -287,6 +287,61 @@ async def test_parent_waits_for_the_whole_chain_of_its_child(flow: Flow) -> None
     assert await flow.runs.results(flow.id) == {"kid": "last"}
 
 
+@pytest.mark.parametrize("is_shipped", [False, True])
+async def test_cancelling_a_parent_stops_a_chain_that_is_past_its_pivot(
+    flow: Flow, *, is_shipped: bool
+) -> None:
+    await flow.save("loop", {"ship": echo() | {"pivot": True}, "more": echo("ship")}, repeat="more")
+    await flow.start(
+        charge={"run": "task:steps.charge", "config": {"cents": 500}},
+        refund={"run": "task:steps.refund", "undoes": "charge", "handles_unknown": True},
+        kid={"run": "child", "needs": ["charge"], "config": {"workflow": "loop"}},
+    )
+    await flow.complete("ch_1")
+    if is_shipped:
+        await flow.complete()
+    (running,) = await flow.claim()
+
+    assert (await flow.post("cancel")).json()["outcome"] == "cancelled"
+
+    await flow.queue.complete(running.ref, result={})
+    await flow.complete({})
+    assert not await flow.claim()
+    parent = await flow.runs.get(flow.id)
+    assert (parent["status"], parent["held_undos"]) == ("failed", ["refund"])
+
+
+async def test_parent_past_its_own_pivot_lets_its_childs_chain_go_on(flow: Flow) -> None:
+    await flow.save("loop", MORE, repeat="more")
+    kid = {"run": "child", "needs": ["ship"], "config": {"workflow": "loop"}}
+    await flow.start(ship=echo() | {"pivot": True}, kid=kid)
+    await flow.complete()
+    await flow.advance()
+
+    assert_problem(await flow.post("cancel"), 409, "run.finishing")
+
+    await flow.complete({})
+    await flow.complete(None)
+    assert await flow.state() == ("completed", [])
+
+
+async def test_only_the_end_of_a_chain_is_a_trigger_and_a_childs_only_if_it_is_named(flow: Flow) -> None:
+    await flow.save("loop", MORE, repeat="more")
+    await flow.save("any", {"gate": {"run": "approval"}}, on=["workflow.run.completed"])
+    named = {"types": ["workflow.run.completed"], "definitions": "loop"}
+    await flow.save("named", {"gate": {"run": "approval"}}, on=[named])
+    await flow.start(kid={"run": "child", "config": {"workflow": "loop"}})
+    for result in ({}, {}, None):
+        await flow.complete(result)
+    await flow.advance()
+
+    queued = await flow.runs.api.pool.fetch(
+        """SELECT d.name, h.iteration FROM pending_triggers p JOIN job_histories h ON h.id = p.run_id
+           JOIN workflow_definitions d ON d.id = p.definition_id ORDER BY d.name"""
+    )
+    assert list(map(tuple, queued)) == [("any", 1), ("named", 3)]
+
+
 async def test_childs_chain_ends_when_the_timeout_of_its_step_has_passed(flow: Flow) -> None:
     await flow.save("loop", MORE, repeat="more")
     await flow.start(kid={"run": "child", "config": {"workflow": "loop", "timeout": "1h"}})

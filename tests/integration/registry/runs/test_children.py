@@ -425,6 +425,25 @@ async def test_pivot_of_a_grandchild_counts_as_the_childs(flow: Flow, undone: st
     assert response.status_code == status, response.text
 
 
+@pytest.mark.parametrize(("gains_approval", "status"), [(False, 202), (True, 403)])
+async def test_rerun_of_a_parent_passes_no_approval_that_its_child_has_gained(
+    flow: Flow, api: ApiHarness, caller: Caller, *, gains_approval: bool, status: int
+) -> None:
+    await flow.save("kid", {"work": echo()})
+    await flow.save("outer", {"kid": call()})
+    await flow.start_saved("outer")
+    (work,) = await flow.claim()
+    await flow.queue.fail(work.ref)
+    await flow.advance()
+    if gains_approval:
+        await flow.save("kid", {"gate": GATE, "work": echo("gate")})
+
+    async with api.caller_in(caller.workspace_id, ["runs:write"]) as analyst:
+        response = await analyst.http.post(f"/v1/runs/{flow.id}/rerun", json={"failed": True})
+
+    assert response.status_code == status
+
+
 async def test_writing_a_child_step_needs_the_permission_for_tasks(
     flow: Flow, api: ApiHarness, caller: Caller
 ) -> None:
