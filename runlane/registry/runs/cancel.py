@@ -412,8 +412,9 @@ async def decide_pending(conn: Connection, workspace_id: UUID, run_id: UUID) -> 
     """Carry out or drop a run's pending cancellation. Return False if it is still pending."""
     request = (await lock_run(conn, workspace_id, run_id)).cancel_request or {}
     audit = AuditContext.from_json(request["audit"])
-    result = await cancel_run(conn, workspace_id, run_id, audit, is_timeout=request["is_timeout"])
-    return result.outcome is not CancelOutcome.PENDING
+    await cancel_run(conn, workspace_id, run_id, audit, is_timeout=request["is_timeout"])
+    # The outcome would not tell: for a chain it stays pending after it has become too late for this run.
+    return (await lock_run(conn, workspace_id, run_id)).cancel_request is None
 
 
 async def cancel_open_steps(conn: Connection, run_id: UUID) -> None:
