@@ -86,7 +86,7 @@ async def examples(
 
 
 async def _wait_for_children(run: RunHandle, step: str) -> list[RunHandle]:
-    await until(lambda: to_thread(run.children, step), RUN_LIMIT_S)
+    await until(lambda: to_thread(lambda: bool(run.children(step))), RUN_LIMIT_S)
     return await to_thread(run.children, step)
 
 

@@ -35,7 +35,7 @@ from runlane.cli.output import (
 )
 from runlane.cli.step_output import print_logs
 
-app = typer.Typer(no_args_is_help=True, help="Inspect, cancel and rerun scan jobs.")
+app = typer.Typer(no_args_is_help=True, help="Inspect, cancel and rerun the jobs of runs.")
 
 PATH = "/v1/jobs"
 POLL_INTERVAL_S = 0.5

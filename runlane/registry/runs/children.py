@@ -200,7 +200,7 @@ class _Starter:
             parent_id=self._parent.id,
             parent_job_id=job["id"],
             depth=self._parent.depth + 1,
-            expires_at=timeout and job["now"] + timeout,
+            expires_at=job["now"] + timeout if timeout else None,
             input_digest=digest_input((await self._find_workflow()).definition.as_json(), given.values),
         )
         if not earlier or earlier["input_digest"] != links.input_digest:

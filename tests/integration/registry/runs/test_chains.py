@@ -280,7 +280,8 @@ async def test_parent_waits_for_the_whole_chain_of_its_child(flow: Flow) -> None
     await flow.start(kid={"run": "child", "config": {"workflow": "loop", "result": "page"}})
     await flow.complete("first")
     await flow.save("loop", {"other": echo()})
-    for result in ({}, "last", None):
+    results: list[object] = [{}, "last", None]
+    for result in results:
         await flow.complete(result)
 
     assert await flow.state() == ("completed", [])
@@ -331,7 +332,8 @@ async def test_only_the_end_of_a_chain_is_a_trigger_and_a_childs_only_if_it_is_n
     named = {"types": ["workflow.run.completed"], "definitions": "loop"}
     await flow.save("named", {"gate": {"run": "approval"}}, on=[named])
     await flow.start(kid={"run": "child", "config": {"workflow": "loop"}})
-    for result in ({}, {}, None):
+    results: list[object] = [{}, {}, None]
+    for result in results:
         await flow.complete(result)
     await flow.advance()
 
@@ -377,7 +379,7 @@ async def test_request_that_races_the_next_run_reaches_it(flow: Flow, verb: str)
     await _start(flow, INBOX)
     await flow.post("steps/inbox/send", value=1, key="first")
     await flow.complete({})
-    body = {"value": 2, "key": "second"} if verb.endswith("send") else {}
+    body: dict[str, Any] = {"value": 2, "key": "second"} if verb.endswith("send") else {}
 
     latest = await _race_the_next_run(flow, lambda: flow.post(verb, **body))
 

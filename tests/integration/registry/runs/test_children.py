@@ -28,7 +28,7 @@ def call(*needs: str, workflow: str = "kid", **config: object) -> dict[str, Any]
     return {"run": "child", "needs": list(needs), "config": {"workflow": workflow, **config}}
 
 
-def call_each(**config: object) -> dict[str, Any]:
+def call_each(**config: Any) -> dict[str, Any]:
     return call(**config) | {"for_each": "list"}
 
 
@@ -112,7 +112,7 @@ async def test_refused_child_fails_its_parent_unless_that_tolerates_it(
 ) -> None:
     await flow.save("kid", {"gate": GATE, "pay": echo("gate")})
     await flow.start(kid=call() | tolerance)
-    await _decide(flow, *await _children(flow), "refuse")
+    await _decide(flow, (await _children(flow))[0], "refuse")
 
     assert not await flow.claim()
     assert await _jobs(flow, "kid") == [("failed", "refused")]
@@ -122,7 +122,7 @@ async def test_refused_child_fails_its_parent_unless_that_tolerates_it(
 async def test_fail_fast_starts_no_child_after_a_failure(flow: Flow) -> None:
     await flow.save("kid", {"gate": GATE})
     await flow.start(numbered(3), kids=call_each(concurrency=1) | {"fail_fast": True})
-    await _decide(flow, *await _children(flow), "refuse")
+    await _decide(flow, (await _children(flow))[0], "refuse")
 
     assert await _statuses(flow) == ["failed"]
     assert await flow.state() == ("failed", [])
@@ -175,7 +175,7 @@ async def test_no_tolerance_covers_a_child_that_owes_an_undo(flow: Flow) -> None
     await flow.save("kid", SAGA)
     await flow.start(kid=call() | {"tolerance": "100%"}, after=echo("kid"))
     await flow.complete()
-    await _decide(flow, *await _children(flow), "refuse")
+    await _decide(flow, (await _children(flow))[0], "refuse")
     await flow.crash()
 
     assert await _jobs(flow, "kid") == [("failed", "child_unsettled")]
@@ -236,13 +236,13 @@ async def test_failure_past_a_childs_pivot_holds_the_parents_undo_until_a_rerun_
     await flow.start(charge=CHARGE, refund=REFUND, kid=call("charge") | {"tolerance": "100%"})
     await flow.complete()
     await flow.complete()
-    await _decide(flow, *await _children(flow), "refuse")
+    await _decide(flow, (await _children(flow))[0], "refuse")
 
     assert not await flow.claim()
     assert await flow.state() == ("failed", ["refund"])
 
     await flow.rerun(failed=True)
-    await _decide(flow, *await _children(flow), "approve")
+    await _decide(flow, (await _children(flow))[0], "approve")
     assert not await flow.claim()
     assert await flow.state() == ("completed", [])
 
@@ -256,7 +256,7 @@ async def test_parent_undoes_a_failed_child_only_if_that_has_not_undone_itself(
     await flow.save("kid", {step_id: step for step_id, step in child.items() if step})
     await flow.start(kid=call(), back=echo() | {"undoes": "kid", "handles_unknown": True})
     await flow.complete()
-    await _decide(flow, *await _children(flow), "refuse")
+    await _decide(flow, (await _children(flow))[0], "refuse")
 
     assert [item.kind for item in (*await flow.complete(), *await flow.complete())] == undos
     assert await flow.state() == ("failed", [])
