@@ -76,11 +76,11 @@ class Dispatcher:
     when a signal arrives.
     """
 
-    def __init__(self, run: RunIdentity, limits: DispatchLimits) -> None:
+    def __init__(self, run: RunIdentity, limits: DispatchLimits, progress: Progress) -> None:
         self.changed = False
         self.has_merged = False
         """Set by each merge, for the workflow to reset."""
-        self.progress = Progress()
+        self.progress = progress
         self._tasks: set[asyncio.Task[None]] = set()
         self._task_error: BaseException | None = None
         self._run = run

@@ -30,6 +30,7 @@ with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNo
     from runlane.core.config import DispatchLimits
     from workflows import policies
     from workflows.dispatcher import Dispatcher, RunIdentity
+    from workflows.progress import Progress
 
 MIN_PASS_INTERVAL_S: Final = 1.0
 PASS_DIVISOR: Final = 16
@@ -47,13 +48,15 @@ class ScanSteps:
     `steps` is the workflow's own view of the run's steps. Passing hosts on can start a step, and updates it.
     """
 
-    def __init__(self, identity: RunIdentity, limits: DispatchLimits, steps: dict[str, Step]) -> None:
+    def __init__(
+        self, identity: RunIdentity, limits: DispatchLimits, steps: dict[str, Step], progress: Progress
+    ) -> None:
         self._identity = identity
         self._limits = limits
         self._steps = steps
         self._ref = RunRef(identity.run_id, workflow.info().workflow_id)
-        self._dispatcher = Dispatcher(identity, limits)
-        self.progress = self._dispatcher.progress
+        self._dispatcher = Dispatcher(identity, limits, progress)
+        self._progress = progress
         self._shards: set[str] = set()
         self._drained: set[str] = set()
         """The running steps that had no unfinished job when they were last asked for batches."""
@@ -93,7 +96,7 @@ class ScanSteps:
         if scans := [step.step_id for step in self._running if step.is_scan]:
             return await self._dispatcher.dispatch([each for each in scans if each not in self._drained])
         self._dispatcher.changed = False
-        self.progress.reasons = reasons
+        self._progress.reasons = reasons
         return NextBatchesResult(is_closed=False)
 
     def find_finished(self, work: NextBatchesResult) -> list[str]:
@@ -215,7 +218,7 @@ class ScanSteps:
 
     async def _close_shard(self, workflow_id: str, shard: Awaitable[ShardResult]) -> None:
         with suppress(ChildWorkflowError):  # The recovery sweep releases the jobs of a terminated shard.
-            self.progress.add((await shard).counts)
+            self._progress.add((await shard).counts)
         await workflow.execute_local_activity_method(
             RunActivities.close_shard, ShardRef(workflow_id), summary="Finish shard", **policies.TRANSACTION
         )

@@ -19,6 +19,7 @@ with workflow.unsafe.sandbox_import_notification_policy(workflow.SandboxImportNo
     from runlane.core.config import DispatchLimits
     from workflows import policies
     from workflows.dispatcher import Dispatcher, RunIdentity
+    from workflows.progress import Progress
 
 
 @dataclass
@@ -42,7 +43,7 @@ class StepShard:
     @workflow.init
     def __init__(self, request: ShardInput) -> None:
         self._request = request
-        self._dispatcher = Dispatcher(request.run, request.limits)
+        self._dispatcher = Dispatcher(request.run, request.limits, Progress())
         self._nudged = False
         self._is_closed = False
 

@@ -117,11 +117,10 @@ _OVERLAP_SINCE: Final = (
 _SCHEDULED_RUNS: Final = f"""FROM schedule_firings f, {lookup_sql("job_histories", "id = f.run_id")} h
   WHERE f.schedule_id = s.id"""
 
-# The reason of a refused start begins with an error code. Other firings are skipped by design, unless the run
-# that they give way to gets nowhere.
+# A firing without an error code was skipped by design, unless the run that it gave way to gets nowhere.
 _SCHEDULES: Final = f"""
 SELECT s.workspace_id, 'schedule/' || s.id, s.name, coalesce(
-  CASE WHEN latest.outcome = '{FiringOutcome.MISSED}' OR latest.reason ~ '^[a-z_.]+: ' THEN latest.reason END,
+  CASE WHEN latest.outcome = '{FiringOutcome.MISSED}' OR latest.error_code IS NOT NULL THEN latest.reason END,
   (SELECT format('Its run %s is still open (%s)', h.id, {_HOLD_UP})
    FROM job_histories h
    WHERE latest.outcome = '{FiringOutcome.SKIPPED}' AND h.workspace_id = s.workspace_id

@@ -47,6 +47,7 @@ schedule_firings = table(
     required("due_at", Timestamp),
     required("outcome", sa.Text),
     nullable("reason", sa.Text),
+    nullable("error_code", sa.Text),  # Set only if its run was refused.
     nullable("run_id", sa.Uuid),
     nullable("workflow_id", sa.Text),  # Workflow to nudge when a buffered firing may run.
     nullable("requested_by", sa.Text),  # Set only for manual firings.

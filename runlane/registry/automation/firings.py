@@ -81,6 +81,8 @@ class FiringResult:
     outcome: FiringOutcome | None
     run_id: UUID | None = None
     reason: str | None = None
+    error_code: str | None = None
+    """Set if it was skipped because its run was refused."""
 
 
 @read_model
@@ -90,6 +92,7 @@ class ScheduleFiring:
     due_at: datetime = described("The scheduled time, without jitter.")
     outcome: FiringOutcome
     reason: str | None
+    error_code: str | None = described("Set if it was skipped because its run was refused.")
     run_id: UUID | None
     requested_by: str | None = described("The user who triggered the firing manually, if any.")
     recorded_at: datetime
@@ -159,7 +162,7 @@ async def process_firing(conn: Connection, firing: DueFiring) -> FiringResult:
         conn, select(schedule_firings).filter_by(**key), ScheduleFiring
     ):
         if previous.outcome in {FiringOutcome.RAN, FiringOutcome.SKIPPED}:
-            return FiringResult(previous.outcome, previous.run_id, previous.reason)
+            return FiringResult(previous.outcome, previous.run_id, previous.reason, previous.error_code)
         firing = replace(firing, requested_by=previous.requested_by)
     result = await _execute(conn, schedule, firing)
     await _record(conn, schedule, firing, result)
@@ -339,7 +342,8 @@ async def _execute(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -
                     await cancel_run(conn, schedule.workspace_id, run_id, audit)
             return FiringResult(FiringOutcome.RAN, await _start_run(conn, schedule, firing))
     except Refused as error:
-        return FiringResult(FiringOutcome.SKIPPED, reason=f"{error.code}: {error.describe()}"[:500])
+        reason = f"{error.code}: {error.describe()}"[:500]
+        return FiringResult(FiringOutcome.SKIPPED, reason=reason, error_code=error.code)
 
 
 async def _start_run(conn: Connection, schedule: ScheduleRow, firing: DueFiring) -> UUID:
