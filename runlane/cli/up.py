@@ -24,7 +24,7 @@ from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.errors import Conflict, Unavailable
 from runlane.core.processes import resolve_python
 from runlane.db import parking
-from runlane.db.connection import open_transaction
+from runlane.db.connection import Connection, open_pool, open_transaction
 from runlane.db.errors import DRIVER_ERRORS
 from runlane.knowledge.feeds import service as feed_service
 from runlane.knowledge.feeds.model import FEEDS
@@ -112,7 +112,8 @@ async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool
             python = resolve_python(find_python(platform.settings.work_app_dir, options.python))
             note(f"Python        {python}")
             note(f"Worker log    {platform.stack.log_path('work')}")
-            notices = await _print_notices(platform, [], reload=options.reload)
+            async with open_transaction(platform.settings.database_system_url, "runlane-cli") as conn:
+                notices = await _print_notices(conn, platform, [], reload=options.reload)
         command = "runlane work kinds" if platform.settings.work_apps else "runlane scan YOUR_DOMAIN"
         note(f"Next:         {command}")
         if parent is not None:
@@ -124,17 +125,22 @@ async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool
 
 
 async def _follow_notices(platform: Platform, printed: list[str], *, reload: bool) -> None:
-    while True:
-        await asyncio.sleep(NOTICE_INTERVAL_S)
-        with suppress(Unavailable, *DRIVER_ERRORS):  # The table of processes shows an outage.
-            printed = await _print_notices(platform, printed, reload=reload)
+    # Connecting for each look would cost a fifth of an idle installation's CPU time.
+    url = platform.settings.database_system_url
+    async with await open_pool(url, size=1, min_size=0, name="runlane-cli") as pool:
+        while True:
+            await asyncio.sleep(NOTICE_INTERVAL_S)
+            with suppress(Unavailable, *DRIVER_ERRORS):  # The table of processes shows an outage.
+                async with pool.acquire() as conn, conn.transaction():
+                    printed = await _print_notices(conn, platform, printed, reload=reload)
 
 
-async def _print_notices(platform: Platform, printed: list[str], *, reload: bool) -> list[str]:
+async def _print_notices(
+    conn: Connection, platform: Platform, printed: list[str], *, reload: bool
+) -> list[str]:
     """Say which code new runs use, or why that is not the saved code. Returns the lines that now apply."""
-    async with open_transaction(platform.settings.database_system_url, "runlane-cli") as conn:
-        parked = await parking.list_parked(conn)
-        releases = await list_releases(conn, platform.workspace_id, is_complete=False)
+    parked = await parking.list_parked(conn)
+    releases = await list_releases(conn, platform.workspace_id, is_complete=False)
     lines = [
         f"error: {each.error}" for each in parked if each.loop in (RELOAD_LOOP.name, activation.LOOP.name)
     ]
