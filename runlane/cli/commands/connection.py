@@ -84,7 +84,7 @@ def status(scope: Json, as_json: JsonFlag = False) -> None:
             for reason, (heading, options) in _ATTENTION.items()
             if runs.get(reason)
         ),
-        ("LAST RUN", found["scanned_at"] or "never"),
+        ("LAST SCAN", found["scanned_at"] or "never"),
         ("OPEN FINDINGS", ", ".join(reversed(counts)) or "none known"),
     ]
     print_resource(found, fields, as_json=as_json)

@@ -63,7 +63,7 @@ async def test_work_item_statuses_and_outcomes_match(pool: Pool) -> None:
 
     assert set(WorkStatus) in items
     assert set(ENDED) in items
-    assert set(AttemptOutcome) in attempts
+    assert set(AttemptOutcome) - {AttemptOutcome.SNOOZED} in attempts  # A snooze is stored as `released`.
 
 
 async def test_live_job_condition_excludes_terminal_statuses(pool: Pool) -> None:
