@@ -14,7 +14,7 @@ from runlane.db.connection import Connection, Pool
 from runlane.maintenance.invariants import INVARIANTS, check
 from tests.support.bus.outbox_edits import on_event_rows
 
-pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.breaks_invariants]
 
 # One run: step a with two attempts, then step b with a job in every final status. Three work items: one done,
 # one failed and archived, and one that depends on both.
@@ -113,6 +113,12 @@ VIOLATIONS = {
     "I5.cancels_end": """
         INSERT INTO operations (workspace_id, action, filter) VALUES ('{w}', 'jobs.cancel', '{{}}')
         """,
+    "I5.one_child": """
+        UPDATE job_histories SET parent_id = id, parent_job_id = '{skipped}', status = 'running',
+          closed_at = NULL;
+        UPDATE jobs SET tool_id = 'child' WHERE id = '{skipped}'
+        """,
+    "I5.chains_are_linked": "UPDATE job_histories SET next_id = uuidv7()",
     "I5.runs_close": "UPDATE job_histories SET status = 'running', closed_at = NULL",
     "I6.cause_before_effect": "UPDATE run_steps SET closed_at = now() WHERE step_id = 'a'",
     "I6.subjects_keep_their_order": """
@@ -247,16 +253,19 @@ async def healthy(pool: Pool, redis: Redis) -> AsyncIterator[InvariantHarness]:
         yield healthy
 
 
+@pytest.mark.slow
 async def test_healthy_database_has_no_violations(healthy: InvariantHarness) -> None:
     assert await check(healthy.conn, healthy.redis, at_rest=True) == []
 
 
+@pytest.mark.slow
 async def test_empty_database_has_no_violations(pool: Pool, redis: Redis) -> None:
     async with pool.acquire() as conn:
         assert await check(conn, redis, at_rest=True) == []
 
 
 @pytest.mark.parametrize("name", sorted(VIOLATIONS))
+@pytest.mark.slow
 async def test_violation_is_detected(healthy: InvariantHarness, name: str) -> None:
     await healthy.plant(VIOLATIONS[name])
 
@@ -267,6 +276,7 @@ def test_every_invariant_has_a_violation_case() -> None:
     assert {invariant.name for invariant in INVARIANTS} <= VIOLATIONS.keys()
 
 
+@pytest.mark.slow
 async def test_violation_has_a_count_and_a_sample(healthy: InvariantHarness) -> None:
     await healthy.plant("UPDATE bus_state SET published_seq = 0")
 
@@ -275,6 +285,7 @@ async def test_violation_has_a_count_and_a_sample(healthy: InvariantHarness) -> 
     assert (violation.name, violation.count, len(violation.sample)) == ("I7.all_published", 13, 5)
 
 
+@pytest.mark.slow
 async def test_run_in_progress_violates_only_at_rest_invariants(healthy: InvariantHarness) -> None:
     await healthy.plant(
         """
@@ -293,6 +304,7 @@ async def test_run_in_progress_violates_only_at_rest_invariants(healthy: Invaria
     assert {"I5.runs_close", "I7.all_published"} <= await healthy.violations()
 
 
+@pytest.mark.slow
 async def test_blocked_run_counts_as_at_rest(healthy: InvariantHarness) -> None:
     await healthy.plant(
         "UPDATE job_histories SET status = 'running', closed_at = NULL, blocked_reason = 'no worker'"
@@ -301,6 +313,7 @@ async def test_blocked_run_counts_as_at_rest(healthy: InvariantHarness) -> None:
     assert await healthy.violations() == set()
 
 
+@pytest.mark.slow
 async def test_terminal_event_of_an_unfinished_job_is_detected(healthy: InvariantHarness) -> None:
     await healthy.plant(
         """
@@ -312,6 +325,7 @@ async def test_terminal_event_of_an_unfinished_job_is_detected(healthy: Invarian
     assert "I2.one_terminal_event" in await healthy.violations(at_rest=False)
 
 
+@pytest.mark.slow
 async def test_job_older_than_outbox_retention_needs_no_event(healthy: InvariantHarness) -> None:
     await healthy.plant("UPDATE jobs SET completed_at = now() - interval '8 days' WHERE id = '{second}'")
     await healthy.plant("DELETE FROM outbox WHERE subject = 'job/{second}'")
@@ -319,18 +333,21 @@ async def test_job_older_than_outbox_retention_needs_no_event(healthy: Invariant
     assert "I2.one_terminal_event" not in await healthy.violations(at_rest=False)
 
 
+@pytest.mark.slow
 async def test_gap_in_the_stream_is_detected(healthy: InvariantHarness) -> None:
     await healthy.redis.xdel(names.EVENT_STREAM, "5-0")
 
     assert await healthy.violations() == {"I7.stream_is_the_outbox"}
 
 
+@pytest.mark.slow
 async def test_lost_end_of_the_stream_is_detected(healthy: InvariantHarness) -> None:
     await healthy.redis.xdel(names.EVENT_STREAM, "13-0")
 
     assert await healthy.violations() == {"I7.stream_is_the_outbox"}
 
 
+@pytest.mark.slow
 async def test_entry_from_an_external_writer_is_detected(healthy: InvariantHarness) -> None:
     await healthy.redis.xadd(names.EVENT_STREAM, {"type": "job.created"})
     await healthy.redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"}, noack=True)
@@ -338,6 +355,7 @@ async def test_entry_from_an_external_writer_is_detected(healthy: InvariantHarne
     assert await healthy.violations() == {"I7.stream_is_the_outbox"}
 
 
+@pytest.mark.slow
 async def test_unacknowledged_entry_or_missing_group_is_detected(healthy: InvariantHarness) -> None:
     await healthy.redis.xgroup_setid(names.EVENT_STREAM, "audit", "0")
     await healthy.redis.xreadgroup("audit", "audit", {names.EVENT_STREAM: ">"}, count=1)
@@ -347,6 +365,7 @@ async def test_unacknowledged_entry_or_missing_group_is_detected(healthy: Invari
     assert await healthy.violations() == {"I8.nothing_pending"}
 
 
+@pytest.mark.slow
 async def test_dead_letters_are_counted(healthy: InvariantHarness) -> None:
     await healthy.redis.xadd(f"{names.DLQ_PREFIX}{healthy.ids['w']}", {"type": "job.created"})
 
@@ -355,6 +374,7 @@ async def test_dead_letters_are_counted(healthy: InvariantHarness) -> None:
 
 
 @pytest.mark.core
+@pytest.mark.slow
 async def test_stream_is_read_in_pages(healthy: InvariantHarness) -> None:
     for sequence in range(14, 2_345):
         await healthy.redis.xadd(names.EVENT_STREAM, {"sequence": str(sequence)})
@@ -364,6 +384,7 @@ async def test_stream_is_read_in_pages(healthy: InvariantHarness) -> None:
     assert violation.sample == ("the stream ends at 2344, the outbox at 13",)
 
 
+@pytest.mark.slow
 async def test_stream_checks_are_skipped_without_redis(healthy: InvariantHarness) -> None:
     await healthy.redis.delete(names.EVENT_STREAM)
 
