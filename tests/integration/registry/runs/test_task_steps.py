@@ -213,7 +213,8 @@ async def test_refusal_runs_only_the_clean_up_and_no_rerun_gets_past_it(runs: Ru
     history = await runs.harness.handle(UUID(first)).fetch_history()
     scheduled = (e for e in history.events if e.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED)
     assert "step/gate" in {e.activity_task_scheduled_event_attributes.activity_id for e in scheduled}
-    assert re.search("step[ /]unlock", str(history.events))  # A point, or a bar if the machine was slow.
+    # Quick steps that run side by side share a point. On a slow machine, each gets a bar instead.
+    assert re.search("step alert, unlock|step/unlock", str(history.events))
 
 
 @pytest.mark.slow
