@@ -1,7 +1,7 @@
 # ruff: noqa: S608  # SQL interpolates only constants; values are bound parameters.
 """What a person can state about an ended run: that an owed undo is not needed, or what a pivot has done.
 
-Source: `docs/guides/workflows/pivots.md`, and "Run or settle an owed undo" in `undo.md`.
+Source: `docs/guides/workflows/pivots.md`, and "Resolve a pending compensation" in `undo.md`.
 """
 
 from dataclasses import asdict, dataclass

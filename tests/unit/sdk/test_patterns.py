@@ -1,17 +1,13 @@
 """The workflows in `examples/patterns` and in the guide run without a server."""
 
-import json
 import runpy
 from datetime import UTC, datetime
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
 
-from runlane.registry.definitions.model import parse_definition
 from runlane_sdk import Finding, RunHandle
 from runlane_sdk.testing import InlineQueue, runlane_event_loop, runlane_queue  # noqa: F401
 from tests.support.guides import read_examples
@@ -76,51 +72,15 @@ def test_saga_cancels_only_what_a_crashed_step_booked(
 
 
 @pytest.fixture
-def guide(queue: InlineQueue, tmp_path: Path) -> dict[str, Any]:
-    """Execute the guide's snippets from top to bottom, and return their variables."""
-    pages = ("fan-out", "branches", "undo", "clean-up", "callbacks", "waits", "scans", "testing")
+def guide(tmp_path: Path) -> dict[str, Any]:
+    """Load the guides' scheduled workflows, which no script of a guide starts."""
     module = tmp_path / "shop.py"
-    module.write_text(read_examples("workflows", *(f"workflows/{page}" for page in pages)))
-    payments = Mock(**{"charge.return_value": "ch_1"})
-    return runpy.run_path(str(module), {"payments": payments}, "shop")
+    module.write_text(read_examples("workflows/scans", "workflows/schedules"))
+    return runpy.run_path(str(module), run_name="shop")
 
 
-def test_guides_other_examples_run(tmp_path: Path) -> None:
-    pages = ("schedules", "approvals", "context", "idempotency", "start")
-    module = tmp_path / "shop.py"
-    module.write_text(read_examples("workflows", *(f"workflows/{page}" for page in pages)))
-    names = runpy.run_path(str(module), {"payments": Mock(**{"charge.return_value": "ch_1"})}, "shop")
-
-    launch = names["launch"].start()
-    launch.approve(names["sign_off"])
-
-    assert launch.result(names["open_shop"]) == "Open"
-    assert names["daily"].start().wait().status == "completed"
-    assert names["run"].result(names["record"]).endswith("wrote Invoice 10: 5")
-    assert names["run"].result(names["take_deposit"]) == "ch_1"
-
-
-def test_guides_own_test_passes(guide: dict[str, Any], queue: InlineQueue) -> None:
-    guide["test_failed_shipping_is_refunded"](queue)
-
-    assert sorted(call.args for call in guide["payments"].refund.call_args_list) == [("ch_1",), ("ch_2",)]
-
-
-def test_guides_small_order_ships_after_the_callback(guide: dict[str, Any]) -> None:
-    order = guide["Order"](order_id="9", prices=[Decimal(100)])
-    run = guide["checkout"].start(order)
-
-    guide["on_paid"]("9", "ch_1")
-
-    assert run.result(guide["gross"]) == Decimal(119)
-    assert run.result(guide["ship"]) == "Parcel 9"
-    assert parse_definition(json.dumps(guide["checkout"].definition)).name == "checkout"
-
-
-def test_guides_waits_end(guide: dict[str, Any]) -> None:
-    run = guide["survey"].start(guide["Delivery"](deliver_at=datetime.now(UTC)))
-
-    assert run.status() == "completed"
+def test_guides_scheduled_workflow_completes(guide: dict[str, Any]) -> None:
+    assert guide["daily"].start().wait().status == "completed"
 
 
 def test_guides_audit_reports_each_finding(
