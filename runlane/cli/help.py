@@ -28,6 +28,16 @@ scan 127.0.0.1 --allow 127.0.0.1/32 --report report.html
 up --allow 127.0.0.0/8
 target create 127.0.0.1
 run start --target 127.0.0.1 --watch
+run show @last
+run step approve @last review
+run step send @last payment '{"charge_id": "ch_1007"}'
+run step settle @last refund --reason 'Refunded manually'
+run step retry @last charge
+workflow list
+workflow show checkout
+worker queue --app shop
+schedule create billing --definition send_invoices --cron '0 6 1 * *'
+work enqueue myapp.tasks.add --payload '{"a": 1, "b": 2}'
 finding list --severity high,critical
 admin key create dashboard --permission runs:read --days 90
 admin member invite ana@example.test --group analysts
@@ -100,7 +110,6 @@ run start --tag prod --set ports.ports=80,443
 run list 1007
 run list --status failed --since 24h
 run cancel --workflow checkout --waits-for approval
-run show @last
 run logs @last --follow
 run diff @last
 run cancel @last --reason 'Wrong target'

@@ -41,19 +41,30 @@ def parse_time(text: str) -> str:
 
 def duration_option(summary: str) -> Any:
     """Declare an option whose value the command receives in seconds."""
-    return typer.Option(parser=parse_duration, metavar="DURATION", help=f"{summary} Such as 90s, 12h or 7d.")
+    return typer.Option(
+        parser=parse_duration, metavar="DURATION", help=f"{summary} For example: 90s, 12h or 7d."
+    )
 
 
 Since = Annotated[
-    str | None, typer.Option(parser=parse_time, metavar="TIME", help="Start: ISO 8601 or an age such as 24h.")
+    str | None,
+    typer.Option(
+        parser=parse_time, metavar="TIME", help="Start of the time range: ISO 8601, or an age such as 24h."
+    ),
 ]
 Until = Annotated[
-    str | None, typer.Option(parser=parse_time, metavar="TIME", help="End, written as --since.")
+    str | None,
+    typer.Option(
+        parser=parse_time, metavar="TIME", help="End of the time range, in the same format as --since."
+    ),
 ]
 Timeout = Annotated[float | None, typer.Option("--timeout", min=0, help="Maximum time to wait, in seconds.")]
 Reason = Annotated[str | None, typer.Option("--reason", help="Reason to record in the audit log.")]
 Apps = Annotated[
-    list[str] | None, typer.Option("--app", metavar="MODULE", help="Module with your tasks. Repeatable.")
+    list[str] | None,
+    typer.Option(
+        "--app", metavar="MODULE", help="Python module that defines your workflows and tasks. Repeatable."
+    ),
 ]
 AppDir = Annotated[
     Path | None,
@@ -66,7 +77,8 @@ AppPython = Annotated[
     str | None,
     typer.Option(
         "--python",
-        help="Interpreter for --app; defaults to the active virtualenv, or else its directory's .venv.",
+        help="Python interpreter for --app. Defaults to the active virtualenv, or else to .venv in "
+        "the application's directory.",
     ),
 ]
 EnvFile = Annotated[
@@ -75,7 +87,7 @@ EnvFile = Annotated[
         "--env-file",
         exists=True,
         dir_okay=False,
-        help="Read the environment variables that are not set from this file.",
+        help="Load environment variables from this file. Variables that are already set take precedence.",
     ),
 ]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print the output as JSON.")]
@@ -91,13 +103,13 @@ Sort = Annotated[
 RunId = Annotated[str, typer.Argument(help="Run ID, ID suffix, key or @last.")]
 Definition = Annotated[
     str,
-    typer.Option(
-        "--definition", "-d", help="Name of a saved or built-in definition, or a file (YAML or JSON)."
-    ),
+    typer.Option("--definition", "-d", help="The workflow to run: a name, or a YAML or JSON file."),
 ]
 Options = Annotated[
     list[str] | None,
-    typer.Option("--set", help="STEP.OPTION=VALUE; use * for all steps. Repeatable."),
+    typer.Option(
+        "--set", help="Override a step's option, as STEP.OPTION=VALUE. Use * for all steps. Repeatable."
+    ),
 ]
 Tags = Annotated[list[str], typer.Argument(help="Tags to add. Prefix a tag with ^ to remove it instead.")]
 HostRef = Annotated[str, typer.Argument(help="Host name, IP address, ID or ID suffix.")]
@@ -113,10 +125,12 @@ Allow = Annotated[
 
 
 _SCOPE_OPTIONS: Final = {
-    "target": typer.Option("--target", "-t", help="A target's value or ID, with all its hosts. Repeatable."),
-    "host": typer.Option("--host", help="A host name, address, *.DOMAIN or CIDR. Repeatable."),
-    "tag": typer.Option("--tag", help="The targets and hosts with this tag. Repeatable."),
-    "project": typer.Option("--project", help="The hosts of this project (name or ID). Repeatable."),
+    "target": typer.Option(
+        "--target", "-t", help="Select a target (by value or ID) and all of its hosts. Repeatable."
+    ),
+    "host": typer.Option("--host", help="Select hosts by name, address, *.DOMAIN or CIDR. Repeatable."),
+    "tag": typer.Option("--tag", help="Select the targets and hosts with this tag. Repeatable."),
+    "project": typer.Option("--project", help="Select the hosts of this project (name or ID). Repeatable."),
 }
 
 
@@ -206,10 +220,13 @@ def require_scope(scope: Json) -> Json:
 Inputs = Annotated[
     list[str] | None,
     typer.Option(
-        "--input", help="For the run's tasks: NAME=TEXT, NAME:=JSON or a whole JSON object. Repeatable."
+        "--input", help="The workflow's input: NAME=TEXT, NAME:=JSON or a whole JSON object. Repeatable."
     ),
 ]
-RunKey = Annotated[str | None, typer.Option("--key", help="Do not start while an open run has this key.")]
+RunKey = Annotated[
+    str | None,
+    typer.Option("--key", help="Deduplication key. No run starts while an unfinished run has the same key."),
+]
 RunTimeout = Annotated[int | None, duration_option("Fail a run that takes longer.")]
 
 
@@ -329,12 +346,18 @@ Changed = Annotated[
     bool | None,
     typer.Option(
         "--changed/--complete",
-        help="Check only what is new, changed or due, and open findings. The default for schedules.",
+        help="Scan incrementally: check only open findings and whatever is new, changed or due for a "
+        "recheck. This is the default for schedules.",
     ),
 ]
 MaxAge = Annotated[
     int | None,
-    typer.Option("--max-age", metavar="DAYS", min=1, help="With --changed, check the rest this often [7]."),
+    typer.Option(
+        "--max-age",
+        metavar="DAYS",
+        min=1,
+        help="With --changed, recheck unchanged services after this many days (default: 7).",
+    ),
 ]
 
 

@@ -141,19 +141,20 @@ def _describe_loose_ends(run: Json) -> Iterator[str]:
     settle = f"runlane run step settle {run['id']}"
     for step in get_field(run, "unknown_pivots", list[str]):
         yield (
-            f"warning: The pivot {step} may have taken effect. Find out, and record that with "
-            f"`{settle} {step} --took-effect --reason TEXT` or `--no-effect`."
+            f"warning: The irreversible step {step} may have taken effect. Check whether it did, and "
+            f"record the outcome with `{settle} {step} --took-effect --reason TEXT` or `--no-effect`."
         )
     if held := get_field(run, "held_undos", list[str]):
         yield (
-            f"warning: Because of a pivot, these undos have not run: {', '.join(held)}. Go on with "
-            f"`{rerun} --failed`, or compensate with `{rerun} --from {held[0]}`."
+            f"warning: Compensation is on hold ({', '.join(held)}) because the run reached an "
+            f"irreversible step (pivot). Continue with `{rerun} --failed`, or compensate with `{rerun} "
+            f"--from {held[0]}`."
         )
     for step in get_field(run, "owed_undos", list[str]):
         if step not in held:
             yield (
-                f"warning: The undo {step} is owed. Run it with `{rerun} --from {step}`, "
-                f"or settle it with `{settle} {step} --reason TEXT`."
+                f"warning: The compensation {step} is pending. Run it with `{rerun} --from {step}`, or mark "
+                f"it as resolved with `{settle} {step} --reason TEXT`."
             )
 
 

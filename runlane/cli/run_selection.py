@@ -18,24 +18,40 @@ PATH: Final = "/v1/run-operations"
 POLL_INTERVAL_S: Final = 1.0
 
 RunFilters = dict[str, Any]
-OneRun = Annotated[str | None, typer.Argument(help="Run ID, ID suffix, key or @last. Or use filters.")]
+OneRun = Annotated[
+    str | None, typer.Argument(help="Run ID, ID suffix, key or @last. Omit it to select runs with filters.")
+]
 Yes = Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")]
 
 _WAITS: Final = choices("runlane.registry.inspection.waits:Wait")
 _OPTIONS: Final = {
-    "search": Annotated[str | None, typer.Option("--search", help="Words in the key, ID, name or input.")],
+    "search": Annotated[
+        str | None, typer.Option("--search", help="Search for words in the run's key, ID, name or input.")
+    ],
     "workflow": Annotated[str | None, typer.Option("--workflow", help="Filter by workflow name.")],
     "status": Annotated[list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")],
-    "waits_for": Annotated[list[str] | None, typer.Option("--waits-for", help=f"{_WAITS}. Repeatable.")],
-    "kind": Annotated[str | None, typer.Option(help=f"{choices('runlane.core.names:RunKind')}.")],
+    "waits_for": Annotated[
+        list[str] | None,
+        typer.Option("--waits-for", help=f"Filter by what the run is waiting for: {_WAITS}. Repeatable."),
+    ],
+    "kind": Annotated[
+        str | None, typer.Option(help=f"Filter by kind of run: {choices('runlane.core.names:RunKind')}.")
+    ],
     "name": Annotated[str | None, typer.Option("--name", help="Filter by part of the name.")],
     "started_by": Annotated[str | None, typer.Option("--by", help="Filter by creator name.")],
     "key": Annotated[str | None, typer.Option("--key", help="Filter by key, such as checkout/7.")],
-    "parent": Annotated[str | None, typer.Option("--parent", help="Only the children of this run ID.")],
-    "chain": Annotated[
-        str | None, typer.Option("--chain", help="All runs of the chain with this first run.")
+    "parent": Annotated[
+        str | None, typer.Option("--parent", help="Only the child workflows of this run ID.")
     ],
-    "owes_undo": Annotated[bool | None, typer.Option("--owes-undo", help="Only runs with an owed undo.")],
+    "chain": Annotated[
+        str | None,
+        typer.Option(
+            "--chain", help="Only the iterations of a repeating workflow. Pass the ID of its first run."
+        ),
+    ],
+    "owes_undo": Annotated[
+        bool | None, typer.Option("--owes-undo", help="Only runs with a pending compensation.")
+    ],
     "since": Since,
     "until": Until,
 }

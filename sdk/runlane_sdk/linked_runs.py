@@ -39,7 +39,7 @@ MIN_WAIT: Final = timedelta(seconds=59)
 MAX_UNREAD_VALUES: Final = 1_000
 """The number of values that can wait for one `receive` step of a chain."""
 
-CHAIN_TIMED_OUT: Final = "The child timed out between two of its runs."
+CHAIN_TIMED_OUT: Final = "The repeating child workflow timed out between two iterations."
 
 KEY_REQUIRED: Final = (
     "This workflow repeats, so it can receive the same value several times. Pass a key that identifies this "
@@ -130,18 +130,18 @@ class ChildOutcome:
         """Return the reason and the error with which its job ends."""
         cause = f"Step {self.failed_step} failed: {self.error}" if self.failed_step else ""
         if self.is_unsettled:
-            state = "has a child that needs a person"
+            state = "has a child of its own that needs manual action"
             if self.is_past_pivot:
-                state = "stopped past a pivot"
+                state = "stopped after an irreversible step (pivot)"
             elif self.owed_undos:
-                state = f"owes the undo {', '.join(self.owed_undos)}"
-            return CHILD_UNSETTLED, f"The child {self.run_id} {state}. {cause}".strip()
+                state = f"has a pending compensation: {', '.join(self.owed_undos)}"
+            return CHILD_UNSETTLED, f"Child workflow {self.run_id} {state}. {cause}".strip()
         if self.timeout:
             return CHILD_TIMED_OUT, self.timeout
         if self.is_cancelled and is_called_off:
-            return CALLED_OFF, "The child was called off."
+            return CALLED_OFF, "The child workflow was no longer needed."
         if self.is_cancelled:
-            return CHILD_CANCELLED, "The child was cancelled."
+            return CHILD_CANCELLED, "The child workflow was cancelled."
         return (
             self.reason if self.reason in _PASSED_ON_REASONS else CHILD_FAILED,
             cause or "The child failed.",
@@ -149,11 +149,11 @@ class ChildOutcome:
 
 
 def describe_refusal(problem: str) -> str:
-    return f"The child could not start. {problem}"
+    return f"The child workflow could not start. {problem}"
 
 
 def describe_call_off(step: Step) -> str:
-    return f"Called off, because step {step.unless} has ended."
+    return f"No longer needed, because step {step.unless} finished first."
 
 
 def describe_other_value(step_id: str, key: str) -> str:
@@ -176,6 +176,7 @@ def is_runaway(repeat: Mapping[str, Any], burst_length: int, *, has_waited: bool
 
 def describe_runaway(repeat: Mapping[str, Any]) -> str:
     return (
-        f"The workflow has repeated {repeat['burst']:,} times without waiting for a minute, a value or a "
-        "person, so it may be in an endless loop. If that is intended, raise its `burst`."
+        f"The workflow has repeated {repeat['burst']:,} times without waiting for a signal, an "
+        "approval or at least a minute, so it may be in an endless loop. If that is intended, raise "
+        "its `burst`."
     )

@@ -94,7 +94,7 @@ async def test_demo_runs_its_workflows_without_the_lab_and_says_why(tmp_path: Pa
     assert "Nothing can be scanned. The lab cannot listen on " in demo.err
 
 
-@pytest.mark.parametrize("moment", ["Starting Temporal", "is killed", "A scan of the lab"])
+@pytest.mark.parametrize("moment", ["Starting Temporal", "kills the worker", "2. Scanner"])
 async def test_interrupted_demo_stops_what_it_started(tmp_path: Path, moment: str) -> None:
     async with start_command(tmp_path, "demo", "--base", BASE) as process:
         await wait_for_output(process, moment)

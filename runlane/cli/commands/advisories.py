@@ -56,7 +56,7 @@ FEED_COLUMNS: Final = (
 )  # fmt: skip
 
 Subject = Annotated[str, typer.Argument(help="A CVE, GHSA or other ID.")]
-PublicationName = Annotated[str, typer.Argument(help="The publication's path, URL, ID or ID suffix.")]
+PublicationName = Annotated[str, typer.Argument(help="The advisory document's path, URL, ID or ID suffix.")]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the work has finished.")]
 
 
@@ -64,7 +64,12 @@ Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the wor
 def sync(
     folder: Annotated[
         Path | None,
-        typer.Option("--from", metavar="DIR", help="Read downloaded files. The queue worker needs access."),
+        typer.Option(
+            "--from",
+            metavar="DIR",
+            help="Read the feeds from this folder instead of downloading them. The queue worker must be "
+            "able to read the folder.",
+        ),
     ] = None,
     feed: Annotated[
         list[str] | None,
@@ -122,8 +127,8 @@ def add(
     mode: Annotated[
         str | None,
         typer.Option(
-            help=f"{choices('runlane.knowledge.model:RequestedMode')}: "
-            "store only the title, also index the text, or also extract claims (default)."
+            help=f"How much to process: {choices('runlane.knowledge.model:RequestedMode')}. These store "
+            "only the title, also index the text, or also extract facts (the default)."
         ),
     ] = None,
     wait: Wait = True,
@@ -265,7 +270,7 @@ def _publication_path(name: str) -> str:
 
 @app.command("search")
 def search(
-    words: Annotated[list[str], typer.Argument(help="Words or an ID.")],
+    words: Annotated[list[str], typer.Argument(help="Words to search for, or an ID such as a CVE.")],
     limit: Annotated[int, typer.Option(min=1, max=50, help="Maximum number of subjects and passages.")] = 10,
     as_json: JsonFlag = False,
 ) -> None:
@@ -298,7 +303,7 @@ def show(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show what is known about a subject such as a CVE: the facts, their claims and any contradictions."""
+    """Show what the advisories say about a CVE or another subject, including where they disagree."""
     path = f"{PATH}/subjects/{quote(subject, safe='')}"
     with open_client() as client:
         found = client.get(f"{path}/articles/{revision}" if revision else path)

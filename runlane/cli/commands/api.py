@@ -26,23 +26,33 @@ def api(
         str | None, typer.Argument(metavar="METHOD", help=f"One of {', '.join(_METHODS)}.")
     ] = None,
     path: Annotated[
-        str | None, typer.Argument(metavar="PATH", help="Such as runs/@last/progress. /v1/ is optional.")
+        str | None,
+        typer.Argument(
+            metavar="PATH", help="The route, such as runs/@last/progress. The /v1/ prefix is optional."
+        ),
     ] = None,
     texts: Annotated[
         list[str] | None,
-        typer.Option("--raw-field", "-f", metavar="KEY=TEXT", help="A text field. Repeatable."),
+        typer.Option(
+            "--raw-field", "-f", metavar="KEY=TEXT", help="Add a string field to the request. Repeatable."
+        ),
     ] = None,
     values: Annotated[
         list[str] | None,
         typer.Option(
-            "--field", "-F", metavar="KEY=JSON", help="A number, boolean, list or object. Repeatable."
+            "--field",
+            "-F",
+            metavar="KEY=JSON",
+            help="Add a JSON field: a number, boolean, list or object. Repeatable.",
         ),
     ] = None,
     file: Annotated[
         typer.FileBinaryRead | None,
-        typer.Option("--input", metavar="FILE", help="The body's file, or - for standard input."),
+        typer.Option(
+            "--input", metavar="FILE", help="Read the request body from this file, or - for standard input."
+        ),
     ] = None,
-    paginate: Annotated[bool, typer.Option("--paginate", help="Get the items of all pages.")] = False,
+    paginate: Annotated[bool, typer.Option("--paginate", help="Fetch every page of a list.")] = False,
 ) -> None:
     """Send a request to the REST API. Without arguments, list the routes.
 

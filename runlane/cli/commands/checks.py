@@ -7,7 +7,9 @@ import typer
 from runlane.cli.options import JsonFlag
 from runlane.cli.output import Column, print_json, print_rows
 
-app = typer.Typer(no_args_is_help=True, help="List the built-in checks and try your own.")
+app = typer.Typer(
+    no_args_is_help=True, help="List the built-in vulnerability checks, and test your own checks."
+)
 
 _COLUMNS = (
     Column("CHECK", "id"), Column("SEVERITY", "severity"), Column("NAME", "name"),

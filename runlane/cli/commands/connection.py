@@ -34,7 +34,7 @@ _ATTENTION: Final = {
 """The heading for each reason why runs need a person, and the options that list them."""
 
 
-def connect(url: Annotated[str, typer.Argument(help="The address of the installation.")]) -> None:
+def connect(url: Annotated[str, typer.Argument(help="The URL of the Runlane server.")]) -> None:
     """Connect the CLI to an installation: log in with an API key.
 
     The key is read from a prompt or standard input. To open the console, use `runlane sign-in`.
@@ -62,7 +62,7 @@ def connect(url: Annotated[str, typer.Argument(help="The address of the installa
 
 @with_scope
 def status(scope: Json, as_json: JsonFlag = False) -> None:
-    """Show the runs that are open, failed or need a person, the open findings, and any other problems."""
+    """Show active and failed runs, runs that need your action, open findings and system problems."""
     with open_client() as client:
         found = client.get("/v1/workspace/summary", scope_query(scope)) | {"console_url": console_url("/")}
         with suppress(CommandError):  # The key may not be allowed to read pauses.

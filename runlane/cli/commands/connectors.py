@@ -10,7 +10,9 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, PlatformFlag, Reason
 from runlane.cli.output import Column, print_all, print_result
 
-app = typer.Typer(no_args_is_help=True, help="Manage your own scan tools: images and local commands.")
+app = typer.Typer(
+    no_args_is_help=True, help="Add your own scan tools, as container images or local commands."
+)
 
 MANIFEST: Final = "manifest.yaml"
 COLUMNS = (

@@ -22,9 +22,7 @@ from runlane.cli.output import (
 )
 from runlane.core.event_text import name_event, summarize_event
 
-app = typer.Typer(
-    no_args_is_help=True, help="Follow events, what they caused, and the lanes that consume them."
-)
+app = typer.Typer(no_args_is_help=True, help="List and publish events, and monitor their delivery.")
 
 PATH: Final = "/v1/events"
 FOLLOW_INTERVAL_S: Final = 1.0
@@ -54,17 +52,23 @@ PLATFORM_LANE_COLUMNS: Final = (
 @with_event_filter
 def list_events(
     event_filter: Json,
-    search: Annotated[str | None, typer.Option(help="The start of a word in the event.")] = None,
-    run: Annotated[str | None, typer.Option(help="A run's events, and those that started it.")] = None,
-    actor: Annotated[str | None, typer.Option(help="The name of a member or API key.")] = None,
-    audited: Annotated[bool, typer.Option("--audited", help="Only the audit log.")] = False,
+    search: Annotated[
+        str | None, typer.Option(help="Show only events with a word that starts with this text.")
+    ] = None,
+    run: Annotated[
+        str | None, typer.Option(help="Show only this run's events and the events that triggered it.")
+    ] = None,
+    actor: Annotated[
+        str | None, typer.Option(help="Filter by the member or API key that caused the event.")
+    ] = None,
+    audited: Annotated[bool, typer.Option("--audited", help="Show only audit log entries.")] = False,
     since: Since = None,
     until: Until = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new events.")] = False,
     limit: Limit = 50,
     as_json: JsonFlag = False,
 ) -> None:
-    """List events, newest first, with the runs and deliveries that they caused."""
+    """List events, newest first, with the runs and deliveries that each event triggered."""
     if follow and audited:  # The audit lane may store an event after a poll has passed its number.
         raise CommandError(
             "--follow cannot be combined with --audited. Use --type or --actor.", ExitCode.USAGE
@@ -141,7 +145,7 @@ def show(
     event: Annotated[str, typer.Argument(help="Sequence number, ID or @last.")] = "@last",
     as_json: JsonFlag = False,
 ) -> None:
-    """Show an event's CloudEvent, and the runs and deliveries that it caused."""
+    """Show an event in CloudEvents format, with the runs and deliveries that it triggered."""
     with open_client() as client:
         reference = _get_newest(client) if event == "@last" else event.removeprefix("#")
         if not reference or not re.fullmatch(r"\d+|[0-9a-fA-F-]{36}", str(reference)):
@@ -166,7 +170,7 @@ def show(
 @app.command("emit")
 def emit(
     name: Annotated[str, typer.Argument(help="The event's name, such as order.placed.")],
-    data: Annotated[str, typer.Argument(help="Its data, as a JSON object.")] = "{}",
+    data: Annotated[str, typer.Argument(help="The event's payload, as a JSON object.")] = "{}",
     as_json: JsonFlag = False,
 ) -> None:
     """Publish an event, which starts the workflows and tasks that subscribe to emitted:NAME."""
@@ -187,7 +191,7 @@ def list_lanes(
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show each lane's health, lag and number of dead letters."""
+    """Show the health, lag and dead-letter count of each lane (a built-in event consumer)."""
     if platform:
         _print_platform_lanes(as_json=as_json)
         return

@@ -8,7 +8,7 @@ from runlane.cli.client import Json, open_client
 from runlane.cli.options import InNetwork, JsonFlag, PlatformFlag, Reason, scope_query, with_scope
 from runlane.cli.output import Column, format_scope, print_all, print_result
 
-app = typer.Typer(no_args_is_help=True, help="Exclude hosts and ports from runs.")
+app = typer.Typer(no_args_is_help=True, help="Exclude hosts and ports from scans.")
 
 COLUMNS = (
     Column("ID", "id"), Column("WORKSPACE", "workspace_id"), Column("SCOPE", "scope"), Column("PORT", "port"),
@@ -31,14 +31,15 @@ def create(
         int | None, typer.Option("--port", min=1, max=65_535, help="Exclude only this port.")
     ] = None,
     allow_unknown_hosts: Annotated[
-        bool, typer.Option("--allow-unknown-hosts", help="Accept hosts that no target contains.")
+        bool,
+        typer.Option("--allow-unknown-hosts", help="Allow excluding hosts that are not part of any target."),
     ] = False,
     in_network: InNetwork = None,
     platform: PlatformFlag = False,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Exclude hosts from runs, or only one of their ports.
+    """Exclude hosts from scans, either completely or on one port.
 
     Matching jobs are skipped if they are pending, and cancelled if they are running.
     """

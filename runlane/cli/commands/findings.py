@@ -29,7 +29,7 @@ from runlane.cli.output import (
 from runlane.cli.reports import download_report, infer_format, require_writable, write_report
 from runlane.reports.formats import ReportFormat
 
-app = typer.Typer(no_args_is_help=True, help="List and triage findings.")
+app = typer.Typer(no_args_is_help=True, help="List and triage the vulnerabilities that scans have found.")
 
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="IDs or ID suffixes.")]
 All = Annotated[bool, typer.Option("--all", help="Change all findings that match the filters.")]
@@ -37,17 +37,32 @@ RequiredReason = Annotated[str, typer.Option("--reason", help="Reason for the ti
 
 _with_filters = with_filters(
     severity=Annotated[list[str] | None, typer.Option(help="Filter by severities, such as high,critical.")],
-    min_severity=Annotated[Level | None, typer.Option(metavar="LEVEL", help="This or higher.")],
-    status=Annotated[
-        list[str] | None, typer.Option(help="Filter by statuses, or any. Lists show open ones.")
+    min_severity=Annotated[
+        Level | None, typer.Option(metavar="LEVEL", help="Show only findings of this severity or higher.")
     ],
-    assignee=Annotated[str | None, typer.Option(help="Filter by a member's email address, or none.")],
+    status=Annotated[
+        list[str] | None,
+        typer.Option(help="Filter by status, or pass `any`. Lists default to open findings."),
+    ],
+    assignee=Annotated[
+        str | None,
+        typer.Option(help="Filter by the assignee's email address, or `none` for unassigned findings."),
+    ],
     since=Annotated[str | None, typer.Option(help="First seen since a date, or an age such as 7d.")],
     overdue=Annotated[bool | None, typer.Option("--overdue", help="Only findings past their due date.")],
     undated=Annotated[bool | None, typer.Option("--undated", help="Only findings without a due date.")],
-    postponed=Annotated[bool | None, typer.Option("--postponed", help="Only those that a person put off.")],
-    exploited=Annotated[bool | None, typer.Option("--exploited", help="Only what attackers exploit.")],
-    kind=Annotated[str | None, typer.Option(help="Either finding (from a scanner) or exposure.")],
+    postponed=Annotated[
+        bool | None, typer.Option("--postponed", help="Only findings that someone has postponed.")
+    ],
+    exploited=Annotated[
+        bool | None, typer.Option("--exploited", help="Only vulnerabilities that are known to be exploited.")
+    ],
+    kind=Annotated[
+        str | None,
+        typer.Option(
+            help="Either `finding` (reported by a scanner) or `exposure` (inferred from a software version)."
+        ),
+    ],
     verdict=Annotated[list[str] | None, typer.Option(help="Filter by verdicts, such as possible.")],
     check=Annotated[str | None, typer.Option(help="Filter by check ID.")],
     cve=Annotated[str | None, typer.Option(help="Filter by CVE ID.")],
@@ -109,9 +124,9 @@ def set_status(
     is_all: All = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Set the status of findings.
+    """Set the triage status of findings.
 
-    resolved reports a fix and starts a retest. The finding ends when that no longer sees it.
+    Setting `resolved` starts a retest. The finding is closed once the retest confirms the fix.
     """
     _update(
         {"status": value, "reason": reason, **without_none(accepted_until=until)},
@@ -133,7 +148,7 @@ def assign(
     is_all: All = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Assign findings to a member. Moving a due date needs --reason."""
+    """Assign findings to a member. Changing an existing due date requires --reason."""
     assignee = None if member == "none" else member
     _update({"assignee": assignee, **without_none(due_on=due, reason=reason)}, ids, filters, is_all, as_json)
 
@@ -158,7 +173,9 @@ app.command("retest")(retest_finding)
 def request_ticket(
     finding: Annotated[str, typer.Argument(help="Finding ID, ID suffix or @last.")],
     link: Annotated[str | None, typer.Option(help="Link the ticket with this URL, number or key.")] = None,
-    integration: Annotated[str | None, typer.Option(help="The tracker, if there are several.")] = None,
+    integration: Annotated[
+        str | None, typer.Option(help="The issue tracker to use, if you have configured several.")
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Create a ticket for a finding, or link an existing one. Closing the ticket starts a retest."""
@@ -189,15 +206,24 @@ def _update(changes: Json, ids: list[str] | None, filters: Query, is_all: bool, 
 def report(
     filters: Query,
     output: Annotated[
-        Path | None, typer.Option("--output", "-o", metavar="FILE", help="Defaults to standard output.")
+        Path | None,
+        typer.Option(
+            "--output", "-o", metavar="FILE", help="The file to write. Defaults to standard output."
+        ),
     ] = None,
     report_format: Annotated[
         ReportFormat | None,
-        typer.Option("--format", case_sensitive=False, help="Defaults to the file's extension, or json."),
+        typer.Option(
+            "--format",
+            case_sensitive=False,
+            help="The report's format. Defaults to the file's extension, or json.",
+        ),
     ] = None,
-    days: Annotated[int, typer.Option(min=1, max=400, help="Days of progress, ending today (UTC).")] = 30,
+    days: Annotated[
+        int, typer.Option(min=1, max=400, help="Report on progress over this many days, ending today (UTC).")
+    ] = 30,
 ) -> None:
-    """Export a report of the workspace, or of what matches the filters."""
+    """Export a report of scan findings for the whole workspace, or narrow it with filters."""
     if output is not None:
         require_writable(output)
         report_format = report_format or infer_format(output)

@@ -45,8 +45,9 @@ Preset = Annotated[
     str | None,
     typer.Option(
         "--preset",
-        help=f"What to send: {choices('runlane.alerts.integrations.model:Preset')}. "
-        "Urgent findings are new high and critical ones. Only a tracker takes on-request.",
+        help=f"Which alerts to send: {choices('runlane.alerts.integrations.model:Preset')}. Urgent "
+        "findings are new findings of high or critical severity. on-request is only for issue "
+        "trackers.",
     ),
 ]
 

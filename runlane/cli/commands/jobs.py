@@ -35,7 +35,9 @@ from runlane.cli.output import (
 )
 from runlane.cli.step_output import print_logs
 
-app = typer.Typer(no_args_is_help=True, help="Inspect, cancel and rerun the jobs of runs.")
+app = typer.Typer(
+    no_args_is_help=True, help="Inspect, cancel and rerun jobs, the units of work within a run's steps."
+)
 
 PATH = "/v1/jobs"
 POLL_INTERVAL_S = 0.5

@@ -189,7 +189,7 @@ def update_workspace(
         ),
     ] = None,
     max_open_runs: Annotated[
-        int | None, typer.Option("--max-open-runs", min=1, help="Maximum number of open scans.")
+        int | None, typer.Option("--max-open-runs", min=1, help="Maximum number of unfinished scans.")
     ] = None,
     max_open_workflows: Annotated[
         int | None,
@@ -197,12 +197,15 @@ def update_workspace(
             "--max-open-workflows",
             min=1,
             max=10_000_000,
-            help="Maximum number of open workflow runs. Children do not count. The default is 10,000.",
+            help="Maximum number of unfinished workflow runs, not counting child workflows. The default "
+            "is 10,000.",
         ),
     ] = None,
     require_second_factor: Annotated[
         bool | None,
-        typer.Option("--require-2fa/--no-require-2fa", help="Require every member to have a second factor."),
+        typer.Option(
+            "--require-2fa/--no-require-2fa", help="Require two-factor authentication for every member."
+        ),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:

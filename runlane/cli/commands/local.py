@@ -29,7 +29,8 @@ def up(
         bool | None,
         typer.Option(
             "--feeds/--no-feeds",
-            help="Keep public CVE data current, or stop updating it. In a terminal, you are asked once.",
+            help="Turn automatic updates of public CVE data on or off. If you pass neither option in a "
+            "terminal, Runlane asks once.",
         ),
     ] = None,
     apps: Apps = None,
@@ -91,18 +92,25 @@ def doctor(
 
 def demo(
     reopen: Annotated[
-        bool, typer.Option("--open", help="Run the last demo's console, example and lab until Ctrl-C.")
+        bool,
+        typer.Option(
+            "--open",
+            help="Reopen the last demo so that you can explore it in the web console. Stop with Ctrl-C.",
+        ),
     ] = False,
     base: Annotated[
         str, typer.Option("--base", help="Loopback network for the demo's simulated hosts.")
     ] = "127.7.0.0/24",
     state: Annotated[
         Path | None,
-        typer.Option("--state-dir", help="State directory; defaults to `demo` inside the usual one."),
+        typer.Option(
+            "--state-dir",
+            help="Where the demo keeps its data. Defaults to `demo` inside the usual state directory.",
+        ),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Take a workflow through a crash, scan a test network and verify the records."""
+    """Run a demo: a workflow survives a worker crash, and a scan finds vulnerabilities in a test network."""
     from runlane.cli.demo.command import DemoOptions, run_demo
 
     options = DemoOptions(state or state_dir() / "demo", base, is_reopened=reopen, is_json=as_json)

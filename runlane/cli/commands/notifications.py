@@ -30,7 +30,7 @@ def list_notifications(
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List your notifications, newest first. With --json, a digest lists its worst findings."""
+    """List your notifications, newest first. With --json, digests include their most severe findings."""
     print_list(
         Listing(PATH, COLUMNS, limit, sort, as_json), {"unread": str(unread).lower(), **scope_query(scope)}
     )

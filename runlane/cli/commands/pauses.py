@@ -9,7 +9,7 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, PlatformFlag, Reason, Toolset, with_scope
 from runlane.cli.output import Column, format_scope, print_all, print_result
 
-app = typer.Typer(no_args_is_help=True, help="Pause and resume job dispatch.")
+app = typer.Typer(no_args_is_help=True, help="Pause and resume scanning.")
 
 COLUMNS = (
     Column("ID", "id"), Column("LEVEL", "level"), Column("RUN", "run_id"), Column("TOOLSET", "toolset"),
@@ -53,7 +53,10 @@ def delete(
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Delete a pause, so that jobs start again. Without an ID, the one that the same options created."""
+    """Delete a pause so that jobs can start again.
+
+    Pass the pause's ID, or the same options that you used to create the pause.
+    """
     path = _path(platform, toolset or scope)
     with open_client() as client:
         found = client.resolve(path, pause_id) if pause_id else _find(client, path, toolset, scope)

@@ -62,14 +62,14 @@ def gateway() -> None:
 
 
 def lanes() -> None:
-    """Run the lanes and the relays, which publish events and send commands to Temporal."""
+    """Run the event consumers (lanes) and the relays that publish events and send commands to Temporal."""
     from lanes.runner import run_lanes
 
     _run("lanes", run_lanes)
 
 
 def core() -> None:
-    """Run the Temporal worker for scan workflows and sweeps."""
+    """Run the Temporal worker that orchestrates workflows, scans and scheduled maintenance."""
     _run("core", _run_core)
 
 
@@ -93,13 +93,14 @@ def queue(
             "--release",
             envvar="APP_RELEASE",
             metavar="NAME",
-            help="Names this version of your code, such as its commit. Defaults to a digest of its files.",
+            help="A name for this version of your code, such as a Git commit. Defaults to a hash of the "
+            "files.",
         ),
     ] = "",
     reload: Reload = False,
     env_file: EnvFile = None,
 ) -> None:
-    """Run the worker that executes background tasks, both Runlane's and your application's."""
+    """Run a queue worker, which executes workflow steps and background tasks."""
     from runlane.processes.queue_worker import run_queue_worker
 
     export_app_options(apps, app_dir, env_file)
@@ -112,12 +113,18 @@ def queue(
 
 def scan(
     invitation: Annotated[
-        str, typer.Option("--invitation", metavar="TOKEN", help="From `runlane worker invite`.")
+        str,
+        typer.Option(
+            "--invitation", metavar="TOKEN", help="The invitation that `runlane worker invite` printed."
+        ),
     ] = "",
     max_replicas: Annotated[
         int,
         typer.Option(
-            min=1, max=1000, help="Workers that may share the state directory, as NAME-2 and so on."
+            min=1,
+            max=1000,
+            help="How many workers may share the state directory. Extra workers are named NAME-2, NAME-3 "
+            "and so on.",
         ),
     ] = 1,
 ) -> None:

@@ -18,7 +18,9 @@ from runlane.cli.output import (
     print_result,
 )
 
-app = typer.Typer(no_args_is_help=True, help="Give each team its hosts, an owner and days to fix.")
+app = typer.Typer(
+    no_args_is_help=True, help="Group hosts into projects, each with an owner and remediation deadlines."
+)
 
 PATH: Final = "/v1/projects"
 COLUMNS = (
@@ -33,18 +35,26 @@ Rules = Annotated[
     typer.Option(
         "--rule",
         metavar="KIND=VALUE",
-        help=f"Repeatable. KIND is {choices('runlane.inventory.projects.model:RuleKind')}.",
+        help="A rule that selects hosts. Repeatable. KIND is "
+        f"{choices('runlane.inventory.projects.model:RuleKind')}.",
     ),
 ]
-Owner = Annotated[str | None, typer.Option("--owner", help="The member who gets its findings, or none.")]
+Owner = Annotated[
+    str | None, typer.Option("--owner", help="The member to assign the project's findings to, or `none`.")
+]
 Days = Annotated[
     str | None,
-    typer.Option("--days-to-fix", metavar="SEVERITY=DAYS,...", help="Such as critical=7,high=30, or none."),
+    typer.Option(
+        "--days-to-fix",
+        metavar="SEVERITY=DAYS,...",
+        help="Days allowed to fix a finding, by severity: critical=7,high=30, or `none`.",
+    ),
 ]
 Summary = Annotated[
     bool | None,
     typer.Option(
-        "--weekly-summary/--no-weekly-summary", help="Report to its owner and channels each Monday."
+        "--weekly-summary/--no-weekly-summary",
+        help="Send a summary to the project's owner and channels every Monday.",
     ),
 ]
 
@@ -101,7 +111,11 @@ def update(
     summary: Summary = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Change a project. Rules and days to fix are replaced. Hosts and findings follow in the background."""
+    """Update a project.
+
+    New rules and deadlines replace the existing values. The project's hosts and findings are then updated in
+    the background.
+    """
     changes = _settings(owner, days, summary)
     if name:
         changes["name"] = name

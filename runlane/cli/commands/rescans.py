@@ -40,7 +40,10 @@ def retest_finding(
     timeout: Timeout = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Repeat a finding's check. Exit codes: 0 fixed, 10 still present, 7 no proof, 124 timed out."""
+    """Check whether a finding is fixed.
+
+    Exit codes: 0 fixed, 10 still present, 7 inconclusive, 124 timed out.
+    """
     with open_client() as client:
         retest, _ = _run(client, f"/v1/findings/{client.resolve('/v1/findings', finding)}", "retest", timeout)
     result = str(retest["result"])

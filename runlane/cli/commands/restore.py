@@ -30,20 +30,29 @@ _WAITING_COLUMNS = (
 
 def restored(
     show: Annotated[
-        bool, typer.Option("--list", help="List the work that waits, and change nothing.")
+        bool, typer.Option("--list", help="List the paused work without changing anything.")
     ] = False,
     discard: Annotated[
-        bool, typer.Option("--discard", help="Drop the work from before the restore, without undo steps.")
+        bool,
+        typer.Option(
+            "--discard",
+            help="Discard unfinished work from before the restore, without running compensations.",
+        ),
     ] = False,
     only: Annotated[
         list[str] | None,
-        typer.Option("--only", metavar="ID|KIND", help="Discard only this. Can be repeated."),
+        typer.Option(
+            "--only", metavar="ID|KIND", help="Limit --discard to this part of the paused work. Repeatable."
+        ),
     ] = None,
-    release: Annotated[bool, typer.Option("--release", help="End the pause in all workspaces.")] = False,
+    release: Annotated[
+        bool, typer.Option("--release", help="Resume the paused work in all workspaces.")
+    ] = False,
 ) -> None:
-    """After a restore, pause work with side effects, end all sessions, and list access and waiting work.
+    """Make a restored database safe to use. Run this before you start any Runlane process.
 
-    Run it before any Runlane process starts. The options are for the review that follows.
+    The command pauses work that has side effects, signs everyone out, and lists who has access and which work
+    is waiting. After reviewing the lists, use the options to discard or resume that work.
     """
     if show + discard + release > 1:
         raise CommandError("Use --list, --discard and --release one at a time.", ExitCode.USAGE)

@@ -62,9 +62,7 @@ from runlane.cli.run_selection import (
 from runlane.cli.step_output import print_logs, print_step
 from runlane.core import names
 
-app = typer.Typer(
-    no_args_is_help=True, help="Start, watch and control runs, or import other scanners' results."
-)
+app = typer.Typer(no_args_is_help=True, help="Start, watch and control runs of workflows and scans.")
 
 PATH = "/v1/runs"
 LIST_COLUMNS = (
@@ -91,10 +89,15 @@ REASON_COLUMNS = (
     Column("STEP", "step_id"), Column("STATUS", "status"), Column("JOBS", "jobs"),
     Column("REASON", "reason"), Column("DETAIL", "text"),
 )  # fmt: skip
-step_app = typer.Typer(no_args_is_help=True, help="Show, retry, approve, refuse or cancel a step of a run.")
+step_app = typer.Typer(
+    no_args_is_help=True, help="Inspect, retry, approve, signal or cancel one step of a run."
+)
 
 StepId = Annotated[str, typer.Argument(help="Step ID, as shown by `runlane run show`.")]
-Element = Annotated[str | None, typer.Option("--element", help="A part of the value of a fan-out's element.")]
+Element = Annotated[
+    str | None,
+    typer.Option("--element", help="In a fan-out step, select the list elements that contain this text."),
+]
 
 
 @app.command("start")
@@ -103,18 +106,25 @@ def start(
     scope: Json,
     values: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[WORKFLOW] [TARGET]...", help="Same as --definition and --target."),
+        typer.Argument(
+            metavar="[WORKFLOW] [TARGET]...",
+            help="A workflow name, targets to scan, or both. Short for --definition and --target.",
+        ),
     ] = None,
     definition: Definition = DEFAULT_DEFINITION,
     name: Annotated[str | None, typer.Option("--name", help="Display name of the run.")] = None,
-    priority: Annotated[str, typer.Option("--priority", help=f"{PRIORITIES}.")] = "normal",
+    priority: Annotated[
+        str, typer.Option("--priority", help=f"The run's priority: {PRIORITIES}.")
+    ] = "normal",
     options: Options = None,
     inputs: Inputs = None,
     key: RunKey = None,
     reuse: Annotated[
         bool | None,
         typer.Option(
-            "--reuse/--no-reuse", help="Return the key's latest run. Defaults to the workflow's `reuse`."
+            "--reuse/--no-reuse",
+            help="If a run already has this key, return that run instead of starting another. Defaults to "
+            "the workflow's `reuse` option.",
         ),
     ] = None,
     timeout: RunTimeout = None,
@@ -123,7 +133,11 @@ def start(
     follow: Annotated[bool, typer.Option("--watch", help="Watch the run until it finishes.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Start a run of the selected targets, hosts, tags and projects. One that only runs tasks needs none."""
+    """Start a workflow or a scan.
+
+    For a workflow, pass its name and any --input values. For a scan, select the hosts with --target, --host,
+    --tag or --project.
+    """
     with open_client() as client:
         if values and definition == DEFAULT_DEFINITION and _is_definition(client, values[0]):
             definition, *values = values
@@ -321,10 +335,12 @@ def logs(
     run: RunId = "@last",
     step: Annotated[str | None, typer.Option("--step", help="Filter by step.")] = None,
     element: Element = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until the run or step ends.")] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep printing new output until the run or step finishes.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Print what a run's tasks logged, printed and raised, by step and attempt."""
+    """Print the logs, output and exceptions of a run's tasks, by step and attempt."""
     with open_client() as client:
         query = without_none(step=step, element=element)
         print_logs(client, client.resolve(PATH, run), query, follow=follow, as_json=as_json)
@@ -394,7 +410,7 @@ def list_runs(
     sort: Sort = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """List runs and what they are doing, newest first. Words search their keys, IDs, names and inputs."""
+    """List runs and their status, newest first. Pass words to search by key, ID, name or input."""
     if words:
         filters["search"] = " ".join([*words, filters.get("search", "")])
     print_list(Listing(PATH, LIST_COLUMNS, limit, sort, as_json), filters)
@@ -409,7 +425,7 @@ def cancel(
     yes: Yes = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Cancel a run, or all open runs that match the filters. This cannot be undone."""
+    """Cancel a run, or all unfinished runs that match the filters. This cannot be undone."""
     require_run_or_filters(run, filters)
     if run is None:
         apply_to_matches("cancel", filters, reason, yes=yes, as_json=as_json)
@@ -442,7 +458,7 @@ def pause(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
 
 @app.command("resume")
 def resume(run: RunId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Resume a paused run. A Temporal workflow that is missing or stuck is replaced."""
+    """Resume a paused run. If the run's Temporal workflow is missing or stuck, start a replacement."""
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/resume", {"reason": reason})
     print_result(result, f"Resumed run {result['run_id']} ({result['status']}).", as_json=as_json)
@@ -457,19 +473,29 @@ def rerun(
         str | None, typer.Option("--from", help="Rerun this step and its dependents.")
     ] = None,
     failed: Annotated[
-        bool, typer.Option("--failed", help="Rerun from the failed, cancelled and undone steps.")
+        bool,
+        typer.Option(
+            "--failed", help="Resume from the steps that failed, were cancelled or were compensated."
+        ),
     ] = False,
     pivots: Annotated[
-        list[str] | None, typer.Option("--pivot", help="Repeat this pivot although it has taken effect.")
+        list[str] | None,
+        typer.Option(
+            "--pivot",
+            help="Allow this irreversible step (pivot) to run again although it has already taken effect.",
+        ),
     ] = None,
     reason: Reason = None,
     yes: Yes = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Repeat a run as a new run, or all ended runs that match the filters.
+    """Run a finished workflow or scan again, from the start or from a step.
 
-    With --failed and without --status, the filters match only failed runs. A run whose key has a newer run is
-    skipped. You can rerun it by its ID, after a confirmation.
+    Each rerun is a new run. Pass filters instead of an ID to rerun in bulk. With --failed and no --status,
+    the filters match only failed runs.
+
+    A bulk rerun skips a run if a newer run has the same key. To rerun the older run anyway, pass its ID and
+    confirm.
     """
     require_run_or_filters(run, filters)
     if run is None:
@@ -552,7 +578,10 @@ def show_step(run: RunId, step: StepId, element: Element = None, as_json: JsonFl
 
 @step_app.command("retry")
 def retry_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Start the next attempt of a step in back-off now. For a failed step, use `runlane run rerun`."""
+    """Retry a step now instead of waiting for its backoff delay.
+
+    If the step has already failed, use `runlane run rerun`.
+    """
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/retry", {"reason": reason})
     print_result(
@@ -562,7 +591,7 @@ def retry_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFla
 
 @step_app.command("approve")
 def approve_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Approve a step, so that the run continues. `runlane run show` shows what that covers."""
+    """Approve a step so that the run continues. Use `runlane run show` to see what you are approving."""
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/approve", {"reason": reason})
     print_result(result, f"Approved step {step} of run {result['run_id']}.", as_json=as_json)
@@ -570,7 +599,7 @@ def approve_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonF
 
 @step_app.command("refuse")
 def refuse_step(run: RunId, step: StepId, reason: Reason = None, as_json: JsonFlag = False) -> None:
-    """Refuse an approval. The step fails, and only the clean-up steps after it run."""
+    """Reject an approval request. The step fails, and later steps are skipped except for cleanup steps."""
     with open_client() as client:
         result = client.post(f"{PATH}/{client.resolve(PATH, run)}/steps/{step}/refuse", {"reason": reason})
     print_result(result, f"Refused step {step} of run {result['run_id']}.", as_json=as_json)
@@ -581,14 +610,21 @@ def send_value(
     run: RunId,
     step: StepId,
     value: Annotated[str, typer.Argument(help="The value, as JSON.")],
-    by_key: Annotated[bool, typer.Option("--by-key", help="RUN is a key, even if it is a UUID.")] = False,
+    by_key: Annotated[
+        bool, typer.Option("--by-key", help="Treat RUN as a run key, even if it looks like a UUID.")
+    ] = False,
     message_key: Annotated[
         str | None,
-        typer.Option("--message-key", help="Identifies the message. A workflow that repeats requires it."),
+        typer.Option(
+            "--message-key", help="An idempotency key for this signal. Required if the workflow repeats."
+        ),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Give a receive step its value, even before it has started. Repeating that value has no effect."""
+    """Send a signal (a JSON value) to a `receive` step.
+
+    You can send the value before the step starts. Sending the same value again has no effect.
+    """
     body = {"value": _parse_json(value)} | ({} if message_key is None else {"key": message_key})
     with open_client() as client:
         if by_key:
@@ -612,19 +648,27 @@ def _parse_json(text: str) -> object:
 def settle_step(
     run: RunId,
     step: StepId,
-    reason: Annotated[str, typer.Option("--reason", help="Why nothing is left to undo, or what you found.")],
+    reason: Annotated[
+        str,
+        typer.Option(
+            "--reason", help="Why the compensation is no longer needed, or how you verified the outcome."
+        ),
+    ],
     took_effect: Annotated[
-        bool | None, typer.Option("--took-effect/--no-effect", help="For a pivot, what it has done.")
+        bool | None,
+        typer.Option("--took-effect/--no-effect", help="Whether the irreversible step (pivot) took effect."),
     ] = None,
     value: Annotated[
-        str, typer.Option("--result", help="If it took effect, what later steps get from it, as JSON.")
+        str, typer.Option("--result", help="With --took-effect, the result to pass to later steps, as JSON.")
     ] = "null",
-    job: Annotated[str | None, typer.Option("--job", help="In a fan-out, the job that you checked.")] = None,
+    job: Annotated[
+        str | None, typer.Option("--job", help="In a fan-out step, the job whose outcome you are recording.")
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Settle an owed undo without running it, or record the unknown outcome of a pivot.
+    """Resolve a pending compensation manually, or record whether an irreversible step took effect.
 
-    To run an undo instead, use `runlane run rerun --from STEP`.
+    This command runs no code. To run the compensation instead, use `runlane run rerun --from STEP`.
     """
     body = {"reason": reason, "took_effect": took_effect, "result": _parse_json(value)}
     with open_client() as client:
@@ -635,9 +679,9 @@ def settle_step(
     if unknown := get_field(result, "unknown_pivots", list[str]):
         text += f" Still unknown: {', '.join(unknown)}."
     if owed := get_field(result, "owed_undos", list[str]):
-        text += f" Still owed: {', '.join(owed)}."
+        text += f" Compensations still pending: {', '.join(owed)}."
     if took_effect is not None:
-        text += " Go on with `runlane run rerun --failed`"
+        text += " Continue with `runlane run rerun --failed`"
         text += f", or compensate with `--from {owed[0]}`." if owed else "."
     print_result(result, text, as_json=as_json)
 

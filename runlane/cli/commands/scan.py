@@ -37,16 +37,20 @@ def scan(
         list[str] | None,
         typer.Option("--ports", metavar="LIST", help="Ports, as in 22,8000-8100. Defaults to about 1,000."),
     ] = None,
-    exact: Annotated[bool, typer.Option("--exact", help="Leave out the targets' subdomains.")] = False,
+    exact: Annotated[bool, typer.Option("--exact", help="Do not scan the targets' subdomains.")] = False,
     changed: Changed = None,
     max_age: MaxAge = None,
     exclude: Annotated[
         list[str] | None,
-        typer.Option("--exclude", help="Skip a host, *.DOMAIN, CIDR or :PORT, or a file's. Repeatable."),
+        typer.Option(
+            "--exclude", help="Skip a host, *.DOMAIN, CIDR or :PORT, or every entry in a file. Repeatable."
+        ),
     ] = None,
     rate: Annotated[
         int | None,
-        typer.Option("--rate", min=1, max=MAX_RATE, help="Packets or requests per second, in total."),
+        typer.Option(
+            "--rate", min=1, max=MAX_RATE, help="Maximum packets or requests per second, across all targets."
+        ),
     ] = None,
     authorities: Annotated[
         list[Path] | None,
@@ -90,8 +94,8 @@ def scan(
         typer.Option(
             "--fail-on",
             metavar="SEVERITY",
-            help=f"Fail on findings at or above {SEVERITIES}, or on exploited ones. "
-            "Combine them as in high,exploited.",
+            help=f"Fail if a finding has at least this severity: {SEVERITIES}. Pass `exploited` to fail on "
+            "known exploited vulnerabilities, or combine both: high,exploited.",
         ),
     ] = None,
     baseline: Annotated[
@@ -99,15 +103,15 @@ def scan(
         typer.Option(
             "--fail-on-new",
             metavar="BASELINE",
-            help="Fail only on findings that this earlier --report FILE.json lacks. "
-            "--fail-on sets their severity, by default low.",
+            help="Fail only on findings that are not in this earlier JSON report. --fail-on sets the "
+            "minimum severity, which defaults to low.",
         ),
     ] = None,
     allow_incomplete: Annotated[
         bool,
         typer.Option(
             "--allow-incomplete",
-            help="Let --fail-on pass although jobs failed or earlier findings were not rechecked.",
+            help="Let --fail-on pass even if jobs failed or earlier findings were not rechecked.",
         ),
     ] = False,
     state: StateDir = None,

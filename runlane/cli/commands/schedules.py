@@ -41,7 +41,7 @@ from runlane.cli.output import (
     print_result,
 )
 
-app = typer.Typer(no_args_is_help=True, help="Schedule recurring runs.")
+app = typer.Typer(no_args_is_help=True, help="Run workflows and scans on a cron schedule or at an interval.")
 
 PATH: Final = "/v1/schedules"
 COLUMNS = (
@@ -52,16 +52,19 @@ COLUMNS = (
 
 ScheduleId = Annotated[str, typer.Argument(help="Schedule name, ID or @last.")]
 Cron = Annotated[str | None, typer.Option(help="Five-field cron expression, or a shortcut such as @daily.")]
-Every = Annotated[int | None, duration_option("Interval, instead of --cron.")]
+Every = Annotated[int | None, duration_option("Time between runs, instead of --cron.")]
 TimeZone = Annotated[str | None, typer.Option(help="Time zone, such as Europe/Berlin.")]
 Overlap = Annotated[
     str | None,
-    typer.Option(help=f"If the last run is still open: {choices('runlane.core.schedule_spec:Overlap')}."),
+    typer.Option(
+        help="What to do if the previous run has not finished: "
+        f"{choices('runlane.core.schedule_spec:Overlap')}."
+    ),
 ]
-Jitter = Annotated[int | None, duration_option("Maximum random delay.")]
+Jitter = Annotated[int | None, duration_option("Maximum random delay before each run.")]
 CatchUp = Annotated[int | None, duration_option("Maximum delay for starting a missed run.")]
 EndsAt = Annotated[str | None, typer.Option(help="End of the schedule (ISO 8601).")]
-Priority = Annotated[str | None, typer.Option(help=f"Priority of its runs: {PRIORITIES}.")]
+Priority = Annotated[str | None, typer.Option(help=f"Priority of the scheduled runs: {PRIORITIES}.")]
 
 
 @app.command("create")
@@ -107,7 +110,7 @@ def update(
     scope: Json,
     name: Annotated[str | None, typer.Option("--name", help="New name.")] = None,
     definition: Annotated[
-        str | None, typer.Option("--definition", "-d", help="Definition name or file.")
+        str | None, typer.Option("--definition", "-d", help="The workflow to run, as a name or a file.")
     ] = None,
     cron: Cron = None,
     every: Every = None,
@@ -125,7 +128,7 @@ def update(
     timeout: RunTimeout = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Update a schedule. Takes the same options as `create`, and changes only those that you pass."""
+    """Update a schedule. Takes the same options as `create`; options that you omit stay unchanged."""
     changes = {
         "name": name, "cron": cron, "every_s": every, "time_zone": time_zone, "overlap": overlap,
         "jitter_s": jitter, "catch_up_s": catch_up, "ends_at": ends_at, "priority": priority,
@@ -150,8 +153,7 @@ def update(
 def run(schedule: ScheduleId, reason: Reason = None, as_json: JsonFlag = False) -> None:
     """Start a scheduled run now, even if the schedule is paused.
 
-    If the previous run is still running, the schedule's overlap policy applies. For example, the policy may
-    skip the new scan.
+    If the previous run is still running, the schedule's overlap policy applies and may skip the new run.
     """
     with open_client() as client:
         path = f"{PATH}/{client.resolve_name(PATH, schedule)}/run"

@@ -11,7 +11,7 @@ from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, Reason
 from runlane.cli.output import Column, note, print_all, print_result
 
-app = typer.Typer(no_args_is_help=True, help="Manage encrypted secrets for tool options.")
+app = typer.Typer(no_args_is_help=True, help="Manage encrypted secrets, such as credentials for scan tools.")
 
 PATH: Final = "/v1/secrets"
 COLUMNS = (

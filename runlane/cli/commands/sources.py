@@ -50,15 +50,16 @@ def set_source(
     ] = None,
     network: Annotated[str | None, typer.Option("--network", help="Internal network, by name or ID.")] = None,
     create_targets: Annotated[
-        bool, typer.Option("--create-targets", help="Make the listed zones and addresses targets.")
+        bool,
+        typer.Option("--create-targets", help="Create targets for the zones and addresses in the source."),
     ] = False,
-    interval_hours: Annotated[int, typer.Option("--interval-hours", help="Time between syncs.")] = 6,
+    interval_hours: Annotated[int, typer.Option("--interval-hours", help="Hours between syncs.")] = 6,
     wait: Wait = True,
     as_json: JsonFlag = False,
 ) -> None:
-    """Create a source or replace all of its settings, and sync it.
+    """Create or replace a source of hosts, such as a DNS provider, and sync it.
 
-    Listed hosts that no target contains are only reported, unless you add --create-targets.
+    Hosts outside your existing targets are reported but not added, unless you pass --create-targets.
     """
     if file and (url or secret or region):
         raise CommandError("--file cannot be combined with --url, --secret or --region.", ExitCode.USAGE)
@@ -106,8 +107,8 @@ def list_records(
     mark: Annotated[
         str | None,
         typer.Option(
-            help=f"{choices('runlane.inventory.sources.marks:RecordMark')}: "
-            "only records that no target contains, or that point nowhere."
+            help="Show only records that are outside your targets, or that point nowhere: "
+            f"{choices('runlane.inventory.sources.marks:RecordMark')}."
         ),
     ] = None,
     limit: Limit = 50,

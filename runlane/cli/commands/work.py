@@ -40,7 +40,9 @@ from runlane.cli.output import (
 from runlane.core import names
 from runlane.core.escape_codes import strip_escape_codes
 
-app = typer.Typer(no_args_is_help=True, help="Enqueue and manage background work items.")
+app = typer.Typer(
+    no_args_is_help=True, help="Enqueue and manage background tasks. Each queued call is a work item."
+)
 
 PATH: Final = "/v1/work-items"
 MAX_BULK_SIZE: Final = 1_000
@@ -81,7 +83,7 @@ KINDS = (
 
 ItemId = Annotated[str, typer.Argument(help="Item ID, ID suffix or @last.")]
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[ITEM]...", help="IDs or ID suffixes.")]
-KindName = Annotated[str | None, typer.Option("--kind", help="Filter by kind.")]
+KindName = Annotated[str | None, typer.Option("--kind", help="Filter by task name (kind).")]
 QueueName = Annotated[str | None, typer.Option("--queue", help="Filter by queue.")]
 Label = Annotated[str | None, typer.Option("--label", help="Filter by label.")]
 POLL_INTERVAL_S: Final = 0.5
@@ -89,7 +91,9 @@ POLL_INTERVAL_S: Final = 0.5
 
 @app.command("list")
 def list_items(
-    status: Annotated[str | None, typer.Option(help=f"{choices('runlane.work.states:WorkStatus')}.")] = None,
+    status: Annotated[
+        str | None, typer.Option(help=f"Filter by status: {choices('runlane.work.states:WorkStatus')}.")
+    ] = None,
     kind: KindName = None,
     queue: QueueName = None,
     label: Label = None,
@@ -156,31 +160,38 @@ def wait(
 @app.command("enqueue")
 def enqueue(
     kind_or_file: Annotated[
-        str, typer.Argument(metavar="KIND|FILE", help="A kind, or a file with a list of items (JSON).")
+        str,
+        typer.Argument(
+            metavar="KIND|FILE", help="A task name (kind), or a JSON file with a list of work items."
+        ),
     ],
-    payload: Annotated[str | None, typer.Option("--payload", help="Handler input, as JSON.")] = None,
+    payload: Annotated[str | None, typer.Option("--payload", help="The task's arguments, as JSON.")] = None,
     after: Annotated[
         list[str] | None, typer.Option("--after", help="Item that must finish first. Repeatable.")
     ] = None,
     key: Annotated[str | None, typer.Option("--key", help="Deduplication key.")] = None,
     release_key: Annotated[
-        bool, typer.Option("--release-key", help="Deduplicate only until the item is claimed.")
+        bool, typer.Option("--release-key", help="Deduplicate only until a worker picks up the item.")
     ] = False,
     debounce_s: Annotated[
         float | None,
         typer.Option(
-            "--debounce", min=0, help="Replace a waiting item with this key, and wait these seconds."
+            "--debounce",
+            min=0,
+            help="Debounce: replace any waiting item that has the same key, and wait this many seconds.",
         ),
     ] = None,
     label: Annotated[str | None, typer.Option("--label", help="Label, for filtering.")] = None,
-    priority: Annotated[int | None, typer.Option("--priority", help="Overrides the kind's priority.")] = None,
+    priority: Annotated[
+        int | None, typer.Option("--priority", help="Override the task's default priority.")
+    ] = None,
     delay_s: Annotated[float | None, typer.Option("--delay", min=0, help="Start delay in seconds.")] = None,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Add work items to the queue.
+    """Enqueue background tasks.
 
-    Pass a kind to add one item, or a file to add all of the items in that file in one transaction.
+    Pass a task's name to enqueue one call, or a JSON file to enqueue many calls in one transaction.
     """
     values = {"key": key, "label": label, "priority": priority, "delay_s": delay_s}
     values |= {"release_key": release_key or None, "debounce_s": debounce_s}
@@ -207,7 +218,8 @@ def retry(
 ) -> None:
     """Retry failed work items, selected by ID or filter.
 
-    One call retries at most 1,000 items, oldest first. With a single ID, it also ends a back-off or snooze.
+    One call retries at most 1,000 items, oldest first. If you pass the ID of a single item that is waiting
+    for a retry or is snoozed, the item runs now.
     """
     filters = without_none(kind=kind, queue=queue, label=label)
     _require_selection(items, filters)
@@ -256,13 +268,16 @@ def cancel(
 @app.command("release")
 def release(
     worker: Annotated[str, typer.Argument(help="The WORKER that `runlane work show` prints.")],
-    force: Annotated[bool, typer.Option("--force", help="Do not wait for a missed heartbeat.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Do not wait for the worker to miss a heartbeat.")
+    ] = False,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Release the running items of a dead queue worker, without waiting for their leases.
+    """Requeue the tasks of a dead queue worker now, instead of waiting for their leases to expire.
 
-    The next live worker runs them again. Started items with max_attempts=1 fail instead.
+    Another worker then runs the tasks again. A task with max_attempts=1 that had already started fails
+    instead.
     """
     with open_client() as client:
         result = client.post(f"{PATH}/release", {"worker": worker, "force": force, "reason": reason})
@@ -271,7 +286,7 @@ def release(
 
 @app.command("kinds")
 def kinds(as_json: JsonFlag = False) -> None:
-    """List the kinds of work item. Use --json to include their payload schemas."""
+    """List the registered tasks (kinds). Use --json to include the schemas of their arguments."""
     print_all(f"{PATH}/kinds", KINDS, as_json=as_json)
 
 

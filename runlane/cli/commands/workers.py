@@ -18,7 +18,7 @@ from runlane.cli.output import (
     print_rows,
 )
 
-app = typer.Typer(no_args_is_help=True, help="List and run workers, and enroll or revoke scan workers.")
+app = typer.Typer(no_args_is_help=True, help="Run and manage the workers that execute tasks and scans.")
 app.command("queue")(processes.queue)
 app.command("scan")(processes.scan)
 
@@ -50,9 +50,16 @@ def invite(
     network: Annotated[
         str | None, typer.Option("--network", help="Bind the worker to this internal network.")
     ] = None,
-    hours: Annotated[int, typer.Option("--hours", min=1, max=720, help="Hours until it expires.")] = 24,
+    hours: Annotated[
+        int, typer.Option("--hours", min=1, max=720, help="Hours until the invitation expires.")
+    ] = 24,
     workspace: Annotated[
-        str | None, typer.Option("--workspace", "-w", help="Name or ID, on the server without an API key.")
+        str | None,
+        typer.Option(
+            "--workspace",
+            "-w",
+            help="The workspace's name or ID. Use this on the server when you have no API key.",
+        ),
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
@@ -74,7 +81,9 @@ def invite(
 
 @app.command("list")
 def list_workers(
-    run: Annotated[str | None, typer.Option(help="Show who can run each step of this run.")] = None,
+    run: Annotated[
+        str | None, typer.Option(help="Show which workers can execute each step of this run.")
+    ] = None,
     limit: Limit = 50,
     sort: Sort = None,
     as_json: JsonFlag = False,

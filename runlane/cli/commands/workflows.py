@@ -24,7 +24,7 @@ from runlane.cli.output import (
 )
 from runlane.core.errors import RunlaneError
 
-app = typer.Typer(no_args_is_help=True, help="List and save workflows, and see their triggers and runs.")
+app = typer.Typer(no_args_is_help=True, help="List, inspect and save workflows, and roll back releases.")
 
 PATH: Final = "/v1/definitions"
 RECENT_ROWS: Final = 5
@@ -79,7 +79,7 @@ def save(
 
 @app.command("edit")
 def edit(definition: DefinitionName = "@last", as_json: JsonFlag = False) -> None:
-    """Open a workflow in $VISUAL or $EDITOR and save it. Rename a built-in one to save a copy."""
+    """Edit a workflow in $VISUAL or $EDITOR. To customize a built-in workflow, save it under a new name."""
     import yaml
 
     text = yaml.safe_dump(_find(definition)["body"], sort_keys=False)
@@ -112,7 +112,8 @@ def list_workflows(as_json: JsonFlag = False) -> None:
 def show(
     definition: DefinitionName = "@last",
     as_yaml: Annotated[
-        bool, typer.Option("--yaml", help="Print the definition, which `save` accepts.")
+        bool,
+        typer.Option("--yaml", help="Print the definition as YAML that `runlane workflow save` accepts."),
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -181,11 +182,11 @@ def delete(
 @app.command("releases")
 def list_releases(
     is_complete: Annotated[
-        bool, typer.Option("--all", help="Also list the older releases without workers or open runs.")
+        bool, typer.Option("--all", help="Include older releases that have no workers or unfinished runs.")
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the recent releases of your applications, with their workers and open runs."""
+    """List the deployed versions (releases) of your code, with their workers and unfinished runs."""
     with open_client() as client:
         releases = get_field(client.get("/v1/releases", {"all": is_complete}), "items", list[Json])
         held = get_field(client.get("/v1/held-events"), "items", list[Json])
@@ -199,19 +200,26 @@ def list_releases(
 
 @app.command("rollback")
 def roll_back(
-    application: Annotated[str, typer.Argument(help="The part of a release's name before the @.")],
+    application: Annotated[
+        str, typer.Argument(help="The application's name, which comes before the @ in a release's name.")
+    ],
     to: Annotated[
         str | None,
-        typer.Option("--to", metavar="RELEASE", help="Any other release. Defaults to the previous one."),
+        typer.Option(
+            "--to", metavar="RELEASE", help="The release to switch to. Defaults to the previous release."
+        ),
     ] = None,
     is_platform: Annotated[
         bool,
-        typer.Option("--platform", help="For an application in several workspaces. Needs a platform key."),
+        typer.Option(
+            "--platform",
+            help="Roll back an application that serves several workspaces. Requires a platform key.",
+        ),
     ] = False,
     reason: Reason = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Make new runs, triggers and schedules follow another release of an application."""
+    """Roll back an application, so that new runs, triggers and schedules use another release."""
     path = "/v1/platform/releases/rollback" if is_platform else "/v1/releases/rollback"
     with open_client() as client:
         result = client.post(path, {"application": application, "to": to, "reason": reason})

@@ -92,27 +92,27 @@ async def _run(options: DemoOptions) -> bool:
             await _serve(platform)
             return True
         succeeded = await _demonstrate(stack, platform, options)
-    _begin_section(f"See all this in the console and in Temporal's UI: {_build_open_command(options)}")
+    _begin_section(f"Explore the results in the console and in Temporal's UI: {_build_open_command(options)}")
     return succeeded
 
 
 async def _demonstrate(stack: AsyncExitStack, platform: Platform, options: DemoOptions) -> bool:
     client = stack.enter_context(ApiClient(platform.profile))
 
-    _begin_section("1. Workflows. Each run of examples/orders/shop.py is a Temporal workflow.")
+    _begin_section("1. Workflows: two orders go through the checkout in examples/orders/shop.py.")
     shop = Shop(client, options.state_dir / APPLICATION)
     orders = [await shop.survive_crash(partial(platform.stack.kill, "work")), await shop.fail_and_undo()]
     jobs = sum(order.jobs for order in orders)
     problems = []
 
-    _begin_section("2. A scan of the lab, which is a test network on loopback.")
+    _begin_section("2. Scanner: scanning a simulated network on this machine.")
     scan = None
     if lab := await _open_lab(stack, platform, options):
         scan = await scan_lab(client, lab)
         jobs += sum(scan.jobs.values())
         problems += scan.problems
 
-    _begin_section("3. The records.")
+    _begin_section("3. Verification: checking the database for lost or duplicated work.")
     async with (
         open_connection(platform.settings.database_system_url, "runlane-demo") as conn,
         stream.open_client(platform.settings.redis_url) as redis,

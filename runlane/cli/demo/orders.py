@@ -81,21 +81,21 @@ class Shop:
             await wait_for(
                 "a task", lambda: any(each["status"] == "running" for each in self._list_tasks(run_id))
             )
-            note(f"  Order 1001 fans out to reserve its {len(self._list_tasks(run_id))} lines.")
-            note(f"    Its worker is killed in the middle of that: kill -9 {kill_worker()}")
+            note(f"  Order 1001 reserves {len(self._list_tasks(run_id))} items in parallel.")
+            note(f"    The demo kills the worker in the middle of that step: kill -9 {kill_worker()}")
 
         await wait_for("the approval", lambda: self._get_step(run_id, "review")["status"] != "waiting")
         attempts = [get_field(each, "attempt", int) for each in self._list_tasks(run_id)]
         if max(attempts) == 1:
             raise CommandError("The kill interrupted no task, so it proves nothing.", ExitCode.RUN_FAILED)
-        note(f"    A new worker takes over. Attempts per line: {', '.join(map(str, attempts))}.")
+        note(f"    A new worker retries the step. Attempts per item: {', '.join(map(str, attempts))}.")
         self._client.post(f"/v1/runs/{run_id}/steps/review/approve", {"reason": "A known customer"})
-        note("    It waits for an approval, which the demo gives.")
+        note("    The order waits for approval, and the demo approves it.")
         return await self._finish("1001", run_id)
 
     async def fail_and_undo(self) -> OrderResult:
         """Place an order that cannot be shipped."""
-        note("  Order 1002 has a wrong postcode.")
+        note("  Order 1002 has an invalid postcode, so shipping fails and earlier steps are compensated.")
         return await self._finish("1002", self._place("1002", {"tea": 40}, "none"))
 
     def read_books(self, order_id: str) -> list[str]:
@@ -120,7 +120,7 @@ class Shop:
         entries = self.read_books(order_id)
         for cause in list_causes(run):
             note(f"    {cause}")
-        note(f"    The run {run['status']}. The books say: {', '.join(entries)}.")
+        note(f"    The run {run['status']}. Ledger: {', '.join(entries)}.")
         jobs = sum(get_field(run, "jobs", dict[str, int]).values())
         return OrderResult(order_id, run_id, str(run["status"]), jobs, entries)
 

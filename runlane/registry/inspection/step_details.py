@@ -325,7 +325,7 @@ def _suggest(run_id: UUID, step: LockedStep) -> str:
     if (step.tool_id, step.status) == (WorkflowTool.APPROVAL, StepStatus.RUNNING):
         return f"To approve it, use `runlane run step approve {run_id} {step.step_id}`."
     if (step.tool_id, step.status) == (WorkflowTool.RECEIVE, StepStatus.RUNNING):
-        return f"To give it its value, use `runlane run step send {run_id} {step.step_id} VALUE`."
+        return f"To send the signal, use `runlane run step send {run_id} {step.step_id} VALUE`."
     return f"See `runlane run step show {run_id} {step.step_id}`."
 
 

@@ -56,7 +56,10 @@ async def fetch_subjects(conn: Connection, undo: Record, limit: int) -> tuple[li
     (step,) = await conn.fetch(_UNDONE_STEP, undo["workspace_id"], undo["run_id"], undo["step_id"])
     where = undo["workspace_id"], step["run_id"], step["step_id"], undo["is_partial"]
     if step["is_pruned"]:
-        error = f"The jobs of step {step['step_id']!r} are past their retention period. Settle this undo."
+        error = (
+            f"The jobs of step {step['step_id']!r} are past their retention period. Compensate the step "
+            "manually, then use `runlane run step settle`."
+        )
         return [build_subject(FIRST_SUBJECT, reason=NO_LIST, error=error)], True
     if undo["handles_unknown"] or step["is_fan_out"] == bool(undo["for_each"]):
         jobs = await conn.fetch(_NEXT_EFFECTS, *where, undo["admit_cursor"] or UUID(int=0), MAX_SOURCE_JOBS)
@@ -70,8 +73,9 @@ async def fetch_subjects(conn: Connection, undo: Record, limit: int) -> tuple[li
     subjects = []
     if unknown:
         error = (
-            f"Step {step['step_id']!r} may have had an effect in {unknown} of its unfinished jobs. "
-            "This undo needs their results. Take that back by hand, and use `runlane run step settle`."
+            f"Step {step['step_id']!r} may have had an effect in {unknown} of its unfinished jobs. The "
+            "compensation cannot run without their results. Reverse the effects manually, then use "
+            "`runlane run step settle`."
         )
         subjects.append(build_subject(FIRST_SUBJECT, reason=OUTCOME_UNKNOWN, error=error))
     if known or not unknown:
@@ -87,8 +91,9 @@ def _build_for_job(undo: Record, step: Record, job: Record) -> Subject:
     }
     if not (job["is_known"] or undo["handles_unknown"] or undo["is_forced"]):
         error = (
-            f"Step {step['step_id']!r} did not complete, but may have had its effect (idempotency key "
-            f"{spec['key']}). This undo did not run, because it lacks `handles_unknown`."
+            f"Step {step['step_id']!r} did not complete, but may have taken effect (idempotency key "
+            f"{spec['key']}). The compensation did not run, because it does not handle unknown outcomes "
+            "(`handles_unknown`)."
         )
         spec |= {"reason": OUTCOME_UNKNOWN, "error": error}
     elif undo["for_each"]:

@@ -78,8 +78,8 @@ def plan_rerun(
         # Repeating a `receive` step only reads its value again.
         if key == from_step or (key in plan.repeated and by_id[key].runs_code):
             detail = (
-                f"This rerun would repeat step '{key}', whose effect still stands. Go on from the failure "
-                f"with `runlane run rerun --failed`, or compensate first with `--from {undo}`."
+                f"This rerun would repeat step '{key}', which has not been compensated. Resume from the "
+                f"failure with `runlane run rerun --failed`, or compensate first with `--from {undo}`."
             )
             raise Conflict(detail, code="run.not_undone")
     plan = replace(plan, renewed=plan.renewed - standing.keys())
@@ -164,8 +164,9 @@ def _plan_owed_undos(
         return RerunPlan(set(owed), resumed=set(owed), forced=forced, only_undoes=True)
     key = next(iter(owed))
     detail = (
-        f"The undo step '{key}' is owed, and comes first. Check what step '{owed[key].step_id}' has done. "
-        f"Then run the undo with `runlane run rerun --from {key}`, or use `runlane run step settle`."
+        f"The compensation '{key}' is pending and must be resolved first. Check what step "
+        f"'{owed[key].step_id}' has done. Then run the compensation with `runlane run rerun --from "
+        f"{key}`, or mark it as resolved with `runlane run step settle`."
     )
     raise Conflict(detail, code="run.not_undone")
 

@@ -30,8 +30,8 @@ _MAX_NAMES: Final = 5
 _NUMBER: Final = re.compile(r"-?[\d,]+(\.\d+)?")
 """An element that would read as a count."""
 _CANCELLATIONS: Final = {
-    CancelOutcome.PENDING: "The run was asked to stop. Its started tasks decide whether that is too late.",
-    CancelOutcome.TOO_LATE: "The run was asked to stop, but that came too late.",
+    CancelOutcome.PENDING: "Cancellation requested. It may be too late if the running tasks succeed.",
+    CancelOutcome.TOO_LATE: "Cancellation was requested too late to stop the run.",
 }
 
 
@@ -180,9 +180,9 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
         if run.cancellation:
             text += f" {_CANCELLATIONS[run.cancellation]}"
         if run.has_next:
-            text += " The workflow has repeated."
+            text += " The workflow continued in a new run."
         if run.is_thin:
-            text += " Its steps, input and results are past their retention period."
+            text += " The run's steps, input and results are past their retention period and were deleted."
         return None, text
     lines = {step.step_id: describe_step(step, run) for step in notable}
     order = list(DisplayStatus)
@@ -201,26 +201,26 @@ def describe_run(run: RunState) -> tuple[str | None, str]:
     }
     undos.pop(step_id, None)
     if undone := [name for name, undo in undos.items() if not undo.had_nothing_to_undo]:
-        parts.append(f"Undone: {_join(undone)}.")
+        parts.append(f"Compensated steps: {_join(undone)}.")
     parts += [_describe_skipped_undo(undo) for undo in undos.values() if undo.had_nothing_to_undo]
     if run.held_undos:
         parts.append(
-            f"Because of a pivot, these undos have not run: {_join(run.held_undos)}. "
-            "Rerun from the failed step to go on, or from an undo to compensate."
+            f"Compensation is on hold ({_join(run.held_undos)}) because the run reached an irreversible "
+            "step (pivot). Rerun from the failed step to continue, or from an undo step to compensate."
         )
     if run.cancellation:
         parts.append(_CANCELLATIONS[run.cancellation])
     if run.is_chain_cancelled and run.status is RunStatus.RUNNING:
         parts.append("The workflow was cancelled, so it will not repeat after this run.")
     if run.has_successor:
-        parts.append("A rerun has taken over.")
+        parts.append("This run has been rerun; see the newer run for the outcome.")
     return step_id, " ".join(filter(None, parts))
 
 
 def _describe_hold(reason: BlockedReason) -> str:
     """Say why a run of a chain stays open, although its steps have ended."""
     if reason.code is BlockCode.PAUSED:
-        return "Paused. The next run starts when this one is resumed."
+        return "Paused. Resume this run to start the workflow's next iteration."
     return _end(reason.text)
 
 
@@ -231,7 +231,7 @@ def _is_notable(step: StepState) -> bool:
 def describe_step(step: StepState, run: RunState) -> StatusLine:
     """Say what a step is doing, as in "Attempt 1 of 10 failed: no route. Next attempt at …"."""
     if step.settlement and step.step_id not in run.unknown_pivots:
-        return StatusLine(DisplayStatus.SETTLED, _end(f"Settled by {step.settlement}"))
+        return StatusLine(DisplayStatus.SETTLED, _end(f"Resolved manually by {step.settlement}"))
     if step.status is StepStatus.WAITING:
         return StatusLine(DisplayStatus.NOT_STARTED, _describe_start(step, run))
     if step.status is StepStatus.RUNNING:
@@ -240,13 +240,23 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
     if step.is_copied:
         line = line.add("This outcome is copied from an earlier run.")
     if step.step_id in run.unknown_pivots:
-        text = f"{line.text} This pivot may have taken effect. Find out and record that, or rerun it."
+        text = (
+            f"{line.text} This irreversible step (pivot) may have taken effect. Check whether it did and "
+            "record the outcome, or rerun the step."
+        )
         return StatusLine(DisplayStatus.OUTCOME_UNKNOWN, text)
     if step.step_id in run.held_undos:
-        text = f"Not run, because of a pivot. Run it only if you want to take back {step.undoes}."
+        text = (
+            "On hold because the run reached an irreversible step (pivot). Run this step only if you "
+            f"still want to compensate {step.undoes}."
+        )
         return StatusLine(DisplayStatus.UNDO_HELD, text)
     if step.step_id in run.owed_undos and step.status in UNSUCCESSFUL:
-        return StatusLine(DisplayStatus.UNDO_OWED, f"{line.text} Run or settle this undo of {step.undoes}.")
+        return StatusLine(
+            DisplayStatus.UNDO_OWED,
+            f"{line.text} Step {step.undoes} still needs compensation: rerun this step, or settle it "
+            "manually.",
+        )
     undo = run.find_undo(step.step_id)
     if undo is None or not (step.has_started or undo.has_started or undo.step_id in run.owed_undos):
         return line
@@ -254,27 +264,31 @@ def describe_step(step: StepState, run: RunState) -> StatusLine:
 
 
 def _describe_skipped_undo(undo: StepState) -> str:
-    return _explain(f"Nothing to undo for {undo.undoes}", undo.job.error if undo.job else None)
+    return _explain(f"Nothing to compensate for {undo.undoes}", undo.job.error if undo.job else None)
 
 
 def _add_undo(line: StatusLine, undo: StepState, run: RunState) -> StatusLine:
     if undo.step_id in run.held_undos:
         return line
     if undo.is_partial and undo.status is StepStatus.COMPLETED and not undo.had_nothing_to_undo:
-        leftovers = "unused value was" if line.status is DisplayStatus.SKIPPED else "unknown outcomes were"
-        return line.add(f"Its {leftovers} undone by {undo.step_id}.")
+        leftovers = (
+            "unused signal was"
+            if line.status is DisplayStatus.SKIPPED
+            else "jobs with an unknown outcome were"
+        )
+        return line.add(f"The {leftovers} compensated by {undo.step_id}.")
     if undo.settlement:
-        line = line.add(_end(f"Its undo {undo.step_id} was settled by {undo.settlement}"))
+        line = line.add(_end(f"The compensation {undo.step_id} was resolved manually by {undo.settlement}"))
     elif undo.had_nothing_to_undo:
         return line.add(_describe_skipped_undo(undo))
     elif undo.status is StepStatus.COMPLETED:
-        line = line.add(f"Then undone by {undo.step_id}.")
+        line = line.add(f"Later compensated by {undo.step_id}.")
         if skipped := undo.counts.get(JobStatus.SKIPPED):
-            line = line.add(f"Nothing to undo for {skipped:,} of {undo.total:,}.")
+            line = line.add(f"{skipped:,} of {undo.total:,} jobs needed no compensation.")
     elif undo.status is StepStatus.RUNNING:
         return line.add(f"{_describe_extent(undo)} yet: {undo.step_id} is in progress.")
     elif undo.status in UNSUCCESSFUL:
-        where = " in this run, which has a rerun" if run.has_successor else ""
+        where = " in this run (see the rerun)" if run.has_successor else ""
         return line.add(f"{_describe_extent(undo)}{where}: {undo.step_id} did not complete.")
     else:
         return line
@@ -287,18 +301,18 @@ def _add_undo(line: StatusLine, undo: StepState, run: RunState) -> StatusLine:
 
 def _describe_extent(undo: StepState) -> str:
     undone = undo.counts.get(JobStatus.COMPLETED)
-    return f"Only {undone:,} of {undo.total:,} undone" if undone else "Not undone"
+    return f"Only {undone:,} of {undo.total:,} compensated" if undone else "Not compensated"
 
 
 def _describe_start(step: StepState, run: RunState) -> str:
     if step.undoes:
-        return f"Undoes {step.undoes} if the run cannot complete."
+        return f"Compensates {step.undoes} if the run fails or is cancelled."
     if step.condition is Condition.FAILURE:
         return "Starts only if an earlier step fails."
     is_open = (StepStatus.WAITING, StepStatus.RUNNING)
     needs = [each.step_id for each in run.steps if each.step_id in step.needs and each.status in is_open]
     text = f"Starts after {_join(needs)}." if needs else "Has not started yet."
-    return f"{text} Its value has arrived." if step.has_value else text
+    return f"{text} The signal for this step has already arrived." if step.has_value else text
 
 
 def _describe_open_step(step: StepState) -> StatusLine:
@@ -317,7 +331,7 @@ def _describe_open_step(step: StepState) -> StatusLine:
     else:
         line = describe_job(step.job)
     if step.is_cancelling:
-        line = line.add("The step is cancelled, and ends when its started tasks have.")
+        line = line.add("The step was cancelled and is waiting for its running tasks to finish.")
     if step.is_paused:
         return replace(line, status=DisplayStatus.PAUSED, text=f"Paused. {line.text}")
     if step.warning and not (step.job and step.job.warning):
@@ -330,7 +344,7 @@ def _describe_open_scan(step: StepState) -> StatusLine:
     left = running + step.counts.get(JobStatus.PENDING, 0)
     text = f"{max(step.total - left, 0):,} of {step.total:,} finished, {running:,} running."
     if step.due_at and not running:
-        text += f" The rest is postponed until {format_time(step.due_at)}."
+        text += f" The remaining jobs are postponed until {format_time(step.due_at)}."
         return StatusLine(DisplayStatus.WAITING, text, step.due_at)
     return StatusLine(DisplayStatus.RUNNING, text)
 
@@ -338,26 +352,26 @@ def _describe_open_scan(step: StepState) -> StatusLine:
 def _describe_children(step: StepState) -> StatusLine:
     job = step.job
     if not step.for_each:
-        text = f"Waits for the child workflow {job.child_id}." if job and job.child_id else "Starting."
+        text = f"Waiting for child workflow {job.child_id}." if job and job.child_id else "Starting."
         return StatusLine(DisplayStatus.RUNNING, text)
     running = step.counts.get(JobStatus.IN_PROGRESS, 0)
-    line = StatusLine(DisplayStatus.RUNNING, f"{_count_jobs(step)} Children in progress: {running:,}.")
+    line = StatusLine(DisplayStatus.RUNNING, f"{_count_jobs(step)} Child workflows running: {running:,}.")
     return line.add(_with_subject(job)) if job and job.status is JobStatus.FAILED else line
 
 
 def _describe_timer(step: StepState) -> StatusLine:
     end = step.job.due_at if step.job else None
-    until = f" until {format_time(end)}" if end else ""
+    expiry = f" Expires at {format_time(end)}." if end else ""
     if step.tool_id == WorkflowTool.APPROVAL:
-        text = _explain(f"Waits for approval{until}", step.question)
+        text = _explain("Waiting for approval", step.question) + expiry
         return StatusLine(DisplayStatus.NEEDS_APPROVAL, text, end)
     if step.tool_id == WorkflowTool.RETEST:
-        limit = f", at most{until}" if end else ""
-        return StatusLine(DisplayStatus.WAITING, f"Waits for the retest of its finding{limit}.", end)
+        return StatusLine(DisplayStatus.WAITING, f"Waiting for the retest of the finding.{expiry}", end)
     if step.tool_id == WorkflowTool.RECEIVE:
-        text = "Its value has arrived." if step.has_value else f"Waits to be sent a value{until}."
+        text = "Signal received." if step.has_value else f"Waiting for a signal.{expiry}"
         return StatusLine(DisplayStatus.WAITING, text, end)
-    return StatusLine(DisplayStatus.WAITING, f"Waits{until or ' for the run to continue'}.", end)
+    text = f"Sleeping until {format_time(end)}." if end else "Waiting for the run to continue."
+    return StatusLine(DisplayStatus.WAITING, text, end)
 
 
 def _describe_ended_step(step: StepState, run: RunState) -> StatusLine:
@@ -365,7 +379,7 @@ def _describe_ended_step(step: StepState, run: RunState) -> StatusLine:
     job = step.job
     if step.has_value and step.status is not StepStatus.COMPLETED:
         text = _explain_skip(step, run) if status is DisplayStatus.SKIPPED else f"{status.capitalize()}."
-        return StatusLine(status, f"{text} Its value had already arrived.")
+        return StatusLine(status, f"{text} The signal for this step had already arrived.")
     if step.had_nothing_to_undo:
         return StatusLine(DisplayStatus.SKIPPED, _describe_skipped_undo(step))
     if status is DisplayStatus.SKIPPED and job is None:
@@ -375,7 +389,9 @@ def _describe_ended_step(step: StepState, run: RunState) -> StatusLine:
     if job is None:
         return StatusLine(status, f"{status.capitalize()}.")
     if (step.tool_id, status) == (WorkflowTool.RECEIVE, DisplayStatus.COMPLETED) and not step.is_copied:
-        return StatusLine(status, "Received its value." if step.has_value else "Ended without a value.")
+        return StatusLine(
+            status, "Signal received." if step.has_value else "Finished without receiving a signal."
+        )
     line = describe_job(job)
     if job.status.value == step.status.value:
         return line
@@ -395,7 +411,9 @@ def _describe_ended_fan_out(step: StepState) -> StatusLine:
         return replace(line, text=f"{text} {line.text}" if job else text)
     if step.status is StepStatus.COMPLETED:
         if step.counts.get(JobStatus.FAILED):
-            line = StatusLine(DisplayStatus.PARTLY_FAILED, f"{line.text} The step tolerates that.")
+            line = StatusLine(
+                DisplayStatus.PARTLY_FAILED, f"{line.text} That is within the step's failure tolerance."
+            )
         elif job and job.lost_attempt:
             line = replace(line, status=DisplayStatus.RECOVERED)
     if job and (job.status is JobStatus.FAILED or job.lost_attempt):
@@ -405,7 +423,7 @@ def _describe_ended_fan_out(step: StepState) -> StatusLine:
 
 def _explain_skip(step: StepState, run: RunState) -> str:
     if step.undoes:
-        return f"Not needed: there was no reason to undo {step.undoes}, or nothing to undo."
+        return f"Not needed: {step.undoes} did not have to be compensated."
     if step.condition is Condition.FAILURE:
         return "Not needed: no earlier step failed."
     upstream = find_upstream({each.step_id: each.needs for each in run.steps}, step.step_id)
@@ -414,13 +432,13 @@ def _explain_skip(step: StepState, run: RunState) -> str:
             if each.step_id in upstream and each.status is status:
                 verb = "failed" if status is StepStatus.FAILED else f"was {status}"
                 return f"Skipped, because {each.step_id} {verb}."
-    return f"Called off, because {step.unless} has ended." if step.unless else "Skipped."
+    return f"No longer needed, because step {step.unless} finished first." if step.unless else "Skipped."
 
 
 def _count_jobs(step: StepState) -> str:
     """Count the ended jobs with the failures first, as in "2 of 60 failed, 58 completed."."""
     if not step.total:
-        return "It had nothing to do." if not step.is_copied else f"{step.status.capitalize()}."
+        return "There was nothing to process." if not step.is_copied else f"{step.status.capitalize()}."
     order = (JobStatus.FAILED, JobStatus.COMPLETED, JobStatus.CANCELLED, JobStatus.SKIPPED)
     counts = [(step.counts[status], status) for status in order if step.counts.get(status)]
     if not counts:
@@ -444,7 +462,7 @@ def describe_job(job: JobState) -> StatusLine:
     """Say what a step is doing for one element or host."""
     line = _describe_ended_job(job) if job.status in JOBS.terminal else _describe_open_job(job)
     if job.lost_attempt:
-        line = line.add(f"The worker of attempt {job.lost_attempt} died or stopped responding.")
+        line = line.add(f"The worker crashed or stopped responding during attempt {job.lost_attempt}.")
         if job.status is JobStatus.COMPLETED:
             line = replace(line, status=DisplayStatus.RECOVERED)
     if job.warning:
@@ -454,13 +472,13 @@ def describe_job(job: JobState) -> StatusLine:
 
 def _describe_open_job(job: JobState) -> StatusLine:
     if job.status is JobStatus.IN_PROGRESS:
-        text = f"Attempt {job.attempt} is running" if job.attempt > 1 else "Running"
+        text = f"Running attempt {job.attempt}" if job.attempt > 1 else "Running"
         if job.started_at:
             text += f" since {format_time(job.started_at)}"
         line = StatusLine(DisplayStatus.RUNNING, _explain(text, describe_progress(job.progress)))
     elif job.due_at and job.is_snoozed:
         times = "once" if job.snoozes == 1 else f"{job.snoozes:,} times"
-        text = f"Snoozed until {format_time(job.due_at)}. It has snoozed {times}."
+        text = f"The task asked to run again at {format_time(job.due_at)} (snoozed {times})."
         return StatusLine(DisplayStatus.SNOOZED, text, job.due_at)
     elif job.due_at and job.failures:
         limit = f" of {job.last_attempt}" if job.last_attempt else ""
@@ -474,9 +492,11 @@ def _describe_open_job(job: JobState) -> StatusLine:
         attempt = job.attempt if job.is_snoozed else job.attempt + 1
         text = f"Attempt {attempt} is queued" if attempt > 1 else "Queued"
         if job.limits and not job.warning:
-            text += f" until a worker is free and its limits allow it: {'; '.join(job.limits)}"
+            text += (
+                f" until a worker is free and the task's limits allow it to start: {'; '.join(job.limits)}"
+            )
         elif not job.warning:
-            text += " until a worker takes it"
+            text += " until a worker is free"
         line = StatusLine(DisplayStatus.QUEUED, f"{text}.")
     return line.add(_explain("Last error", job.error)) if job.error else line
 
@@ -489,7 +509,7 @@ def _describe_ended_job(job: JobState) -> StatusLine:
         return StatusLine(status, _explain(f"{verb} by {job.decision['by']}", reason))
     text = status.capitalize()
     if job.attempt > 1 and status in (DisplayStatus.COMPLETED, DisplayStatus.FAILED):
-        text += f" in attempt {job.attempt}"
+        text += f" on attempt {job.attempt}"
     return StatusLine(status, _explain(text, job.error))
 
 

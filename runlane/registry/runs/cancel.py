@@ -97,8 +97,10 @@ CHUNK_SIZE: Final = 1_000
 
 _NO_ACTOR: Final = AuditContext()
 _WITHDRAWAL: Final = AuditContext(reason="Another step of the saga failed or was cancelled.")
-_WITH_CHILD: Final = AuditContext(reason="The child was cancelled together with its step.")
-_HOLD: Final = AuditContext(reason="The saga has passed a pivot, so only a person can compensate it.")
+_WITH_CHILD: Final = AuditContext(reason="The parent's step was cancelled, and this child workflow with it.")
+_HOLD: Final = AuditContext(
+    reason="The run has passed an irreversible step (pivot), so it is not compensated automatically."
+)
 
 
 @dataclass(frozen=True, slots=True)

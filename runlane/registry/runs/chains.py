@@ -104,7 +104,7 @@ async def _pause_runaway(conn: Connection, run: LockedRun, reason: str, links: R
     await pauses.create_pause(conn, pauses.NewPause(run.workspace_id, run.id), AuditContext(reason=reason))
     # Resuming then allows another burst.
     await query.execute(conn, update(job_histories).filter_by(id=run.id).values(burst_length=0))
-    await _alert(conn, run, f"{reason} To go on, use `runlane run resume {run.id}`.", links)
+    await _alert(conn, run, f"{reason} To continue, use `runlane run resume {run.id}`.", links)
 
 
 async def _alert(conn: Connection, run: LockedRun, reason: str, links: RunLinks) -> None:
@@ -148,8 +148,8 @@ class _Successor:
             text = error.describe() if isinstance(error, Refused) else parking.summarize_error(error)
             problem = scrub_text(text)[: service.MAX_FAILURE_CHARS // 2]
             return (
-                f"The next run cannot start. {problem} It is tried again with each new version of the "
-                "workflow. To give up, cancel the run."
+                f"The next run cannot start. {problem} Runlane tries again whenever you deploy a new version "
+                "of the workflow. To give up, cancel the run."
             )
         return None
 

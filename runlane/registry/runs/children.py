@@ -51,8 +51,8 @@ MAX_STARTS: Final = 50
 LIMIT_RETRY_S: Final = 30.0
 """How long a child that scans waits when the workspace has too many open scans."""
 
-_CALL_OFF: Final = AuditContext(reason="Its parent has called it off.")
-_FAIL_FAST: Final = AuditContext(reason="The step exceeded its tolerance.")
+_CALL_OFF: Final = AuditContext(reason="The parent workflow no longer needs this run.")
+_FAIL_FAST: Final = AuditContext(reason="More jobs failed than the step's tolerance allows.")
 
 _STEP: Final = "SELECT config, fail_fast FROM run_steps WHERE run_id = $1 AND step_id = $2"
 

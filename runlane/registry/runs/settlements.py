@@ -107,13 +107,15 @@ def _check_request(ref: StepIdentity, loose: LooseEnds, outcome: PivotOutcome | 
         raise Conflict(detail, code="step.outcome_known")
     if not outcome and ref.step_id in loose.unknown_pivots:
         detail = (
-            f"Step '{ref.step_id}' is a pivot. Say what it has done, with `--took-effect` or `--no-effect`."
+            f"Step '{ref.step_id}' is a pivot (an irreversible step). Record its outcome with "
+            "`--took-effect` or `--no-effect`."
         )
         raise Invalid(detail, code="step.outcome", fields={"took_effect": detail})
     if not outcome and ref.step_id not in loose.owed_undos:
         owed = ", ".join(loose.owed_undos) or "nothing"
         raise Conflict(
-            f"Step '{ref.step_id}' is not an owed undo. The run owes: {owed}.", code="step.not_owed"
+            f"Step '{ref.step_id}' is not a pending compensation. Pending in this run: {owed}.",
+            code="step.not_owed",
         )
 
 

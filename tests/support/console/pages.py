@@ -38,7 +38,7 @@ CONTENT: Final = {
     "/targets/{target_id}/records": "shop.acme.test A 127.9.0.2",
     "/policies": "All ports host old.acme.test Fragile",
     "/runs": "Running Release check",
-    "/runs/{run_id}": "urls (webcrawl): 1 of 4 failed. The step tolerates that.",
+    "/runs/{run_id}": "urls (webcrawl): 1 of 4 failed. That is within the step's failure tolerance.",
     "/runs/{run_id}/steps/{step_id}": "Failed ci.acme.test:443 Failed: The server reset the connection.",
     "/runs/{open_run_id}": "Why jobs are waiting",
     "/runs/operations/{run_operation_id}": "Cancelled 0 of 1 run. Skipped 1.",

@@ -163,7 +163,7 @@ async def test_where_is_order_1007(caller: Caller, page: Page) -> None:
     await page.get_by_label("Search everything").fill("order 1007")
     await page.keyboard.press("Enter")
     await expect(rows).to_have_count(1)
-    await expect(rows).to_contain_text("Step review: Waits for approval")
+    await expect(rows).to_contain_text("Step review: Waiting for approval")
     await page.get_by_role("link", name="checkout 1007").click()
     await expect(page).to_have_url(re.compile(run["id"]))
 

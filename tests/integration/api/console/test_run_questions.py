@@ -62,10 +62,10 @@ async def ask_which_line_failed(page: Page, shown: str) -> None:
 
 
 async def ask_whether_it_was_refunded(page: Page, shown: str) -> None:
-    assert "charge\tundone\tCompleted. Then undone by refund." in shown
-    await expect(page.locator(".notice")).to_contain_text("Undone: charge.")
+    assert "charge\tundone\tCompleted. Later compensated by refund." in shown
+    await expect(page.locator(".notice")).to_contain_text("Compensated steps: charge.")
     await page.locator("#step-charge.undone").click()
-    await expect(page.locator(".step")).to_contain_text("Then undone by refund.")
+    await expect(page.locator(".step")).to_contain_text("Later compensated by refund.")
 
 
 async def find_a_step_among_thirty(page: Page, url: str) -> None:

@@ -196,5 +196,5 @@ async def test_owed_undo_is_run_or_settled_from_its_run(runs: Runs, console: Con
         await runs.finish(second)
     page = await console.submit(f"/runs/{second}/steps/refund/settle", {"reason": "By hand"})
 
-    assert f"Settled by {MEMBER}: By hand" in text_of(page)
+    assert f"Resolved manually by {MEMBER}: By hand" in text_of(page)
     assert "Undo owed" not in text_of(await console.open("/runs"))

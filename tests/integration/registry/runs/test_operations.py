@@ -143,7 +143,7 @@ async def test_commands_find_count_cancel_and_rerun(flow: Flow, tmp_path: Path) 
         run = Terminal(url, caller.key, tmp_path, api.settings).run
         _, row = (await run("run", "list", "1007", "--kind", "workflow")).out.splitlines()
         assert "checkout/1007" in row
-        assert "Step review: Waits for approval" in row
+        assert "Step review: Waiting for approval" in row
 
         for arguments in ([], [flow.id, "--kind", "workflow"], ["--kind", "workflow", "--search", ""]):
             assert (await run("run", "cancel", *arguments, "--yes")).code

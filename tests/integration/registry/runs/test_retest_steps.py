@@ -58,7 +58,7 @@ async def end_retest(flow: Flow, fixed: str | None = None) -> None:
 async def test_steps_share_one_retest_and_complete_with_its_proof(flow: Flow, finding: str) -> None:
     await start(flow, finding)
     await start(flow, finding)
-    assert "Waits for the retest" in (await look_again(flow))[1]
+    assert "Waiting for the retest" in (await look_again(flow))[1]
 
     await end_retest(flow, finding)
 

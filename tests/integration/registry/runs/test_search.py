@@ -18,9 +18,9 @@ from tests.support.registry.task_steps import echo
 pytestmark = [pytest.mark.integration, pytest.mark.ci]
 
 PHRASES: Final = {
-    Wait.APPROVAL: "Waits for approval",
-    Wait.VALUE: "Waits to be sent a value",
-    Wait.TIME: "Waits until",
+    Wait.APPROVAL: "Waiting for approval",
+    Wait.VALUE: "Waiting for a signal",
+    Wait.TIME: "Sleeping until",
     Wait.RETRY: "Next attempt at",
     Wait.WORKER: "Queued",
     Wait.RESUME: "Paused.",

@@ -31,13 +31,13 @@ async def test_snoozed_step_is_not_shown_as_failing(flow: Flow) -> None:
 
     step = await read_step(flow)
     assert step["display_status"] == "snoozed"
-    assert step["status_text"].endswith("It has snoozed 3 times.")
+    assert step["status_text"].endswith("(snoozed 3 times).")
     for wait, count in {"time": 1, "retry": 0}.items():
         listed = await flow.runs.caller.http.get("/v1/runs", params={"waits_for": wait})
         assert len(listed.json()["items"]) == count
     async with signed_in(flow.runs.api, flow.runs.caller.workspace_id) as console:
         assert "snoozed" in text_of(await console.open("/work-items")).lower()
-        assert "Snoozed until" in text_of(await console.open(f"/runs/{flow.id}/steps/poll"))
+        assert "The task asked to run again at" in text_of(await console.open(f"/runs/{flow.id}/steps/poll"))
 
     assert (await flow.post("steps/poll/retry")).is_success
     await flow.queue.fail((await flow.claim())[0].ref, transient=True)
@@ -45,7 +45,7 @@ async def test_snoozed_step_is_not_shown_as_failing(flow: Flow) -> None:
     await flow.complete()
 
     assert await flow.state() == ("completed", [])
-    assert (await read_step(flow))["status_text"] == "Completed in attempt 3."
+    assert (await read_step(flow))["status_text"] == "Completed on attempt 3."
     retried = "SELECT array_agg((data ->> 'attempt')::int ORDER BY id) FROM outbox WHERE type = 'job.retried'"
     assert await flow.runs.harness.value(retried) == [1, 2]
 

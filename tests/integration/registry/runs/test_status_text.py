@@ -57,12 +57,12 @@ async def test_back_off_names_the_error_and_the_next_attempt(flow: Flow) -> None
 @pytest.mark.parametrize(
     ("tool", "config", "expected"),
     [
-        ("wait", {"duration": "2d"}, "waiting: Waits until TIME."),
-        ("receive", {"timeout": "2d"}, "waiting: Waits to be sent a value until TIME."),
+        ("wait", {"duration": "2d"}, "waiting: Sleeping until TIME."),
+        ("receive", {"timeout": "2d"}, "waiting: Waiting for a signal. Expires at TIME."),
         (
             "approval",
             {"timeout": "2d", "message": "Go?"},
-            "needs_approval: Waits for approval until TIME: Go?",
+            "needs_approval: Waiting for approval: Go? Expires at TIME.",
         ),
     ],
 )
@@ -97,7 +97,7 @@ async def test_recovered_crash_is_mentioned_even_after_archiving(flow: Flow) -> 
     assert "has stopped responding" in await line(flow, "reserve")
     await flow.complete()
 
-    expected = "recovered: Completed in attempt 2. The worker of attempt 1 died or stopped responding."
+    expected = "recovered: Completed on attempt 2. The worker crashed or stopped responding during attempt 1."
     assert await line(flow, "reserve") == expected
     assert await flow.queue.archive() == 1
     assert await line(flow, "reserve") == expected
@@ -109,15 +109,15 @@ async def test_step_is_undone_only_once_its_undo_has_completed(flow: Flow, is_re
     await flow.start(charge=echo(), ship=echo("charge"), refund=echo() | {"undoes": "charge"})
     await flow.complete()
     await flow.crash()
-    assert await line(flow, "charge") == "completed: Completed. Not undone yet: refund is in progress."
+    assert await line(flow, "charge") == "completed: Completed. Not compensated yet: refund is in progress."
 
     if is_refunded:
         await flow.complete()
-        assert await line(flow, "charge") == "undone: Completed. Then undone by refund."
-        assert (await read(flow)).status_text == "Step ship: Failed: it broke. Undone: charge."
+        assert await line(flow, "charge") == "undone: Completed. Later compensated by refund."
+        assert (await read(flow)).status_text == "Step ship: Failed: it broke. Compensated steps: charge."
     else:
         await flow.crash()
-        assert await line(flow, "charge") == "completed: Completed. Not undone: refund did not complete."
+        assert await line(flow, "charge") == "completed: Completed. Not compensated: refund did not complete."
         assert (await read(flow)).current_step == "refund"
 
 
@@ -131,11 +131,13 @@ async def test_partial_undo_is_counted_and_the_run_names_the_first_failure(flow:
     first, second = await flow.claim()
 
     await flow.queue.complete(first.ref)
-    assert (await line(flow, "book")).endswith("Only 1 of 2 undone yet: unbook is in progress.")
+    assert (await line(flow, "book")).endswith("Only 1 of 2 compensated yet: unbook is in progress.")
 
     await flow.queue.fail(second.ref)
-    assert (await line(flow, "book")).endswith("Only 1 of 2 undone: unbook did not complete.")
-    assert (await read(flow)).status_text.endswith("Run or settle this undo of book. Also failed: pay.")
+    assert (await line(flow, "book")).endswith("Only 1 of 2 compensated: unbook did not complete.")
+    assert (await read(flow)).status_text.endswith(
+        "Step book still needs compensation: rerun this step, or settle it manually. Also failed: pay."
+    )
 
 
 async def test_duration_includes_the_time_before_the_workflow_started(flow: Flow) -> None:
@@ -164,7 +166,7 @@ async def test_undo_that_skips_had_nothing_to_undo(flow: Flow) -> None:
     (item,) = await flow.claim()
     await flow.queue.fail(item.ref, reason=SKIPPED, error="No charge found", had_no_effect=True)
 
-    nothing = "Nothing to undo for charge: No charge found."
+    nothing = "Nothing to compensate for charge: No charge found."
     assert await line(flow, "charge") == f"completed: Completed. {nothing}"
     assert await line(flow, "refund") == f"skipped: {nothing}"
     assert (await read(flow)).status_text == f"Step ship: Failed: it broke. {nothing}"
@@ -188,7 +190,7 @@ async def test_run_that_could_not_start_misses_no_undo(flow: Flow) -> None:
 
 async def test_queued_step_names_its_limits_and_heads_its_run(flow: Flow) -> None:
     await flow.start(reserve=RESERVE)
-    assert await line(flow, "reserve") == "queued: Queued until a worker takes it."
+    assert await line(flow, "reserve") == "queued: Queued until a worker is free."
 
     limits = {"concurrency": 1, "limits": [{"name": "bank", "rate": "5/minute"}]}
     await flow.runs.api.pool.execute("UPDATE work_kinds SET spec = spec || $1::jsonb", limits)
