@@ -9,7 +9,7 @@ const SATURATION = 1.5; // BM25's k1
 const LENGTH_NORMALIZATION = 0.6; // BM25's b
 const HEADING_WEIGHT = 5;
 const BACKGROUND_WEIGHT = 0.65;
-const BACKGROUND_PAGES = /^(adr|generated)\/|^index|CHANGELOG|CONTRIBUTING|benchmarks|chaos|crash-|extending/;
+const BACKGROUND_PAGES = /^(adr|generated|reference\/sdk)\/|^index|CHANGELOG|CONTRIBUTING|benchmarks|chaos|crash-|extending/;
 
 // Tags and entities match too, so that no word is found inside them.
 const TOKEN = /<[^>]*>|&#?\w+;|([a-z0-9]+)/gi;

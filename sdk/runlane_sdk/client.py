@@ -132,14 +132,15 @@ QUEUE_OVERRIDES: Final[list[ServerStandIn]] = []
 
 @dataclass(frozen=True)
 class ItemHandle(Generic[T]):
-    """A handle to an enqueued work item, with which to wait for its result.
+    """A handle to an enqueued task call (a work item). Use it to get the result or to cancel the call.
 
     ```python
     item = count_words.enqueue("a durable queue")
     assert item.result(timeout=30) == 3
     ```
 
-    Keep its `id` to get it again from `Task.item`. A failed request raises `ApiError`.
+    To get the handle again later, store its `id` and pass that to `Task.item`. A failed request raises
+    `ApiError`.
     """
 
     id: UUID
@@ -192,27 +193,27 @@ class ItemHandle(Generic[T]):
 class Client(RestClient):
     """A blocking, thread-safe and fork-safe client for Runlane's API. A failed request raises `ApiError`.
 
-    Without arguments, it uses RUNLANE_API_URL and RUNLANE_API_KEY, or the connection details that
-    `runlane up` saved. Methods that take `filters` send them as query parameters.
-
-    In a task, a client without arguments has no key. It then enqueues, reads and cancels items and lists the
-    inventory through the queue worker, in the running item's workspace, and raises `PermanentError` or
-    `TransientError`. Other requests raise `NotConfigured`. Under the `runlane_queue` fixture, it uses the
-    fixture in the same way.
-
     ```python
     with Client() as client:
         for finding in client.findings(severity=["high", "critical"]):
             print(finding.host, finding.name)
     ```
 
+    Without arguments, the client uses `RUNLANE_API_URL` and `RUNLANE_API_KEY`, or the connection details that
+    `runlane up` saved. Methods that take `filters` send them as query parameters.
+
+    Inside a task, `Client()` has no API key and talks to the queue worker instead. It can enqueue, read and
+    cancel work items and list the inventory of the task's workspace, and reports failures as `PermanentError`
+    or `TransientError`. Any other request raises `NotConfigured`. In a test with the `runlane_queue` fixture,
+    `Client()` talks to the fixture in the same way.
+
     Args:
-        api_url: The server's address without a path, such as `https://runlane.example.com`.
-        api_key: An API key, which decides the workspace and the permissions.
+        api_url: The server's URL without a path, such as `https://runlane.example.com`.
+        api_key: An API key, which determines the workspace and the permissions.
 
     Raises:
-        InvalidInput: Only one of the two is given.
-        NotConfigured: Neither is given, and no connection details were found.
+        InvalidInput: Only one of `api_url` and `api_key` is given.
+        NotConfigured: Neither argument is given, and no connection details were found.
     """
 
     def __init__(self, api_url: str | None = None, api_key: str | None = None) -> None:
@@ -259,14 +260,14 @@ class Client(RestClient):
         payload: Payload | Mapping[str, object] | None = None,
         **options: Unpack[EnqueueOptions],
     ) -> ItemHandle[Any]:
-        """Enqueue a work item, given its handler or the name of its kind.
+        """Enqueue a task by name, without having to import its function.
 
         If the HTTP request has to be retried, no duplicate is created.
 
         Args:
-            kind: The handler or the name.
+            kind: The task's name, or the task itself.
             payload: The arguments by name, at most 256 KiB as JSON.
-            **options: As for `Task.using`.
+            **options: The same options as for `Task.using`.
 
         Raises:
             InvalidInput: The payload cannot be converted to JSON (`work.payload`).
@@ -279,9 +280,10 @@ class Client(RestClient):
     def enqueue_many(
         self, kind: WorkHandler[Any] | str, payloads: Sequence[object], **options: Unpack[EnqueueOptions]
     ) -> list[UUID]:
-        """Enqueue an item for each of the JSON `payloads`, in few requests, and return the ids.
+        """Enqueue a work item for each of the JSON `payloads`, in batches, and return the items' IDs.
 
-        `kind`, `options` and the errors are as for `enqueue`. If a request fails, the earlier ones stand.
+        `kind`, `options` and the errors are the same as for `enqueue`. If a batch fails, earlier batches stay
+        enqueued.
         """
         return [each.id for each in self.enqueue_items(kind, payloads, **options)]
 
@@ -348,7 +350,7 @@ class Client(RestClient):
             return False
 
     def retry_item(self, item_id: UUID | str) -> None:
-        """Run the failed item `item_id` again. Raises `ApiError` if it cannot be, as for a run's step."""
+        """Retry the failed item `item_id`. Raises `ApiError` if it cannot be retried by itself."""
         self.post(f"/v1/work-items/{item_id}/retry")
 
     def result(self, item_id: UUID | str, timeout: float | None = None) -> Any:
@@ -418,7 +420,7 @@ class Client(RestClient):
         changed: bool | None = None,
         max_age_days: int | None = None,
     ) -> Run:
-        """Start a run, and return at once.
+        """Start a workflow or scan by name, and return without waiting for it.
 
         ```python
         run = client.start_run("release", input={"version": "1.4"}, key="release-1.4", reuse=True)
@@ -426,20 +428,22 @@ class Client(RestClient):
         ```
 
         Args:
-            definition: The name of a saved or built-in definition, or a document.
-            input: A model, a dataclass or a mapping, of at most 64 KiB as JSON.
-            scope: The existing targets or hosts that it scans.
-            key: No two open runs have the same key. Only for a definition that has none.
-            reuse: Whether to return the definition's latest run with that key instead, even if it has ended.
-                Defaults to the definition's `reuse`, and without that to False.
-            timeout_s: Replaces the definition's timeout.
-            config: By step, options that replace the definition's.
-            name: The run's name in lists.
-            priority: Which scans go first.
-            exclude: Hosts, networks and ports that this run does not scan.
-            rate_per_s: A further limit on its requests.
-            exact: Whether to leave out the targets' subdomains.
-            changed: Whether to check unchanged services only every `max_age_days`.
+            definition: The name of a saved or built-in workflow, or a whole definition as a dict.
+            input: A model, dataclass or mapping, at most 64 KiB as JSON.
+            scope: The existing targets or hosts to scan.
+            key: A deduplication key, which only one unfinished run can have. Allowed only if the workflow
+                does not define its own key.
+            reuse: Whether to return the latest run with the same key, even a finished run, instead of
+                starting another. Defaults to the workflow's `reuse`, or else to False.
+            timeout_s: Overrides the workflow's timeout, in seconds.
+            config: Overrides of step options, by step name.
+            name: The run's display name.
+            priority: The priority relative to other scans.
+            exclude: Hosts, networks and ports that this run must not scan.
+            rate_per_s: An additional limit on the scan's requests per second.
+            exact: Whether to skip the targets' subdomains.
+            changed: Whether to scan incrementally, skipping unchanged services that were checked recently.
+            max_age_days: With `changed`, the number of days after which unchanged services are rechecked.
 
         Raises:
             InvalidInput: The input cannot be converted (`work.input`), or `definition` has another type.

@@ -21,8 +21,8 @@ class Error(Exception):
     """Base class of SDK errors.
 
     Args:
-        detail: The message for people.
-        code: A name for programs, such as `work.payload`. Defaults to the class's `default_code`.
+        detail: A human-readable message.
+        code: A machine-readable code, such as `work.payload`. Defaults to the class's `default_code`.
         fields: A message for each invalid field, by its path.
     """
 
@@ -44,9 +44,9 @@ class Error(Exception):
 
 
 class TransientError(Error):
-    """An error that a handler raises for a temporary problem, so that its work item is retried.
+    """Raise this in a task to report a temporary problem, so that the task is retried.
 
-    `delay` is the minimum time until the next attempt. `detail` and `code` are as for `Error`.
+    `delay` is the minimum time until the next attempt. `detail` and `code` are the same as for `Error`.
     """
 
     default_code = "work.transient"
@@ -58,21 +58,21 @@ class TransientError(Error):
 
 
 class PermanentError(Error):
-    """An error that a handler raises to fail its work item without further attempts.
+    """Raise this in a task to fail without retrying.
 
-    It also says that this attempt had no effect, so a saga does not undo it. After an effect, raise any other
-    exception.
+    The error also declares that the attempt had no side effects, so a workflow does not compensate the
+    attempt. If a side effect may already have happened, raise a different exception.
     """
 
     default_code = "work.permanent"
 
 
 class Skip(PermanentError):
-    """Raised by a task that has nothing to do, with an optional reason as its `detail`.
+    """Raise this in a task or step that has nothing to do. `detail` is an optional reason.
 
-    In a run, it skips the job, and a step whose jobs all do so is skipped with the steps that need it. The
-    work item and those that wait for it end as `cancelled`, with the reason `work.skipped`. Nothing is
-    retried, and the attempt's follow-ups, writes and events are dropped.
+    In a workflow, the current job is skipped. If every job of a step is skipped, so are the step and the
+    steps that depend on it. The work item, and any items that depend on it, end as `cancelled` with the
+    reason `work.skipped`. Nothing is retried, and the attempt's follow-ups, writes and events are discarded.
     """
 
     default_code = "work.skipped"
@@ -152,9 +152,10 @@ class WorkFailed(Error):
 
 
 class RunFailed(Error):
-    """The awaited run failed or was cancelled. The message has the causes, and `run` the steps.
+    """The run that you waited for failed or was cancelled.
 
-    In a test without a server, its `__cause__` is the exception with which the first step failed.
+    The message lists the causes, and `run` contains the run with its steps. In a test without a server,
+    `__cause__` is the exception of the first step that failed.
     """
 
     default_code = "run.failed"

@@ -16,9 +16,11 @@ HOOKS: Final[dict[HookName, list[Callable[..., object]]]] = {name: [] for name i
 
 
 def hook(name: HookName) -> Callable[[HookT], HookT]:
-    """Register a sync or async function as a hook. Only `error` hooks get an argument: the exception.
+    """Register a sync or async function to run around every task, like middleware.
 
-    `start` and `stop` run once per handler process. The others run per attempt, with `current_context()`.
+    `start` and `stop` hooks run once in each process that executes tasks. `before`, `error` and `after` hooks
+    run for each attempt, and can use `current_context()`. Only an `error` hook gets an argument: the
+    exception.
 
     ```python
     @hook("error")

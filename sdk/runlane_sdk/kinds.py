@@ -85,11 +85,16 @@ _Rate = Annotated[str, AfterValidator(_check_rate)]
 
 
 class Limit(Payload):
-    """A limit on the items, in one workspace, of all tasks that list a limit with this `name`.
+    """A concurrency or rate limit that several tasks share. Pass it to `@task(limits=…)`.
 
-    `concurrency` and `rate` are as in `WorkKind`. With `per_key`, they apply to each key; see `per`.
+    Attributes:
+        name: All tasks in a workspace that use this name share the limit.
+        concurrency: How many calls may run at once, across all workers.
+        rate: How many attempts may start per second, minute, hour or day, such as `5000/day`.
+        per_key: Whether the limit applies separately to each value of the tasks' `per` parameter.
 
-    Raises pydantic's `ValidationError` if both are missing, or a value is out of range.
+    Raises:
+        ValidationError: Neither `concurrency` nor `rate` is set, or a value is out of range.
     """
 
     name: str = Field(pattern=KIND_NAME)

@@ -22,6 +22,8 @@ class WorkItemSummary(Resource):
 
 
 class WorkItem(WorkItemSummary):
+    """An enqueued task call, with its arguments (`payload`), status and result."""
+
     attempt: int
     attempts: int
     snoozes: int = 0
@@ -36,27 +38,31 @@ class WorkItem(WorkItemSummary):
 
 
 class RunStep(Resource):
+    """The status and result of one step in a `Run`."""
+
     step_id: str
     status: str  # waiting, running, completed, failed, skipped or cancelled
     display_status: str | None = None
     """A finer `status`, such as `retrying` or `undone`. It is None in a test without a server."""
     status_text: str = ""
-    """What it is doing, why and until when, for people. It is empty in a test without a server."""
+    """A human-readable explanation of the status. It is empty in a test without a server."""
     waits_until: datetime | None = None
     """The time of the next attempt, or the end of a wait."""
     condition: str = "success"
-    """Its `if`, or `undo`."""
+    """The step's `if` condition, or `undo` for a compensation."""
     for_each: str | None = None
     result: Any = None
     """The return value of a task that ran once, a received value, or the decision on an approval."""
 
 
 class Run(Resource):
+    """A snapshot of a workflow run or scan, as the API returns it."""
+
     id: UUID
     name: str
     status: str  # accepted, running, completed, failed or cancelled
     status_text: str = ""
-    """What it is doing, why and until when, for people. It is empty in a test without a server."""
+    """A human-readable explanation of the status. It is empty in a test without a server."""
     current_step: str | None = None
     """The step that needs attention most."""
     key: str | None = None
@@ -65,24 +71,24 @@ class Run(Resource):
     input_summary: str | None = None
     """In a list of runs, the start of its input as one line."""
     owed_undos: list[str] = []
-    """The undo steps that a person has yet to run or settle."""
+    """The pending compensations, which someone must run or resolve manually."""
     held_undos: list[str] = []
-    """The owed undos that did not run because the run had passed a pivot."""
+    """The compensations that are on hold because the run reached an irreversible step (pivot)."""
     unknown_pivots: list[str] = []
     """The pivots that may or may not have taken effect."""
     cancellation: str | None = None
-    """`pending` while started tasks decide a cancellation or timeout, and `too_late` if the run went on."""
+    """`pending` while a cancellation or timeout waits for running tasks; `too_late` if the run continued."""
     parent_id: UUID | None = None
     """For a child workflow, the run that started it."""
     chain_id: UUID | None = None
-    """If its workflow repeats, the first run of its chain."""
+    """For a repeating workflow, the ID of the first run."""
     iteration: int = 1
-    """Its number within the chain, from 1."""
+    """For a repeating workflow, this run's number, starting at 1."""
     previous_id: UUID | None = None
     next_id: UUID | None = None
     """The runs before and after it in the chain."""
     unread_values: dict[str, int] = {}
-    """By `receive` step, how many values were sent to the chain and have not been received."""
+    """For a repeating workflow, the number of queued signals for each `receive` step."""
     created_at: datetime
     closed_at: datetime | None
     thinned_at: datetime | None = None
@@ -123,7 +129,7 @@ class Host(Resource):
     """A host in the inventory. The API's other fields are extra attributes.
 
     Attributes:
-        id: Its id in the API.
+        id: The ID in the API.
         value: Its name or IP address.
         addresses: The IP addresses that it resolves to.
         tags: Its tags, by which a `Scope` can select it.
@@ -136,15 +142,15 @@ class Host(Resource):
 
 
 class Service(Resource):
-    """A port of a host. What is not known is None. The API's other fields are extra attributes.
+    """A port of a host. Unknown values are None. The API's other fields are extra attributes.
 
     Attributes:
-        id: Its id in the API.
+        id: The ID in the API.
         host: The host's name or address.
         address: The IP address at which it answered.
         port: The port's number.
         protocol: `tcp` or `udp`.
-        service: What it speaks, such as `ssh`.
+        service: The application protocol, such as `ssh`.
         product: Its software, whose version is in `version`.
         url: For a web service, its address. `title` is that page's title.
     """
@@ -165,9 +171,9 @@ class Finding(Resource):
     """A weakness that a check has found. The API's other fields are extra attributes.
 
     Attributes:
-        id: Its id in the API.
+        id: The ID in the API.
         check_id: The check, such as `exposed-env`.
-        name: Its title for people.
+        name: A human-readable title.
         severity: `info`, `low`, `medium`, `high` or `critical`.
         status: Such as `open` or `resolved`.
         host: Where it was found, with `port` and `url` if they apply.
@@ -201,6 +207,8 @@ class EventPayload(Resource):
 
 
 class Event(Resource):
+    """An entry in the event log, as `Client.events` and `Client.stream_events` return it."""
+
     id: UUID = Field(validation_alias=AliasChoices("id", "event_id"))
     sequence: int
     type: str

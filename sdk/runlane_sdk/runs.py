@@ -33,10 +33,14 @@ class Decision(BaseModel, frozen=True):
 
 @dataclass(frozen=True, eq=False)
 class StepRef(Generic[T_co]):
-    """A step of a `Workflow`, whose result has the given type. Pass it to `needs` or `RunHandle.result`.
+    """A typed reference to a workflow step. Pass it to `needs` or `RunHandle.result`.
 
-    The workflow's methods create it. `workflow` and `step_id` are the names of both.
-    Calling it calls the step's function by itself, in this process.
+    `Workflow.step` and the other methods that add a step return a `StepRef`. Calling the reference runs the
+    step's function directly in the current process, which is useful in unit tests.
+
+    Attributes:
+        workflow: The name of the step's workflow.
+        step_id: The name of the step.
     """
 
     workflow: str
@@ -83,7 +87,7 @@ class _ReceivedType(ValueType):
 
 
 class ReceiveRef(StepRef[T]):
-    """A step that waits for a value of the given type. Pass it to `RunHandle.send`."""
+    """A reference to a step that waits for a signal. Pass it to `RunHandle.send`."""
 
 
 class _CalledWorkflow(Protocol):
@@ -128,7 +132,9 @@ def get_step_id(step: StepRef[object] | str, workflow: str | None) -> str:
 
 @dataclass(frozen=True)
 class RunHandle:
-    """A handle to a run, from `Workflow.start`, `Workflow.find` or `RunHandle(run_id, client)`.
+    """A handle for monitoring and controlling a workflow run.
+
+    Get a handle from `Workflow.start` or `Workflow.find`, or create one with `RunHandle(run_id, client)`.
 
     ```python
     run = checkout.start(order)
@@ -136,11 +142,14 @@ class RunHandle:
     parcel = run.result(ship, timeout=30)
     ```
 
-    `id` is the run's, and `client` defaults to `Client()`. A step is given by its typed reference, or by its
-    name. A failed request raises `ApiError`.
+    Methods accept a step either as a `StepRef` or by name. A failed request raises `ApiError`.
 
-    If the workflow repeats, the handle follows the chain, and its results are those of the last run. Only
-    `approve` and `refuse` concern the one run `id`, so call them on `latest()`.
+    If the workflow repeats, the handle follows it from run to run and returns the last run's results. The
+    exceptions are `approve` and `refuse`, which act on the handle's own run, so call them on `latest()`.
+
+    Attributes:
+        id: The run's ID.
+        client: The API client. Defaults to `Client()`.
     """
 
     id: UUID
@@ -153,11 +162,11 @@ class RunHandle:
         return self.client.get_latest_run(self.id).status
 
     def latest(self) -> "RunHandle":
-        """Return the handle of the chain's current run, or of its last run once it has ended."""
+        """For a workflow that repeats, return a handle to its most recent run."""
         return replace(self, id=self.client.get_latest_run(self.id).id)
 
     def children(self, step: StepRef[object] | str) -> list["RunHandle"]:
-        """Return the handles of the children that a `step` has started, in the order of its elements."""
+        """Return handles to the child workflows that `step` has started, in the order of their inputs."""
         jobs: Any = self.client.items(self.latest()._path(step, "results"), {"sort": "position"})
         name = step.child.name if isinstance(step, ChildRef) and step.child else None
         return [
@@ -165,14 +174,15 @@ class RunHandle:
         ]
 
     def cancel(self, reason: str | None = None) -> CancelOutcome:
-        """Ask to cancel the run, which then cleans up and is undone. This returns at once.
+        """Request cancellation, and return without waiting for the run's cleanup steps and compensations.
 
-        `reason` is recorded with the cancellation. Its children are cancelled too. A chain starts no further
-        run, even if it is too late to cancel the current one.
+        Child workflows are cancelled too. A repeating workflow stops repeating, even if it is too late to
+        cancel the current run. `reason` is recorded with the cancellation.
 
         Returns:
-            `CANCELLED`; `TOO_LATE` if the run has ended or has passed a pivot; or `PENDING` if a task that
-            cannot be undone is running. `wait()` then tells how the run ends. Only `CANCELLED` is true.
+            `CANCELLED` on success, which is the only truthy outcome. `TOO_LATE` if the run has finished or
+                has passed an irreversible step (pivot). `PENDING` if a task that cannot be compensated is
+                still running; call `wait()` to learn how the run ends.
         """
         try:
             answer = self.client.post(f"/v1/runs/{self.id}/cancel", {"reason": reason}, idempotent=True)
@@ -183,18 +193,26 @@ class RunHandle:
         return CancelOutcome(str(answer["outcome"]))
 
     def send(self, step: ReceiveRef[T] | str, value: T, *, key: str | None = None) -> None:
-        """Give a receiving `step` its `value`, even before it has started. Repeating that has no effect.
+        """Send a signal to a `receive` step. Sending the same value again has no effect.
 
-        If the workflow repeats, the values form a queue, from which each run receives the oldest. A `key` of
-        up to 200 characters is then required, and a value whose key has been sent before is ignored.
+        If the workflow repeats, signals are queued, and each run receives the oldest unread signal.
+
+        Args:
+            step: The step that receives the signal. The step does not need to have started.
+            value: The signal's value, which becomes the step's result.
+            key: An idempotency key of up to 200 characters. A repeating workflow requires a key, and ignores
+                a signal whose key it has seen before.
 
         Raises:
-            InvalidInput: The value does not have the step's type (`step.value`), or it exceeds 256 KiB or
-                would arrive changed (`work.value`).
-            ApiError: The step has another value (`step.received`), or can no longer get one (`step.closed`).
-                An earlier run has received this value and undone it (`step.undone`). The caller has given an
-                approval with `prevent_self_approval` for a step that uses the value (`step.own_run`).
-                A chain needs a key (`step.key`), or has 1,000 unread values (`step.queue_full`).
+            InvalidInput: The value has the wrong type (`step.value`), or it exceeds 256 KiB or cannot be
+                serialized without loss (`work.value`).
+            ApiError: The step has received a different value (`step.received`), or no longer accepts signals
+                (`step.closed`).
+            ApiError: An earlier run received this value and compensated it (`step.undone`).
+            ApiError: You approved the use of this value in a step with `prevent_self_approval`, so someone
+                else must send it (`step.own_run`).
+            ApiError: The workflow repeats, and `key` is missing (`step.key`) or 1,000 signals are unread
+                (`step.queue_full`).
         """
         if isinstance(step, str):
             plain = dump_undeclared(value, "value")
@@ -219,7 +237,7 @@ class RunHandle:
         self.client.post(self._path(step, "refuse"), {"reason": reason})
 
     def wait(self, timeout: float | None = None) -> Run:
-        """Return the run once it has ended in any way, or raise `TimeoutError` after `timeout` seconds."""
+        """Wait for the run to finish, successfully or not. Raises `TimeoutError` after `timeout` seconds."""
         return self.client.wait_for_run(self.id, timeout)
 
     def wait_until_started(self, step: StepRef[object] | str, timeout: float | None = None) -> Run:
@@ -230,20 +248,23 @@ class RunHandle:
         return self.client.wait_for_run(self.id, timeout, step_id=get_step_id(step, self.workflow))
 
     def result(self, step: StepRef[T] | str, timeout: float | None = None) -> T:
-        """Wait until the run has completed, and return the result of `step`. A name gives JSON values.
+        """Wait for the whole run to complete, and return the result of `step`.
+
+        Pass a `StepRef` to get the step's return type, or the step's name to get plain JSON values.
 
         Raises:
-            RunFailed: The run failed or was cancelled. The message has the cause.
-            TimeoutError: It has not ended within `timeout` seconds, and continues.
-            PermanentError: The step has no result, as on a branch that was not taken (`step.no_result`), or
-                it has another type (`step.result_type`).
+            RunFailed: The run failed or was cancelled. The message gives the cause.
+            TimeoutError: The run did not finish within `timeout` seconds. It keeps running.
+            PermanentError: The step has no result, for example because it was skipped (`step.no_result`), or
+                the result has the wrong type (`step.result_type`).
         """
         return self._read_result(self.wait(timeout), step)
 
     def step_result(self, step: StepRef[T] | str, timeout: float | None = None) -> T:
-        """Wait only until `step` has completed, and return its result, such as a link to a payment page.
+        """Return the result of `step` as soon as that step completes, without waiting for the whole run.
 
-        The run goes on, so it can still fail and undo the step. `timeout` and the errors are as for `result`.
+        The run continues, so it can still fail and compensate the step. `timeout` and the errors are the same
+        as for `result`.
         """
         step_id = get_step_id(step, self.workflow)
         run = self.client.wait_for_run(self.id, timeout, step_id=step_id, until="ended")

@@ -8,10 +8,10 @@ from runlane_sdk.errors import InvalidInput, PermanentError, TransientError
 
 
 class Snooze(TransientError):
-    """Raised by a task to be called again later, for example to poll. It holds no worker meanwhile.
+    """Raise this in a task to be called again later, for example to poll. Waiting does not occupy a worker.
 
-    A snooze does not count toward `max_attempts`. It declares that this call had no effect, and the call's
-    follow-ups, writes and events are dropped.
+    A snooze does not count toward `max_attempts`. It declares that the current call had no side effects, and
+    the call's follow-ups, writes and events are discarded.
 
     Args:
         delay: The time until the next call, such as `30s`. A `timedelta` is rounded up to at least a second.

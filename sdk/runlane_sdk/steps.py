@@ -86,19 +86,21 @@ class StepTask(BaseModel, frozen=True):
 
 
 class Step(BaseModel, frozen=True):
-    """The step of a run that a task is running as.
+    """Information about the workflow step that is currently running. Get it from `current_step()`.
 
-    Get it from `current_step()`. `step_id` is its name in the run `run_id`, and `input` is that run's input
-    as JSON values.
+    Attributes:
+        run_id: The run's ID.
+        step_id: The step's name.
+        input: The run's input, as JSON values.
     """
 
     run_id: UUID
     step_id: str
     idempotency_key: str
-    """A UUID that names this job's effect, for services that ignore a repeated request.
+    """A UUID to pass to external services, so that they can ignore a repeated request.
 
-    Each element has its own. It stays through attempts and reruns, until the step is undone or a completed
-    run is repeated. An undo gets the key of the job that it undoes.
+    Each element of a fan-out has its own key. The key stays the same across retries and reruns, until the
+    step is compensated or a completed run is repeated. A compensation gets the key of the job it reverses.
     """
     input: dict[str, Any] = {}
     scheduled_at: datetime | None = None
@@ -109,10 +111,13 @@ class Step(BaseModel, frozen=True):
     """By step id, the tasks of the `upstream` steps."""
 
     def results(self, step: str | StepRef[object] | WorkHandler[Any], as_type: Any = None) -> list[JobResult]:
-        """Return the outcome of every job of an `upstream` step, including the failed and skipped ones.
+        """Return the outcome of every job of an earlier step, including failed and skipped jobs.
 
-        `step` is the step, its id or its task. In a fan-out, the order is that of the elements. Values
-        have the types that the task returned, or else `as_type`.
+        For a fan-out step, the outcomes are in the order of the elements.
+
+        Args:
+            step: A step that the current step depends on, given as a reference, a name or a task.
+            as_type: The type to convert the values to. Defaults to the task's return type.
 
         Raises:
             PermanentError: The step is not upstream (`step.not_needed`), its jobs are past their retention
@@ -209,7 +214,7 @@ SAVE_VALIDATION: Final = Function("runs.save_validation", InputValidation, Input
 
 
 def current_step() -> Step:
-    """Return the running task's step, or raise `PermanentError` (`step.none`) if no run has started it.
+    """Return the workflow step that is running. Outside a run, raise `PermanentError` (`step.none`).
 
     ```python
     payments.charge(customer, total, key=current_step().idempotency_key)

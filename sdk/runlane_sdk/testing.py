@@ -103,14 +103,14 @@ class _StubbedTask(WorkHandler[Payload]):
 
 
 class InlineQueue:
-    """A work queue for tests that runs each task immediately when it is enqueued.
+    """Runs tasks and workflows inside a test, without a server. The `runlane_queue` fixture provides it.
 
-    Payloads and results are converted to JSON and back, as in production. If the task raises an exception,
-    `enqueue` raises it too, except for `Skip`, which ends the item as in production. A `Snooze` takes no
-    time, but counts toward its `limit`. Follow-ups wait for `run_follow_ups`. Events and database writes are
-    recorded.
+    `enqueue` runs the task immediately, and serializes arguments and results as in production. If the task
+    raises an exception, `enqueue` raises it too, except for `Skip`, which cancels the work item. A `Snooze`
+    takes no time, but counts toward its `limit`. Follow-ups wait until you call `run_follow_ups`. Events and
+    database writes are only recorded.
 
-    A run executes as soon as it is started, until it ends or needs an approval, a value or a retest:
+    A workflow runs as soon as you start it, until it finishes or needs an approval, a signal or a retest:
 
     ```python
     def test_failed_shipping_is_refunded(runlane_queue):
@@ -120,10 +120,14 @@ class InlineQueue:
         assert run.wait().statuses["refund"] == "completed"
     ```
 
-    Its tasks are retried as in production. Delays, waits and scan steps take no time, and nothing times out,
-    unless the test calls `freeze_time`, `advance_time` or `time_out`. A wait with `unless`, or in a workflow
-    that repeats, lasts until one of the last two. A chain that exceeds its `burst` raises `PermanentError`.
-    Put the `Host`, `Service` and `Finding` objects for its fan-outs in `inventory`.
+    Steps are retried as in production. Delays, waits and scan steps take no time, and nothing times out,
+    unless the test calls `freeze_time`, `advance_time` or `time_out`. A wait that has `unless`, or that
+    belongs to a repeating workflow, lasts until you call `advance_time` or `time_out`. A repeating workflow
+    that exceeds its `burst` raises `PermanentError`.
+
+    Attributes:
+        attempts: A `RecordedAttempt` for each successful call, in order.
+        inventory: Add the `Host`, `Service` and `Finding` objects that fan-out steps should iterate over.
     """
 
     def __init__(self, wait: Callable[[Awaitable[Any]], Any]) -> None:
@@ -174,11 +178,13 @@ class InlineQueue:
         after_effect: bool = False,
         times: int | None = None,
     ) -> None:
-        """Make the attempts of a step raise `error`. The test fails at its end if no run had that step.
+        """Make `step` raise `error`. To catch typos, the test fails if no run had that step.
 
         Args:
-            after_effect: Whether its function is called first, as if its worker died before reporting.
-            times: How many attempts fail, over all its jobs. By default, all do.
+            after_effect: Whether to call the step's function first, which simulates a worker that crashes
+                after the side effect.
+            times: How many attempts fail, counted across all of the step's jobs. By default, every attempt
+                fails.
         """
         if isinstance(step, ChildRef):
             detail = (
@@ -188,9 +194,10 @@ class InlineQueue:
         self.faults[_get_key(step)] = Fault(error, after_effect, times)
 
     def stub_result(self, step: StepRef[object] | str, result: object) -> None:
-        """Let a function's `step` return `result` without calling it. In a fan-out, each job returns it.
+        """Mock `step`: return `result` without calling the step's function.
 
-        The result must fit the step's annotation. The test fails at its end if no run had that step.
+        In a fan-out, every job returns this result. The result must match the step's return annotation. To
+        catch typos, the test fails if no run had that step.
         """
         if isinstance(step, StepRef) and not step.task:
             detail = (
@@ -205,7 +212,7 @@ class InlineQueue:
         return self._frozen_at if self.is_time_frozen else datetime.now(UTC)
 
     def freeze_time(self, at: datetime | None = None) -> None:
-        """Stop the clock, `at` a time or now. A wait then lasts until `advance_time` has passed it."""
+        """Freeze the workflow clock at the time `at`, or now. Waits then need `advance_time` to end."""
         if at and not at.tzinfo:
             raise InvalidInput(f"The time {at} has no time zone. Add one, such as tzinfo=UTC.")
         self._frozen_at = at.astimezone(UTC) if at else self.now
@@ -230,9 +237,10 @@ class InlineQueue:
         self._frozen_at = end
 
     def time_out(self, run: RunHandle | Run, step: StepRef[object] | str | None = None) -> None:
-        """Let a wait, an approval or a `receive` step reach its deadline, or else the whole run.
+        """Make a wait, an approval or a `receive` step reach its deadline now. Omit `step` for the whole run.
 
-        For a child step, its open children time out. In a chain, this applies to the latest run.
+        For a child step, the unfinished child workflows time out. For a repeating workflow, this applies to
+        the latest run.
         """
         found = self.api.get_run(run.id).latest
         found.time_out(get_step_id(step, found.name) if step else None)

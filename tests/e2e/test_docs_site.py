@@ -10,6 +10,7 @@ from aiohttp import test_utils, web
 from playwright.async_api import expect
 from selectolax.lexbor import LexborHTMLParser
 
+import runlane_sdk
 from tests.support.console.browser import launch_browser, open_tab
 from tests.support.paths import ROOT
 
@@ -59,6 +60,14 @@ def test_pages_embed_nothing_from_other_hosts(site: Path) -> None:
 
     assert site / "generated/states.html" in pages
     assert [path for path, page in pages.items() if page.css('[src*="//"], link[href*="//"], .mermaid')] == []
+
+
+def test_reference_renders_the_public_api(site: Path) -> None:
+    pages = [LexborHTMLParser(path.read_text()) for path in site.glob("reference/sdk/*.html")]
+    anchors = {heading.id for page in pages for heading in page.css(".doc-heading")}
+    members = ["Workflow.step", "Client.get", "testing.InlineQueue.fail", "events.ApplicationEmitted"]
+
+    assert {f"runlane_sdk.{name}" for name in (*runlane_sdk.__all__, *members)} - anchors == set()
 
 
 def test_menu_entries_exist(site: Path) -> None:

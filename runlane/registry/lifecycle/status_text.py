@@ -492,9 +492,7 @@ def _describe_open_job(job: JobState) -> StatusLine:
         attempt = job.attempt if job.is_snoozed else job.attempt + 1
         text = f"Attempt {attempt} is queued" if attempt > 1 else "Queued"
         if job.limits and not job.warning:
-            text += (
-                f" until a worker is free and the task's limits allow it to start: {'; '.join(job.limits)}"
-            )
+            text += f" until a worker is free and the task's limits allow it: {'; '.join(job.limits)}"
         elif not job.warning:
             text += " until a worker is free"
         line = StatusLine(DisplayStatus.QUEUED, f"{text}.")

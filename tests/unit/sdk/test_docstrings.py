@@ -15,6 +15,7 @@ import runlane_sdk
 from runlane_sdk import Task, task
 from runlane_sdk.client import EnqueueOptions
 from runlane_sdk.tasks import KindOptions
+from tests.support.paths import ROOT
 
 MAIN_NAMES = (
     "Client",
@@ -106,6 +107,13 @@ def test_main_export_has_an_example(name: str) -> None:
 
     assert example
     assert ast.parse(example[1]).body
+
+
+def test_reference_lists_every_export() -> None:
+    pages = "".join(page.read_text() for page in ROOT.glob("docs/reference/sdk/*.md"))
+    listed = re.findall(r"^::: runlane_sdk\.(\S+)$", pages, re.MULTILINE)
+
+    assert set(runlane_sdk.__all__) - set(listed) == set()
 
 
 def test_gaps_are_noticed() -> None:
