@@ -9,8 +9,8 @@ from api.problems import MEDIA_TYPE, Responses
 from runlane.workspaces.api_keys import Permission
 
 DESCRIPTION: Final = """\
-Runlane is a durable job registry, event bridge and work queue on Temporal,
-which runs attack-surface scans and your own workflows.
+Runlane runs durable Python workflows on Temporal, with retries, approvals and compensation.
+It includes an attack-surface scanner.
 
 Send an API key as `Authorization: Bearer rl_…`. Paths under `/v1/platform` need a platform key; all others
 act on the key's workspace. Errors are RFC 9457 problem documents with a stable `code`.

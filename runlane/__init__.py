@@ -1,3 +1,3 @@
-"""Runlane is a durable job registry, event bridge and work queue on Temporal,
-which runs attack-surface scans and your own workflows.
+"""Runlane runs durable Python workflows on Temporal, with retries, approvals and compensation.
+It includes an attack-surface scanner.
 """

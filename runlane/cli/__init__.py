@@ -167,8 +167,8 @@ def _options(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Runlane is a durable job registry, event bridge and work queue on Temporal,
-    which runs attack-surface scans and your own workflows.
+    """Runlane runs durable Python workflows on Temporal, with retries, approvals and compensation.
+    It includes an attack-surface scanner.
     """
 
 
