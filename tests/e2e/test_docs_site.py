@@ -33,6 +33,16 @@ ANSWERS = {
     "How do I make my pipeline fail when new vulnerabilities appear?": "--fail-on-new",
     "why are no CVEs shown": "no CVE data",
     "kuberne": "helm",
+    "compensation": "Workflow.undo",
+    "DAG": "directed acyclic graph",
+    "signal": "Workflow.receive",
+    "human in the loop": "Workflow.approval",
+    "durable execution": "completed steps are not repeated",
+    "durable sleep": "Workflow.wait",
+    "continue-as-new": "Workflow.repeat",
+    "workflow versioning": "runlane workflow releases",
+    "query handler": "cannot call into a running workflow",
+    "TypeScript": "must be Python functions",
 }
 """Each question, and a text that one of the first three sections found must contain."""
 

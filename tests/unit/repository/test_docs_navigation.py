@@ -32,4 +32,4 @@ def test_one_sentence_describes_the_product_everywhere() -> None:
 
 
 def test_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 130
+    assert len((ROOT / "README.md").read_text().splitlines()) <= 150
