@@ -23,8 +23,8 @@ const SYNONYMS = new Map(
     "finding vulnerability vuln", "host asset", "member user colleague teammate", "ticket issue", "delete remove",
     "alert notify notification", "console ui", "exclude exclusion", "install installation", "deploy deployment",
     "expire expiry expiration", "certificate cert", "tls ssl", "kubernetes k8s", "postgresql postgres", "memory ram",
-    "workspace tenant", "2fa mfa", "compare comparison versus vs", "keep kept", "automatic automatically",
-    "application app", "authenticate authentication",
+    "workspace tenant", "2fa mfa", "compare comparison versus vs", "keep kept",
+    "application app", "workflow flow",
   ].flatMap((group) => group.split(" ").map(stem).map((term, _, [first]) => [term, first])),
 );
 
@@ -33,6 +33,7 @@ function stem(word) {
   return word
     .replace(/(?<=..)ie[sd]$/, "y")
     .replace(/(?<=..[^su])s$/, "")
+    .replace(/(?<=....at)ion$|(?<=ic)ally$|(?<=.....)ly$/, "")
     .replace(/(?<=...)(ing|ed|e)$/, "")
     .replace(/(?<=..)([glnpt])\1$/, "$1");
 }
