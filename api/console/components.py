@@ -345,15 +345,6 @@ class ElementList(Block):
 
 
 @dataclass(frozen=True)
-class ChainLinks(Block):
-    """Links to the runs of a chain around the current one, oldest first. `path` lists them all."""
-
-    runs: Sequence[tuple[Any, Status]]
-    current_id: object
-    path: str
-
-
-@dataclass(frozen=True)
 class Timeline(Block):
     """A page section that lists what happened: the time, the actor if any, a summary and a comment."""
 

@@ -245,3 +245,9 @@ def print_items(rows: Sequence[Mapping[str, object]], columns: Sequence[Column],
         print_json({"items": rows})
     else:
         print_rows(rows, columns)
+
+
+def name_workflows(names: Sequence[str], limit: int = 8) -> str:
+    """Join the first workflow names, and say how to list the others."""
+    others = len(names[limit:])
+    return ", ".join(names[:limit]) + (f" and {others:,} more (runlane workflow list)" if others else "")

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shlex
 import signal
 import sys
 from collections.abc import Sequence
@@ -19,7 +20,7 @@ from runlane.cli.client import PROFILE_FILE
 from runlane.cli.commands.keys import LOCAL_MEMBER, create_sign_in_link
 from runlane.cli.errors import Cause, CommandError, ExitCode
 from runlane.cli.interrupts import until_interrupted
-from runlane.cli.output import note
+from runlane.cli.output import name_workflows, note
 from runlane.cli.platform import Platform, PlatformOptions, open_platform
 from runlane.core.errors import Conflict, Unavailable
 from runlane.core.processes import resolve_python
@@ -30,6 +31,7 @@ from runlane.knowledge.feeds import service as feed_service
 from runlane.knowledge.feeds.model import FEEDS
 from runlane.local.embedded.processes import rotate_log
 from runlane.local.embedded.selection import WHEELS_NOTICE, uses_wheels
+from runlane.registry.definitions.service import list_definition_names
 from runlane.registry.releases import activation
 from runlane.registry.releases.queries import format_rollback, list_releases
 from runlane.registry.releases.registrations import RELOAD_LOOP
@@ -108,13 +110,18 @@ async def _run(options: PlatformOptions, *, parent: int | None, load_feeds: bool
         await _print_endpoints(platform)
         note(f"CVE data      {await _prepare_feeds(platform, load_feeds)}")
         notices = []
+        command = "runlane scan YOUR_DOMAIN"
         if platform.settings.work_apps:
             python = resolve_python(find_python(platform.settings.work_app_dir, options.python))
             note(f"Python        {python}")
             note(f"Worker log    {platform.stack.log_path('work')}")
             async with open_transaction(platform.settings.database_system_url, "runlane-cli") as conn:
                 notices = await _print_notices(conn, platform, [], reload=options.reload)
-        command = "runlane work kinds" if platform.settings.work_apps else "runlane scan YOUR_DOMAIN"
+                workflows = list((await list_definition_names(conn, platform.workspace_id)).values())
+            command = "runlane work kinds"
+            if workflows:
+                note(f"Workflows     {name_workflows(workflows)}")
+                command = f"runlane workflow show {shlex.quote(workflows[0])}"
         note(f"Next:         {command}")
         if parent is not None:
             _detach(parent, platform.stack.log_path("up"))

@@ -1,6 +1,7 @@
 """Pages for jobs, with their attempts, their output and the reasons why they are pending."""
 
 import shlex
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -13,6 +14,7 @@ from api.console.components import (
     Column,
     Facts,
     Filters,
+    Lines,
     Link,
     Log,
     Mono,
@@ -37,6 +39,7 @@ from api.console.filters import (
 from api.console.formatting import as_text, elapsed, humanize, plural, sentence
 from api.console.forms import REASON, Done, Field, Form, parse, report_bulk
 from api.console.graph_layout import link_step
+from api.console.pages.run_list import link_run
 from api.console.rendering import redirect
 from api.console.routing import Context, Deferred, action, page
 from api.dependencies import JobReader
@@ -80,15 +83,28 @@ def _describe_job(job: Job) -> str:
     return f"{job.tool_id} on {describe_subject(job)}"
 
 
-JOB_COLUMNS: Final = (
-    STATUS,
-    Column("Subject", lambda job: Link(describe_subject(job), f"/jobs/{job.id}")),
-    Column("Step", lambda job: Link(job.step_id, f"/runs/{job.run_id}"), "s"),
-    Column("Tool", "tool_id", "xs"),
-    Column("Note", lambda job: humanize(job.reason or ""), "s"),
-    Column("Attempts", "attempt", "xs"),
-    Column("Created", "created_at", "xs", sort="created_at"),
-)
+async def _load_job_columns(context: Context, jobs: Sequence[Job]) -> list[Column]:
+    """Return the columns for these jobs. Only a member who may read runs sees their names and keys."""
+    runs = {}
+    if context.can(Permission.RUNS_READ):
+        run_ids = list({job.run_id for job in jobs})
+        runs = await queries.get_runs(context.access.conn, context.access.workspace_id, run_ids)
+    links = {run_id: link_run(run) for run_id, run in runs.items()}
+
+    def link_job(job: Job) -> Link:
+        return Link(describe_subject(job), f"/jobs/{job.id}")
+
+    def describe_step(job: Job) -> Lines:
+        return Lines(link_step(job.run_id, job.step_id), None if job.tool_id == job.step_id else job.tool_id)
+
+    run = Column("Run", lambda job: links.get(job.run_id) or id_link("/runs", job.run_id))
+    note = Column("Note", lambda job: humanize(job.reason or ""))
+    last = [Column("Attempts", "attempt", "xxs"), Column("Created", "created_at", "xs", sort="created_at")]
+    if context.is_export:
+        step = [Column("Step", "step_id"), Column("Tool", "tool_id")]
+        return [STATUS, Column("Subject", link_job), *step, note, *last, run]
+    subject = Column("Subject", lambda job: Lines(link_job(job), note.cell(job)))
+    return [STATUS, subject, run, Column("Step", describe_step, "m"), *last]
 
 
 def redirect_to_step(job: Job) -> Response:
@@ -115,10 +131,11 @@ async def list_jobs(context: Context) -> View:
         with suppress(NotFound):
             run = await queries.get_run_summary(context.access.conn, context.access.workspace_id, query.run)
             is_scan = run.is_scan
-    empty = "No jobs yet. A run creates one for each tool and host."
+    empty = "No jobs yet. A run creates a job for each step, or for each host or element of a step."
+    columns = await _load_job_columns(context, found.items)
     return View(
         "Jobs",
-        [filters, Table(found.items, JOB_COLUMNS, empty=empty), Pager(found.next)],
+        [filters, Table(found.items, columns, empty=empty), Pager(found.next)],
         actions=with_filters(context, JobQuery, *bulk) if found.items else (),
         tabs=run_tabs(query.run, is_scan=is_scan),
     )

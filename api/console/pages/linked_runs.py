@@ -3,11 +3,11 @@
 from dataclasses import replace
 from typing import Final
 
-from api.console.components import Block, ChainLinks, Column, Link, Mono, Notice, Status, Table
+from api.console.components import STATUS, Column, Link, Mono, Notice, Table
 from api.console.formatting import clip, with_query
 from api.console.forms import validate
 from api.console.pages.jobs import format_result
-from api.console.pages.run_list import link_run, load_run_columns
+from api.console.pages.run_list import format_run_duration, link_run, load_run_columns
 from api.console.routing import Context
 from api.dependencies import PageQuery
 from api.runs import routes as rest
@@ -15,13 +15,20 @@ from api.runs.schemas import RunDetail
 from runlane.db.pagination import PageRequest
 from runlane.registry.inspection import listing
 from runlane.registry.inspection.listing import ListedRun
-from runlane.registry.inspection.queries import Run, RunFilter, get_runs, list_chain_neighbors
+from runlane.registry.inspection.queries import (
+    Run,
+    RunFilter,
+    get_repeat_results,
+    get_runs,
+    list_chain_neighbors,
+)
 from runlane.registry.lifecycle.states import RunStatus
+from runlane.registry.runs.search import summarize_input
 from runlane_sdk.step_graph import WorkflowTool
 
 MAX_CHILDREN: Final = 5
 MAX_UNREAD_VALUES: Final = 10
-_EARLIER_RUNS: Final = 6
+_EARLIER_RUNS: Final = 4
 _MAX_VALUE_CHARS: Final = 200
 _BY_ATTENTION: Final = (
     RunStatus.FAILED,
@@ -32,17 +39,39 @@ _BY_ATTENTION: Final = (
 )
 
 
-async def load_position(context: Context, run: Run) -> list[Block | None]:
-    """Return the links to a run's parent, and to the other runs of its chain."""
+async def load_parent(context: Context, run: Run) -> Notice | None:
     args = context.access.conn, context.access.workspace_id
-    parent = chain = None
     if run.parent_id and (found := (await get_runs(*args, [run.parent_id])).get(run.parent_id)):
-        parent = Notice(Link(f"This run is a child of {link_run(found).text}.", f"/runs/{found.id}"))
-    if run.chain_id:
-        runs = await list_chain_neighbors(*args, run.chain_id, run.id, _EARLIER_RUNS)
-        entries = [(each, Status(each.status)) for each in runs]
-        chain = ChainLinks(entries, run.id, with_query("/runs", chain=run.chain_id))
-    return [parent, chain]
+        return Notice(Link(f"This run is a child of {link_run(found).text}.", f"/runs/{found.id}"))
+    return None
+
+
+async def load_repetitions(context: Context, run: Run) -> Table | None:
+    """List the runs of a chain around this run, each with the result of its repeating step."""
+    if not run.chain_id:
+        return None
+    args = context.access.conn, context.access.workspace_id
+    runs = await list_chain_neighbors(*args, run.chain_id, run.id, _EARLIER_RUNS)
+    results = await get_repeat_results(*args, [each.id for each in runs])
+
+    def link(each: Run) -> Link:
+        suffix = " (this run)" if each.id == run.id else ""
+        return Link(f"Run {each.iteration:,}{suffix}", f"/runs/{each.id}")
+
+    def summarize(each: Run) -> str | None:
+        result = results.get(each.id)
+        return summarize_input(result) if isinstance(result, dict) else None
+
+    columns = [
+        STATUS,
+        Column("Run", link, "s"),
+        Column("Created", "created_at", "m"),
+        Column("Result", summarize),
+        Column("Duration", format_run_duration, "xs"),
+    ]
+    more = Link("List all", with_query("/runs", chain=run.chain_id))
+    note = "The result of each run is the input of the next."
+    return Table(runs, columns, title="Repetitions", note=note, more=more, wrap=True, anchor="chain")
 
 
 async def load_children(context: Context, run: RunDetail) -> Table | None:

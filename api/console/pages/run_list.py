@@ -1,6 +1,6 @@
 """The console's list of runs, and its columns for other pages."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 from uuid import UUID
@@ -107,6 +107,11 @@ def _describe_activity(run: ListedRun) -> Prose | None:
     return None if is_plain else Prose(run.status_text)
 
 
+def _fit_progress(runs: Sequence[ListedRun], describe: Callable[[ListedRun], object]) -> Column:
+    """Return the Progress column. If it is empty, it leaves its width to the runs' keys and inputs."""
+    return Column("Progress", describe, "auto" if any(map(describe, runs)) else "xxs")
+
+
 def _name_targets(values: list[str]) -> str:
     return ", ".join(values[:_MAX_TARGETS]) + (" and more" if values[_MAX_TARGETS:] else "")
 
@@ -156,11 +161,11 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
     elif len(scan_ids) == len(runs):
         middle = [
             Column("Run", identify),
-            Column("Progress", _describe_activity),
+            _fit_progress(runs, _describe_activity),
             Column("Findings", link_findings, "m"),
         ]
     else:
-        middle = [Column("Run", identify), Column("Progress", summarize)]
+        middle = [Column("Run", identify), _fit_progress(runs, summarize)]
     return [
         Column("Status", get_run_status, "s"),
         *middle,

@@ -31,7 +31,7 @@ from api.console.components import (
 from api.console.formatting import as_text, duration, humanize, plural, precise_duration, sentence
 from api.console.forms import REASON, Done, Field, Form, scope_fields, validate
 from api.console.graph_layout import lay_out, link_step
-from api.console.pages.linked_runs import load_children, load_position, load_unread_values
+from api.console.pages.linked_runs import load_children, load_parent, load_repetitions, load_unread_values
 from api.console.pages.run_list import format_run_duration, get_run_status
 from api.console.pages.scan_form import INPUT, NO_REUSE, build_start_form
 from api.console.pages.steps import (
@@ -103,7 +103,12 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
         key = run.key and Chips([run.key])
         return View(
             run.name,
-            [*await load_position(context, run), notice, _describe_run(context, run, {})],
+            [
+                await load_parent(context, run),
+                notice,
+                await load_repetitions(context, run),
+                _describe_run(context, run, {}),
+            ],
             badges=[get_run_status(run), key],
         )
     is_open = run.status not in RUNS.terminal
@@ -124,10 +129,11 @@ async def show_run(context: Context, run_id: UUID, step_id: str | None = None) -
     problem, pending = await _explain_waiting(context, run) if is_open else (None, None)
     # Blocks whose height changes come last, so that live updates do not move the others.
     blocks: list[Block | None] = [
-        *await load_position(context, run),
+        await load_parent(context, run),
         problem,
         *await _summarize(context, run, outcome, exposures),
         replace(lay_out(run.steps, run_id, repeating_step), selected=step.step_id if step else None),
+        await load_repetitions(context, run),
         await load_children(context, run),
         await load_unread_values(context, run),
         *([Split(await load_step(context, run, step), details)] if step else details),

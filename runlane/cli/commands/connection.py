@@ -22,7 +22,7 @@ from runlane.cli.client import (
 )
 from runlane.cli.errors import CommandError, ExitCode
 from runlane.cli.options import JsonFlag, scope_query, with_scope
-from runlane.cli.output import note, print_resource
+from runlane.cli.output import name_workflows, note, print_resource
 from runlane.core.names import CONSOLE_PATH
 
 _ATTENTION: Final = {
@@ -60,6 +60,12 @@ def connect(url: Annotated[str, typer.Argument(help="The URL of the Runlane serv
     note(f"Connected to {profile.api_url}. The key is stored in {path}.")
 
 
+def _list_workflows(client: ApiClient) -> list[str]:
+    with suppress(CommandError):  # The key may not be allowed to read workflows.
+        return [str(each["name"]) for each in client.items("/v1/definitions", {"sort": "name"})]
+    return []
+
+
 @with_scope
 def status(scope: Json, as_json: JsonFlag = False) -> None:
     """Show active and failed runs, runs that need your action, open findings and system problems."""
@@ -70,6 +76,7 @@ def status(scope: Json, as_json: JsonFlag = False) -> None:
                 note(f"The health check {name} fails. Run `runlane doctor`.")
             for pause in get_field(client.get("/v1/pauses"), "items", list[Json]):
                 note(f"Paused ({pause['level']}). {pause['reason'] or 'See `runlane policy pause list`.'}")
+        workflows = [] if as_json else _list_workflows(client)
     totals = get_field(found, "findings", dict[str, int])
     counts = [f"{count} {name}" for name, count in totals.items() if count]
     runs = {}
@@ -78,6 +85,7 @@ def status(scope: Json, as_json: JsonFlag = False) -> None:
     fields = [
         ("CONSOLE", found["console_url"]),
         *((name.upper(), found[name]) for name in ("targets", "hosts", "services")),
+        *([("WORKFLOWS", name_workflows(workflows))] if workflows else []),
         ("OPEN RUNS", found["runs_open"]),
         *(
             (heading, f"{runs[reason]} (runlane run list {options})")

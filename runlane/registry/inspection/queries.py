@@ -704,6 +704,17 @@ async def list_chain_neighbors(
     return [runs[key] for key in sorted(runs)]
 
 
+async def get_repeat_results(
+    conn: Connection, workspace_id: UUID, run_ids: Sequence[UUID]
+) -> dict[UUID, object]:
+    """Return the input that each run passed to the next run of its chain, or None, by run ID."""
+    run = job_histories.c
+    following = job_histories.alias("next_run").c
+    passed = select(following.input).where(following.id == run.next_id).scalar_subquery()
+    statement = select(run.id, passed).where(run.workspace_id == workspace_id, query.any_of(run.id, run_ids))
+    return {row[0]: row[1] for row in await query.fetch_records(conn, statement)}
+
+
 async def find_repeating_step(conn: Connection, workspace_id: UUID, run_id: UUID) -> str | None:
     """Return the step whose result is the input of the next run, if a run's workflow repeats."""
     step = select(job_histories.c.definition["repeat"]["step"].as_string())

@@ -11,6 +11,7 @@ from runlane.db import query
 from runlane.db.connection import Connection, Record
 from runlane.db.lookups import AS_LOOKUP, lookup_sql
 from runlane.registry.inspection.step_states import JOB_ATTEMPTS
+from runlane.registry.lifecycle.states import JobStatus
 from runlane.work.model import AttemptOutcome
 from runlane_sdk.step_graph import WORKFLOW_TOOLS, WorkflowTool
 
@@ -32,10 +33,20 @@ class Span:
     end: datetime
 
 
+_OF_STEP: Final = "(run_id, step_id) = (s.run_id, s.step_id)"
+# A compacted job has run, but no longer has a row in `jobs`.
+_IS_UNCLAIMED: Final = f"""s.task IS NULL
+  AND EXISTS (SELECT FROM jobs WHERE {_OF_STEP} {AS_LOOKUP})
+  AND NOT EXISTS (SELECT FROM compacted_jobs WHERE {_OF_STEP} {AS_LOOKUP})
+  AND NOT EXISTS (
+    SELECT FROM jobs WHERE {_OF_STEP} AND (attempt > 0 OR status = '{JobStatus.COMPLETED}') {AS_LOOKUP})
+"""  # noqa: S608  # It interpolates only constants.
+
 # An item keeps only its latest due time. An earlier delay therefore counts until the next attempt began.
 # The time of the oldest snoozes, whose attempts are `pruned`, counts as waiting.
 _STEPS: Final = f"""
 SELECT s.step_id, s.tool_id, s.opened_at, s.closed_at, o.end_at, t.items > 0 AS has_items,
+  {_IS_UNCLAIMED} AS is_unclaimed,
   t.running * o.open AS running,
   (t.back_off - t.running) * o.open AS back_off,
   (t.waiting - t.running - t.back_off) * o.open AS waiting
@@ -64,8 +75,8 @@ WHERE s.workspace_id = $1 AND s.run_id = $2 AND s.opened_at IS NOT NULL AND s.co
 async def load_timeline(conn: Connection, workspace_id: UUID, run_id: UUID) -> dict[str, list[Span]]:
     """Divide the time of each step that a run has started into consecutive spans, by step ID.
 
-    A scan step is one `RUNNING` span, because it can have too many jobs to read. So is a child step,
-    whose children have their own timelines.
+    A scan step can have too many attempts to read, so it is one span: `QUEUED` if no worker has claimed any
+    of its jobs, and otherwise `RUNNING`. A child step is `RUNNING`, and its children have timelines.
     """
     rows = await query.fetch_records(conn, _STEPS, workspace_id, run_id)
     return {row["step_id"]: _list_spans(row) for row in rows}
@@ -73,7 +84,9 @@ async def load_timeline(conn: Connection, workspace_id: UUID, run_id: UUID) -> d
 
 def _list_spans(step: Record) -> list[Span]:
     start, end = step["opened_at"], step["end_at"]
-    if step["tool_id"] not in WORKFLOW_TOOLS or step["tool_id"] == WorkflowTool.CHILD:
+    if step["tool_id"] not in WORKFLOW_TOOLS:
+        return [Span(Phase.QUEUED if step["is_unclaimed"] else Phase.RUNNING, start, end)]
+    if step["tool_id"] == WorkflowTool.CHILD:
         return [Span(Phase.RUNNING, start, end)]
     if step["tool_id"] != WorkflowTool.TASK:
         return [Span(Phase.WAITING, start, end)]

@@ -1,5 +1,6 @@
 """Children and chains in the console."""
 
+import re
 from typing import Any, Final
 
 import pytest
@@ -68,11 +69,20 @@ async def test_chain_is_one_row_and_its_earlier_runs_can_be_found(flow: Flow, co
     for text in ("month-2", paths[1][-36:]):
         assert links_of(await console.open(f"/runs?search={text}"), "tbody a") == [paths[1]]
     latest = await console.open(paths[-1])
-    *runs, every = links_of(latest, ".chain a")
+    every, *runs = links_of(latest, "#chain a")
     assert runs == paths == links_of(await console.open(every), "tbody a")[::-1]
     assert "then repeats" in text_of(latest, "#step-renew text")
     assert "message plan upgrade" in text_of(latest, "tbody").replace('"', "")
-    assert links_of(await console.open(paths[0]), ".chain a")[:-1] == [*paths[:3], paths[-1]]
+    assert links_of(await console.open(paths[0]), "#chain a")[1:] == [*paths[:3], paths[-1]]
+
+
+async def test_repetitions_show_their_dates_and_results(flow: Flow, console: ConsoleClient) -> None:
+    await bill_months(flow)
+
+    rows = text_of(await console.open(f"/runs/{flow.id}"), "#chain tbody")
+
+    assert re.search(r"Completed Run 2 \d{4}-\d\d-\d\d [\d:]+ UTC month: month-3, customer: ana", rows)
+    assert "Run 1 (this run)" in rows
 
 
 @pytest.mark.slow
@@ -99,7 +109,7 @@ async def test_member_finds_the_failed_child_and_an_earlier_period(flow: Flow) -
         # What did this subscription do three periods ago?
         await page.locator("#navigation").get_by_role("link", name="Runs").click()
         await page.get_by_role("link", name="subscription ana").click()
-        await page.locator(".chain").get_by_role("link", name="Run 2").click()
+        await page.locator("#chain").get_by_role("link", name="Run 2").click()
         await expect(page.locator("#steps")).to_contain_text("invoice-2")
         await browser.resize(page, browser.PHONE_WIDTH)
         assert not await browser.scrolls_sideways(page)

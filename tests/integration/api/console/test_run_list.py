@@ -15,7 +15,7 @@ from tests.support.console.client import ConsoleClient, create_link, links_of, s
 from tests.support.registry.manual_runs import Flow
 from tests.support.registry.orders import copy_order, list_runs, place_order
 from tests.support.registry.run_harness import RunHarness
-from tests.support.registry.task_steps import Runs
+from tests.support.registry.task_steps import Runs, echo
 
 pytestmark = pytest.mark.integration
 
@@ -199,3 +199,32 @@ async def test_cancel_all_that_match_among_2000(api: ApiHarness, caller: Caller,
     await expect(page.locator("tbody tr")).to_contain_text("checkout/1999")
     assert await browser.find_accessibility_violations(page) == []
     assert await api.pool.fetchval("SELECT count(*) FROM job_histories WHERE closed_at IS NULL") == 889
+
+
+async def test_jobs_name_the_workflow_and_key_of_their_run(console: ConsoleClient, order: str) -> None:
+    jobs = await console.open("/jobs")
+
+    assert text_of(jobs, "td[data-label=Run]") == "checkout 1"
+    assert links_of(jobs, "td[data-label=Run] a") == [f"/runs/{order}"]
+
+
+@pytest.mark.slow
+async def test_long_key_and_rerun_button_stay_inside_their_cells(flow: Flow) -> None:
+    api, caller = flow.runs.api, flow.runs.caller
+    await flow.save("checkout", {"charge": echo()}, key={"input": "order"})
+    await flow.start_saved("checkout", order="europe-west/wholesale/" * 4)
+    await flow.crash()
+    await flow.advance()
+    is_inside = """(link) => {
+      const own = link.getBoundingClientRect(), cell = link.closest("td").getBoundingClientRect();
+      return own.left >= cell.left && own.right <= cell.right;
+    }"""
+    async with (
+        served(api.app) as url,
+        browser.launch_browser() as chromium,
+        browser.open_tab(chromium) as tab,
+    ):
+        await browser.sign_in(tab, await create_link(api, caller.workspace_id, origin=url))
+        assert await tab.locator("td.buttons a").evaluate(is_inside)
+        await tab.goto(f"{url}/console/runs")
+        assert await tab.locator("td[data-label=Run] a").evaluate(is_inside)

@@ -76,3 +76,17 @@ async def test_status_names_the_runs_that_failed_or_need_a_person(
         assert "BLOCKED" not in shown
         failed = await terminal.run("run", "list", "--status", "failed", "--since", "7d")
         assert len(failed.out.splitlines()) == 2
+
+
+async def test_status_names_the_workflows(
+    api: ApiHarness, caller: Caller, flow: Flow, tmp_path: Path
+) -> None:
+    async with served(api.app) as url:
+        terminal = Terminal(url, caller.key, tmp_path, api.settings)
+        assert "WORKFLOWS" not in (await terminal.run("status")).out
+        for name in "jihgfedcba":
+            await flow.save(name, {"charge": echo()})
+
+        shown = " ".join((await terminal.run("status")).out.split())
+
+    assert "WORKFLOWS a, b, c, d, e, f, g, h and 2 more (runlane workflow list)" in shown

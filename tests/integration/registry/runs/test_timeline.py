@@ -75,3 +75,16 @@ async def test_snoozes_count_as_waiting_even_if_their_attempts_are_pruned(flow: 
     await flow.runs.api.pool.execute("DELETE FROM work_attempts WHERE attempt = 1")
 
     assert await read_phases(flow) == {"poll": ["waiting", "running", "waiting"]}
+
+
+async def test_cancelled_scan_step_is_running_only_if_a_worker_claimed_a_job(flow: Flow) -> None:
+    api, caller = flow.runs.api, flow.runs.caller
+    flow.id = await api.start_run(caller, await api.add_target(caller))
+    step_id = await api.pool.fetchval("SELECT step_id FROM jobs")
+    assert (await read_phases(flow))[step_id] == ["queued"]
+    await flow.post("cancel")
+    assert (await read_phases(flow))[step_id] == ["queued"]
+
+    await api.pool.execute("UPDATE jobs SET attempt = 1")
+    assert (await read_phases(flow))[step_id] == ["running"]
+    await api.pool.execute("UPDATE jobs SET attempt = 0")  # The invariants would miss the attempt's row.
