@@ -178,7 +178,10 @@ async def load_run_columns(context: Context, runs: Sequence[ListedRun]) -> list[
 async def list_runs(context: Context) -> View:
     args, asked = (context.access.conn, context.access.workspace_id), context.query(RunQuery)
     filters = await queries.resolve_filter(*args, asked.filters)
-    found = await listing.list_runs(*args, filters, asked.page)
+    intervals = []
+    if not context.is_export:
+        intervals = await count_over_time(*args, replace(filters, status=()), get_zone())
+    found = await listing.list_runs(*args, _skip_empty_intervals(filters, intervals), asked.page)
     runs = found.items
     if filters.search and not (asked.sort or filters.key or context.is_export):
         runs = await _put_exact_key_first(context, filters, asked, runs)
@@ -192,7 +195,6 @@ async def list_runs(context: Context) -> View:
         return View("Runs", [None, None, None, None, table, Pager(found.next)])
 
     workflows, has_scans = await list_definition_names(*args), await listing.uses_scans(*args)
-    intervals = await count_over_time(*args, replace(filters, status=()), get_zone())
     totals = add_up(intervals)
     bulk = [path for what, path in _BULK_PATHS.items() if totals.keys() & what.select_statuses(asked.filters)]
     actions = [get_start_path(workflows)]
@@ -226,6 +228,13 @@ async def list_runs(context: Context) -> View:
         Pager(found.next),
     ]
     return View("Runs", blocks, actions=actions, is_live=not filters.search)  # A search reads every run.
+
+
+def _skip_empty_intervals(filters: RunFilter, intervals: Sequence[Interval]) -> RunFilter:
+    """Spare a search from testing the newest runs again, if the chart has found no match among them."""
+    if not filters.search_plan or not intervals or intervals[-1].counts:
+        return filters
+    return replace(filters, until=max(each.until for each in intervals if each.counts))
 
 
 def _select_statuses(intervals: list[Interval], filters: RunFilter) -> list[Interval]:

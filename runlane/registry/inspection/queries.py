@@ -52,7 +52,7 @@ from runlane.registry.lifecycle.states import JOBS, RUNS, JobStatus, RunStatus, 
 from runlane.registry.lifecycle.status_text import DisplayStatus, RunState, describe_run, describe_step
 from runlane.registry.runs.choices import OVERRIDES, SUPPLIED_BY, load_choices
 from runlane.registry.runs.lookups import EXECUTED_IN, JOB_HINT, RUN_HINT, STEP_NEEDS, is_step, lacks_jobs
-from runlane.registry.runs.search import find_matches, matches_text, next_run_matches
+from runlane.registry.runs.search import SearchPlan, find_matches, matches_text, next_run_misses, plan_search
 from runlane.registry.runs.sent_values import count_unread
 from runlane_sdk.step_graph import (
     TASK_PREFIX,
@@ -287,6 +287,8 @@ class RunFilter:
     """See `search.find_matches`."""
     matches: Sequence[UUID] | None = None
     """The runs that match `search`, if `resolve_filter` has listed them."""
+    search_plan: SearchPlan | None = None
+    """Set by `resolve_filter` if there are too many matches to list."""
     workflow: str | None = None
     """The name of the run's definition."""
     waits_for: Sequence[Wait] = ()
@@ -437,10 +439,12 @@ async def resolve_filter(conn: Connection, workspace_id: UUID, filters: RunFilte
     if filters.is_resolved:
         return filters
     scope = await resolve_scope(conn, workspace_id, filters.scope, discovered=True)
-    matches = None
+    matches = plan = None
     if filters.search is not None:
         matches = await find_matches(conn, workspace_id, filters.search, filters.ids)
-    return replace(filters, scope=scope, matches=matches, is_resolved=True)
+        if matches is None:
+            plan = await plan_search(conn, workspace_id, filters.search)
+    return replace(filters, scope=scope, matches=matches, search_plan=plan, is_resolved=True)
 
 
 def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
@@ -455,7 +459,8 @@ def select_runs(workspace_id: UUID, filters: RunFilter) -> Statement:
         conditions.append(job_histories.c.jobs_pruned_at.is_(None))
     is_latest = job_histories.c.next_id.is_(None)
     if filters.search is not None and not (filters.chain_id or filters.owes_undo):
-        conditions.append(is_latest | ~next_run_matches(workspace_id, filters.search))
+        plan = filters.search_plan or SearchPlan()
+        conditions.append(is_latest | next_run_misses(workspace_id, filters.search, plan))
     elif not (filters.ids or filters.chain_id or filters.owes_undo):
         conditions.append(is_latest)
     return _RUNS.where(job_histories.c.workspace_id == workspace_id, *conditions)
@@ -488,7 +493,7 @@ def _match_identity(workspace_id: UUID, filters: RunFilter) -> Iterator[query.Co
     if filters.matches is not None:
         yield query.any_of(runs.id, filters.matches)
     elif filters.search is not None:
-        yield matches_text(workspace_id, filters.search)
+        yield matches_text(workspace_id, filters.search, filters.search_plan or SearchPlan())
 
 
 def _match_state(filters: RunFilter) -> Iterator[query.Condition]:

@@ -4,6 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta, tzinfo
+from itertools import pairwise
 from typing import Final
 from uuid import UUID
 
@@ -118,9 +119,17 @@ async def _count_by_age(
     run = job_histories.c
     if filters.until and end < origin:  # No run is that old, and the limits below could precede year 1.
         return []
-    widths = [(run.created_at >= _get_limit(each, end, origin), each) for each in _WIDTHS[:-1]]
-    start = func.date_bin(case(*widths, else_=_WIDTHS[-1]), run.created_at, origin)
-    matches = select_runs(workspace_id, await resolve_filter(conn, workspace_id, filters))
+    oldest = select(func.min(run.created_at)).where(run.workspace_id == workspace_id)
+    earliest = filters.since or await query.fetch_value(conn, oldest) or end
+    limits = [(_get_limit(narrower, end, origin), wider) for narrower, wider in pairwise(_WIDTHS)]
+    # Most runs are old, so testing the oldest limit first saves comparisons.
+    widths = [(run.created_at < limit, wider) for limit, wider in reversed(limits) if limit > earliest]
+    start = func.date_bin(case(*widths, else_=_WIDTHS[0]) if widths else _WIDTHS[0], run.created_at, origin)
+    filters = await resolve_filter(conn, workspace_id, filters)
+    if filters.search_plan:
+        # A merge join reads every run through an index. That, or a generic plan, costs about a third more.
+        await conn.execute("SET LOCAL enable_mergejoin = off; SET LOCAL plan_cache_mode = force_custom_plan")
+    matches = select_runs(workspace_id, filters)
     # The hint hides the statistics of `created_at`. The planner would expect a group for each run, and sort.
     runs = matches.with_only_columns(start.label("start"), run.status).suffix_with(AS_LOOKUP).subquery()
     rows = await query.fetch_records(conn, select(*runs.c, func.count()).group_by(*runs.c))

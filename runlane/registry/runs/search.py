@@ -3,26 +3,40 @@
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import Select, Text, case, func, select
+from sqlalchemy import ColumnElement, Select, Text, and_, case, func, null, select
 
 from runlane.core.redaction.scrub import scrub, scrub_with_paths
 from runlane.db import query
 from runlane.db.connection import Connection
-from runlane.db.lookups import AS_LOOKUP
+from runlane.db.lookups import AS_LOOKUP, in_hashed
 from runlane.db.tables import job_histories, run_search_texts
 
 MAX_SUMMARY_CHARS: Final = 150
 MAX_LISTED_MATCHES: Final = 10_000
 """Up to this many matches are looked up by their IDs. For more, a join is cheaper. The answer is the same."""
+PLAN_SAMPLE_PERCENT: Final = 0.2
+"""The share of runs that `plan_search` reads. It decides only the cost of a search, never its answer."""
 
 _TERM: Final = re.compile(r'"(?P<phrase>[^"]+)"|[^\s=]+')
 _PUNCTUATION: Final = ",:#…"
 """Surrounds the words that a user copies from a list."""
+_WHOLE_ID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _PART_OF_ID: Final = re.compile(r"[0-9a-fA-F-]{8,36}")
 """Lists show eight digits of an ID. Fewer, such as an order's number, would match IDs by chance."""
+
+
+@dataclass(frozen=True, slots=True)
+class SearchPlan:
+    """How to filter by a text that many runs match. Every plan selects the same runs."""
+
+    names: Sequence[str] = ()
+    """Run names that match by themselves and cover nearly all runs. Only the other runs' texts are read."""
+    excludes_misses: bool = False
+    """Most runs match, so it is cheaper to find those that do not."""
 
 
 def redact_input(values: Mapping[str, object]) -> object:
@@ -49,20 +63,61 @@ async def find_matches(
     return ids if len(ids) <= MAX_LISTED_MATCHES else None
 
 
-def matches_text(workspace_id: UUID, text: str) -> query.Condition:
+async def plan_search(conn: Connection, workspace_id: UUID, text: str) -> SearchPlan:
+    """Choose how to filter by a text that many runs match. PostgreSQL cannot estimate their number."""
+    run = job_histories.tablesample(PLAN_SAMPLE_PERCENT).c
+    name_matches = _matches(text, func.runlane_search_text(null(), run.name, null(), type_=Text))
+    matching = func.count().filter(_run_matches(workspace_id, text, run.id))
+    statement = select(
+        run.name, name_matches.label("name_matches"), func.count().label("runs"), matching.label("matching")
+    )
+    rows = await query.fetch_records(
+        conn, statement.where(run.workspace_id == workspace_id).group_by(run.name)
+    )
+    total = sum(row["runs"] for row in rows)
+    named = {row["name"]: row["runs"] for row in rows if row["name_matches"] and row["runs"] > total / 20}
+    if sum(named.values()) > 0.9 * total:
+        return SearchPlan(names=tuple(named))
+    return SearchPlan(excludes_misses=sum(row["matching"] for row in rows) > total / 2)
+
+
+def matches_text(workspace_id: UUID, text: str, plan: SearchPlan) -> query.Condition:
     """Build a condition on `job_histories` for the runs that `find_matches` describes."""
-    return job_histories.c.id.in_(_select_matches(workspace_id, text))
+    run = job_histories.c
+    if plan.names:
+        return query.any_of(run.name, plan.names) | _run_matches(workspace_id, text, run.id)
+    if plan.excludes_misses:
+        return ~_select_misses(workspace_id, text).where(run_search_texts.c.run_id == run.id).exists()
+    return run.id.in_(_select_matches(workspace_id, text))
 
 
-def next_run_matches(workspace_id: UUID, text: str) -> query.Condition:
-    """Build a condition on `job_histories` for the runs whose next run in their chain matches."""
-    next_run = _select_matches(workspace_id, text).where(run_search_texts.c.run_id == job_histories.c.next_id)
-    return next_run.suffix_with(AS_LOOKUP).exists()
+def next_run_misses(workspace_id: UUID, text: str, plan: SearchPlan) -> query.Condition:
+    """Build a condition on `job_histories` for the runs whose next run in their chain does not match."""
+    next_id = job_histories.c.next_id
+    # The planner charges a lookup to every run, which would hide the difference between the join methods.
+    if plan.excludes_misses:
+        misses = _select_misses(workspace_id, text)
+        ids = misses.with_only_columns(func.array_agg(run_search_texts.c.run_id)).scalar_subquery()
+        return in_hashed(next_id, ids)
+    return ~_run_matches(workspace_id, text, next_id)
+
+
+def _select_misses(workspace_id: UUID, text: str) -> Select[Any]:
+    stored = run_search_texts.c
+    # The planner expects few rows to pass `IS NULL`, so it hashes the misses instead of the runs.
+    is_miss = func.nullif(_matches(text, stored.text, stored.run_id), False).is_(None)
+    return select(stored.run_id).where(stored.workspace_id == workspace_id, is_miss)
+
+
+def _run_matches(workspace_id: UUID, text: str, run_id: ColumnElement[UUID]) -> query.Condition:
+    found = _select_matches(workspace_id, text).where(run_search_texts.c.run_id == run_id)
+    return found.suffix_with(AS_LOOKUP).exists()
 
 
 def _select_matches(workspace_id: UUID, text: str) -> Select[Any]:
-    terms = [_matches_term(term) for term in _TERM.finditer(text)] or [_contains(text)]
-    return select(run_search_texts.c.run_id).where(run_search_texts.c.workspace_id == workspace_id, *terms)
+    stored = run_search_texts.c
+    is_match = _matches(text, stored.text, stored.run_id)
+    return select(stored.run_id).where(stored.workspace_id == workspace_id, is_match)
 
 
 def quote_words(text: str) -> str:
@@ -71,22 +126,32 @@ def quote_words(text: str) -> str:
     return " ".join(f'"{word}"' for word in words if word) or text
 
 
-def _matches_term(term: re.Match[str]) -> query.Condition:
-    if phrase := term["phrase"]:
-        return _contains(phrase, is_whole=True)
-    return _contains(term[0].strip(_PUNCTUATION) or term[0])
+def _matches(
+    text: str, stored: ColumnElement[str], run_id: ColumnElement[UUID] | None = None
+) -> query.Condition:
+    """Build the condition that each word of `text` is in the `stored` text, or else in `run_id`."""
+    terms = [
+        (term["phrase"] or term[0].strip(_PUNCTUATION) or term[0], bool(term["phrase"]))
+        for term in _TERM.finditer(text)
+    ]
+    conditions = []
+    for word, is_whole in terms or [(text, False)]:
+        condition = _contains(stored, word, is_whole=is_whole)
+        if run_id is not None and _WHOLE_ID.fullmatch(word):
+            condition |= run_id == UUID(word)
+        elif run_id is not None and _PART_OF_ID.fullmatch(word):
+            condition |= run_id.cast(Text).contains(word.lower())
+        conditions.append(condition)
+    return and_(*conditions)
 
 
-def _contains(word: str, *, is_whole: bool = False) -> query.Condition:
-    stored = run_search_texts.c
+def _contains(stored: ColumnElement[str], word: str, *, is_whole: bool) -> query.Condition:
     in_json = json.dumps(word, ensure_ascii=False)[1:-1]
     # The database lowers both sides by the same rules. In a subquery it does so once, not for each row.
-    condition: query.Condition = func.strpos(stored.text, select(func.lower(in_json)).scalar_subquery()) > 0
+    condition: query.Condition = func.strpos(stored, select(func.lower(in_json)).scalar_subquery()) > 0
     if is_whole:  # CASE keeps the costly test last.
         pattern = f"(^|[^[:alnum:]]){re.escape(in_json)}($|[^[:alnum:]])"
-        condition = case((condition, stored.text.regexp_match(pattern, "i")), else_=False)
-    if _PART_OF_ID.fullmatch(word):
-        return condition | stored.run_id.cast(Text).contains(word.lower())
+        return case((condition, stored.regexp_match(pattern, "i")), else_=False)
     return condition
 
 

@@ -2,10 +2,14 @@
 
 import re
 from typing import Any, Final
+from unittest.mock import AsyncMock
 
 import pytest
 from playwright.async_api import expect
 
+from runlane.registry.inspection import queries
+from runlane.registry.runs import search
+from runlane.registry.runs.search import SearchPlan
 from tests.support.api_harness import served
 from tests.support.console import browser
 from tests.support.console.client import ConsoleClient, create_link, links_of, text_of
@@ -74,6 +78,20 @@ async def test_chain_is_one_row_and_its_earlier_runs_can_be_found(flow: Flow, co
     assert "then repeats" in text_of(latest, "#step-renew text")
     assert "message plan upgrade" in text_of(latest, "tbody").replace('"', "")
     assert links_of(await console.open(paths[0]), "#chain a")[1:] == [*paths[:3], paths[-1]]
+
+
+@pytest.mark.parametrize("plan", [SearchPlan(), SearchPlan(excludes_misses=True)])
+async def test_search_with_many_matches_finds_the_last_matching_run_of_an_old_chain(
+    flow: Flow, console: ConsoleClient, monkeypatch: pytest.MonkeyPatch, plan: SearchPlan
+) -> None:
+    await bill_months(flow)
+    await flow.runs.api.pool.execute("UPDATE job_histories SET created_at = created_at - interval '3 days'")
+    paths = [f"/runs/{run['id']}" for run in await flow.list_runs(chain=flow.id)]
+    monkeypatch.setattr(search, "MAX_LISTED_MATCHES", 0)
+    monkeypatch.setattr(queries, "plan_search", AsyncMock(return_value=plan))
+
+    for text, path in (("ana", paths[-1]), ("month-2", paths[1])):
+        assert links_of(await console.open(f"/runs?search={text}"), "tbody a") == [path]
 
 
 async def test_repetitions_show_their_dates_and_results(flow: Flow, console: ConsoleClient) -> None:

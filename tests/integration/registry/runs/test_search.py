@@ -171,3 +171,27 @@ async def test_runs_sort_by_their_time_from_creation_to_end(api: ApiHarness, cal
     rest = await find(caller, sort="-duration", after=first["next"])
 
     assert [first["items"][0]["id"], *rest] == [long, still_open, short]
+
+
+async def test_every_plan_for_many_matches_finds_the_same_runs(
+    flow: Flow, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api, caller = flow.runs.api, flow.runs.caller
+    orders = [await place_order(caller, number, city="Bonn" if number > 2 else "Ulm") for number in range(19)]
+    refund = await flow.runs.start({"a": echo()}, input={"of": f"checkout {orders[0]}"})
+    await flow.runs.start({"a": echo()})
+    async with api.caller("theirs") as other:
+        await place_order(other, 1, city="Bonn Ulm")
+    monkeypatch.setattr(search, "MAX_LISTED_MATCHES", 1)
+    monkeypatch.setattr(search, "PLAN_SAMPLE_PERCENT", 100)
+    expected = {
+        "CHECK": (search.SearchPlan(names=("checkout",)), [*orders, refund]),
+        'checkout "bonn"': (search.SearchPlan(excludes_misses=True), orders[3:]),
+        "ulm": (search.SearchPlan(), orders[:3]),
+        orders[0]: (search.SearchPlan(), [orders[0], refund]),
+    }
+
+    for text, (plan, run_ids) in expected.items():
+        async with api.pool.acquire() as conn:
+            assert await search.plan_search(conn, caller.workspace_id, text) == plan
+        assert await find(caller, search=text) == run_ids[::-1]
