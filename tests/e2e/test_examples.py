@@ -135,7 +135,10 @@ def test_fastapi_and_workflow_examples(tmp_path: Path) -> None:
 
 
 def test_finding_is_fixed_and_retested_and_then_returns(tmp_path: Path) -> None:
-    assert "5 passed" in run_readme("retest", tmp_path)
+    output = run_readme("retest", tmp_path, up_options=" 2>&1")
+
+    assert "5 passed" in output
+    assert "Workflows     remedy\nNext:         runlane workflow show remedy" in output
 
 
 def test_django_example_with_sentry_lost_connections_and_tasks_backend(tmp_path: Path) -> None:

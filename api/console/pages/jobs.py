@@ -94,17 +94,18 @@ async def _load_job_columns(context: Context, jobs: Sequence[Job]) -> list[Colum
     def link_job(job: Job) -> Link:
         return Link(describe_subject(job), f"/jobs/{job.id}")
 
-    def describe_step(job: Job) -> Lines:
-        return Lines(link_step(job.run_id, job.step_id), None if job.tool_id == job.step_id else job.tool_id)
+    def identify(job: Job) -> Lines:
+        step = None if describe_subject(job) == job.step_id else f"Step {job.step_id}"
+        details = (step, job.tool_id, humanize(job.reason or ""))
+        return Lines(link_job(job), " · ".join(each for each in details if each))
 
     run = Column("Run", lambda job: links.get(job.run_id) or id_link("/runs", job.run_id))
-    note = Column("Note", lambda job: humanize(job.reason or ""))
     last = [Column("Attempts", "attempt", "xxs"), Column("Created", "created_at", "xs", sort="created_at")]
     if context.is_export:
         step = [Column("Step", "step_id"), Column("Tool", "tool_id")]
+        note = Column("Note", lambda job: humanize(job.reason or ""))
         return [STATUS, Column("Subject", link_job), *step, note, *last, run]
-    subject = Column("Subject", lambda job: Lines(link_job(job), note.cell(job)))
-    return [STATUS, subject, run, Column("Step", describe_step, "m"), *last]
+    return [STATUS, Column("Subject", identify), run, *last]
 
 
 def redirect_to_step(job: Job) -> Response:

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Final
 
-from api.console.components import STATUS, Column, Link, Mono, Notice, Table
+from api.console.components import STATUS, Column, Lines, Link, Mono, Notice, Table
 from api.console.formatting import clip, with_query
 from api.console.forms import validate
 from api.console.pages.jobs import format_result
@@ -64,8 +64,7 @@ async def load_repetitions(context: Context, run: Run) -> Table | None:
 
     columns = [
         STATUS,
-        Column("Run", link, "s"),
-        Column("Created", "created_at", "m"),
+        Column("Run", lambda each: Lines(link(each), each.created_at), "m"),
         Column("Result", summarize),
         Column("Duration", format_run_duration, "xs"),
     ]

@@ -228,3 +228,11 @@ async def test_long_key_and_rerun_button_stay_inside_their_cells(flow: Flow) -> 
         assert await tab.locator("td.buttons a").evaluate(is_inside)
         await tab.goto(f"{url}/console/runs")
         assert await tab.locator("td[data-label=Run] a").evaluate(is_inside)
+
+
+async def test_filtered_chart_does_not_deny_the_failures_that_it_hides(
+    console: ConsoleClient, order: str
+) -> None:
+    chart = text_of(await console.open("/runs?status=accepted,running"), ".chart header")
+
+    assert "None of these runs failed" in chart
