@@ -8,6 +8,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from decimal import Decimal
+from pathlib import Path
 from types import ModuleType
 from typing import Annotated, Any, assert_type
 from uuid import UUID, uuid4
@@ -289,7 +290,7 @@ def test_task_in_a_class_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_examples_in_the_guide_run(runlane_queue: InlineQueue) -> None:
     names: dict[str, Any] = {"__name__": "shop"}
-    exec(read_examples("tasks", "tasks/atomic-effects"), names)  # noqa: S102
+    exec(read_examples("tasks/atomic-effects"), names)  # noqa: S102
 
     names["bill"].enqueue("ada", 5)
 
@@ -311,8 +312,14 @@ def test_examples_in_the_guide_run(runlane_queue: InlineQueue) -> None:
     ],
 )
 def test_opening_example_of_a_guide_runs(
-    runlane_queue: InlineQueue, page: str, name: str, arguments: list[object]
+    runlane_queue: InlineQueue,
+    page: str,
+    name: str,
+    arguments: list[object],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.chdir(tmp_path)
     names: dict[str, Any] = {"__name__": "shop"}
     exec(read_examples(f"tasks/{page}"), names)  # noqa: S102
 
