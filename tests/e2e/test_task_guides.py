@@ -68,7 +68,6 @@ def test_example_prints_what_the_guide_shows(page: Path, project: Path) -> None:
 
     output = run_shell("\n".join(commands).replace("@last", newest), project)
 
-    print(output)
     assert shown
     for excerpt in shown.split("…"):
         assert excerpt.strip() in output
