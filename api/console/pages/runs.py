@@ -327,7 +327,7 @@ async def cancel_run(context: Context, run_id: UUID) -> Form:
         result = await rest.cancel_run(context.access, run_id, body)
         message = "Run cancelled. It ends after its clean-up steps." if result.clean_up else "Run cancelled."
         if result.outcome is CancelOutcome.PENDING:
-            message = "Cancellation requested. The run's started tasks decide whether it is too late."
+            message = "Cancellation requested. It may be too late if the running tasks succeed."
         return Done(f"{message} {result.continues or ''}".rstrip())
 
     return Form(text, submit, count=count)
