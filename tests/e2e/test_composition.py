@@ -13,7 +13,9 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from temporalio.client import WorkflowExecutionStatus
 
+from runlane.core.names import NUDGE_SIGNAL, run_workflow_id
 from runlane.local.embedded.fork_server import ForkServer
 from runlane_sdk import Client, RunHandle
 from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
@@ -129,6 +131,33 @@ async def test_agent_reports_the_decision_on_its_refund(
     await to_thread(getattr(refund, verb), module.allow, "It is past the return period.")
 
     assert (await run.aresult(module.think, RUN_LIMIT_S)).answer.endswith(ending)
+
+
+async def test_parent_with_a_long_history_continues_as_new_and_keeps_its_child(
+    examples: Any, client: Client, installation: Installation
+) -> None:
+    module = examples.agent
+    run = await module.agent.astart(module.Chat(order="8"), client=client)
+    (refund,) = await _wait_for_children(run, "refunds")
+    await to_thread(client.wait_for_run, refund.id, RUN_LIMIT_S, step_id="allow", until="started")
+    parent = (await to_thread(client.get_latest_run, run.id)).id
+    handle = installation.temporal.get_workflow_handle(run_workflow_id(parent))
+    first_execution = (await handle.describe()).run_id
+
+    async def has_continued() -> bool:
+        await handle.signal(NUDGE_SIGNAL)
+        return (await handle.describe()).run_id != first_execution
+
+    for _ in range(18):  # Temporal suggests continue-as-new from 4 MiB of history.
+        await handle.signal("padding", bytes(250_000))
+    await until(has_continued, RUN_LIMIT_S)
+    await to_thread(refund.approve, module.allow)
+
+    assert (await run.aresult(module.think, RUN_LIMIT_S)).answer.endswith("It has been refunded.")
+    replaced = installation.temporal.get_workflow_handle(handle.id, run_id=first_execution)
+    assert (await replaced.describe()).status is WorkflowExecutionStatus.CONTINUED_AS_NEW
+    children = "SELECT id FROM job_histories WHERE parent_id = $1"
+    assert [row["id"] for row in await installation.pool.fetch(children, parent)] == [refund.id]
 
 
 @pytest.mark.parametrize(("customer", "runs", "is_paid"), [("late", 48, True), ("broke", 3, False)])

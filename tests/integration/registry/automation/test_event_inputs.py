@@ -15,6 +15,8 @@ from runlane_sdk import Workflow
 from runlane_sdk.events import VulnerabilityDetected
 from tests.support.api_harness import ApiHarness, Caller
 from tests.support.registry.importer import Importer
+from tests.support.registry.manual_runs import Flow
+from tests.support.registry.task_steps import echo
 from tests.support.registry.triggers import STEP, end_runs, save
 from tests.support.scanner.scan_samples import json_lines, nuclei_result
 
@@ -136,3 +138,20 @@ async def test_end_of_a_named_definition_starts_one_run(estate: Estate) -> None:
     await end_runs(estate.api)
 
     assert await estate.deliver("workflow.run.completed") == [("fix", {"name": "first"})]
+
+
+async def test_chain_ends_once_and_a_child_only_for_a_definition_that_names_it(
+    flow: Flow, api: ApiHarness, caller: Caller
+) -> None:
+    estate, completed = Estate(api, caller), "workflow.run.completed"
+    await flow.save("loop", {"more": echo()}, repeat="more")
+    await estate.save("any", on=completed, inputs={"name": "string"})
+    await estate.save("named", on={"types": completed, "definitions": "loop"}, inputs={"name": "string"})
+    await flow.save("outer", {"kid": {"run": "child", "config": {"workflow": "loop"}}})
+    await flow.start_saved("outer")
+    results: list[object] = [{}, {}, None]
+    for result in results:
+        await flow.complete(result)
+    await flow.advance()
+
+    assert await estate.deliver(completed) == [("any", {"name": "outer"}), ("named", {"name": "loop"})]

@@ -15,7 +15,7 @@ from httpx2 import Response
 from api.health.workspace_problems import find_workspace_problems
 from lanes.tasks.triggers import start_triggered
 from runlane.core.errors import Invalid
-from runlane.db.connection import Connection
+from runlane.db.connection import Connection, open_pool, workspace_transaction
 from runlane.registry.releases.registrations import RESTART_NOTICE, Registrar, Standing
 from runlane.work.applications import register_kinds
 from runlane.workspaces.api_keys import NewKey, create_key
@@ -100,6 +100,17 @@ async def test_only_a_new_release_or_a_rollback_changes_the_current_one(
         ("release.deploy", "shop@old"),
         ("release.rollback", "shop@old"),
     ]
+
+
+async def test_api_role_reads_a_release_only_in_a_workspace_that_it_serves(
+    api: ApiHarness, caller: Caller
+) -> None:
+    await apply(api, load("old").renew)
+
+    async with await open_pool(api.settings.database_api_url, size=1, min_size=0) as pool:
+        for workspace_id, count in ((caller.workspace_id, 1), (uuid4(), 0)):
+            async with workspace_transaction(pool, workspace_id) as conn:
+                assert len(await conn.fetch("SELECT workflows FROM releases")) == count
 
 
 async def test_reverted_code_is_deployed_by_a_new_name_or_a_reload(api: ApiHarness, caller: Caller) -> None:

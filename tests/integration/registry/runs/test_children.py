@@ -9,8 +9,10 @@ import pytest_asyncio
 
 from runlane.maintenance import invariants
 from runlane.registry.automation import timeouts
+from runlane.registry.releases.registrations import Registrar
 from runlane.registry.runs import cancel, children
 from runlane.work.model import ClaimedItem
+from runlane_sdk.protocol import WorkflowSpec
 from tests.support.api_harness import ApiHarness, Caller, assert_problem
 from tests.support.registry.manual_runs import Flow, expire_runs
 from tests.support.registry.task_steps import echo
@@ -437,6 +439,29 @@ async def test_rerun_of_a_parent_passes_no_approval_that_its_child_has_gained(
     await flow.advance()
     if gains_approval:
         await flow.save("kid", {"gate": GATE, "work": echo("gate")})
+
+    async with api.caller_in(caller.workspace_id, ["runs:write"]) as analyst:
+        response = await analyst.http.post(f"/v1/runs/{flow.id}/rerun", json={"failed": True})
+
+    assert response.status_code == status
+
+
+@pytest.mark.parametrize(("gains_approval", "status"), [(False, 202), (True, 403)])
+async def test_rerun_of_a_parent_passes_no_approval_that_a_release_has_added_to_its_child(
+    flow: Flow, api: ApiHarness, caller: Caller, *, gains_approval: bool, status: int
+) -> None:
+    async def deploy(revision: str, kid: dict[str, Any]) -> None:
+        jobs = {"kid": kid, "outer": {"first": echo(), "kid": call("first")}}
+        specs = [WorkflowSpec(definition={"name": name, "jobs": steps}) for name, steps in jobs.items()]
+        async with api.pool.acquire() as conn, conn.transaction():
+            await Registrar(revision, "shop", revision, ["shop"], specs).renew(conn)
+
+    await deploy("old", {"work": echo()})
+    await flow.start_saved("outer")
+    (first,) = await flow.claim()
+    await flow.queue.fail(first.ref)
+    await flow.advance()
+    await deploy("new", {"gate": GATE, "work": echo("gate")} if gains_approval else {"work": echo()})
 
     async with api.caller_in(caller.workspace_id, ["runs:write"]) as analyst:
         response = await analyst.http.post(f"/v1/runs/{flow.id}/rerun", json={"failed": True})
