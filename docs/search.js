@@ -24,7 +24,7 @@ const SYNONYMS = new Map(
     "alert notify notification", "console ui", "exclude exclusion", "install installation", "deploy deployment",
     "expire expiry expiration", "certificate cert", "tls ssl", "kubernetes k8s", "postgresql postgres", "memory ram",
     "workspace tenant", "2fa mfa", "compare comparison versus vs", "keep kept",
-    "application app", "workflow flow",
+    "application app", "workflow flow", "parallel parallelism",
   ].flatMap((group) => group.split(" ").map(stem).map((term, _, [first]) => [term, first])),
 );
 

@@ -32,7 +32,11 @@ _OPTIONS: Final = {
     "status": Annotated[list[str] | None, typer.Option("--status", help="Filter by status. Repeatable.")],
     "waits_for": Annotated[
         list[str] | None,
-        typer.Option("--waits-for", help=f"Filter by what the run is waiting for: {_WAITS}. Repeatable."),
+        typer.Option(
+            "--waits-for",
+            help=f"Filter by what the run is waiting for: {_WAITS}. Here `value` means a signal, `resume` "
+            "means that the run is paused, and `repair` means that a problem blocks it. Repeatable.",
+        ),
     ],
     "kind": Annotated[
         str | None, typer.Option(help=f"Filter by kind of run: {choices('runlane.core.names:RunKind')}.")

@@ -70,8 +70,8 @@ READ_INVENTORY: Final = Function("inventory.read", tuple[str, dict[str, Any]], t
 
 
 _NO_API_IN_TESTS: Final = (
-    "Under the runlane_queue fixture, Client() only uses work items and runs, and sends no requests. "
-    "Mock this call, or pass Client(api_url, api_key)."
+    "This call needs a server. Under the runlane_queue fixture, Client() can only enqueue and read tasks, "
+    "and start, control and read runs by their ID or key. Mock the call, or pass Client(api_url, api_key)."
 )
 
 
@@ -541,8 +541,10 @@ class Client(RestClient):
                 yield run
             else:
                 running = [step.step_id for step in run.steps if step.status == "running"]
+        subject = f"Step {step_id!r} of run {run_id}" if step_id else f"Run {run_id}"
+        verb = "start" if step_id and until == "started" else "end"
         raise TimeoutError(
-            f"Run {run_id} did not end within {timeout} s. It waits for: {', '.join(running)}."
+            f"{subject} did not {verb} within {timeout} s. The run waits for: {', '.join(running)}."
         )
 
     def runs(self, limit: int | None = None, **filters: object) -> Iterator[Run]:

@@ -263,8 +263,9 @@ class RunHandle:
     def step_result(self, step: StepRef[T] | str, timeout: float | None = None) -> T:
         """Return the result of `step` as soon as that step completes, without waiting for the whole run.
 
-        The run continues, so it can still fail and compensate the step. `timeout` and the errors are the same
-        as for `result`.
+        The run continues, so it can still fail and compensate the step. In a workflow that repeats, the
+        result is from whichever iteration is current, so it is not a reply to a value that you have sent.
+        `timeout` and the errors are the same as for `result`.
         """
         step_id = get_step_id(step, self.workflow)
         run = self.client.wait_for_run(self.id, timeout, step_id=step_id, until="ended")

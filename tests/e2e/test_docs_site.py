@@ -48,6 +48,9 @@ ANSWERS = {
     "continue-as-new": "Workflow.repeat",
     "workflow versioning": "runlane workflow releases",
     "query handler": "cannot call into a running workflow",
+    "message passing": "Workflow.receive",
+    "singleton": "business identifier",
+    "step parallelism": "run in parallel",
     "TypeScript": "must be Python functions",
 }
 """Each question, and a text that one of the first three sections found must contain."""

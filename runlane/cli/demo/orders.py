@@ -47,7 +47,10 @@ class OrderResult:
         status, entries = _EXPECTED[self.order_id]
         if (self.status, _group_by_step(self.entries)) == (status, _group_by_step(entries)):
             return []
-        return [f"Order {self.order_id} should have {status} with: {', '.join(entries)}."]
+        return [
+            f"Order {self.order_id}: expected the status {status} and the ledger {entries}, "
+            f"but got {self.status} and {self.entries}."
+        ]
 
 
 def _group_by_step(entries: list[str]) -> list[list[str]]:

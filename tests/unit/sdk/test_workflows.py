@@ -359,7 +359,7 @@ def test_run_waits_for_its_value_until_the_test_lets_it_time_out(
 ) -> None:
     note = flow.receive("note", int)
     run = flow.start(Order(number=7))
-    with pytest.raises(TimeoutError, match="It waits for: note"):
+    with pytest.raises(TimeoutError, match="The run waits for: note"):
         run.result(note)
     with pytest.raises(InvalidInput, match="is no int"):
         run.send(note, "soon")  # type: ignore[misc]
