@@ -26,6 +26,7 @@ CODE_BLOCK = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.DOTALL | re.MULTILINE
 CODE_SPAN = re.compile(r"`([^`\n]+)`")
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
+API_ENTRY = re.compile(r"^::: (\S+)$", re.MULTILINE)
 FILE_PATH = re.compile(r"(?:[\w.-]+/)+[\w.-]*")
 SETTING = re.compile(r"RUNLANE_[A-Z0-9_]+")
 ENDPOINT = re.compile(r"`((?:GET|POST|PUT|PATCH|DELETE) /v1/[\w/{}-]+)")
@@ -48,7 +49,7 @@ def prose(page: Path) -> str:
 
 def anchors(page: Path) -> set[str]:
     titles = (re.sub(r"[^\w\- ]", "", title.lower()) for title in HEADING.findall(prose(page)))
-    return {title.replace(" ", "-") for title in titles}
+    return {title.replace(" ", "-") for title in titles} | set(API_ENTRY.findall(prose(page)))
 
 
 def relative_links(page: Path) -> Iterator[tuple[Path, str]]:
