@@ -9,6 +9,7 @@ from api.console.routing import Context, action, page
 from api.definitions import routes as rest
 from api.definitions.schemas import ReleaseQuery, Rollback
 from api.schemas import ReasonRequest
+from runlane.registry.automation.held_events import get_workflow_name
 from runlane.registry.releases.queries import ReleaseSummary
 from runlane.workspaces.api_keys import Permission
 
@@ -86,8 +87,10 @@ async def roll_back(context: Context) -> Form:
 
 @action("/workflows/{definition_id:uuid}/discard-events", Permission.RUNS_WRITE, "Discard", "danger")
 async def discard_events(context: Context, definition_id: UUID) -> Form:
+    name = await get_workflow_name(context.access.conn, context.access.workspace_id, definition_id)
+
     async def submit(body: ReasonRequest) -> Done:
         held = await rest.discard_held_events(context.access, definition_id, body.reason)
         return Done(f"Discarded {plural(held.events, 'event')}.", "/workflows")
 
-    return Form("Discard this workflow's held events? They will never start a run.", submit)
+    return Form(f"Discard the held events of “{name}”? They will never start a run.", submit)

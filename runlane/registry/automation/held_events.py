@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy import Boolean, literal_column
+from sqlalchemy import Boolean, literal_column, select
 
 from runlane.bridge.bus.audit import AuditAction, AuditContext, AuditEntry, record_audit
 from runlane.core import names
@@ -16,6 +16,7 @@ from runlane.core.errors import NotFound
 from runlane.core.read_models import described, read_model
 from runlane.db import query
 from runlane.db.connection import Connection
+from runlane.db.tables import workflow_definitions
 from runlane.inventory.trigger_queue import is_held_event_sql
 from runlane.registry.automation.event_runs import UNSUBSCRIBED
 from runlane.registry.automation.triggers import discard_triggers
@@ -42,6 +43,16 @@ _LIST: Final = f"""
 SELECT definition_id, name, events, queued_at FROM ({HELD_EVENTS}) held WHERE workspace_id = $1 ORDER BY name
 """
 _LOCK: Final = "SELECT body FROM workflow_definitions WHERE workspace_id = $1 AND id = $2 FOR SHARE"
+
+
+async def get_workflow_name(conn: Connection, workspace_id: UUID, definition_id: UUID) -> str:
+    """Return a workflow's name, even if a release has removed it. Raises `NotFound` for an unknown ID."""
+    statement = select(workflow_definitions.c.name).filter_by(workspace_id=workspace_id, id=definition_id)
+    name: str | None = await query.fetch_value(conn, statement)
+    if name is None:
+        detail = f"Workflow '{definition_id}' not found. See `runlane workflow releases`."
+        raise NotFound(detail, code="definition.not_found")
+    return name
 
 
 async def list_held_events(conn: Connection, workspace_id: UUID) -> list[HeldEvents]:

@@ -228,12 +228,13 @@ NEED_RELEASES: Final = {"/workflows/rollback", "/workflows/{definition_id:uuid}/
 NEED_STEPS: Final = {
     "/workflows/{definition_id:uuid}/start",
     "/runs/{run_id:uuid}/rerun-failed",
+    "/runs/{run_id:uuid}/edit",
     *(
         f"/runs/{{run_id:uuid}}/steps/{{step_id}}/{verb}"
-        for verb in ("approve", "refuse", "cancel", "settle", "undo", "retry")
+        for verb in ("approve", "refuse", "cancel", "settle", "record", "undo", "retry")
     ),
 }
-"""Covered by `test_run_steps.py` and `test_run_questions.py`."""
+"""Covered by `test_run_steps.py`, `test_run_questions.py`, `test_time.py` and `test_pivots.py`."""
 
 
 @pytest.mark.slow

@@ -450,3 +450,16 @@ async def test_deleted_schedule_is_restored_and_then_left_alone(api: ApiHarness,
     paused = await list_schedules(caller)
     await apply(api, loaded.renew)
     assert await list_schedules(caller) == paused
+
+
+async def test_form_for_held_events_is_not_found_in_another_workspace(
+    api: ApiHarness, caller: Caller
+) -> None:
+    await apply(api, load("old").renew)
+    definition_id = await api.pool.fetchval("SELECT id FROM workflow_definitions WHERE name = 'report'")
+    path = f"/workflows/{definition_id}/discard-events"
+
+    async with signed_in(api, caller.workspace_id) as console:
+        assert "held events of “report”" in text_of(await console.open(path))
+    async with api.caller("theirs") as theirs, signed_in(api, theirs.workspace_id, subject="eve") as console:
+        assert (await console.http.get(path)).status_code == 404

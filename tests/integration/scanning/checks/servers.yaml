@@ -725,7 +725,7 @@ Prometheus, under a path:
 Pushgateway:
   needs: prometheus-pushgateway
   ports: [9091]
-  weak: [pushgateway-no-auth]
+  weak: [directory-listing, pushgateway-no-auth]
   run: prometheus-pushgateway --persistence.file= «¦--web.config.file=web.yml»
   files:
     web.yml: *web
