@@ -139,7 +139,11 @@ async def test_membership_reads_only_the_chosen_assets(pool: Pool, new: UUID) ->
         ),
         "asset triggers": to_sql(membership._QUEUE_ASSET_TRIGGERS, workspace_id=new, event="added", **added),
         "finding triggers": to_sql(
-            membership._QUEUE_FINDING_TRIGGERS, workspace_id=new, event="added", ids=findings
+            membership._QUEUE_FINDING_TRIGGERS,
+            workspace_id=new,
+            event="added",
+            ids=findings,
+            run_ids=added["run_ids"],
         ),
     }
 
