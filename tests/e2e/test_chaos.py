@@ -40,7 +40,8 @@ async def test_invariants_hold_under_random_kills(tmp_path: Path, fork_server: F
     assert outcome.actions.total() > 0
     assert set(outcome.step_runs) == {scenario.name for scenario in (*SCENARIOS, RERUN)}
     assert engine.containers is None or outcome.containers > 0
-    assert outcome.sagas["started"] == len(SAGAS)
+    started_twice = sum(saga.interruption == "start again" for saga in SAGAS)
+    assert outcome.sagas["started"] == len(SAGAS) + started_twice
     assert outcome.sagas["refunded"] > 0
     assert outcome.families["parents"] + outcome.families["chains"] == len(KINDS)
     injected = outcome.injections.total() - outcome.injections[KILL_AFTER_CHARGE]
