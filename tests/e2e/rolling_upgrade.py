@@ -130,27 +130,17 @@ class Upgrade:
         stack = self.installation.platform.stack
         replica = f"{name}-next"
         argv = python_argv(ENTRY_POINT, *PROCESSES[name])
-        initial_relays = await self._relays()
         await stack.start_process(ProcessSpec(replica, argv, env))
-        await until(lambda: self._is_ready(replica, 1, initial_relays), STARTUP_TIMEOUT_S)
+        await until(lambda: self._is_ready(replica, 1), STARTUP_TIMEOUT_S)
         await stack.restart(name)
-        await until(lambda: self._is_ready(name, 2, initial_relays), STARTUP_TIMEOUT_S)
+        await until(lambda: self._is_ready(name, 2), STARTUP_TIMEOUT_S)
         await stack.stop_process(replica)
 
-    async def _is_ready(self, name: str, times: int, initial_relays: int) -> bool:
-        """Return whether a process has logged `times` startups or, for lanes, has connected."""
+    async def _is_ready(self, name: str, times: int) -> bool:
+        """Return whether a process has logged `times` startups."""
         kind = name.removesuffix("-next")
-        if kind == "lanes":
-            return await self._relays() > initial_relays
         path = self.installation.platform.stack.log_path(name)
         return await asyncio.to_thread(count_startups, path, kind) >= times
-
-    async def _relays(self) -> int:
-        """Count the database connections of command relays."""
-        relays: int = await self.installation.pool.fetchval(
-            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'runlane-commands'"
-        )
-        return relays
 
 
 STARTED = {

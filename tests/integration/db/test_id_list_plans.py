@@ -263,6 +263,7 @@ async def test_ids_of_another_workspace_are_ignored(pool: Pool, workspace_id: UU
         assert not await pool.fetch(sql, workspace_id, *args)
         assert await pool.fetch(sql, other, *args)
     params = {"event": "added", "ids": findings, "asset_ids": asset_ids, "project_ids": projects}
+    params["run_ids"] = await choose(pool, other, "job_histories")
     for sql in (membership._QUEUE_FINDING_TRIGGERS, membership.SYNC_MEMBERSHIP):
         assert not await pool.fetch(*to_sql(sql, workspace_id=workspace_id, **params))
         assert await pool.fetch(*to_sql(sql, workspace_id=other, **params))
