@@ -190,7 +190,8 @@ async def test_owed_undo_is_run_or_settled_from_its_run(runs: Runs, console: Con
         page = await console.open(f"/runs/{first}")
         assert "Undo owed" in text_of(page)
         assert {f"/runs/{first}/steps/refund/{verb}" for verb in ("settle", "undo")} <= set(links_of(page))
-        assert any("The undo refund is owed" in line for line in describe_summary(await runs.get(first)))
+        summary = describe_summary(await runs.get(first))
+        assert any("The compensation refund is pending" in line for line in summary)
 
         second = (await console.submit(f"/runs/{first}/steps/refund/undo")).url.path.rpartition("/")[2]
         await runs.finish(second)
