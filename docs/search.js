@@ -8,6 +8,7 @@ const MAX_RESULTS = 30;
 const SATURATION = 1.5; // BM25's k1
 const LENGTH_NORMALIZATION = 0.6; // BM25's b
 const HEADING_WEIGHT = 5;
+const PAIR_WEIGHT = 0.5;
 const BACKGROUND_WEIGHT = 0.65;
 const BACKGROUND_PAGES = /^(adr|generated|reference\/sdk)\/|^index|CHANGELOG|CONTRIBUTING|benchmarks|chaos|crash-|extending/;
 
@@ -21,10 +22,10 @@ const STOP_WORDS = new Set(
 const SYNONYMS = new Map(
   [
     "finding vulnerability vuln", "host asset", "member user colleague teammate", "ticket issue", "delete remove",
-    "alert notify notification", "console ui", "exclude exclusion", "install installation", "deploy deployment",
-    "expire expiry expiration", "certificate cert", "tls ssl", "kubernetes k8s", "postgresql postgres", "memory ram",
-    "workspace tenant", "2fa mfa", "compare comparison versus vs", "keep kept",
-    "application app", "workflow flow", "parallel parallelism",
+    "alert notify notification", "console ui", "exclude exclusion blacklist blocklist", "install installation",
+    "deploy deployment", "expire expiry expiration", "certificate cert", "tls ssl", "kubernetes k8s",
+    "postgresql postgres", "memory ram", "workspace tenant", "2fa mfa", "compare comparison versus vs",
+    "keep kept", "application app", "workflow flow", "parallel parallelism",
   ].flatMap((group) => group.split(" ").map(stem).map((term, _, [first]) => [term, first])),
 );
 
@@ -46,6 +47,11 @@ function tokenize(html) {
   });
 }
 
+/** Return the words, followed by each pair of neighbors, so that a phrase outranks the same words apart. */
+function addPairs(words) {
+  return [...words, ...words.slice(1).map((word, position) => `${words[position]} ${word}`)];
+}
+
 /** Return each term's weighted frequency by section id. */
 function buildIndex(sections) {
   const index = new Map();
@@ -54,7 +60,7 @@ function buildIndex(sections) {
     if (title === "See also") return; // Its links would compete with the pages that they lead to.
     const textWeight = 1 / (1 + LENGTH_NORMALIZATION * (text.length / meanLength - 1));
     for (const [field, weight] of [[title, HEADING_WEIGHT], [path.at(-1) ?? "", 1], [text, textWeight]]) {
-      for (const { term } of tokenize(field)) {
+      for (const term of addPairs(tokenize(field).map(({ term }) => term))) {
         const frequencies = index.get(term) ?? new Map();
         index.set(term, frequencies.set(id, (frequencies.get(id) ?? 0) + weight));
       }
@@ -65,25 +71,34 @@ function buildIndex(sections) {
 
 /** Return the query's terms. An unknown last one may be unfinished, so it becomes its most common completion. */
 function parseQuery(query, index) {
-  const terms = tokenize(query).map(({ term }) => term);
-  if (terms.length && !index.has(terms.at(-1))) {
-    const completions = [...index.keys()].filter((term) => term.startsWith(terms.at(-1)));
-    terms.push(completions.sort((a, b) => index.get(b).size - index.get(a).size)[0]);
+  const words = tokenize(query).map(({ term }) => term);
+  if (words.length && !index.has(words.at(-1))) {
+    const start = words.pop();
+    const completions = [...index.keys()].filter((term) => term.startsWith(start));
+    words.push(completions.sort((a, b) => index.get(b).size - index.get(a).size)[0]);
   }
-  return new Set(terms.filter((term) => index.has(term)));
+  return new Set(addPairs(words).filter((term) => index.has(term)));
 }
 
 /** Return the ids of the best sections, best first. */
 function rank(terms, sections, index) {
   const scores = new Map();
   for (const term of terms) {
-    const rarity = Math.log(1 + sections.length / index.get(term).size);
+    const rarity = Math.log(1 + sections.length / index.get(term).size) * (term.includes(" ") ? PAIR_WEIGHT : 1);
     for (const [id, frequency] of index.get(term)) {
       const weight = BACKGROUND_PAGES.test(sections[id].location) ? BACKGROUND_WEIGHT : 1;
       scores.set(id, (scores.get(id) ?? 0) + (weight * rarity * frequency) / (frequency + SATURATION));
     }
   }
-  return [...scores.keys()].sort((a, b) => scores.get(b) - scores.get(a)).slice(0, MAX_RESULTS);
+  return [...scores.keys()].sort((a, b) => scores.get(b) - scores.get(a));
+}
+
+/** Return the ids of the SDK reference's entries for a query that is written as code, like `Workflow.step` or `@task`. */
+function findReference(query, sections) {
+  const name = query.trim().replace(/^@|\(\)$/g, "");
+  if (!/[A-Z._@(]/.test(query)) return [];
+  const isEntry = ({ location }) => location.startsWith("reference/sdk/") && location.endsWith(`.${name}`);
+  return [...sections.keys()].filter((id) => isEntry(sections[id]));
 }
 
 function highlight(section, terms) {
@@ -102,7 +117,8 @@ self.onmessage = ({ data: { type, data } }) => {
     self.postMessage({ type: READY });
   } else if (type === QUERY) {
     const terms = parseQuery(data.input, index);
-    const items = rank(terms, sections, index).map((id) => ({ id, matches: highlight(sections[id], terms) }));
+    const ids = new Set([...findReference(data.input, sections), ...rank(terms, sections, index)]);
+    const items = [...ids].slice(0, MAX_RESULTS).map((id) => ({ id, matches: highlight(sections[id], terms) }));
     self.postMessage({ type: RESULT, data: { items, pagination: { total: items.length } } });
   }
 };

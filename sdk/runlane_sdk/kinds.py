@@ -89,8 +89,8 @@ class Limit(Payload):
 
     Attributes:
         name: All tasks in a workspace that use this name share the limit.
-        concurrency: How many calls may run at once, across all workers.
-        rate: How many attempts may start per second, minute, hour or day, such as `5000/day`.
+        concurrency (int | None): How many calls may run at once, across all workers.
+        rate (str | None): How many attempts may start per second, minute, hour or day, such as `5000/day`.
         per_key: Whether the limit applies separately to each value of the tasks' `per` parameter.
 
     Raises:

@@ -51,6 +51,13 @@ ANSWERS = {
     "message passing": "Workflow.receive",
     "singleton": "business identifier",
     "step parallelism": "run in parallel",
+    "throttling": "a rate limit to throttle",
+    "acks_late": "runs again after a worker crashes",
+    "sync vs async": "async def",
+    "time limits": "30 minutes",
+    "RBAC": "role-based access control",
+    "Workflow.step": "Add a step to the workflow",
+    "Limit": "that several tasks share",
     "TypeScript": "must be Python functions",
 }
 """Each question, and a text that one of the first three sections found must contain."""
