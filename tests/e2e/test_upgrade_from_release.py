@@ -1,4 +1,4 @@
-"""An upgrade of `runlane up` from the previous release, whose code comes from Git, to this version."""
+"""An upgrade of `runlane up` from release 0.1.0, whose code comes from Git, to this version."""
 
 import asyncio
 import hashlib
@@ -42,7 +42,8 @@ RELEASE_REVISION = "initial"
 SETTINGS = {"RUNLANE_OUTBOUND_ALLOWED_NETWORKS": "127.0.0.1/32", "RUNLANE_WORK_APP_NAME": "shop"}
 NEXT_BUILD = "C1x_9aZk"
 MEMBER = "ana@example.com"
-SECRETS = Reply(b"APP_ENV=production\nDB_PASSWORD=hunter2\n")
+SECRETS = Reply(b"APP_ENV=production\nDB_PASSWORD=hunter2\n", headers={"ETag": '"5f3a-27"'})
+"""The upgrade keeps the dismissal of a file with secrets only if its ETag is unchanged."""
 SCRIPTS = ("index", "admin", "vendor", "cart")
 TRIAGE: dict[str, dict[str, str]] = {
     "/index-": {"assignee": MEMBER},
