@@ -8,9 +8,12 @@ const MAX_RESULTS = 30;
 const SATURATION = 1.5; // BM25's k1
 const LENGTH_NORMALIZATION = 0.6; // BM25's b
 const HEADING_WEIGHT = 5;
-const PAIR_WEIGHT = 0.5;
+const PAIR_WEIGHT = 0.7;
+const PAGE_TITLE_WEIGHT = 1.2; // A page's introduction outranks a section that matches equally well.
+const SAME_PAGE_WEIGHT = 0.85;
 const BACKGROUND_WEIGHT = 0.65;
-const BACKGROUND_PAGES = /^(adr|generated|reference\/sdk)\/|^index|CHANGELOG|CONTRIBUTING|benchmarks|chaos|crash-|extending/;
+// A section's location is an absolute URL.
+const BACKGROUND_PAGES = /\/(adr|generated|reference\/sdk)\/|CHANGELOG|CONTRIBUTING|benchmarks|chaos|crash-|extending/;
 
 // Tags and entities match too, so that no word is found inside them.
 const TOKEN = /<[^>]*>|&#?\w+;|([a-z0-9]+)/gi;
@@ -86,18 +89,28 @@ function rank(terms, sections, index) {
   for (const term of terms) {
     const rarity = Math.log(1 + sections.length / index.get(term).size) * (term.includes(" ") ? PAIR_WEIGHT : 1);
     for (const [id, frequency] of index.get(term)) {
-      const weight = BACKGROUND_PAGES.test(sections[id].location) ? BACKGROUND_WEIGHT : 1;
+      const { location, level } = sections[id];
+      const weight = BACKGROUND_PAGES.test(location) ? BACKGROUND_WEIGHT : level === 1 ? PAGE_TITLE_WEIGHT : 1;
       scores.set(id, (scores.get(id) ?? 0) + (weight * rarity * frequency) / (frequency + SATURATION));
     }
   }
-  return [...scores.keys()].sort((a, b) => scores.get(b) - scores.get(a));
+  const sortIds = () => [...scores.keys()].sort((a, b) => scores.get(b) - scores.get(a));
+  // Each further section of a page counts for less, so that one page does not fill the first results.
+  const pageWeights = new Map();
+  for (const id of sortIds()) {
+    const [page] = sections[id].location.split("#");
+    const weight = pageWeights.get(page) ?? 1;
+    scores.set(id, scores.get(id) * weight);
+    pageWeights.set(page, weight * SAME_PAGE_WEIGHT);
+  }
+  return sortIds();
 }
 
 /** Return the ids of the SDK reference's entries for a query that is written as code, like `Workflow.step` or `@task`. */
 function findReference(query, sections) {
   const name = query.trim().replace(/^@|\(\)$/g, "");
   if (!/[A-Z._@(]/.test(query)) return [];
-  const isEntry = ({ location }) => location.startsWith("reference/sdk/") && location.endsWith(`.${name}`);
+  const isEntry = ({ location }) => location.includes("/reference/sdk/") && location.endsWith(`.${name}`);
   return [...sections.keys()].filter((id) => isEntry(sections[id]));
 }
 

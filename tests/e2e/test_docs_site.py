@@ -58,6 +58,9 @@ ANSWERS = {
     "RBAC": "role-based access control",
     "Workflow.step": "Add a step to the workflow",
     "Limit": "that several tasks share",
+    "batch defer": "instead of calling enqueue in a loop",
+    "testing suite": "runlane_queue",
+    "authentication and authorization": "single sign-on",
     "TypeScript": "must be Python functions",
 }
 """Each question, and a text that one of the first three sections found must contain."""
