@@ -1,7 +1,9 @@
 """Packaging of job results, and their storage on disk while the API is unavailable."""
 
 import asyncio
+import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -120,7 +122,7 @@ class Spool:
         return await asyncio.to_thread(self._put, package)
 
     def _put(self, package: ResultPackage) -> Path | None:
-        used = sum(path.stat().st_size for path in self._folder.glob(f"*{_SUFFIX}"))
+        used = sum(status.st_size for status in self._stat_files().values())
         if used + package.size_bytes > self._max_bytes:
             log.error("spool_full", used_bytes=used, refused_bytes=package.size_bytes)
             return None
@@ -134,14 +136,25 @@ class Spool:
 
     async def list_files(self) -> list[Path]:
         """List the result packages that are waiting on disk, oldest first."""
-        return await asyncio.to_thread(self._list_files)
+        files = await asyncio.to_thread(self._stat_files)
+        return sorted(files, key=lambda path: files[path].st_mtime)
 
-    def _list_files(self) -> list[Path]:
-        return sorted(self._folder.glob(f"*{_SUFFIX}"), key=lambda path: path.stat().st_mtime)
+    def _stat_files(self) -> dict[Path, os.stat_result]:
+        files = {}
+        for path in self._folder.glob(f"*{_SUFFIX}"):
+            with suppress(FileNotFoundError):  # Another task has delivered and removed it.
+                files[path] = path.stat()
+        return files
 
     async def load(self, path: Path) -> ResultPackage | None:
-        """Read a package of job results from disk. If the file is corrupt, delete it and return None."""
-        content = await asyncio.to_thread(path.read_bytes)
+        """Read a package of job results from disk.
+
+        Return None if the file was removed after it was listed, or is corrupt. A corrupt file is deleted.
+        """
+        try:
+            content = await asyncio.to_thread(path.read_bytes)
+        except FileNotFoundError:
+            return None
         header, _, body = content.partition(b"\n")
         try:
             value: object = orjson.loads(header)

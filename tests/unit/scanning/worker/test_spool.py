@@ -4,6 +4,7 @@ import asyncio
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import orjson
 import pytest
@@ -123,6 +124,14 @@ class TestSpool:
         assert await Spool(tmp_path, 100).load(path) is None
         assert not path.exists()
 
+    async def test_file_that_is_removed_during_a_listing_is_left_out(self, tmp_path: Path) -> None:
+        spool = Spool(tmp_path, 100)
+        kept = await spool.put(ResultPackage(b"{}", None))
+        (tmp_path / "sent.result").symlink_to("gone")  # The folder lists it, but `stat` does not find it.
+
+        assert await spool.list_files() == [kept]
+        assert await spool.put(ResultPackage(b"{}", None)) is not None
+
 
 class TestDelivery:
     async def test_spooled_result_is_deleted_after_delivery(
@@ -150,6 +159,20 @@ class TestDelivery:
         server.statuses = []
 
         assert await deliverer.redeliver() == 1
+        assert files(tmp_path) == []
+
+    async def test_redelivery_passes_over_a_package_that_was_delivered_meanwhile(
+        self, server: FakeApi, client: WorkerApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        spool = Spool(tmp_path, 1_000_000)
+        for job_id in "ab":
+            await spool.put(*pack_results(IDENTITY, [make_result(job_id, b"1")]))
+        listed = await spool.list_files()
+        monkeypatch.setattr(spool, "list_files", AsyncMock(return_value=listed))
+        spool.remove(listed[0])
+
+        assert await ResultSender(client, spool, 1000).redeliver() == 1
+        assert len(server.bodies) == 1
         assert files(tmp_path) == []
 
     async def test_refused_result_is_not_kept(
