@@ -170,7 +170,7 @@ class WorkKind(Generic[PayloadT_co]):
     priority: int = DEFAULT_PRIORITY
     """Higher priorities are claimed first within a workspace. Defaults to 5."""
     lease: timedelta = TASK_LEASE
-    """How long an unresponsive worker keeps an item, 30 seconds by default. A live worker renews the lease."""
+    """How long an unresponsive worker keeps an item (default: 30 seconds). A live one renews the lease."""
     timeout: timedelta | None = None
     """Time limit of one attempt. None uses the operator's setting."""
     max_attempts: int | None = None

@@ -742,6 +742,7 @@ async def test_preset_keeps_the_types_that_a_scope_allows(site: Site) -> None:
 
     assert created["types"] == [
         "workflow.run.failed",
+        "workflow.run.held",
         "workflow.trigger.stopped",
         "scan.schedule.missed",
         "scan.unanswered",

@@ -185,8 +185,8 @@ async def test_second_application_cannot_take_a_name_in_use(
 async def test_worker_stops_if_its_name_is_taken_while_it_starts(
     settings: Settings, pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def register_both(settings: Settings, python: str, **options: Any) -> Program:
-        program = await register_application(settings, python, **options)
+    async def register_both(settings: Settings, *args: str, **options: str) -> Program:
+        program = await register_application(settings, *args, **options)
         async with pool.acquire() as conn:
             await register_kinds(conn, [WorkKind(name="shop.welcome", payload=Payload)], "rival")
         return program

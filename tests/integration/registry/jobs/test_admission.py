@@ -34,6 +34,10 @@ WITH created AS (
 )
 INSERT INTO run_targets (workspace_id, run_id, target_id) SELECT $1, $2, id FROM created
 """
+MANY_RUNS = """
+INSERT INTO job_histories (workspace_id, name, definition)
+SELECT $1, 'other', '{}' FROM generate_series(1, 1000)
+"""
 CREATED = "SELECT count(*) FROM outbox WHERE type = 'job.created'"
 
 
@@ -98,7 +102,8 @@ async def test_chunk_of_a_large_step_reads_no_target_before_its_cursor(
 ) -> None:
     run_id = await create_run(pool, workspace_id, *(f"h{number}" for number in range(3)))
     await pool.execute(MANY_TARGETS, workspace_id, run_id)
-    await pool.execute("ANALYZE targets, run_targets")
+    await pool.execute(MANY_RUNS, workspace_id)
+    await pool.execute("ANALYZE targets, run_targets, job_histories")
 
     page = {"scope_as_of": datetime.now(UTC), "after": admission._START_CURSOR, "chunk_size": 1000}
     tool = {"resolves_one_name": True, "finds_names": True}
