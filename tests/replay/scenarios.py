@@ -314,6 +314,31 @@ async def _steps_cancelled(harness: RunHarness) -> ScenarioResult:
     return _run_result(run_id, status, "run_cancelled_then_cleaned_up_attended")
 
 
+async def _slow_clean_up(harness: RunHarness) -> ScenarioResult:
+    """After a cancellation, the workflow waits for a clean-up step that outlasts its local activity."""
+    slow = echo("pause", when="always", holds=True)
+    steps = define(pause={"run": "wait", "config": {"duration": "1h"}}, slow=slow)
+    async with harness.workers(), fake_queue_worker(harness), lanes(harness):
+        run_id = await harness.start(steps)
+        await harness.until_timer(run_id)
+        await harness.handle(run_id).cancel()
+        await _complete_slow_step(harness, run_id)
+        status = await harness.wait_for_result(run_id)
+    return _run_result(run_id, status, "run_cancelled_then_cleaned_up_slowly")
+
+
+async def _complete_slow_step(harness: RunHarness, run_id: UUID) -> None:
+    """Complete the task of the step `slow` once the workflow has handed it over to the lanes process."""
+    await harness.until(
+        "SELECT attended_until IS NULL FROM job_histories h JOIN jobs j ON j.run_id = h.id "
+        "WHERE h.id = $1 AND j.step_id = 'slow' AND j.status = 'in_progress'",
+        run_id,
+    )
+    held = "SELECT workspace_id, id, lease_token FROM work_items WHERE label = $1 AND status = 'running'"
+    (ref,) = await harness.pool.fetch(held, names.run_subject(run_id))
+    await QueueHarness(harness.pool, harness.workspace_id).complete(ClaimRef(*ref))
+
+
 async def _steps_attended(harness: RunHarness) -> ScenarioResult:
     """Two quick tasks, a value that is received, and a task that outlasts its local activity."""
     steps = define(
@@ -329,14 +354,7 @@ async def _steps_attended(harness: RunHarness) -> ScenarioResult:
         async with harness.pool.acquire() as conn, conn.transaction():
             payment = StepIdentity(harness.workspace_id, run_id, "payment")
             await received_values.send_value(conn, payment, 5, AuditContext())
-        await harness.until(
-            "SELECT attended_until IS NULL FROM job_histories h JOIN jobs j ON j.run_id = h.id "
-            "WHERE h.id = $1 AND j.step_id = 'slow' AND j.status = 'in_progress'",
-            run_id,
-        )
-        held = "SELECT workspace_id, id, lease_token FROM work_items WHERE label = $1 AND status = 'running'"
-        (ref,) = await harness.pool.fetch(held, names.run_subject(run_id))
-        await QueueHarness(harness.pool, harness.workspace_id).complete(ClaimRef(*ref))
+        await _complete_slow_step(harness, run_id)
         status = await harness.wait_for_result(run_id)
     return _run_result(run_id, status, "run_quick_received_slow")
 
@@ -471,6 +489,7 @@ PATH_SCENARIOS: Final = (
     Scenario(_steps_completed, ("run_task_wait_approval",), "completed"),
     Scenario(_steps_failed, ("run_failed_then_cleaned_up_attended",), "failed"),
     Scenario(_steps_cancelled, ("run_cancelled_then_cleaned_up_attended",), "cancelled"),
+    Scenario(_slow_clean_up, ("run_cancelled_then_cleaned_up_slowly",), "cancelled"),
     Scenario(_steps_attended, ("run_quick_received_slow",), "completed"),
     Scenario(_linked, ("run_child_then_next_run",), "completed"),
     Scenario(_sweep, ("sweep_two_parts",), "completed"),
