@@ -273,7 +273,11 @@ class Installation:
             await until(self._has_delivered, IDLE_TIMEOUT_S)
 
         async def find_unreferenced() -> list[str]:
-            if after_sweep:  # Repeated, because an interrupted upload can still arrive.
+            # Any kill can interrupt a health check between storing its object and deleting it. A sweep must
+            # then delete that object, but does not get the chance to hide a leftover of the run.
+            found = await leftovers.unreferenced_objects(self.pool, self.storage)
+            only_probes = found and all(names.is_storage_probe_key(each.split(": ")[1]) for each in found)
+            if after_sweep or only_probes:  # Repeated, because an interrupted upload can still arrive.
                 await leftovers.sweep_orphans(self.pool, self.temporal, self.storage)
             return await leftovers.unreferenced_objects(self.pool, self.storage)
 

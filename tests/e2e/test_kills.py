@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from runlane.core import names
 from runlane.local.embedded.fork_server import ForkServer
 from tests.e2e.installation import Installation, open_installation, until
 
@@ -48,6 +49,8 @@ async def test_scan_survives_killing_all_processes(installation: Installation) -
     run_id = await installation.start_scan_until_busy("everything")
 
     await installation.kill(*PROCESSES)
+    # A health check leaves this object if the kill interrupts it, which rarely happens by chance.
+    await installation.storage.screenshot_bucket().put(names.storage_probe_key(), b"probe")
 
     await installation.assert_matches_lab(run_id)
     await installation.assert_at_rest(run_id)
