@@ -4,7 +4,7 @@ import json
 import re
 import sys
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
@@ -41,6 +41,8 @@ class Column:
     first_line_only: bool = False
     full_id: bool = False
     """Keeps an ID whole, because options such as --network take only a name or a full ID."""
+    describe: Callable[[Json], object] | None = None
+    """Puts the field into words if it is a JSON object, such as a scope."""
 
 
 def print_json(value: object) -> None:
@@ -148,8 +150,8 @@ def _pick(row: Mapping[str, object], column: Column) -> object:
         if not isinstance(value, Mapping):
             return None
         value = value.get(part)
-    if isinstance(value, Mapping) and part == "scope":
-        return format_scope(value)
+    if isinstance(value, dict) and column.describe:
+        return column.describe(value)
     if isinstance(value, list):
         return ", ".join(str(each) for each in value)
     if isinstance(value, str):

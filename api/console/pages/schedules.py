@@ -111,7 +111,7 @@ async def show_schedule(context: Context, schedule_id: UUID) -> View:
         "Timing": _timing(schedule),
         "Next run": schedule.next_firings[:1],
         "Definition": run.definition if isinstance(run.definition, str) else run.definition.get("name"),
-        "Scope": str(run.scope),
+        "Scope": str(run.scope) if run.scope else None,
         "If the last run is unfinished": humanize(schedule.spec.overlap),
         "Input": json.dumps(run.input) if run.input else None,
         "Key": run.key,

@@ -11,8 +11,9 @@ from runlane.cli.output import Column, format_scope, print_all, print_result
 app = typer.Typer(no_args_is_help=True, help="Exclude hosts and ports from scans.")
 
 COLUMNS = (
-    Column("ID", "id"), Column("WORKSPACE", "workspace_id"), Column("SCOPE", "scope"), Column("PORT", "port"),
-    Column("NETWORK", "network_id"), Column("BY", "created_by"), Column("REASON", "reason"),
+    Column("ID", "id"), Column("WORKSPACE", "workspace_id"), Column("SCOPE", "scope", describe=format_scope),
+    Column("PORT", "port"), Column("NETWORK", "network_id"), Column("BY", "created_by"),
+    Column("REASON", "reason"),
 )  # fmt: skip
 
 

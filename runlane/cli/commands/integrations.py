@@ -15,6 +15,7 @@ from runlane.cli.options import JsonFlag, Limit, Reason, Sort, parse_pairs, with
 from runlane.cli.output import (
     Column,
     Listing,
+    format_scope,
     note,
     print_created,
     print_list,
@@ -30,7 +31,8 @@ POLL_INTERVAL_S: Final = 0.3
 COLUMNS = (
     Column("ID", "id"), Column("KIND", "kind"), Column("NAME", "name"), Column("STATUS", "status"),
     Column("FAILURES", "failures"), Column("DELIVERED", "delivered_at"),
-    Column("TYPES", "types"), Column("MIN SEVERITY", "min_severity"), Column("SCOPE", "scope"),
+    Column("TYPES", "types"), Column("MIN SEVERITY", "min_severity"),
+    Column("SCOPE", "scope", describe=format_scope),
 )  # fmt: skip
 
 Integration = Annotated[str, typer.Argument(metavar="INTEGRATION", help="Integration name, ID or @last.")]

@@ -13,8 +13,8 @@ app = typer.Typer(no_args_is_help=True, help="Pause and resume scanning.")
 
 COLUMNS = (
     Column("ID", "id"), Column("LEVEL", "level"), Column("RUN", "run_id"), Column("TOOLSET", "toolset"),
-    Column("SCOPE", "scope"), Column("BY", "created_by"), Column("SINCE", "created_at"),
-    Column("REASON", "reason"),
+    Column("SCOPE", "scope", describe=format_scope), Column("BY", "created_by"),
+    Column("SINCE", "created_at"), Column("REASON", "reason"),
 )  # fmt: skip
 
 

@@ -43,11 +43,19 @@ from runlane.cli.output import (
 
 app = typer.Typer(no_args_is_help=True, help="Run workflows and scans on a cron schedule or at an interval.")
 
+
+def _describe_scope(scope: Json) -> str | None:
+    """A schedule that scans always has a scope, so an empty one means no hosts instead of all hosts."""
+    return format_scope(scope) if any(scope.values()) else None
+
+
 PATH: Final = "/v1/schedules"
 COLUMNS = (
-    Column("ID", "id"), Column("NAME", "name"), Column("CRON", "spec.cron"),
-    Column("INTERVAL (s)", "spec.every_s"), Column("ZONE", "spec.time_zone"), Column("NEXT", "next_firings"),
-    Column("SCOPE", "run.scope"), Column("PAUSED", "paused_at"), Column("BY", "created_by"),
+    Column("ID", "id"), Column("NAME", "name"),
+    Column("WORKFLOW", "run.definition", describe=lambda inline: inline.get("name")),
+    Column("CRON", "spec.cron"), Column("INTERVAL (s)", "spec.every_s"), Column("ZONE", "spec.time_zone"),
+    Column("NEXT", "next_firings"), Column("SCOPE", "run.scope", describe=_describe_scope),
+    Column("PAUSED", "paused_at"), Column("BY", "created_by"),
 )  # fmt: skip
 
 ScheduleId = Annotated[str, typer.Argument(help="Schedule name, ID or @last.")]
@@ -203,7 +211,7 @@ def _print(found: Json, as_json: bool) -> None:
     spec = found["spec"] if isinstance(found["spec"], dict) else {}
     shown = [("ID", found["id"]), ("NAME", found["name"])]
     scope = get_field(get_field(found, "run", Json), "scope", Json)
-    shown.append(("SCOPE", format_scope(scope) if any(scope.values()) else None))
+    shown.append(("SCOPE", _describe_scope(scope)))
     shown += [(key.upper(), value) for key, value in spec.items() if value is not None]
     print_fields(
         [

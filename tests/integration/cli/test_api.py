@@ -48,6 +48,8 @@ async def test_workflow_is_scheduled_without_a_target_and_shown_in_order(
     assert [each.err for each in (saved, created, updated, shown) if each.code] == []
     assert get_field(created.json, "run", Json)["input"] == {"n": 1}
     assert "all hosts" not in (await terminal.run("schedule", "update", "s", "--every", "7d")).out
+    headings, row = (line.split("\t") for line in (await terminal.run("schedule", "list")).out.splitlines())
+    assert (row[headings.index("WORKFLOW")], row[headings.index("SCOPE")]) == ("a", "-")
     assert shown.json["input"] == {"n": "2"}
     assert [step["step_id"] for step in get_field(shown.json, "steps", list[Json])] == ["first", "b"]
 

@@ -80,6 +80,14 @@ async def test_editing_a_schedule_keeps_what_the_form_cannot_show(
     assert form_values(await console.open(f"{path}/edit"))["ports"] == [""]
 
 
+async def test_a_schedule_that_scans_nothing_shows_no_scope(caller: Caller, console: ConsoleClient) -> None:
+    definition = {"name": "pause", "jobs": {"a": {"run": "wait", "config": {"duration": "1h"}}}}
+    request = {"name": "n", "every_s": 7200, "definition": definition}
+    schedule = (await caller.http.post("/v1/schedules", json=request)).json()
+
+    assert "Definition pause If" in text_of(await console.open(f"/schedules/{schedule['id']}"))
+
+
 async def test_an_import_may_exceed_the_size_of_a_form_only_with_a_session(
     api: ApiHarness, console: ConsoleClient
 ) -> None:
