@@ -30,6 +30,10 @@ UPDATE commands SET due_at = now() WHERE kind = $2 AND payload ->> 'run' = $1::u
 """
 _STARTED_STEP: Final = "SELECT 1 FROM run_steps WHERE run_id = $1 AND step_id = $2 AND status <> 'waiting'"
 _CHARGE_JOB: Final = "SELECT id FROM jobs WHERE run_id = $1 AND step_id = 'charge'"
+_SHIPPING_ATTEMPTS: Final = """
+SELECT w.attempt FROM jobs j JOIN work_items w ON (w.workspace_id, w.id) = (j.workspace_id, j.work_item_id)
+WHERE j.run_id = $1 AND j.step_id = 'ship'
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +125,7 @@ SAGAS: Final = (
     Saga("declined", (Fault.DECLINE,), handles_unknown=False, is_rerun=True),
     Saga("retry_declined", (Fault.LOST_RESPONSE, Fault.DECLINE)),
     Saga("sold_out", (Fault.NO_STOCK,), handles_unknown=False),
+    Saga("sold_out_on_retry", (Fault.CRASH_BEFORE_SHIPPING, Fault.NO_STOCK), handles_unknown=False),
     Saga("cancelled_in_pivot", _SHIPPING, "completed", interruption="cancel run"),
     Saga("cancelled_in_last_step", _SHIPPING, "completed", has_pivot=False, interruption="cancel run"),
     Saga("times_out_in_pivot", _SHIPPING, "completed", interruption="time out"),
@@ -167,6 +172,8 @@ class SagaLoad:
         status, owed, unknown = await self._wait_for_row(_ENDING, run_id)
         if saga.interruption == "start again":
             await self._start_again(order, saga, run_id, server)
+        if unknown and not saga.is_rerun:
+            await self._refund_unshipped(order, run_id)
         for _ in range(MAX_RERUNS):
             if status == "completed" or not saga.is_rerun:
                 return
@@ -176,8 +183,7 @@ class SagaLoad:
                 if owed:
                     await self._settle(order, run_id)
                 if unknown:
-                    outcome = {"took_effect": bool(self.payments.list_shipments(order))}
-                    await self._operator.retry(Request(f"/v1/runs/{run_id}/steps/ship/settle", outcome))
+                    await self._settle_shipping(order, run_id)
                 run_id = await self._rerun(run_id, failed=True)
                 if saga.has_approval:
                     await self._wait_for_row(_STARTED_STEP, run_id, "gate")
@@ -234,6 +240,17 @@ class SagaLoad:
         for charge in self.payments.list_unrefunded(order):
             self.payments.refunds.add(replace(charge, sender="operator"))
         await self._operator.retry(Request(f"/v1/runs/{run_id}/steps/refund/settle"))
+
+    async def _settle_shipping(self, order: str, run_id: UUID) -> None:
+        outcome = {"took_effect": await self._has_shipped(order)}
+        await self._operator.retry(Request(f"/v1/runs/{run_id}/steps/ship/settle", outcome))
+
+    async def _refund_unshipped(self, order: str, run_id: UUID) -> None:
+        """Run a refund that was held back, because a lost attempt at shipping might have sent the parcel."""
+        (attempts,) = await self._wait_for_row(_SHIPPING_ATTEMPTS, run_id)
+        assert attempts > 1, f"Order {order} has an unknown outcome, although no attempt was lost."
+        await self._settle_shipping(order, run_id)
+        await self._wait_for_row(_ENDING, await self._rerun(run_id, from_step="refund"))
 
     async def _rerun(self, run_id: UUID, **body: object) -> UUID:
         request = Request(f"/v1/runs/{run_id}/rerun", body, change_signal=ChangeSignal.CHANGED, is_keyed=True)

@@ -114,10 +114,10 @@ def _charge(line: str, order: str) -> str:
 
 def _ship(order: str) -> None:
     faults = _list_faults()
+    if Fault.CRASH_BEFORE_SHIPPING in faults and current_context().item.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
     if Fault.NO_STOCK in faults:
         raise PermanentError("The goods are sold out as planned.")
-    if Fault.CRASH_BEFORE_SHIPPING in faults:
-        os.kill(os.getpid(), signal.SIGKILL)
     call_server("/ship", "all", order)
     if Fault.CRASH_AFTER_SHIPPING in faults:
         os.kill(os.getpid(), signal.SIGKILL)

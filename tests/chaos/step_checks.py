@@ -11,6 +11,8 @@ from tests.chaos.step_runs import Scenario
 from tests.chaos.step_tasks import HOSTS
 
 _FAN_OUTS: Final = ("each", "items")
+_RESUMED: Final = ("first", *_FAN_OUTS)
+"""The steps that can fail or be cancelled although a job has completed, which a rerun must then keep."""
 _BOOKINGS: Final = ["flight", "hotel"]
 _UNDOS: Final = {f"undo_{each}": each for each in _BOOKINGS}
 _SAGA: Final = [*_BOOKINGS, *_UNDOS]
@@ -121,7 +123,7 @@ def _check_results(run: StepRun, earlier: Sequence[TaskJob]) -> Iterator[str]:
         status = "skipped" if has_nothing_to_undo else "completed"
         if jobs != [(host, status) for host in (HOSTS if step_id in _FAN_OUTS else [""])]:
             yield f"{step_id} completed with the jobs {jobs}"
-    finished = {(j.step_id, j.host): j for j in earlier if j.step_id in _FAN_OUTS and j.status == "completed"}
+    finished = {(j.step_id, j.host): j for j in earlier if j.step_id in _RESUMED and j.status == "completed"}
     for job in run.jobs:
         tokens = [each.token for each in run.commits if (each.step_id, each.host) == (job.step_id, job.host)]
         if kept := finished.get((job.step_id, job.host)):

@@ -72,9 +72,10 @@ def test_fault_is_reported(changes: dict[str, Any], words: str) -> None:
     assert words in "\n".join(problems)
 
 
-def test_element_that_a_rerun_repeats_is_reported() -> None:
-    rerun, again = RUNS[RERUN_ID], Commit("each", HOSTS[0], "again", {"first": ["first"]})
-    kept = replace(rerun, jobs=[*rerun.jobs, *jobs_of([replace(again, token=HOSTS[0])])])
+@pytest.mark.parametrize("earlier", [COMMITS[0], COMMITS[5]], ids=["single job", "element"])
+def test_job_that_a_rerun_repeats_is_reported(earlier: Commit) -> None:
+    rerun, again = RUNS[RERUN_ID], replace(earlier, token="again")
+    kept = replace(rerun, jobs=[*rerun.jobs, *jobs_of([earlier])])
     repeated = replace(rerun, jobs=[*rerun.jobs, *jobs_of([again])], commits=[*rerun.commits, again])
 
     assert check_step_runs(RUNS | {RERUN_ID: kept}, SCENARIOS) == []
