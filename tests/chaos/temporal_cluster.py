@@ -18,9 +18,9 @@ from runlane.local.embedded.urls import EXTERNAL_VARIABLES
 from tests.chaos.fault_injector import RECOVERY_LIMIT_S
 from tests.e2e.installation import until
 from tests.support.paths import ROOT
+from tests.support.servers.go_builds import build_temporal
 from tests.support.servers.nginx import run_nginx
 from tests.support.servers.sources import stack_environment, temporal_cli
-from tests.support.servers.temporal_build import build_temporal
 
 log = structlog.get_logger(__name__)
 

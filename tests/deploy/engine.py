@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.support.servers.temporal_build import CACHE
+from tests.support.servers.go_builds import CACHE
 
 FOLDER = CACHE / "runlane-deploy"
 """Keeps Compose, the images and the build cache between runs."""

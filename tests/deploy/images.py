@@ -13,8 +13,8 @@ from tempfile import TemporaryDirectory
 
 from tests.deploy.engine import FOLDER, Engine, conda_install
 from tests.support.paths import ROOT
+from tests.support.servers.go_builds import build_httpx, build_temporal, build_temporal_ui
 from tests.support.servers.sources import temporal_cli
-from tests.support.servers.temporal_build import CACHE, build_temporal, build_temporal_ui
 
 DEBIAN_PACKAGES = "busybox,ca-certificates,libnginx-mod-stream,netbase,nginx,prometheus,tzdata"
 CONDA_PACKAGES = {"python": "python=3.12 pip", "servers": "postgresql=18 valkey-server=9.1 seaweedfs=4.18"}
@@ -47,11 +47,11 @@ def provide_images(engine: Engine) -> str:
         "admin-tools": build_temporal(),
         "nuclei": ROOT / "tests/support/scanner",
         "ui": build_temporal_ui(),
-        "httpx": CACHE / f"runlane-httpx-{scanners['projectdiscovery/httpx'].partition(':')[2]}",
+        "httpx": build_httpx(scanners["projectdiscovery/httpx"].partition(":")[2]),
     }
     for repository, tagged in images.items():
         stage = Path(repository).name
-        if repository in scanners and not (stage in contexts and any(contexts[stage].glob("*"))):
+        if repository in scanners and stage not in contexts:
             stage = "missing-scanner"
         context = contexts.get(stage, STAND_INS)
         engine.run("docker", "build", "--tag", tagged, "--file=-", context, stdin=stages[stage])

@@ -165,7 +165,7 @@ def test_upgrade_migrates_and_keeps_the_findings(cluster: Cluster) -> None:
 @pytest.mark.parametrize("grpc_host", [HOST, f"grpc.{HOST}"])
 def test_gateway_api_routes_carry_both_protocols(cluster: Cluster, grpc_host: str) -> None:
     if not (definitions := os.environ.get("GATEWAY_API_CRDS")):
-        pytest.skip("Set GATEWAY_API_CRDS to the Gateway API's standard-install.yaml.")
+        pytest.skip("Set GATEWAY_API_CRDS to standard-install.yaml of the Gateway API, 1.5 or later.")
     if "gateway" not in cluster.kubectl("get", "crds"):
         cluster.kubectl("create", "--filename", definitions)
         cluster.kubectl("wait", "crds", "--all", "--for=condition=Established")

@@ -60,4 +60,4 @@ RUN sed -i '1i #!/opt/runlane/bin/python' /usr/local/bin/nuclei && chmod 755 /us
 
 # The worker finds that these programs fail, and disables their toolsets.
 FROM stand-in AS missing-scanner
-RUN for name in dnsx httpx subfinder; do cp /bin/false /usr/local/bin/$name; done
+RUN for name in dnsx subfinder; do cp /bin/false /usr/local/bin/$name; done

@@ -1,4 +1,4 @@
-"""Temporal's production server, which no wheel or conda package contains. It is built once per machine."""
+"""Temporal's production server and httpx, which no package contains. They are built once per machine."""
 
 import json
 import os
@@ -25,6 +25,11 @@ def build_temporal_ui() -> Path:
     return _build("temporal-ui", "github.com/temporalio/ui-server/v2", UI_VERSION, ["cmd/server"], ["config"])
 
 
+def build_httpx(version: str) -> Path:
+    """Return a folder with ProjectDiscovery's `httpx`. `make test-servers` builds into the same folder."""
+    return _build("httpx", "github.com/projectdiscovery/httpx", version, ["cmd/httpx"], [])
+
+
 def _build(name: str, module: str, version: str, programs: list[str], sources: list[str]) -> Path:
     folder = CACHE / f"runlane-{name}-{version}"
     if not all((folder / Path(program).name).exists() for program in programs):
@@ -39,6 +44,8 @@ def _build(name: str, module: str, version: str, programs: list[str], sources: l
 def _go(folder: Path, *arguments: str) -> bytes:
     go = shutil.which("go") or shutil.which("/usr/local/go/bin/go")
     if go is None:
-        raise FileNotFoundError("Building Temporal's server needs Go. Install it and put it on PATH.")
+        raise FileNotFoundError(
+            "Building Temporal's server or httpx needs Go. Install it and put it on PATH."
+        )
     env = os.environ | {"CGO_ENABLED": "0", "GOBIN": str(folder)}
     return subprocess.check_output([go, *arguments], env=env)
