@@ -5,12 +5,13 @@ Calls raise `RPCError` if Temporal is unavailable.
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 import structlog
+from temporalio.api.common.v1 import Payload
 from temporalio.client import (
     Client,
     Schedule,
@@ -28,6 +29,7 @@ from temporalio.client import (
     WorkflowExecutionStatus,
     WorkflowFailureError,
 )
+from temporalio.converter import DataConverter
 from temporalio.service import RPCError, RPCStatusCode
 
 from runlane.core import names
@@ -69,7 +71,8 @@ async def ensure_schedules(client: Client) -> None:
     """
     await create_missing_schedules(client)
     for sweep in SWEEPS.values():
-        await client.get_schedule_handle(names.sweep_schedule_id(sweep.name)).update(partial(_update, sweep))
+        handle = client.get_schedule_handle(names.sweep_schedule_id(sweep.name))
+        await handle.update(partial(_update, client.data_converter, sweep))
     await _delete_obsolete(client)
 
 
@@ -179,7 +182,7 @@ def build_schedule(sweep: Sweep) -> Schedule:
             static_summary=f"Sweep: {sweep.description}",
         ),
         spec=ScheduleSpec(
-            intervals=[ScheduleIntervalSpec(every=sweep.every, offset=sweep.at)],
+            intervals=[ScheduleIntervalSpec(every=sweep.every, offset=sweep.at or None)],
             jitter=JITTER if sweep.every >= DAY else None,
         ),
         policy=SchedulePolicy(overlap=overlap, catchup_window=sweep.every, pause_on_failure=False),
@@ -206,5 +209,33 @@ async def _delete_obsolete(client: Client) -> None:
                 log.info("obsolete_sweep_deleted", schedule=entry.id)
 
 
-def _update(sweep: Sweep, found: ScheduleUpdateInput) -> ScheduleUpdate:
-    return ScheduleUpdate(replace(build_schedule(sweep), state=found.description.schedule.state))
+async def _update(
+    converter: DataConverter, sweep: Sweep, found: ScheduleUpdateInput
+) -> ScheduleUpdate | None:
+    """Return the update that an outdated schedule needs, or None if the schedule is current.
+
+    Temporal's client replaces the whole schedule without checking for a conflict, which undoes a pause that
+    has arrived since `found` was read. A starting worker therefore writes only if it must.
+    """
+    stored, wanted = found.description.schedule, build_schedule(sweep)
+    if await _list_settings(converter, stored) == await _list_settings(converter, wanted):
+        return None
+    return ScheduleUpdate(replace(wanted, state=stored.state))
+
+
+async def _list_settings(converter: DataConverter, schedule: Schedule) -> list[object]:
+    """Return what `build_schedule` sets, in the same form for a built schedule and for a stored one."""
+    action = cast(ScheduleActionStartWorkflow, schedule.action)  # Temporal has no other kind of action.
+    values = [action.static_summary, *action.args]
+    return [
+        schedule.spec,
+        schedule.policy,
+        (action.workflow, action.id, action.task_queue, action.execution_timeout),
+        [await _decode(converter, value) for value in values],
+    ]
+
+
+async def _decode(converter: DataConverter, value: object) -> object:
+    if isinstance(value, Payload):
+        return (await converter.decode([value]))[0]
+    return asdict(value) if isinstance(value, SweepInput) else value

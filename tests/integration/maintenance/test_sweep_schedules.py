@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
-from typing import cast
+from typing import Any, cast
 
 import pytest
 import pytest_asyncio
@@ -133,6 +133,45 @@ async def test_ensuring_schedules_preserves_an_operators_pause(
     found = await run_check(settings, "sweeps")
     assert missing.level is found.level is CheckLevel.FAIL
     assert "The sweep jobs is paused (maintenance)." in found.detail
+
+
+async def test_current_schedules_are_not_written_again(sweeps: SweepHarness) -> None:
+    """A write would undo a pause that arrives after the schedule has been read."""
+    client = sweeps.temporal
+    await create_missing_schedules(client)
+
+    await ensure_schedules(client)
+
+    for name in SWEEPS:
+        described = await client.get_schedule_handle(names.sweep_schedule_id(name)).describe()
+        assert described.info.last_updated_at is None, name
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"every": timedelta(days=9)},
+        {"at": timedelta(seconds=7)},
+        {"parts": ()},
+        {"description": "Something else."},
+        {"is_concurrent": True},
+    ],
+    ids=lambda changes: next(iter(changes)),
+)
+async def test_outdated_schedule_is_updated_and_stays_paused(
+    sweeps: SweepHarness, changes: dict[str, Any]
+) -> None:
+    client, sweep = sweeps.temporal, SWEEPS["jobs"]
+    outdated = build_schedule(replace(sweep, **changes))
+    handle = await client.create_schedule(names.sweep_schedule_id(sweep.name), outdated)
+    await handle.pause()
+
+    await ensure_schedules(client)
+
+    described = await handle.describe()
+    assert described.info.last_updated_at is not None
+    assert described.schedule.spec.intervals == build_schedule(sweep).spec.intervals
+    assert described.schedule.state.paused
 
 
 async def command(settings: Settings, *arguments: str) -> tuple[int, str]:
