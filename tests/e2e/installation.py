@@ -40,6 +40,7 @@ from tests.replay.description import describe
 from tests.support.registry.run_harness import wait_for_workflow
 from tests.support.reruns import checking_invariants
 from tests.support.tuned_cli import ENTRY_POINT
+from tests.support.work.work_runner_harness import queue_worker
 
 log = structlog.get_logger(__name__)
 
@@ -221,6 +222,17 @@ class Installation:
 
     async def wait_workflow_ended(self, run_id: UUID) -> None:
         await asyncio.wait_for(wait_for_workflow(self.temporal, run_id), RUN_LIMIT_S)
+
+    @asynccontextmanager
+    async def deployed(self, name: str, folder: Path, apps: str) -> AsyncIterator[None]:
+        """Run a queue worker for the modules `apps`, and wait until it has registered the application."""
+        # The number of live workers may not rise, because a killed one can expire in the meantime.
+        known = await self.pool.fetchval("SELECT array(SELECT worker FROM release_workers)")
+        has_new = "SELECT EXISTS (SELECT FROM release_workers WHERE worker <> ALL ($1))"
+        settings: dict[str, Any] = {"work_apps": apps, "work_app_dir": folder, "work_app_name": name}
+        async with queue_worker(self.platform.settings, **settings):
+            await until(lambda: self.pool.fetchval(has_new, known), RUN_LIMIT_S)
+            yield
 
     async def command(self, *arguments: str) -> str:
         """Run a CLI command that must succeed, and return its output."""

@@ -5,7 +5,6 @@ import shutil
 import sys
 from asyncio import to_thread
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,7 +19,6 @@ from runlane.local.embedded.fork_server import ForkServer
 from runlane_sdk import Client, RunHandle
 from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
 from tests.support.paths import ROOT
-from tests.support.work.work_runner_harness import queue_worker
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -62,16 +60,6 @@ def client(installation: Installation) -> Iterator[Client]:
         yield opened
 
 
-@asynccontextmanager
-async def deployed(installation: Installation, name: str, folder: Path, apps: str) -> AsyncIterator[None]:
-    live = "SELECT count(*) FROM release_workers WHERE live_until > now()"
-    before = await installation.pool.fetchval(live)
-    settings: dict[str, Any] = {"work_apps": apps, "work_app_dir": folder, "work_app_name": name}
-    async with queue_worker(installation.platform.settings, **settings):
-        await until(lambda: installation.pool.fetchval(f"SELECT ({live}) > $1", before), RUN_LIMIT_S)
-        yield
-
-
 @pytest_asyncio.fixture(scope="module")
 async def examples(
     installation: Installation, tmp_path_factory: pytest.TempPathFactory
@@ -81,7 +69,7 @@ async def examples(
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(folder)
         modules = SimpleNamespace(**{name: importlib.import_module(name) for name in MODULES})
-    async with deployed(installation, "examples", folder, ",".join(MODULES)):
+    async with installation.deployed("examples", folder, ",".join(MODULES)):
         yield modules
     for name in MODULES:
         del sys.modules[name]
@@ -195,7 +183,7 @@ async def test_child_keeps_its_parents_release_and_the_next_run_takes_the_curren
     def deploy(version: str, field: str = "") -> Any:
         (folder := tmp_path / version).mkdir()
         (folder / "rounds.py").write_text(RELEASE.format(version=version, field=field))
-        return deployed(installation, "rounds", folder, "rounds")
+        return installation.deployed("rounds", folder, "rounds")
 
     is_held = (
         "SELECT strpos(blocked_reason, 'The next run cannot start') > 0 FROM job_histories WHERE id = $1"

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import pytest
 import pytest_asyncio
@@ -21,7 +20,6 @@ from runlane.local.embedded.fork_server import ForkServer
 from runlane_sdk import ApiError, Client, RunHandle
 from tests.e2e.installation import RUN_LIMIT_S, Installation, open_installation, until
 from tests.support.paths import ROOT
-from tests.support.work.work_runner_harness import queue_worker
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -91,15 +89,7 @@ async def deployed(installation: Installation, folder: Path, source: str = "") -
     if source:
         await to_thread(folder.mkdir)
         (folder / "shop.py").write_text(HEADER + source)
-    live = "SELECT count(*) FROM release_workers WHERE live_until > now()"
-    before = await installation.pool.fetchval(live)
-    settings: dict[str, Any] = {
-        "work_apps": "shop",
-        "work_app_dir": folder,
-        "work_app_name": folder.parent.name,
-    }
-    async with queue_worker(installation.platform.settings, **settings):
-        await until(lambda: installation.pool.fetchval(f"SELECT ({live}) > $1", before), RUN_LIMIT_S)
+    async with installation.deployed(folder.parent.name, folder, "shop"):
         yield
 
 

@@ -106,6 +106,7 @@ class RunHarness:
     workflows: Sequence[type] = tuple(WORKFLOWS)
     cached_workflows: int = 1000
     """The workflow cache size. With 0, every workflow task replays the history."""
+    relaying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @asynccontextmanager
     async def workers(self, *, heartbeat_s: float = 30.0) -> AsyncIterator[None]:
@@ -163,8 +164,10 @@ class RunHarness:
         return started.run_id
 
     async def relay(self) -> None:
-        """Send due commands to Temporal."""
-        await relay_once(self.pool, self.temporal, self.limits)
+        """Send due commands to Temporal. When this returns, none of them is still on its way."""
+        # A relay skips the commands that another has claimed, such as the one in the background of `lanes`.
+        async with self.relaying:
+            await relay_once(self.pool, self.temporal, self.limits)
 
     async def start(self, definition: Definition, count: int = 1) -> UUID:
         """Create a run and start its workflow."""
