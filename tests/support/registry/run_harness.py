@@ -198,18 +198,17 @@ class RunHarness:
 
     async def reset(self, run_id: UUID) -> None:
         """Reset a run's workflow to the end of its first task, as an operator can in Temporal."""
-        history = await self.handle(run_id).fetch_history()
-        first = next(
-            event.event_id
-            for event in history.events
-            if event.event_type == EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED
-        )
+        # Steps can already be running while the first task is open, because it includes local activities.
+        async with asyncio.timeout(WAIT_S):
+            async for event in self.handle(run_id).fetch_history_events(wait_new_event=True):
+                if event.event_type == EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED:
+                    break
         execution = WorkflowExecution(workflow_id=names.run_workflow_id(run_id))
         await self.temporal.workflow_service.reset_workflow_execution(
             ResetWorkflowExecutionRequest(
                 namespace=self.temporal.namespace,
                 workflow_execution=execution,
-                workflow_task_finish_event_id=first,
+                workflow_task_finish_event_id=event.event_id,
                 request_id=str(uuid4()),
                 reason="test",
             )
