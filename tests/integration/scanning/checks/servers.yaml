@@ -1376,7 +1376,7 @@ Kubelet:
   extra: true
   needs: kubelet containerd
   ports: [10250]
-  weak: [kubelet-no-auth]
+  weak: [kubelet-no-auth, directory-listing]
   # The kubelet would change the machine's kernel settings and control groups, so it gets copies or read-only views.
   run: |
     for file in vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on_oops kernel/keys/root_maxkeys kernel/keys/root_maxbytes

@@ -8,7 +8,7 @@ cwe: [CWE-548]
 references: ['https://httpd.apache.org/docs/current/mod/mod_autoindex.html']
 nmap: [http-ls]
 nuclei: [dir-listing]
-tested_with: Apache, Caddy, Pushgateway, Spark, rclone
+tested_with: Apache, Caddy, Kubelet, Pushgateway, Spark, rclone
 http:
   paths: [/]
   applies_to: directories
