@@ -17,7 +17,7 @@ from typing import Final
 
 from runlane.scanning.probes.banners import decode_banner, describe_software, identify, read_banner
 from runlane.scanning.probes.binary import be16, be32, dcerpc_message, le16, le32, pack, u8
-from runlane.scanning.probes.handshakes import Handshake, TlsClient
+from runlane.scanning.probes.handshakes import HANDSHAKE_TIMEOUT_S, Handshake, TlsClient
 from runlane.scanning.probes.tls import describe_session
 from runlane.scanning.tools.harmless import LISTEN_ONLY_PORTS, may_send_to
 
@@ -27,6 +27,9 @@ STAGGER_S: Final = 0.25
 
 TLS_PATIENCE_S: Final = 0.5
 """How long silence during or after a TLS handshake delays the HTTP request."""
+
+QUEUED_REPLY_TIMEOUT_S: Final = HANDSHAKE_TIMEOUT_S - TLS_PATIENCE_S + 1.0
+"""The timeout of a request that is sent during an ignored handshake, which it outlasts by a second."""
 
 LATE_GREETING_S: Final = 12.0
 """The wait on `_GREETING_PORTS`, whose servers often look up the client's name or pause to deter spam."""
@@ -235,7 +238,7 @@ class ServiceIdentifier:
             if await self._read_greeting(sock, timeout_s):
                 return True
             client = TlsClient(sock, self._host)
-            if (handshake := await self._handshake(client)) is None:
+            if (handshake := await self._handshake(client, sock)) is None:
                 return True
             self.has_replied |= bool(client.received)
             certificate = handshake.session and describe_session(handshake.session, datetime.now(UTC))
@@ -250,13 +253,17 @@ class ServiceIdentifier:
                 return self._match(_HTTP, await client.request(_HTTP.request))
         return False
 
-    async def _handshake(self, client: TlsClient) -> Handshake | None:
-        """Attempt TLS. Return None if the port ignores it but answers plain HTTP in the meantime."""
+    async def _handshake(self, client: TlsClient, sock: socket.socket) -> Handshake | None:
+        """Attempt TLS on `sock`. Return None if the port ignores it but answers plain HTTP."""
         async with asyncio.TaskGroup() as group:
             attempt = group.create_task(client.handshake())
             await asyncio.wait([attempt], timeout=TLS_PATIENCE_S)
             if not attempt.done() and not client.received:
-                await self._send(_PLAIN_HTTP)
+                request = group.create_task(self._send(_PLAIN_HTTP, QUEUED_REPLY_TIMEOUT_S))
+                await asyncio.wait([attempt, request], return_when=asyncio.FIRST_COMPLETED)
+                if attempt.done() and not client.received:
+                    sock.close()  # A server that takes one connection at a time can now read the request.
+                await request
                 if "service" in self.fields and not client.received:
                     attempt.cancel()
                     return None
@@ -277,7 +284,7 @@ class ServiceIdentifier:
                 task.cancel()
         return "service" in self.fields
 
-    async def _send(self, probe: ServiceProbe) -> None:
+    async def _send(self, probe: ServiceProbe, timeout_s: float | None = None) -> None:
         loop, reply = asyncio.get_running_loop(), b""
         with suppress(OSError), await self._connect() as sock:
             if self.fields["tls"]:
@@ -285,7 +292,8 @@ class ServiceIdentifier:
                 if (await client.handshake()).is_established:
                     self._match(probe, await client.request(probe.request))
                 return
-            async with asyncio.timeout(REPLY_TIMEOUT_S):
+            started = loop.time()
+            async with asyncio.timeout(timeout_s or REPLY_TIMEOUT_S):
                 with suppress(ConnectionError):
                     await loop.sock_sendall(sock, probe.request)
                     while len(reply) < _MAX_REPLY_BYTES and (
@@ -294,7 +302,8 @@ class ServiceIdentifier:
                         reply += data
                         if self._match(probe, reply):
                             return
-            self._has_hung_up = True
+            # A later hang-up need not reject the request: devices also close idle connections.
+            self._has_hung_up |= loop.time() - started <= REPLY_TIMEOUT_S
 
     def _match(self, probe: ServiceProbe, reply: bytes) -> bool:
         self.has_replied |= bool(reply)

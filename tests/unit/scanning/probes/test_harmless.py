@@ -303,6 +303,7 @@ async def record_payloads(port: int, monkeypatch: pytest.MonkeyPatch) -> tuple[l
     monkeypatch.setattr(banners, "BANNER_TIMEOUT_S", 0.05)
     monkeypatch.setattr(handshakes, "HANDSHAKE_TIMEOUT_S", 0.7)
     monkeypatch.setattr(identification, "REPLY_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(identification, "QUEUED_REPLY_TIMEOUT_S", 0.3)
     payloads = []
 
     async def swallow(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from runlane.scanning.probes import banners, portprobe
+from runlane.scanning.probes import banners, handshakes, identification, portprobe
 from tests.support.ports import free_port
 from tests.support.scanner.probe_servers import run_job, server_context
 from tests.support.servers.daemons import require_program, run_daemon, run_nsd, run_valkey
@@ -72,6 +72,35 @@ async def test_protocol_inside_tls(tmp_path: Path, greeting: bytes, reply: bytes
 
     async with serve_tcp(respond, tls=server_context(tmp_path)) as port:
         assert await identify(port) == expected
+
+
+@pytest.mark.parametrize(
+    ("reply", "expected"),
+    [(b"HTTP/1.1 404 Not Found\r\n\r\n", ("http", None, False)), (b"", (None, None, None))],
+    ids=["web server", "device that hangs up"],
+)
+async def test_server_that_takes_one_connection_at_a_time_gets_one_request(
+    monkeypatch: pytest.MonkeyPatch, reply: bytes, expected: object
+) -> None:
+    """Like Jolokia's agent, it is busy with the TLS handshake until the client gives that up."""
+    monkeypatch.setattr(handshakes, "HANDSHAKE_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(identification, "REPLY_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(identification, "QUEUED_REPLY_TIMEOUT_S", 30.0)
+    thread, requests = asyncio.Lock(), []
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async with thread:
+            request = await reader.read(4_096)
+            if request.startswith(b"\x16"):
+                await reader.read()
+            elif request:
+                requests.append(request)
+                writer.write(reply)
+
+    async with serve_tcp(respond) as port:
+        assert await identify(port) == expected
+
+    assert requests == [b"OPTIONS * HTTP/1.0\r\n\r\n"]
 
 
 async def test_echo_is_not_mistaken_for_a_protocol() -> None:
