@@ -4,7 +4,7 @@ import asyncio
 import os
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -275,8 +275,8 @@ class Installation:
             violations = await remaining_problems(lambda: self._violations(redis), IDLE_TIMEOUT_S)
             with checking_invariants():
                 assert not violations, violations
-                for run_id in run_ids:
-                    await self._assert_one_terminal_event(redis, run_id)
+                if run_ids:
+                    await self._assert_one_terminal_event(redis, run_ids)
         finally:
             await redis.aclose()
         assert not (remaining := await remaining_problems(self._processes, EXIT_TIMEOUT_S)), remaining
@@ -320,8 +320,8 @@ class Installation:
     async def _has_delivered(self) -> bool:
         return not await asyncio.to_thread(leftovers.spooled, self.platform.stack.folder)
 
-    async def _assert_one_terminal_event(self, redis: Redis, run_id: UUID) -> None:
-        """Assert that the stream has no gaps and one terminal event per job."""
+    async def _assert_one_terminal_event(self, redis: Redis, run_ids: Sequence[UUID]) -> None:
+        """Assert that the stream has no gaps, and one terminal event for each job of these runs."""
         # The client's return type covers both RESP versions.
         reply = cast("list[tuple[bytes, dict[bytes, bytes]]]", await redis.xrange(names.EVENT_STREAM))
         entries = [fields for _, fields in reply]
@@ -330,7 +330,7 @@ class Installation:
         terminal_events = Counter(
             fields[b"subject"].decode() for fields in entries if fields[b"type"].decode() in _TERMINAL_EVENTS
         )
-        rows = await self.pool.fetch("SELECT id FROM jobs WHERE run_id = $1", run_id)
+        rows = await self.pool.fetch("SELECT id FROM jobs WHERE run_id = ANY ($1)", run_ids)
         subjects = [names.job_subject(row["id"]) for row in rows]
         assert {subject: terminal_events[subject] for subject in subjects} == dict.fromkeys(subjects, 1)
 
